@@ -52,8 +52,16 @@ impl Batch {
         }
     }
 
-    /// Removes all entries after `index`.
+    /// Removes all entries after `index`. Those of this batch are not written at all: a batch that failed halfway is
+    /// written again from its start, and they would leave a gap in a log that has been cut already.
     pub fn truncate_after(&mut self, shard: ShardId, index: Index) {
+        self.changes.retain(|(of, change)| match change {
+            Change::Entry(entry) if *of == shard && entry.index > index => {
+                self.bytes -= entry.payload.len() + crate::record::RECORD_HEADER_BYTES;
+                false
+            }
+            Change::Entry(_) | Change::TruncateAfter(_) => true,
+        });
         self.bytes += crate::record::RECORD_HEADER_BYTES;
         self.changes.push((shard, Change::TruncateAfter(index)));
     }

@@ -6,7 +6,8 @@ use crate::common::node::*;
 use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
-    CheckpointMeta, Headroom, Index, LogError, Options, ReplicaId, ShardId, SnapshotItem, value_checksum,
+    CheckpointMeta, Headroom, Index, LogError, Options, ReplicaId, ShardId, SnapshotItem, Term,
+    value_checksum,
 };
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock, Disk, File, OpenOptions};
@@ -392,4 +393,26 @@ fn checkpoints_that_fail_again_and_again_leave_little_behind() {
         assert_eq!(found.len(), 20);
         assert!(found.values().any(|(_, value)| value[..] == *b"30"), "the newest counts");
     });
+}
+
+/// Truncations may use the reserve and entries may not, so a batch that was refused may have cut the log all the same.
+#[test]
+fn a_batch_that_has_cut_the_log_can_be_written_again() {
+    let world = World::new(1);
+    let store = create(&world, options());
+    let of_term = |term, index| entry(index, term, &[put("k", "v")]);
+    world.run(async move {
+        write_entries(&store, SHARD, (1..=3).map(|index| of_term(1, index)).collect()).await;
+        let mut batch = store.batch();
+        batch.entry(SHARD, of_term(1, 4));
+        batch.truncate_after(SHARD, Index(1));
+        batch.entry(SHARD, of_term(2, 2));
+        for _ in 0..2 {
+            store.write(&batch).await.unwrap();
+        }
+    });
+    world.simulation.crash(world.host);
+    let (store, shards) = world.open();
+    assert_eq!((shards[0].last_index, &shards[0].suspect), (Index(2), &None));
+    assert_eq!(store.term_at(SHARD, Index(2)), Some(Term(2)));
 }

@@ -23,6 +23,8 @@ const REGRESSIONS: &[u64] = &[
     257,
     // A read waited for a damaged value while an older snapshot took the place of the whole state, and looked there.
     16,
+    // On a full disk a batch was written again from its beginning, though a truncation in it had been done: a gap.
+    1396,
     // It catches a planted bug that the first seeds miss: gets of a batch that no quorum has confirmed.
     24,
 ];
