@@ -13,7 +13,7 @@ use crate::error::ReadError;
 /// Most bytes in one read of a merge.
 const MERGE_BYTES: usize = 256 << 10;
 /// Most bytes in one read of a scan, reached by doubling unless it is known to take as many.
-const SCAN_BYTES: usize = 64 << 10;
+const SCAN_BYTES: usize = 256 << 10;
 
 /// What a cursor is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

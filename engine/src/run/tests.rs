@@ -413,7 +413,7 @@ fn walks_for_merges_leave_the_cache_alone_and_scans_read_ahead() {
     assert_eq!(world.walk(&run, Bound::Unbounded, Use::Scan, 10).unwrap().len(), 10);
     assert_eq!((world.reads() - before, caches.block_bytes() / BLOCK_SIZE), (1, 1));
     assert_eq!(world.walk(&run, Bound::Unbounded, Use::Scan, usize::MAX).unwrap().len(), 30_000);
-    assert!(world.reads() - before <= record.length / (60 << 10) + 6);
+    assert!(world.reads() - before <= record.length / (240 << 10) + 8);
     let before = world.reads();
     assert_eq!(world.walk(&run, Bound::Unbounded, Use::Scan, usize::MAX).unwrap().len(), 30_000);
     assert_eq!(world.reads(), before, "all of it is in the cache");
@@ -436,7 +436,7 @@ fn a_scan_reads_at_once_what_it_takes_and_nothing_past_its_end() {
     };
     assert_eq!(read(1, None), (1, 4));
     assert_eq!(read(200, None), (1, 8), "they may begin anywhere in a block");
-    assert_eq!(read(20_000, None), (1, 64));
+    assert_eq!(read(20_000, None), (1, 256));
     assert_eq!(read(20_000, Some(100)), (1, 4), "all below the end are in the first block");
     assert_eq!(read(20_000, Some(300)), (1, 8));
 }
