@@ -330,6 +330,7 @@ pub fn cold_scan(bench: &Bench, works: &[Work], budget: Budget, rounds: f64) -> 
             bench.load(*store, *work, budget)?;
             let puts = (work.keys as f64 * rounds) as u64;
             if puts > 0 {
+                bench.spoil(*store, *work)?;
                 eprintln!("{}: overwriting {} times", store.name(), number(puts));
                 let task = Task::Overwrite { puts, sample_every: puts };
                 run_child(&bench.phase(*store, *work, budget, task))?;

@@ -27,11 +27,16 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
+use krita_runtime::allocator::Allocator;
 
 use commands::Overwriting;
 use run::Bench;
 use stores::{Budget, Failure, StoreKind};
 use work::Work;
+
+// As in `kritad`. It serves fjall and redb too; RocksDB's own code keeps the system's.
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 /// Krita's engine beside fjall, redb and RocksDB on the same work.
 #[derive(Parser, Debug)]
