@@ -38,6 +38,9 @@ const CHILD: &str = "KRITA_SOAK_CHILD";
 /// In front of what that process tells its parent; the test framework says things of its own.
 const MARK: &str = "told: ";
 
+/// The state that it tells after each page that it has checked, only to show that it does not hang.
+const CHECKING: &str = "checking";
+
 /// The shards of the log.
 const SHARDS: u32 = 8;
 
@@ -383,6 +386,8 @@ impl Writer {
                     let operation = Operation::at(self.model.scale, shard, *index);
                     assert!(value.as_deref() == operation.value().as_deref(), "{found:?} has a wrong value");
                 }
+                // On a busy machine the whole check takes longer than a writer may be silent.
+                println!("{MARK}{}", json!({ "state": CHECKING }));
                 match page.last() {
                     Some((last, _)) if page.len() == PAGE => start = [&last[..], &[0]].concat(),
                     _ => break,
@@ -536,10 +541,13 @@ impl Running {
 
     /// What it tells next; none if it has ended.
     fn next(&self) -> Option<Value> {
-        match self.lines.recv_timeout(SILENCE_MAX) {
-            Ok(told) => Some(told),
-            Err(RecvTimeoutError::Disconnected) => None,
-            Err(RecvTimeoutError::Timeout) => panic!("the writer has said nothing for {SILENCE_MAX:?}"),
+        loop {
+            match self.lines.recv_timeout(SILENCE_MAX) {
+                Ok(told) if told["state"] == CHECKING => {}
+                Ok(told) => return Some(told),
+                Err(RecvTimeoutError::Disconnected) => return None,
+                Err(RecvTimeoutError::Timeout) => panic!("the writer has said nothing for {SILENCE_MAX:?}"),
+            }
         }
     }
 }
