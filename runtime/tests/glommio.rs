@@ -498,16 +498,16 @@ fn a_panic_is_told_with_its_core() {
     assert!(error.to_string().contains("as ordered"), "{error}");
 }
 
-/// If an executor's preempt timer fires before anything has run, the executor mistakes that for idleness and sleeps,
-/// and nobody wakes it. With the usual timer this takes a pause of 10 ms at the wrong moment on a busy machine; with
-/// this one it was seen in every tenth start.
+/// If an executor's preempt timer fires before anything has run, the executor mistakes that for idleness and sleeps.
 #[test]
 fn a_core_that_sleeps_before_its_first_task_is_woken() {
     let (done, is_done) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        for _ in 0..100 {
-            let options = NodeOptions { preempt_after: Duration::from_micros(10), ..two_cores() };
-            start::<(), _, _>(options, |_, _| async {}).unwrap().join().unwrap();
+        for nanoseconds in [0, 1, 1_000, 10_000, 100_000].repeat(20) {
+            let options = NodeOptions { preempt_after: Duration::from_nanos(nanoseconds), ..two_cores() };
+            let main =
+                |runtime: GlommioRuntime, _| async move { runtime.sleep(Duration::from_millis(1)).await };
+            start::<(), _, _>(options, main).unwrap().join().unwrap();
         }
         done.send(()).unwrap();
     });

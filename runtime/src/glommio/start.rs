@@ -33,8 +33,8 @@ pub struct NodeOptions {
     pub mesh_queue_length: usize,
     /// How long an idle core looks for work before it parks; zero saves power. Has an effect only if pinned.
     pub spin_before_park: Duration,
-    /// I/O is polled after this long even if the run queue is never empty. With a much shorter time, an executor is
-    /// more likely to park although work is ready.
+    /// I/O is polled after this long even if the run queue is never empty. Values below one millisecond count as one
+    /// millisecond, since the executor would make no progress with them on some machines.
     pub preempt_after: Duration,
     /// Name of the threads, to which the core's number is added.
     pub thread_name: String,
@@ -207,13 +207,19 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
     }
 }
 
+/// Glommio arms the preempt timer, makes a system call or two, and runs a task only if the timer has not fired
+/// meanwhile; otherwise it parks. After a wake-up it does the same again, so a timer shorter than those calls (tens of
+/// microseconds in a virtual machine) starves the core however often the watchdog wakes it. With this minimum, a
+/// wake-up is wasted only if the thread is descheduled at that very point, and the next one succeeds.
+const PREEMPT_AFTER_MIN: Duration = Duration::from_millis(1);
+
 fn new_executor(options: &NodeOptions, placement: Placement) -> io::Result<LocalExecutor> {
     let ring_depth = usize::try_from(options.ring_depth).map_err(io::Error::other)?;
     let executor = LocalExecutorBuilder::new(placement)
         .ring_depth(ring_depth)
         .io_memory(options.io_memory)
         .spin_before_park(options.spin_before_park)
-        .preempt_timer(options.preempt_after)
+        .preempt_timer(options.preempt_after.max(PREEMPT_AFTER_MIN))
         // These threads must not share the executor's single processor.
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
         .make()?;

@@ -221,3 +221,20 @@ impl Watched {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_that_sleeps_without_a_waker_is_interrupted() {
+        let beat = Arc::new(CoreBeat::new(CoreId(0)));
+        beat.begin();
+        start(std::slice::from_ref(&beat)).unwrap();
+        // SAFETY: no descriptors are passed. Like the executor's sleep, this one ends with a signal.
+        let result = unsafe { libc::poll(std::ptr::null_mut(), 0, 60_000) };
+        let error = std::io::Error::last_os_error();
+        beat.end();
+        assert_eq!((result, error.kind()), (-1, std::io::ErrorKind::Interrupted));
+    }
+}
