@@ -289,6 +289,18 @@ impl<R: Runtime> Store<R> {
     ///
     /// Panics if the entry is not durable, not the next one, or shorter than a change says.
     pub fn apply(&self, shard: ShardId, index: Index, changes: impl IntoIterator<Item = Change>) {
+        self.apply_at(shard, index, index, changes);
+    }
+
+    /// Like [`Store::apply`], but the changed keys get `version` instead of the entry's index. The store only records
+    /// versions; the caller ensures that a key's version grows.
+    pub fn apply_at(
+        &self,
+        shard: ShardId,
+        index: Index,
+        version: Index,
+        changes: impl IntoIterator<Item = Change>,
+    ) {
         let mut shards = self.inner.shards.borrow_mut();
         let shard = shards.get_mut(&shard).expect("entries are applied to shards of this log");
         assert_eq!(index, shard.applied.next(), "entries are applied one by one, in order");
@@ -310,9 +322,9 @@ impl<R: Runtime> Store<R> {
                         }
                         Held::InLog(region)
                     };
-                    shard.index.put(&key, Slot { version: index, checksum, held });
+                    shard.index.put(&key, Slot { version, checksum, held });
                 }
-                Change::Delete { key } => shard.index.delete(&key, index),
+                Change::Delete { key } => shard.index.delete(&key, version),
             }
         }
     }

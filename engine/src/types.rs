@@ -300,7 +300,7 @@ pub enum Headroom {
     Full,
 }
 
-/// What an entry did to one key, for [`crate::Store::apply`]. The entry's index becomes the key's version.
+/// What an entry did to one key, for [`crate::Store::apply`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
     /// The key now has a value, which lies in the entry's payload.

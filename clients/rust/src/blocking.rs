@@ -359,6 +359,11 @@ impl Client {
         self.runtime.block_on(self.client.read_cluster(without_shards))
     }
 
+    /// See [`crate::Client::export_cluster`].
+    pub fn export_cluster(&self) -> Result<v1::MetaSnapshot> {
+        self.runtime.block_on(self.client.export_cluster())
+    }
+
     /// See [`crate::Client::change_cluster`].
     pub fn change_cluster(&self, change: v1::cluster_change::Change) -> Result<v1::ClusterChangeReply> {
         self.runtime.block_on(self.client.change_cluster(change))

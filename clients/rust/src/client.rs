@@ -356,7 +356,15 @@ impl Client {
 
     /// The cluster's own state, no older than this call: members, shard map, settings and jobs.
     pub async fn read_cluster(&self, without_shards: bool) -> Result<v1::MetaSnapshot> {
-        self.cluster.read_cluster(without_shards, ADMIN_TIMEOUT).await
+        let read = v1::ClusterRead { without_shards, ..v1::ClusterRead::default() };
+        self.cluster.read_cluster(read, ADMIN_TIMEOUT).await
+    }
+
+    /// Like [`Client::read_cluster`] without the shard map, but with the digests of tokens, for a backup. Requires
+    /// admin permission on all keys. Nodes of older releases leave the digests empty.
+    pub async fn export_cluster(&self) -> Result<v1::MetaSnapshot> {
+        let read = v1::ClusterRead { without_shards: true, with_digests: true, ..v1::ClusterRead::default() };
+        self.cluster.read_cluster(read, ADMIN_TIMEOUT).await
     }
 
     /// Changes the cluster's own state: a setting, a job to begin or to cancel, who should lead. An error has changed

@@ -63,6 +63,8 @@ pub use krita_proto::condition;
 pub use krita_proto::error::ErrorCode;
 /// The shard of a key, in a cluster with so many.
 pub use krita_proto::routing::shard_of;
+/// The checksum of a key and its value, as a page of a [`Snapshot`] reports it for omitted values.
+pub use krita_proto::routing::value_checksum;
 /// The published messages, as status calls return them.
 pub use krita_proto::v1;
 pub use options::{Options, Security};

@@ -122,11 +122,11 @@ impl Cluster {
     /// The cluster's own state, from whichever node can say it.
     pub(crate) async fn read_cluster(
         &self,
-        without_shards: bool,
+        read: v1::ClusterRead,
         limit: Duration,
     ) -> Result<v1::MetaSnapshot> {
         let timeout_ms = server_timeout_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
-        let read = v1::ClusterRead { without_shards, timeout_ms, access_view: None };
+        let read = v1::ClusterRead { timeout_ms, ..read };
         let mut round = Round::begin();
         loop {
             for target in self.informants() {

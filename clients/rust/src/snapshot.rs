@@ -92,7 +92,7 @@ impl Client {
     /// # Errors
     /// As [`Client::snapshot`].
     pub async fn snapshot_of(&self, range: ScanOptions) -> Result<Snapshot> {
-        let mut call = self.call(CallKind::Read, range.timeout);
+        let mut call = self.call(CallKind::Read, range.timeout).with_long_attempts();
         let cluster = self.cluster();
         // Any shard can decide; not always the same.
         let drawn = getrandom::u32().unwrap_or(0);

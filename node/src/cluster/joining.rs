@@ -21,6 +21,7 @@ use krita_runtime::{CoreId, Mesh, Runtime, TaskClass};
 
 use crate::base::failure::{Failure, NodeFailure};
 use crate::cluster::acquaintances::Noted;
+use crate::cluster::downgrade_guard::DowngradeGuard;
 use crate::cluster::links::NodeLinks;
 use crate::core::Core;
 use crate::core::callers::Caller;
@@ -170,8 +171,11 @@ impl<R: Runtime> Core<R> {
     /// later: neither would ever hear the other. Whom to ask, gossip, the configuration and earlier notes say.
     pub(crate) async fn keep_in_touch(self: Rc<Self>) {
         let (mut lost_since, mut noted) = (None, Noted::default());
+        let mut guard = DowngradeGuard::default();
         while !self.is_ending() && !self.input.stop.is_set() && !self.is_removed() {
             self.runtime.sleep(ASK_INTERVAL).await;
+            let directory = &self.input.config.data_directory;
+            guard.follow(&self.runtime, directory, &self.identity, self.feature()).await;
             let now = self.runtime.now();
             if self.peers.take_told_removed() {
                 self.ask_who_belongs(|| false).await;

@@ -17,6 +17,7 @@ use prost::Message;
 
 use crate::base::auth::{TOKEN_RANDOM_BYTES, Token};
 use crate::base::failure::Failure;
+use crate::cluster::version_floor;
 use crate::core::Core;
 use crate::core::callers::Caller;
 use crate::meta::change::MetaChange;
@@ -57,8 +58,7 @@ impl<R: Runtime> Core<R> {
     /// or did a moment ago.
     pub(crate) async fn read_meta(
         self: Rc<Self>,
-        without_shards: bool,
-        access_view: Option<Box<v1::AccessView>>,
+        read: Box<v1::ClusterRead>,
         deadline: Instant,
         responder: Responder,
     ) {
@@ -69,10 +69,11 @@ impl<R: Runtime> Core<R> {
             return responder.fail(&Failure::not_ready("the meta group is not open here"));
         };
         let mut message = state.to_message();
-        if without_shards {
+        if read.without_shards {
             message.shards.clear();
         }
-        if let Some(view) = access_view {
+        let shows_digests = read.with_digests && read.access_view.is_none();
+        if let Some(view) = read.access_view {
             let administered = view.key_prefixes.into_iter();
             let administered: Vec<Grant> =
                 administered.map(|key_prefix| Grant { key_prefix, rights: Rights::ADMINISTER }).collect();
@@ -83,7 +84,7 @@ impl<R: Runtime> Core<R> {
             message.roles.retain(|role| is_seen(AccessChange::DeleteRole(role.name.clone())));
             message.tokens.retain(|token| is_seen(AccessChange::RevokeToken(token.name.clone())));
         }
-        for token in &mut message.tokens {
+        for token in message.tokens.iter_mut().filter(|_| !shows_digests) {
             token.digest.clear();
             token.previous_digest.clear();
             token.earlier.iter_mut().for_each(|secret| secret.digest.clear());
@@ -101,6 +102,9 @@ impl<R: Runtime> Core<R> {
         let secret = self.make_secret(&mut change);
         let changed = match change {
             MetaChange::Rebalance { dry_run } => self.rebalance(dry_run).await,
+            MetaChange::AdvanceVersions(floor) => {
+                version_floor::advance(&self, floor).await.map(|()| reply_of(Effect::Changed))
+            }
             MetaChange::Join(_) => self.admit_one(&change).await,
             change => self.carry_out_change(&change).await,
         };

@@ -3,6 +3,7 @@
 
 pub(crate) mod acquaintances;
 pub(crate) mod by_hand;
+pub(crate) mod downgrade_guard;
 pub(crate) mod gossiping;
 pub(crate) mod joining;
 pub(crate) mod links;
@@ -16,3 +17,4 @@ pub(crate) mod scrape;
 pub(crate) mod starting;
 pub(crate) mod status;
 pub(crate) mod token_uses;
+pub(crate) mod version_floor;

@@ -96,6 +96,7 @@ impl<R: Runtime> Core<R> {
             }
             let (ahead_ms, _) = median_ahead_ms(self.peers.clocks_ahead_ms());
             sample.add_fraction(Id::ClockOffset, &[], -ahead_ms as f64 / 1e3);
+            sample.add(Id::LastBackup, &[], serving.cluster.state.last_backup_ms / 1_000);
             let node_id = serving.cluster.identity().node_id;
             sample.add(Id::NodeInfo, &[&config.cluster_name, &node_id], 1);
         }

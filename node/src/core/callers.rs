@@ -196,6 +196,11 @@ impl Callers {
                         return Err(denied("manage this role or token", &permissions, Rights::ADMINISTER));
                     }
                 }
+                MetaChange::RecordBackup => check_range(&permissions, &[], &[])?,
+                MetaChange::AdvanceVersions(_) if permissions.may_everywhere(Rights::WRITE) => {}
+                MetaChange::AdvanceVersions(_) => {
+                    return Err(denied("advance the versions of all keys", &permissions, Rights::WRITE));
+                }
                 _ => check_everywhere(&permissions, Rights::ADMINISTER)?,
             },
             // Whoever may write and knows the session may; its number cannot be guessed.
@@ -364,13 +369,12 @@ fn narrow(request: &mut ShardRequest, permissions: &Permissions) -> Result<(), F
     }
     let read = v1::ClusterRead::decode(request.body.clone())
         .map_err(|error| Failure::invalid(format!("the request does not decode: {error}")))?;
-    let access_view = Some(v1::AccessView { key_prefixes });
-    let read = v1::ClusterRead { access_view: access_view.clone(), ..read };
-    request.operation = ShardOperation::MetaRead {
-        without_shards: read.without_shards,
-        access_view: access_view.map(Box::new),
-    };
+    if read.with_digests {
+        check_everywhere(permissions, Rights::ADMINISTER)?;
+    }
+    let read = v1::ClusterRead { access_view: Some(v1::AccessView { key_prefixes }), ..read };
     request.body = read.encode_to_vec().into();
+    request.operation = ShardOperation::MetaRead { read: Box::new(read) };
     Ok(())
 }
 

@@ -42,7 +42,10 @@ pub(super) fn describe(kind: FrameKind, body: &Bytes, state: Option<&MetaState>)
         FrameKind::Scrub => Ok(changing("scrub", "")),
         FrameKind::Verify => Ok(reading(changing("verify", ""))),
         FrameKind::NodeStatus => Ok(reading(changing("node status", ""))),
-        FrameKind::ClusterRead => Ok(reading(changing("cluster settings, roles and jobs", ""))),
+        FrameKind::ClusterRead => v1::ClusterRead::decode(body.clone()).map(|read| match read.with_digests {
+            true => changing("token export", ""),
+            false => reading(changing("cluster settings, roles and jobs", "")),
+        }),
         other => Ok(reading(changing(other.name(), ""))),
     };
     // It is refused for that, whatever it was to be.
@@ -132,6 +135,12 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         }
         Some(Change::RotateToken(rotation)) => changing("token rotate", rotation.name),
         Some(Change::RevokeToken(name)) => changing("token revoke", name),
+        Some(Change::RestoreToken(token)) => {
+            let roles = token.roles.iter().map(|role| format!(", role {role}")).collect::<String>();
+            changing("token restore", with_grants(&token.name, &token.grants) + &roles)
+        }
+        Some(Change::AdvanceVersions(floor)) => changing("advance versions", floor.to_string()),
+        Some(Change::RecordBackup(_)) => changing("backup create", ""),
         // Nodes say these of themselves.
         Some(Change::Describe(_) | Change::Join(_) | Change::TokenUsed(_)) | None => {
             reading(changing("change between nodes", ""))

@@ -34,9 +34,23 @@ pub(crate) const TELLING: u32 = 0;
 pub(crate) struct Freezes {
     frozen: Cell<Option<(TransactionId, Instant)>>,
     writers_until: Cell<Option<Instant>>,
+    /// The snapshot attempts that a task of this core is coordinating.
+    coordinating: RefCell<BTreeSet<TransactionId>>,
 }
 
 impl Freezes {
+    pub(crate) fn begin_coordinating(&self, snapshot: TransactionId) {
+        self.coordinating.borrow_mut().insert(snapshot);
+    }
+
+    pub(crate) fn end_coordinating(&self, snapshot: &TransactionId) {
+        self.coordinating.borrow_mut().remove(snapshot);
+    }
+
+    pub(crate) fn is_coordinating(&self, snapshot: &TransactionId) -> bool {
+        self.coordinating.borrow().contains(snapshot)
+    }
+
     /// Notes that a transaction freezes the shard. False: it may not, since it is the writers' turn.
     pub(crate) fn begin(&self, transaction: TransactionId, now: Instant) -> bool {
         let may_begin = self.writers_until.get().is_none_or(|until| now >= until);

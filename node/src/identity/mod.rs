@@ -1,13 +1,13 @@
 //! Who a node is and which cluster it belongs to: two small files at the top of the data directory.
 //!
-//! `identity` is written once, when the data directory is first used; its random uuid tells a node from a
+//! `identity` is created when the data directory is first used; its random uuid tells a node from a
 //! wiped one with the same name. `cluster` holds the record of the cluster, from the moment the node accepted
 //! it (see [`crate::identity::forming`]). Both are replaced whole and durably, or not at all.
 //!
 //! ```text
 //! offset  size  field, little-endian
 //!      0     8  magic: "KRITAIDN" or "KRITACLU"
-//!      8     4  format version: 1
+//!      8     4  format version: 1; or 2, with the same bytes, once the cluster uses clock versions
 //!     12     4  body length in bytes
 //!     16     4  CRC-32 over bytes 0 to 15 and the body
 //!     20     -  body
@@ -44,6 +44,9 @@ pub const CLUSTER_FILE: &str = "cluster";
 pub const MEMBERS_MAX: usize = 1024;
 
 const FORMAT_VERSION: u32 = 1;
+
+/// The format that releases without clock versions refuse.
+const FORMAT_CLOCK_VERSIONS: u32 = 2;
 
 /// How the body of the cluster file of a node that joined begins.
 const JOINED: u8 = 2;
@@ -312,7 +315,7 @@ pub enum IdentityError {
     Foreign(PathBuf),
     /// A newer version of Krita wrote it.
     #[error(
-        "{} has format {format}; this version knows {FORMAT_VERSION}: run the version that wrote it, or a newer one",
+        "{} has format {format}; this version knows {FORMAT_CLOCK_VERSIONS}: run the version that wrote it, or a newer one",
         path.display()
     )]
     Newer {
@@ -409,6 +412,23 @@ pub async fn load_or_create_identity<R: Disk + Rng>(
     let identity = Identity { node_id: node_id.to_owned(), node_uuid: NodeUuid::random(runtime) };
     write_checked(runtime, &path, &IDENTITY_MAGIC, &encode_identity(&identity)).await?;
     Ok(identity)
+}
+
+/// Rewrites the identity file in a format that releases without clock versions refuse; durable on return.
+///
+/// # Errors
+/// The disk failed; the file is intact in one of the two formats.
+pub async fn exclude_older_releases<R: Disk>(
+    runtime: &R,
+    directory: &Path,
+    identity: &Identity,
+) -> Result<(), IdentityError> {
+    let path = directory.join(IDENTITY_FILE);
+    let content = seal_as(FORMAT_CLOCK_VERSIONS, &IDENTITY_MAGIC, &encode_identity(identity));
+    if runtime.read_small_file(&path, FILE_BYTES_MAX).await.is_ok_and(|found| found == content) {
+        return Ok(());
+    }
+    twin_files::replace(runtime, &path, &content).await.map_err(|source| IdentityError::Io { path, source })
 }
 
 /// Reads what the directory knows of its cluster; `None` before it accepted a record or joined. The caller holds the
@@ -564,9 +584,13 @@ async fn read_checked<R: Disk, T>(
 }
 
 fn seal(magic: &[u8; 8], body: &[u8]) -> Vec<u8> {
+    seal_as(FORMAT_VERSION, magic, body)
+}
+
+fn seal_as(format: u32, magic: &[u8; 8], body: &[u8]) -> Vec<u8> {
     let mut content = Vec::with_capacity(HEADER_BYTES + body.len());
     content.extend_from_slice(magic);
-    content.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
+    content.extend_from_slice(&format.to_le_bytes());
     content.extend_from_slice(&(body.len() as u32).to_le_bytes());
     let checksum = checksum(&content, body);
     content.extend_from_slice(&checksum.to_le_bytes());
@@ -584,7 +608,7 @@ fn unseal<'a>(path: &Path, magic: &[u8; 8], content: &'a [u8]) -> Result<&'a [u8
     let field = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
     // The format comes before the checksum, since a newer format may check itself otherwise.
     let format = field(8);
-    if format != FORMAT_VERSION {
+    if format != FORMAT_VERSION && format != FORMAT_CLOCK_VERSIONS {
         return Err(IdentityError::Newer { path: path.to_owned(), format });
     }
     if field(12) as usize != body.len() {

@@ -11,7 +11,8 @@
 //! offset  size  field
 //!      0     1  format version: 1, or 2 since feature version 3: in a full table idle sessions make room; or 3 since
 //!               feature version 7: beside its outcome its digest is remembered; or 4 since feature version 8, of
-//!               steps alone
+//!               steps alone; or 5 since feature version 10: like 3 for writes and 4 for steps, and it starts the
+//!               shard's version clock
 //!      1     1  kind: 1 = write; 2 = step of a transaction, since feature version 5; others are reserved
 //!      2     8  log time of the leader, milliseconds since 1970
 //!     10     8  request id: session; 0 = the write is not deduplicated
@@ -20,7 +21,7 @@
 //!     34     8  request id: register until, log time in milliseconds
 //!     42     2  number of operations, 1 to 10,000; a step may have none
 //!     44     -  operations, one behind the other
-//!      -     -  of a step: what it is (see `step`); in format 4 then 4 bytes, the digest of the client's whole request
+//!      -     -  of a step: what it is (see `step`); from format 4 on then 4 bytes, the digest of the whole request
 //!
 //! operation:
 //!      0     1  kind: 1 = put, 2 = delete, 3 = check: nothing but the condition (in steps alone)
@@ -44,9 +45,11 @@ use krita_proto::routing::{
 };
 
 pub(crate) mod digest;
+mod reader;
 mod regions;
 pub mod step;
 
+pub(super) use reader::Reader;
 pub use regions::{is_sound_put, regions_of};
 use step::Step;
 
@@ -61,6 +64,9 @@ const FORMAT_HAS_DIGEST: u8 = 3;
 
 /// Steps of transactions alone: behind the step stand four bytes, a [`digest`] of the client's whole request.
 const FORMAT_STEP_HAS_DIGEST: u8 = 4;
+
+/// The bytes of the two previous formats, but the command's version comes from the shard's clock.
+const FORMAT_CLOCKED: u8 = 5;
 
 /// The feature version at which all members know [`FORMAT_MAKES_ROOM`].
 pub const MAKES_ROOM_SINCE: u32 = 3;
@@ -79,6 +85,9 @@ pub const RANGES_SINCE: u32 = 7;
 
 /// The feature version at which all members know [`FORMAT_STEP_HAS_DIGEST`].
 pub const STEP_DIGESTS_SINCE: u32 = 8;
+
+/// The feature version at which all members take versions from a clock; see [`crate::machine::versions`].
+pub const CLOCK_VERSIONS_SINCE: u32 = 10;
 
 /// Most operations in one command.
 pub const OPERATIONS_MAX: usize = BATCH_OPERATIONS_MAX;
@@ -228,7 +237,7 @@ impl Operation {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// A newer version of Krita wrote this.
-    #[error("command format {0} is unknown to this version, which knows {FORMAT_STEP_HAS_DIGEST}")]
+    #[error("command format {0} is unknown to this version, which knows {FORMAT_CLOCKED}")]
     UnknownFormat(u8),
     /// A newer version of Krita wrote this.
     #[error("command kind {0} is unknown to this version")]
@@ -255,6 +264,9 @@ pub enum CommandError {
     /// More shards, transactions or ranges than one step may name.
     #[error("a step names too many shards, transactions or ranges: {0}")]
     StepCount(usize),
+    /// A step carries a version that no shard can have issued.
+    #[error("version {0} in a transaction step is out of range")]
+    StepVersion(u64),
     /// The bytes end within a field.
     #[error("command ends early, in its {0}")]
     Truncated(&'static str),
@@ -311,6 +323,7 @@ impl CommandError {
             | Self::UnknownOperation { .. }
             | Self::UnknownCondition { .. } => true,
             Self::StepCount(_)
+            | Self::StepVersion(_)
             | Self::Truncated(_)
             | Self::TrailingBytes(_)
             | Self::StrayVersion(_)
@@ -327,7 +340,7 @@ impl CommandError {
 /// One write as the log carries it: valid within all limits, with no key twice.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteCommand {
-    /// From [`FORMAT_VERSION`] to [`FORMAT_STEP_HAS_DIGEST`].
+    /// From [`FORMAT_VERSION`] to [`FORMAT_CLOCKED`].
     format: u8,
     log_time_ms: u64,
     request: RequestId,
@@ -406,11 +419,22 @@ impl WriteCommand {
     #[must_use]
     pub fn at_feature(self, version: u32) -> Self {
         let format = match version {
+            CLOCK_VERSIONS_SINCE.. => FORMAT_CLOCKED,
+            _ if self.step.is_some() => self.format,
             DIGESTS_SINCE.. => FORMAT_HAS_DIGEST,
             MAKES_ROOM_SINCE.. => FORMAT_MAKES_ROOM,
             _ => FORMAT_VERSION,
         };
         Self { format, ..self }
+    }
+
+    /// Whether the command starts the shard's version clock, if that has not started yet.
+    pub fn starts_clock(&self) -> bool {
+        self.format == FORMAT_CLOCKED || self.step().is_some_and(|step| step.version() != 0)
+    }
+
+    fn has_request_digest(&self) -> bool {
+        self.step.is_some() && self.format >= FORMAT_STEP_HAS_DIGEST
     }
 
     /// Whether idle sessions make room for this command's, where the table is full.
@@ -443,7 +467,7 @@ impl WriteCommand {
         HEADER_BYTES
             + self.operations.iter().map(Operation::encoded_bytes).sum::<usize>()
             + self.step.as_ref().map_or(0, |step| step.encoded_bytes())
-            + if self.format == FORMAT_STEP_HAS_DIGEST { DIGEST_BYTES } else { 0 }
+            + if self.has_request_digest() { DIGEST_BYTES } else { 0 }
     }
 
     /// The command's bytes, in one allocation of exactly their length.
@@ -464,7 +488,7 @@ impl WriteCommand {
         if let Some(step) = &self.step {
             step.encode(&mut out);
         }
-        if self.format == FORMAT_STEP_HAS_DIGEST {
+        if self.has_request_digest() {
             out.put_u32_le(self.request_digest);
         }
         assert_eq!(out.len(), length, "the sizes were computed first");
@@ -481,7 +505,7 @@ impl WriteCommand {
         let format = reader.u8("format version")?;
         let kind = reader.u8("kind")?;
         let newest = if kind == KIND_STEP { FORMAT_STEP_HAS_DIGEST } else { FORMAT_HAS_DIGEST };
-        if !(FORMAT_VERSION..=newest).contains(&format) {
+        if !(FORMAT_VERSION..=newest).contains(&format) && format != FORMAT_CLOCKED {
             return Err(CommandError::UnknownFormat(format));
         }
         if kind != KIND_WRITE && kind != KIND_STEP {
@@ -502,9 +526,9 @@ impl WriteCommand {
             operations.push(decode_operation(&mut reader, operation)?);
         }
         let step = if kind == KIND_STEP { Some(Box::new(Step::decode(&mut reader)?)) } else { None };
-        let has_digest = format == FORMAT_STEP_HAS_DIGEST;
+        let has_digest = step.is_some() && format >= FORMAT_STEP_HAS_DIGEST;
         let request_digest = if has_digest { reader.u32("digest of the request")? } else { 0 };
-        let rest = payload.len() - reader.position;
+        let rest = payload.len() - reader.position();
         if rest != 0 {
             return Err(CommandError::TrailingBytes(rest));
         }
@@ -612,7 +636,7 @@ fn decode_operation(reader: &mut Reader<'_>, operation: usize) -> Result<Operati
         OPERATION_PUT => {
             let length = reader.u32("value length")? as usize;
             let payload_offset =
-                u32::try_from(reader.position).map_err(|_| CommandError::EntryLength(reader.position))?;
+                u32::try_from(reader.position()).map_err(|_| CommandError::EntryLength(reader.position()))?;
             let checksum = reader.u32("checksum")?;
             Action::Put(PutValue { value: reader.slice(length, "value")?, checksum, payload_offset })
         }
@@ -621,55 +645,6 @@ fn decode_operation(reader: &mut Reader<'_>, operation: usize) -> Result<Operati
         kind => return Err(CommandError::UnknownOperation { operation, kind }),
     };
     Ok(Operation { key, condition, action })
-}
-
-/// Takes fields off the front of a payload, each with the name that an error gives it.
-pub(super) struct Reader<'a> {
-    payload: &'a Bytes,
-    position: usize,
-}
-
-impl<'a> Reader<'a> {
-    pub(super) fn new(payload: &'a Bytes) -> Self {
-        Self { payload, position: 0 }
-    }
-
-    pub(super) fn is_at_end(&self) -> bool {
-        self.position == self.payload.len()
-    }
-
-    pub(super) fn slice(&mut self, length: usize, field: &'static str) -> Result<Bytes, CommandError> {
-        let end = self.position.checked_add(length).ok_or(CommandError::Truncated(field))?;
-        if end > self.payload.len() {
-            return Err(CommandError::Truncated(field));
-        }
-        let slice = self.payload.slice(self.position..end);
-        self.position = end;
-        Ok(slice)
-    }
-
-    fn array<const LENGTH: usize>(&mut self, field: &'static str) -> Result<[u8; LENGTH], CommandError> {
-        let rest = self.payload.get(self.position..).unwrap_or_default();
-        let array = rest.first_chunk::<LENGTH>().ok_or(CommandError::Truncated(field))?;
-        self.position += LENGTH;
-        Ok(*array)
-    }
-
-    pub(super) fn u8(&mut self, field: &'static str) -> Result<u8, CommandError> {
-        Ok(self.array::<1>(field)?[0])
-    }
-
-    pub(super) fn u16(&mut self, field: &'static str) -> Result<u16, CommandError> {
-        Ok(u16::from_le_bytes(self.array(field)?))
-    }
-
-    pub(super) fn u32(&mut self, field: &'static str) -> Result<u32, CommandError> {
-        Ok(u32::from_le_bytes(self.array(field)?))
-    }
-
-    pub(super) fn u64(&mut self, field: &'static str) -> Result<u64, CommandError> {
-        Ok(u64::from_le_bytes(self.array(field)?))
-    }
 }
 
 #[cfg(test)]

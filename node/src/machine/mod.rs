@@ -3,8 +3,9 @@
 //! Every replica of a shard applies the same entries in the same order and must come to the same state, so nothing
 //! here knows a clock, a disk or a random number. Time is the log time that entries carry. Keys and values live in
 //! the storage engine; the machine asks for versions ([`KeyVersions`]) and answers with the [`Change`]s that the
-//! engine's index must take up. What it keeps itself is small: sessions (see [`crate::machine::sessions`]), log time
-//! and a rolling hash by which replicas compare themselves. That is its part of a checkpoint and of a snapshot.
+//! engine's index must take up. What it keeps itself is small: sessions (see [`crate::machine::sessions`]), log time,
+//! the clock for [`versions`], and a rolling hash by which replicas compare themselves. That is its part of a
+//! checkpoint and of a snapshot.
 //!
 //! A transaction over several shards takes several commands; see [`crate::machine::transactions`].
 //!
@@ -15,24 +16,30 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
 use twox_hash::XxHash3_64;
 
-use crate::machine::command::step::{Step, TransactionId};
+use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::machine::command::{Action, Condition, Operation, RequestId, WriteCommand};
 use crate::machine::sessions::{Admission, Asked, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
-use crate::machine::transactions::{TRANSACTIONS_BYTES_MAX, Transactions};
+use crate::machine::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
+use crate::machine::versions::{VERSION_MAX, VersionClock};
 
 pub mod command;
 pub mod sessions;
 pub mod transactions;
+pub mod versions;
 
 const FORMAT_VERSION: u8 = 1;
 
 /// The format of a machine that knows of transactions, which stand at its end.
 const FORMAT_WITH_TRANSACTIONS: u8 = 2;
 
+/// The format of a machine whose version clock has started. It always includes the transactions.
+const FORMAT_WITH_CLOCK: u8 = 3;
+
 const HEADER_BYTES: usize = 1 + 3 * 8;
+const CLOCK_BYTES: usize = 8;
 
 /// Most bytes that an encoded machine takes: it travels in one frame at the head of a snapshot.
-pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES + SESSIONS_BYTES_MAX + TRANSACTIONS_BYTES_MAX;
+pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES + CLOCK_BYTES + SESSIONS_BYTES_MAX + TRANSACTIONS_BYTES_MAX;
 
 const _: () = assert!(MACHINE_BYTES_MAX <= krita_proto::routing::VALUE_BYTES_MAX, "a frame has room for it");
 
@@ -51,6 +58,7 @@ pub struct Machine {
     /// The highest log time of all commands applied: no later session's last use is above it.
     log_time_ms: u64,
     state_hash: u64,
+    clock: VersionClock,
     sessions: Sessions,
     transactions: Transactions,
 }
@@ -60,8 +68,10 @@ pub struct Machine {
 pub struct Applied {
     /// The answer for the client.
     pub outcome: Outcome,
-    /// What the index must take up, at version = the entry's index; empty unless something was applied.
+    /// What the index must take up; empty unless something was applied.
     pub changes: Vec<Change>,
+    /// The version of all of `changes`.
+    pub version: u64,
 }
 
 /// How a write ended.
@@ -86,15 +96,15 @@ pub enum Outcome {
     OtherRequest,
     /// A key is kept for this transaction. Nothing was applied, and nothing is remembered: the command may come again.
     Locked(TransactionId),
-    /// The keys are kept for the transaction.
-    Prepared,
+    /// The keys are locked for the transaction.
+    Prepared {
+        /// The shard's version at this point. The transaction must commit above it.
+        version: u64,
+    },
     /// The transaction is over here.
     Finished,
     /// Whether the transaction commits; if not, it never will.
-    Settled {
-        /// It was decided so.
-        commits: bool,
-    },
+    Settled(Decision),
     /// It is too late for this transaction, or it was settled; nothing was applied.
     Over,
     /// The shard takes part in too much at a time; nothing was applied.
@@ -104,14 +114,14 @@ pub enum Outcome {
 impl Outcome {
     /// An outcome that changes no key.
     fn alone(self) -> Applied {
-        Applied { outcome: self, changes: Vec::new() }
+        Applied { outcome: self, changes: Vec::new(), version: 0 }
     }
 }
 
 /// How one operation ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OperationOutcome {
-    /// The index of this write; 0 for the delete of an absent key.
+    /// The version of this write; 0 for the delete of an absent key.
     pub version: u64,
     /// Of a delete: the key was there before. Of a put always false: nobody looked.
     pub existed: bool,
@@ -134,43 +144,47 @@ impl Machine {
         self.log_time_ms = self.log_time_ms.max(command.log_time_ms());
         self.transactions.expire(self.log_time_ms);
         self.mix(index, 0, &[]);
+        if self.clock.has_started() || command.starts_clock() {
+            self.clock.advance_to(command.step().map_or(0, Step::version));
+            self.clock.tick(index, self.log_time_ms);
+        }
 
         match command.step() {
-            None => self.write(index, command, versions),
+            None => self.write(command, versions),
             Some(step) => self.take_step(index, step, command, versions),
         }
     }
 
     /// A write by itself, or a transaction's part on the shard that decides it.
-    fn write(&mut self, index: u64, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
+    fn write(&mut self, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
         if let Some(holder) = self.transactions.holder(command.operations()) {
             return Outcome::Locked(holder).alone();
         }
-        self.write_free(index, command, versions)
+        self.write_free(command, versions)
     }
 
     /// The same where no other transaction keeps a key of it.
-    fn write_free(&mut self, index: u64, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
+    fn write_free(&mut self, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
         let (request, operations) = (command.request(), command.operations());
         let asked = Asked { request, operations: operations.len(), digest: command.digest() };
         match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
             Admission::Apply => {}
             Admission::Answer(outcome) => return outcome.alone(),
         }
-        let applied = self.change(index, operations, versions);
-        self.sessions.remember(asked, index, &applied.outcome);
+        let applied = self.change(self.version(), operations, versions);
+        self.sessions.remember(asked, applied.version, &applied.outcome);
         applied
     }
 
-    /// Checks the conditions, and makes the changes if all hold.
-    fn change(&mut self, index: u64, operations: &[Operation], versions: &impl KeyVersions) -> Applied {
-        match evaluate(index, operations, versions) {
+    /// Checks the conditions, and makes the changes at `version` if all hold.
+    fn change(&mut self, version: u64, operations: &[Operation], versions: &impl KeyVersions) -> Applied {
+        match evaluate(self.version(), version, operations, versions) {
             Ok(results) => {
                 let ended = operations.iter().zip(&results);
                 let mut changes = Vec::with_capacity(operations.len());
                 changes.extend(ended.filter_map(|(operation, result)| change(operation, *result)));
-                self.mix_changes(index, operations, &results);
-                Applied { outcome: Outcome::Applied(results), changes }
+                self.mix_changes(operations, &results);
+                Applied { outcome: Outcome::Applied(results), changes, version }
             }
             Err(outcome) => outcome.alone(),
         }
@@ -195,18 +209,20 @@ impl Machine {
                     _ => self.prepare(index, *transaction, step, operations, versions).alone(),
                 }
             }
-            Step::Finish { transaction, commits } => {
+            Step::Finish { transaction, decision } => {
                 let was_prepared = self.transactions.finish(*transaction, now_ms);
-                self.mix_step(index, transaction, *commits);
-                let changes = match was_prepared && *commits {
-                    true => self.change(index, operations, versions).changes,
-                    false => Vec::new(),
+                self.mix_step(index, transaction, decision.commits());
+                let version = match decision {
+                    Decision::Commit { version: 0 } if was_prepared => self.version(),
+                    Decision::Commit { version } if was_prepared => *version,
+                    Decision::Commit { .. } | Decision::Abort => return Outcome::Finished.alone(),
                 };
-                Applied { outcome: Outcome::Finished, changes }
+                Applied { outcome: Outcome::Finished, ..self.change(version, operations, versions) }
             }
-            Step::Decide { transaction, others } => {
+            Step::Decide { transaction, others, .. } => {
                 self.decide(index, *transaction, others, command, versions)
             }
+            Step::AdvanceClock(_) => Outcome::Finished.alone(),
             Step::Refuse { operation, current_version } => {
                 let request = command.request();
                 let asked = Asked { request, operations: 0, digest: command.digest() };
@@ -216,19 +232,19 @@ impl Machine {
                 }
                 let outcome =
                     Outcome::ConditionFailed { operation: *operation, current_version: *current_version };
-                self.sessions.remember(asked, index, &outcome);
+                self.sessions.remember(asked, 0, &outcome);
                 outcome.alone()
             }
             Step::Settle(transaction) => {
-                if self.transactions.is_decided(transaction) {
-                    return Outcome::Settled { commits: true }.alone();
+                if let Some(commit) = self.transactions.commit_of(transaction) {
+                    return Outcome::Settled(commit).alone();
                 }
                 if now_ms <= transaction.deadline_ms && !self.transactions.has_room() {
                     return Outcome::NoRoom.alone();
                 }
                 self.transactions.end(*transaction, now_ms);
                 self.mix_step(index, transaction, false);
-                Outcome::Settled { commits: false }.alone()
+                Outcome::Settled(Decision::Abort).alone()
             }
             Step::Forget(transactions) => {
                 transactions.iter().for_each(|transaction| self.transactions.forget(transaction));
@@ -252,21 +268,27 @@ impl Machine {
             return Outcome::NoRoom.alone();
         }
         let remembered = self.sessions.remembered(command.request(), 0);
-        if remembered.is_none() && self.transactions.is_decided(&transaction) {
+        if let (None, Some(commit)) = (&remembered, self.transactions.commit_of(&transaction)) {
             // No leader decides it twice. It is not applied again for one that does.
-            return Outcome::Settled { commits: true }.alone();
+            return Outcome::Settled(commit).alone();
         }
         // One that has scanned keeps its keys here, too: nobody else does.
         let is_kept = self.transactions.keeps_ranges(&transaction);
         let applied = match is_kept {
-            true => self.write_free(index, command, versions),
-            false => self.write(index, command, versions),
+            true => self.write_free(command, versions),
+            false => self.write(command, versions),
         };
         if remembered.is_none() && matches!(applied.outcome, Outcome::Applied(_)) {
             if is_kept {
                 self.transactions.finish(transaction, self.log_time_ms);
             }
-            self.transactions.decide(transaction, others);
+            // Only a version that is known to be above every prepare may be imposed on the participants.
+            let is_above_prepares = command.step().is_some_and(|step| step.version() != 0);
+            self.transactions.decide(
+                transaction,
+                others,
+                if is_above_prepares { applied.version } else { 0 },
+            );
             self.mix_step(index, &transaction, true);
         }
         applied
@@ -280,8 +302,9 @@ impl Machine {
         operations: &[Operation],
         versions: &impl KeyVersions,
     ) -> Outcome {
+        let version = self.version();
         if self.transactions.is_prepared(&transaction) {
-            return Outcome::Prepared;
+            return Outcome::Prepared { version };
         }
         if self.transactions.is_over(&transaction, self.log_time_ms) {
             return Outcome::Over;
@@ -289,14 +312,14 @@ impl Machine {
         if let Some(holder) = self.transactions.holder(operations) {
             return Outcome::Locked(holder);
         }
-        if let Err(refused) = evaluate(index, operations, versions) {
+        if let Err(refused) = evaluate(version, version, operations, versions) {
             return refused;
         }
         if !self.transactions.prepare(transaction, step, operations) {
             return Outcome::NoRoom;
         }
         self.mix_step(index, &transaction, true);
-        Outcome::Prepared
+        Outcome::Prepared { version }
     }
 
     /// Rolling hash over the index of every command applied and over every change (key, version, the value's
@@ -309,6 +332,11 @@ impl Machine {
     /// with at least this.
     pub fn log_time_ms(&self) -> u64 {
         self.log_time_ms
+    }
+
+    /// The version of the last command applied. No key has a higher one.
+    pub fn version(&self) -> u64 {
+        self.clock.last().max(self.applied_index)
     }
 
     /// The index of the last command applied; 0 before the first.
@@ -333,20 +361,29 @@ impl Machine {
     }
 
     /// The machine's part of a checkpoint or snapshot, at most [`MACHINE_BYTES_MAX`] bytes: format version (u8: 1, or 2
-    /// with transactions), applied index, log time, state hash (u64 each, little-endian), then the sessions, then the
-    /// transactions if there are any. Whoever stores or sends it adds the checksum.
+    /// with transactions, or 3 with the version clock), applied index, log time, state hash and, in format 3, the clock
+    /// (u64 each, little-endian), then the sessions, then in formats 2 and 3 the transactions. The caller adds the
+    /// checksum.
     pub fn encode(&self) -> Bytes {
-        let has_transactions = !self.transactions.is_empty();
-        let more = if has_transactions { self.transactions.encoded_bytes() } else { 0 };
-        let length = HEADER_BYTES + self.sessions.encoded_bytes() + more;
+        let (format, clock_bytes, transactions) =
+            match (self.clock.has_started(), self.transactions.is_empty()) {
+                (true, _) => (FORMAT_WITH_CLOCK, CLOCK_BYTES, Some(CommitVersions::Included)),
+                (false, false) => (FORMAT_WITH_TRANSACTIONS, 0, Some(CommitVersions::Omitted)),
+                (false, true) => (FORMAT_VERSION, 0, None),
+            };
+        let transactions_bytes = transactions.map_or(0, |versions| self.transactions.encoded_bytes(versions));
+        let length = HEADER_BYTES + clock_bytes + self.sessions.encoded_bytes() + transactions_bytes;
         let mut out = BytesMut::with_capacity(length);
-        out.put_u8(if has_transactions { FORMAT_WITH_TRANSACTIONS } else { FORMAT_VERSION });
+        out.put_u8(format);
         out.put_u64_le(self.applied_index);
         out.put_u64_le(self.log_time_ms);
         out.put_u64_le(self.state_hash);
+        if format == FORMAT_WITH_CLOCK {
+            out.put_u64_le(self.clock.last());
+        }
         self.sessions.encode(&mut out);
-        if has_transactions {
-            self.transactions.encode(&mut out);
+        if let Some(versions) = transactions {
+            self.transactions.encode(&mut out, versions);
         }
         assert_eq!(out.len(), length, "the sizes were computed first");
         out.freeze()
@@ -359,26 +396,35 @@ impl Machine {
     pub fn decode(bytes: &[u8]) -> Result<Self, MachineError> {
         let mut rest = bytes;
         let [format] = take::<1>(&mut rest)?;
-        if format != FORMAT_VERSION && format != FORMAT_WITH_TRANSACTIONS {
+        if !(FORMAT_VERSION..=FORMAT_WITH_CLOCK).contains(&format) {
             return Err(MachineError("its format is unknown to this version"));
         }
         let applied_index = take_u64(&mut rest)?;
         let log_time_ms = take_u64(&mut rest)?;
         let state_hash = take_u64(&mut rest)?;
+        let clock = match format {
+            FORMAT_WITH_CLOCK => match take_u64(&mut rest)? {
+                // A clock that was advanced to the highest version still counts on.
+                last if (1..=2 * VERSION_MAX).contains(&last) => VersionClock::at(last),
+                _ => return Err(MachineError("its version clock is out of range")),
+            },
+            _ => VersionClock::default(),
+        };
         let sessions = Sessions::decode(&mut rest, log_time_ms)?;
         let transactions = match (format, rest) {
-            (FORMAT_WITH_TRANSACTIONS, rest) => Transactions::decode(rest)?,
+            (FORMAT_WITH_CLOCK, rest) => Transactions::decode(rest, CommitVersions::Included)?,
+            (FORMAT_WITH_TRANSACTIONS, rest) => Transactions::decode(rest, CommitVersions::Omitted)?,
             (_, []) => Transactions::default(),
             (_, _) => return Err(MachineError("bytes follow its end")),
         };
-        Ok(Self { applied_index, log_time_ms, state_hash, sessions, transactions })
+        Ok(Self { applied_index, log_time_ms, state_hash, clock, sessions, transactions })
     }
 
     fn mix_step(&mut self, index: u64, transaction: &TransactionId, commits: bool) {
         self.mix(index, if commits { 3 << 32 } else { 4 << 32 }, &transaction.number.to_le_bytes());
     }
 
-    fn mix_changes(&mut self, index: u64, operations: &[Operation], results: &[OperationOutcome]) {
+    fn mix_changes(&mut self, operations: &[Operation], results: &[OperationOutcome]) {
         for (operation, result) in operations.iter().zip(results) {
             if result.version != 0 {
                 let what = match &operation.action {
@@ -386,14 +432,14 @@ impl Machine {
                     Action::Delete => 2 << 32,
                     Action::Check => continue,
                 };
-                self.mix(index, what, &operation.key);
+                self.mix(result.version, what, &operation.key);
             }
         }
     }
 
-    fn mix(&mut self, index: u64, what: u64, key: &[u8]) {
+    fn mix(&mut self, number: u64, what: u64, key: &[u8]) {
         let mut fixed = [0u8; 16];
-        fixed[..8].copy_from_slice(&index.to_le_bytes());
+        fixed[..8].copy_from_slice(&number.to_le_bytes());
         fixed[8..].copy_from_slice(&what.to_le_bytes());
         self.state_hash = XxHash3_64::oneshot_with_seed(self.state_hash, &fixed);
         if !key.is_empty() {
@@ -412,15 +458,18 @@ pub fn needs_version(operation: &Operation) -> bool {
 }
 
 /// Checks every condition, then says how each operation ends; an error is the first condition that fails.
+/// `command_version` is the version of the command that is being applied, `version` the one that the changes get.
 fn evaluate(
-    index: u64,
+    command_version: u64,
+    version: u64,
     operations: &[Operation],
     versions: &impl KeyVersions,
 ) -> Result<Vec<OperationOutcome>, Outcome> {
     let mut results = Vec::with_capacity(operations.len());
     for (position, operation) in operations.iter().enumerate() {
         let current = if needs_version(operation) { versions.version(&operation.key) } else { None };
-        assert!(current.is_none_or(|version| (1..index).contains(&version)), "a version is an earlier index");
+        let is_earlier = |current| (1..command_version).contains(&current);
+        assert!(current.is_none_or(is_earlier), "a key's version comes from an earlier command");
         let current_version = current.unwrap_or(0);
         match operation.condition {
             Condition::IfVersion(wanted) if wanted != current_version => {
@@ -433,8 +482,8 @@ fn evaluate(
         let existed = current.is_some();
         results.push(match &operation.action {
             // Never told, also where a condition has made it known: a put's answer must not depend on that.
-            Action::Put(_) => OperationOutcome { version: index, existed: false },
-            Action::Delete => OperationOutcome { version: if existed { index } else { 0 }, existed },
+            Action::Put(_) => OperationOutcome { version, existed: false },
+            Action::Delete => OperationOutcome { version: if existed { version } else { 0 }, existed },
             Action::Check => OperationOutcome { version: 0, existed: false },
         });
     }

@@ -127,7 +127,7 @@ struct Remembered {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Ended {
-    Applied { index: u64, flags: Flags },
+    Applied { version: u64, flags: Flags },
     ConditionFailed { operation: u16, current_version: u64 },
 }
 
@@ -209,8 +209,8 @@ impl Sessions {
         Some(remembered.outcome_for(digest))
     }
 
-    /// Remembers the outcome of a command that [`Sessions::admit`] let through. `index` is its entry's.
-    pub(crate) fn remember(&mut self, asked: Asked, index: u64, outcome: &Outcome) {
+    /// Remembers the outcome of a command that [`Sessions::admit`] let through. `version` is that of its changes.
+    pub(crate) fn remember(&mut self, asked: Asked, version: u64, outcome: &Outcome) {
         let Asked { request, digest, .. } = asked;
         if request.session == 0 {
             return;
@@ -226,7 +226,7 @@ impl Sessions {
                     [operation] => Flags::One([flag(operation)]),
                     operations => Flags::Many(operations.iter().map(flag).collect()),
                 };
-                Ended::Applied { index, flags }
+                Ended::Applied { version, flags }
             }
             Outcome::ConditionFailed { operation, current_version } => {
                 Ended::ConditionFailed { operation: *operation, current_version: *current_version }
@@ -236,9 +236,9 @@ impl Sessions {
             | Outcome::OtherRequest
             | Outcome::SequenceOutOfWindow
             | Outcome::Locked(_)
-            | Outcome::Prepared
+            | Outcome::Prepared { .. }
             | Outcome::Finished
-            | Outcome::Settled { .. }
+            | Outcome::Settled(_)
             | Outcome::Over
             | Outcome::NoRoom => {
                 unreachable!("a refusal is never the outcome of an admitted command")
@@ -346,7 +346,7 @@ impl Sessions {
 
     /// Appends the table: a count (u32), then each session by rising id:
     /// `id u64, last used u64, watermark u64, outcomes u32`, then each outcome by rising sequence:
-    /// `sequence u64, kind u8`, and for kind 1 (applied) `index u64, operations u16`, one flag byte for each
+    /// `sequence u64, kind u8`, and for kind 1 (applied) `version u64, operations u16`, one flag byte for each
     /// operation (bit 0: the key existed, bit 1: it was changed); for kind 2 (condition failed)
     /// `operation u16, current version u64`. Kinds 3 and 4 are the same with the write's digest (u32) behind the kind.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
@@ -497,9 +497,9 @@ impl Ended {
 
     fn outcome(&self) -> Outcome {
         match self {
-            Self::Applied { index, flags } => {
+            Self::Applied { version, flags } => {
                 let of_flag = |flag: &u8| OperationOutcome {
-                    version: if flag & FLAG_CHANGED == 0 { 0 } else { *index },
+                    version: if flag & FLAG_CHANGED == 0 { 0 } else { *version },
                     existed: flag & FLAG_EXISTED != 0,
                 };
                 Outcome::Applied(flags.as_slice().iter().map(of_flag).collect())
@@ -512,8 +512,8 @@ impl Ended {
 
     fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Applied { index, flags } => {
-                out.put_u64_le(*index);
+            Self::Applied { version, flags } => {
+                out.put_u64_le(*version);
                 out.put_u16_le(flags.as_slice().len() as u16);
                 out.put_slice(flags.as_slice());
             }
@@ -527,7 +527,7 @@ impl Ended {
     fn decode(kind: u8, bytes: &mut &[u8]) -> Result<Self, MachineError> {
         match kind {
             RESULT_APPLIED => {
-                let index = take_u64(bytes)?;
+                let version = take_u64(bytes)?;
                 let count = usize::from(u16::from_le_bytes(take(bytes)?));
                 // None: a transaction was decided here that changed other shards alone.
                 if count > OPERATIONS_MAX {
@@ -543,7 +543,7 @@ impl Ended {
                     [flag] => Flags::One([*flag]),
                     flags => Flags::Many(flags.into()),
                 };
-                Ok(Self::Applied { index, flags })
+                Ok(Self::Applied { version, flags })
             }
             RESULT_CONDITION_FAILED => Ok(Self::ConditionFailed {
                 operation: u16::from_le_bytes(take(bytes)?),

@@ -54,7 +54,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
 
 use crate::machine::MachineError;
-use crate::machine::command::step::{KeyRange, SHARDS_MAX, Step, TRANSACTION_BYTES, TransactionId};
+use crate::machine::command::step::{Decision, KeyRange, SHARDS_MAX, Step, TRANSACTION_BYTES, TransactionId};
 use crate::machine::command::{Action, Operation, Reader, RequestId, WriteCommand};
 
 /// How long after its beginning a transaction can be prepared and decided, in log time.
@@ -76,7 +76,27 @@ const _: () = assert!(TRANSACTION_RANGES_MAX <= RANGES_MAX, "there is room for t
 
 /// Most bytes that the encoding takes.
 pub const TRANSACTIONS_BYTES_MAX: usize =
-    3 * 4 + PREPARED_BYTES_MAX + DECIDED_BYTES_MAX + OVER_MAX * TRANSACTION_BYTES;
+    3 * 4 + PREPARED_BYTES_MAX + DECIDED_BYTES_MAX + COMMIT_VERSIONS_BYTES_MAX + OVER_MAX * TRANSACTION_BYTES;
+
+/// Commit versions do not count towards [`DECIDED_BYTES_MAX`], which replicas of older releases must compute alike.
+const COMMIT_VERSIONS_BYTES_MAX: usize = DECIDED_BYTES_MAX / TRANSACTION_BYTES * size_of::<u64>();
+
+/// Whether an encoding includes the commit versions of decisions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CommitVersions {
+    /// The shard's version clock has not started, so all of them are 0.
+    Omitted,
+    Included,
+}
+
+/// A transaction that this shard has committed as its coordinator.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Committed {
+    /// The other participants.
+    others: Vec<u32>,
+    /// See [`Decision::Commit`].
+    version: u64,
+}
 
 /// The transactions that a shard takes part in. Deterministic, as all of the machine.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -88,7 +108,7 @@ pub struct Transactions {
     /// Those of `prepared` that keep more than `locks` from writers.
     keeping: BTreeMap<TransactionId, Kept>,
     /// Committed here as their home, and not yet finished by all these other shards.
-    decided: BTreeMap<TransactionId, Vec<u32>>,
+    decided: BTreeMap<TransactionId, Committed>,
     /// Finished or settled here, until their deadline.
     over: BTreeSet<TransactionId>,
     prepared_bytes: usize,
@@ -246,7 +266,12 @@ impl Transactions {
 
     /// Those that were committed here and are not finished everywhere, each with its other shards.
     pub fn decided(&self) -> impl Iterator<Item = (TransactionId, &[u32])> {
-        self.decided.iter().map(|(transaction, others)| (*transaction, &others[..]))
+        self.decided.iter().map(|(transaction, committed)| (*transaction, &committed.others[..]))
+    }
+
+    /// The decision to commit, if it was made here and some participant has not finished yet.
+    pub fn commit_of(&self, transaction: &TransactionId) -> Option<Decision> {
+        self.decided.get(transaction).map(|committed| Decision::Commit { version: committed.version })
     }
 
     /// Whether it was committed here, and is not finished everywhere.
@@ -368,45 +393,54 @@ impl Transactions {
     }
 
     /// Remembers that a transaction commits, for its other shards.
-    pub(super) fn decide(&mut self, transaction: TransactionId, others: &[u32]) {
+    pub(super) fn decide(&mut self, transaction: TransactionId, others: &[u32], version: u64) {
         if !others.is_empty() {
             self.decided_bytes += decided_bytes(others);
-            let before = self.decided.insert(transaction, others.to_vec());
+            let before = self.decided.insert(transaction, Committed { others: others.to_vec(), version });
             assert_eq!(before, None, "a transaction is decided once");
         }
     }
 
     /// All other shards have finished it.
     pub(super) fn forget(&mut self, transaction: &TransactionId) {
-        if let Some(others) = self.decided.remove(transaction) {
+        if let Some(Committed { others, .. }) = self.decided.remove(transaction) {
             self.decided_bytes -= decided_bytes(&others);
         }
     }
 
     /// Appends three lists, each behind its length (u32): what is prepared, as commands behind their lengths (u32);
-    /// what was decided, as id and other shards (a u16 and a u32 for each); what is over, as ids.
-    pub(super) fn encode(&self, out: &mut BytesMut) {
+    /// what was decided, as id and other shards (a u16 and a u32 for each), then the commit version (u64)
+    /// if those are included; what is over, as ids.
+    pub(super) fn encode(&self, out: &mut BytesMut, versions: CommitVersions) {
         out.put_u32_le(self.prepared.len() as u32);
         for command in self.prepared.values() {
             out.put_u32_le(command.encoded_bytes() as u32);
             out.put_slice(&command.encode());
         }
         out.put_u32_le(self.decided.len() as u32);
-        for (transaction, others) in &self.decided {
+        for (transaction, Committed { others, version }) in &self.decided {
             transaction.encode(out);
             out.put_u16_le(others.len() as u16);
             others.iter().for_each(|shard| out.put_u32_le(*shard));
+            match versions {
+                CommitVersions::Included => out.put_u64_le(*version),
+                CommitVersions::Omitted => assert_eq!(*version, 0, "a commit version starts the clock"),
+            }
         }
         out.put_u32_le(self.over.len() as u32);
         self.over.iter().for_each(|transaction| transaction.encode(out));
     }
 
-    pub(super) fn encoded_bytes(&self) -> usize {
-        3 * 4 + self.prepared_bytes + self.decided_bytes + self.over.len() * TRANSACTION_BYTES
+    pub(super) fn encoded_bytes(&self, versions: CommitVersions) -> usize {
+        let version_bytes = match versions {
+            CommitVersions::Included => self.decided.len() * size_of::<u64>(),
+            CommitVersions::Omitted => 0,
+        };
+        3 * 4 + self.prepared_bytes + self.decided_bytes + version_bytes + self.over.len() * TRANSACTION_BYTES
     }
 
     /// Reads what [`Transactions::encode`] wrote.
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, MachineError> {
+    pub(super) fn decode(bytes: &[u8], versions: CommitVersions) -> Result<Self, MachineError> {
         let payload = Bytes::copy_from_slice(bytes);
         let mut reader = Reader::new(&payload);
         let damaged = |_| MachineError("its transactions are damaged");
@@ -433,11 +467,15 @@ impl Transactions {
             let count = usize::from(reader.u16("number of shards").map_err(damaged)?);
             let others: Result<Vec<u32>, _> = (0..count).map(|_| reader.u32("shard")).collect();
             let others = others.map_err(damaged)?;
+            let version = match versions {
+                CommitVersions::Included => reader.u64("commit version").map_err(damaged)?,
+                CommitVersions::Omitted => 0,
+            };
             let is_known = transactions.is_decided(&transaction);
             if is_known || others.is_empty() || count > SHARDS_MAX || !transactions.can_decide(&others) {
                 return Err(MachineError("a decision is impossible"));
             }
-            transactions.decide(transaction, &others);
+            transactions.decide(transaction, &others, version);
         }
         for _ in 0..reader.u32("number").map_err(damaged)? {
             transactions.over.insert(TransactionId::decode(&mut reader).map_err(damaged)?);

@@ -1,16 +1,20 @@
 //! Changes that an admin or a node asks for, and the commands that make them.
 
+use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change as Wire;
 use krita_proto::v1::cluster_trial::Change as Trial;
 use krita_raft::ReplicaId;
 
 use crate::base::failure::Failure;
+use crate::machine::versions::CLOCK_MAX;
+use crate::meta::access::TokenTerms;
 use crate::meta::change_access::AccessChange;
-use crate::meta::wire::{join_from_wire, node_from_wire};
+use crate::meta::command::BACKUP_TIME_SINCE;
+use crate::meta::wire::{join_from_wire, node_from_wire, terms_from_wire};
 use crate::meta::{
     Command, Enters, JobNumber, Join, META_SHARD, MemberState, MetaState, NodeDescription, NodeNumber,
-    Reason, Setting, Shard, ShardNumber, StartChange,
+    Reason, Setting, Shard, ShardNumber, StartChange, Version,
 };
 
 /// A checked change.
@@ -46,6 +50,12 @@ pub(crate) enum MetaChange {
     Join(Join),
     /// Who may do what is another.
     Access(AccessChange),
+    /// Creates a token as a backup has it.
+    RestoreToken(String, TokenTerms),
+    /// Makes every later version of a key greater than this. It changes the data shards, not shard 0.
+    AdvanceVersions(u64),
+    /// A backup has completed.
+    RecordBackup,
 }
 
 impl MetaChange {
@@ -92,6 +102,17 @@ impl MetaChange {
             Wire::RotateToken(rotation) => AccessChange::rotate(rotation).map(Self::Access),
             Wire::RevokeToken(name) => Ok(Self::Access(AccessChange::RevokeToken(name))),
             Wire::TokenUsed(name) => Ok(Self::Access(AccessChange::Used(name))),
+            Wire::RestoreToken(token) => {
+                let name = token.name.clone();
+                let invalid = |error| Failure::invalid(format!("cannot restore token {name:?}: {error}"));
+                let terms = terms_from_wire(token).map_err(invalid)?;
+                Ok(Self::RestoreToken(name, terms))
+            }
+            Wire::AdvanceVersions(floor @ 1..=CLOCK_MAX) => Ok(Self::AdvanceVersions(floor)),
+            Wire::AdvanceVersions(_) => {
+                Err(Failure::invalid(format!("the version to advance to must be between 1 and {CLOCK_MAX}")))
+            }
+            Wire::RecordBackup(_) => Ok(Self::RecordBackup),
         }
     }
 
@@ -106,6 +127,9 @@ impl MetaChange {
             | Self::Trial(..)
             | Self::Cancel(_)
             | Self::Lead(..)
+            | Self::RestoreToken(..)
+            | Self::AdvanceVersions(_)
+            | Self::RecordBackup
             | Self::Rebalance { .. } => false,
         }
     }
@@ -119,6 +143,25 @@ impl MetaChange {
                 value: *value,
                 expected: state.settings().version(*setting),
             })),
+            Self::RestoreToken(name, terms) => match state.token(name) {
+                None => Ok(Some(Command::PutToken {
+                    name: name.clone(),
+                    expected: Version(0),
+                    terms: terms.clone(),
+                })),
+                // The response to an earlier attempt was lost.
+                Some(token) if token.terms == *terms => Ok(None),
+                Some(_) => {
+                    let message = format!("cannot restore token {name:?}: another token has this name");
+                    Err(Failure::new(ErrorCode::ConditionFailed, message))
+                }
+            },
+            Self::AdvanceVersions(_) => Ok(None),
+            // During an upgrade the backup is complete all the same, and the response says that nothing changed.
+            Self::RecordBackup => {
+                Ok((state.feature().0 >= BACKUP_TIME_SINCE)
+                    .then_some(Command::RecordBackup { at_ms: now_ms }))
+            }
             Self::Move { shard, from, to } => move_command(state, *shard, *from, *to),
             Self::Member(number, to) | Self::Trial(number, to) => {
                 let member = state.member(*number).ok_or_else(|| no_member(number))?;

@@ -157,7 +157,15 @@ pub enum Command {
         /// When, in log time.
         at_ms: u64,
     },
+    /// A backup has completed.
+    RecordBackup {
+        /// When, in log time.
+        at_ms: u64,
+    },
 }
+
+/// The feature version at which all members know [`Command::RecordBackup`].
+pub(crate) const BACKUP_TIME_SINCE: u32 = 10;
 
 /// What a node that wants to join says.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -226,6 +234,7 @@ impl Command {
             | Self::PutToken { .. }
             | Self::DeleteToken { .. } => 2,
             Self::UseToken { .. } => 4,
+            Self::RecordBackup { .. } => BACKUP_TIME_SINCE,
         }
     }
 }

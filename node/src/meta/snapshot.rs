@@ -90,6 +90,7 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         feature_version: state.feature_version.0,
         nodes_numbered: state.nodes_numbered,
         jobs_numbered: state.jobs_numbered,
+        last_backup_ms: state.last_backup_ms,
         epoch: state.map.epoch,
         members: state.members.values().map(member_to_wire).collect(),
         tombstones: state.tombstones.values().map(tombstone_to_wire).collect(),
@@ -172,6 +173,7 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
         jobs: m.jobs.into_iter().map(job_from_wire).collect::<Result<_, _>>()?,
         roles,
         tokens,
+        last_backup_ms: m.last_backup_ms,
     })
 }
 

@@ -45,6 +45,8 @@ pub struct MetaState {
     pub(crate) roles: BTreeMap<String, AccessRole>,
     /// Refer to roles that exist.
     pub(crate) tokens: BTreeMap<String, Token>,
+    /// When the last backup completed, in log time; 0 = none has been recorded.
+    pub(crate) last_backup_ms: u64,
 }
 
 impl MetaState {
@@ -84,6 +86,7 @@ impl MetaState {
             jobs: BTreeMap::new(),
             roles: BTreeMap::new(),
             tokens: BTreeMap::new(),
+            last_backup_ms: 0,
         }
     }
 
@@ -146,6 +149,10 @@ impl MetaState {
             Command::PutToken { name, expected, terms } => self.put_token(at, name, *expected, terms),
             Command::DeleteToken { name, expected } => self.delete_token(name, *expected),
             Command::UseToken { name, expected, at_ms } => self.use_token(at, name, *expected, *at_ms),
+            Command::RecordBackup { at_ms } => {
+                self.last_backup_ms = *at_ms;
+                Ok(Effect::Changed)
+            }
         }
     }
 

@@ -160,6 +160,7 @@ fn to_wire(command: &Command) -> Wire {
         Command::DeleteToken { name, expected } => {
             Wire::DeleteToken(v1::MetaDeleteToken { name, expected: expected.0 })
         }
+        Command::RecordBackup { at_ms } => Wire::RecordBackup(v1::MetaRecordBackup { at_ms }),
         Command::UseToken { name, expected, at_ms } => {
             Wire::UseToken(v1::MetaUseToken { name, expected: expected.0, at_ms })
         }
@@ -241,6 +242,7 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
             })?,
         },
         Wire::DeleteToken(m) => Command::DeleteToken { name: m.name, expected: version(m.expected) },
+        Wire::RecordBackup(m) => Command::RecordBackup { at_ms: m.at_ms },
         Wire::UseToken(m) => {
             Command::UseToken { name: m.name, expected: version(m.expected), at_ms: m.at_ms }
         }

@@ -120,6 +120,7 @@ metrics! {
     ProcessStart, Gauge, "process_start_time_seconds", [], "When this node started, in seconds since 1970.";
     ClockOffset, Gauge, "krita_clock_offset_seconds", [], "By how much this node's wall clock is ahead of those of most nodes.";
     CertificateExpiry, Gauge, "krita_certificate_expiry_timestamp_seconds", [], "When this node's certificate runs out, in seconds since 1970.";
+    LastBackup, Gauge, "krita_last_backup_timestamp_seconds", [], "Unix time at which the last backup of the cluster completed; 0 if none has.";
     ShardLeader, Gauge, "krita_shard_leader", ["shard"], "1 where this node leads the shard; only with detail=shards.";
     ShardTerm, Gauge, "krita_shard_term", ["shard"], "The shard's term here; only with detail=shards.";
     ShardCommit, Gauge, "krita_shard_commit_index", ["shard"], "The shard's commit index here; only with detail=shards.";

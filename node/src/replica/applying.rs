@@ -183,7 +183,8 @@ impl<R: Runtime> Replica<R> {
                     }
                     change
                 });
-                self.store.apply(shard, index, changes);
+                self.store.apply_at(shard, index, krita_engine::Index(applied.version), changes);
+                self.source.machine_version.set(machine.version());
                 Some(Answer::Write(applied.outcome))
             }
             (EntryKind::Command, ShardMachine::Meta(machine)) => {

@@ -303,7 +303,7 @@ impl<R: Runtime> Replica<R> {
             true => command.with_request_digest(request.digest),
             false => command,
         });
-        let command = match command.and_then(WriteCommand::for_one_entry) {
+        let command = match command.and_then(|command| command.at_feature(stamp.feature).for_one_entry()) {
             Ok(command) => command,
             Err(error) => {
                 waiter.fail(Failure::invalid(error.to_string()));
@@ -565,6 +565,7 @@ impl<R: Runtime> Replica<R> {
         }
         self.proposals
             .give_up("a snapshot took the place of the entries that would tell the write's outcome");
+        self.source.machine_version.set(machine.version());
         self.machine = machine;
         self.applied = meta.position.index;
         self.applied_term = meta.position.term;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_engine::{Index, PinnedView, ReadError, Slot};
+use krita_engine::{Index, ReadError, Slot};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PAGE_BYTES_MAX, RangeDigest};
 use krita_proto::v1;
@@ -22,7 +22,7 @@ use crate::base::failure::Failure;
 use crate::machine::command::step::KeyRange;
 use crate::replica::request::Scan;
 use crate::replica::responder::Responder;
-use crate::replica::source::Source;
+use crate::replica::source::{ShardView, Source};
 use crate::replica::views::ViewKind;
 
 /// Attempts to read a value that compaction moves meanwhile.
@@ -364,7 +364,7 @@ async fn share_of_page<R: Runtime>(source: &Rc<Source<R>>, scan: &Scan) -> Resul
 /// A page of what is held for a scan. `None`: it cannot be read, and is let go.
 async fn held_page<R: Runtime>(
     source: &Rc<Source<R>>,
-    held: &PinnedView<R>,
+    held: &ShardView<R>,
     scan: &Scan,
 ) -> Option<v1::ScanReply> {
     let page = page_of(source, held, scan).await.ok();
@@ -384,7 +384,7 @@ async fn read_page<R: Runtime>(
     let as_of = AsOf::now(source);
     // In this moment no transaction keeps what is read. A later one might show a write, and not a transaction before
     // it.
-    let view = source.store.pinned(source.shard);
+    let view = source.pinned();
     let _share = share_of_page(source, scan).await?;
     let wanted = if confirmed.is_stale() { ViewKind::Any } else { ViewKind::Confirmed };
     if let Some(held) = source.views.find(source.shard.0, scan, wanted, source.runtime.now())
@@ -430,11 +430,11 @@ impl PageError {
 /// [`PAGE_TIME_MAX`], but not without an item.
 async fn page_of<R: Runtime>(
     source: &Rc<Source<R>>,
-    view: &PinnedView<R>,
+    view: &ShardView<R>,
     scan: &Scan,
 ) -> Result<v1::ScanReply, PageError> {
     let end = (!scan.end.is_empty()).then_some(&scan.end[..]);
-    let slots = view.scan(&scan.start, end, scan.items_max).await.map_err(PageError::Index)?;
+    let slots = view.keys.scan(&scan.start, end, scan.items_max).await.map_err(PageError::Index)?;
     let mut more = slots.len() == scan.items_max;
     let mut items = Vec::with_capacity(slots.len());
     let mut bytes = 0;
@@ -462,9 +462,10 @@ async fn page_of<R: Runtime>(
             .map_err(PageError::Value)?,
         };
         bytes += key.len() + value.len();
-        items.push(v1::ScanItem { key, value, version: slot.version.0, omitted });
+        let checksum = omitted.then_some(slot.checksum);
+        items.push(v1::ScanItem { key, value, version: slot.version.0, omitted, checksum });
     }
-    let applied_index = view.applied().0;
+    let applied_index = view.version;
     Ok(v1::ScanReply { items, more, served_by: None, applied_index, held: false, stale: false })
 }
 

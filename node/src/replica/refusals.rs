@@ -54,7 +54,7 @@ impl<R: Runtime> Replica<R> {
             Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => {
                 Failure::overloaded("other transactions want the same keys; nothing was applied")
             }
-            Outcome::Prepared | Outcome::Finished | Outcome::Settled { .. } => {
+            Outcome::Prepared { .. } | Outcome::Finished | Outcome::Settled(_) => {
                 Failure::new(ErrorCode::Internal, "the outcome of something else")
             }
         };

@@ -56,9 +56,7 @@ pub(crate) enum ShardOperation {
     Recover(Box<Recovery>),
     /// Read the cluster's own state.
     MetaRead {
-        without_shards: bool,
-        /// Set if not all roles and tokens are to be told.
-        access_view: Option<Box<v1::AccessView>>,
+        read: Box<v1::ClusterRead>,
     },
     /// Change the cluster's own state.
     MetaChange(Box<MetaChange>),
@@ -527,9 +525,8 @@ fn decode_order(body: &Bytes, shard_count: u32) -> Decoded {
 
 fn decode_meta_read(body: &Bytes) -> Decoded {
     let read = v1::ClusterRead::decode(body.clone()).map_err(malformed)?;
-    let v1::ClusterRead { without_shards, access_view, .. } = read;
-    let operation = ShardOperation::MetaRead { without_shards, access_view: access_view.map(Box::new) };
-    Ok(Checked::new(META_SHARD.0, operation, read.timeout_ms))
+    let timeout_ms = read.timeout_ms;
+    Ok(Checked::new(META_SHARD.0, ShardOperation::MetaRead { read: Box::new(read) }, timeout_ms))
 }
 
 fn decode_meta_change(body: &Bytes) -> Decoded {

@@ -71,6 +71,14 @@ impl ShardMachine {
         }
     }
 
+    /// The version of the last command applied to a data shard; 0 for shard 0.
+    pub(crate) fn version(&self) -> u64 {
+        match self {
+            Self::Keys(machine) => machine.version(),
+            Self::Meta(_) => 0,
+        }
+    }
+
     /// The outcome that a write had when it was applied, if that is still remembered.
     pub(crate) fn remembered(&self, request: RequestId, digest: u32) -> Option<Outcome> {
         match self {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_engine::{Corruption, Index, ReadError, ShardId, Slot, Store, value_checksum};
+use krita_engine::{Corruption, Index, PinnedView, ReadError, ShardId, Slot, Store, value_checksum};
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -56,9 +56,30 @@ pub(crate) struct Source<R: Runtime> {
     pub(crate) views: Rc<Views<R>>,
     /// Limits the memory of values that are read for answers, over all replicas of this core.
     pub(crate) reading: Rc<Budget>,
+    /// The version of the last command that the shard's state machine has applied to `store`.
+    pub(crate) machine_version: Cell<u64>,
+}
+
+/// A pinned view of a shard, with the shard's version at that point.
+pub(crate) struct ShardView<R: Runtime> {
+    pub(crate) keys: PinnedView<R>,
+    /// See [`Source::version_at`].
+    pub(crate) version: u64,
 }
 
 impl<R: Runtime> Source<R> {
+    /// The shard's version, if it is applied through `applied`: no key has a higher one, and it grows with every
+    /// change. The protocol calls it `applied_index`, which it equals until the version clock starts.
+    pub(crate) fn version_at(&self, applied: u64) -> u64 {
+        self.machine_version.get().max(applied)
+    }
+
+    /// Pins the shard as it is now.
+    pub(crate) fn pinned(&self) -> Result<ShardView<R>, ReadError> {
+        let keys = self.store.pinned(self.shard)?;
+        Ok(ShardView { version: self.version_at(keys.applied().0), keys })
+    }
+
     /// Reads the value of a slot. A damaged one is fetched from a peer, and repaired here in the background.
     pub(crate) async fn value(self: &Rc<Self>, key: &[u8], slot: &Slot) -> Result<Bytes, ReadError> {
         let error = match self.store.value(self.shard, key, slot).await {

@@ -10,7 +10,7 @@ use krita_proto::v1;
 use prost::Message as _;
 
 use crate::base::failure::Failure;
-use crate::machine::command::step::{KeyRange, TransactionId};
+use crate::machine::command::step::{Decision, KeyRange, TransactionId};
 use crate::replica::request::{
     Action, Checked, ClientRequest, Decoded, KeyOperation, OPERATION_OVERHEAD_BYTES, ShardOperation,
     batch_operation, check_distinct, check_range, check_shard, malformed,
@@ -58,9 +58,9 @@ pub(crate) enum Asked {
     },
     /// Let nobody write to the shard meanwhile.
     Freeze,
-    Finish {
-        commits: bool,
-    },
+    Finish(Decision),
+    /// Makes every later version greater than this one. There is no transaction.
+    AdvanceClock(u64),
     /// The home: how was it decided?
     Settle {
         /// If it was not, it never will be.
@@ -132,7 +132,9 @@ pub(super) fn decode_step(body: &Bytes, shard_count: u32) -> Decoded {
             operations: operations_of(prepare.operations)?,
             ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
         },
-        Step::Commit(commits) => Asked::Finish { commits },
+        Step::Commit(true) => Asked::Finish(Decision::Commit { version: message.commit_version }),
+        Step::Commit(false) => Asked::Finish(Decision::Abort),
+        Step::AdvanceClock(version) => Asked::AdvanceClock(version),
         Step::Settle(gives_up) => Asked::Settle { gives_up },
         Step::Freeze(_) => Asked::Freeze,
     };

@@ -1,6 +1,6 @@
 //! Views of shards for scans: all pages that a scan reads of one shard come from one moment.
 //!
-//! A view takes memory and disk space while it is held (see [`PinnedView`]), so their number, age, idle time and
+//! A view takes memory and disk space while it is held (see [`ShardView`]), so their number, age, idle time and
 //! memory are limited. When the log needs space, old views are dropped at once: compaction never waits longer than
 //! [`AGE_MAX_SHORT`]. That is always safe: the scan goes on from a later state, and says so.
 
@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_engine::{KeptMemory, PinnedView, Store};
+use krita_engine::{KeptMemory, Store};
 use krita_runtime::{Instant, Runtime};
 
 use crate::replica::request::{RESUMED, Scan};
-use crate::replica::source::Source;
+use crate::replica::source::{ShardView, Source};
 
 /// Most views of one core.
 const VIEWS_MAX: usize = 4096;
@@ -55,7 +55,7 @@ struct Part {
 }
 
 struct Held<R: Runtime> {
-    view: Rc<PinnedView<R>>,
+    view: Rc<ShardView<R>>,
     store: Store<R>,
     /// A quorum confirmed it when it was made.
     is_confirmed: bool,
@@ -92,7 +92,7 @@ impl<R: Runtime> Views<R> {
             let is_the_same = match scan.applied_index {
                 0 => true,
                 RESUMED => !held.is_of_earlier_leader,
-                index => held.view.applied().0 == index,
+                version => held.view.version == version,
             };
             is_the_same && (held.is_confirmed || wanted == ViewKind::Any)
         })
@@ -105,7 +105,7 @@ impl<R: Runtime> Views<R> {
         scan: &Scan,
         wanted: ViewKind,
         now: Instant,
-    ) -> Option<Rc<PinnedView<R>>> {
+    ) -> Option<Rc<ShardView<R>>> {
         if !self.has(shard, scan, wanted) {
             return None;
         }
@@ -132,13 +132,13 @@ impl<R: Runtime> Views<R> {
     }
 
     /// Holds a view for the scan's next page, if there is room.
-    pub(crate) fn hold(&self, source: &Source<R>, scan: &Scan, view: Rc<PinnedView<R>>, is_confirmed: bool) {
+    pub(crate) fn hold(&self, source: &Source<R>, scan: &Scan, view: Rc<ShardView<R>>, is_confirmed: bool) {
         let now = source.runtime.now();
         let part = Part { shard: source.shard.0, scan_id: scan.scan_id };
         let mut held = self.held.borrow_mut();
         if held
             .get(&part)
-            .is_some_and(|other| !other.is_of_earlier_leader && other.view.applied() > view.applied())
+            .is_some_and(|other| !other.is_of_earlier_leader && other.view.version > view.version)
         {
             // An attempt that took long, and was made again meanwhile.
             return;
@@ -188,7 +188,7 @@ impl<R: Runtime> Views<R> {
         });
         // Views that began between two flushes of a shard keep the same memory.
         let mut kept: BTreeMap<KeptMemory, (usize, usize)> = BTreeMap::new();
-        for view in held.values().map(|held| &held.view).filter(|view| view.bytes_held() > 0) {
+        for view in held.values().map(|held| &held.view.keys).filter(|view| view.bytes_held() > 0) {
             let (views, bytes) = kept.entry(view.kept_memory()).or_default();
             (*views, *bytes) = (*views + 1, view.bytes_held().max(*bytes));
         }
@@ -200,7 +200,7 @@ impl<R: Runtime> Views<R> {
             held.iter().map(|(part, held)| (held.taken_at, *part)).collect();
         oldest.sort_unstable();
         for (_, part) in oldest {
-            let Some(memory) = held.get(&part).map(|held| held.view.kept_memory()) else { continue };
+            let Some(memory) = held.get(&part).map(|held| held.view.keys.kept_memory()) else { continue };
             let Some((views, freed)) = kept.get_mut(&memory) else { continue };
             held.remove(&part);
             *views -= 1;

@@ -24,7 +24,7 @@ use crate::core::Core;
 use crate::core::callers::Caller;
 use crate::machine::Outcome;
 use crate::machine::command::FREEZING_SINCE;
-use crate::machine::command::step::{Step, TransactionId};
+use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::replica::request::ClientRequest;
 use crate::replica::responder::Responder;
 use crate::replica::views;
@@ -38,6 +38,10 @@ const PAUSE_PER_ATTEMPT: u32 = 4;
 
 /// How long the shards may take to freeze, or to be held: writers wait for that.
 const STEP_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The same after an attempt has timed out. Freezing a shard on another node takes two round trips, so this suffices
+/// for round trips of more than half a second.
+const STEP_TIMEOUT_SLOW: Duration = Duration::from_millis(1_500);
 
 /// The shard that is frozen before the others: so moments begin one after the other, however many want one.
 pub(super) const FROZEN_FIRST: u32 = 1;
@@ -57,14 +61,22 @@ impl<R: Runtime> Core<R> {
             return responder.fail(&Failure::not_ready(message));
         }
         let mut times = Times::new(self.clock_ms());
+        let mut step_timeout = STEP_TIMEOUT;
         loop {
             let began = self.runtime.now();
-            let failure = match self.try_moment(shard, times, deadline).await {
+            let id = self.new_transaction(shard, times);
+            self.driving.freezes.begin_coordinating(id);
+            let attempt = self.try_moment(id, step_timeout, deadline).await;
+            self.driving.freezes.end_coordinating(&id);
+            let failure = match attempt {
                 Ok(reply) => return responder.message(&reply),
                 Err(failure) => failure,
             };
             times.learn(&failure);
             let now = self.runtime.now();
+            if now.since(began) >= STEP_TIMEOUT {
+                step_timeout = STEP_TIMEOUT_SLOW;
+            }
             let pause = (PAUSE_PER_ATTEMPT * now.since(began)).max(PAUSE_MIN);
             // Of those that wait for their turn, one comes back first.
             let pause = pause.mul_f64(0.5 + (self.runtime.random_u64() % 1024) as f64 / 2048.0);
@@ -77,28 +89,27 @@ impl<R: Runtime> Core<R> {
 
     async fn try_moment(
         self: &Rc<Self>,
-        shard: u32,
-        times: Times,
+        id: TransactionId,
+        step_timeout: Duration,
         deadline: Instant,
     ) -> Result<v1::MomentReply, Failure> {
         let held_until = self.runtime.now() + MOMENT_MAX;
-        let known = self.look_at(shard, |replica| (replica.shard_count, replica.served_by));
+        let known = self.look_at(id.home, |replica| (replica.shard_count, replica.served_by));
         let (shard_count, served_by) = known.ok_or_else(left)?;
-        let id = self.new_transaction(shard, times);
-        if let Err(failure) = self.freeze_each(&id, [FROZEN_FIRST]).await {
+        if let Err(failure) = self.freeze_each(&id, [FROZEN_FIRST], step_timeout).await {
             // The other shards have not heard of it, and one where it is not its turn has frozen nothing.
             if failure.code != ErrorCode::Overloaded {
-                self.tell_others(id, vec![FROZEN_FIRST], false);
+                self.tell_others(id, vec![FROZEN_FIRST], Decision::Abort);
             }
             return Err(failure);
         }
         let others = (1..=shard_count).filter(|shard| *shard != FROZEN_FIRST);
         let scan_id = self.runtime.random_u64().max(1);
-        let held = match self.freeze_each(&id, others).await {
-            Ok(()) => self.hold_all(&id, scan_id, shard_count, deadline.min(held_until)).await,
+        let held = match self.freeze_each(&id, others, step_timeout).await {
+            Ok(()) => self.hold_all(&id, scan_id, shard_count, step_timeout, deadline.min(held_until)).await,
             Err(failure) => Err(failure),
         };
-        self.tell_others(id, (1..=shard_count).collect(), false);
+        self.tell_others(id, (1..=shard_count).collect(), Decision::Abort);
         match held {
             Ok((applied_index, held_by)) => {
                 let life_ms = u32::try_from(views::AGE_MAX.as_millis()).unwrap_or(u32::MAX);
@@ -115,11 +126,12 @@ impl<R: Runtime> Core<R> {
         self: &Rc<Self>,
         id: &TransactionId,
         shards: impl IntoIterator<Item = u32>,
+        step_timeout: Duration,
     ) -> Result<(), Failure> {
         let step = v1::transaction_step::Step::Freeze(true);
         let asked = shards
             .into_iter()
-            .map(|shard| self.ask_step(step_message(shard, id, step.clone(), STEP_TIMEOUT)));
+            .map(|shard| self.ask_step(step_message(shard, id, step.clone(), step_timeout)));
         let (mut frozen, mut told_ms) = (Ok(()), 0);
         for answer in join_all(asked).await {
             match answer {
@@ -142,9 +154,10 @@ impl<R: Runtime> Core<R> {
         id: &TransactionId,
         scan_id: u64,
         shard_count: u32,
+        step_timeout: Duration,
         deadline: Instant,
     ) -> Result<(Vec<u64>, Vec<u32>), Failure> {
-        let timeout_ms = u32::try_from(STEP_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
+        let timeout_ms = u32::try_from(step_timeout.as_millis()).unwrap_or(u32::MAX);
         let asked = (1..=shard_count).map(|shard| {
             let first_page = v1::Scan {
                 shard,
@@ -170,7 +183,7 @@ impl<R: Runtime> Core<R> {
         if self.runtime.now() >= deadline {
             return Err(Failure::overloaded("holding all shards took too long"));
         }
-        let step = Step::Decide { transaction: *id, others: Vec::new() };
+        let step = Step::Decide { transaction: *id, others: Vec::new(), above: 0 };
         match self.propose_step(id.home, ClientRequest::default(), Vec::new(), step, deadline).await {
             Ok(Outcome::Applied(_)) => Ok(held),
             Ok(_) => Err(Failure::overloaded("holding all shards took too long")),

@@ -15,12 +15,13 @@ use crate::base::failure::Failure;
 use crate::core::Core;
 use crate::core::turns::Turn;
 use crate::machine::Outcome;
-use crate::machine::command::step::{KeyRange, SHARDS_MAX, Step, TransactionId};
+use crate::machine::command::step::{Decision, KeyRange, SHARDS_MAX, Step, TransactionId};
 use crate::replica::blocked::Blocked;
 use crate::replica::command_operation;
 use crate::replica::reads::{AsOf, content_of};
 use crate::replica::request::{Action, KeyOperation};
 use crate::replica::transaction::{ScannedRange, Transaction};
+use crate::requests::steps::reply;
 use crate::requests::transactions::{Attempt, Part, Prepared, too_many_shards};
 
 /// How long one shard waits for other transactions to end.
@@ -78,37 +79,37 @@ impl<R: Runtime> Core<R> {
         let home = parts.remove(&shard).unwrap_or_default();
         let others = || parts.keys().copied();
         let all = || others().chain([shard]).collect();
-        match prepared {
-            Prepared::All => {}
+        let above = match prepared {
+            Prepared::All { above } => above,
             Prepared::Refused { place, current_version } => {
-                self.tell_others(id, all(), false);
+                self.tell_others(id, all(), Decision::Abort);
                 return self.refused(shard, request, &home, (place, current_version), deadline).await;
             }
             Prepared::Not(attempt) => {
-                self.tell_others(id, all(), false);
+                self.tell_others(id, all(), Decision::Abort);
                 return attempt;
             }
-        }
+        };
         // Its conditions hold, since its keys are kept.
         let operations = home
             .iter()
             .filter(|(_, operation)| is_change(operation))
             .map(|(_, operation)| command_operation(KeyOperation { condition: None, ..operation.clone() }));
-        let step = Step::Decide { transaction: id, others: changed.clone() };
+        let step = Step::Decide { transaction: id, others: changed, above };
         match self.propose_step(shard, request, operations.flatten().collect(), step, deadline).await {
             Ok(outcome) => {
                 // If not, an earlier copy of the request was applied, or none, and this shard has yet to free its part.
-                let is_committed = !changed.is_empty() && self.is_decided(shard, &id);
+                let decision = self.commit_of(shard, &id).unwrap_or(Decision::Abort);
                 match self.keeps_ranges(shard, &id) {
-                    true => self.tell_others(id, all(), false),
-                    false => self.tell_others(id, others().collect(), is_committed),
+                    true => self.tell_others(id, all(), Decision::Abort),
+                    false => self.tell_others(id, others().collect(), decision),
                 }
                 self.ended(shard, &home, &outcome)
             }
             // Whoever leads the shard next may still decide: the others will ask.
             Err(failure) if failure.code == ErrorCode::UnknownOutcome => Attempt::Failed(failure),
             Err(failure) => {
-                self.tell_others(id, all(), false);
+                self.tell_others(id, all(), Decision::Abort);
                 Attempt::Failed(failure)
             }
         }
@@ -126,17 +127,17 @@ impl<R: Runtime> Core<R> {
         operations: Vec<KeyOperation>,
         scanned: &[ScannedRange],
         deadline: Instant,
-    ) -> Result<(TransactionState, Vec<v1::RangeContent>), Failure> {
+    ) -> Result<v1::TransactionStepReply, Failure> {
         let ranges: Vec<KeyRange> = scanned.iter().map(|scanned| scanned.range.clone()).collect();
         let step = Step::PrepareRanges { transaction, ranges };
         let until = deadline.min(self.runtime.now() + WAIT_MAX);
-        loop {
+        let version = loop {
             match self.propose_preparing(shard, step.clone(), operations.clone(), deadline).await? {
-                Outcome::Prepared => break,
+                Outcome::Prepared { version } => break version,
                 Outcome::Locked(_) if self.outlast_rivals(shard, &step, &operations, until).await => {}
-                refused => return Ok((self.not_prepared(shard, &transaction, &refused)?, Vec::new())),
+                refused => return self.not_prepared(shard, &transaction, &refused),
             }
-        }
+        };
         // From here on nobody changes them but this transaction's end.
         let source = self.look_at(shard, |replica| replica.source.clone());
         let source = source.ok_or_else(|| Failure::unavailable("the shard has left this core"))?;
@@ -146,7 +147,7 @@ impl<R: Runtime> Core<R> {
             let found = content_of(&source, as_of, range, seen.keys).await?;
             contents.push(v1::RangeContent { keys: found.keys, digest: found.digest });
         }
-        Ok((TransactionState::Prepared, contents))
+        Ok(v1::TransactionStepReply { ranges: contents, ..reply(TransactionState::Prepared, version) })
     }
 }
 

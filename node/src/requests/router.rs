@@ -161,8 +161,8 @@ impl<R: Runtime> Core<R> {
                 let carry_out = core.carry_out(shard, order, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "order", carry_out);
             }
-            ShardOperation::MetaRead { without_shards, access_view } => {
-                let read = core.read_meta(without_shards, access_view, deadline, responder);
+            ShardOperation::MetaRead { read } => {
+                let read = core.read_meta(read, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "meta-read", read);
             }
             ShardOperation::MetaChange(change) => {

@@ -15,7 +15,7 @@ use crate::base::failure::Failure;
 use crate::core::Core;
 use crate::machine::Outcome;
 use crate::machine::command;
-use crate::machine::command::step::{SHARDS_MAX, Step, TransactionId};
+use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
 use crate::machine::transactions::Transactions;
 use crate::replica::request::{Action, ClientRequest, Condition, KeyOperation, ShardRequest, Write};
 use crate::replica::responder::Responder;
@@ -77,34 +77,32 @@ impl<R: Runtime> Core<R> {
         responder: Responder,
     ) {
         let transaction = request.transaction;
-        let mut found = Vec::new();
-        let state = match request.asked {
+        let reply = match request.asked {
             Asked::Prepare { .. } | Asked::Freeze if !self.has_room_for(shard, &transaction) => {
-                Ok(TransactionState::Conflict)
+                Ok(conflict())
             }
             // It tries again in a moment.
-            Asked::Prepare { operations, .. } if self.is_scan_next(shard, &operations) => {
-                Ok(TransactionState::Conflict)
-            }
+            Asked::Prepare { operations, .. } if self.is_scan_next(shard, &operations) => Ok(conflict()),
             Asked::Prepare { operations, ranges } if ranges.is_empty() => {
                 let step = Step::Prepare(transaction);
                 self.prepare(shard, transaction, step, operations, deadline).await
             }
             Asked::Prepare { operations, ranges } => {
-                let prepared = self.prepare_ranges(shard, transaction, operations, &ranges, deadline).await;
-                prepared.map(|(state, contents)| {
-                    found = contents;
-                    state
-                })
+                self.prepare_ranges(shard, transaction, operations, &ranges, deadline).await
             }
             Asked::Freeze => self.freeze(shard, transaction, deadline).await,
-            Asked::Finish { commits } => self.finish_here(shard, transaction, commits, deadline).await,
-            Asked::Settle { gives_up } => self.settle(shard, transaction, gives_up, deadline).await,
-        };
-        match state {
-            Ok(state) => {
-                responder.message(&v1::TransactionStepReply { state: state as i32, ranges: found });
+            Asked::Finish(decision) => {
+                self.finish_here(shard, transaction, decision, deadline).await.map(|()| finished())
             }
+            Asked::Settle { gives_up } => self.settle(shard, transaction, gives_up, deadline).await,
+            Asked::AdvanceClock(version) => {
+                let step = Step::AdvanceClock(version);
+                let proposed = self.propose_step(shard, ClientRequest::default(), Vec::new(), step, deadline);
+                proposed.await.map(|_| finished())
+            }
+        };
+        match reply {
+            Ok(reply) => responder.message(&reply),
             Err(failure) => responder.fail(&failure),
         }
     }
@@ -115,12 +113,12 @@ impl<R: Runtime> Core<R> {
         shard: u32,
         transaction: TransactionId,
         deadline: Instant,
-    ) -> Result<TransactionState, Failure> {
+    ) -> Result<v1::TransactionStepReply, Failure> {
         if shard == FROZEN_FIRST {
             let is_frozen =
                 self.look_at_transactions(shard, |known| known.is_frozen_by_another(&transaction));
             if is_frozen == Some(true) || !self.driving.freezes.begin(transaction, self.runtime.now()) {
-                return Ok(TransactionState::Conflict);
+                return Ok(conflict());
             }
         }
         self.prepare(shard, transaction, Step::Freeze(transaction), Vec::new(), deadline).await
@@ -133,9 +131,9 @@ impl<R: Runtime> Core<R> {
         step: Step,
         operations: Vec<KeyOperation>,
         deadline: Instant,
-    ) -> Result<TransactionState, Failure> {
+    ) -> Result<v1::TransactionStepReply, Failure> {
         match self.propose_preparing(shard, step, operations, deadline).await? {
-            Outcome::Prepared => Ok(TransactionState::Prepared),
+            Outcome::Prepared { version } => Ok(reply(TransactionState::Prepared, version)),
             Outcome::Locked(holder) => {
                 // The older one goes first, so that nobody has to try for ever. A frozen shard is free in a moment.
                 let is_frozen =
@@ -143,7 +141,7 @@ impl<R: Runtime> Core<R> {
                 if transaction.is_older_than(&holder) && is_frozen != Some(true) {
                     self.begin_settling(shard, holder, true);
                 }
-                Ok(TransactionState::Conflict)
+                Ok(conflict())
             }
             refused => self.not_prepared(shard, &transaction, &refused),
         }
@@ -170,7 +168,7 @@ impl<R: Runtime> Core<R> {
         shard: u32,
         transaction: &TransactionId,
         refused: &Outcome,
-    ) -> Result<TransactionState, Failure> {
+    ) -> Result<v1::TransactionStepReply, Failure> {
         let failure = self.look_at(shard, |replica| replica.refusal_of(refused));
         let failure = failure.unwrap_or_else(|| Failure::unavailable("the shard has left this core"));
         match refused {
@@ -179,7 +177,7 @@ impl<R: Runtime> Core<R> {
                 let message = "the time of its log is past the transaction's deadline".to_owned();
                 Err(Failure { message, ..failure })
             }
-            Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => Ok(TransactionState::Conflict),
+            Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => Ok(conflict()),
             _ => Err(failure),
         }
     }
@@ -189,28 +187,28 @@ impl<R: Runtime> Core<R> {
         self: &Rc<Self>,
         shard: u32,
         transaction: TransactionId,
-        commits: bool,
+        decision: Decision,
         deadline: Instant,
-    ) -> Result<TransactionState, Failure> {
+    ) -> Result<(), Failure> {
         // A new leader may still have to apply what its predecessor prepared.
         self.barrier(shard, deadline).await?;
         let prepared =
             self.look_at_transactions(shard, |transactions| transactions.prepared_of(&transaction));
         let prepared = prepared.ok_or_else(|| Failure::unavailable("the shard has left this core"))?;
-        let operations = match (prepared, commits) {
-            (None, true) => return Ok(TransactionState::Finished),
+        let operations = match (prepared, decision.commits()) {
+            (None, true) => return Ok(()),
             (Some(operations), true) => operations,
             // If the first step comes late, the home is asked.
             (None, false) if !self.has_room_for(shard, &transaction) => {
-                return Ok(TransactionState::Finished);
+                return Ok(());
             }
             // It is noted that this is over, since it may yet come to be prepared.
             (_, false) => Vec::new(),
         };
-        let step = Step::Finish { transaction, commits };
+        let step = Step::Finish { transaction, decision };
         self.propose_step(shard, ClientRequest::default(), operations, step, deadline).await?;
         self.driving.freezes.end(transaction, self.runtime.now());
-        Ok(TransactionState::Finished)
+        Ok(())
     }
 
     /// How this shard decided. If it has not and `gives_up`, it never will.
@@ -220,20 +218,20 @@ impl<R: Runtime> Core<R> {
         transaction: TransactionId,
         gives_up: bool,
         deadline: Instant,
-    ) -> Result<TransactionState, Failure> {
+    ) -> Result<v1::TransactionStepReply, Failure> {
         self.barrier(shard, deadline).await?;
-        if self.look_at_transactions(shard, |transactions| transactions.is_decided(&transaction))
-            == Some(true)
-        {
-            return Ok(TransactionState::Committed);
+        if let Some(commit) = self.commit_of(shard, &transaction) {
+            return Ok(reply(TransactionState::Committed, commit.version()));
         }
-        if !gives_up && self.log_time_of(shard) <= transaction.deadline_ms {
-            return Ok(TransactionState::Undecided);
+        // A snapshot over a slow network outlasts the participants' patience, but it has a time limit of its own.
+        let may_abort = gives_up && !self.driving.freezes.is_coordinating(&transaction);
+        if !may_abort && self.log_time_of(shard) <= transaction.deadline_ms {
+            return Ok(reply(TransactionState::Undecided, 0));
         }
         let step = Step::Settle(transaction);
         match self.propose_step(shard, ClientRequest::default(), Vec::new(), step, deadline).await? {
-            Outcome::Settled { commits: true } => Ok(TransactionState::Committed),
-            Outcome::Settled { commits: false } => Ok(TransactionState::GivenUp),
+            Outcome::Settled(Decision::Commit { version }) => Ok(reply(TransactionState::Committed, version)),
+            Outcome::Settled(Decision::Abort) => Ok(reply(TransactionState::GivenUp, 0)),
             _ => Err(Failure::overloaded("too many transactions are under way")),
         }
     }
@@ -335,7 +333,9 @@ impl<R: Runtime> Core<R> {
                     Overdue::Undecided { shard, transaction, gives_up } => {
                         self.begin_settling(shard, transaction, gives_up);
                     }
-                    Overdue::Decided { transaction, others } => self.tell_others(transaction, others, true),
+                    Overdue::Decided { transaction, others, commit } => {
+                        self.tell_others(transaction, others, commit)
+                    }
                 }
             }
         }
@@ -368,17 +368,17 @@ impl<R: Runtime> Core<R> {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "settle-transaction", async move {
             let step = v1::transaction_step::Step::Settle(gives_up);
-            let decided =
-                core.ask_step(step_message(transaction.home, &transaction, step, STEP_TIMEOUT)).await;
-            let commits = match decided {
-                Ok(TransactionState::Committed) => Some(true),
-                Ok(TransactionState::GivenUp) => Some(false),
-                Ok(_) | Err(_) => core.has_outlasted(shard, &transaction).then_some(false),
+            let asked = step_message(transaction.home, &transaction, step, STEP_TIMEOUT);
+            let decision = match core.ask_step_fully(asked).await.map(|reply| (reply.state(), reply.version))
+            {
+                Ok((TransactionState::Committed, version)) => Some(Decision::Commit { version }),
+                Ok((TransactionState::GivenUp, _)) => Some(Decision::Abort),
+                Ok(_) | Err(_) => core.has_outlasted(shard, &transaction).then_some(Decision::Abort),
             };
-            if let Some(commits) = commits {
+            if let Some(decision) = decision {
                 let deadline = core.runtime.now() + STEP_TIMEOUT;
                 // If this fails, it is asked again.
-                let _ = core.finish_here(shard, transaction, commits, deadline).await;
+                let _ = core.finish_here(shard, transaction, decision, deadline).await;
             }
             core.driving.end(shard, transaction);
         });
@@ -390,7 +390,7 @@ enum Overdue {
     /// Prepared on this shard.
     Undecided { shard: u32, transaction: TransactionId, gives_up: bool },
     /// Committed here, and not finished by all other shards.
-    Decided { transaction: TransactionId, others: Vec<u32> },
+    Decided { transaction: TransactionId, others: Vec<u32>, commit: Decision },
 }
 
 /// All that a replica knows, each with its shard.
@@ -416,7 +416,8 @@ fn overdue_of<R: Runtime>(replica: &Replica<R>, age: impl Fn(&TransactionId) -> 
     });
     let decided = transactions.decided().filter_map(|(transaction, others)| {
         let is_due = age(&transaction) > TELL_AGAIN_AFTER;
-        is_due.then(|| Overdue::Decided { transaction, others: others.to_vec() })
+        let commit = transactions.commit_of(&transaction).filter(|_| is_due)?;
+        Some(Overdue::Decided { transaction, others: others.to_vec(), commit })
     });
     undecided.chain(decided).collect()
 }
@@ -429,7 +430,21 @@ pub(crate) fn step_message(
     limit: Duration,
 ) -> v1::TransactionStep {
     let timeout_ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX);
-    v1::TransactionStep { shard, transaction: Some(id_to_wire(transaction)), step: Some(step), timeout_ms }
+    let transaction = Some(id_to_wire(transaction));
+    v1::TransactionStep { shard, transaction, step: Some(step), timeout_ms, commit_version: 0 }
+}
+
+/// A participant's or coordinator's response to a step.
+pub(super) fn reply(state: TransactionState, version: u64) -> v1::TransactionStepReply {
+    v1::TransactionStepReply { state: state as i32, ranges: Vec::new(), version }
+}
+
+fn conflict() -> v1::TransactionStepReply {
+    reply(TransactionState::Conflict, 0)
+}
+
+fn finished() -> v1::TransactionStepReply {
+    reply(TransactionState::Finished, 0)
 }
 
 /// An operation of a transaction as its client sent it.

@@ -20,8 +20,8 @@ use crate::core::Core;
 use crate::core::callers::Caller;
 use crate::core::transactions::TELLING;
 use crate::machine::Outcome;
-use crate::machine::command::step::{SHARDS_MAX, Step, TransactionId};
-use crate::machine::command::{RANGES_SINCE, TRANSACTIONS_SINCE};
+use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
+use crate::machine::command::{CLOCK_VERSIONS_SINCE, RANGES_SINCE, TRANSACTIONS_SINCE};
 use crate::machine::transactions::LIFE_MS;
 use crate::replica::command_operation;
 use crate::replica::refusals::{SETTLED, was_settled};
@@ -81,7 +81,10 @@ pub(super) enum Attempt {
 
 /// How the other shards answered.
 pub(super) enum Prepared {
-    All,
+    /// All have prepared. The transaction must commit above this version; see [`Step::Decide`].
+    All {
+        above: u64,
+    },
     /// A condition does not hold, or a range holds something else than was seen.
     Refused {
         place: usize,
@@ -197,30 +200,29 @@ impl<R: Runtime> Core<R> {
             }
             Err(failure) => return self.refuse(shard, request, &home, &failure, deadline).await,
         };
-        match self.prepare_others(id, &parts, &[]).await {
-            Prepared::All => {}
+        let above = match self.prepare_others(id, &parts, &[]).await {
+            Prepared::All { above } => above,
             Prepared::Refused { place, current_version } => {
-                self.tell_others(id, others, false);
+                self.tell_others(id, others, Decision::Abort);
                 return self.refused(shard, request, &home, (place, current_version), deadline).await;
             }
             Prepared::Not(attempt) => {
-                self.tell_others(id, others, false);
+                self.tell_others(id, others, Decision::Abort);
                 return attempt;
             }
-        }
-        let step = Step::Decide { transaction: id, others: others.clone() };
+        };
+        let step = Step::Decide { transaction: id, others: others.clone(), above };
         let operations = home_operations.into_iter().filter_map(command_operation).collect();
         match self.propose_step(shard, request, operations, step, deadline).await {
             Ok(outcome) => {
-                let is_committed = others.is_empty() || self.is_decided(shard, &id);
-                // If not, an earlier copy of the request was applied, or none.
-                self.tell_others(id, others, is_committed);
+                // If this attempt has not committed, an earlier copy of the request was applied, or none.
+                self.tell_others(id, others, self.commit_of(shard, &id).unwrap_or(Decision::Abort));
                 self.ended(shard, &home, &outcome)
             }
             // Whoever leads the shard next may still decide: the others will ask.
             Err(failure) if failure.code == ErrorCode::UnknownOutcome => Attempt::Failed(failure),
             Err(failure) => {
-                self.tell_others(id, others, false);
+                self.tell_others(id, others, Decision::Abort);
                 Attempt::Failed(failure)
             }
         }
@@ -253,9 +255,9 @@ impl<R: Runtime> Core<R> {
         let id = self.new_transaction(shard, times);
         let shards: Vec<u32> = parts.keys().copied().collect();
         let read = match self.prepare_others(id, &parts, &[]).await {
-            Prepared::All => match self.read_parts(&parts, deadline).await {
+            Prepared::All { .. } => match self.read_parts(&parts, deadline).await {
                 Ok(results) => {
-                    let step = Step::Decide { transaction: id, others: Vec::new() };
+                    let step = Step::Decide { transaction: id, others: Vec::new(), above: 0 };
                     match self.propose_step(shard, ClientRequest::default(), Vec::new(), step, deadline).await
                     {
                         Ok(Outcome::Applied(_)) => Attempt::Applied(results),
@@ -269,7 +271,7 @@ impl<R: Runtime> Core<R> {
             Prepared::Refused { .. } => Attempt::Failed(Failure::invalid("gets have no conditions")),
             Prepared::Not(attempt) => attempt,
         };
-        self.tell_others(id, shards, false);
+        self.tell_others(id, shards, Decision::Abort);
         read
     }
 
@@ -310,8 +312,9 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    pub(super) fn is_decided(&self, shard: u32, id: &TransactionId) -> bool {
-        self.look_at_transactions(shard, |known| known.is_decided(id)) == Some(true)
+    /// The coordinator's decision, if it is to commit and some participant has not finished yet.
+    pub(super) fn commit_of(&self, shard: u32, id: &TransactionId) -> Option<Decision> {
+        self.look_at_transactions(shard, |known| known.commit_of(id)).flatten()
     }
 
     /// Ends a transaction of which a condition did not hold on another shard, by its place and its key's version.
@@ -387,7 +390,11 @@ impl<R: Runtime> Core<R> {
             self.ask_step_fully(step_message(*shard, &id, step, STEP_TIMEOUT))
         });
         let answers = join_all(asked).await;
-        let (mut prepared, mut told_ms) = (Prepared::All, 0);
+        let above = match self.feature() >= CLOCK_VERSIONS_SINCE {
+            true => answers.iter().flatten().map(|reply| reply.version).max().unwrap_or(0),
+            false => 0,
+        };
+        let (mut prepared, mut told_ms) = (Prepared::All { above }, 0);
         let mut found = vec![RangeDigest::default(); ranges.len()];
         for (part, answer) in parts.values().zip(answers) {
             match answer {
@@ -422,7 +429,7 @@ impl<R: Runtime> Core<R> {
         }
         let mut compared = ranges.iter().zip(found);
         match compared.find(|((_, range), found)| range.seen != *found) {
-            Some(((place, _), _)) if matches!(prepared, Prepared::All) => {
+            Some(((place, _), _)) if matches!(prepared, Prepared::All { .. }) => {
                 Prepared::Refused { place: *place, current_version: 0 }
             }
             _ => prepared,
@@ -430,7 +437,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Tells other shards how a transaction was decided, in a task of its own.
-    pub(crate) fn tell_others(self: &Rc<Self>, id: TransactionId, others: Vec<u32>, commits: bool) {
+    pub(crate) fn tell_others(self: &Rc<Self>, id: TransactionId, others: Vec<u32>, decision: Decision) {
         if others.is_empty() || !self.driving.begin(TELLING, id) {
             return;
         }
@@ -439,10 +446,11 @@ impl<R: Runtime> Core<R> {
             let mut left = others;
             let mut pause = PAUSE_MIN;
             for _ in 0..FINISH_ATTEMPTS {
-                let step = v1::transaction_step::Step::Commit(commits);
-                let told = left
-                    .iter()
-                    .map(|shard| core.ask_step(step_message(*shard, &id, step.clone(), STEP_TIMEOUT)));
+                let told = left.iter().map(|shard| {
+                    let step = v1::transaction_step::Step::Commit(decision.commits());
+                    let message = step_message(*shard, &id, step, STEP_TIMEOUT);
+                    core.ask_step(v1::TransactionStep { commit_version: decision.version(), ..message })
+                });
                 let answers = join_all(told).await;
                 let has_failed = |answer: &Result<_, _>| !matches!(answer, Ok(TransactionState::Finished));
                 left = left
@@ -457,7 +465,7 @@ impl<R: Runtime> Core<R> {
                 core.runtime.sleep(pause).await;
                 pause *= 4;
             }
-            if commits && left.is_empty() {
+            if decision.commits() && left.is_empty() {
                 core.driving.note_finished(id);
             }
             core.driving.end(TELLING, id);

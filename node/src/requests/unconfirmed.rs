@@ -167,7 +167,7 @@ impl<R: Runtime> Replica<R> {
 
     /// Answers a read from what is applied here, whoever leads.
     pub(crate) fn serve_unconfirmed(&self, operation: ShardOperation, responder: Responder) {
-        let confirmed = Confirmed::No { applied_index: self.applied.0 };
+        let confirmed = Confirmed::No { applied_index: self.source.version_at(self.applied.0) };
         let read = match operation {
             ShardOperation::Get { key } => Read::Get { key, responder },
             ShardOperation::Scan(scan) => Read::Scan { scan, responder },

@@ -199,6 +199,7 @@ impl<R: Runtime> Core<R> {
         };
         let raft = Raft::new(config, restored, raft_time(self.runtime.now()))
             .map_err(|error| NodeFailure(format!("shard {shard} cannot start: {error}")))?;
+        let machine_version = machine.version().into();
         Ok(Replica::new(ReplicaParts {
             shard,
             log,
@@ -213,6 +214,7 @@ impl<R: Runtime> Core<R> {
                 counters: self.counters.clone(),
                 views: self.views.clone(),
                 reading: self.reading.clone(),
+                machine_version,
             },
             now: self.runtime.now(),
             served_by: v1::ServedBy {

@@ -484,6 +484,9 @@ pub struct ScanItem {
     /// The value was left out, as asked.
     #[prost(bool, tag = "4")]
     pub omitted: bool,
+    /// With `omitted`: the CRC-32 of key and value, so that the caller can check its own copy.
+    #[prost(fixed32, optional, tag = "5")]
+    pub checksum: ::core::option::Option<u32>,
 }
 /// Fixes the state of all shards at one moment: what is read of it holds everything that was acknowledged before it, and
 /// each transaction whole or not at all. Nobody writes for a few milliseconds. To read, scan with the reply's `scan_id`,
@@ -1187,7 +1190,7 @@ pub struct MetaCommand {
     pub feature: u32,
     #[prost(
         oneof = "meta_command::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -1231,6 +1234,8 @@ pub mod meta_command {
         DeleteToken(super::MetaDeleteToken),
         #[prost(message, tag = "19")]
         UseToken(super::MetaUseToken),
+        #[prost(message, tag = "20")]
+        RecordBackup(super::MetaRecordBackup),
     }
 }
 /// What a node says about itself.
@@ -1484,6 +1489,12 @@ pub struct MetaUseToken {
     #[prost(uint64, tag = "3")]
     pub at_ms: u64,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaRecordBackup {
+    /// Log time in milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub at_ms: u64,
+}
 /// The whole state, as stored in snapshots. Every list is sorted and has no duplicates.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MetaSnapshot {
@@ -1521,6 +1532,9 @@ pub struct MetaSnapshot {
     pub roles: ::prost::alloc::vec::Vec<MetaRole>,
     #[prost(message, repeated, tag = "16")]
     pub tokens: ::prost::alloc::vec::Vec<MetaToken>,
+    /// When the last backup completed, in milliseconds since 1970; 0 = none has been recorded.
+    #[prost(uint64, tag = "17")]
+    pub last_backup_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaMember {
@@ -1681,6 +1695,9 @@ pub struct ClusterRead {
     /// Set by the node that admitted the caller, if the caller may not see all roles and tokens.
     #[prost(message, optional, tag = "3")]
     pub access_view: ::core::option::Option<AccessView>,
+    /// Includes the digests of tokens, for a backup. Requires admin permission on all keys.
+    #[prost(bool, tag = "4")]
+    pub with_digests: bool,
 }
 /// Only roles and tokens that grant nothing beyond keys with these prefixes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1705,7 +1722,7 @@ pub struct ClusterChange {
     pub timeout_ms: u32,
     #[prost(
         oneof = "cluster_change::Change",
-        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21"
+        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24"
     )]
     pub change: ::core::option::Option<cluster_change::Change>,
 }
@@ -1766,6 +1783,16 @@ pub mod cluster_change {
         /// Only between nodes: a token was used.
         #[prost(string, tag = "21")]
         TokenUsed(::prost::alloc::string::String),
+        /// Makes every later version, of any key, greater than this one. A restore sends it first. Requires write
+        /// permission on all keys.
+        #[prost(uint64, tag = "22")]
+        AdvanceVersions(u64),
+        /// Creates a token as a backup has it. Fails if another token has this name. Requires admin permission on all keys.
+        #[prost(message, tag = "23")]
+        RestoreToken(super::MetaToken),
+        /// Records that a backup has just completed, for monitoring. Requires read permission on all keys.
+        #[prost(bool, tag = "24")]
+        RecordBackup(bool),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2537,7 +2564,10 @@ pub struct TransactionStep {
     pub transaction: ::core::option::Option<TransactionId>,
     #[prost(uint32, tag = "6")]
     pub timeout_ms: u32,
-    #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7")]
+    /// With `commit`: the version of the transaction's writes; 0 = the participant assigns its next version.
+    #[prost(uint64, tag = "9")]
+    pub commit_version: u64,
+    #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7, 8")]
     pub step: ::core::option::Option<transaction_step::Step>,
 }
 /// Nested message and enum types in `TransactionStep`.
@@ -2555,6 +2585,9 @@ pub mod transaction_step {
         /// Let nobody write to the shard until the transaction has ended.
         #[prost(bool, tag = "7")]
         Freeze(bool),
+        /// Makes every later version of the shard greater than this one. The transaction is ignored.
+        #[prost(uint64, tag = "8")]
+        AdvanceClock(u64),
     }
 }
 /// A transaction's operations on one shard.
@@ -2574,6 +2607,9 @@ pub struct TransactionStepReply {
     /// Of what was prepared: this shard's part of each range, in order.
     #[prost(message, repeated, tag = "2")]
     pub ranges: ::prost::alloc::vec::Vec<RangeContent>,
+    /// Prepared: the participant's version, which the commit version must exceed. Committed: the commit version.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
 }
 /// `keys` and `digest` as in OperationCheckRange, of one shard's keys. Keys are counted to one more than all shards
 /// together should have.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use krita_node::identity::{ClusterId, ClusterRecord, Member, NodeUuid};
-use krita_node::machine::command::step::{Step, TransactionId};
+use krita_node::machine::command::step::{Decision, Step, TransactionId};
 use krita_node::machine::command::{Condition, Operation, RequestId, WriteCommand, is_sound_put, regions_of};
 use krita_node::machine::{KeyVersions, Machine};
 use krita_node::meta::placement::{Candidate, place};
@@ -61,17 +61,25 @@ fn commands() -> Vec<WriteCommand> {
         let request = RequestId { sequence, ..request };
         WriteCommand::of_step(1_002, request, operations, step).expect("within all limits")
     };
-    let (transaction, commits) = (TRANSACTION, true);
+    let (transaction, decision) = (TRANSACTION, Decision::Commit { version: 0 });
     vec![
         one.clone().at_feature(9),
         many.expect("within all limits"),
         step(3, vec![Operation::check("d".into(), 1)], Step::Prepare(transaction)),
-        step(4, operations.clone(), Step::Finish { transaction, commits }),
-        step(5, operations, Step::Decide { transaction, others: vec![3, 4] }),
+        step(4, operations.clone(), Step::Finish { transaction, decision }),
+        step(5, operations.clone(), Step::Decide { transaction, others: vec![3, 4], above: 0 }),
         step(6, vec![], Step::Refuse { operation: 1, current_version: 9 }).with_request_digest(5),
         step(7, vec![], Step::Settle(TransactionId { number: 78, ..transaction })),
         step(8, vec![], Step::Forget(vec![transaction])),
         step(9, vec![], Step::Freeze(TransactionId { number: 79, ..transaction })),
+        one.at_feature(10),
+        step(10, vec![], Step::AdvanceClock(5_000_000)).at_feature(10),
+        step(
+            11,
+            operations.clone(),
+            Step::Finish { transaction, decision: Decision::Commit { version: 6_000_000 } },
+        ),
+        step(12, operations, Step::Decide { transaction, others: vec![3], above: 7_000_000 }).at_feature(10),
     ]
 }
 
@@ -105,7 +113,11 @@ pub fn machine(input: &[u8]) {
 
 /// An empty one, and one with everything.
 pub fn machine_examples() -> Vec<Vec<u8>> {
-    [Machine::new(), machine_with_all()].iter().map(|machine| machine.encode().to_vec()).collect()
+    let mut clocked = Machine::new();
+    for (index, command) in (2..).zip(commands().iter().skip(9)) {
+        clocked.apply(index, command, &EvenKeys);
+    }
+    [Machine::new(), machine_with_all(), clocked].iter().map(|machine| machine.encode().to_vec()).collect()
 }
 
 fn formed() -> MetaState {

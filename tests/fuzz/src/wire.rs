@@ -312,7 +312,7 @@ pub fn server_examples() -> Vec<Vec<u8>> {
     let hello = answer(FrameKind::HelloReply, 1, &|out| hello.encode_raw(out));
     let written = v1::WriteReply { version: 3, ..Default::default() };
     let got = v1::GetReply { found: true, value: "1".into(), version: 3, ..Default::default() };
-    let item = v1::ScanItem { key: "a".into(), value: "1".into(), version: 3, omitted: false };
+    let item = v1::ScanItem { key: "a".into(), value: "1".into(), version: 3, ..v1::ScanItem::default() };
     let page = v1::ScanReply { items: vec![item], ..Default::default() };
     let error = v1::Error { code: 5, message: "no".into(), ..Default::default() };
     let answers = [

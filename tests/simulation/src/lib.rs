@@ -39,6 +39,7 @@ pub(crate) mod client;
 pub(crate) mod cluster;
 pub mod corruption;
 pub mod cost;
+pub mod distant_nodes;
 pub mod failover;
 pub mod growth;
 pub mod heat;
@@ -67,6 +68,7 @@ mod tills;
 mod totals;
 pub(crate) mod trace;
 pub mod unread;
+pub mod versions;
 pub(crate) mod workload;
 pub mod wrong_clock;
 

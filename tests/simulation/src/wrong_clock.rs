@@ -40,7 +40,7 @@ impl Scene {
     }
 
     /// The node's process ends at once, and begins again after its clock was set.
-    fn set_clock(&self, by_ms: i64) {
+    pub(super) fn set_clock(&self, by_ms: i64) {
         self.cluster.kill(0);
         self.simulation.step_wall_clock(self.cluster.nodes[0].host, by_ms);
         self.cluster.boot(0);
@@ -49,6 +49,23 @@ impl Scene {
     /// Has somebody ask the node, once it serves.
     pub(super) fn ask<T: 'static, F: Future<Output = T> + 'static>(
         &self,
+        script: impl FnOnce(Alone, SimRuntime) -> F + 'static,
+    ) -> T {
+        self.ask_shards(1..=SHARDS, script)
+    }
+
+    /// The same, but waits for one shard only and writes to no other.
+    pub(super) fn ask_shard<T: 'static, F: Future<Output = T> + 'static>(
+        &self,
+        shard: u32,
+        script: impl FnOnce(Alone) -> F + 'static,
+    ) -> T {
+        self.ask_shards(shard..=shard, |alone, _| script(alone))
+    }
+
+    fn ask_shards<T: 'static, F: Future<Output = T> + 'static>(
+        &self,
+        shards: std::ops::RangeInclusive<u32>,
         script: impl FnOnce(Alone, SimRuntime) -> F + 'static,
     ) -> T {
         let address = self.cluster.nodes[0].address.clone();
@@ -61,7 +78,7 @@ impl Scene {
                     None => runtime.sleep(Duration::from_millis(100)).await,
                 }
             };
-            for shard in 1..=SHARDS {
+            for shard in shards {
                 while !serves(&mut alone, shard).await {
                     runtime.sleep(Duration::from_millis(100)).await;
                 }
@@ -83,11 +100,11 @@ async fn serves(alone: &mut Alone, shard: u32) -> bool {
     }
 }
 
-fn key(shard: u32) -> Bytes {
+pub(super) fn key(shard: u32) -> Bytes {
     key_on("key", shard, SHARDS, 0)
 }
 
-fn put(shard: u32) -> Wire {
+pub(super) fn put(shard: u32) -> Wire {
     Wire::Put(v1::OperationPut { key: key(shard), value: Bytes::from_static(b"value"), condition: None })
 }
 

@@ -123,6 +123,14 @@ impl Call {
         }
     }
 
+    /// The same call for a request that takes the cluster many round trips: one attempt may use a third of its time.
+    #[must_use]
+    pub fn with_long_attempts(mut self) -> Self {
+        let third = std::time::Duration::from_millis(self.deadline.since(self.began) / 3);
+        self.policy.attempt_timeout = self.policy.attempt_timeout.max(third);
+        self
+    }
+
     /// How long the next attempt may take, in milliseconds; `None` = the deadline has passed.
     pub fn attempt_ms(&self, now: Moment) -> Option<u64> {
         self.attempt_ms_of(0, now)

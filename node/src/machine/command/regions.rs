@@ -4,9 +4,9 @@ use krita_engine::KeyRegion;
 use krita_proto::routing::{ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, value_checksum};
 
 use super::{
-    CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, FORMAT_HAS_DIGEST, FORMAT_STEP_HAS_DIGEST,
-    FORMAT_VERSION, HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_CHECK, OPERATION_DELETE,
-    OPERATION_HEADER_BYTES, OPERATION_PUT, VALUE_LENGTH_BYTES,
+    CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, FORMAT_CLOCKED, FORMAT_HAS_DIGEST, FORMAT_VERSION,
+    HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES,
+    OPERATION_PUT, VALUE_LENGTH_BYTES,
 };
 
 /// Which keys a command's payload puts, and where: without decoding it whole, for whoever looks through many. Of bytes
@@ -48,11 +48,11 @@ pub fn is_sound_put(payload: &[u8]) -> bool {
 
 /// Whether bytes begin as a write of a known format does.
 pub(super) fn is_write(payload: &[u8]) -> bool {
-    matches!(payload, [FORMAT_VERSION..=FORMAT_HAS_DIGEST, KIND_WRITE, ..])
+    matches!(payload, [FORMAT_VERSION..=FORMAT_HAS_DIGEST | FORMAT_CLOCKED, KIND_WRITE, ..])
 }
 
 fn is_step(payload: &[u8]) -> bool {
-    matches!(payload, [FORMAT_VERSION..=FORMAT_STEP_HAS_DIGEST, KIND_STEP, ..])
+    matches!(payload, [FORMAT_VERSION..=FORMAT_CLOCKED, KIND_STEP, ..])
 }
 
 /// The operation at `position`: what it puts, if it does, and where it ends. `None`: there is none.

@@ -4,7 +4,10 @@
 //! ```text
 //! offset  size  field, little-endian
 //!      0     1  step: 1 = prepare, 2 = commit, 3 = give up, 4 = decide, 5 = refuse, 6 = settle, 7 = forget,
-//!               8 = freeze, 9 = prepare with ranges
+//!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
+//!               11 = decide above a version, 12 = advance the clock
+//!  10, 11 and 12:
+//!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, give up, decide, settle, freeze, prepare with ranges:
 //!      1    28  the transaction
 //!  then, for decide:
@@ -30,6 +33,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
 
 use super::{CommandError, Reader};
+use crate::machine::versions::VERSION_MAX;
 
 /// Most shards of one transaction, and most transactions that are forgotten at once.
 pub const SHARDS_MAX: usize = 1024;
@@ -43,12 +47,17 @@ const SETTLE: u8 = 6;
 const FORGET: u8 = 7;
 const FREEZE: u8 = 8;
 const PREPARE_RANGES: u8 = 9;
+const COMMIT_AT: u8 = 10;
+const DECIDE_ABOVE: u8 = 11;
+const ADVANCE_CLOCK: u8 = 12;
+
+const VERSION_BYTES: usize = 8;
 
 /// Bytes of a transaction's id.
 pub(crate) const TRANSACTION_BYTES: usize = 28;
 
 /// Names one attempt to carry out a transaction. The order is that of their deadlines.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct TransactionId {
     /// The last log time, in milliseconds, at which a shard prepares or decides it.
     pub deadline_ms: u64,
@@ -119,6 +128,33 @@ impl KeyRange {
     }
 }
 
+/// The coordinator's decision about a transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Decision {
+    /// Every participant applies what it has prepared.
+    Commit {
+        /// The version of all its writes; 0 = each participant assigns its own next version.
+        version: u64,
+    },
+    /// No participant applies anything.
+    Abort,
+}
+
+impl Decision {
+    /// Whether the transaction commits.
+    pub fn commits(self) -> bool {
+        self != Self::Abort
+    }
+
+    /// The commit version; 0 if there is none.
+    pub fn version(self) -> u64 {
+        match self {
+            Self::Commit { version } => version,
+            Self::Abort => 0,
+        }
+    }
+}
+
 /// What a command does for a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
@@ -128,8 +164,8 @@ pub enum Step {
     Finish {
         /// Which.
         transaction: TransactionId,
-        /// It was decided so.
-        commits: bool,
+        /// What the coordinator decided.
+        decision: Decision,
     },
     /// Commits the transaction if the conditions of the operations hold, which are applied at once.
     Decide {
@@ -137,6 +173,9 @@ pub enum Step {
         transaction: TransactionId,
         /// The other shards, which have prepared it.
         others: Vec<u32>,
+        /// The highest version of their prepares, which the commit version must exceed; 0 = it is not known, and
+        /// the transaction gets no commit version.
+        above: u64,
     },
     /// Ends the client's request: a condition did not hold on another shard.
     Refuse {
@@ -158,12 +197,30 @@ pub enum Step {
         /// What it has scanned.
         ranges: Vec<KeyRange>,
     },
+    /// Makes every later version of the shard greater than this one. Belongs to no transaction.
+    AdvanceClock(u64),
 }
 
 impl Step {
+    /// The version to which the step advances the shard's clock; 0 = none.
+    pub fn version(&self) -> u64 {
+        match self {
+            Self::Finish { decision, .. } => decision.version(),
+            Self::Decide { above: version, .. } | Self::AdvanceClock(version) => *version,
+            Self::Prepare(_)
+            | Self::Refuse { .. }
+            | Self::Settle(_)
+            | Self::Forget(_)
+            | Self::Freeze(_)
+            | Self::PrepareRanges { .. } => 0,
+        }
+    }
+
     /// Refuses what would not decode: no replica could apply it.
     pub(super) fn check(&self) -> Result<(), CommandError> {
         match self {
+            Self::AdvanceClock(0) => Err(CommandError::StepVersion(0)),
+            _ if self.version() > VERSION_MAX => Err(CommandError::StepVersion(self.version())),
             Self::Decide { others, .. } if others.len() > SHARDS_MAX => {
                 Err(CommandError::StepCount(others.len()))
             }
@@ -178,7 +235,9 @@ impl Step {
     }
 
     pub(super) fn encoded_bytes(&self) -> usize {
-        1 + match self {
+        let version_bytes = if self.version() == 0 { 0 } else { VERSION_BYTES };
+        let fields_bytes = match self {
+            Self::AdvanceClock(_) => 0,
             Self::Prepare(_) | Self::Finish { .. } | Self::Settle(_) | Self::Freeze(_) => TRANSACTION_BYTES,
             Self::Decide { others, .. } => TRANSACTION_BYTES + 2 + 4 * others.len(),
             Self::Refuse { .. } => 2 + 8,
@@ -186,7 +245,8 @@ impl Step {
             Self::PrepareRanges { ranges, .. } => {
                 TRANSACTION_BYTES + 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>()
             }
-        }
+        };
+        1 + version_bytes + fields_bytes
     }
 
     pub(super) fn encode(&self, out: &mut BytesMut) {
@@ -195,12 +255,20 @@ impl Step {
                 out.put_u8(PREPARE);
                 transaction.encode(out);
             }
-            Self::Finish { transaction, commits } => {
-                out.put_u8(if *commits { COMMIT } else { GIVE_UP });
+            Self::AdvanceClock(version) => put_versioned(out, ADVANCE_CLOCK, *version),
+            Self::Finish { transaction, decision } => {
+                match decision {
+                    Decision::Abort => out.put_u8(GIVE_UP),
+                    Decision::Commit { version: 0 } => out.put_u8(COMMIT),
+                    Decision::Commit { version } => put_versioned(out, COMMIT_AT, *version),
+                }
                 transaction.encode(out);
             }
-            Self::Decide { transaction, others } => {
-                out.put_u8(DECIDE);
+            Self::Decide { transaction, others, above } => {
+                match above {
+                    0 => out.put_u8(DECIDE),
+                    above => put_versioned(out, DECIDE_ABOVE, *above),
+                }
                 transaction.encode(out);
                 out.put_u16_le(others.len() as u16);
                 others.iter().for_each(|shard| out.put_u32_le(*shard));
@@ -234,16 +302,25 @@ impl Step {
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         let step = reader.u8("step")?;
+        let version = match step {
+            COMMIT_AT | DECIDE_ABOVE | ADVANCE_CLOCK => match reader.u64("version")? {
+                0 => return Err(CommandError::StepVersion(0)),
+                version => version,
+            },
+            _ => 0,
+        };
         Ok(match step {
+            ADVANCE_CLOCK => Self::AdvanceClock(version),
             PREPARE => Self::Prepare(TransactionId::decode(reader)?),
-            COMMIT | GIVE_UP => {
-                Self::Finish { transaction: TransactionId::decode(reader)?, commits: step == COMMIT }
+            COMMIT | COMMIT_AT | GIVE_UP => {
+                let decision = if step == GIVE_UP { Decision::Abort } else { Decision::Commit { version } };
+                Self::Finish { transaction: TransactionId::decode(reader)?, decision }
             }
-            DECIDE => {
+            DECIDE | DECIDE_ABOVE => {
                 let transaction = TransactionId::decode(reader)?;
                 let count = count(reader, "number of shards")?;
                 let others = (0..count).map(|_| reader.u32("shard")).collect::<Result<_, _>>()?;
-                Self::Decide { transaction, others }
+                Self::Decide { transaction, others, above: version }
             }
             REFUSE => Self::Refuse {
                 operation: reader.u16("operation")?,
@@ -268,6 +345,11 @@ impl Step {
             step => return Err(CommandError::UnknownStep(step)),
         })
     }
+}
+
+fn put_versioned(out: &mut BytesMut, step: u8, version: u64) {
+    out.put_u8(step);
+    out.put_u64_le(version);
 }
 
 fn count(reader: &mut Reader<'_>, field: &'static str) -> Result<usize, CommandError> {

@@ -137,7 +137,7 @@ fn a_steps_digest_counts_for_the_length_of_its_entry() {
     let transaction = TransactionId { number: 1, home: 1, deadline_ms: 0, began_ms: 0 };
     let of = |second: usize| {
         let second = Operation::put(key("b"), vec![0; second].into(), Condition::None);
-        let step = Step::Decide { transaction, others: Vec::new() };
+        let step = Step::Decide { transaction, others: Vec::new(), above: 0 };
         WriteCommand::of_step(0, RequestId::default(), vec![largest.clone(), second], step).expect("it fits")
     };
     let room = ENTRY_BYTES_MAX - of(0).encoded_bytes();

@@ -62,12 +62,17 @@ impl Shard {
 
     fn finish(&mut self, transaction: TransactionId, commits: bool) -> Outcome {
         let prepared = self.machine.transactions().prepared_of(&transaction).unwrap_or_default();
-        self.step(prepared, Step::Finish { transaction, commits })
+        let decision = if commits { Decision::Commit { version: 0 } } else { Decision::Abort };
+        self.step(prepared, Step::Finish { transaction, decision })
     }
 
     fn version(&self, key: &'static str) -> u64 {
         self.index.version(key.as_bytes()).unwrap_or(0)
     }
+}
+
+fn is_prepared(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Prepared { .. })
 }
 
 fn transaction(number: u64) -> TransactionId {
@@ -79,7 +84,7 @@ fn put(key: &'static str, condition: Condition) -> Operation {
 }
 
 fn decide(transaction: TransactionId) -> Step {
-    Step::Decide { transaction, others: vec![OTHER] }
+    Step::Decide { transaction, others: vec![OTHER], above: 0 }
 }
 
 fn is_applied(outcome: &Outcome) -> bool {
@@ -92,8 +97,8 @@ fn what_is_decided_happens_on_both_shards_and_keys_wait_for_it() {
     other.put("b");
     let moved = transaction(7);
     let prepared = vec![put("b", Condition::IfVersion(1)), Operation::check("read".into(), 0)];
-    assert_eq!(other.step(prepared.clone(), Step::Prepare(moved)), Outcome::Prepared);
-    assert_eq!(other.step(prepared, Step::Prepare(moved)), Outcome::Prepared, "a copy changes nothing");
+    assert!(is_prepared(&other.step(prepared.clone(), Step::Prepare(moved))));
+    assert!(is_prepared(&other.step(prepared, Step::Prepare(moved))), "a copy changes nothing");
     let kept = other.machine.transactions();
     assert_eq!((kept.writer(b"b"), kept.writer(b"read")), (Some(moved), None));
     assert_eq!((kept.writer_within(b"a", b"b"), kept.writer_within(b"a", b"")), (None, Some(moved)));
@@ -102,12 +107,12 @@ fn what_is_decided_happens_on_both_shards_and_keys_wait_for_it() {
     assert_eq!(other.put("read"), Outcome::Locked(moved));
     let reader = transaction(8);
     let reads = |key: &'static str| vec![Operation::check(key.into(), 0)];
-    assert_eq!(other.step(reads("read"), Step::Prepare(reader)), Outcome::Prepared);
+    assert!(is_prepared(&other.step(reads("read"), Step::Prepare(reader))));
     assert_eq!(other.step(reads("b"), Step::Prepare(transaction(9))), Outcome::Locked(moved));
 
     assert!(is_applied(&home.step(vec![put("a", Condition::IfVersion(0))], decide(moved))));
     assert_eq!((home.version("a"), other.version("b")), (1, 1));
-    assert_eq!(home.step(vec![], Step::Settle(moved)), Outcome::Settled { commits: true });
+    assert_eq!(home.step(vec![], Step::Settle(moved)), Outcome::Settled(Decision::Commit { version: 0 }));
     assert_eq!(other.finish(moved, true), Outcome::Finished);
     let at = other.machine.applied_index();
     assert_eq!(other.version("b"), at);
@@ -126,7 +131,7 @@ fn what_is_decided_happens_on_both_shards_and_keys_wait_for_it() {
 fn what_was_settled_is_not_decided_any_more() {
     let mut home = Shard::default();
     let late = transaction(7);
-    assert_eq!(home.step(vec![], Step::Settle(late)), Outcome::Settled { commits: false });
+    assert_eq!(home.step(vec![], Step::Settle(late)), Outcome::Settled(Decision::Abort));
     assert_eq!(home.step(vec![put("a", Condition::None)], decide(late)), Outcome::Over);
     // Nor after the deadline, when nothing is noted any more.
     let after = late.deadline_ms + 1;
@@ -204,7 +209,8 @@ fn another_transaction_under_a_used_id_is_told_so_and_changes_nothing() {
 #[test]
 fn a_decision_for_too_many_shards_is_no_command() {
     let decide = |count: usize| {
-        let step = Step::Decide { transaction: transaction(7), others: (1..).take(count).collect() };
+        let step =
+            Step::Decide { transaction: transaction(7), others: (1..).take(count).collect(), above: 0 };
         WriteCommand::of_step(NOW, RequestId::default(), vec![], step)
     };
     let largest = decide(SHARDS_MAX).expect("within the limits");
@@ -220,30 +226,30 @@ fn a_shard_keeps_a_bounded_amount() {
         vec![Operation::put(key, vec![0u8; 1 << 20].into(), Condition::None)]
     };
     let mut outcomes = (1..=5).map(|number| other.step(large(number), Step::Prepare(transaction(number))));
-    assert!(outcomes.by_ref().take(3).all(|outcome| outcome == Outcome::Prepared));
+    assert!(outcomes.by_ref().take(3).all(|outcome| is_prepared(&outcome)));
     assert_eq!(outcomes.next(), Some(Outcome::NoRoom));
     drop(outcomes);
     other.finish(transaction(1), false);
-    assert_eq!(other.step(large(9), Step::Prepare(transaction(9))), Outcome::Prepared);
+    assert!(is_prepared(&other.step(large(9), Step::Prepare(transaction(9)))));
 }
 
 #[test]
 fn a_frozen_shard_takes_no_writes_but_what_was_prepared_before() {
     let mut shard = Shard::default();
     let (earlier, frozen, later) = (transaction(7), transaction(8), transaction(9));
-    assert_eq!(shard.step(vec![put("a", Condition::None)], Step::Prepare(earlier)), Outcome::Prepared);
-    assert_eq!(shard.step(vec![], Step::Freeze(frozen)), Outcome::Prepared);
+    assert!(is_prepared(&shard.step(vec![put("a", Condition::None)], Step::Prepare(earlier))));
+    assert!(is_prepared(&shard.step(vec![], Step::Freeze(frozen))));
     assert!(shard.machine.transactions().is_freezing(&frozen));
     assert_eq!(shard.put("b"), Outcome::Locked(frozen));
     assert_eq!(shard.step(vec![put("b", Condition::None)], Step::Prepare(later)), Outcome::Locked(frozen));
     assert_eq!(shard.step(vec![put("b", Condition::None)], decide(later)), Outcome::Locked(frozen));
     // Reading it disturbs nobody, and neither does another who freezes it.
     let reads = vec![Operation::check("b".into(), 0)];
-    assert_eq!(shard.step(reads, Step::Prepare(later)), Outcome::Prepared);
-    assert_eq!(shard.step(vec![], Step::Freeze(transaction(10))), Outcome::Prepared);
+    assert!(is_prepared(&shard.step(reads, Step::Prepare(later))));
+    assert!(is_prepared(&shard.step(vec![], Step::Freeze(transaction(10)))));
     assert_eq!(shard.finish(earlier, true), Outcome::Finished);
     assert!(shard.version("a") > 0, "what was decided happens");
-    let moment = Step::Decide { transaction: frozen, others: vec![] };
+    let moment = Step::Decide { transaction: frozen, others: vec![], above: 0 };
     assert!(is_applied(&shard.step(vec![], moment)));
     for ended in [frozen, transaction(10), later] {
         assert_eq!(shard.finish(ended, false), Outcome::Finished);
@@ -262,15 +268,15 @@ fn nobody_else_writes_where_a_transaction_has_scanned() {
     let mut shard = Shard::default();
     let (scanner, reader, writer) = (transaction(7), transaction(8), transaction(9));
     let own = vec![put("c", Condition::None), Operation::check("d".into(), 0)];
-    assert_eq!(shard.step(own.clone(), scanned(scanner, "b", "e")), Outcome::Prepared);
-    assert_eq!(shard.step(own, scanned(scanner, "b", "e")), Outcome::Prepared, "a copy changes nothing");
+    assert!(is_prepared(&shard.step(own.clone(), scanned(scanner, "b", "e"))));
+    assert!(is_prepared(&shard.step(own, scanned(scanner, "b", "e"))), "a copy changes nothing");
     // Whether the key was there or not.
     assert_eq!(shard.put("b"), Outcome::Locked(scanner));
     assert_eq!(shard.step(vec![put("bb", Condition::None)], Step::Prepare(writer)), Outcome::Locked(scanner));
     assert_eq!(shard.step(vec![put("dd", Condition::None)], decide(writer)), Outcome::Locked(scanner));
     assert!(is_applied(&shard.put("a")) && is_applied(&shard.put("e")), "they lie outside");
     // Others may look where nothing will be written.
-    assert_eq!(shard.step(vec![], scanned(reader, "d", "")), Outcome::Prepared);
+    assert!(is_prepared(&shard.step(vec![], scanned(reader, "d", ""))));
     assert_eq!(shard.step(vec![], scanned(writer, "a", "d")), Outcome::Locked(scanner));
     assert_eq!(shard.finish(scanner, true), Outcome::Finished);
     assert!(shard.version("c") > 0);
@@ -285,10 +291,10 @@ fn a_decision_frees_what_the_home_has_scanned() {
     let mut home = Shard::default();
     let (scanner, frozen) = (transaction(7), transaction(8));
     let own = vec![put("b", Condition::IfVersion(0))];
-    assert_eq!(home.step(own, scanned(scanner, "", "")), Outcome::Prepared);
+    assert!(is_prepared(&home.step(own, scanned(scanner, "", ""))));
     assert_eq!(home.put("a"), Outcome::Locked(scanner));
     // It was prepared before, so it may end.
-    assert_eq!(home.step(vec![], Step::Freeze(frozen)), Outcome::Prepared);
+    assert!(is_prepared(&home.step(vec![], Step::Freeze(frozen))));
     assert!(is_applied(&home.step(vec![put("b", Condition::None)], decide(scanner))));
     assert!(home.version("b") > 0 && !home.machine.transactions().keeps_ranges(&scanner));
     assert_eq!(home.step(vec![], scanned(scanner, "", "")), Outcome::Over, "a late copy keeps nothing");
@@ -302,7 +308,7 @@ fn a_decision_is_remembered_that_changes_nothing_here() {
     let request = RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW };
     let mut tried = |number| {
         let scanner = transaction(number);
-        assert_eq!(home.step(vec![], scanned(scanner, "", "")), Outcome::Prepared);
+        assert!(is_prepared(&home.step(vec![], scanned(scanner, "", ""))));
         let command = WriteCommand::of_step(NOW, request, vec![], decide(scanner));
         let outcome = home.apply(&command.expect("within the limits"));
         (outcome, home.machine.transactions().is_decided(&scanner))
@@ -320,7 +326,7 @@ fn a_shard_keeps_a_bounded_number_of_ranges() {
         shard.step(vec![], Step::PrepareRanges { transaction, ranges })
     };
     let fitting = (RANGES_MAX / TRANSACTION_RANGES_MAX) as u64;
-    assert!((0..fitting).all(|number| prepare(number) == Outcome::Prepared));
+    assert!((0..fitting).all(|number| is_prepared(&prepare(number))));
     assert_eq!(prepare(fitting), Outcome::NoRoom);
 }
 
@@ -332,8 +338,11 @@ fn what_is_given_up_again_and_again_has_bounds() {
         assert!(!transactions.finish(transaction, NOW));
     }
     let mut bytes = BytesMut::new();
-    transactions.encode(&mut bytes);
-    assert_eq!(Transactions::decode(&bytes).expect("a checkpoint comes back"), transactions);
+    transactions.encode(&mut bytes, CommitVersions::Omitted);
+    assert_eq!(
+        Transactions::decode(&bytes, CommitVersions::Omitted).expect("a checkpoint comes back"),
+        transactions
+    );
 }
 
 #[test]

@@ -143,7 +143,6 @@ pub(crate) struct Target {
     pub(crate) shard: u32,
     /// The value of a key that was written once, long ago.
     pub(crate) cold_value: Bytes,
-    pub(crate) cold_version: u64,
 }
 
 /// One byte of one file.
@@ -372,7 +371,9 @@ impl Image {
 
     /// The newest copy of a value that the checkpoint covers.
     fn live_value(&self, target: &Target) -> Option<Spot> {
-        if self.applied(target.shard) < target.cold_version {
+        // The cold key is the first that its shard was given, so any run of the shard covers it.
+        let mut shards = self.report.manifest.iter().flat_map(|manifest| &manifest.shards);
+        if !shards.any(|found| found.shard.0 == target.shard && !found.runs.is_empty()) {
             return None;
         }
         let mut used: Vec<_> =

@@ -60,8 +60,8 @@ pub(crate) struct World {
     options: Rc<ClientOptions>,
     shared: Rc<RefCell<Shared>>,
     heard: Heard,
-    /// The value and version of the target's cold key.
-    cold: Rc<RefCell<(Bytes, u64)>>,
+    /// The value of the target's cold key.
+    cold: Rc<RefCell<Bytes>>,
     spot: Option<Spot>,
     /// Why processes of the damaged node ended by themselves.
     failures: Vec<String>,
@@ -312,8 +312,7 @@ impl World {
     }
 
     fn target(&self) -> Target {
-        let (cold_value, cold_version) = self.cold.borrow().clone();
-        Target { shard: TARGET, cold_value, cold_version }
+        Target { shard: TARGET, cold_value: self.cold.borrow().clone() }
     }
 
     /// False if there is no such place, or nothing changes in it.
@@ -437,7 +436,7 @@ impl World {
         }
         self.settle(Duration::from_millis(200), Some(VICTIM));
         let disk = self.simulation.disk(self.cluster.nodes[VICTIM].host);
-        let target = Target { shard: TARGET, cold_value: Bytes::new(), cold_version: 0 };
+        let target = Target { shard: TARGET, cold_value: Bytes::new() };
         let spot = spot::find(&disk, Place::ManifestFirst, &target).expect("every log has a manifest");
         assert!(spot::damage(&disk, &spot, Damage::Missing), "it is gone");
         for cores in [1, 2] {
@@ -511,13 +510,13 @@ async fn write_until_done(worker: &mut Worker, key: &Bytes, bytes: usize) -> u64
 }
 
 /// The data of every case.
-async fn fill(mut worker: Worker, cold: Rc<RefCell<(Bytes, u64)>>) {
+async fn fill(mut worker: Worker, cold: Rc<RefCell<Bytes>>) {
     for shard in 1..=SHARDS {
         let key = cold_key(shard);
         write_until_done(&mut worker, &key, 1_000).await;
         if shard == TARGET {
             let found = worker.get(&key).await.ok().flatten();
-            *cold.borrow_mut() = found.expect("it was written a moment ago");
+            *cold.borrow_mut() = found.expect("it was written a moment ago").0;
         }
         let small = small_keys(shard);
         loop {

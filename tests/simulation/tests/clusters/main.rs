@@ -16,4 +16,5 @@ mod money;
 mod moves;
 mod operators;
 mod slow_reads;
+mod versions;
 mod wrong_clock;

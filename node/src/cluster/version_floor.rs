@@ -1,0 +1,82 @@
+//! Advances the version clocks of all shards, so that a restored cluster never reuses a version of its predecessor.
+//! The leader of shard 0 sends the steps; each is idempotent, so the client repeats the request after any failure.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use crate::base::failure::Failure;
+use crate::core::Core;
+use crate::machine::command::CLOCK_VERSIONS_SINCE;
+use crate::machine::command::step::TransactionId;
+use crate::meta::{MemberState, MetaState, Version};
+use crate::requests::steps::step_message;
+
+const SHARDS_AT_ONCE: usize = 256;
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Makes every later version in the cluster greater than `floor`.
+pub(super) async fn advance<R: Runtime>(core: &Rc<Core<R>>, floor: u64) -> Result<(), Failure> {
+    let (_, state) =
+        core.led_meta_state().ok_or_else(|| Failure::unavailable("shard 0 has a new leader; retry"))?;
+    check_feature(&state)?;
+    let shard_count = core.serving.borrow().as_ref().map(|serving| serving.cluster.shard_count());
+    let steps = (1..=shard_count.ok_or_else(|| core.not_serving())?).map(|shard| {
+        let step = v1::transaction_step::Step::AdvanceClock(floor);
+        core.ask_step(step_message(shard, &TransactionId::default(), step, STEP_TIMEOUT))
+    });
+    let advanced = stream::iter(steps).buffer_unordered(SHARDS_AT_ONCE).try_for_each(|_| async { Ok(()) });
+    advanced.await.map_err(|failure| {
+        Failure::unavailable(format!("cannot advance the versions of every shard: {}", failure.message))
+    })
+}
+
+/// A retryable error while the feature version is about to rise, and a permanent one if a node holds it back.
+fn check_feature(state: &MetaState) -> Result<(), Failure> {
+    if state.feature().0 >= CLOCK_VERSIONS_SINCE {
+        return Ok(());
+    }
+    // A founder's description is a placeholder until its first update.
+    let mut described =
+        state.members().filter(|member| member.state != MemberState::Retired && member.version != Version(0));
+    match described.find(|member| member.node.feature_max < CLOCK_VERSIONS_SINCE) {
+        Some(member) => Err(Failure::invalid(format!(
+            "cannot advance versions: that requires feature version {CLOCK_VERSIONS_SINCE}, and {} supports only {}",
+            member.node.node_id, member.node.feature_max
+        ))),
+        None => Err(Failure::not_ready("the cluster is still raising its feature version; retry")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::error::ErrorCode;
+
+    use super::*;
+    use crate::meta::tests::{apply, description, formed, raise_feature};
+    use crate::meta::{Command, NodeDescription, NodeNumber};
+
+    fn code(state: &MetaState) -> Result<(), ErrorCode> {
+        check_feature(state).map_err(|failure| failure.code)
+    }
+
+    #[test]
+    fn a_new_cluster_is_retried_until_its_feature_version_has_risen() {
+        let mut state = formed(1, 1, 1);
+        assert_eq!(code(&state), Err(ErrorCode::NotReady));
+        raise_feature(&mut state);
+        assert_eq!(code(&state), Ok(()));
+    }
+
+    #[test]
+    fn a_node_that_holds_the_feature_version_back_is_a_permanent_error() {
+        let mut state = formed(1, 1, 1);
+        let node = NodeDescription { feature_max: CLOCK_VERSIONS_SINCE - 1, ..description(1) };
+        apply(&mut state, &Command::UpdateMember { number: NodeNumber(1), expected: Version(0), node })
+            .unwrap();
+        assert_eq!(code(&state), Err(ErrorCode::InvalidArgument));
+    }
+}

@@ -1,0 +1,23 @@
+//! Versions grow across transactions and restores, and snapshots work between distant nodes.
+
+use krita_simulation::{distant_nodes, versions};
+
+#[test]
+fn a_transaction_commits_at_one_version() {
+    versions::a_transaction_commits_at_one_version(1);
+}
+
+#[test]
+fn advanced_versions_survive_a_restart() {
+    versions::advanced_versions_survive_a_restart(1);
+}
+
+#[test]
+fn a_page_separates_earlier_from_later_versions() {
+    versions::a_page_separates_earlier_from_later_versions(1);
+}
+
+#[test]
+fn a_snapshot_succeeds_at_400_ms_round_trips() {
+    distant_nodes::a_snapshot_succeeds(1);
+}
