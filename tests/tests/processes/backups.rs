@@ -167,14 +167,14 @@ fn a_full_backup_that_was_broken_off_says_how_to_go_on() {
     let full = [&create[..], &["--full"]].concat();
     // It may see how the cluster is, and not its keys.
     let broken_off = run(&mut cluster.control_command(1, watcher.trim(), &full), &[]).expect(DENIED);
-    assert!(broken_off.stderr.contains("the same command without --full goes on"), "{broken_off:?}");
+    assert!(broken_off.stderr.contains("the same command without --full to resume"), "{broken_off:?}");
     let listed = cluster.control(1, &["backup", "list", path(&folder)]).expect(OK).text();
-    assert!(listed.contains("unfinished: the next one goes on with it"), "{listed}");
+    assert!(listed.contains("unfinished: the next backup resumes it"), "{listed}");
 
     let again = run(&mut cluster.control_command(1, watcher.trim(), &full), &[]).expect(DENIED);
-    assert!(again.stderr.contains("--full begins anew"), "{again:?}");
+    assert!(again.stderr.contains("--full starts from scratch"), "{again:?}");
     let gone_on = cluster.control(1, &create).expect(OK);
-    assert!(gone_on.stderr.contains("goes on with"), "{gone_on:?}");
+    assert!(gone_on.stderr.contains("resuming"), "{gone_on:?}");
     let listed = cluster.control(1, &["backup", "list", path(&folder)]).expect(OK).text();
     assert!(listed.lines().count() == 1 && listed.contains("whole"), "{listed}");
 

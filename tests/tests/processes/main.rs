@@ -35,6 +35,7 @@ mod python;
 mod released;
 mod reload;
 mod rest;
+mod restores;
 mod rights;
 mod rolling_upgrade;
 mod running;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use krita_tests::process::{TestDirectory, command_path, end, free_ports, run, wait_until};
+use krita_tests::process::{Answer, TestDirectory, command_path, end, free_ports, run, wait_until};
 use krita_tests::source::root;
 use serde_json::Value;
 
@@ -70,9 +70,7 @@ fn data_of_released_versions_opens_whole() {
     for release in releases.filter(|path| path.is_dir()) {
         for state in ["clean", "killed"] {
             let (directory, port) = (TestDirectory::new(&format!("released-{state}")), free_ports(1));
-            let mut unpack = Command::new("tar");
-            unpack.arg("-xzf").arg(release.join(format!("{state}.tar.gz"))).arg("-C").arg(directory.path());
-            run(&mut unpack, &[]).expect(0);
+            unpack(&release.join(format!("{state}.tar.gz")), directory.path());
             let wanted = fs::read_to_string(release.join(format!("{state}.txt"))).expect("it is there");
             for time in ["first", "second"] {
                 let mut node = start(directory.path(), port);
@@ -91,5 +89,56 @@ fn data_of_released_versions_opens_whole() {
             tried += 1;
         }
     }
-    assert!(tried >= 2, "there is data to open");
+    assert!(tried >= 4, "there is data to open");
+}
+
+fn unpack(archive: &Path, into: &Path) {
+    run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(into), &[]).expect(0);
+}
+
+fn control(folder: &Path, port: u16, arguments: &[&str]) -> Answer {
+    let mut command = Command::new(command_path("kritactl"));
+    command.current_dir(folder).args(["--host", "localhost", "--port", &port.to_string()]).args(arguments);
+    run(&mut command, &[])
+}
+
+/// A line of `clean.txt` without its version, which a restore replaces.
+fn without_version(line: &str) -> String {
+    line.split(' ')
+        .enumerate()
+        .filter(|(column, _)| *column != 1)
+        .map(|(_, field)| format!("{field} "))
+        .collect()
+}
+
+/// The release's chain of two backups verifies, takes a further incremental backup, and restores.
+#[test]
+fn backups_of_format_1_are_continued_and_restored() {
+    let release = root().join("tests/released/68267a6");
+    let (directory, port) = (TestDirectory::new("released-backups"), free_ports(1));
+    let folder = directory.path();
+    unpack(&release.join("clean.tar.gz"), folder);
+    unpack(&release.join("backups.tar.gz"), folder);
+    let mut node = start(folder, port);
+    let created = control(folder, port, &["backup", "create", "backups", "-o", "json"]);
+    end(&mut node);
+    let created: Value = serde_json::from_str(&created.expect(0).text()).expect("it is JSON");
+    assert_eq!(
+        (&created["bytes"], created["needs"].as_array().map(Vec::len)),
+        (&0.into(), Some(2)),
+        "{created}"
+    );
+    control(folder, port, &["backup", "verify", "backups"]).expect(0);
+
+    let wanted = fs::read_to_string(release.join("clean.txt")).expect("it is there");
+    let wanted: Vec<String> = wanted.lines().map(without_version).collect();
+    for backup in ["backups/2026-12-25T21-43-16Z", created["backup"].as_str().expect("a path")] {
+        fs::remove_dir_all(folder.join("krita-data")).expect("it is there");
+        let mut node = start(folder, port);
+        let restored = control(folder, port, &["backup", "restore", backup]);
+        let found: Vec<String> = exported(folder, port).iter().map(|line| without_version(line)).collect();
+        end(&mut node);
+        restored.expect(0);
+        assert!(found == wanted, "{backup} restores {} keys of {}", found.len(), wanted.len());
+    }
 }

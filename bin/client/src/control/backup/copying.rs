@@ -1,4 +1,7 @@
 //! Copies a shard as of one moment, on top of what earlier moments gave: only what has changed travels.
+//!
+//! A key is unchanged only if both its version and its checksum match the earlier copy. The version alone proves
+//! nothing: after a data directory was rolled back, together with its clock, a version can name another value.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -7,7 +10,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use kritaclient::blocking::Snapshot;
-use kritaclient::{Entry, Error, SnapshotPage};
+use kritaclient::{Error, SnapshotPage, v1, value_checksum};
 
 use super::manifest::{PART, ShardCopy, Span, path_of};
 use super::merged::Merged;
@@ -23,7 +26,6 @@ const PART_TIME: Duration = Duration::from_millis(500);
 pub(super) trait Moment {
     fn applied_index(&self, shard: u32) -> u64;
     fn page(&self, shard: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error>;
-    fn get(&self, key: Bytes) -> Result<Option<Entry>, Error>;
 }
 
 impl Moment for Snapshot {
@@ -33,10 +35,6 @@ impl Moment for Snapshot {
 
     fn page(&self, shard: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error> {
         self.page(shard, start, values_since)
-    }
-
-    fn get(&self, key: Bytes) -> Result<Option<Entry>, Error> {
-        self.get(key)
     }
 }
 
@@ -51,21 +49,33 @@ pub(super) struct Copying<'c, M> {
     pub(super) save: &'c (dyn Fn(&ShardCopy) -> Result<(), Failure> + Sync),
 }
 
+/// The result of copying a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Copied {
+    pub(super) keys: u64,
+    /// The shard has lost changes that the earlier copy has.
+    pub(super) was_rolled_back: bool,
+}
+
 impl<M: Moment> Copying<'_, M> {
-    /// Brings the copy to the moment. Gives how many keys the shard has.
-    pub(super) fn run(&self, copy: &mut ShardCopy) -> Result<u64, Failure> {
+    /// Brings the copy up to date with the snapshot.
+    pub(super) fn run(&self, copy: &mut ShardCopy) -> Result<Copied, Failure> {
         let earlier = copy.clone();
         let paths = earlier.parts.iter().map(|part| (path_of(self.folder, part), part));
         let mut before = Merged::new(paths.collect(), false).map_err(without_them)?;
         let mut out = Output { folder: self.folder, shard: self.shard, part: None };
+        let version = self.moment.applied_index(self.shard);
+        let mut was_rolled_back = earlier.spans.iter().any(|span| span.applied_index > version);
+        let mut needs_all_values = was_rolled_back;
         let mut keys = 0;
         let mut start = Bytes::new();
         let mut began = Instant::now();
         loop {
-            let (since, until) = earlier.known_at(&start)?;
+            let (span, until) = earlier.span_at(&start)?;
+            let is_fresh = span.is_some_and(|span| span.is_fresh);
+            let since = span.filter(|_| !needs_all_values).map_or(0, |span| span.applied_index);
             let page = self.moment.page(self.shard, start, since)?;
-            let mut next = page.next;
-            let found = page.items.len() as u64;
+            let (mut next, keys_before) = (page.next, keys);
             for item in page.items {
                 if until.as_ref().is_some_and(|until| item.key >= *until) {
                     // From here on less is known.
@@ -73,69 +83,81 @@ impl<M: Moment> Copying<'_, M> {
                     break;
                 }
                 while let Some(gone) = before.next_before(Some(&item.key)).map_err(without_them)? {
-                    out.write(copy, &Record { value: None, ..gone })?;
+                    out.write(copy, &gone.removal())?;
                 }
-                keys += 1;
-                let version_before = before.version_of_next(&item.key);
-                if version_before.is_some() {
+                let known = before.peek(&item.key);
+                let is_unchanged = known.is_some_and(|known| is_same(known, &item, is_fresh));
+                was_rolled_back |= !is_unchanged && item.checksum.is_some();
+                if item.omitted && !is_unchanged {
+                    if since == 0 {
+                        return Err(inconsistent(&item.key));
+                    }
+                    // The value is needed after all, and probably those of the following keys too.
+                    (needs_all_values, next) = (true, Some(item.key));
+                    break;
+                }
+                if known.is_some() {
                     before.next_before(None).map_err(without_them)?;
                 }
-                if version_before == Some(item.version) {
-                    continue;
+                keys += 1;
+                if !is_unchanged {
+                    out.write(copy, &Record::new(item.key, item.version, item.value))?;
                 }
-                let value = match item.omitted {
-                    // It is missing in a copy that should have it.
-                    true => self.moment.get(item.key.clone())?.ok_or_else(|| vanished(&item.key))?.value,
-                    false => item.value,
-                };
-                out.write(copy, &Record { key: item.key, version: item.version, value: Some(value) })?;
             }
             while let Some(gone) = before.next_before(next.as_deref()).map_err(without_them)? {
-                out.write(copy, &Record { value: None, ..gone })?;
+                out.write(copy, &gone.removal())?;
             }
-            (self.at)(found);
+            (self.at)(keys - keys_before);
             if next.is_none() || out.bytes() >= PART_BYTES || began.elapsed() >= PART_TIME {
                 began = Instant::now();
                 out.close(copy)?;
-                copy.spans = earlier.spans_behind(next.as_ref(), self.moment.applied_index(self.shard))?;
+                copy.spans = earlier.spans_behind(next.as_ref(), version)?;
                 (self.save)(copy)?;
             }
             match next {
                 Some(next) => start = next,
-                None => return Ok(keys),
+                None => return Ok(Copied { keys, was_rolled_back }),
             }
         }
     }
+}
+
+/// Whether the earlier copy's record is provably the key's current one. Older releases report no checksum with an
+/// omitted value; then only a record that this command has copied itself can be trusted.
+fn is_same(known: &Record, item: &v1::ScanItem, is_fresh: bool) -> bool {
+    let checksum = if item.omitted { item.checksum } else { Some(value_checksum(&item.key, &item.value)) };
+    known.version == item.version && checksum.map_or(is_fresh, |checksum| checksum == known.checksum)
 }
 
 /// An earlier part cannot be read.
 fn without_them(failure: Failure) -> Failure {
     let reason = failure.message().unwrap_or_default();
     Failure::Refused(format!(
-        "{reason}; `kritactl backup create --full` copies everything and needs no earlier files"
+        "{reason}; `kritactl backup create --full` makes a full backup, which needs no earlier files"
     ))
 }
 
-fn vanished(key: &[u8]) -> Failure {
+fn inconsistent(key: &[u8]) -> Failure {
     let key = crate::output::shown(key);
-    Failure::Refused(format!("the key {key} has no value at the moment that it was listed at"))
+    Failure::Refused(format!("cannot copy key {key}: the node omitted its value"))
 }
 
 impl ShardCopy {
-    /// As of which log entry the copy has the keys from `start` on, and up to where; 0 = it does not have them.
-    fn known_at(&self, start: &Bytes) -> Result<(u64, Option<Bytes>), Failure> {
+    /// The span that contains `start`, and its end; `None` if the copy does not have the keys from there on.
+    fn span_at(&self, start: &Bytes) -> Result<(Option<&Span>, Option<Bytes>), Failure> {
         for span in &self.spans {
             let end = span.end.as_deref().map(from_base64).transpose()?;
             if end.as_ref().is_none_or(|end| start < end) {
-                return Ok((span.applied_index, end));
+                return Ok((Some(span), end));
             }
         }
-        Ok((0, None))
+        Ok((None, None))
     }
 
     /// The spans after all keys before `end` were copied anew.
     fn spans_behind(&self, end: Option<&Bytes>, applied_index: u64) -> Result<Vec<Span>, Failure> {
-        let mut spans = vec![Span { end: end.map(|end| BASE64_STANDARD.encode(end)), applied_index }];
+        let mut spans =
+            vec![Span { end: end.map(|end| BASE64_STANDARD.encode(end)), applied_index, is_fresh: true }];
         let Some(copied_to) = end else { return Ok(spans) };
         for span in &self.spans {
             let end = span.end.as_deref().map(from_base64).transpose()?;
@@ -149,7 +171,7 @@ impl ShardCopy {
 
 fn from_base64(text: &str) -> Result<Bytes, Failure> {
     let bytes = BASE64_STANDARD.decode(text);
-    bytes.map(Bytes::from).map_err(|error| Failure::Refused(format!("the manifest is damaged: {error}")))
+    bytes.map(Bytes::from).map_err(|error| Failure::Refused(format!("the manifest is corrupt: {error}")))
 }
 
 /// The part that is being written.

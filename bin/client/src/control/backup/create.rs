@@ -8,12 +8,15 @@ use std::time::{Instant, SystemTime};
 
 use kritaclient::Error;
 use kritaclient::blocking::{Client, Snapshot};
+use kritaclient::v1::cluster_change::Change;
 use serde_json::json;
 
 use super::copying::Copying;
 use super::draft::Draft;
+use super::feature::require_snapshots;
 use super::look::{backups_in, is_named_by_moment};
 use super::manifest::{MANIFEST, Manifest, ShardCopy, UNFINISHED, has_all};
+use super::metadata::Metadata;
 use super::{PIECE_TIMEOUT, SHARDS_AT_ONCE, private_folder, sync_folder};
 use crate::connection::Target;
 use crate::failure::Failure;
@@ -36,13 +39,13 @@ pub(super) fn create(
 ) -> Result<(), Failure> {
     let named = |error| Failure::Refused(format!("cannot write to {}: {error}", folder.display()));
     if folder.join(MANIFEST).is_file() {
-        let reason = "is a backup itself: name the folder that it is in";
+        let reason = "is itself a backup; pass the directory that contains it";
         return Err(Failure::Refused(format!("{} {reason}", folder.display())));
     }
     private_folder(folder).map_err(named)?;
     let _alone = alone(folder)?;
     let client = target.client()?.with_timeout(target.options()?.timeout.max(PIECE_TIMEOUT));
-    let cluster = client.read_cluster(true)?;
+    let cluster = require_snapshots(&client)?;
     let cluster_id = hexadecimal(&cluster.cluster_id);
     let (unfinished, manifest) = match begun(folder, &cluster_id, is_full)? {
         Some(begun) => begun,
@@ -54,14 +57,22 @@ pub(super) fn create(
     let backup = Copy { client, draft: Draft::begin(unfinished, manifest, Instant::now())?, is_full };
     let moment = backup.copy()?;
     let taken_at = humantime::format_rfc3339_seconds(moment).to_string();
-    let (manifest, unfinished) = backup.draft.complete(taken_at)?;
+    let metadata = Metadata::read(&backup.client)?;
+    if let Err(inaccessible) = &metadata {
+        let reason = inaccessible.reason();
+        note::say(format_args!(
+            "note: the backup contains keys only, no roles, tokens or settings: {reason}"
+        ));
+    }
+    let (manifest, unfinished) = backup.draft.complete(taken_at, metadata.ok())?;
     let complete = free_name(folder, &name_of(moment));
     fs::rename(&unfinished, &complete).map_err(named)?;
     sync_folder(folder).map_err(named)?;
+    record(&backup.client);
     let last = backups_in(folder)?.complete.into_iter().rfind(|path| is_named_by_moment(path));
     if let Some(last) = last.filter(|last| *last != complete) {
         note::say(format_args!(
-            "note: {} is named by a later time than this one, so a clock was wrong: the last by name is not the latest",
+            "note: {} has a later timestamp than this backup, so a clock was wrong; the last name is not the newest backup",
             last.display()
         ));
     }
@@ -80,12 +91,24 @@ pub(super) fn create(
             }
             Ok(())
         },
-        || json!({ "backup": path, "taken_at": manifest.taken_at, "keys": keys, "bytes": bytes, "needs": needs }),
+        || json!({ "backup": path, "taken_at": manifest.taken_at, "keys": keys, "bytes": bytes, "needs": needs,
+                   "metadata": manifest.metadata.is_some() }),
     )?;
     Ok(())
 }
 
-/// Nobody else makes a backup there meanwhile.
+/// Reports the backup to the cluster, which exports its time as a metric. The backup is complete either way.
+fn record(client: &Client) {
+    match client.change_cluster(Change::RecordBackup(true)) {
+        // Older releases do not know the request.
+        Ok(_) | Err(Error::InvalidRequest(_)) => {}
+        Err(error) => {
+            note::say(format_args!("note: cannot record the backup's time for monitoring: {error}"))
+        }
+    }
+}
+
+/// Locks the directory against a concurrent backup.
 fn alone(folder: &Path) -> Result<File, Failure> {
     let path = folder.join(".lock");
     let named = |error| Failure::Refused(format!("cannot write to {}: {error}", path.display()));
@@ -93,9 +116,16 @@ fn alone(folder: &Path) -> Result<File, Failure> {
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
-            Err(Failure::Refused(format!("another backup is being made in {}", folder.display())))
+            Err(Failure::Refused(format!("another backup is in progress in {}", folder.display())))
         }
-        Err(TryLockError::Error(error)) => Err(named(error)),
+        // Some network shares have no locks, and a backup to one of those is better than none.
+        Err(TryLockError::Error(error)) => {
+            let folder = folder.display();
+            note::say(format_args!(
+                "note: cannot lock {folder} ({error}); do not start another backup to it meanwhile"
+            ));
+            Ok(file)
+        }
     }
 }
 
@@ -108,10 +138,11 @@ fn begun(folder: &Path, cluster_id: &str, is_full: bool) -> Result<Option<(PathB
         let of_cluster = Manifest::read(&path).ok().filter(|begun| begun.cluster_id == cluster_id);
         let Some(manifest) = of_cluster else { continue };
         let Some(reason) = reason_to_begin_anew(&path, &manifest, is_full) else {
-            note::say(format_args!("note: goes on with {}, which was broken off", path.display()));
-            return Ok(Some((path, manifest)));
+            note::say(format_args!("note: resuming the interrupted backup {}", path.display()));
+            let shards = manifest.shards.clone();
+            return Ok(Some((path, manifest.continued(shards))));
         };
-        note::say(format_args!("note: removes {}, which was broken off: {reason}", path.display()));
+        note::say(format_args!("note: removing the interrupted backup {}: {reason}", path.display()));
         let named = |error| Failure::Refused(format!("cannot remove {}: {error}", path.display()));
         fs::remove_dir_all(&path).map_err(named)?;
     }
@@ -123,13 +154,17 @@ fn begun(folder: &Path, cluster_id: &str, is_full: bool) -> Result<Option<(PathB
     let Some((path, last)) = last else { return Ok(None) };
     let is_whole = has_all(&path, last.parts());
     if !is_whole || last.builds_on().len() >= CHAIN_MAX {
-        let reason =
-            if is_whole { "many build on each other already" } else { "files of the last one are missing" };
-        note::say(format_args!("note: copies everything: {reason}"));
+        let reason = if is_whole {
+            "the chain of incremental backups has reached its limit"
+        } else {
+            "files of the last backup are missing"
+        };
+        note::say(format_args!("note: making a full backup: {reason}"));
         return Ok(None);
     }
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let manifest = Manifest { shards: last.as_base(&name), taken_at: String::new(), ..last };
+    let shards = last.as_base(&name);
+    let manifest = last.continued(shards);
     Ok(Some((folder.join(format!("{}{UNFINISHED}", name_of(SystemTime::now()))), manifest)))
 }
 
@@ -139,9 +174,9 @@ fn reason_to_begin_anew(path: &Path, manifest: &Manifest, is_full: bool) -> Opti
     let has_base = || has_all(path, manifest.parts().filter(|part| part.file.contains('/')));
     let has_own = || has_all(path, manifest.own_parts());
     match is_full {
-        true => Some("--full begins anew"),
-        false if !has_base() => Some("what it builds on is gone"),
-        false if !has_own() => Some("files of its own are missing or cut off"),
+        true => Some("--full starts from scratch"),
+        false if !has_base() => Some("a backup that it depends on is missing"),
+        false if !has_own() => Some("some of its files are missing or truncated"),
         false => None,
     }
 }
@@ -188,7 +223,9 @@ impl Copy {
                     if !may_go_on || barren == BARREN_MOMENTS_MAX || moments == MOMENTS_MAX {
                         let but = if self.is_full { " without --full" } else { "" };
                         let folder = self.draft.folder.display();
-                        let done = format!("what was copied is in {folder}; the same command{but} goes on");
+                        let done = format!(
+                            "the partial backup is in {folder}; run the same command{but} to resume it"
+                        );
                         return Err(Failure::Interrupted { error, done });
                     }
                 }
@@ -201,7 +238,7 @@ impl Copy {
         let shard_count = moment.shard_count() as usize;
         self.draft.manifest().shards.resize(shard_count, ShardCopy::default());
         let (next, keys, seen) = (AtomicUsize::new(0), AtomicU64::new(0), AtomicU64::new(0));
-        let has_failed = AtomicBool::new(false);
+        let (has_failed, rolled_back) = (AtomicBool::new(false), AtomicUsize::new(0));
         let work = || -> Result<(), Failure> {
             while !has_failed.load(Ordering::Relaxed) {
                 let place = next.fetch_add(1, Ordering::Relaxed);
@@ -218,7 +255,9 @@ impl Copy {
                 let copying = Copying { moment, shard, folder: &self.draft.folder, at: &at, save: &save };
                 let copied =
                     copying.run(&mut copy).inspect_err(|_| has_failed.store(true, Ordering::Relaxed));
-                keys.fetch_add(copied?, Ordering::Relaxed);
+                let copied = copied?;
+                keys.fetch_add(copied.keys, Ordering::Relaxed);
+                rolled_back.fetch_add(usize::from(copied.was_rolled_back), Ordering::Relaxed);
             }
             Ok(())
         };
@@ -226,6 +265,12 @@ impl Copy {
             let workers: Vec<_> = (0..SHARDS_AT_ONCE).map(|_| scope.spawn(work)).collect();
             workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
         });
+        if let shards @ 1.. = rolled_back.into_inner() {
+            note::say(format_args!(
+                "warning: {shards} of {shard_count} shards have lost changes that the previous backup contains, as after \
+                 a disk rollback or `shard recover`; this backup holds their current data"
+            ));
+        }
         self.draft.manifest().keys = keys.into_inner();
         // The next moment or the next backup goes on with it, whatever has ended this one.
         self.draft.write(Instant::now())?;
@@ -254,11 +299,11 @@ mod tests {
         manifest.save(&path).unwrap();
         let goes_on = |is_full| begun(&folder, "1", is_full).unwrap().map(|(path, _)| path);
         assert_eq!(goes_on(false), Some(path.clone()));
-        assert_eq!(reason_to_begin_anew(&path, &manifest, true), Some("--full begins anew"));
+        assert_eq!(reason_to_begin_anew(&path, &manifest, true), Some("--full starts from scratch"));
 
         fs::write(path.join("shard-0001-0002"), "who").unwrap();
         let reason = reason_to_begin_anew(&path, &manifest, false);
-        assert_eq!(reason, Some("files of its own are missing or cut off"));
+        assert_eq!(reason, Some("some of its files are missing or truncated"));
         assert_eq!(goes_on(false), None);
         assert!(!path.exists());
         fs::remove_dir_all(folder).unwrap();

@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::manifest::{Manifest, PART, ShardCopy};
+use super::metadata::Metadata;
 use super::private_folder;
 use crate::failure::Failure;
 
@@ -59,9 +60,13 @@ impl Draft {
     }
 
     /// Completes the backup in its folder.
-    pub(super) fn complete(self, taken_at: String) -> Result<(Manifest, PathBuf), Failure> {
+    pub(super) fn complete(
+        self,
+        taken_at: String,
+        metadata: Option<Metadata>,
+    ) -> Result<(Manifest, PathBuf), Failure> {
         let manifest = self.manifest.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let manifest = Manifest { taken_at, ..manifest };
+        let manifest = Manifest { taken_at, metadata, ..manifest };
         let completed =
             remove_unnamed(&self.folder, &manifest).and_then(|()| manifest.complete(&self.folder));
         completed.map_err(|error| unwritable(&self.folder, &error))?;
@@ -99,7 +104,10 @@ mod tests {
         let began = Instant::now();
         let manifest = Manifest::new("c".to_owned(), "1".to_owned(), SHARDS);
         let draft = Draft::begin(folder.clone(), manifest.clone(), began).unwrap();
-        let copy = ShardCopy { spans: vec![Span { end: None, applied_index: 7 }], parts: Vec::new() };
+        let copy = ShardCopy {
+            spans: vec![Span { end: None, applied_index: 7, is_fresh: false }],
+            parts: Vec::new(),
+        };
         let copied = || {
             let written = Manifest::read(&folder).unwrap();
             written.shards.iter().filter(|shard| **shard == copy).count()
@@ -117,7 +125,7 @@ mod tests {
 
         let left = folder.join(format!("{PART}0001-0001"));
         fs::write(&left, "broken off").unwrap();
-        let (manifest, _) = draft.complete("then".to_owned()).unwrap();
+        let (manifest, _) = draft.complete("then".to_owned(), None).unwrap();
         assert!(manifest.taken_at == "then" && !left.exists(), "nobody needs it");
         fs::remove_dir_all(folder).unwrap();
     }

@@ -113,11 +113,11 @@ pub(super) fn list(folder: &Path, print: &mut Printer<'_>) -> Result<(), Failure
                 };
                 match state {
                     "complete" => writeln!(out, "{name}  {cluster}  {keys} keys  {bytes} bytes  {kind}"),
-                    _ => writeln!(out, "{name}  {cluster}  unfinished: the next one goes on with it"),
+                    _ => writeln!(out, "{name}  {cluster}  unfinished: the next backup resumes it"),
                 }
             },
             || json!({ "backup": name, "state": state, "cluster_name": cluster, "taken_at": manifest.taken_at,
-                       "keys": keys, "bytes": bytes, "needs": needs }),
+                       "keys": keys, "bytes": bytes, "needs": needs, "metadata": manifest.metadata.is_some() }),
         )?;
     }
     if is_empty && print.output() == Output::Text {
@@ -146,7 +146,7 @@ pub(super) fn verify(path: &Path, print: &mut Printer<'_>) -> Result<(), Failure
     }
     let printed = printed.and_then(|()| print.end_list());
     if is_damaged {
-        note::say("note: `kritactl backup create --full` makes one that needs none of these");
+        note::say("note: `kritactl backup create --full` makes a backup that does not depend on these");
         return Err(Failure::Damaged);
     }
     Ok(printed?)
@@ -185,7 +185,7 @@ fn backups_at(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     if is_backup(path).unwrap_or(false) || is_named_by_moment(path) {
         return Ok(vec![path.to_owned()]);
     }
-    let none = || Failure::Refused(format!("there is no backup in {}", path.display()));
+    let none = || Failure::Refused(format!("no backup found in {}", path.display()));
     Err(closed.unwrap_or_else(none))
 }
 
@@ -198,7 +198,7 @@ impl Checked {
     pub(super) fn damage_of(&mut self, backup: &Path) -> Vec<String> {
         let manifest = match Manifest::read(backup) {
             Ok(_) if is_unfinished(backup) => {
-                return vec!["unfinished: the next backup goes on with it".to_owned()];
+                return vec!["unfinished: the next backup resumes it".to_owned()];
             }
             Ok(manifest) => manifest,
             Err(failure) => return failure.message().into_iter().collect(),

@@ -10,11 +10,12 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::metadata::Metadata;
 use super::part::{Part, digest_of_text};
 use crate::failure::Failure;
 
-/// The version of what stands here.
-const FORMAT: u32 = 1;
+/// The format that is written. Format 1 has no metadata, and its parts have no checksums.
+const FORMAT: u32 = 2;
 
 pub(super) const MANIFEST: &str = "manifest.json";
 pub(super) const SUMS: &str = "SHA256SUMS";
@@ -34,6 +35,9 @@ pub(super) struct Manifest {
     /// The moment, in UTC; empty while it is being made.
     pub(super) taken_at: String,
     pub(super) keys: u64,
+    /// Roles, tokens and settings; `None` if the backup has keys only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) metadata: Option<Metadata>,
     /// From shard 1 on.
     pub(super) shards: Vec<ShardCopy>,
 }
@@ -41,7 +45,7 @@ pub(super) struct Manifest {
 /// What a backup has of one shard.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(super) struct ShardCopy {
-    /// As of which log entry its keys are, from the first key on; keys behind the last span are missing.
+    /// As of which version of the shard its keys are, from the first key on; keys behind the last span are missing.
     pub(super) spans: Vec<Span>,
     /// Each changes what the ones before it say.
     pub(super) parts: Vec<Part>,
@@ -52,7 +56,11 @@ pub(super) struct ShardCopy {
 pub(super) struct Span {
     /// Its end, exclusive, in base64; `None` = behind the last key.
     pub(super) end: Option<String>,
+    /// The shard's version when the range was copied.
     pub(super) applied_index: u64,
+    /// The running command has copied the range, so the cluster has not been rolled back since.
+    #[serde(skip)]
+    pub(super) is_fresh: bool,
 }
 
 impl Manifest {
@@ -63,6 +71,7 @@ impl Manifest {
             cluster_id,
             taken_at: String::new(),
             keys: 0,
+            metadata: None,
             shards: vec![ShardCopy::default(); shard_count],
         }
     }
@@ -79,7 +88,7 @@ impl Manifest {
             let sums =
                 fs::read_to_string(folder.join(SUMS)).map_err(|error| wrong(format!("{SUMS}: {error}")))?;
             if !sums.lines().any(|line| line == sum_line(&digest_of_text(&text), MANIFEST)) {
-                return Err(wrong(format!("it is damaged: {SUMS} has another digest")));
+                return Err(wrong(format!("it is corrupt: its checksum does not match {SUMS}")));
             }
         }
         Self::parse(&text).map_err(wrong)
@@ -88,8 +97,10 @@ impl Manifest {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let manifest: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         match manifest.krita_backup {
-            FORMAT => Ok(manifest),
-            newer => Err(format!("a backup of format {newer}; this command knows {FORMAT}")),
+            1..=FORMAT => Ok(manifest),
+            newer => Err(format!(
+                "the backup has format {newer}, and this kritactl reads up to {FORMAT}; use a newer release"
+            )),
         }
     }
 
@@ -108,6 +119,16 @@ impl Manifest {
             sums += &(sum_line(&part.sha256, &part.file) + "\n");
         }
         write_whole(folder, SUMS, &sums)
+    }
+
+    /// The start of a backup that continues from this one's parts, which `shards` names.
+    pub(super) fn continued(self, shards: Vec<ShardCopy>) -> Self {
+        Self { shards, ..Self::new(self.cluster_name, self.cluster_id, 0) }
+    }
+
+    /// No key of the cluster had a higher version when the backup was taken, not even a deleted key.
+    pub(super) fn version_max(&self) -> u64 {
+        self.shards.iter().flat_map(|shard| &shard.spans).map(|span| span.applied_index).max().unwrap_or(0)
     }
 
     pub(super) fn parts(&self) -> impl Iterator<Item = &Part> {

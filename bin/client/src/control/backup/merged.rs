@@ -43,8 +43,9 @@ impl Merged {
         let mut merged = Self { runs, heads, wants_values, being_read: 0, next: None };
         for (place, (path, part)) in parts.into_iter().enumerate() {
             let first = BASE64_STANDARD.decode(&part.first_key);
-            let first =
-                first.map_err(|error| Failure::Refused(format!("a first key is no base64: {error}")))?;
+            let first = first.map_err(|error| {
+                Failure::Refused(format!("the manifest is corrupt: invalid first key: {error}"))
+            })?;
             merged.heads.push(Reverse((first.into(), Reverse(place))));
             merged.runs.push(Run { path, reader: None, head: None });
         }
@@ -62,9 +63,9 @@ impl Merged {
         Ok(std::mem::replace(&mut self.next, next))
     }
 
-    /// The version that the key `key` has, if it comes next.
-    pub(super) fn version_of_next(&self, key: &[u8]) -> Option<u64> {
-        self.next.as_ref().filter(|record| record.key[..] == *key).map(|record| record.version)
+    /// The next record, if it is that of `key`.
+    pub(super) fn peek(&self, key: &[u8]) -> Option<&Record> {
+        self.next.as_ref().filter(|record| record.key[..] == *key)
     }
 
     fn find(&mut self) -> Result<Option<Record>, Failure> {
@@ -88,7 +89,7 @@ impl Merged {
     fn advance(&mut self, place: usize, key: &Bytes) -> Result<Record, Failure> {
         let run = &mut self.runs[place];
         let unreadable = |path: &PathBuf, reason: String| {
-            Failure::Refused(format!("{} cannot be read: {reason}", path.display()))
+            Failure::Refused(format!("cannot read {}: {reason}", path.display()))
         };
         let said = |error: std::io::Error| unreadable(&run.path, error.to_string());
         let mut reader = match run.reader.take() {
@@ -104,8 +105,7 @@ impl Merged {
             }
         };
         let head = run.head.take().filter(|head| head.key == *key);
-        let head = head
-            .ok_or_else(|| unreadable(&run.path, "it is another file than the manifest names".to_owned()))?;
+        let head = head.ok_or_else(|| unreadable(&run.path, "it does not match the manifest".to_owned()))?;
         run.head = reader.next().map_err(said)?;
         match &run.head {
             None => self.being_read -= 1,
@@ -142,8 +142,8 @@ mod tests {
                 let file = format!("shard-0001-{place:04}");
                 let mut writer = PartWriter::create(&folder.join(&file)).unwrap();
                 for key in keys(place) {
-                    let value = Some(vec![place as u8; 1000].into());
-                    writer.write(&Record { key: key.into(), version: place as u64, value }).unwrap();
+                    let value = vec![place as u8; 1000].into();
+                    writer.write(&Record::new(key.into(), place as u64, value)).unwrap();
                 }
                 let (bytes, sha256) = writer.finish().unwrap();
                 Part { file, first_key: BASE64_STANDARD.encode(&keys(place)[0]), bytes, sha256 }

@@ -7,14 +7,18 @@
 //! | [`manifest`] | what a backup consists of |
 //! | [`draft`] | the manifest while a backup is being made |
 //! | [`copying`] | copies what has changed in a shard |
+//! | [`metadata`] | roles, tokens and settings |
+//! | [`feature`] | checks that the cluster can take snapshots |
 //! | [`create`], [`restore`], [`look`] | the commands |
 
 mod copying;
 mod create;
 mod draft;
+mod feature;
 mod look;
 mod manifest;
 mod merged;
+mod metadata;
 mod part;
 mod restore;
 
@@ -54,56 +58,62 @@ pub fn reads_part(file: &[u8]) -> bool {
     is_read(false).is_ok() && is_read(true).is_ok()
 }
 
-/// What of backups.
+/// Create, list, verify and restore backups.
 #[derive(Subcommand, Debug)]
 pub enum Backup {
-    /// Copy the whole cluster as it is at one moment into a new folder among other backups.
+    /// Back up a consistent snapshot of the cluster into a new subdirectory.
     #[command(after_help = "\
-Where there is a complete backup of this cluster already, only what has changed since is copied, and the new one needs
-the earlier one. One that was broken off is gone on with. Writes go on meanwhile. The backups are not encrypted.
+If the directory already has a complete backup of this cluster, the new backup is incremental and depends on it. An
+interrupted backup is resumed. The cluster accepts writes meanwhile. With an admin token, the backup also contains
+roles, token digests and cluster settings. Backups are not encrypted.
 
 Examples:
   kritactl backup create /var/backups/krita
   kritactl backup create /var/backups/krita --full")]
     Create {
-        /// The folder of all backups; made if it is not there.
+        /// The directory that holds the backups; created if missing.
         folder: PathBuf,
-        /// Copy everything, and build upon nothing that is there.
+        /// Make a full backup that depends on no earlier one.
         #[arg(long)]
         full: bool,
     },
-    /// List the backups in a folder, the earliest first.
+    /// List the backups in a directory, oldest first.
     #[command(after_help = "Examples:\n  kritactl backup list /var/backups/krita -o table")]
     List {
-        /// The folder of all backups.
+        /// The directory that holds the backups.
         folder: PathBuf,
     },
-    /// Read a backup, and those that it needs, and compare all of it with its checksums.
+    /// Verify the checksums of a backup and of the backups that it depends on.
     #[command(after_help = "\
-Exit code 11 if something is damaged or missing. `sha256sum --check SHA256SUMS` in a backup's folder verifies that
-folder alone, without Krita.
+Exits with 11 if a file is corrupt or missing. `sha256sum --check SHA256SUMS` in a backup's directory verifies that
+directory alone, without Krita.
 
 Examples:
   kritactl backup verify /var/backups/krita
   kritactl backup verify /var/backups/krita/2026-12-22T02-00-00Z")]
     Verify {
-        /// A backup, or the folder of all of them.
+        /// One backup, or the directory that holds them all.
         path: PathBuf,
     },
-    /// Put all keys of a backup into a cluster, of any number of nodes and shards.
+    /// Restore a backup into a cluster with any number of nodes and shards.
     #[command(after_help = "\
-The backup is verified first. A cluster that has keys is refused.
+The backup is verified first. The cluster must have no keys, unless --mix or --resume is given. Restored keys get new
+versions, above all versions in the backup. With an admin token, roles, tokens and cluster settings are restored too;
+existing ones are never replaced.
 
 Examples:
   kritactl backup restore /var/backups/krita/2026-12-22T02-00-00Z --dry-run
   kritactl backup restore /var/backups/krita/2026-12-22T02-00-00Z")]
     Restore {
-        /// The backup.
+        /// The backup's directory.
         backup: PathBuf,
-        /// Put them beside the keys that are there. Those that the backup has as well are replaced, the others stay.
+        /// Merge the backup's keys into existing data, overwriting keys of the same name. Restores keys only.
         #[arg(long)]
         mix: bool,
-        /// Verify the backup, say what would be done, and change nothing.
+        /// Repeat an interrupted restore: like --mix, but also restore roles, tokens and settings.
+        #[arg(long, conflicts_with = "mix")]
+        resume: bool,
+        /// Verify the backup and show what would be restored; change nothing.
         #[arg(long)]
         dry_run: bool,
     },
@@ -119,8 +129,13 @@ pub(super) fn run(
         Backup::Create { folder, full } => create::create(folder, *full, &target()?, print),
         Backup::List { folder } => look::list(folder, print),
         Backup::Verify { path } => look::verify(path, print),
-        Backup::Restore { backup, mix, dry_run } => {
-            restore::restore(backup, restore::Wanted { mix: *mix, dry_run: *dry_run }, &target()?, print)
+        Backup::Restore { backup, mix, resume, dry_run } => {
+            let mode = match (mix, resume) {
+                (true, _) => restore::Mode::Mix,
+                (false, true) => restore::Mode::Resume,
+                (false, false) => restore::Mode::IntoEmpty,
+            };
+            restore::restore(backup, restore::Wanted { mode, dry_run: *dry_run }, &target()?, print)
         }
     }
 }
@@ -143,7 +158,35 @@ fn private_folder(path: &Path) -> io::Result<()> {
     builder.create(path)
 }
 
-/// Has the disk take the names in a folder.
+/// Makes the names in a directory durable, where its file system can: some network shares reject the call.
 fn sync_folder(path: &Path) -> io::Result<()> {
-    if cfg!(unix) { File::open(path)?.sync_all() } else { Ok(()) }
+    if !cfg!(unix) {
+        return Ok(());
+    }
+    ignore_unsupported(File::open(path).and_then(|folder| folder.sync_all()))
+}
+
+fn ignore_unsupported(result: io::Result<()>) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    match result {
+        Err(error) if matches!(error.kind(), InvalidInput | Unsupported | PermissionDenied) => Ok(()),
+        result => result,
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_that_cannot_be_synced_is_accepted() {
+        let folder = Path::new("/proc/self");
+        assert!(File::open(folder).unwrap().sync_all().is_err(), "procfs rejects fsync, as some shares do");
+        sync_folder(folder).unwrap();
+    }
+
+    #[test]
+    fn a_failed_sync_is_an_error() {
+        assert!(ignore_unsupported(Err(io::ErrorKind::StorageFull.into())).is_err());
+    }
 }

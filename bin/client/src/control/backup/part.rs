@@ -2,13 +2,16 @@
 //!
 //! ```text
 //! offset  size  field, little-endian
-//!      0     8  "krita-b1"
+//!      0     8  "krita-b2"
 //! then for each key:
 //!      0     4  length of the key
 //!      4     4  length of the value; ff ff ff ff = the key was removed, and there is none
 //!      8     8  version
-//!     16     -  key, then value
+//!     16     4  checksum of key and value, as the cluster computes it; 0 for a removed key
+//!     20     -  key, then value
 //! ```
+//!
+//! A part that starts with "krita-b1" has no checksums; the reader computes them from the values.
 //!
 //! Its length and SHA-256 stand in the manifest.
 
@@ -17,12 +20,14 @@ use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use kritaclient::value_checksum;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
 use crate::output::hexadecimal;
 
-const MARK: &[u8; 8] = b"krita-b1";
+const MARK: &[u8; 8] = b"krita-b2";
+const MARK_WITHOUT_CHECKSUMS: &[u8; 8] = b"krita-b1";
 const REMOVED: u32 = u32::MAX;
 
 /// What a node takes; anything longer is damage.
@@ -36,8 +41,21 @@ pub(super) const BUFFER_BYTES: usize = 256 * 1024;
 pub(super) struct Record {
     pub(super) key: Bytes,
     pub(super) version: u64,
+    /// Of key and value. Available even if the reader skips the value.
+    pub(super) checksum: u32,
     /// `None` = the key was removed.
     pub(super) value: Option<Bytes>,
+}
+
+impl Record {
+    pub(super) fn new(key: Bytes, version: u64, value: Bytes) -> Self {
+        Self { checksum: value_checksum(&key, &value), key, version, value: Some(value) }
+    }
+
+    /// The record that says that this key no longer exists.
+    pub(super) fn removal(self) -> Self {
+        Self { checksum: 0, value: None, ..self }
+    }
 }
 
 /// A file as the manifest names it.
@@ -79,6 +97,7 @@ impl PartWriter {
         header[4..8].copy_from_slice(&record.value.as_ref().map_or(Ok(REMOVED), length)?.to_le_bytes());
         header[8..].copy_from_slice(&record.version.to_le_bytes());
         self.put(&header)?;
+        self.put(&record.checksum.to_le_bytes())?;
         self.put(&record.key)?;
         self.put(record.value.as_ref().map_or(&[], |value| &value[..]))
     }
@@ -124,6 +143,7 @@ impl Seek for ClosedFile {
 pub(super) struct PartReader<F = ClosedFile> {
     from: BufReader<F>,
     wants_values: bool,
+    has_checksums: bool,
 }
 
 impl PartReader {
@@ -137,13 +157,13 @@ impl<F: Read + Seek> PartReader<F> {
     pub(super) fn of(mut from: BufReader<F>, wants_values: bool) -> io::Result<Self> {
         let mut mark = [0; 8];
         from.read_exact(&mut mark)?;
-        if &mark != MARK {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "it is no part of a backup"));
+        if &mark != MARK && &mark != MARK_WITHOUT_CHECKSUMS {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "it is not a backup file"));
         }
-        Ok(Self { from, wants_values })
+        Ok(Self { from, wants_values, has_checksums: &mark == MARK })
     }
 
-    /// The next key; `None` at the end. Values that are not wanted are empty.
+    /// The next key; `None` at the end. Values that are not wanted may be empty.
     pub(super) fn next(&mut self) -> io::Result<Option<Record>> {
         let mut header = [0; 16];
         let read = self.from.read(&mut header)?;
@@ -156,18 +176,23 @@ impl<F: Read + Seek> PartReader<F> {
         let (key_length, value_length) = (number(0), number(4));
         let version = u64::from(number(8)) | u64::from(number(12)) << 32;
         if key_length > KEY_BYTES_MAX || value_length > VALUE_BYTES_MAX && value_length != REMOVED {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "it is damaged"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "it is corrupt"));
         }
-        let key = self.take(key_length)?;
+        let mut checksum = [0; 4];
+        if self.has_checksums {
+            self.from.read_exact(&mut checksum)?;
+        }
+        let (key, checksum) = (self.take(key_length)?, u32::from_le_bytes(checksum));
         let value = match value_length {
             REMOVED => None,
+            length if !self.has_checksums => return Ok(Some(Record::new(key, version, self.take(length)?))),
             length if self.wants_values => Some(self.take(length)?),
             length => {
                 self.from.seek_relative(i64::from(length))?;
                 Some(Bytes::new())
             }
         };
-        Ok(Some(Record { key, version, value }))
+        Ok(Some(Record { key, version, checksum, value }))
     }
 
     fn take(&mut self, length: u32) -> io::Result<Bytes> {

@@ -4,26 +4,42 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 
-use kritaclient::ScanOptions;
 use kritaclient::blocking::Client;
+use kritaclient::v1::cluster_change::Change;
+use kritaclient::{Error, ScanOptions};
 use serde_json::json;
 
 use super::look::{Checked, place_of};
 use super::manifest::{Manifest, ShardCopy, path_of};
 use super::merged::Merged;
+use super::metadata::{Counts, Metadata, Plan};
 use super::{PIECE_TIMEOUT, SHARDS_AT_ONCE};
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::note;
 use crate::output::Printer;
 use crate::pieces::{self, PIECE_BYTES, PIECE_KEYS};
 use crate::progress::Progress;
 
-/// What to do with the keys.
+/// How often the versions are advanced before an unavailable cluster fails the restore. Each try lasts a few seconds.
+const ADVANCE_ATTEMPTS: u32 = 5;
+
+/// The options of a restore.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wanted {
-    /// Keys may be there already.
-    pub(super) mix: bool,
+    pub(super) mode: Mode,
     pub(super) dry_run: bool,
+}
+
+/// What a restore expects of the cluster, and what it restores.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Mode {
+    /// Keys and metadata, into a cluster without keys.
+    IntoEmpty,
+    /// Keys and metadata, after an interrupted restore.
+    Resume,
+    /// Keys only, beside existing ones.
+    Mix,
 }
 
 pub(super) fn restore(
@@ -39,27 +55,82 @@ pub(super) fn restore(
     let manifest = Manifest::read(&backup)?;
     let client = target.client()?.with_timeout(target.options()?.timeout.max(PIECE_TIMEOUT));
     let is_empty = client.scan(ScanOptions::default().keys_only().limit(1)).next().transpose()?.is_none();
-    if !is_empty && !wanted.mix {
-        let reason = "the cluster has keys already: restore into a new one, or with --mix, which replaces those of the \
-                      same name";
+    if !is_empty && wanted.mode == Mode::IntoEmpty {
+        let reason = "cannot restore: the cluster already has keys; restore into a new cluster, or use --mix to \
+                      overwrite keys of the same name, or --resume after an interrupted restore";
         return Err(Failure::Refused(reason.to_owned()));
     }
+    let plan = plan_metadata(&manifest, wanted.mode, &client)?;
     if !wanted.dry_run {
-        put_all(&backup, &manifest, &client)?;
+        advance_versions(&client, manifest.version_max())?;
+        put_all(&backup, &manifest, wanted.mode, &client)?;
+        // Tokens come last, so that applications cannot connect to a partly restored cluster.
+        for change in plan.iter().flat_map(|plan| &plan.changes) {
+            let changed = client.change_cluster(change.clone());
+            changed.map_err(|error| interrupted(error.into(), manifest.keys, wanted.mode))?;
+        }
     }
-    let (keys, taken_at) = (manifest.keys, &manifest.taken_at);
+    let (keys, taken_at, counts) = (manifest.keys, &manifest.taken_at, plan.as_ref().map(Plan::counts));
     let verb = if wanted.dry_run { "would restore" } else { "restored" };
+    if let Some(Counts { roles, tokens, settings }) =
+        counts.filter(|it| it.roles + it.tokens + it.settings > 0)
+    {
+        note::say(format_args!("note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}"));
+    }
     print.result(
         |out| writeln!(out, "{verb} {keys} keys as of {taken_at}"),
         || {
             let backup = backup.display().to_string();
-            json!({ "backup": backup, "taken_at": taken_at, "keys": keys, "dry_run": wanted.dry_run })
+            json!({ "backup": backup, "taken_at": taken_at, "keys": keys, "dry_run": wanted.dry_run,
+                    "metadata": counts })
         },
     )?;
     Ok(())
 }
 
-fn put_all(backup: &Path, manifest: &Manifest, client: &Client) -> Result<(), Failure> {
+/// Which roles, tokens and settings to restore; `None` for keys only. Prints what is left out, and why.
+fn plan_metadata(manifest: &Manifest, mode: Mode, client: &Client) -> Result<Option<Plan>, Failure> {
+    let reason = match (&manifest.metadata, mode) {
+        (_, Mode::Mix) => "--mix never restores them",
+        (None, Mode::IntoEmpty | Mode::Resume) => "the backup does not contain them",
+        (Some(metadata), Mode::IntoEmpty | Mode::Resume) => match Metadata::read(client)? {
+            Ok(present) => {
+                let plan = metadata.plan(&present);
+                plan.skipped.iter().for_each(|skipped| note::say(format_args!("warning: {skipped}")));
+                return Ok(Some(plan));
+            }
+            Err(inaccessible) => inaccessible.reason(),
+        },
+    };
+    note::say(format_args!("note: restoring keys only, no roles, tokens or settings: {reason}"));
+    Ok(None)
+}
+
+/// Makes the cluster assign only versions above `floor`, so that a version read before the backup never matches.
+fn advance_versions(client: &Client, floor: u64) -> Result<(), Failure> {
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        match client.change_cluster(Change::AdvanceVersions(floor.max(1))) {
+            Ok(_) => return Ok(()),
+            // The cluster runs an older release, or holds its feature version back. Or the token may write only the
+            // prefixes that it restores; the clock alone then keeps new versions above the old ones.
+            Err(error @ (Error::InvalidRequest(_) | Error::Denied(_))) => {
+                note::say(format_args!(
+                    "warning: restored keys may get versions that they had before, so clients must discard the \
+                     versions that they hold ({error})"
+                ));
+                return Ok(());
+            }
+            Err(_) if attempts < ADVANCE_ATTEMPTS => {}
+            Err(error) => {
+                return Err(Failure::Interrupted { error, done: "nothing was restored".to_owned() });
+            }
+        }
+    }
+}
+
+fn put_all(backup: &Path, manifest: &Manifest, mode: Mode, client: &Client) -> Result<(), Failure> {
     let progress = Progress::of_keys("restoring", manifest.keys);
     let (next, done) = (AtomicUsize::new(0), AtomicU64::new(0));
     let work = || -> Result<(), Failure> {
@@ -77,16 +148,18 @@ fn put_all(backup: &Path, manifest: &Manifest, client: &Client) -> Result<(), Fa
     match (ended, done.into_inner()) {
         (Ok(()), done) if done == manifest.keys => Ok(()),
         (Ok(()), done) => Err(Failure::Refused(format!(
-            "{done} keys were restored, but the manifest counts {}: the backup was changed meanwhile",
+            "{done} keys were restored, but the manifest lists {}: the backup changed during the restore",
             manifest.keys
         ))),
-        (Err(failure), done) => Err(broken_off(failure, done)),
+        (Err(failure), done) => Err(interrupted(failure, done, mode)),
     }
 }
 
-/// Says how far it came, whatever has ended it.
-fn broken_off(failure: Failure, done: u64) -> Failure {
-    let done = format!("{done} keys are restored; the same command with --mix puts them all again");
+/// Adds to a failure how far the restore got, and how to repeat it.
+fn interrupted(failure: Failure, done: u64, mode: Mode) -> Failure {
+    let flag = if mode == Mode::Mix { "--mix" } else { "--resume" };
+    let done =
+        format!("{done} keys were restored; run the command again with {flag} to complete the restore");
     match failure {
         Failure::Krita(error) => Failure::Interrupted { error, done },
         other => match other.message() {
@@ -122,7 +195,7 @@ fn put_shard(backup: &Path, shard: &ShardCopy, client: &Client, at: impl Fn(u64)
 mod tests {
     use std::io;
 
-    use kritaclient::{Error, ErrorCode};
+    use kritaclient::ErrorCode;
 
     use super::*;
 
@@ -135,7 +208,7 @@ mod tests {
         ] {
             let (reason, exit_code) = (failure.message().unwrap(), failure.exit_code());
             let reason = reason.split(';').next().unwrap();
-            let ended = broken_off(failure, 17);
+            let ended = interrupted(failure, 17, Mode::Mix);
             let told = ended.message().unwrap();
             assert!(told.starts_with(reason) && told.contains("17 keys") && told.contains("--mix"), "{told}");
             assert_eq!(ended.exit_code(), exit_code);

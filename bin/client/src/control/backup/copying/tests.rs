@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs;
 
-use kritaclient::{ErrorCode, v1};
+use kritaclient::ErrorCode;
 use proptest::prelude::*;
 
 use super::*;
@@ -20,6 +20,16 @@ struct Fixed {
     applied_index: u64,
     /// So many pages, and then it has ended.
     pages_left: Cell<usize>,
+    /// False for a node of an older release.
+    reports_checksums: bool,
+    values_sent: Cell<usize>,
+}
+
+impl Fixed {
+    fn new(keys: &Keys, applied_index: u64) -> Self {
+        let (pages_left, values_sent) = (Cell::new(usize::MAX), Cell::new(0));
+        Self { keys: keys.clone(), applied_index, pages_left, reports_checksums: true, values_sent }
+    }
 }
 
 impl Moment for Fixed {
@@ -34,18 +44,15 @@ impl Moment for Fixed {
         self.pages_left.set(left);
         let items = self.keys.range(start..).take(PAGE).map(|(key, (version, value))| {
             let omitted = *version <= values_since;
+            let checksum = (omitted && self.reports_checksums).then(|| value_checksum(key, value));
+            self.values_sent.set(self.values_sent.get() + usize::from(!omitted));
             let value = if omitted { Bytes::new() } else { value.clone() };
-            v1::ScanItem { key: key.clone(), value, version: *version, omitted }
+            v1::ScanItem { key: key.clone(), value, version: *version, omitted, checksum }
         });
         let items: Vec<v1::ScanItem> = items.collect();
         let more = items.last().filter(|_| items.len() == PAGE);
         let next = more.map(|last| [&last.key[..], b"\0"].concat().into());
         Ok(SnapshotPage { items, next })
-    }
-
-    fn get(&self, key: Bytes) -> Result<Option<Entry>, Error> {
-        let found = self.keys.get(&key);
-        Ok(found.map(|(version, value)| Entry { value: value.clone(), version: *version }))
     }
 }
 
@@ -59,6 +66,53 @@ fn what_is_there(folder: &Path, copy: &ShardCopy) -> Keys {
     keys
 }
 
+/// Ten keys with versions 1 to 10.
+fn accounts(value: &'static str) -> Keys {
+    (1..=10).map(|version| (format!("account/{version:02}").into(), (version, value.into()))).collect()
+}
+
+/// Backs up `first`, then `second` incrementally in a new command. Returns the second result and what it restores.
+fn incremental(name: &str, first: &Fixed, second: &Fixed) -> (Copied, Keys) {
+    let folder = std::env::temp_dir().join(format!("krita-backup-{name}-{}", std::process::id()));
+    fs::create_dir_all(&folder).unwrap();
+    let mut copy = ShardCopy::default();
+    let [_, copied] = [first, second].map(|moment| {
+        copy = serde_json::from_str(&serde_json::to_string(&copy).unwrap()).unwrap();
+        Copying { moment, shard: 1, folder: &folder, at: &|_| (), save: &|_| Ok(()) }.run(&mut copy).unwrap()
+    });
+    let restored = what_is_there(&folder, &copy);
+    fs::remove_dir_all(&folder).unwrap();
+    (copied, restored)
+}
+
+#[test]
+fn unchanged_values_are_not_transferred_again() {
+    let [first, second] = [10, 12].map(|version| Fixed::new(&accounts("monday"), version));
+    let (copied, restored) = incremental("unchanged", &first, &second);
+    assert_eq!((copied.was_rolled_back, second.values_sent.get(), restored), (false, 0, second.keys));
+}
+
+#[test]
+fn other_values_under_the_same_versions_are_copied() {
+    let (first, second) = (Fixed::new(&accounts("mistake"), 10), Fixed::new(&accounts("tuesday"), 10));
+    let (copied, restored) = incremental("same-versions", &first, &second);
+    assert_eq!((copied, restored), (Copied { keys: 10, was_rolled_back: true }, second.keys));
+}
+
+#[test]
+fn a_shard_whose_version_fell_is_reported_as_rolled_back() {
+    let (first, second) = (Fixed::new(&accounts("monday"), 20), Fixed::new(&accounts("monday"), 15));
+    let (copied, restored) = incremental("fell", &first, &second);
+    assert_eq!((copied.was_rolled_back, restored), (true, second.keys));
+}
+
+#[test]
+fn without_checksums_from_the_node_values_are_compared() {
+    let first = Fixed::new(&accounts("mistake"), 10);
+    let second = Fixed { reports_checksums: false, ..Fixed::new(&accounts("tuesday"), 10) };
+    assert_eq!(incremental("older-node", &first, &second).1, second.keys);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
@@ -66,6 +120,7 @@ proptest! {
         rounds in prop::collection::vec(
             (prop::collection::btree_map(0u8..30, prop::option::of(0u8..9), 0..20), 0usize..12, 0usize..4), 1..5),
         seed: u64,
+        reports_checksums: bool,
     ) {
         let folder = std::env::temp_dir().join(format!("krita-backup-test-{}-{seed:x}", std::process::id()));
         fs::create_dir_all(&folder).expect("a folder can be made");
@@ -81,7 +136,7 @@ proptest! {
                 }
             }
             let pages_left = Cell::new(if round == last { usize::MAX } else { pages });
-            let moment = Fixed { keys: keys.clone(), applied_index, pages_left };
+            let moment = Fixed { pages_left, reports_checksums, ..Fixed::new(&keys, applied_index) };
             let saved = std::sync::Mutex::new(vec![copy.clone()]);
             let save = |copy: &ShardCopy| {
                 saved.lock().expect("nobody panics").push(copy.clone());
@@ -96,8 +151,8 @@ proptest! {
             }
             copy = saved.pop().expect("there is the first");
             match copied {
-                Ok(count) => {
-                    prop_assert_eq!(count, keys.len() as u64);
+                Ok(copied) => {
+                    prop_assert_eq!(copied, Copied { keys: keys.len() as u64, was_rolled_back: false });
                     prop_assert_eq!(&what_is_there(&folder, &copy), &keys);
                 }
                 Err(Failure::Krita(Error::SnapshotEnded(_))) => {}

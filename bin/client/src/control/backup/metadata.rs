@@ -1,0 +1,313 @@
+//! Roles, tokens and cluster settings in a backup: how they are read, stored in the manifest, and restored.
+//!
+//! A token is stored as the digests of its secrets, never as a secret. A restore only adds: it never replaces a role
+//! or token that the target cluster already has.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use kritaclient::admin::{SETTINGS, SettingRow};
+use kritaclient::blocking::Client;
+use kritaclient::v1::cluster_change::Change;
+use kritaclient::{Error, v1};
+use serde::{Deserialize, Serialize};
+
+use crate::failure::Failure;
+
+/// The part of a cluster's state that applications depend on.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Metadata {
+    roles: BTreeMap<String, Vec<Grant>>,
+    tokens: BTreeMap<String, Token>,
+    /// Only the settings that were set explicitly.
+    settings: BTreeMap<String, u64>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Grant {
+    key_prefix: Base64,
+    /// The bits of `MetaGrant.rights`.
+    rights: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Token {
+    digest: Base64,
+    roles: Vec<String>,
+    grants: Vec<Grant>,
+    created_ms: u64,
+    /// 0 = it does not expire.
+    expires_ms: u64,
+    /// Rotated secrets that are still valid, the newest first.
+    previous: Vec<PreviousSecret>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct PreviousSecret {
+    digest: Base64,
+    until_ms: u64,
+}
+
+/// Bytes that JSON holds as base64.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+struct Base64(Bytes);
+
+/// Why a cluster's metadata cannot be backed up or restored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Inaccessible {
+    NotAdmin,
+    OlderRelease,
+}
+
+impl Inaccessible {
+    pub(super) fn reason(self) -> &'static str {
+        match self {
+            Self::NotAdmin => "that requires a token with admin permission on all keys",
+            Self::OlderRelease => "the cluster runs an older release, which does not export tokens",
+        }
+    }
+}
+
+/// What a restore will change, and what it leaves alone.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub(super) struct Plan {
+    /// Roles come before the tokens that use them.
+    pub(super) changes: Vec<Change>,
+    /// One sentence for each object of the backup that is not restored.
+    pub(super) skipped: Vec<String>,
+}
+
+/// How many objects of each kind a [`Plan`] restores.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+pub(super) struct Counts {
+    pub(super) roles: usize,
+    pub(super) tokens: usize,
+    pub(super) settings: usize,
+}
+
+impl Metadata {
+    /// Reads the cluster's current metadata, if the client's token and the cluster's release allow it.
+    pub(super) fn read(client: &Client) -> Result<Result<Self, Inaccessible>, Failure> {
+        match client.export_cluster() {
+            Ok(state) => Ok(Self::of(state)),
+            Err(Error::Denied(_)) => Ok(Err(Inaccessible::NotAdmin)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn of(state: v1::MetaSnapshot) -> Result<Self, Inaccessible> {
+        if state.tokens.iter().any(|token| token.digest.is_empty()) {
+            return Err(Inaccessible::OlderRelease);
+        }
+        // A value with version 0 was derived from the configuration when the cluster was formed.
+        let explicit = state.settings.iter().filter(|set| set.version != 0);
+        let named = |set: &v1::MetaSettingValue| {
+            let row = SETTINGS.iter().find(|row| row.number == set.setting)?;
+            Some((row.name.to_owned(), set.value))
+        };
+        Ok(Self {
+            settings: explicit.filter_map(named).collect(),
+            roles: state.roles.into_iter().map(|role| (role.name, grants_from_wire(role.grants))).collect(),
+            tokens: state
+                .tokens
+                .into_iter()
+                .map(|token| (token.name.clone(), Token::from_wire(token)))
+                .collect(),
+        })
+    }
+
+    /// The changes that add this metadata to a cluster that has `present`.
+    pub(super) fn plan(&self, present: &Self) -> Plan {
+        let mut plan = Plan::default();
+        let mut conflicting = BTreeSet::new();
+        for (name, grants) in &self.roles {
+            if present.roles.get(name).is_some_and(|other| other != grants) {
+                conflicting.insert(name);
+                plan.skipped.push(format!("role {name:?} is not restored: a different role has this name"));
+            } else {
+                let role = v1::ClusterRole { name: name.clone(), grants: grants_to_wire(grants) };
+                plan.changes.push(Change::CreateRole(role));
+            }
+        }
+        for (name, token) in &self.tokens {
+            let reason = match token.roles.iter().find(|role| conflicting.contains(role)) {
+                // The token would get permissions that it never had.
+                Some(role) => format!("its role {role:?} is not restored"),
+                None if present.tokens.get(name).is_some_and(|other| other != token) => {
+                    "a different token has this name".to_owned()
+                }
+                None => {
+                    plan.changes.push(Change::RestoreToken(token.to_wire(name)));
+                    continue;
+                }
+            };
+            plan.skipped.push(format!("token {name:?} is not restored: {reason}"));
+        }
+        for (name, value) in &self.settings {
+            let reason = match (SettingRow::named(name), present.settings.get(name)) {
+                (None, _) => "this release does not know it".to_owned(),
+                (Some(_), Some(other)) if other != value => {
+                    format!("it has been set to {other} in this cluster")
+                }
+                (Some(row), _) => {
+                    plan.changes
+                        .push(Change::Setting(v1::ClusterSetting { setting: row.number, value: *value }));
+                    continue;
+                }
+            };
+            plan.skipped.push(format!("setting {name} = {value} is not restored: {reason}"));
+        }
+        plan
+    }
+}
+
+impl Plan {
+    pub(super) fn counts(&self) -> Counts {
+        let count =
+            |is_kind: fn(&Change) -> bool| self.changes.iter().filter(|change| is_kind(change)).count();
+        Counts {
+            roles: count(|change| matches!(change, Change::CreateRole(_))),
+            tokens: count(|change| matches!(change, Change::RestoreToken(_))),
+            settings: count(|change| matches!(change, Change::Setting(_))),
+        }
+    }
+}
+
+impl Token {
+    fn from_wire(token: v1::MetaToken) -> Self {
+        let newest =
+            v1::MetaPreviousSecret { digest: token.previous_digest, until_ms: token.previous_until_ms };
+        let previous =
+            std::iter::once(newest).chain(token.earlier).filter(|secret| !secret.digest.is_empty());
+        Self {
+            digest: Base64(token.digest),
+            roles: token.roles,
+            grants: grants_from_wire(token.grants),
+            created_ms: token.created_ms,
+            expires_ms: token.expires_ms,
+            previous: previous
+                .map(|secret| PreviousSecret { digest: Base64(secret.digest), until_ms: secret.until_ms })
+                .collect(),
+        }
+    }
+
+    fn to_wire(&self, name: &str) -> v1::MetaToken {
+        let mut previous = self.previous.iter().map(|secret| v1::MetaPreviousSecret {
+            digest: secret.digest.0.clone(),
+            until_ms: secret.until_ms,
+        });
+        let newest = previous.next().unwrap_or_default();
+        v1::MetaToken {
+            name: name.to_owned(),
+            digest: self.digest.0.clone(),
+            roles: self.roles.clone(),
+            grants: grants_to_wire(&self.grants),
+            created_ms: self.created_ms,
+            expires_ms: self.expires_ms,
+            previous_digest: newest.digest,
+            previous_until_ms: newest.until_ms,
+            earlier: previous.collect(),
+            ..v1::MetaToken::default()
+        }
+    }
+}
+
+fn grants_from_wire(grants: Vec<v1::MetaGrant>) -> Vec<Grant> {
+    let grant = |grant: v1::MetaGrant| Grant { key_prefix: Base64(grant.key_prefix), rights: grant.rights };
+    grants.into_iter().map(grant).collect()
+}
+
+fn grants_to_wire(grants: &[Grant]) -> Vec<v1::MetaGrant> {
+    let grant =
+        |grant: &Grant| v1::MetaGrant { key_prefix: grant.key_prefix.0.clone(), rights: grant.rights };
+    grants.iter().map(grant).collect()
+}
+
+impl TryFrom<String> for Base64 {
+    type Error = base64::DecodeError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Ok(Self(BASE64_STANDARD.decode(text)?.into()))
+    }
+}
+
+impl From<Base64> for String {
+    fn from(bytes: Base64) -> Self {
+        BASE64_STANDARD.encode(bytes.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn role(prefix: &'static [u8]) -> v1::MetaRole {
+        let grants = vec![v1::MetaGrant { key_prefix: prefix.into(), rights: 3 }];
+        v1::MetaRole { name: "shop".to_owned(), version: 4, grants }
+    }
+
+    fn token(digest: u8) -> v1::MetaToken {
+        v1::MetaToken {
+            name: "app".to_owned(),
+            digest: vec![digest; 32].into(),
+            roles: vec!["shop".to_owned()],
+            created_ms: 5,
+            expires_ms: 900,
+            previous_digest: vec![8; 32].into(),
+            previous_until_ms: 70,
+            earlier: vec![v1::MetaPreviousSecret { digest: vec![9; 32].into(), until_ms: 60 }],
+            ..v1::MetaToken::default()
+        }
+    }
+
+    fn metadata(roles: Vec<v1::MetaRole>, tokens: Vec<v1::MetaToken>, moves_max: Option<u64>) -> Metadata {
+        let formed = v1::MetaSettingValue { setting: 1, value: 5, version: 0 };
+        let set = moves_max.map(|value| v1::MetaSettingValue { setting: 5, value, version: 7 });
+        let settings = std::iter::once(formed).chain(set).collect();
+        Metadata::of(v1::MetaSnapshot { roles, tokens, settings, ..Default::default() }).unwrap()
+    }
+
+    fn backed_up() -> Metadata {
+        let json = serde_json::to_string(&metadata(vec![role(b"a/\xff")], vec![token(1)], Some(9))).unwrap();
+        serde_json::from_str(&json).unwrap()
+    }
+
+    #[test]
+    fn an_empty_cluster_gets_everything_back() {
+        let plan = backed_up().plan(&metadata(vec![], vec![], None));
+        let expected = [
+            Change::CreateRole(v1::ClusterRole { name: "shop".to_owned(), grants: role(b"a/\xff").grants }),
+            Change::RestoreToken(token(1)),
+            Change::Setting(v1::ClusterSetting { setting: 5, value: 9 }),
+        ];
+        assert_eq!(plan, Plan { changes: expected.to_vec(), skipped: vec![] });
+    }
+
+    #[test]
+    fn a_repeated_restore_has_no_conflicts() {
+        let plan = backed_up().plan(&backed_up());
+        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 1, tokens: 1, settings: 1 }, 0));
+    }
+
+    #[test]
+    fn a_token_is_not_attached_to_a_different_role_of_the_same_name() {
+        let plan = backed_up().plan(&metadata(vec![role(b"")], vec![], None));
+        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 0, tokens: 0, settings: 1 }, 2));
+    }
+
+    #[test]
+    fn existing_tokens_and_settings_are_not_replaced() {
+        let plan = backed_up().plan(&metadata(vec![role(b"a/\xff")], vec![token(2)], Some(3)));
+        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 1, tokens: 0, settings: 0 }, 2));
+    }
+
+    #[test]
+    fn tokens_without_digests_are_not_backed_up() {
+        let tokens = vec![v1::MetaToken { digest: Bytes::new(), ..token(1) }];
+        let state = v1::MetaSnapshot { tokens, ..Default::default() };
+        assert_eq!(Metadata::of(state), Err(Inaccessible::OlderRelease));
+    }
+}

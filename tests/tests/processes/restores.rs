@@ -1,0 +1,126 @@
+//! What a restore brings back besides keys, and what it never brings back: a version.
+
+#![allow(clippy::disallowed_methods, reason = "these tests run real processes on real files")]
+
+use std::path::Path;
+use std::time::Duration;
+
+use krita_tests::process::{Answer, Cluster, TestDirectory, run, wait_until};
+use serde_json::Value;
+
+const OK: i32 = 0;
+const FAILED: i32 = 1;
+const DENIED: i32 = 4;
+
+/// A cluster with an application: a role, a token, a setting and a key that was written twice.
+struct Source {
+    cluster: Cluster,
+    directory: TestDirectory,
+    app_token: String,
+    /// The version that the key had before its last write.
+    stale_version: String,
+}
+
+impl Source {
+    fn start() -> Self {
+        let cluster = empty_cluster();
+        cluster.control(1, &["role", "create", "shop", "--read", "app/", "--write", "app/"]).expect(OK);
+        let app_token = token(&cluster, &["app", "--role", "shop"]);
+        cluster.control(1, &["cluster", "set", "replace_after_ms", "7200000"]).expect(OK);
+        let written = cluster.client(1, &["put", "app/balance", "100"]).expect(OK).text();
+        let stale_version = written.split_whitespace().last().unwrap().to_owned();
+        cluster.client(1, &["put", "app/balance", "0"]).expect(OK);
+        Self { cluster, directory: TestDirectory::new("restores"), app_token, stale_version }
+    }
+
+    /// Returns the backup's path, and the command's notes.
+    fn back_up(&self, token: &str) -> (String, String) {
+        let arguments = ["backup", "create", self.directory.path().to_str().unwrap(), "-o", "json"];
+        let created = control(&self.cluster, token, &arguments).expect(OK);
+        let json: Value = serde_json::from_str(&created.text()).unwrap();
+        (json["backup"].as_str().unwrap().to_owned(), created.stderr)
+    }
+
+    fn app_reads(&self, cluster: &Cluster) -> Answer {
+        run(
+            &mut cluster.client_command(1, cluster.cluster_name(), &self.app_token, &["get", "app/balance"]),
+            &[],
+        )
+    }
+}
+
+fn empty_cluster() -> Cluster {
+    Cluster::start_empty(1, 1, 3)
+}
+
+fn control(cluster: &Cluster, token: &str, arguments: &[&str]) -> Answer {
+    run(&mut cluster.control_command(1, token, arguments), &[])
+}
+
+fn token(cluster: &Cluster, arguments: &[&str]) -> String {
+    cluster.control(1, &[&["token", "create"], arguments].concat()).expect(OK).text().trim().to_owned()
+}
+
+#[test]
+fn an_admin_restores_roles_tokens_and_settings_but_no_version() {
+    let (source, target) = (Source::start(), empty_cluster());
+    let (backup, _) = source.back_up(source.cluster.token());
+    let manifest = std::fs::read_to_string(Path::new(&backup).join("manifest.json")).unwrap();
+    assert!(!manifest.contains(&source.app_token), "a backup holds digests, not secrets");
+    target.control(1, &["backup", "restore", &backup]).expect(OK);
+    assert_eq!(source.app_reads(&target).expect(OK).text().trim(), "0");
+    let settings = target.control(1, &["cluster", "settings"]).expect(OK).text();
+    assert!(settings.contains("replace_after_ms = 7200000"), "{settings}");
+    let found: Value =
+        serde_json::from_str(&target.client(1, &["get", "app/balance", "-o", "json"]).text()).unwrap();
+    assert!(found["version"].as_u64().unwrap() > source.stale_version.parse::<u64>().unwrap() + 1, "{found}");
+}
+
+#[test]
+fn mix_and_other_tokens_restore_keys_only_and_resume_adds_the_rest() {
+    let (source, target) = (Source::start(), empty_cluster());
+    let (backup, _) = source.back_up(source.cluster.token());
+    let writer = token(&target, &["writer", "--read=", "--write="]);
+    for (token, flags) in [(&*writer, &[][..]), (target.token(), &["--mix"])] {
+        let restored = control(&target, token, &[&["backup", "restore", &backup], flags].concat()).expect(OK);
+        assert!(
+            restored.stderr.contains("keys only") && !restored.stderr.contains("warning"),
+            "{restored:?}"
+        );
+        source.app_reads(&target).expect(DENIED);
+    }
+    target.control(1, &["backup", "restore", &backup, "--resume"]).expect(OK);
+    source.app_reads(&target).expect(OK);
+}
+
+#[test]
+fn a_backup_without_admin_permission_says_what_it_leaves_out_and_is_recorded() {
+    let source = Source::start();
+    let client = kritaclient::blocking::Client::connect(source.cluster.client_options()).unwrap();
+    assert_eq!(client.read_cluster(true).unwrap().last_backup_ms, 0);
+    let (backup, notes) = source.back_up(&token(&source.cluster, &["nightly", "--read=", "--monitor"]));
+    assert!(notes.contains("no roles, tokens or settings"), "{notes}");
+    let manifest = std::fs::read_to_string(Path::new(&backup).join("manifest.json")).unwrap();
+    assert!(!manifest.contains("digest"), "{manifest}");
+    let state = client.read_cluster(true).unwrap();
+    assert!(
+        state.last_backup_ms > 0 && state.tokens.iter().all(|token| token.digest.is_empty()),
+        "{state:?}"
+    );
+}
+
+#[test]
+fn a_backup_fails_with_the_reason_while_the_feature_version_is_held_back() {
+    let cluster = Cluster::start_empty_with(1, 1, 3, &[("KRITA_FEATURE_VERSION_MAX", "2")]);
+    let directory = TestDirectory::new("restores-held-back");
+    wait_until("the node has reported its feature version", Duration::from_secs(60), || {
+        let refused =
+            cluster.control(1, &["backup", "create", directory.path().to_str().unwrap()]).expect(FAILED);
+        assert!(
+            refused.stderr.contains("feature version 6") && refused.stderr.contains("scan"),
+            "{refused:?}"
+        );
+        refused.stderr.contains("node1").then_some(())
+    })
+    .unwrap();
+}
