@@ -112,12 +112,20 @@ pub enum AcceptFailure {
     #[error("TLS on a port that serves plain text")]
     Encrypted,
     /// HTTP in plain text, on a port that requires TLS.
-    #[error("plain HTTP on a port that requires TLS")]
+    #[error(
+        "plain HTTP on a port that requires TLS; use https:// (for a Kubernetes probe, set httpGet.scheme: HTTPS)"
+    )]
     Http,
+    /// The client offers only TLS 1.2 or older.
+    #[error(
+        "the client does not offer TLS 1.3, which this port requires; enable it in the client (for nginx, set \
+         proxy_ssl_protocols TLSv1.3 or grpc_ssl_protocols TLSv1.3)"
+    )]
+    TlsVersion,
     /// None of the protocols of this port.
     #[error("the first bytes match no protocol of this port")]
     Garbage,
-    /// The handshake failed: a foreign certificate, no common version.
+    /// The handshake failed: an untrusted certificate, no common cipher suite.
     #[error("TLS handshake failed: {0}")]
     Tls(io::Error),
     /// The first frame is not a valid hello.
@@ -132,6 +140,35 @@ pub enum AcceptFailure {
 }
 
 impl AcceptFailure {
+    /// Classifies the error of a TLS handshake.
+    fn of_handshake(error: io::Error) -> Self {
+        use rustls::PeerIncompatible as Incompatible;
+        match error.get_ref().and_then(|source| source.downcast_ref()) {
+            Some(rustls::Error::PeerIncompatible(
+                Incompatible::SupportedVersionsExtensionRequired
+                | Incompatible::Tls12NotOffered
+                | Incompatible::Tls12NotOfferedOrEnabled
+                // TLS 1.0 and 1.1 do not have this extension.
+                | Incompatible::SignatureAlgorithmsExtensionRequired,
+            )) => Self::TlsVersion,
+            _ => Self::Tls(error),
+        }
+    }
+
+    /// The cause as a metric label.
+    pub fn cause(&self) -> &'static str {
+        match self {
+            Self::Timeout | Self::Closed | Self::Io(_) => "incomplete",
+            Self::PlainText => "plain_native",
+            Self::Http => "plain_http",
+            Self::Encrypted => "unexpected_tls",
+            Self::TlsVersion => "tls_version",
+            Self::Tls(_) => "tls_handshake",
+            Self::Garbage | Self::Hello(_) | Self::Version(_) => "protocol",
+            Self::NotANode => "node_certificate",
+        }
+    }
+
     /// Whether the other side only looked whether somebody is there, as load balancers do: it connected, or shook hands
     /// over TLS, and went away without a word.
     pub fn is_mere_look(&self) -> bool {
@@ -145,6 +182,7 @@ impl AcceptFailure {
             Self::PlainText
             | Self::Encrypted
             | Self::Http
+            | Self::TlsVersion
             | Self::Garbage
             | Self::Hello(_)
             | Self::Version(_)
@@ -253,7 +291,7 @@ pub async fn accept<R: NetRuntime>(
                     // The alert has been sent; make sure that it can be read.
                     linger(runtime, |context, scratch| Pin::new(&mut stream).poll_read(context, scratch))
                         .await;
-                    return Err(error(AcceptFailure::Tls(source)));
+                    return Err(error(AcceptFailure::of_handshake(source)));
                 }
             }
         }
@@ -384,7 +422,7 @@ impl ClientHello {
                         // A fatal decode_error alert.
                         words = vec![0x15, 3, 3, 0, 2, 2, 50];
                     }
-                    return Some(Peeked::Refuse(AcceptFailure::Tls(io::Error::other(error)), words));
+                    return Some(Peeked::Refuse(AcceptFailure::of_handshake(io::Error::other(error)), words));
                 }
             }
         }

@@ -182,6 +182,26 @@ fn plain_text_to_a_tls_port_is_told_so() {
     assert!(answer.starts_with("HTTP/1.1 400 ") && answer.ends_with("this port requires TLS\n"), "{answer}");
 }
 
+/// A ClientHello of TLS 1.2 with one cipher suite and the given extensions.
+fn old_client_hello(extensions: &[u8]) -> Vec<u8> {
+    let length = |bytes: &[u8]| u16::try_from(bytes.len()).unwrap().to_be_bytes();
+    let hello =
+        [&[3, 3][..], &[7; 32], &[0, 0, 2, 0xc0, 0x2b, 1, 0], &length(extensions), extensions].concat();
+    let handshake = [&[1, 0][..], &length(&hello), &hello].concat();
+    [&[0x16, 3, 1][..], &length(&handshake), &handshake].concat()
+}
+
+#[test]
+fn client_without_tls_13_is_recognized() {
+    let signature_algorithms = [0, 13, 0, 4, 0, 2, 4, 3];
+    let only_tls_12 = [&signature_algorithms[..], &[0, 43, 0, 3, 2, 3, 3]].concat();
+    for extensions in [&[][..], &signature_algorithms, &only_tls_12] {
+        let (failure, answer) = say(true, &old_client_hello(extensions));
+        assert!(matches!(failure, AcceptFailure::TlsVersion), "{failure:?}");
+        assert_eq!(answer.first(), Some(&0x15), "an alert");
+    }
+}
+
 #[test]
 fn tls_to_a_plain_port_gets_an_alert() {
     let (failure, answer) = say(false, &[0x16, 3, 1, 2, 0, 1, 0, 1]);
