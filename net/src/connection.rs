@@ -11,11 +11,14 @@ use std::time::Duration;
 
 use futures_util::io::AsyncRead;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::{BODY_BYTES_MAX, Flags, Frame, FrameError, FrameReader, HELLO_BODY_BYTES_MAX};
+use krita_proto::frame::{
+    BODY_BYTES_MAX, Flags, Frame, FrameError, FrameKind, FrameReader, HELLO_BODY_BYTES_MAX,
+};
 use krita_proto::v1;
-use krita_runtime::{Instant, TaskClass};
+use krita_runtime::{Instant, TaskClass, timeout};
 
 use crate::NetRuntime;
+use crate::memory::{Lane, MemoryBudget, Reservation, UNMETERED_BYTES, WAIT_MAX, transfer_time_max};
 use crate::outgoing::{Ending, FrameSender, SendError, write_queued};
 use crate::transport::{Transport, linger};
 use crate::waiting::Alarm;
@@ -30,7 +33,8 @@ pub struct ConnectionOptions {
     /// Closes a connection on which nothing is sent or received for this long; `None` means never.
     pub idle_timeout: Option<Duration>,
     /// Once a frame has begun, it must be complete within this time, plus one second for each
-    /// [`FRAME_BYTES_PER_SECOND_MIN`] of its length.
+    /// [`FRAME_BYTES_PER_SECOND_MIN`] of its length. A client's frame that holds a reservation must also keep up that
+    /// rate throughout, and must not pause for longer than this.
     pub frame_timeout: Duration,
     /// Closes a connection if bytes are waiting and the other side accepts none for this long.
     pub stall_timeout: Duration,
@@ -76,13 +80,27 @@ pub enum ReceiveError {
     Frame(#[from] FrameError),
     /// A frame that only nodes may send came from somebody else.
     #[error("a {0} frame, which only nodes may send")]
-    NotANode(krita_proto::frame::FrameKind),
+    NotANode(FrameKind),
     /// Nothing was sent or received for the idle limit.
     #[error("idle for too long")]
     Idle,
     /// A frame began but was not complete in time.
     #[error("a frame was not complete in time")]
     FrameTimeout,
+}
+
+/// What [`FrameReceiver::receive_within`] read.
+#[derive(Debug)]
+pub enum Received {
+    /// A frame, with the memory that was reserved for it if it is large.
+    Frame(Frame, Option<Reservation>),
+    /// A request that did not fit into the memory budget. Its body was skipped, and the caller must answer it.
+    Rejected {
+        /// The request's kind.
+        kind: FrameKind,
+        /// The request's correlation id.
+        correlation: u64,
+    },
 }
 
 /// What is known about the other side of a connection.
@@ -128,6 +146,7 @@ impl<R: NetRuntime> Connection<R> {
             frame_started: now,
             bytes_read: Rc::new(Cell::new(0)),
             bytes_this_turn: 0,
+            is_paced: false,
         };
         Self { receiver, sender }
     }
@@ -218,6 +237,8 @@ pub struct FrameReceiver<R: NetRuntime> {
     bytes_read: Rc<Cell<u64>>,
     /// See [`BYTES_PER_TURN`].
     bytes_this_turn: usize,
+    /// The unfinished frame is a client's and holds a reservation; see [`ConnectionOptions::frame_timeout`].
+    is_paced: bool,
 }
 
 impl<R: NetRuntime> FrameReceiver<R> {
@@ -230,17 +251,95 @@ impl<R: NetRuntime> FrameReceiver<R> {
             if let Some(frame) = self.try_next()? {
                 return Ok(frame);
             }
-            if self.bytes_this_turn >= BYTES_PER_TURN {
-                self.bytes_this_turn = 0;
-                self.runtime.pause().await;
-            }
-            let read = self.read().await?;
-            if read == 0 {
-                let whole = self.reader.pending_bytes() == 0;
-                return Err(if whole { ReceiveError::Closed } else { ReceiveError::Truncated });
-            }
-            self.bytes_this_turn += read;
+            self.fill().await?;
         }
+    }
+
+    /// As [`Self::receive`], but reserves memory for a large frame before it reads the body.
+    ///
+    /// A client's request waits for memory. Raft messages share the connections of nodes, so there nothing waits: a
+    /// forwarded client request is admitted or rejected at once, and everything else is always admitted.
+    ///
+    /// If the future is dropped, the connection cannot be used any more.
+    pub async fn receive_within(&mut self, budget: &MemoryBudget) -> Result<Received, ReceiveError> {
+        loop {
+            if let Some(frame) = self.try_next()? {
+                return Ok(Received::Frame(frame, None));
+            }
+            if let Some(bytes) = self.reader.frame_bytes_announced().filter(|bytes| *bytes > UNMETERED_BYTES)
+            {
+                // Boxed, so that the future of the common case stays small.
+                if let Some(received) = Box::pin(self.receive_large(budget, bytes)).await? {
+                    return Ok(received);
+                }
+                continue;
+            }
+            self.fill().await?;
+        }
+    }
+
+    /// Receives or skips the announced frame of `bytes`. `None`: it was invalid and has been answered.
+    async fn receive_large(
+        &mut self,
+        budget: &MemoryBudget,
+        bytes: usize,
+    ) -> Result<Option<Received>, ReceiveError> {
+        let (kind, correlation) = self.reader.frame_announced().expect("the header has been received");
+        let lane = Lane::of_request(bytes);
+        let reservation = match kind {
+            _ if !self.facts.is_node => {
+                let reservation = budget.reserve(&self.runtime, lane, bytes, WAIT_MAX).await;
+                // The wait does not count against the sender.
+                self.last_read = self.runtime.now();
+                self.frame_started = self.last_read;
+                reservation
+            }
+            Some(FrameKind::Put | FrameKind::Delete | FrameKind::Batch | FrameKind::Transact) => {
+                budget.try_reserve(lane, bytes)
+            }
+            _ => Some(budget.charge(Lane::Peers, bytes)),
+        };
+        let Some(reservation) = reservation else {
+            self.skip(bytes).await?;
+            // Any frame that is not understood is answered with an error, so the kind only serves the metrics.
+            return Ok(Some(Received::Rejected { kind: kind.unwrap_or(FrameKind::Error), correlation }));
+        };
+        self.is_paced = !self.facts.is_node;
+        while self.reader.pending_bytes() < bytes {
+            self.fill().await?;
+        }
+        self.is_paced = false;
+        Ok(self.try_next()?.map(|frame| Received::Frame(frame, Some(reservation))))
+    }
+
+    /// Reads and drops the `bytes` of the announced frame.
+    async fn skip(&mut self, bytes: usize) -> Result<(), ReceiveError> {
+        let limit = self.options.frame_timeout + transfer_time_max(bytes);
+        let runtime = self.runtime.clone();
+        let skip = async {
+            let mut left = bytes - self.reader.discard(bytes);
+            while left > 0 {
+                self.fill().await?;
+                left -= self.reader.discard(left);
+            }
+            Ok(())
+        };
+        timeout(&runtime, limit, skip).await.unwrap_or(Err(ReceiveError::FrameTimeout))
+    }
+
+    /// Reads more bytes into the buffer.
+    async fn fill(&mut self) -> Result<(), ReceiveError> {
+        if self.bytes_this_turn >= BYTES_PER_TURN {
+            self.bytes_this_turn = 0;
+            self.runtime.pause().await;
+        }
+        let read = poll_fn(|context| self.poll_read(context)).await?;
+        if read == 0 {
+            let is_between_frames = self.reader.pending_bytes() == 0;
+            return Err(if is_between_frames { ReceiveError::Closed } else { ReceiveError::Truncated });
+        }
+        self.bytes_this_turn += read;
+        Ok(())
     }
 
     /// The next frame that was already received, without waiting. Take all of these and answer them before you wait
@@ -298,10 +397,6 @@ impl<R: NetRuntime> FrameReceiver<R> {
     }
 
     /// Reads once. Returns 0 at the end of the stream.
-    async fn read(&mut self) -> Result<usize, ReceiveError> {
-        poll_fn(|context| self.poll_read(context)).await
-    }
-
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<usize, ReceiveError>> {
         let ended = self.sender.poll_ended(context);
         if let Poll::Ready(Ending { reason, failed: false }) = ended {
@@ -328,6 +423,9 @@ impl<R: NetRuntime> FrameReceiver<R> {
                 return Poll::Pending;
             };
             (self.last_read.max(self.sender.last_write()) + idle, ReceiveError::Idle)
+        } else if self.is_paced {
+            let on_pace = self.frame_started + transfer_time_max(self.reader.pending_bytes());
+            (on_pace.min(self.last_read) + self.options.frame_timeout, ReceiveError::FrameTimeout)
         } else {
             let seconds = self.reader.frame_bytes_announced().unwrap_or(0) / FRAME_BYTES_PER_SECOND_MIN;
             let allowed = self.options.frame_timeout + Duration::from_secs(seconds as u64);

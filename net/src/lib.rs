@@ -10,6 +10,7 @@
 //! - [`PeerLink`] keeps connections to the cores of other nodes alive. It carries Raft's one-way messages, and
 //!   requests with deadlines.
 //!
+//! [`memory`] bounds the bytes in flight on all connections of a core.
 //! [`http`] serves HTTP connections; [`gossip`] is a protocol of its own, without a socket.
 //!
 //! Nothing here decides who may do what. The node judges the token and the cluster's name in a hello, and then calls
@@ -21,6 +22,7 @@ pub mod connect;
 pub mod connection;
 pub mod gossip;
 pub mod http;
+pub mod memory;
 mod outgoing;
 pub mod peer;
 pub mod tls;
@@ -31,8 +33,9 @@ use krita_runtime::{Clock, Network, Rng, Spawn};
 
 pub use accept::{AcceptError, AcceptFailure, AcceptOptions, Accepted, Incoming, accept};
 pub use connect::{ConnectError, ConnectOptions, connect};
-pub use connection::{Connection, ConnectionOptions, FrameReceiver, ReceiveError};
+pub use connection::{Connection, ConnectionOptions, FrameReceiver, ReceiveError, Received};
 pub use krita_proto::routing::{CORE_DOMAIN, core_of_server_name, server_name_for_core};
+pub use memory::{Lane, MemoryBudget, Reservation};
 pub use outgoing::{FrameSender, SendError};
 pub use peer::{LinkEvent, LinkState, PeerLink, PeerOptions, RequestError};
 pub use tls::{TlsConfig, TlsError};

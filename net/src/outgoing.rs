@@ -19,6 +19,7 @@ use krita_runtime::{Instant, Notify};
 
 use crate::NetRuntime;
 use crate::connection::BYTES_PER_TURN;
+use crate::memory::{ReadPace, Reservation};
 use crate::transport::Transport;
 use crate::waiting::{Alarm, Waiters};
 
@@ -48,6 +49,8 @@ pub struct FrameSender {
 pub(crate) struct Queue {
     /// Encoded frames that are not being written yet.
     waiting: RefCell<BytesMut>,
+    /// The memory reserved for `waiting`, at most one reservation for each lane.
+    reserved: RefCell<Vec<Reservation>>,
     /// Bytes that are being written.
     writing: Cell<usize>,
     /// Frames are refused once `waiting + writing` reaches this, so one frame may exceed it.
@@ -93,6 +96,7 @@ impl FrameSender {
         Self {
             queue: Rc::new(Queue {
                 waiting: RefCell::default(),
+                reserved: RefCell::default(),
                 writing: Cell::new(0),
                 bytes_max,
                 phase: RefCell::new(Phase::Open),
@@ -136,10 +140,25 @@ impl FrameSender {
         self.queue(|waiting| frame::encode_with(waiting, kind, Flags::NONE, 0, body_bytes, write))
     }
 
+    /// Holds a reservation until the frame that was just queued has been written.
+    pub fn hold(&self, reservation: Reservation) {
+        if self.queue.waiting.borrow().is_empty() {
+            return;
+        }
+        let mut reserved = self.queue.reserved.borrow_mut();
+        let unmerged = reserved.iter_mut().try_fold(reservation, |new, held| held.merge(new));
+        reserved.extend(unmerged);
+    }
+
     /// Waits until the queue accepts a frame, or is closed, which the next send then reports.
     pub async fn room(&self) {
+        self.drained_below(self.queue.bytes_max).await;
+    }
+
+    /// Waits until fewer than `bytes` are queued, or the connection is closed.
+    pub async fn drained_below(&self, bytes: usize) {
         poll_fn(|context| {
-            if !self.is_open() || self.queued_bytes() < self.queue.bytes_max {
+            if !self.is_open() || self.queued_bytes() < bytes {
                 return Poll::Ready(());
             }
             self.queue.changed.register(context);
@@ -259,6 +278,7 @@ pub(crate) async fn write_queued<R: NetRuntime>(
     let _ = writer.step(|transport, context| transport.poll_close(context)).await;
     *queue.phase.borrow_mut() = ended;
     *queue.waiting.borrow_mut() = BytesMut::new();
+    queue.reserved.take();
     queue.writing.set(0);
     queue.wake_all();
 }
@@ -275,7 +295,8 @@ async fn write_until_closed<R: NetRuntime>(writer: &mut Writer<R>, queue: &Queue
             continue;
         }
         queue.writing.set(buffer.len());
-        writer.write_all(&buffer, queue).await?;
+        let reserved = queue.reserved.take();
+        writer.write_all(&buffer, queue, reserved.iter().max_by_key(|held| held.bytes())).await?;
         writer.step(|transport, context| transport.poll_flush(context)).await?;
         queue.last_write.set(writer.runtime.now());
         queue.writing.set(0);
@@ -283,6 +304,7 @@ async fn write_until_closed<R: NetRuntime>(writer: &mut Writer<R>, queue: &Queue
         if buffer.capacity() > BUFFER_BYTES_KEPT {
             buffer = BytesMut::new();
         }
+        drop(reserved);
         queue.changed.wake_all();
     }
 }
@@ -295,7 +317,14 @@ struct Writer<R: NetRuntime> {
 }
 
 impl<R: NetRuntime> Writer<R> {
-    async fn write_all(&mut self, mut bytes: &[u8], queue: &Queue) -> io::Result<()> {
+    async fn write_all(
+        &mut self,
+        mut bytes: &[u8],
+        queue: &Queue,
+        reserved: Option<&Reservation>,
+    ) -> io::Result<()> {
+        let mut pace =
+            reserved.map(|held| (held, ReadPace::new(held, self.runtime.now() + self.stall_timeout)));
         let mut this_turn = 0;
         while !bytes.is_empty() {
             if this_turn >= BYTES_PER_TURN {
@@ -305,6 +334,12 @@ impl<R: NetRuntime> Writer<R> {
             let written = self.step(|transport, context| transport.poll_write(context, bytes)).await?;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
+            }
+            if let Some((held, pace)) = &mut pace
+                && pace.is_too_slow(held, written, self.runtime.now())
+            {
+                let reason = "the client reads too slowly while the node is short of memory";
+                return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
             }
             bytes = &bytes[written..];
             this_turn += written;

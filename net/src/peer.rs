@@ -24,7 +24,8 @@ use krita_runtime::{Instant, TaskClass, timeout};
 
 use crate::NetRuntime;
 use crate::connect::{ConnectOptions, connect};
-use crate::connection::{FrameReceiver, ReceiveError};
+use crate::connection::{FrameReceiver, ReceiveError, Received};
+use crate::memory::{Lane, MemoryBudget, UNMETERED_BYTES};
 use crate::outgoing::{FrameSender, SendError};
 use crate::waiting::Waiters;
 
@@ -49,6 +50,8 @@ pub struct PeerOptions {
     pub pause_max: Duration,
     /// Most requests that may wait for their answer.
     pub requests_max: usize,
+    /// The budget to which large frames are charged. They never wait for it.
+    pub memory: MemoryBudget,
 }
 
 /// Checks the answer to a hello; see [`PeerOptions::check`].
@@ -65,6 +68,7 @@ impl PeerOptions {
             pause_min: Duration::from_millis(20),
             pause_max: Duration::from_secs(1),
             requests_max: 4096,
+            memory: MemoryBudget::new(usize::MAX),
         }
     }
 }
@@ -190,11 +194,12 @@ impl<R: NetRuntime> PeerLink<R> {
     ) -> bool {
         debug_assert_eq!(kind.role(), KindRole::OneWay);
         let sender = self.inner.sender.borrow();
-        let sent = sender.as_ref().is_some_and(|sender| sender.send_with(kind, body_bytes, write).is_ok());
-        if !sent {
-            self.inner.state.borrow_mut().bursts_dropped += 1;
+        let sent = sender.as_ref().filter(|sender| sender.send_with(kind, body_bytes, write).is_ok());
+        match sent {
+            Some(sender) => self.inner.charge(sender, body_bytes),
+            None => self.inner.state.borrow_mut().bursts_dropped += 1,
         }
-        sent
+        sent.is_some()
     }
 
     /// Sends a request and waits for its answer, until `deadline` at the latest.
@@ -270,10 +275,12 @@ impl<R: NetRuntime> PeerLink<R> {
         loop {
             let sender = inner.first_connection().await.map_err(RequestError::NotSent)?;
             let correlation = inner.next_correlation.get();
+            let queued_before = sender.queued_bytes();
             match send(&sender, correlation) {
                 Err(SendError::Full) => sender.room().await,
                 Err(error) => return Err(RequestError::NotSent(error.to_string())),
                 Ok(()) => {
+                    inner.charge(&sender, sender.queued_bytes() - queued_before);
                     inner.next_correlation.set(correlation + 1);
                     let (give, take) = oneshot::channel();
                     inner.awaiting.borrow_mut().insert(correlation, give);
@@ -282,6 +289,10 @@ impl<R: NetRuntime> PeerLink<R> {
             }
         }
     }
+}
+
+fn unexpected(kind: FrameKind) -> String {
+    format!("received a {kind} frame where a response was expected")
 }
 
 /// Removes the entry of an awaited answer when its request is dropped.
@@ -297,6 +308,13 @@ impl<R: NetRuntime> Drop for Awaited<R> {
 }
 
 impl<R: NetRuntime> Inner<R> {
+    /// Charges a large frame that was just queued until it has been written.
+    fn charge(&self, sender: &FrameSender, bytes: usize) {
+        if bytes > UNMETERED_BYTES {
+            sender.hold(self.options.memory.charge(Lane::Peers, bytes));
+        }
+    }
+
     /// The connection. Waits for it only as long as the link has no problem.
     async fn first_connection(&self) -> Result<FrameSender, String> {
         poll_fn(|context| {
@@ -368,8 +386,9 @@ impl<R: NetRuntime> Inner<R> {
     /// Passes on answers until the connection ends.
     async fn receive_answers(&self, mut receiver: FrameReceiver<R>) -> String {
         loop {
-            let frame = match receiver.receive().await {
-                Ok(frame) => frame,
+            let frame = match receiver.receive_within(&self.options.memory).await {
+                Ok(Received::Frame(frame, _)) => frame,
+                Ok(Received::Rejected { kind, .. }) => return unexpected(kind),
                 Err(ReceiveError::Ended(reason)) => return reason.to_string(),
                 Err(error) => return error.to_string(),
             };
@@ -384,9 +403,7 @@ impl<R: NetRuntime> Inner<R> {
                         let _ = give.send(Ok(frame));
                     }
                 }
-                KindRole::Request | KindRole::OneWay => {
-                    return format!("a {} frame came where only answers may", frame.kind);
-                }
+                KindRole::Request | KindRole::OneWay => return unexpected(frame.kind),
             }
         }
     }

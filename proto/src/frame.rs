@@ -636,6 +636,21 @@ impl FrameReader {
         Some(HEADER_BYTES + header.body_bytes)
     }
 
+    /// The kind and correlation id of the first frame, once a valid header has been received. The kind is `None` if
+    /// this version does not know it.
+    pub fn frame_announced(&self) -> Option<(Option<FrameKind>, u64)> {
+        let header = Header::parse(&self.buffer[..self.filled], self.body_bytes_max).ok()??;
+        Some((FrameKind::from_number(header.kind), header.correlation))
+    }
+
+    /// Drops up to `bytes` received bytes, to skip a frame without buffering it. Returns how many were dropped.
+    pub fn discard(&mut self, bytes: usize) -> usize {
+        let dropped = bytes.min(self.filled);
+        self.buffer.copy_within(dropped..self.filled, 0);
+        self.filled -= dropped;
+        dropped
+    }
+
     /// Memory used for reading, in bytes.
     pub fn buffer_bytes(&self) -> usize {
         self.buffer.len()

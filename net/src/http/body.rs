@@ -1,14 +1,12 @@
 //! The two kinds of body: an [`IncomingBody`] is read from a connection, an [`OutgoingBody`] is written to one. Both
 //! move in pieces, with back-pressure and within limits.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -19,84 +17,21 @@ use krita_runtime::Instant;
 use super::monitor::{Active, Monitor};
 use super::{HeaderMap, HttpVersion};
 use crate::connection::FRAME_BYTES_PER_SECOND_MIN;
+use crate::memory::{Lane, MemoryBudget, ReadPace, Reservation, WAIT_MAX};
 
 /// Largest piece of an answer that is given to a connection at once. HTTP/2 keeps a piece in memory however small the
 /// other side's window is.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
 
-/// How much memory a body gets based on its announced length alone. Beyond this, memory follows what has really
-/// arrived.
-const BODY_BYTES_ON_CREDIT: usize = 1024 * 1024;
+/// A request body up to this size needs no reservation. The number of streams and connections bounds their sum.
+const UNMETERED_BODY_BYTES: usize = 16 * 1024;
 
-/// The memory that the bodies of all requests of one core may take. What [`IncomingBody::collect`] returns counts
-/// until its last slice is dropped.
-#[derive(Clone, Debug)]
-pub struct BodyBudget {
-    /// `used <= bytes_max`.
-    used: Arc<AtomicUsize>,
-    bytes_max: usize,
-}
+/// What a body of unknown length reserves first. If it grows beyond this, it reserves the largest size it may have.
+const UNKNOWN_LENGTH_BYTES: usize = 1024 * 1024;
 
-impl BodyBudget {
-    /// A budget of this many bytes.
-    pub fn new(bytes_max: usize) -> Self {
-        Self { used: Arc::default(), bytes_max }
-    }
-
-    /// Bytes in use.
-    pub fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
-    }
-
-    /// A part of it, of no bytes yet.
-    pub fn lease(&self) -> BodyLease {
-        BodyLease { budget: self.clone(), bytes: 0 }
-    }
-}
-
-/// A part of the budget, returned when dropped.
-#[derive(Debug)]
-pub struct BodyLease {
-    budget: BodyBudget,
-    bytes: usize,
-}
-
-impl BodyLease {
-    /// Grows the lease to at least this size. Returns false if the budget does not allow it.
-    #[must_use]
-    pub fn grow_to(&mut self, bytes: usize) -> bool {
-        let more = bytes.saturating_sub(self.bytes);
-        let fits = |used: usize| used.checked_add(more).filter(|sum| *sum <= self.budget.bytes_max);
-        let taken = self.budget.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_ok();
-        if taken {
-            self.bytes += more;
-        }
-        taken
-    }
-
-    /// These bytes, which count until their last slice is dropped.
-    pub fn keep(self, bytes: impl AsRef<[u8]> + Send + 'static) -> Bytes {
-        Bytes::from_owner(Leased { bytes, _lease: self })
-    }
-}
-
-impl Drop for BodyLease {
-    fn drop(&mut self) {
-        self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-/// A body with its part of the budget.
-struct Leased<B> {
-    bytes: B,
-    _lease: BodyLease,
-}
-
-impl<B: AsRef<[u8]>> AsRef<[u8]> for Leased<B> {
-    fn as_ref(&self) -> &[u8] {
-        self.bytes.as_ref()
-    }
-}
+/// Requests of one connection that may wait for memory. Over HTTP/2 each one occupies its stream's window, and all
+/// together must leave part of the connection's window to the requests that were admitted.
+const WAITING_BODIES_MAX: u32 = 2;
 
 /// Why a body could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -107,8 +42,8 @@ pub enum BodyError {
     /// It arrived too slowly.
     #[error("the body did not arrive in time")]
     Timeout,
-    /// The bodies of this core's requests already take all the memory they may.
-    #[error("too many large requests at once")]
+    /// The core's memory budget has no capacity for it.
+    #[error("cannot accept the request: the node's memory for requests in flight is full; retry later")]
     Overloaded,
     /// The other side stopped sending, or broke the rules of HTTP.
     #[error("the body was cut off: {0}")]
@@ -121,7 +56,9 @@ pub enum BodyError {
 /// The rules for the incoming bodies of one connection.
 pub(super) struct BodyRules {
     pub(super) monitor: Rc<Monitor>,
-    pub(super) budget: BodyBudget,
+    pub(super) budget: MemoryBudget,
+    /// Bodies that wait for memory, at most [`WAITING_BODIES_MAX`].
+    pub(super) waiting: Cell<u32>,
 }
 
 /// The body of a request that is being received.
@@ -139,7 +76,7 @@ impl IncomingBody {
     }
 
     /// The budget of the core, for what is made of the body.
-    pub fn budget(&self) -> &BodyBudget {
+    pub fn budget(&self) -> &MemoryBudget {
         &self.rules.budget
     }
 
@@ -174,7 +111,7 @@ impl IncomingBody {
         let began = *self.began.get_or_insert_with(|| monitor.clock.now());
         loop {
             let seconds = (self.received / FRAME_BYTES_PER_SECOND_MIN) as u64;
-            let deadline = began + monitor.options.body_timeout + Duration::from_secs(seconds);
+            let on_pace = began + Duration::from_secs(seconds);
             let mut alarm = None;
             let inner = &mut self.inner;
             let polled = poll_fn(|context| {
@@ -182,7 +119,10 @@ impl IncomingBody {
                     return Poll::Ready(Ok(frame));
                 }
                 // Most bodies have arrived already, and need no timer.
-                let left = || monitor.clock.sleep(deadline.since(monitor.clock.now()));
+                let left = || {
+                    let now = monitor.clock.now();
+                    monitor.clock.sleep((on_pace.min(now) + monitor.options.body_timeout).since(now))
+                };
                 alarm.get_or_insert_with(left).as_mut().poll(context).map(|()| Err(BodyError::Timeout))
             });
             let Some(frame) = polled.await?.transpose()? else {
@@ -200,41 +140,87 @@ impl IncomingBody {
         }
     }
 
-    /// The whole body, if it has at most `bytes_max` bytes (and no more than the connection allows in general). It
-    /// counts towards the core's [`BodyBudget`] until its last slice is dropped.
+    /// The whole body, if it has at most `bytes_max` bytes (and no more than the connection allows in general). Its
+    /// memory is reserved before it is read, and stays reserved until its last slice is dropped.
     ///
     /// # Errors
     /// See [`BodyError`].
-    pub async fn collect(mut self, bytes_max: usize) -> Result<Bytes, BodyError> {
+    pub async fn collect(self, bytes_max: usize) -> Result<Bytes, BodyError> {
+        self.collect_prefixed(bytes_max, |_| None).await
+    }
+
+    /// As [`Self::collect`], for a body whose first bytes state its length: `length_of` reads it from them.
+    ///
+    /// # Errors
+    /// See [`BodyError`].
+    pub async fn collect_prefixed(
+        mut self,
+        bytes_max: usize,
+        length_of: impl Fn(&[u8]) -> Option<usize>,
+    ) -> Result<Bytes, BodyError> {
+        let bytes_max = bytes_max.min(self.rules.monitor.options.body_bytes_max);
         let announced = usize::try_from(self.announced_length().unwrap_or(0)).unwrap_or(usize::MAX);
         if announced > bytes_max {
             return Err(BodyError::TooLarge(bytes_max));
         }
-        let mut lease = self.rules.budget.lease();
-        let mut bytes = BytesMut::new();
-        let credit = announced.min(BODY_BYTES_ON_CREDIT);
-        if !lease.grow_to(credit) {
-            return Err(BodyError::Overloaded);
+        let mut reservation = None;
+        if announced > UNMETERED_BODY_BYTES {
+            reservation = Some(self.reserve(announced).await?);
         }
-        bytes.reserve(credit);
+        let mut bytes = BytesMut::with_capacity(announced);
         while let Some(chunk) = self.chunk().await? {
             let length = bytes.len() + chunk.len();
             if length > bytes_max {
                 return Err(BodyError::TooLarge(bytes_max));
             }
-            if length > bytes.capacity() {
-                let capacity = length.max(bytes.capacity() * 2).min(bytes_max);
-                if !lease.grow_to(capacity) {
-                    return Err(BodyError::Overloaded);
-                }
-                bytes.reserve(capacity - bytes.len());
-            }
             bytes.extend_from_slice(&chunk);
+            if length > reservation.as_ref().map_or(UNMETERED_BODY_BYTES, Reservation::bytes) {
+                let guess = if length <= UNKNOWN_LENGTH_BYTES { UNKNOWN_LENGTH_BYTES } else { bytes_max };
+                let stated = length_of(&bytes).filter(|stated| *stated >= length);
+                let expected = stated.unwrap_or(guess).min(bytes_max);
+                reservation = Some(self.reserve(expected).await?);
+                if stated.is_some() {
+                    bytes.reserve(expected - length);
+                }
+            }
         }
-        if bytes.is_empty() {
-            return Ok(Bytes::new());
+        Ok(match reservation {
+            Some(mut reservation) => {
+                reservation.shrink_to(bytes.capacity());
+                reservation.attach(bytes)
+            }
+            None => bytes.freeze(),
+        })
+    }
+
+    /// Reserves memory for the body. The wait does not count against the sender.
+    async fn reserve(&mut self, bytes: usize) -> Result<Reservation, BodyError> {
+        let (rules, lane) = (&*self.rules, Lane::of_request(bytes));
+        if rules.waiting.get() >= WAITING_BODIES_MAX {
+            return rules.budget.try_reserve(lane, bytes).ok_or(BodyError::Overloaded);
         }
-        Ok(lease.keep(bytes))
+        let _waiting = Waiting::new(&rules.waiting);
+        let clock = &rules.monitor.clock;
+        let before = clock.now();
+        let reservation = rules.budget.reserve_until(lane, bytes, || clock.sleep(WAIT_MAX)).await;
+        self.began = self.began.map(|began| began + clock.now().since(before));
+        reservation.ok_or(BodyError::Overloaded)
+    }
+}
+
+/// Counts a body among those that wait for memory.
+struct Waiting<'a>(&'a Cell<u32>);
+
+impl<'a> Waiting<'a> {
+    fn new(count: &'a Cell<u32>) -> Self {
+        count.set(count.get() + 1);
+        Self(count)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.set(self.0.get() - 1);
     }
 }
 
@@ -254,7 +240,7 @@ pub struct OutgoingBody {
 /// Counts an answer towards its connection and its core until it has been sent or dropped.
 struct Watched {
     active: Active,
-    _lease: BodyLease,
+    reserved: Option<(Reservation, ReadPace)>,
 }
 
 enum Content {
@@ -296,12 +282,17 @@ impl OutgoingBody {
     }
 
     /// From now on the body counts towards the limits.
-    pub(super) fn watch(&mut self, active: Active, lease: BodyLease) {
+    pub(super) fn watch(&mut self, active: Active, reservation: Option<Reservation>) {
         active.monitor().waits(self.waiting_bytes());
         if let Content::Channel(receiver) = &self.content {
             receiver.state.borrow_mut().monitor = Some(active.monitor().clone());
         }
-        self.watched = Some(Watched { active, _lease: lease });
+        let reserved = reservation.map(|reservation| {
+            let monitor = active.monitor();
+            let pace = ReadPace::new(&reservation, monitor.clock.now() + monitor.options.body_timeout);
+            (reservation, pace)
+        });
+        self.watched = Some(Watched { active, reserved });
     }
 
     /// Bytes that the other side has not accepted yet.
@@ -337,8 +328,14 @@ impl http_body::Body for OutgoingBody {
             }
             Content::Channel(receiver) => receiver.state.borrow_mut().poll_frame(context),
         };
-        if let (Poll::Ready(Some(Ok(frame))), Some(watched)) = (&polled, &self.watched) {
-            watched.active.monitor().taken(frame.data_ref().map_or(0, Bytes::len));
+        if let (Poll::Ready(Some(Ok(frame))), Some(watched)) = (&polled, &mut self.watched) {
+            let (monitor, bytes) = (watched.active.monitor(), frame.data_ref().map_or(0, Bytes::len));
+            monitor.taken(bytes);
+            if let Some((reservation, pace)) = &mut watched.reserved
+                && pace.is_too_slow(reservation, bytes, monitor.clock.now())
+            {
+                return Poll::Ready(Some(Err(GivenUp)));
+            }
         }
         polled
     }

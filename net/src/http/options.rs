@@ -18,6 +18,7 @@ pub struct HttpOptions {
     pub header_timeout: Duration,
     /// More of a body must arrive within this time, plus one second for each
     /// [`FRAME_BYTES_PER_SECOND_MIN`](crate::connection::FRAME_BYTES_PER_SECOND_MIN) that it has brought so far.
+    /// A body must not pause for longer than this either.
     pub body_timeout: Duration,
     /// Closes an HTTP/1.1 connection that has no request for this long.
     pub idle_timeout_http1: Duration,
@@ -32,10 +33,6 @@ pub struct HttpOptions {
     pub resets_max: u32,
     /// While this many bytes of answers wait to be read by one connection, its further requests wait.
     pub outgoing_bytes_max: usize,
-    /// The core's memory for bodies of requests. What does not fit is refused as overload.
-    pub core_incoming_bytes_max: usize,
-    /// The core's memory for answers above 64 KiB. What does not fit is refused as overload.
-    pub core_outgoing_bytes_max: usize,
     /// How long requests under way may continue after a stop.
     pub shutdown_timeout: Duration,
 }
@@ -54,8 +51,6 @@ impl Default for HttpOptions {
             streams_max: 128,
             resets_max: 200,
             outgoing_bytes_max: 32 << 20,
-            core_incoming_bytes_max: 128 << 20,
-            core_outgoing_bytes_max: 128 << 20,
             shutdown_timeout: Duration::from_secs(2),
         }
     }

@@ -14,18 +14,16 @@ use futures_util::io::{AsyncRead, AsyncWriteExt};
 use hyper::server::conn::{http1, http2};
 use krita_runtime::{Instant, Notify, TaskClass, timeout};
 
-use super::body::{BodyBudget, BodyRules, IncomingBody, OutgoingBody};
+use super::body::{BodyRules, IncomingBody, OutgoingBody};
 use super::monitor::{Active, DynClock, Monitor};
 use super::stream::{HttpStream, RequestLine, SCRATCH_BYTES, Scratch};
 use super::{Done, HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
 use crate::NetRuntime;
+use crate::memory::{Lane, MemoryBudget, UNMETERED_BYTES};
 use crate::transport::{UPLOAD_LIMITS, linger_within};
 
 /// How long a connection that must end without a fault has to close properly.
 const FAREWELL: Duration = Duration::from_secs(1);
-
-/// Answers smaller than this do not count towards the core's memory for answers.
-const SMALL_ANSWER_BYTES: usize = 64 * 1024;
 
 /// HTTP/2: how many bytes of one request's body, and of all bodies of a connection, may wait to be read.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
@@ -42,8 +40,7 @@ pub struct HttpServer<R: NetRuntime, S: HttpService> {
     runtime: R,
     service: Rc<S>,
     options: Rc<HttpOptions>,
-    incoming: BodyBudget,
-    outgoing: BodyBudget,
+    memory: MemoryBudget,
     scratch: Scratch,
     date: RefCell<(u64, HeaderValue)>,
     connections: RefCell<BTreeMap<u64, Rc<Monitor>>>,
@@ -66,13 +63,12 @@ impl<R: NetRuntime, S: HttpService> Drop for Listed<R, S> {
 }
 
 impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
-    /// Makes a server whose requests `service` answers.
-    pub fn new(runtime: R, service: S, options: HttpOptions) -> Rc<Self> {
+    /// Makes a server whose requests `service` answers. Large bodies are charged to `memory`.
+    pub fn new(runtime: R, service: S, options: HttpOptions, memory: MemoryBudget) -> Rc<Self> {
         Rc::new(Self {
             runtime,
             service: Rc::new(service),
-            incoming: BodyBudget::new(options.core_incoming_bytes_max),
-            outgoing: BodyBudget::new(options.core_outgoing_bytes_max),
+            memory,
             options: Rc::new(options),
             scratch: Rc::new(RefCell::new(vec![0; SCRATCH_BYTES].into_boxed_slice())),
             date: RefCell::new((u64::MAX, HeaderValue::from_static(""))),
@@ -81,11 +77,6 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
             is_closing: Cell::new(false),
             gone: Notify::new(),
         })
-    }
-
-    /// The memory taken by the bodies of requests.
-    pub fn incoming(&self) -> &BodyBudget {
-        &self.incoming
     }
 
     /// Tells every connection, including new ones, to finish what is under way and start nothing new: with GOAWAY in
@@ -119,7 +110,11 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
         self.connections.borrow_mut().insert(number, monitor.clone());
         let _listed = Listed { server: self.clone(), number };
 
-        let rules = Rc::new(BodyRules { monitor: monitor.clone(), budget: self.incoming.clone() });
+        let rules = Rc::new(BodyRules {
+            monitor: monitor.clone(),
+            budget: self.memory.clone(),
+            waiting: Cell::new(0),
+        });
         let (address, is_encrypted) = (transport.peer_address(), transport.is_encrypted());
         let peer = HttpPeer { address, is_encrypted, is_surplus };
         let calls = Calls { server: self.clone(), rules, peer };
@@ -336,9 +331,11 @@ impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body:
             active.monitor().clone().room().await;
             let mut response = server.service.call(request).await;
             active.answered();
-            let mut lease = server.outgoing.lease();
             let bytes = response.body().waiting_bytes();
-            if bytes > SMALL_ANSWER_BYTES && !lease.grow_to(bytes) {
+            let is_metered = bytes > UNMETERED_BYTES;
+            let reservation =
+                is_metered.then(|| server.memory.try_reserve(Lane::of_response(bytes), bytes)).flatten();
+            if is_metered && reservation.is_none() {
                 let is_done = response.extensions().get::<Done>().is_some();
                 response = server.service.overloaded(content_type.as_ref(), is_done);
             }
@@ -347,7 +344,7 @@ impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body:
                 // The connection itself may not have been told yet.
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
-            response.body_mut().watch(active, lease);
+            response.body_mut().watch(active, reservation);
             Ok(response)
         })
     }

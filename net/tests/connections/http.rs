@@ -14,7 +14,7 @@ use krita_net::http::{
     BodyError, BodySender, Done, HeaderValue, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody,
     OutgoingBody, Request, Response, StatusCode,
 };
-use krita_net::{AcceptOptions, Accepted};
+use krita_net::{AcceptOptions, Accepted, Lane, MemoryBudget};
 use krita_runtime::{Clock, CoreId, Spawn, TaskClass, timeout};
 
 /// Answers depending on the path.
@@ -79,14 +79,19 @@ struct Bench {
     world: World,
     server: Rc<HttpServer<World, Echo>>,
     echo: Echo,
+    memory: MemoryBudget,
 }
 
 impl Bench {
     fn new(options: HttpOptions) -> Self {
+        Self::with_memory(options, MemoryBudget::new(256 << 20))
+    }
+
+    fn with_memory(options: HttpOptions, memory: MemoryBudget) -> Self {
         let world = World::default();
         let echo = Echo { world: world.clone(), answered: Rc::default(), senders: Rc::default() };
-        let server = HttpServer::new(world.clone(), echo.clone(), options);
-        Self { world, server, echo }
+        let server = HttpServer::new(world.clone(), echo.clone(), options, memory.clone());
+        Self { world, server, echo, memory }
     }
 
     /// A new connection, and where its end will be reported.
@@ -257,24 +262,47 @@ fn bodies_are_bounded_in_size_and_time() {
         assert!(answer.starts_with("HTTP/1.1 408 "), "{answer}");
         assert!(bench.world.now().since(before) < Duration::from_secs(13));
     });
-    assert_eq!(bench.server.incoming().used(), 0, "nothing is held");
+    assert_eq!(bench.memory.used_bytes(Lane::SmallRequests), 0, "nothing is held");
+}
+
+/// Opens a connection and sends the first byte of a body of 30,000 bytes.
+async fn begin_upload(bench: &Bench) -> MemoryStream {
+    let (mut stream, _) = bench.connect();
+    stream.write_all(b"PUT / HTTP/1.1\r\ncontent-length: 30000\r\n\r\nx").await.unwrap();
+    bench.world.sleep(Duration::from_millis(1)).await;
+    stream
+}
+
+async fn assert_status(stream: &mut MemoryStream, status: u16) {
+    let answer = text(&read_until(stream, b"\r\n\r\n").await);
+    assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{answer}");
 }
 
 #[test]
 fn the_memory_for_bodies_is_shared_by_all_connections_of_a_core() {
-    let bench = Bench::new(HttpOptions { core_incoming_bytes_max: 3000, ..HttpOptions::default() });
+    let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(50_000));
     bench.world.block_on(async {
-        let (mut first, _) = bench.connect();
-        first.write_all(b"PUT / HTTP/1.1\r\ncontent-length: 2000\r\n\r\nx").await.unwrap();
-        bench.world.sleep(Duration::from_millis(1)).await;
-        assert!(bench.server.incoming().used() >= 2000);
-        let (mut second, _) = bench.connect();
-        second.write_all(b"PUT / HTTP/1.1\r\ncontent-length: 2000\r\n\r\nx").await.unwrap();
-        let answer = text(&read_until(&mut second, b"\r\n\r\n").await);
-        assert!(answer.starts_with("HTTP/1.1 429 "), "{answer}");
-        first.write_all(&[b'x'; 1999]).await.unwrap();
-        let answer = text(&read_until(&mut first, b"xxx").await);
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+        let mut first = begin_upload(&bench).await;
+        assert_eq!(bench.memory.used_bytes(Lane::SmallRequests), 30_000);
+        assert_status(&mut begin_upload(&bench).await, 429).await;
+        first.write_all(&[b'x'; 29_999]).await.unwrap();
+        assert_status(&mut first, 200).await;
+    });
+}
+
+#[test]
+fn body_waits_for_memory_while_a_tiny_one_passes() {
+    let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(50_000));
+    bench.world.block_on(async {
+        let (mut first, mut second) = (begin_upload(&bench).await, begin_upload(&bench).await);
+        let (mut tiny, _) = bench.connect();
+        tiny.write_all(b"PUT / HTTP/1.1\r\ncontent-length: 1\r\n\r\nx").await.unwrap();
+        assert_status(&mut tiny, 200).await;
+        assert_eq!(bench.memory.statistics().waiting, 1);
+        for stream in [&mut first, &mut second] {
+            stream.write_all(&[b'x'; 29_999]).await.unwrap();
+            assert_status(stream, 200).await;
+        }
     });
 }
 
@@ -292,7 +320,7 @@ fn answers_that_nobody_takes_end_the_connection() {
 
 #[test]
 fn an_answer_without_room_says_whether_anything_was_done() {
-    let bench = Bench::new(HttpOptions { core_outgoing_bytes_max: 3 << 19, ..HttpOptions::default() });
+    let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(3 << 19));
     bench.world.block_on(async {
         let (mut slow, _) = bench.connect();
         slow.write_all(b"GET /large HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();

@@ -3,5 +3,6 @@
 mod accept;
 mod connection;
 mod http;
+mod memory;
 mod peer;
 mod support;

@@ -1,0 +1,180 @@
+//! The memory budget, alone and on native connections, in virtual time.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt as _;
+use futures_util::future::join;
+use futures_util::io::{AsyncReadExt, AsyncWriteExt};
+use krita_net::memory::WAIT_MAX;
+use krita_net::{
+    AcceptOptions, Accepted, Connection, ConnectionOptions, FrameReceiver, FrameSender, Lane, MemoryBudget,
+    ReceiveError, Received, accept,
+};
+use krita_proto::frame::{self, Flags, FrameKind, PROTOCOL_VERSION};
+use krita_proto::v1;
+use krita_runtime::{Clock, CoreId, Spawn, TaskClass};
+
+use crate::support::{MemoryStream, World};
+
+const MIB: usize = 1 << 20;
+const LARGE: Lane = Lane::LargeRequests;
+
+/// The large lanes may use 24 MiB of it.
+fn budget() -> MemoryBudget {
+    MemoryBudget::new(32 * MIB)
+}
+
+fn encoded(kind: FrameKind, correlation: u64, body_bytes: usize) -> BytesMut {
+    let mut bytes = BytesMut::new();
+    frame::encode_body(&mut bytes, kind, Flags::NONE, correlation, &vec![7; body_bytes]).unwrap();
+    bytes
+}
+
+/// The node's side of a client's connection, and the client's stream.
+async fn client(world: &World) -> (FrameReceiver<World>, FrameSender, MemoryStream) {
+    let (mut near, far) = world.pair();
+    let mut hello = BytesMut::new();
+    let message = v1::Hello { protocol_version: PROTOCOL_VERSION, ..Default::default() };
+    frame::encode(&mut hello, Flags::NONE, 1, &message).unwrap();
+    near.write_all(&hello).await.unwrap();
+    let options = AcceptOptions::new(None, CoreId(0), 1);
+    let Ok(Accepted::Here(mut incoming)) = accept(world, far, Bytes::new(), &options).await else {
+        panic!("the hello is valid");
+    };
+    incoming.connection.accept(1, &v1::HelloReply::default()).unwrap();
+    let (receiver, sender) = incoming.connection.split();
+    (receiver, sender, near)
+}
+
+/// Writes `bytes` in chunks with a pause after each, and then keeps the stream open.
+fn send(world: &World, mut stream: MemoryStream, bytes: Vec<u8>, chunk_bytes: usize, pause: Duration) {
+    let clock = world.clone();
+    world.spawn(TaskClass::Foreground, "sender", async move {
+        for chunk in bytes.chunks(chunk_bytes) {
+            if stream.write_all(chunk).await.is_err() {
+                return;
+            }
+            clock.sleep(pause).await;
+        }
+        clock.sleep(Duration::from_secs(3600)).await;
+    });
+}
+
+#[test]
+fn waiters_are_admitted_in_order() {
+    let (world, budget) = (World::default(), budget());
+    let held = budget.try_reserve(LARGE, 16 * MIB).unwrap();
+    let mut first = Box::pin(budget.reserve(&world, LARGE, 22 * MIB, WAIT_MAX));
+    let mut second = Box::pin(budget.reserve(&world, LARGE, 3 * MIB, WAIT_MAX));
+    assert!((&mut first).now_or_never().is_none());
+    assert!((&mut second).now_or_never().is_none(), "it fits, but must not overtake");
+    drop(held);
+    let first = first.now_or_never().flatten().unwrap();
+    assert!((&mut second).now_or_never().is_none());
+    drop(first);
+    assert!(second.now_or_never().flatten().is_some());
+    assert_eq!((budget.used_bytes(LARGE), budget.statistics().waiting), (0, 0));
+}
+
+#[test]
+fn waiter_that_times_out_unblocks_the_next() {
+    let (world, budget) = (World::default(), budget());
+    let _held = budget.try_reserve(LARGE, 16 * MIB).unwrap();
+    let first = budget.reserve(&world, LARGE, 16 * MIB, WAIT_MAX);
+    let (first, second) = world.block_on(join(first, budget.reserve(&world, LARGE, 3 * MIB, 2 * WAIT_MAX)));
+    assert!(first.is_none() && second.is_some());
+    assert_eq!((world.passed(), budget.statistics().rejected), (WAIT_MAX, 1));
+}
+
+#[test]
+fn overloaded_budget_still_admits_small_messages_and_one_large_one() {
+    let budget = budget();
+    let _replication = budget.charge(Lane::Peers, 100 * MIB);
+    let admitted = |lane, bytes| (0..100).map_while(|_| budget.try_reserve(lane, bytes)).collect::<Vec<_>>();
+    let large = [admitted(LARGE, 40 * MIB), admitted(Lane::LargeResponses, 16 * MIB)];
+    let small = [admitted(Lane::SmallRequests, MIB), admitted(Lane::SmallResponses, MIB)];
+    assert_eq!((large.map(|all| all.len()), small.map(|all| all.len())), ([1, 1], [4, 4]));
+}
+
+#[test]
+fn rejected_frame_is_skipped_and_the_next_one_is_read() {
+    let (world, budget) = (World::default(), budget());
+    let _held = budget.try_reserve(LARGE, 24 * MIB).unwrap();
+    world.block_on(async {
+        let (mut receiver, _, stream) = client(&world).await;
+        let frames = [encoded(FrameKind::Put, 2, 3 * MIB), encoded(FrameKind::Get, 3, 10)].concat();
+        send(&world, stream, frames, 100_000, Duration::ZERO);
+        let rejected = receiver.receive_within(&budget).await.unwrap();
+        assert!(matches!(rejected, Received::Rejected { kind: FrameKind::Put, correlation: 2 }));
+        let next = receiver.receive_within(&budget).await.unwrap();
+        assert!(matches!(next, Received::Frame(frame, None) if frame.correlation == 3 && frame.body[..] == [7; 10]));
+    });
+}
+
+#[test]
+fn stalled_or_slow_sender_loses_its_reservation() {
+    // Nearly everything at once and then nothing; a trickle that never pauses for long.
+    for (chunk_bytes, pause_seconds) in [(15 * MIB, 1000), (1000, 1)] {
+        let (world, budget) = (World::default(), budget());
+        world.block_on(async {
+            let (mut receiver, _, stream) = client(&world).await;
+            let frame = encoded(FrameKind::Put, 2, 16 * MIB).to_vec();
+            send(&world, stream, frame, chunk_bytes, Duration::from_secs(pause_seconds));
+            assert!(matches!(receiver.receive_within(&budget).await, Err(ReceiveError::FrameTimeout)));
+        });
+        assert!(world.passed() < Duration::from_secs(11), "{:?}", world.passed());
+        assert_eq!(budget.used_bytes(LARGE), 0);
+    }
+}
+
+#[test]
+fn raft_messages_never_wait_for_clients() {
+    let (world, budget) = (World::default(), budget());
+    let _held = budget.charge(LARGE, 100 * MIB);
+    let (near, far) = world.pair();
+    let (mut receiver, _) = Connection::plain(&world, far, &ConnectionOptions::default()).split();
+    let frames = [encoded(FrameKind::Put, 2, 3 * MIB), encoded(FrameKind::RaftBurst, 0, 3 * MIB)].concat();
+    send(&world, near, frames, usize::MAX, Duration::ZERO);
+    world.block_on(async {
+        assert!(matches!(receiver.receive_within(&budget).await, Ok(Received::Rejected { .. })));
+        let burst = receiver.receive_within(&budget).await;
+        assert!(matches!(burst, Ok(Received::Frame(_, Some(_)))));
+        assert!(budget.used_bytes(Lane::Peers) > 3 * MIB);
+    });
+    assert_eq!(world.passed(), Duration::ZERO);
+}
+
+/// Reads a response of 4 MiB at 64 KiB/s. Returns whether all of it arrived.
+fn read_slowly(is_memory_wanted: bool) -> bool {
+    let (world, budget, lane) = (World::default(), budget(), Lane::LargeResponses);
+    let received = world.block_on(async {
+        let (_receiver, sender, mut stream) = client(&world).await;
+        sender.send_body(FrameKind::GetReply, Flags::NONE, 2, &vec![7; 4 * MIB]).unwrap();
+        sender.hold(budget.charge(lane, 4 * MIB));
+        sender.close("done");
+        let (mut chunk, mut received) = (vec![0; 64 << 10], 0);
+        while let Ok(read @ 1..) = stream.read(&mut chunk).await {
+            received += read;
+            assert!(
+                !is_memory_wanted
+                    || budget.used_bytes(lane) == 0
+                    || budget.try_reserve(lane, 24 * MIB).is_none()
+            );
+            world.sleep(Duration::from_secs(1)).await;
+        }
+        received
+    });
+    assert_eq!(budget.used_bytes(lane), 0);
+    received > 4 * MIB
+}
+
+#[test]
+fn slow_reader_is_served_while_memory_is_plentiful() {
+    assert!(read_slowly(false));
+}
+
+#[test]
+fn slow_reader_is_disconnected_when_others_need_its_memory() {
+    assert!(!read_slowly(true));
+}
