@@ -54,6 +54,7 @@ mod server;
 mod storage;
 
 pub use base::addresses::Addresses;
+pub use base::descriptors::Descriptors;
 pub use base::failure::NodeFailure;
 pub use base::{audit, auth};
 pub use config::input::{Certificates, NodeInput, Reload, StopSignal};

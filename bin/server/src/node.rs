@@ -61,7 +61,9 @@ pub fn run(arguments: &NodeArguments) -> Result<(), Failure> {
     let pid_file = Arc::new(PidFile { path: arguments.pid_file.clone(), is_written: AtomicBool::new(false) });
     let (data_directory, outcome) = (config.data_directory.clone(), stop.clone());
     let hint = hint(arguments.config.as_deref(), &config);
-    let input = Arc::new(NodeInput { config, certificates, boot_id, stop, hint, audit, addresses });
+    let descriptors = krita_node::Descriptors::new(machine.open_files);
+    let input =
+        Arc::new(NodeInput { config, certificates, boot_id, stop, hint, audit, addresses, descriptors });
     let written = pid_file.clone();
     let handle = start(options, move |runtime, mesh| {
         let outside = Outside { signals: signals.clone(), poke: poke.clone(), reloads: reloads.clone() };

@@ -41,6 +41,10 @@ impl Budget {
 
     fn next(&self) -> Option<(u64, oneshot::Sender<Share>)> {
         let mut waiting = self.waiting.borrow_mut();
+        // Skipped here, since returning their shares one by one would recurse through `drop`.
+        while waiting.front().is_some_and(|(_, sender)| sender.is_canceled()) {
+            waiting.pop_front();
+        }
         let fits = waiting.front().is_some_and(|(bytes, _)| *bytes <= self.free.get());
         if fits { waiting.pop_front() } else { None }
     }

@@ -70,6 +70,14 @@ impl<R: Runtime> Core<R> {
         sample.add_fraction(Id::CoreStallLongest, &[&core], figures.stall_longest.as_secs_f64());
         sample.add(Id::Connections, &[&core], u64::from(self.connections.get()));
         sample.add(Id::ScanViews, &[], self.views.count() as u64);
+        sample.add(Id::ScanViewsEvicted, &[], self.views.evicted());
+        for lane in krita_net::Lane::ALL {
+            sample.add(Id::InFlightBytes, &[lane.name()], self.memory.used_bytes(lane) as u64);
+        }
+        let memory = self.memory.statistics();
+        sample.add(Id::InFlightLimit, &[], memory.limit_bytes as u64);
+        sample.add(Id::InFlightWaiting, &[], memory.waiting as u64);
+        sample.add(Id::InFlightRejected, &[], memory.rejected);
         sample.add(Id::Repaired, &[], self.counters.values_repaired.get());
         sample.add(Id::Divergences, &[], self.counters.divergences.get());
         let guard = self.serving.borrow();
@@ -102,6 +110,10 @@ impl<R: Runtime> Core<R> {
         }
         if let Some(expiry) = self.running.certificate_expiry() {
             sample.add(Id::CertificateExpiry, &[], expiry);
+        }
+        sample.add(Id::ConnectionsMax, &[], u64::from(self.clients_max()));
+        if let Some(limit) = self.input.descriptors.limit() {
+            sample.add(Id::ProcessFilesMax, &[], limit);
         }
         sample.add(Id::AuditDropped, &[], self.auditing.dropped());
         sample.add(Id::ConfigurationRefused, &[], u64::from(self.running.is_refused()));

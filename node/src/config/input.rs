@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use crate::base::addresses::Addresses;
 use crate::base::audit::AuditLog;
+use crate::base::descriptors::Descriptors;
 use crate::config::Config;
 
 /// What a node is started with: the same for all of its cores.
@@ -24,6 +25,8 @@ pub struct NodeInput {
     pub audit: AuditLog,
     /// What is counted by the address of clients.
     pub addresses: Addresses,
+    /// The process's file descriptors.
+    pub descriptors: Descriptors,
 }
 
 /// What comes of changed files while the node runs.

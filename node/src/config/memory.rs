@@ -30,6 +30,18 @@ pub(super) fn automatic(name: &str, machine_bytes: Option<u64>) -> u64 {
     bytes.clamp(share.min, share.max) / MIB * MIB
 }
 
+/// The least that a core gets for requests and responses in flight.
+const IN_FLIGHT_BYTES_MIN: u64 = 32 * MIB;
+
+impl super::Config {
+    /// One core's budget for requests and responses in flight: its part of a third of the memtable, filter and cache
+    /// sizes. With `auto` sizes, that is an eighth of the machine's memory.
+    pub(crate) fn in_flight_bytes(&self, cores: u16) -> usize {
+        let sized = self.memtable_bytes + self.block_cache_bytes + self.filter_bytes + self.value_cache_bytes;
+        usize::try_from((sized / 3 / u64::from(cores.max(1))).max(IN_FLIGHT_BYTES_MIN)).unwrap_or(usize::MAX)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_net::TlsConfig;
 use krita_net::http::HttpServer;
+use krita_net::{MemoryBudget, TlsConfig};
 use krita_proto::v1;
 use krita_runtime::{CoreId, Mesh, MeshFull, Notify, Runtime, TaskClass};
 
@@ -27,6 +27,8 @@ use crate::base::budget::Budget;
 use crate::base::by_shard::ByShard;
 use crate::base::clock::Clock;
 use crate::base::failure::{Failure, NodeFailure};
+use crate::base::log_throttle::LogThrottle;
+use crate::base::shares::{LockShares, ScanShares};
 use crate::config::input::NodeInput;
 use crate::core::auditing::Auditing;
 use crate::core::callers::Callers;
@@ -107,8 +109,10 @@ pub(crate) struct Core<R: Runtime> {
     /// Limits the memory of values that are read for answers.
     pub(crate) reading: Rc<Budget>,
     pub(crate) connections: Cell<u32>,
-    /// When the log last told that a client reached a limit.
-    pub(crate) limit_told_at: Cell<Option<krita_runtime::Instant>>,
+    /// Bounds the bytes of requests and responses in flight.
+    pub(crate) memory: MemoryBudget,
+    /// Rate-limits the log lines about rejected clients.
+    pub(crate) log_throttle: LogThrottle,
     /// How many orders to shards are being carried out.
     pub(crate) orders_waiting: Cell<u32>,
     /// Shards whose replica is being opened or removed; see `membership`.
@@ -117,8 +121,8 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) is_noting: Cell<bool>,
     /// Serves HTTP connections; set when the core starts.
     pub(crate) http: OnceCell<Rc<HttpServer<R, Doors<R>>>>,
-    /// How many scans over all shards run here; see `scanning`.
-    pub(crate) scans: Cell<u32>,
+    pub(crate) scan_shares: ScanShares,
+    pub(crate) lock_shares: LockShares,
     /// Those of the node; on core 0.
     promises: Promises,
     /// Transactions whose steps this core drives.
@@ -193,7 +197,8 @@ impl<R: Runtime> Core<R> {
                     .map_err(|error| NodeFailure(format!("the certificates cannot be used: {error}")))?,
             ),
         };
-        let peers = Rc::new(Peers::new(&runtime, &input, tls.clone()));
+        let memory = MemoryBudget::new(input.config.in_flight_bytes(mesh.cores()));
+        let peers = Rc::new(Peers::new(&runtime, &input, tls.clone(), memory.clone()));
         let started_at = runtime.now();
         let started_wall = runtime.wall_clock();
         let log_clock = Clock::new(started_at, started_wall.0);
@@ -223,12 +228,14 @@ impl<R: Runtime> Core<R> {
             move_pace: MovePace::default(),
             reading: Budget::new(READING_BYTES_MAX),
             connections: Cell::new(0),
-            limit_told_at: Cell::new(None),
+            memory,
+            log_throttle: LogThrottle::default(),
             orders_waiting: Cell::new(0),
             changing: RefCell::default(),
             is_noting: Cell::new(false),
             http: OnceCell::new(),
-            scans: Cell::new(0),
+            scan_shares: ScanShares::default(),
+            lock_shares: LockShares::default(),
             promises: Promises::default(),
             driving: Driving::default(),
             views: Rc::new(Views::new()),

@@ -11,6 +11,7 @@
 //! Labels are bounded: kinds of requests, doors, error codes, cores, members, and shards only where they are asked for.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -71,11 +72,27 @@ pub(crate) enum Limit {
     Handshakes,
     /// Tokens that are not good, from one address.
     WrongTokens,
+    /// The memory budget, reached by a native request.
+    Memory,
+    /// A token's share of REST and gRPC scans.
+    ScansPerToken,
+    /// A token's share of pinned views.
+    SnapshotsPerToken,
+    /// A token's share of range transactions and snapshots in progress.
+    LocksPerToken,
 }
 
 impl Limit {
-    const ALL: [Self; 4] =
-        [Self::Connections, Self::ConnectionsPerAddress, Self::Handshakes, Self::WrongTokens];
+    const ALL: [Self; 8] = [
+        Self::Connections,
+        Self::ConnectionsPerAddress,
+        Self::Handshakes,
+        Self::WrongTokens,
+        Self::Memory,
+        Self::ScansPerToken,
+        Self::SnapshotsPerToken,
+        Self::LocksPerToken,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -83,6 +100,10 @@ impl Limit {
             Self::ConnectionsPerAddress => "connections_per_address",
             Self::Handshakes => "handshakes_per_address",
             Self::WrongTokens => "wrong_tokens",
+            Self::Memory => "memory",
+            Self::ScansPerToken => "scans_per_token",
+            Self::SnapshotsPerToken => "snapshots_per_token",
+            Self::LocksPerToken => "locks_per_token",
         }
     }
 }
@@ -176,6 +197,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) connections_accepted: Cell<u64>,
     pub(crate) connections_refused: Cell<u64>,
     limits: [Cell<u64>; Limit::ALL.len()],
+    failed_handshakes: RefCell<BTreeMap<&'static str, u64>>,
     pub(crate) raft_messages_sent: Cell<u64>,
     pub(crate) raft_messages_received: Cell<u64>,
     pub(crate) reads_fallen_back: Cell<u64>,
@@ -201,6 +223,7 @@ impl CoreMetrics {
             connections_accepted: Cell::new(0),
             connections_refused: Cell::new(0),
             limits: Default::default(),
+            failed_handshakes: RefCell::default(),
             raft_messages_sent: Cell::new(0),
             raft_messages_received: Cell::new(0),
             reads_fallen_back: Cell::new(0),
@@ -222,6 +245,11 @@ impl CoreMetrics {
     /// A client has reached a limit.
     pub(crate) fn count_limit(&self, limit: Limit) {
         count(&self.limits[limit as usize]);
+    }
+
+    /// A connection was rejected before its first request.
+    pub(crate) fn count_failed_handshake(&self, cause: &'static str) {
+        *self.failed_handshakes.borrow_mut().entry(cause).or_default() += 1;
     }
 
     /// The last slow requests, and hot keys.
@@ -260,6 +288,9 @@ impl CoreMetrics {
         sample.add(Id::ConnectionsRefused, &[], self.connections_refused.get());
         for limit in Limit::ALL {
             sample.add(Id::ClientLimits, &[limit.name()], self.limits[limit as usize].get());
+        }
+        for (cause, count) in self.failed_handshakes.borrow().iter() {
+            sample.add(Id::HandshakesFailed, &[cause], *count);
         }
         sample.add(Id::ReadsFallenBack, &[], self.reads_fallen_back.get());
         sample.add(Id::RaftMessages, &["sent"], self.raft_messages_sent.get());

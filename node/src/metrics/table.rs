@@ -59,6 +59,13 @@ metrics! {
     ConnectionsAccepted, Counter, "krita_connections_accepted_total", [], "Connections that a core took in; one that moves counts on both.";
     ConnectionsRefused, Counter, "krita_connections_refused_total", [], "Connections that were closed at once because there were too many.";
     ClientLimits, Counter, "krita_client_limits_total", ["limit"], "Times that a client reached a limit, and was refused or held back.";
+    ConnectionsMax, Gauge, "krita_client_connections_max", [], "Client connections that the node admits: connections_max, or fewer if the open file limit is low.";
+    HandshakesFailed, Counter, "krita_handshakes_failed_total", ["cause"], "Connections rejected during the handshake, such as plain HTTP or an old TLS version on a TLS port.";
+    InFlightBytes, Gauge, "krita_in_flight_bytes", ["kind"], "Memory reserved for requests, responses, scan pages and replication traffic in flight.";
+    InFlightLimit, Gauge, "krita_in_flight_limit_bytes", [], "Memory budget for requests and responses in flight, summed over all cores.";
+    InFlightWaiting, Gauge, "krita_in_flight_waiting_requests", [], "Requests and responses that are waiting for memory.";
+    InFlightRejected, Counter, "krita_in_flight_rejections_total", [], "Requests and responses rejected because the memory budget was full.";
+    ScanViewsEvicted, Counter, "krita_scan_views_evicted_total", [], "Pinned views of scans and snapshots dropped early because there were too many or they used too much memory.";
     AuditDropped, Counter, "krita_audit_records_dropped_total", [], "Records of the audit log that were dropped.";
     ConfigurationRefused, Gauge, "krita_configuration_refused", [], "1 while changed files are refused and the node goes on as it was.";
     Shards, Gauge, "krita_shards", ["role"], "Replicas on this node, by their role in their group.";
@@ -117,6 +124,7 @@ metrics! {
     ProcessMemory, Gauge, "process_resident_memory_bytes", [], "Memory of this process.";
     ProcessVirtual, Gauge, "process_virtual_memory_bytes", [], "Address space of this process.";
     ProcessFiles, Gauge, "process_open_fds", [], "Open file descriptors of this process.";
+    ProcessFilesMax, Gauge, "process_max_fds", [], "Maximum number of open file descriptors.";
     ProcessStart, Gauge, "process_start_time_seconds", [], "When this node started, in seconds since 1970.";
     ClockOffset, Gauge, "krita_clock_offset_seconds", [], "By how much this node's wall clock is ahead of those of most nodes.";
     CertificateExpiry, Gauge, "krita_certificate_expiry_timestamp_seconds", [], "When this node's certificate runs out, in seconds since 1970.";

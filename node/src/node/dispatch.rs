@@ -30,6 +30,7 @@ impl<R: Runtime> Core<R> {
             NodeFailure(format!("cannot listen on {address}: {error}; {}", advice(error.kind())))
         })?;
         self.open_doors();
+        self.runtime.spawn(TaskClass::Background, "descriptors", self.clone().report_descriptors());
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "accept", core.accept_connections(listener));
         if let Some(address) = config.bind_address_ipv6 {

@@ -70,6 +70,7 @@ impl<R: Runtime> Core<R> {
     /// Gives this core's logs and scans the memory that they may have now.
     pub(super) fn rebudget(&self) {
         let config = self.running.config();
+        self.memory.set_limit(config.in_flight_bytes(self.mesh.cores()));
         self.views.set_memtable_bytes(share(config.memtable_bytes, self.mesh.cores()));
         if let Some(serving) = self.serving.borrow().as_ref() {
             let budgets = log_budgets(&config, serving.cluster.logs_total);

@@ -13,23 +13,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::connection::ConnectionOptions;
-use krita_net::{ConnectOptions, LinkEvent, LinkState, PeerLink, PeerOptions, RequestError, TlsConfig};
-use krita_proto::frame::{Frame, FrameKind, PROTOCOL_VERSION, RequestMessage};
+use krita_net::{
+    ConnectOptions, LinkEvent, LinkState, MemoryBudget, PeerLink, PeerOptions, RequestError, TlsConfig,
+};
+use krita_proto::frame::{Frame, FrameKind, RequestMessage};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use crate::base::wire::{self, GroupMessage, Queued};
 use crate::config::input::NodeInput;
-use crate::identity::{Member, NodeUuid};
+use crate::identity::Member;
 use crate::meta::META_SHARD;
 use crate::peers::cluster::Cluster;
 use crate::peers::express::{ExpressLinks, LONG_BYTES, short_first};
+use crate::peers::handshake::{check_reply, hello};
 use crate::peers::log_memory::LogMemory;
 use crate::peers::room::Room;
 use crate::peers::view::View;
 
 pub(crate) mod cluster;
 mod express;
+mod handshake;
 pub(crate) mod log_memory;
 pub(crate) mod replica_notes;
 pub(crate) mod room;
@@ -77,6 +81,8 @@ pub(crate) struct Peers<R: Runtime> {
     runtime: R,
     input: Arc<NodeInput>,
     tls: Option<TlsConfig>,
+    /// The core's budget, to which large frames are charged.
+    budget: MemoryBudget,
     /// This node's election time-out: after as long a silence of a core its idle groups are woken.
     silence_max: Cell<Duration>,
     /// How often a core speaks that has nothing to say.
@@ -144,12 +150,18 @@ pub(crate) struct Heeded {
 }
 
 impl<R: Runtime> Peers<R> {
-    pub(crate) fn new(runtime: &R, input: &Arc<NodeInput>, tls: Option<TlsConfig>) -> Self {
+    pub(crate) fn new(
+        runtime: &R,
+        input: &Arc<NodeInput>,
+        tls: Option<TlsConfig>,
+        budget: MemoryBudget,
+    ) -> Self {
         let config = &input.config;
         Self {
             runtime: runtime.clone(),
             input: input.clone(),
             tls,
+            budget,
             silence_max: Cell::new(config.election_timeout),
             keep_alive: Cell::new(config.heartbeat_interval),
             own_room: Cell::default(),
@@ -510,6 +522,11 @@ impl<R: Runtime> Peers<R> {
         self.state.borrow().core_of_shard(node_number, shard)
     }
 
+    /// How many cores another node has, if it has ever been reached.
+    pub(crate) fn cores_of(&self, node_number: u32) -> Option<u16> {
+        self.state.borrow().directory.get(&node_number).map(|directory| directory.cores)
+    }
+
     /// How the link to a node does: that of its first core speaks for it.
     pub(crate) fn link_state(&self, node_number: u32) -> LinkState {
         let state = self.state.borrow();
@@ -584,6 +601,7 @@ impl<R: Runtime> Peers<R> {
             self.connect_options(&member.address, peer.core),
             Rc::new(move || hello(&name, identity.clone(), remembered())),
         );
+        options.memory = self.budget.clone();
         let (wanted, cluster_id) = (member.clone(), cluster.record.cluster_id);
         options.check = Rc::new(move |reply| check_reply(&wanted, &cluster_id.to_bytes(), reply));
         let state = Rc::downgrade(&self.state);
@@ -657,41 +675,4 @@ impl<R: Runtime> State<R> {
             }
         }
     }
-}
-
-/// The hello of a connection between nodes.
-fn hello(
-    cluster_name: &str,
-    identity: v1::NodeIdentity,
-    remembered: Option<v1::RememberedLogs>,
-) -> v1::Hello {
-    v1::Hello {
-        protocol_version: PROTOCOL_VERSION,
-        cluster_name: cluster_name.to_owned(),
-        token: String::new(),
-        wanted_core_plus_one: 0,
-        node: Some(identity),
-        client: concat!("kritad ", env!("CARGO_PKG_VERSION")).to_owned(),
-        remembered,
-    }
-}
-
-/// Whoever answers at a member's address must be that member, with the disk that the cluster knows.
-fn check_reply(member: &Member, cluster_id: &Bytes, reply: &v1::HelloReply) -> Result<(), String> {
-    let Some(node) = &reply.node else {
-        return Err("it does not say who it is".to_owned());
-    };
-    match NodeUuid::from_bytes(&node.node_uuid) {
-        Some(uuid) if uuid == member.node_uuid => {}
-        _ => {
-            return Err(format!(
-                "{} at {} is not the node that the cluster knows: its data directory was lost or replaced",
-                node.node_id, member.address
-            ));
-        }
-    }
-    if !node.cluster_id.is_empty() && node.cluster_id != *cluster_id {
-        return Err(format!("{} at {} belongs to another cluster", node.node_id, member.address));
-    }
-    Ok(())
 }

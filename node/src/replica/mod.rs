@@ -49,6 +49,7 @@ pub(crate) mod responder;
 pub(crate) mod shard_machine;
 pub(crate) mod source;
 pub(crate) mod transaction;
+mod view_shares;
 pub(crate) mod views;
 
 /// Most confirmed reads that wait for entries to be applied. Raft limits those that wait for confirmation.

@@ -169,7 +169,7 @@ pub(crate) fn serve<R: Runtime>(
         }),
         Read::Scan { scan, mut responder } => run(runtime, "scan", async move {
             responder.confirmed(None);
-            match read_page(&source, &scan, confirmed).await {
+            match read_page(&source, &scan, confirmed, &responder).await {
                 Ok(reply) => responder.message(&v1::ScanReply {
                     served_by: Some(served_by),
                     stale: confirmed.is_stale(),
@@ -194,7 +194,7 @@ pub(crate) fn serve_held<R: Runtime>(
     let held = source.views.find(source.shard.0, &scan, ViewKind::Confirmed, runtime.now());
     run(runtime, "held-scan", async move {
         responder.confirmed(None);
-        let page = match (share_of_page(&source, &scan).await, held) {
+        let page = match (share_of_page(&source, &scan, &responder).await, held) {
             (Ok(_share), Some(held)) => held_page(&source, &held, &scan).await,
             (Ok(_), None) => None,
             (Err(failure), _) => return responder.fail(&failure),
@@ -296,7 +296,7 @@ async fn values_of<R: Runtime>(
         }
         let is_large = bytes > READING_COUNTED;
         if let (true, false, Some(responder)) = (is_large, has_room, responder) {
-            responder.room(&source.runtime, bytes).await?;
+            Box::pin(responder.room(&source.runtime, bytes)).await?;
             has_room = true;
         }
         let _share = match is_large {
@@ -354,10 +354,17 @@ async fn share_of_reading<R: Runtime>(source: &Rc<Source<R>>, bytes: u64) -> Res
 }
 
 /// The right to read a page.
-async fn share_of_page<R: Runtime>(source: &Rc<Source<R>>, scan: &Scan) -> Result<Option<Share>, Failure> {
+async fn share_of_page<R: Runtime>(
+    source: &Rc<Source<R>>,
+    scan: &Scan,
+    responder: &Responder,
+) -> Result<Option<Share>, Failure> {
     match scan.keys_only {
         true => Ok(None),
-        false => share_of_reading(source, PAGE_BYTES_MAX as u64).await.map(Some),
+        false => {
+            responder.room(&source.runtime, PAGE_BYTES_MAX as u64).await?;
+            share_of_reading(source, PAGE_BYTES_MAX as u64).await.map(Some)
+        }
     }
 }
 
@@ -380,12 +387,13 @@ async fn read_page<R: Runtime>(
     source: &Rc<Source<R>>,
     scan: &Scan,
     confirmed: Confirmed,
+    responder: &Responder,
 ) -> Result<v1::ScanReply, Failure> {
     let as_of = AsOf::now(source);
     // In this moment no transaction keeps what is read. A later one might show a write, and not a transaction before
     // it.
     let view = source.pinned();
-    let _share = share_of_page(source, scan).await?;
+    let _share = share_of_page(source, scan, responder).await?;
     let wanted = if confirmed.is_stale() { ViewKind::Any } else { ViewKind::Confirmed };
     if let Some(held) = source.views.find(source.shard.0, scan, wanted, source.runtime.now())
         && let Some(page) = held_page(source, &held, scan).await
@@ -399,7 +407,7 @@ async fn read_page<R: Runtime>(
     let view = Rc::new(view.map_err(|error| index_failure(&error))?);
     let page = page_of(source, &view, scan).await.map_err(PageError::told)?;
     if scan.scan_id != 0 && (page.more || scan.keep) {
-        source.views.hold(source, scan, view, !confirmed.is_stale());
+        source.views.hold(source, scan, view, !confirmed.is_stale())?;
     }
     Ok(page)
 }

@@ -12,6 +12,7 @@ use krita_proto::v1;
 use prost::Message as _;
 
 use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
 use crate::machine::command::step::KeyRange;
 use crate::machine::command::{self, digest};
 use crate::meta::META_SHARD;
@@ -37,6 +38,8 @@ pub(crate) struct ShardRequest {
     pub(crate) consistency: v1::Consistency,
     /// The answer tells where its time went.
     pub(crate) is_traced: bool,
+    /// The token whose share it uses.
+    pub(crate) tenant: Tenant,
 }
 
 /// What is asked of the shard.
@@ -193,6 +196,8 @@ pub(crate) struct Scan {
     pub(crate) values_since: u64,
     /// The node that has the view of a moment; 0 = not told.
     pub(crate) held_by: u32,
+    /// As [`ShardRequest::tenant`].
+    pub(crate) tenant: Tenant,
 }
 
 impl ShardRequest {
@@ -232,6 +237,7 @@ impl ShardRequest {
             },
             consistency,
             is_traced,
+            tenant: Tenant::default(),
         }))
     }
 
@@ -461,6 +467,7 @@ fn decode_scan(body: &Bytes, shard_count: u32) -> Decoded {
         of_moment: scan.of_moment,
         values_since: scan.values_since,
         held_by: scan.held_by,
+        tenant: Tenant::default(),
     };
     Ok(Checked {
         consistency,

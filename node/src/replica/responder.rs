@@ -5,6 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use krita_net::memory::{UNMETERED_BYTES, WAIT_MAX};
+use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, timeout};
@@ -17,6 +19,14 @@ use crate::metrics::{Measured, Milestones, Place};
 /// How long an answer waits for room if the request has no deadline.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
 
+/// A response up to this size is never rejected for lack of memory.
+const SMALL_RESPONSE_BYTES: usize = 1 << 10;
+
+/// The same for a request that may have changed data: the results of the largest batch of writes fit.
+const SMALL_WRITE_RESPONSE_BYTES: usize = 256 << 10;
+
+const NO_MEMORY: &str = "cannot send the response: the node's memory for responses in flight is full";
+
 /// Where answers go: a connection's outgoing queue, or the mesh to the core that has the connection.
 pub(crate) trait ReplySink {
     /// Queues one answer. Never blocks; an answer that no longer has a reader is dropped.
@@ -27,13 +37,18 @@ pub(crate) trait ReplySink {
         true
     }
 
-    /// What all large answers that the reader has not taken yet share, if it may fall behind.
-    fn room(&self) -> Option<&Rc<Budget>> {
+    /// The budgets of the connection and of its core for large responses, if the reader may fall behind.
+    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
         None
     }
 
-    /// Keeps an answer's part of that room until the answer has left.
-    fn keep_room(&self, _ticket: u64, _share: Share) {}
+    /// Holds a response's part of those budgets until the response has been sent.
+    fn hold(&self, _ticket: u64, _share: Share, _reservation: Option<Reservation>) {}
+
+    /// Reserves memory for a response of `bytes` that follows at once. False: it does not fit.
+    fn admit(&self, _ticket: u64, _bytes: usize) -> bool {
+        true
+    }
 }
 
 /// The duty to answer one request. If it is dropped, it answers by itself: that a write's outcome is unknown, or that
@@ -108,10 +123,19 @@ impl Responder {
     /// Waits until an answer of so many bytes has room beside those that its reader has not taken yet, but not beyond
     /// the request's deadline.
     pub(crate) async fn room<R: Runtime>(&self, runtime: &R, bytes: u64) -> Result<(), Failure> {
-        if let Some((sink, room)) = self.sink.as_ref().and_then(|sink| Some((sink, sink.room()?))) {
-            let left = self.deadline.map_or(ROOM_WAIT_MAX, |deadline| deadline.since(runtime.now()));
-            let share = timeout(runtime, left, room.take(bytes)).await;
-            sink.keep_room(self.ticket, share.map_err(|_| Failure::deadline())?);
+        if let Some((sink, (room, memory))) =
+            self.sink.as_ref().and_then(|sink| Some((sink, sink.budgets()?)))
+        {
+            let left = || self.deadline.map_or(ROOM_WAIT_MAX, |deadline| deadline.since(runtime.now()));
+            let share = timeout(runtime, left(), room.take(bytes)).await.map_err(|_| Failure::deadline())?;
+            let mut reservation = None;
+            if bytes as usize > UNMETERED_BYTES {
+                let bytes = bytes as usize + SMALL_RESPONSE_BYTES;
+                let reserved =
+                    memory.reserve(runtime, Lane::of_response(bytes), bytes, left().min(WAIT_MAX)).await;
+                reservation = Some(reserved.ok_or_else(|| Failure::overloaded(NO_MEMORY))?);
+            }
+            sink.hold(self.ticket, share, reservation);
         }
         Ok(())
     }
@@ -126,7 +150,28 @@ impl Responder {
         self.answer(kind, body);
     }
 
-    fn answer(&mut self, kind: FrameKind, mut body: Bytes) {
+    /// The error to send instead of a response with values that does not fit into the memory budget.
+    #[cold]
+    fn rejection(&self, kind: FrameKind, bytes: usize) -> Option<Failure> {
+        use FrameKind::{BatchReply, GetReply, ScanReply, TransactReply};
+        let has_values = matches!(kind, GetReply | ScanReply | BatchReply | TransactReply)
+            && (!self.changes_data || bytes > SMALL_WRITE_RESPONSE_BYTES);
+        if !has_values || self.sink.as_ref()?.admit(self.ticket, bytes) {
+            return None;
+        }
+        Some(if self.changes_data {
+            Failure::unknown_outcome(NO_MEMORY)
+        } else {
+            Failure::overloaded(NO_MEMORY)
+        })
+    }
+
+    fn answer(&mut self, mut kind: FrameKind, mut body: Bytes) {
+        if body.len() > SMALL_RESPONSE_BYTES
+            && let Some(failure) = self.rejection(kind, body.len())
+        {
+            (kind, body) = (FrameKind::Error, failure.to_wire().encode_to_vec().into());
+        }
         if let Some(step) = self.measured.take().and_then(|measured| measured.end(kind, &body)) {
             body = with_step(&body, step);
         }

@@ -2,18 +2,22 @@
 //!
 //! A view takes memory and disk space while it is held (see [`ShardView`]), so their number, age, idle time and
 //! memory are limited. When the log needs space, old views are dropped at once: compaction never waits longer than
-//! [`AGE_MAX_SHORT`]. That is always safe: the scan goes on from a later state, and says so.
+//! [`AGE_MAX_SHORT`]. That is always safe: the scan goes on from a later state, and says so. `view_shares`
+//! decides which token loses a view when there are too many.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_engine::{KeptMemory, Store};
+use krita_engine::Store;
 use krita_runtime::{Instant, Runtime};
 
+use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
 use crate::replica::request::{RESUMED, Scan};
 use crate::replica::source::{ShardView, Source};
+use crate::replica::view_shares::{self, Pin, Usage};
 
 /// Most views of one core.
 const VIEWS_MAX: usize = 4096;
@@ -36,8 +40,8 @@ const PRESSURE_SHORT: f64 = 2.0;
 /// saw, and no less than this.
 const HELD_BYTES_MIN: usize = 64 << 20;
 
-/// A core that has as many views as it may replaces one that was idle for this long.
-const IDLE_MIN: Duration = Duration::from_secs(10);
+/// When a token that has used up its share of views should retry a snapshot. Each attempt briefly blocks all writes.
+pub(crate) const SHARE_RETRY_MS: u32 = 1000;
 
 /// Which views may serve a page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,6 +61,7 @@ struct Part {
 struct Held<R: Runtime> {
     view: Rc<ShardView<R>>,
     store: Store<R>,
+    tenant: Tenant,
     /// A quorum confirmed it when it was made.
     is_confirmed: bool,
     of_moment: bool,
@@ -72,11 +77,12 @@ struct Held<R: Runtime> {
 pub(crate) struct Views<R: Runtime> {
     held: RefCell<BTreeMap<Part, Held<R>>>,
     held_bytes_max: Cell<usize>,
+    evicted: Cell<u64>,
 }
 
 impl<R: Runtime> Views<R> {
     pub(crate) fn new() -> Self {
-        Self { held: RefCell::default(), held_bytes_max: Cell::new(HELD_BYTES_MIN) }
+        Self { held: RefCell::default(), held_bytes_max: Cell::new(HELD_BYTES_MIN), evicted: Cell::new(0) }
     }
 
     /// The memtables of this core may take so much.
@@ -131,8 +137,17 @@ impl<R: Runtime> Views<R> {
         }
     }
 
-    /// Holds a view for the scan's next page, if there is room.
-    pub(crate) fn hold(&self, source: &Source<R>, scan: &Scan, view: Rc<ShardView<R>>, is_confirmed: bool) {
+    /// Pins a view for the scan's next page. A scan whose token has used up its share continues without one.
+    ///
+    /// # Errors
+    /// The view is for a snapshot, and its token has used up its share.
+    pub(crate) fn hold(
+        &self,
+        source: &Source<R>,
+        scan: &Scan,
+        view: Rc<ShardView<R>>,
+        is_confirmed: bool,
+    ) -> Result<(), Failure> {
         let now = source.runtime.now();
         let part = Part { shard: source.shard.0, scan_id: scan.scan_id };
         let mut held = self.held.borrow_mut();
@@ -141,21 +156,29 @@ impl<R: Runtime> Views<R> {
             .is_some_and(|other| !other.is_of_earlier_leader && other.view.version > view.version)
         {
             // An attempt that took long, and was made again meanwhile.
-            return;
+            return Ok(());
         }
         if held.len() >= VIEWS_MAX && !held.contains_key(&part) {
-            let oldest = held.iter().map(|(part, held)| (held.used_at, *part)).min();
-            match oldest {
-                Some((used_at, oldest)) if now.since(used_at) >= IDLE_MIN => held.remove(&oldest),
-                // None is idle for long enough: this scan goes on without a view.
-                Some(_) | None => return,
+            let usage = |(part, held): (&Part, &Held<R>)| Usage {
+                key: *part,
+                tenant: held.tenant,
+                of_snapshot: held.of_moment,
+                used_at: held.used_at,
             };
+            let usages: Vec<Usage<Part>> = held.iter().map(usage).collect();
+            match view_shares::to_replace(&usages, scan.tenant, now) {
+                Some(replaced) => held.remove(&replaced),
+                None if scan.of_moment => return Err(too_many_snapshots()),
+                None => return Ok(()),
+            };
+            self.evicted.set(self.evicted.get() + 1);
         }
         let store = source.store.clone();
         let of_moment = scan.of_moment;
         let one = Held {
             view,
             store,
+            tenant: scan.tenant,
             is_confirmed,
             of_moment,
             is_later: scan.applied_index != 0,
@@ -164,6 +187,7 @@ impl<R: Runtime> Views<R> {
             used_at: now,
         };
         held.insert(part, one);
+        Ok(())
     }
 
     /// Drops the view of a scan that has ended.
@@ -176,7 +200,7 @@ impl<R: Runtime> Views<R> {
         self.held.borrow_mut().retain(|part, _| part.shard != shard);
     }
 
-    /// Drops views that are old or idle, and the oldest while all keep too much memory.
+    /// Drops views that are old or idle, and more while they pin too much memory.
     pub(crate) fn expire(&self, now: Instant) {
         let mut held = self.held.borrow_mut();
         if held.is_empty() {
@@ -187,36 +211,34 @@ impl<R: Runtime> Views<R> {
                 && now.since(held.taken_at) <= age_max(held.store.space_pressure())
         });
         // Views that began between two flushes of a shard keep the same memory.
-        let mut kept: BTreeMap<KeptMemory, (usize, usize)> = BTreeMap::new();
-        for view in held.values().map(|held| &held.view.keys).filter(|view| view.bytes_held() > 0) {
-            let (views, bytes) = kept.entry(view.kept_memory()).or_default();
-            (*views, *bytes) = (*views + 1, view.bytes_held().max(*bytes));
-        }
-        let mut bytes: usize = kept.values().map(|(_, bytes)| bytes).sum();
-        if bytes <= self.held_bytes_max.get() {
-            return;
-        }
-        let mut oldest: Vec<(Instant, Part)> =
-            held.iter().map(|(part, held)| (held.taken_at, *part)).collect();
-        oldest.sort_unstable();
-        for (_, part) in oldest {
-            let Some(memory) = held.get(&part).map(|held| held.view.keys.kept_memory()) else { continue };
-            let Some((views, freed)) = kept.get_mut(&memory) else { continue };
+        let pins = held.iter().filter(|(_, held)| held.view.keys.bytes_held() > 0).map(|(part, held)| Pin {
+            key: *part,
+            tenant: held.tenant,
+            memory: held.view.keys.kept_memory(),
+            bytes: held.view.keys.bytes_held(),
+            taken_at: held.taken_at,
+        });
+        for part in view_shares::to_evict(pins.collect(), self.held_bytes_max.get()) {
             held.remove(&part);
-            *views -= 1;
-            if *views == 0 {
-                bytes -= *freed;
-            }
-            if bytes <= self.held_bytes_max.get() {
-                return;
-            }
+            self.evicted.set(self.evicted.get() + 1);
         }
+    }
+
+    /// How many views were dropped early to make space for others, or to free memory.
+    pub(crate) fn evicted(&self) -> u64 {
+        self.evicted.get()
     }
 
     /// Number of views.
     pub(crate) fn count(&self) -> usize {
         self.held.borrow().len()
     }
+}
+
+fn too_many_snapshots() -> Failure {
+    let message =
+        "cannot take a snapshot: this token has too many open snapshots and scans; close some and retry";
+    Failure { retry_after_ms: SHARE_RETRY_MS, ..Failure::overloaded(message) }
 }
 
 /// How long a view may live while the log is that short of space.

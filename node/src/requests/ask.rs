@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_net::memory::UNMETERED_BYTES;
+use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage, RequestMessage};
 use krita_proto::v1;
@@ -37,11 +39,19 @@ const READ_GRACE: Duration = Duration::from_millis(500);
 /// An answer that a task of this core waits for.
 struct TaskSink {
     answer: RefCell<Option<oneshot::Sender<(FrameKind, Bytes)>>>,
+    /// Charged for scan pages for as long as a scan buffers them.
+    scan_memory: Option<MemoryBudget>,
+    /// The memory of a large write, which continues even if its HTTP client disconnects.
+    _request_memory: Option<Reservation>,
 }
 
 impl ReplySink for TaskSink {
     fn reply(&self, _ticket: u64, kind: FrameKind, body: Bytes) {
         if let Some(answer) = self.answer.borrow_mut().take() {
+            let body = match &self.scan_memory {
+                Some(memory) => memory.charge(Lane::Scans, body.len()).attach(body),
+                None => body,
+            };
             // A task that no longer waits has lost its reader.
             let _ = answer.send((kind, body));
         }
@@ -167,6 +177,7 @@ impl<R: Runtime> Core<R> {
             Some(_) if shard_count.is_none() => Err(self.not_serving()),
             Some(Ok(mut request)) => {
                 self.allow(caller, &mut request)?;
+                request.set_tenant(caller.tenant());
                 let timeout = limit.map_or(request.timeout, |limit| limit.min(request.timeout));
                 Ok(Asked::Shard(ShardRequest { timeout, ..request }))
             }
@@ -224,7 +235,11 @@ impl<R: Runtime> Core<R> {
         request: ShardRequest,
     ) -> Result<(FrameKind, Bytes), Failure> {
         let (sender, receiver) = oneshot::channel();
-        let sink = Rc::new(TaskSink { answer: RefCell::new(Some(sender)) });
+        let sink = Rc::new(TaskSink {
+            answer: RefCell::new(Some(sender)),
+            scan_memory: None,
+            _request_memory: None,
+        });
         let responder = Responder::new(sink, 0, request.changes_data());
         let read_limit = request.is_read().then_some(request.timeout);
         self.dispatch(request, responder);
@@ -249,7 +264,17 @@ impl<R: Runtime> Core<R> {
 
     async fn ask_once(self: &Rc<Self>, asked: &Asked, left: Duration) -> Result<Bytes, Failure> {
         let (sender, receiver) = oneshot::channel();
-        let sink = Rc::new(TaskSink { answer: RefCell::new(Some(sender)) });
+        let (kind, bytes) = match asked {
+            Asked::Shard(ShardRequest { kind, body, .. }) | Asked::Other { kind, body, .. } => {
+                (*kind, body.len())
+            }
+        };
+        let sink = Rc::new(TaskSink {
+            answer: RefCell::new(Some(sender)),
+            scan_memory: (kind == FrameKind::Scan).then(|| self.memory.clone()),
+            _request_memory: (bytes > UNMETERED_BYTES)
+                .then(|| self.memory.charge(Lane::of_request(bytes), bytes)),
+        });
         let responder = |changes_data| Responder::new(sink.clone(), 0, changes_data);
         match asked {
             Asked::Shard(request) => {

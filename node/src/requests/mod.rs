@@ -6,6 +6,7 @@ mod ranges;
 pub(crate) mod router;
 pub(crate) mod settling;
 pub(crate) mod steps;
+mod tenants;
 pub(crate) mod transactions;
 pub(crate) mod unconfirmed;
 pub(crate) mod writes;

@@ -15,19 +15,24 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Instant, Runtime, TaskClass};
+use prost::Message as _;
 
 use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
 use crate::core::Core;
 use crate::core::callers::Caller;
 use crate::machine::Outcome;
 use crate::machine::command::FREEZING_SINCE;
 use crate::machine::command::step::{Decision, Step, TransactionId};
-use crate::replica::request::ClientRequest;
+use crate::metrics::Limit;
+use crate::replica::request::{ClientRequest, ShardRequest};
 use crate::replica::responder::Responder;
 use crate::replica::views;
+use crate::requests::ask::decode_failure;
 use crate::requests::steps::step_message;
 use crate::requests::transactions::Times;
 
@@ -54,7 +59,13 @@ const RELEASES_AT_ONCE: usize = 32;
 
 impl<R: Runtime> Core<R> {
     /// Holds all shards as of one moment, which this core's shard decides about.
-    pub(crate) async fn hold_moment(self: Rc<Self>, shard: u32, deadline: Instant, responder: Responder) {
+    pub(crate) async fn hold_moment(
+        self: Rc<Self>,
+        tenant: Tenant,
+        shard: u32,
+        deadline: Instant,
+        responder: Responder,
+    ) {
         if self.stamp().feature < FREEZING_SINCE {
             let message =
                 "not all nodes know snapshots yet: the cluster is being upgraded, or has just begun";
@@ -66,12 +77,16 @@ impl<R: Runtime> Core<R> {
             let began = self.runtime.now();
             let id = self.new_transaction(shard, times);
             self.driving.freezes.begin_coordinating(id);
-            let attempt = self.try_moment(id, step_timeout, deadline).await;
+            let attempt = self.try_moment(tenant, id, step_timeout, deadline).await;
             self.driving.freezes.end_coordinating(&id);
             let failure = match attempt {
                 Ok(reply) => return responder.message(&reply),
                 Err(failure) => failure,
             };
+            if failure.retry_after_ms >= views::SHARE_RETRY_MS {
+                self.metrics.count_limit(Limit::SnapshotsPerToken);
+                return responder.fail(&failure);
+            }
             times.learn(&failure);
             let now = self.runtime.now();
             if now.since(began) >= STEP_TIMEOUT {
@@ -89,6 +104,7 @@ impl<R: Runtime> Core<R> {
 
     async fn try_moment(
         self: &Rc<Self>,
+        tenant: Tenant,
         id: TransactionId,
         step_timeout: Duration,
         deadline: Instant,
@@ -106,7 +122,9 @@ impl<R: Runtime> Core<R> {
         let others = (1..=shard_count).filter(|shard| *shard != FROZEN_FIRST);
         let scan_id = self.runtime.random_u64().max(1);
         let held = match self.freeze_each(&id, others, step_timeout).await {
-            Ok(()) => self.hold_all(&id, scan_id, shard_count, step_timeout, deadline.min(held_until)).await,
+            Ok(()) => {
+                self.hold_all(tenant, &id, scan_id, shard_count, step_timeout, deadline.min(held_until)).await
+            }
             Err(failure) => Err(failure),
         };
         self.tell_others(id, (1..=shard_count).collect(), Decision::Abort);
@@ -151,6 +169,7 @@ impl<R: Runtime> Core<R> {
     /// entry that each includes, and the node that holds it.
     async fn hold_all(
         self: &Rc<Self>,
+        tenant: Tenant,
         id: &TransactionId,
         scan_id: u64,
         shard_count: u32,
@@ -169,11 +188,14 @@ impl<R: Runtime> Core<R> {
                 of_moment: true,
                 ..v1::Scan::default()
             };
-            async move { self.ask(&Caller::Node, &first_page).await }
+            self.pin_view(tenant, first_page, shard_count)
         });
         let mut held = (Vec::with_capacity(shard_count as usize), Vec::with_capacity(shard_count as usize));
         for page in join_all(asked).await {
-            let page = page.map_err(|failure| Failure::unavailable(failure.message))?;
+            let page = page.map_err(|failure| match failure.code == ErrorCode::Overloaded {
+                true => failure,
+                false => Failure::unavailable(failure.message),
+            })?;
             if page.stale {
                 return Err(Failure::unavailable("no quorum confirms what a shard has"));
             }
@@ -188,6 +210,24 @@ impl<R: Runtime> Core<R> {
             Ok(Outcome::Applied(_)) => Ok(held),
             Ok(_) => Err(Failure::overloaded("holding all shards took too long")),
             Err(failure) => Err(Failure::unavailable(failure.message)),
+        }
+    }
+
+    /// Reads the first page of a shard, which pins its view within the tenant's share.
+    async fn pin_view(
+        self: &Rc<Self>,
+        tenant: Tenant,
+        first_page: v1::Scan,
+        shard_count: u32,
+    ) -> Result<v1::ScanReply, Failure> {
+        let body = first_page.encode_to_vec().into();
+        let request = ShardRequest::decode(FrameKind::Scan, &body, false, shard_count, STEP_TIMEOUT);
+        let mut request = request.expect("a scan is a request for a shard")?;
+        request.set_tenant(tenant);
+        match self.answer_to(request).await? {
+            (FrameKind::Error, body) => Err(decode_failure(&body)),
+            (_, body) => v1::ScanReply::decode(body)
+                .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string())),
         }
     }
 

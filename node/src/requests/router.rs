@@ -15,6 +15,7 @@ use krita_runtime::{CoreId, Instant, Mesh, Runtime, TaskClass};
 use prost::Message as _;
 
 use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
 use crate::core::Core;
 use crate::core::mesh::{CoreMessage, RequestFromCore};
 use crate::metrics::Place;
@@ -85,6 +86,7 @@ impl<R: Runtime> Core<R> {
         let now = self.runtime.now();
         let deadline = now + request.timeout;
         let responder = responder.until(deadline);
+        self.lock_shares.record(request.tenant, now);
         let mut guard = self.serving.borrow_mut();
         let Some(serving) = guard.as_mut() else {
             return responder.fail(&self.not_serving());
@@ -139,13 +141,14 @@ impl<R: Runtime> Core<R> {
                 self.submit_write(replica, write, deadline, responder);
                 self.touch(replica);
             }
-            other => self.begin_task(replica.shard, other, deadline, responder),
+            other => self.begin_task(request.tenant, replica.shard, other, deadline, responder),
         }
     }
 
     /// What concerns no single keys takes a task of its own.
     fn begin_task(
         self: &Rc<Self>,
+        tenant: Tenant,
         shard: u32,
         operation: ShardOperation,
         deadline: Instant,
@@ -170,7 +173,7 @@ impl<R: Runtime> Core<R> {
                 self.runtime.spawn(TaskClass::Foreground, "meta-change", changed);
             }
             ShardOperation::Transact(transaction) => {
-                let transact = core.transact(shard, *transaction, deadline, responder);
+                let transact = core.transact_for(tenant, shard, *transaction, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "transact", transact);
             }
             ShardOperation::Settle(settle) => {
@@ -178,7 +181,7 @@ impl<R: Runtime> Core<R> {
                 self.runtime.spawn(TaskClass::Foreground, "settle", settled);
             }
             ShardOperation::Moment(_) => {
-                let held = core.hold_moment(shard, deadline, responder);
+                let held = core.snapshot_for(tenant, shard, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "moment", held);
             }
             ShardOperation::Step(step) => {
@@ -267,7 +270,8 @@ impl<R: Runtime> Core<R> {
         for _ in 0..HOPS_MAX {
             let Some(node) = wanted.take().or_else(|| others.next()) else { break };
             let left = deadline.since(self.runtime.now());
-            match self.peers.forward(node, request.shard, request.kind, &request.body, left).await {
+            match self.peers.forward(node, request.shard, request.kind, &request.forwarded_body(), left).await
+            {
                 Ok(frame) => match refusal_hint(&frame) {
                     Some(hint) => {
                         failure = Failure::unavailable(format!("node {node} does not lead the shard"));
@@ -290,7 +294,8 @@ impl<R: Runtime> Core<R> {
     fn forward(self: &Rc<Self>, node: u32, request: ShardRequest, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
-            let sent = core.peers.forward(node, request.shard, request.kind, &request.body, limit(&request));
+            let body = request.forwarded_body();
+            let sent = core.peers.forward(node, request.shard, request.kind, &body, limit(&request));
             match select(pin!(sent), pin!(core.leader_moves(request.shard, node))).await {
                 Either::Left((Ok(frame), _)) => responder.body(frame.kind, frame.body),
                 Either::Left((Err(error), _)) => {

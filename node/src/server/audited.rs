@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_net::{MemoryBudget, Reservation};
 use krita_proto::frame::{Frame, FrameKind};
 use krita_runtime::Runtime;
 
@@ -57,12 +58,16 @@ impl<R: Runtime> ReplySink for AuditedSink<R> {
         self.inner.is_open()
     }
 
-    fn room(&self) -> Option<&Rc<Budget>> {
-        self.inner.room()
+    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
+        self.inner.budgets()
     }
 
-    fn keep_room(&self, ticket: u64, share: Share) {
-        self.inner.keep_room(ticket, share);
+    fn hold(&self, ticket: u64, share: Share, reservation: Option<Reservation>) {
+        self.inner.hold(ticket, share, reservation);
+    }
+
+    fn admit(&self, ticket: u64, bytes: usize) -> bool {
+        self.inner.admit(ticket, bytes)
     }
 }
 

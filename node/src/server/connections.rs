@@ -1,52 +1,33 @@
 //! Connections: accepted, brought to the core they want, let in or refused, and then served frame by frame.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::{
-    AcceptFailure, AcceptOptions, Accepted, FrameReceiver, FrameSender, Incoming, ReceiveError, SendError,
-    accept,
+    AcceptFailure, AcceptOptions, Accepted, FrameReceiver, FrameSender, Incoming, ReceiveError, Received,
+    Reservation, accept,
 };
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::{BODY_BYTES_MAX, Flags, Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
+use krita_proto::frame::{BODY_BYTES_MAX, Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
 use krita_proto::v1;
-use krita_runtime::{Listener, Mesh, Notify, Runtime, Stream as _, TaskClass, timeout};
-use prost::Message as _;
+use krita_runtime::{Listener, Mesh, Runtime, Stream as _, TaskClass, timeout};
 
 use crate::base::addresses::Place;
-use crate::base::budget::{Budget, Share};
 use crate::base::failure::Failure;
 use crate::base::wire;
 use crate::core::callers::Caller;
 use crate::core::mesh::{CoreMessage, NodeRequest};
 use crate::core::{Core, Serving};
 use crate::identity::NodeUuid;
-use crate::metrics::{self, Door};
+use crate::metrics::{self, Door, Limit};
 use crate::peers::PeerCore;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::{ReplySink, Responder};
 use crate::server::audited::{AuditedSink, native};
-
-/// Requests of one connection that are being worked on; it is not read from while it has this many.
-const REQUESTS_MAX: u32 = 4096;
-
-/// Bytes of one connection's answers that wait for room in its outgoing queue; it is not read from while any do.
-const WAITING_BYTES_MAX: usize = 64 << 20;
-
-/// Bytes of large values that gets of this core's shards have read, or are reading, for answers of one connection that
-/// are not in its outgoing queue yet: the next one is read when there is room for it. Other answers have only
-/// [`WAITING_BYTES_MAX`].
-const UNQUEUED_BYTES_MAX: u64 = 16 << 20;
-
-/// Bytes of one client's large requests that are being worked on; it is not read from while it has this many.
-const HELD_BYTES_MAX: usize = 64 << 20;
-
-/// Smaller requests are not counted there: their number is bound enough.
-const LARGE_BYTES: usize = 16 << 10;
+use crate::server::in_flight::{ConnectionSink, InFlight, LargeSink, REQUEST_BYTES};
 
 /// How long a client over HTTP whose address has too many connections is told so on one of them.
 const SURPLUS_MAX: Duration = Duration::from_secs(5);
@@ -57,7 +38,9 @@ const FRAMES_PER_TURN: u32 = 64;
 /// One connection's session.
 struct Session {
     sender: FrameSender,
-    answers: Rc<Answers>,
+    in_flight: Rc<InFlight>,
+    /// The memory of the frame that is being handled, until its request takes it over.
+    reserved: Cell<Option<Reservation>>,
     sink: Rc<dyn ReplySink>,
     /// What a client's token showed; nodes have let their callers in themselves.
     caller: Caller,
@@ -79,166 +62,6 @@ struct NodePeer {
 enum Admission {
     Client(Caller),
     Node(v1::NodeIdentity),
-}
-
-/// Answers go to the connection's outgoing queue; what finds it full waits here for room, since one round may answer
-/// more than the queue takes of a client that reads as fast as it can.
-struct ConnectionSink<R: Runtime> {
-    runtime: R,
-    answers: Rc<Answers>,
-    /// Another node is at the other end: the groups' own messages come on this connection.
-    is_node: bool,
-}
-
-/// The answers of one connection.
-struct Answers {
-    sender: FrameSender,
-    /// Requests whose answer has not been queued yet.
-    open: Cell<u32>,
-    answered: Notify,
-    waiting: RefCell<VecDeque<(u64, FrameKind, Bytes)>>,
-    waiting_bytes: Cell<usize>,
-    /// See [`HELD_BYTES_MAX`].
-    held_bytes: Cell<usize>,
-    /// See [`UNQUEUED_BYTES_MAX`]; and who has which part of it, by correlation id.
-    room: Rc<Budget>,
-    shares: RefCell<BTreeMap<u64, Share>>,
-    /// A task moves what waits into the queue.
-    is_moving: Cell<bool>,
-}
-
-impl Answers {
-    fn new(sender: FrameSender) -> Rc<Self> {
-        Rc::new(Self {
-            sender,
-            open: Cell::new(0),
-            answered: Notify::new(),
-            waiting: RefCell::default(),
-            waiting_bytes: Cell::new(0),
-            held_bytes: Cell::new(0),
-            room: Budget::new(UNQUEUED_BYTES_MAX),
-            shares: RefCell::default(),
-            is_moving: Cell::new(false),
-        })
-    }
-
-    /// Whether the connection has as much to answer as it may.
-    fn is_full(&self) -> bool {
-        self.open.get() >= REQUESTS_MAX
-            || self.held_bytes.get() >= HELD_BYTES_MAX
-            || !self.waiting.borrow().is_empty()
-    }
-
-    /// Queues an answer. False if there is no room for it now.
-    fn queue(&self, correlation: u64, kind: FrameKind, body: &Bytes) -> bool {
-        match self.sender.send_body(kind, Flags::NONE, correlation, body) {
-            Ok(()) | Err(SendError::Closed(_)) => {}
-            Err(SendError::Full) => return false,
-            Err(SendError::Frame(error)) => {
-                tracing::error!(%error, "an answer does not fit a frame");
-                self.sender.close("an answer does not fit a frame");
-            }
-        }
-        self.open.set(self.open.get().saturating_sub(1));
-        self.answered.notify();
-        drop(self.shares.borrow_mut().remove(&correlation));
-        true
-    }
-
-    /// Moves what waits into the queue as room comes. Ends soon if the connection does.
-    async fn move_waiting(self: Rc<Self>) {
-        loop {
-            self.sender.room().await;
-            let Some((correlation, kind, body)) = self.waiting.borrow_mut().pop_front() else { break };
-            if self.queue(correlation, kind, &body) {
-                self.waiting_bytes.set(self.waiting_bytes.get() - body.len());
-            } else {
-                self.waiting.borrow_mut().push_front((correlation, kind, body));
-            }
-        }
-        self.is_moving.set(false);
-        self.answered.notify();
-    }
-}
-
-impl<R: Runtime> ReplySink for ConnectionSink<R> {
-    fn reply(&self, correlation: u64, kind: FrameKind, body: Bytes) {
-        let answers = &self.answers;
-        if answers.queue(correlation, kind, &body) {
-            return;
-        }
-        let (mut kind, mut body) = (kind, body);
-        if answers.waiting_bytes.get() + body.len() > WAITING_BYTES_MAX {
-            if !self.is_node {
-                // An answer that is lost would leave the client waiting: rather end the connection.
-                answers.sender.close("answers are not being read");
-                // It takes anything now, and what the request held comes back.
-                answers.queue(correlation, kind, &body);
-                return;
-            }
-            if let Some(failure) = instead_of(kind) {
-                (kind, body) = (FrameKind::Error, failure.to_wire().encode_to_vec().into());
-            }
-        }
-        let bytes = answers.waiting_bytes.get() + body.len();
-        answers.waiting_bytes.set(bytes);
-        answers.waiting.borrow_mut().push_back((correlation, kind, body));
-        if !answers.is_moving.replace(true) {
-            self.runtime.spawn(TaskClass::Foreground, "answers", answers.clone().move_waiting());
-        }
-    }
-
-    fn is_open(&self) -> bool {
-        self.answers.sender.is_open()
-    }
-
-    fn room(&self) -> Option<&Rc<Budget>> {
-        Some(&self.answers.room)
-    }
-
-    fn keep_room(&self, ticket: u64, share: Share) {
-        self.answers.shares.borrow_mut().insert(ticket, share);
-    }
-}
-
-/// Passes on the answer to a large request, which counts until then.
-struct LargeSink {
-    inner: Rc<dyn ReplySink>,
-    answers: Rc<Answers>,
-    bytes: usize,
-}
-
-impl ReplySink for LargeSink {
-    fn reply(&self, correlation: u64, kind: FrameKind, body: Bytes) {
-        self.answers.held_bytes.set(self.answers.held_bytes.get().saturating_sub(self.bytes));
-        self.inner.reply(correlation, kind, body);
-    }
-
-    fn is_open(&self) -> bool {
-        self.inner.is_open()
-    }
-
-    fn room(&self) -> Option<&Rc<Budget>> {
-        self.inner.room()
-    }
-
-    fn keep_room(&self, ticket: u64, share: Share) {
-        self.inner.keep_room(ticket, share);
-    }
-}
-
-/// What another node is told in place of an answer that may be large, where too much waits for it already. Other
-/// answers are small, and it has a bounded number of requests open.
-fn instead_of(kind: FrameKind) -> Option<Failure> {
-    let reason = "too much that this node has asked for waits to be read";
-    match kind {
-        FrameKind::GetReply | FrameKind::ScanReply | FrameKind::FetchValueReply => {
-            Some(Failure::overloaded(reason))
-        }
-        // It may have had writes.
-        FrameKind::BatchReply => Some(Failure::unknown_outcome(reason)),
-        _ => None,
-    }
 }
 
 impl<R: Runtime> Core<R> {
@@ -298,7 +121,7 @@ impl<R: Runtime> Core<R> {
                     let failure = Failure::new(ErrorCode::PermissionDenied, error.failure.to_string());
                     self.audit_stranger(error.peer, "connect as a node", "", &failure);
                 }
-                tracing::info!("{error}");
+                self.report_failed_handshake(&error);
             }
         }
     }
@@ -348,16 +171,16 @@ impl<R: Runtime> Core<R> {
             return;
         }
         let (receiver, sender) = connection.split();
-        let answers = Answers::new(sender.clone());
+        let in_flight = InFlight::new(sender.clone(), self.memory.clone());
         let sink =
-            Rc::new(ConnectionSink { runtime: self.runtime.clone(), answers: answers.clone(), is_node });
+            Rc::new(ConnectionSink { runtime: self.runtime.clone(), in_flight: in_flight.clone(), is_node });
         let (caller, node) = match admission {
             Admission::Client(caller) => (caller, None),
             Admission::Node(identity) => {
                 (Caller::Node, Some(NodePeer { identity, number: Cell::new(None), is_early }))
             }
         };
-        let session = Session { sender, answers, sink, caller, address, node };
+        let session = Session { sender, in_flight, reserved: Cell::new(None), sink, caller, address, node };
         self.serve_frames(receiver, session).await;
     }
 
@@ -413,8 +236,14 @@ impl<R: Runtime> Core<R> {
     async fn serve_frames(self: &Rc<Self>, mut receiver: FrameReceiver<R>, session: Session) {
         let mut frames = 0;
         while !self.is_ending() {
-            let frame = match receiver.receive().await {
-                Ok(frame) => frame,
+            match receiver.receive_within(&self.memory).await {
+                Ok(Received::Frame(frame, None)) => self.on_frame(&session, frame),
+                Ok(Received::Frame(frame, reservation)) => {
+                    session.reserved.set(reservation);
+                    self.on_frame(&session, frame);
+                    session.reserved.take();
+                }
+                Ok(Received::Rejected { kind, correlation }) => self.reject(&session, kind, correlation),
                 Err(ReceiveError::Frame(error)) => match error.recoverable() {
                     Some(correlation) => {
                         let failure = Failure::invalid(error.to_string());
@@ -435,13 +264,9 @@ impl<R: Runtime> Core<R> {
                     tracing::debug!(%error, "connection ended");
                     return;
                 }
-            };
-            self.on_frame(&session, frame);
+            }
             if session.node.is_none() {
-                while session.answers.is_full() && session.sender.is_open() {
-                    session.answers.answered.notified().await;
-                }
-                session.sender.room().await;
+                session.in_flight.ready_for_request().await;
             }
             if session.node.is_none() && !session.sender.is_open() {
                 // What has arrived and was not begun is begun for nobody. What a node has said counts all the same.
@@ -455,25 +280,32 @@ impl<R: Runtime> Core<R> {
         }
     }
 
+    /// Answers a request whose body was skipped because it did not fit into the memory budget.
+    fn reject(&self, session: &Session, kind: FrameKind, correlation: u64) {
+        self.tell_limit(Limit::Memory, session.address);
+        let door = if session.node.is_some() { Door::Peer } else { Door::Native };
+        let responder = self.open_responder(session, correlation, false);
+        responder.measured(self.metrics.begin(door, kind, &Bytes::new())).fail(&Failure::overloaded(
+            "cannot accept the request: the node's memory for requests in flight is full; retry later",
+        ));
+    }
+
     fn open_responder(&self, session: &Session, correlation: u64, changes_data: bool) -> Responder {
-        session.answers.open.set(session.answers.open.get() + 1);
+        session.in_flight.begin();
         Responder::new(session.sink.clone(), correlation, changes_data)
     }
 
     /// As [`Self::open_responder`]. The answer is noted if requests of this kind are; until then a large one counts.
     fn open_for(self: &Rc<Self>, session: &Session, frame: &Frame, changes_data: bool) -> Responder {
-        let (bytes, is_watched) = (frame.body.len(), self.auditing.watches(frame.kind));
-        if (bytes < LARGE_BYTES && !is_watched) || session.node.is_some() {
-            return self.open_responder(session, frame.correlation, changes_data);
-        }
-        let answers = &session.answers;
-        answers.open.set(answers.open.get() + 1);
+        let (bytes, is_client) = (frame.body.len(), session.node.is_none());
+        session.in_flight.begin();
         let mut sink = session.sink.clone();
-        if bytes >= LARGE_BYTES {
-            answers.held_bytes.set(answers.held_bytes.get() + bytes);
-            sink = Rc::new(LargeSink { inner: sink, answers: answers.clone(), bytes });
+        if bytes >= REQUEST_BYTES {
+            // A node's large forwarded requests must not get its transaction steps rejected.
+            let held_bytes = if is_client { bytes } else { 0 };
+            sink = LargeSink::new(sink, &session.in_flight, held_bytes, session.reserved.take());
         }
-        if is_watched {
+        if is_client && self.auditing.watches(frame.kind) {
             let caller = session.caller.clone().at(native(session.address));
             sink = AuditedSink::new(self, caller, frame, sink);
         }
@@ -523,11 +355,15 @@ impl<R: Runtime> Core<R> {
                 open(false).fail(&not_forwarded(&request));
             }
             // Another node's connection is always read from: the groups' own messages come on it, too.
-            Some(Ok(_)) if session.node.is_some() && session.answers.is_full() => {
+            Some(Ok(_)) if session.node.is_some() && session.in_flight.is_full() => {
                 let failure = Failure::overloaded("too many requests of this node wait for their answers");
                 open(false).fail(&failure);
             }
             Some(Ok(mut request)) => {
+                match session.node {
+                    Some(_) => request.set_forwarded_tenant(),
+                    None => request.set_tenant(session.caller.tenant()),
+                }
                 let responder = open(request.changes_data()).traced(self.place_in_trace(&request));
                 match self.allow(&session.caller, &mut request) {
                     Ok(()) => self.route(request, responder),

@@ -61,7 +61,8 @@ impl<R: Runtime> Core<R> {
     /// Makes what serves this core's HTTP connections.
     pub(crate) fn open_doors(self: &Rc<Self>) {
         let doors = Doors { core: Rc::downgrade(self) };
-        let server = HttpServer::new(self.runtime.clone(), doors, HttpOptions::default());
+        let server =
+            HttpServer::new(self.runtime.clone(), doors, HttpOptions::default(), self.memory.clone());
         // A core starts once.
         let _ = self.http.set(server);
     }

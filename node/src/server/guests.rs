@@ -5,20 +5,18 @@
 //! Only their handshakes count like those of anybody else.
 
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::time::Duration;
 
+use krita_net::{AcceptError, AcceptFailure};
 use krita_proto::error::ErrorCode;
-use krita_runtime::Runtime;
+use krita_runtime::{Mesh, Runtime};
 
 use crate::base::addresses::{Place, Seat};
 use crate::base::failure::Failure;
 use crate::core::Core;
 use crate::core::callers::Caller;
 use crate::metrics::{self, Limit};
-
-/// Who connects says only in the hello whether it is a node. So many connections may get that far beyond the limit for
-/// clients.
-const STRANGERS_MAX: u32 = 1024;
 
 /// An address may show so many tokens that are not good before its refusals are held back. One is forgotten each
 /// second.
@@ -28,19 +26,73 @@ const FAILURES_FREE: u32 = 32;
 const DELAY_STEP: Duration = Duration::from_millis(50);
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// The log tells of limits once in this time; the metric counts each case.
-const TOLD_EVERY: Duration = Duration::from_secs(10);
+/// How often a core reports the file descriptors that its storage and peers need.
+const DESCRIPTORS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Descriptors of one core that do not depend on the data: its rings, manifests, and files being written.
+const DESCRIPTORS_PER_CORE: u64 = 16;
+
+/// Connections between a core and one core of another node: a regular and an express link in each direction.
+const DESCRIPTORS_PER_PEER_CORE: u64 = 4;
 
 impl<R: Runtime> Core<R> {
+    /// How many client connections the node admits: `connections_max`, or fewer if file descriptors are short.
+    pub(crate) fn clients_max(&self) -> u32 {
+        self.input.descriptors.clients_max(self.running.config().connections_max)
+    }
+
+    /// Keeps the node's descriptor reserve up to date until the core ends.
+    pub(crate) async fn report_descriptors(self: Rc<Self>) {
+        let Some(limit) = self.input.descriptors.limit() else { return };
+        let (mut usage, mut has_warned) = (self.input.descriptors.of_core(), false);
+        while !self.is_ending() {
+            usage.report(self.descriptors_needed());
+            let (admitted, connections_max) = (self.clients_max(), self.running.config().connections_max);
+            if self.is_first() && admitted < connections_max && !std::mem::replace(&mut has_warned, true) {
+                tracing::info!(
+                    limit,
+                    admitted,
+                    connections_max,
+                    "the open file limit allows fewer client connections than connections_max; raise it with \
+                     LimitNOFILE or ulimit -n"
+                );
+            }
+            self.runtime.sleep(DESCRIPTORS_INTERVAL).await;
+        }
+    }
+
+    fn descriptors_needed(&self) -> u64 {
+        let guard = self.serving.borrow();
+        let Some(serving) = guard.as_ref() else { return DESCRIPTORS_PER_CORE };
+        let statistics = serving.logs.iter().map(|log| log.store.statistics());
+        let files: u64 = statistics.map(|statistics| statistics.segments + statistics.runs).sum();
+        let cores_of = |number| self.peers.cores_of(number).unwrap_or(self.mesh.cores());
+        let peer_cores: u64 = serving.cluster.others().map(|member| u64::from(cores_of(member.number))).sum();
+        DESCRIPTORS_PER_CORE + files + peer_cores * DESCRIPTORS_PER_PEER_CORE
+    }
+
+    /// Counts a failed handshake and logs its cause, rate-limited: probes repeat every few seconds.
+    pub(crate) fn report_failed_handshake(&self, error: &AcceptError) {
+        let cause = error.failure.cause();
+        self.metrics.count_failed_handshake(cause);
+        match (self.log_throttle.admit(cause, self.runtime.now()), &error.failure) {
+            (None, _) => tracing::debug!(cause, "{error}"),
+            (Some(suppressed), AcceptFailure::Http | AcceptFailure::TlsVersion) => {
+                tracing::warn!(cause, suppressed, "{error}");
+            }
+            (Some(suppressed), _) => tracing::info!(cause, suppressed, "{error}"),
+        }
+    }
+
     /// Counts a connection until it is known whose it is. `None`: there are too many.
     pub(crate) fn receive_stranger(&self, address: Option<SocketAddr>) -> Option<Place> {
-        let most = self.running.config().connections_max.saturating_add(STRANGERS_MAX);
+        let most = self.clients_max().saturating_add(self.input.descriptors.handshakes_max());
         self.unless_full(self.input.addresses.take_place(most), address)
     }
 
     /// Counts the same connection as a client's from now on. `None`: clients have as many as they may.
     pub(crate) fn receive_client(&self, place: Place, address: Option<SocketAddr>) -> Option<Place> {
-        self.unless_full(place.for_client(self.running.config().connections_max), address)
+        self.unless_full(place.for_client(self.clients_max()), address)
     }
 
     fn unless_full(&self, place: Option<Place>, address: Option<SocketAddr>) -> Option<Place> {
@@ -99,9 +151,7 @@ impl<R: Runtime> Core<R> {
     /// Counts that somebody reached a limit.
     pub(crate) fn tell_limit(&self, limit: Limit, address: Option<SocketAddr>) {
         self.metrics.count_limit(limit);
-        let now = self.runtime.now();
-        if self.limit_told_at.get().is_none_or(|told| now.since(told) >= TOLD_EVERY) {
-            self.limit_told_at.set(Some(now));
+        if self.log_throttle.admit(limit.name(), self.runtime.now()).is_some() {
             let limit = limit.name();
             tracing::warn!(
                 limit,

@@ -7,6 +7,7 @@ pub(crate) mod deadline;
 pub(crate) mod doors;
 pub(crate) mod grpc;
 pub(crate) mod guests;
+mod in_flight;
 pub(crate) mod rest;
 pub(crate) mod scanning;
 pub(crate) mod settling;

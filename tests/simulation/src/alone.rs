@@ -32,6 +32,8 @@ pub(super) fn beside_one_node<F: Future<Output = ()> + 'static>(
     // Nothing here is about space in the log.
     (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (1, 1, 1, 64 << 20);
     plan.value_cache_bytes = value_cache_bytes;
+    // The memory budget follows this, and must leave one connection enough to reach its own limits.
+    plan.block_cache_bytes = 1 << 30;
     let simulation = Simulation::new(seed, plan.options());
     let cluster = Cluster::new(&simulation, &plan);
     cluster.boot(0);

@@ -100,6 +100,7 @@ impl Cluster {
         // Far below what is allowed, so that a minute of load turns logs over many times.
         config.segment_bytes = self.plan.segment_bytes;
         config.checkpoint_after_bytes = self.plan.checkpoint_after_bytes;
+        config.block_cache_bytes = self.plan.block_cache_bytes;
         config.value_cache_bytes = self.plan.value_cache_bytes;
         if self.plan.has_uneven_timeouts {
             config.election_timeout = Duration::from_millis([2_400, 750, 300, 1_200, 600][position % 5]);

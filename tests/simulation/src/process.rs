@@ -39,6 +39,7 @@ pub fn start(
         hint: String::new(),
         audit: AuditLog::default(),
         addresses: Addresses::default(),
+        descriptors: krita_node::Descriptors::default(),
     });
     let (world, gave_up): (_, Rc<dyn Fn(CoreId, String)>) = (simulation.clone(), Rc::new(gave_up));
     let main = move |runtime: SimRuntime, mesh: SimMesh<CoreMessage<SimHandoff>>| {

@@ -11,6 +11,7 @@ mod certificates;
 mod cluster;
 mod commands;
 mod configurations;
+mod descriptors;
 mod desk;
 mod documents;
 mod foreign_directories;

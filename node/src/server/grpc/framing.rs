@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use krita_net::http::{
-    BodyError, BodyLease, HeaderMap, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
+    BodyError, HeaderMap, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
 };
+use krita_net::{Lane, MemoryBudget};
 use krita_proto::error::ErrorCode;
 use krita_runtime::Runtime;
 use prost::Message;
@@ -92,8 +93,8 @@ impl Messages {
             {
                 self.received.advance(PREFIX_BYTES);
                 let message = self.received.split_to(prefix.length).freeze();
-                let lease = self.body.budget().lease();
-                return prefix.read(runtime, self.encoding, message, bytes_max, lease).await.map(Some);
+                let memory = self.body.budget().clone();
+                return prefix.read(runtime, self.encoding, message, bytes_max, &memory).await.map(Some);
             }
             match self.body.chunk().await.map_err(body_failure)? {
                 Some(chunk) => self.received.extend_from_slice(&chunk),
@@ -110,13 +111,14 @@ pub(super) async fn only_message<R: Runtime>(
     body: IncomingBody,
     bytes_max: usize,
 ) -> Result<Bytes, Status> {
-    let lease = body.budget().lease();
-    let mut received = body.collect(PREFIX_BYTES + bytes_max).await.map_err(body_failure)?;
+    let length_of = |start: &[u8]| Some(PREFIX_BYTES + Prefix::of(start, bytes_max).ok()??.length);
+    let mut received =
+        body.collect_prefixed(PREFIX_BYTES + bytes_max, length_of).await.map_err(body_failure)?;
     let prefix = Prefix::of(&received, bytes_max)?;
     let prefix = prefix.filter(|prefix| received.len() == PREFIX_BYTES + prefix.length);
     let prefix = prefix.ok_or_else(|| Failure::invalid("the call takes one message, and one only"))?;
     received.advance(PREFIX_BYTES);
-    prefix.read(&call.core.runtime, call.encoding, received, bytes_max, lease).await
+    prefix.read(&call.core.runtime, call.encoding, received, bytes_max, &call.core.memory).await
 }
 
 /// The only message of a request.
@@ -161,11 +163,11 @@ impl Prefix {
         encoding: Encoding,
         message: Bytes,
         bytes_max: usize,
-        lease: BodyLease,
+        memory: &MemoryBudget,
     ) -> Result<Bytes, Status> {
         match (self.is_compressed, encoding) {
             (false, _) => Ok(message),
-            (true, Encoding::Gzip) => decompressed(runtime, &message, bytes_max, lease).await,
+            (true, Encoding::Gzip) => decompressed(runtime, &message, bytes_max, memory).await,
             (true, Encoding::Identity) => {
                 Err(Failure::invalid("a message is compressed, and grpc-encoding does not say how").into())
             }
@@ -178,10 +180,11 @@ async fn decompressed<R: Runtime>(
     runtime: &R,
     message: &[u8],
     bytes_max: usize,
-    mut lease: BodyLease,
+    memory: &MemoryBudget,
 ) -> Result<Bytes, Status> {
     let mut reader = flate2::read::GzDecoder::new(message);
     let mut whole = Vec::new();
+    let mut reservation = memory.empty(Lane::SmallRequests);
     loop {
         let before = whole.len();
         let slice = (&mut reader).take(SLICE_BYTES as u64).read_to_end(&mut whole);
@@ -190,11 +193,20 @@ async fn decompressed<R: Runtime>(
             let message = format!("a message has at most {bytes_max} bytes, also before it is compressed");
             return Err(Failure::invalid(message).into());
         }
-        if !lease.grow_to(whole.capacity()) {
-            return Err(body_failure(BodyError::Overloaded));
+        if whole.len() > reservation.bytes() {
+            reservation.shrink_to(0);
+            let bytes = whole.capacity().min(bytes_max);
+            let lane = Lane::of_request(bytes);
+            // A message always fits if its own compressed form is all that the lane holds.
+            reservation = match memory.used_bytes(lane) <= PREFIX_BYTES + message.len() {
+                true => memory.charge(lane, bytes),
+                false => {
+                    memory.try_reserve(lane, bytes).ok_or_else(|| body_failure(BodyError::Overloaded))?
+                }
+            };
         }
         if whole.len() - before < SLICE_BYTES {
-            return Ok(lease.keep(whole));
+            return Ok(reservation.attach(whole));
         }
         runtime.pause().await;
     }

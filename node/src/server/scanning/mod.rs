@@ -12,7 +12,6 @@
 
 mod merge;
 
-use std::cell::Cell;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -20,16 +19,19 @@ use std::rc::Rc;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use krita_net::Lane;
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::{KEY_BYTES_MAX, RangeDigest};
+use krita_proto::routing::{KEY_BYTES_MAX, PAGE_BYTES_MAX, RangeDigest};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use self::merge::{Fetch, Merge, Merged};
 use crate::base::audit::Deed;
 use crate::base::failure::Failure;
+use crate::base::shares::{ScanMemory, ScanSlot};
 use crate::core::Core;
 use crate::core::callers::Caller;
+use crate::metrics::Limit;
 use crate::replica::request::{RESUMED, RESUMED_SINCE};
 
 /// What the pages of one scan may hold in memory. Beyond it those that are needed last are dropped, and fetched again.
@@ -38,9 +40,6 @@ const BYTES_MAX: usize = 8 << 20;
 /// Pages that are on their way at once; each holds 1 MiB, or one item.
 const FETCHES_AT_ONCE: usize = 8;
 const FETCHES_AT_ONCE_KEYS_ONLY: usize = 32;
-
-/// Scans that one core runs at once.
-const SCANS_MAX: u32 = 64;
 
 /// What to scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -130,20 +129,9 @@ pub(crate) struct Scanner<R: Runtime> {
     fetching: FuturesUnordered<Fetching>,
     /// Looked at, but for the next page.
     next: Option<v1::ScanItem>,
-    _running: Running<R>,
-}
-
-/// Counts towards the core's scans.
-struct Running<R: Runtime>(Rc<Core<R>>);
-
-impl<R: Runtime> Drop for Running<R> {
-    fn drop(&mut self) {
-        change(&self.0.scans, -1);
-    }
-}
-
-fn change(scans: &Cell<u32>, by: i32) {
-    scans.set(scans.get().saturating_add_signed(by));
+    /// As of the last page. While memory is exhausted, one page is fetched at a time.
+    memory: ScanMemory,
+    _slot: ScanSlot,
 }
 
 impl<R: Runtime> Scanner<R> {
@@ -161,10 +149,13 @@ impl<R: Runtime> Scanner<R> {
         core.judged(&caller, scan, allowed)?;
         let shard_count = core.serving.borrow().as_ref().map(|serving| serving.cluster.shard_count());
         let shard_count = shard_count.ok_or_else(|| core.not_serving())?;
-        if core.scans.get() >= SCANS_MAX {
-            return Err(Failure::overloaded("this core runs as many scans as it may"));
-        }
-        change(&core.scans, 1);
+        let memory = scan_memory(core);
+        let Some(slot) = core.scan_shares.admit(caller.tenant(), memory) else {
+            core.metrics.count_limit(Limit::ScansPerToken);
+            let message =
+                "cannot start the scan: this token has too many scans in progress; finish some and retry";
+            return Err(Failure::overloaded(message));
+        };
         let is_empty = !range.end.is_empty() && range.start >= range.end;
         let merge = Merge::new(if is_empty { 0 } else { shard_count }, &range, BYTES_MAX);
         Ok(Self {
@@ -175,7 +166,8 @@ impl<R: Runtime> Scanner<R> {
             merge,
             fetching: FuturesUnordered::new(),
             next: None,
-            _running: Running(core.clone()),
+            memory,
+            _slot: slot,
         })
     }
 
@@ -228,6 +220,7 @@ impl<R: Runtime> Scanner<R> {
                     "the scan waits for a page that nobody fetches",
                 ));
             };
+            self.memory = scan_memory(&self.core);
             self.merge
                 .page(shard, reply?)
                 .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
@@ -236,6 +229,7 @@ impl<R: Runtime> Scanner<R> {
 
     fn start_fetches(&mut self) {
         let at_once = if self.range.keys_only { FETCHES_AT_ONCE_KEYS_ONLY } else { FETCHES_AT_ONCE };
+        let at_once = if self.memory == ScanMemory::Exhausted { 1 } else { at_once };
         while self.fetching.len() < at_once
             && let Some(Fetch { shard, start, items_max, applied_index }) = self.merge.next_fetch()
         {
@@ -259,6 +253,13 @@ impl<R: Runtime> Scanner<R> {
             };
             self.fetching.push(Box::pin(async move { (shard, core.ask_retrying(&caller, &request).await) }));
         }
+    }
+}
+
+fn scan_memory<R: Runtime>(core: &Core<R>) -> ScanMemory {
+    match core.memory.has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
+        true => ScanMemory::Available,
+        false => ScanMemory::Exhausted,
     }
 }
 

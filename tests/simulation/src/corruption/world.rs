@@ -78,6 +78,7 @@ fn plan() -> Plan {
         segment_bytes: 256 << 10,
         checkpoint_after_bytes: 32 << 10,
         // Values come from the disk.
+        block_cache_bytes: 128 << 20,
         value_cache_bytes: 0,
         clients: 1,
         lanes: 2,

@@ -10,6 +10,7 @@ mod growth;
 mod held_scans;
 mod http;
 mod joining;
+mod limits;
 mod load;
 mod meta;
 mod money;

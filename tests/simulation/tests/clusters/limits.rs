@@ -1,0 +1,265 @@
+//! The memory budget and the per-token shares on whole nodes, in virtual time.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join, join_all};
+use futures_util::io::{AsyncReadExt, AsyncWriteExt};
+use krita_net::{ConnectOptions, ConnectionOptions, PeerLink, PeerOptions, RequestError, connect};
+use krita_node::auth::TokenDigest;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::{Flags, RequestMessage};
+use krita_proto::v1;
+use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
+use krita_runtime::{Clock, Network};
+use krita_simulation::process;
+
+const ADMIN: &str = "the-admin-token-of-the-simulated-cluster";
+const TIMEOUT: Duration = Duration::from_secs(10);
+const MIB: usize = 1 << 20;
+
+/// With the sizes below, each core has the smallest budget, of which large messages may use this much.
+const LARGE_BYTES_MAX: usize = 24 * MIB;
+const VALUE_BYTES: usize = 5 * MIB;
+
+/// Most pinned views of one core.
+const VIEWS_MAX: u64 = 4096;
+
+fn address(node: usize) -> String {
+    format!("node{node}:8080")
+}
+
+/// Runs `test` on a client of a cluster with four shards.
+fn with_cluster<F>(nodes: usize, cores: u16, test: impl FnOnce(SimRuntime) -> F + 'static)
+where
+    F: Future<Output = ()> + 'static,
+{
+    let simulation = Simulation::new(1, SimulationOptions::default());
+    let peers: String = (1..=nodes).map(|node| format!("  - address: \"{}\"\n", address(node))).collect();
+    for node in 1..=nodes {
+        let text = format!(
+            "cluster_name: simulated\nnode_id: node{node}\npeers:\n{peers}data_directory: /data\nport: 8080\n\
+             advertised_address: \"{}\"\ninsecure: true\ntoken: {ADMIN}\nshards: 4\nsegment_bytes: 16MiB\n\
+             memtable_bytes: 8MiB\nblock_cache_bytes: 8MiB\nfilter_bytes: 8MiB\nvalue_cache_bytes: 8MiB\n",
+            address(node),
+        );
+        let host = simulation.add_host(&format!("node{node}"));
+        process::start_sound(&simulation, host, cores, process::config(&text), node as u64);
+    }
+    simulation.block_on(simulation.add_host("client"), async move |runtime| {
+        // Long enough for the cluster to form, raise its feature version and balance its leaders.
+        runtime.sleep(Duration::from_secs(30)).await;
+        test(runtime).await;
+    });
+}
+
+fn connect_options(node: usize) -> ConnectOptions {
+    let connection = ConnectionOptions::default();
+    ConnectOptions { address: address(node), core: None, tls: None, timeout: TIMEOUT, connection }
+}
+
+fn hello(token: &str) -> v1::Hello {
+    v1::Hello { cluster_name: "simulated".to_owned(), token: token.to_owned(), ..Default::default() }
+}
+
+/// One native connection that pipelines its requests and never retries.
+struct Client {
+    runtime: SimRuntime,
+    link: PeerLink<SimRuntime>,
+}
+
+impl Client {
+    fn new(runtime: &SimRuntime, node: usize, token: &'static str) -> Self {
+        let options = PeerOptions::new(connect_options(node), Rc::new(|| hello(token)));
+        Self { runtime: runtime.clone(), link: PeerLink::start(runtime, options) }
+    }
+
+    async fn call<Q: RequestMessage>(&self, request: Q) -> Result<Q::Reply, ErrorCode> {
+        self.link.request(&request, self.runtime.now() + TIMEOUT).await.map_err(|error| match error {
+            RequestError::Refused(error) => ErrorCode::from_number(error.code),
+            other => panic!("no response: {other}"),
+        })
+    }
+
+    async fn put(&self, key: &str, bytes: usize) -> Result<v1::WriteReply, ErrorCode> {
+        let (key, value) = (key.to_owned().into(), vec![7; bytes].into());
+        self.call(v1::Put { key, value, ..Default::default() }).await
+    }
+
+    async fn snapshot(&self) -> Result<v1::MomentReply, ErrorCode> {
+        self.call(v1::Moment { shard: 1, ..Default::default() }).await
+    }
+
+    async fn read_snapshot(&self, snapshot: &v1::MomentReply) -> Result<(), ErrorCode> {
+        for (shard, (applied_index, held_by)) in
+            (1..).zip(snapshot.applied_index.iter().zip(&snapshot.held_by))
+        {
+            let (scan_id, applied_index, held_by) = (snapshot.scan_id, *applied_index, *held_by);
+            let scan =
+                v1::Scan { shard, scan_id, applied_index, held_by, of_moment: true, ..Default::default() };
+            self.call(scan).await?;
+        }
+        Ok(())
+    }
+
+    /// A transaction that checks that a range is empty.
+    async fn lock_range(&self, timeout_ms: u32) -> Result<v1::TransactReply, ErrorCode> {
+        let range = v1::OperationCheckRange { start: "x".into(), end: "y".into(), keys: 0, digest: 0 };
+        let operation = v1::Operation { operation: Some(v1::operation::Operation::CheckRange(range)) };
+        self.call(v1::Transact { shard: 1, operations: vec![operation], timeout_ms, ..Default::default() })
+            .await
+    }
+}
+
+/// Creates a token that may read and write all keys, and connects to every node of three with it.
+async fn tenant(runtime: &SimRuntime, secret: &'static str) -> [Client; 3] {
+    let grant = v1::MetaGrant { key_prefix: Bytes::new(), rights: 3 };
+    let digest = TokenDigest::of(secret).to_bytes().to_vec().into();
+    let token =
+        v1::ClusterToken { name: secret.to_owned(), digest, grants: vec![grant], ..Default::default() };
+    let change = Some(v1::cluster_change::Change::CreateToken(token));
+    Client::new(runtime, 1, ADMIN).call(v1::ClusterChange { change, ..Default::default() }).await.unwrap();
+    runtime.sleep(Duration::from_secs(2)).await;
+    [1, 2, 3].map(|node| Client::new(runtime, node, secret))
+}
+
+async fn http(runtime: &SimRuntime, target: &str, body: &[u8]) -> String {
+    let mut stream = runtime.connect(&address(1), TIMEOUT).await.unwrap();
+    let length = body.len();
+    let head = format!(
+        "{target} HTTP/1.1\r\nhost: node\r\ntoken: {ADMIN}\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n"
+    );
+    stream.write_all(&[head.as_bytes(), body].concat()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+async fn metric(runtime: &SimRuntime, name: &str) -> usize {
+    let text = http(runtime, "GET /metrics", b"").await;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+    value.unwrap_or_else(|| panic!("no {name} in {text}"))
+}
+
+async fn in_flight(runtime: &SimRuntime, kind: &str) -> usize {
+    metric(runtime, &format!("krita_in_flight_bytes{{kind=\"{kind}\"}}")).await
+}
+
+#[test]
+fn concurrent_large_puts_wait_for_memory_and_finish() {
+    with_cluster(1, 1, async |runtime| {
+        let clients: Vec<Client> = (0..8).map(|_| Client::new(&runtime, 1, ADMIN)).collect();
+        let puts = join_all(clients.iter().map(|client| client.put("large", VALUE_BYTES)));
+        let watch = async {
+            let mut waiting = 0;
+            for _ in 0..10 {
+                assert!(in_flight(&runtime, "large_requests").await <= LARGE_BYTES_MAX);
+                waiting = waiting.max(metric(&runtime, "krita_in_flight_waiting_requests ").await);
+            }
+            assert_eq!(waiting, 4);
+        };
+        let (puts, ()) = join(puts, watch).await;
+        assert!(puts.iter().all(Result::is_ok), "{puts:?}");
+        assert_eq!(in_flight(&runtime, "large_requests").await, 0);
+    });
+}
+
+#[test]
+fn stalled_uploads_block_only_large_requests_and_only_briefly() {
+    with_cluster(1, 1, async |runtime| {
+        let mut stalled = runtime.connect(&address(1), TIMEOUT).await.unwrap();
+        let mut second = runtime.connect(&address(1), TIMEOUT).await.unwrap();
+        let head = format!(
+            "PUT /v1/kv/a HTTP/1.1\r\nhost: x\r\ntoken: {ADMIN}\r\ncontent-length: {}\r\n\r\n",
+            11 * MIB
+        );
+        for stream in [&mut stalled, &mut second] {
+            stream.write_all(head.as_bytes()).await.unwrap();
+        }
+        runtime.sleep(Duration::from_millis(100)).await;
+        let client = Client::new(&runtime, 1, ADMIN);
+        assert_eq!(
+            client.put("large", VALUE_BYTES).await,
+            Err(ErrorCode::Overloaded),
+            "REST shares the budget"
+        );
+        assert!(client.put("medium", MIB).await.is_ok());
+        assert!(http(&runtime, "PUT /v1/kv/small", b"value").await.starts_with("HTTP/1.1 200"));
+        runtime.sleep(Duration::from_secs(10)).await;
+        assert!(client.put("large", VALUE_BYTES).await.is_ok());
+    });
+}
+
+#[test]
+fn unread_responses_stay_within_the_budget() {
+    with_cluster(1, 1, async |runtime| {
+        let client = Client::new(&runtime, 1, ADMIN);
+        client.put("large", VALUE_BYTES).await.unwrap();
+        client.put("medium", MIB).await.unwrap();
+        let get = |key: &'static str| v1::Get { key: key.into(), ..Default::default() };
+        let mut silent = Vec::new();
+        for _ in 0..8 {
+            let (connection, _) = connect(&runtime, &connect_options(1), hello(ADMIN)).await.unwrap();
+            connection.sender().send(Flags::NONE, 2, &get("large")).unwrap();
+            silent.push(connection);
+        }
+        runtime.sleep(Duration::from_secs(3)).await;
+        assert!((4 * VALUE_BYTES..=LARGE_BYTES_MAX).contains(&in_flight(&runtime, "large_responses").await));
+        assert_eq!(metric(&runtime, "krita_in_flight_rejections_total ").await, 4);
+        assert!(client.call(get("medium")).await.is_ok());
+        runtime.sleep(Duration::from_secs(20)).await;
+        assert_eq!(in_flight(&runtime, "large_responses").await, 0);
+    });
+}
+
+#[test]
+fn token_that_pins_all_views_loses_only_its_own_snapshots() {
+    with_cluster(3, 2, async |runtime| {
+        let (app, other) = (tenant(&runtime, "app").await, tenant(&runtime, "other").await);
+        let earlier = other[0].snapshot().await.unwrap();
+        runtime.sleep(Duration::from_secs(11)).await;
+        // Through all nodes, so that most are forwarded.
+        let scans = (1..=VIEWS_MAX + 10).map(|scan_id| {
+            let scan = v1::Scan { shard: 2, scan_id, keep: true, keys_only: true, ..Default::default() };
+            app[scan_id as usize % app.len()].call(scan)
+        });
+        assert!(join_all(scans).await.iter().all(Result::is_ok));
+        for (app, other) in app.iter().zip(&other) {
+            assert_eq!(app.snapshot().await, Err(ErrorCode::Overloaded));
+            let later = other.snapshot().await.unwrap();
+            assert_eq!(other.read_snapshot(&later).await, Ok(()));
+        }
+        assert_eq!(other[0].read_snapshot(&earlier).await, Ok(()));
+    });
+}
+
+/// Runs 60 range transactions at once through all nodes, with a timeout that they only meet if they run concurrently.
+/// Returns how many were rejected.
+async fn range_transactions_rejected(app: &[Client; 3]) -> usize {
+    let outcomes = join_all((0..60).map(|number| app[number % app.len()].lock_range(200))).await;
+    assert!(
+        outcomes.iter().all(|outcome| matches!(outcome, Ok(_) | Err(ErrorCode::Overloaded))),
+        "{outcomes:?}"
+    );
+    outcomes.iter().filter(|outcome| outcome.is_err()).count()
+}
+
+#[test]
+fn token_that_is_alone_runs_range_transactions_concurrently() {
+    with_cluster(3, 2, async |runtime| {
+        assert_eq!(range_transactions_rejected(&tenant(&runtime, "app").await).await, 0);
+    });
+}
+
+#[test]
+fn range_transactions_above_the_share_are_rejected_while_another_token_is_active() {
+    with_cluster(3, 2, async |runtime| {
+        let (app, other) = (tenant(&runtime, "app").await, tenant(&runtime, "other").await);
+        other[0].lock_range(0).await.unwrap();
+        let others = join_all(other.iter().map(|other| other.lock_range(400)));
+        let (rejected, others) = join(range_transactions_rejected(&app), others).await;
+        assert!((41..60).contains(&rejected), "{rejected}");
+        assert!(others.iter().all(Result::is_ok), "{others:?}");
+    });
+}
