@@ -142,7 +142,10 @@ impl InFlight {
     fn queue(&self, response: Response) -> Option<Response> {
         match self.sender.send_body(response.kind, Flags::NONE, response.correlation, &response.body) {
             Ok(()) => match response.prepared.and_then(|prepared| prepared.reservation) {
-                Some(reservation) => self.sender.hold(reservation),
+                Some(mut reservation) => {
+                    reservation.shrink_to(response.body.len());
+                    self.sender.hold(reservation);
+                }
                 None if self.sender.queued_bytes() > UNMETERED_BYTES => {
                     let bytes = response.body.len();
                     self.sender.hold(self.memory.charge(Lane::of_response(bytes), bytes));

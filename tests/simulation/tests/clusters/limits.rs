@@ -35,7 +35,10 @@ fn with_cluster<F>(nodes: usize, cores: u16, test: impl FnOnce(SimRuntime) -> F 
 where
     F: Future<Output = ()> + 'static,
 {
-    let simulation = Simulation::new(1, SimulationOptions::default());
+    let mut options = SimulationOptions::default();
+    // Retransmissions would blur the timeouts that these tests rely on.
+    options.network.loss_chance = 0.0;
+    let simulation = Simulation::new(1, options);
     let peers: String = (1..=nodes).map(|node| format!("  - address: \"{}\"\n", address(node))).collect();
     for node in 1..=nodes {
         let text = format!(
@@ -96,8 +99,15 @@ impl Client {
             (1..).zip(snapshot.applied_index.iter().zip(&snapshot.held_by))
         {
             let (scan_id, applied_index, held_by) = (snapshot.scan_id, *applied_index, *held_by);
-            let scan =
-                v1::Scan { shard, scan_id, applied_index, held_by, of_moment: true, ..Default::default() };
+            let scan = v1::Scan {
+                shard,
+                scan_id,
+                applied_index,
+                held_by,
+                of_moment: true,
+                keep: true,
+                ..Default::default()
+            };
             self.call(scan).await?;
         }
         Ok(())
@@ -177,7 +187,8 @@ fn stalled_uploads_block_only_large_requests_and_only_briefly() {
         for stream in [&mut stalled, &mut second] {
             stream.write_all(head.as_bytes()).await.unwrap();
         }
-        runtime.sleep(Duration::from_millis(100)).await;
+        runtime.sleep(Duration::from_secs(1)).await;
+        assert_eq!(in_flight(&runtime, "large_requests").await, 22 * MIB);
         let client = Client::new(&runtime, 1, ADMIN);
         assert_eq!(
             client.put("large", VALUE_BYTES).await,
