@@ -181,8 +181,9 @@ pub enum LogError {
     /// The shard is not (or no longer) in this store.
     #[error("{0} is not in this log")]
     UnknownShard(ShardId),
-    /// The snapshot is older than the shard, or its items do not match their checksums or order.
-    #[error("snapshot refused: {0}")]
+    /// The operation is not possible in the shard's or the log's current state, or its input is invalid: for example a
+    /// snapshot that is older than the shard, or whose items do not match their checksums or order.
+    #[error("refused: {0}")]
     Refused(String),
 }
 

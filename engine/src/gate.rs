@@ -31,6 +31,11 @@ impl Gate {
         }
     }
 
+    /// Whether a task is inside the gate.
+    pub(crate) fn is_held(&self) -> bool {
+        self.held.get()
+    }
+
     /// Enters the gate if nobody holds it.
     pub(crate) fn try_enter(self: &Rc<Self>) -> Option<Pass> {
         (!self.held.replace(true)).then(|| Pass { gate: Some(self.clone()) })

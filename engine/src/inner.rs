@@ -48,6 +48,8 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) run_caches: Rc<RunCaches>,
     /// Runs may have to be merged.
     pub(crate) merging_wake: Notify,
+    /// Held during a merge: free space is only set aside for one at a time.
+    pub(crate) merging: Rc<Gate>,
     pub(crate) reclaiming: RefCell<Reclaiming>,
     pub(crate) compaction: RefCell<Compaction>,
     /// Who is reading an index, and since when.
@@ -127,6 +129,7 @@ impl<R: Runtime> Inner<R> {
             lives: Pins::default(),
             run_caches: parts.run_caches,
             merging_wake: Notify::new(),
+            merging: Rc::new(Gate::default()),
             reclaiming: RefCell::default(),
             compaction: RefCell::default(),
             epochs: parts.epochs,

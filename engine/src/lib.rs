@@ -75,6 +75,7 @@
 //! });
 //! ```
 
+mod backlog;
 mod batch;
 mod cache;
 mod chain;
@@ -92,6 +93,7 @@ mod log;
 mod manifest;
 mod manifest_file;
 mod manifest_record;
+mod manual;
 mod mark;
 mod merging;
 mod packed;
@@ -117,6 +119,7 @@ mod tests_format;
 mod types;
 
 pub use error::{Corruption, Damage, DamagedState, LogError, OpenError, ReadError, is_unreadable};
+pub use manual::DiskUsage;
 pub use mark::LogMark;
 pub use pinned::{KeptMemory, PinnedView};
 pub use room::{bytes_for_new_logs, reserve_bytes_for};

@@ -1,9 +1,10 @@
-//! Merges runs in the background, so that a lookup has few to search.
+//! Merges runs in the background, so that a lookup has few to search and tombstones disappear.
 //!
 //! A merge changes no answer. Its run is written like that of a checkpoint, and published by a frame that lists the
 //! shard's runs. The list is made when it is the frame's turn, since checkpoints may have added newer runs meanwhile.
 
 use std::cell::RefCell;
+use std::ops::Range;
 use std::rc::Rc;
 
 use krita_runtime::{Runtime, timeout};
@@ -25,9 +26,11 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
         if inner.closed.get() {
             return;
         }
+        let pass = inner.merging.enter().await;
         inner.look_at_room().await;
         let due = if inner.poisoned().is_some() { None } else { due(&inner, &failed) };
-        let Some((shard, runs, oldest)) = due else {
+        let Some((shard, range)) = due else {
+            drop(pass);
             if !inner.compaction.borrow().wants_merges() {
                 inner.merging_wake.notified().await;
                 failed.clear();
@@ -39,17 +42,40 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
             }
             continue;
         };
-        if let Err(error) = merge(&inner, shard, &runs, oldest).await {
+        if let Err(error) = merge(&inner, shard, range).await {
             tracing::warn!(log = %inner.options.log, %shard, %error, "runs could not be merged");
             failed.push((shard, error));
         }
     }
 }
 
-type Due<R> = (ShardId, Vec<Rc<Run<R>>>, bool);
+/// See `Store::merge_all_runs`.
+pub(crate) async fn merge_all<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId) -> Result<(), LogError> {
+    let _pass = inner.merging.enter().await;
+    inner.look_at_room().await;
+    inner.check_poison()?;
+    let (runs, needed) = {
+        let shards = inner.shards.borrow();
+        let state = shards.get(&shard).ok_or(LogError::UnknownShard(shard))?;
+        state.check_whole()?;
+        let runs = state.index.runs();
+        if runs.len() <= 1 && runs.iter().all(|run| run.tombstones() == 0) {
+            return Ok(());
+        }
+        (runs.len(), state.index.run_bytes())
+    };
+    // Like a background merge on a full disk, it may use the reserve: it frees space.
+    let available = inner.available.get();
+    if needed > available {
+        return Err(LogError::DiskFull(format!(
+            "the merge needs up to {needed} bytes, and {available} are free"
+        )));
+    }
+    merge(inner, shard, 0..runs).await
+}
 
 /// The runs to merge next: those of the shard with the most runs among all that are due.
-fn due<R: Runtime>(inner: &Inner<R>, failed: &[(ShardId, LogError)]) -> Option<Due<R>> {
+fn due<R: Runtime>(inner: &Inner<R>, failed: &[(ShardId, LogError)]) -> Option<(ShardId, Range<usize>)> {
     let shards = inner.shards.borrow();
     let able = || {
         let has_failed = |id: &ShardId| failed.iter().any(|(failed, _)| failed == id);
@@ -57,30 +83,34 @@ fn due<R: Runtime>(inner: &Inner<R>, failed: &[(ShardId, LogError)]) -> Option<D
     };
     let (room, is_short) = (inner.available.get(), inner.compaction.borrow().wants_merges());
     let due = able().filter_map(|(id, shard)| {
-        Some((shard.index.runs().len(), *id, shard.index.merge_due(room, is_short)?))
+        // A merge for tombstones alone leaves the reserve alone; on a full disk, `hides_most` decides.
+        let for_tombstones = || shard.index.tombstone_merge_due(inner.bytes_above_reserve());
+        let range = shard.index.merge_due(room, is_short).or_else(for_tombstones)?;
+        Some((shard.index.runs().len(), *id, range))
     });
-    let (shard, range) = match due.max_by_key(|(count, id, _)| (*count, std::cmp::Reverse(*id))) {
-        Some((_, shard, range)) => (shard, range),
+    match due.max_by_key(|(count, id, _)| (*count, std::cmp::Reverse(*id))) {
+        Some((_, shard, range)) => Some((shard, range)),
         None => {
             let fits = |shard: &Shard<R>| shard.index.is_whole() && shard.index.run_bytes() <= room;
             let may = |id| able().any(|(able, shard)| *able == id && fits(shard));
             let shard = inner.hides_most(may, |layers| layers.young)?;
-            (shard, 0..shards.get(&shard)?.index.runs().len())
+            Some((shard, 0..shards.get(&shard)?.index.runs().len()))
         }
-    };
-    let oldest = range.end == shards.get(&shard)?.index.runs().len();
-    let runs = shards.get(&shard)?.index.runs().get(range)?.to_vec();
-    Some((shard, runs, oldest))
+    }
 }
 
+/// Merges the runs that are at these positions at the first poll. The caller holds `Inner::merging`.
 async fn merge<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,
-    runs: &[Rc<Run<R>>],
-    oldest: bool,
+    range: Range<usize>,
 ) -> Result<(), LogError> {
+    let present = inner.shards.borrow().get(&shard).map(|state| state.index.runs()[range.start..].to_vec());
+    let present = present.ok_or(LogError::UnknownShard(shard))?;
+    let (runs, below) = present.split_at(range.len());
+    let oldest = below.is_empty();
     inner.merge_began_with.set(Some(inner.available.get()));
-    let made = new_run(inner, shard, RunInput::Runs(runs), oldest).await;
+    let made = new_run(inner, shard, RunInput::Runs(runs), below).await;
     inner.merge_began_with.set(None);
     let made = made.map_err(|error| {
         if let WriteError::Read(error) = &error {

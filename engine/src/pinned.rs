@@ -63,11 +63,7 @@ impl<R: Runtime> PinnedView<R> {
         end: Option<&[u8]>,
         items_max: usize,
     ) -> Result<Vec<(Bytes, Slot)>, ReadError> {
-        let found = self.view.scan(start, end, items_max).await;
-        if let Err(error) = &found {
-            self.inner.report_index(self.shard, error);
-        }
-        found
+        self.inner.scan(self.shard, &self.view, start, end, items_max).await
     }
 
     /// Identifies the memory that it may keep.

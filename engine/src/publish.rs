@@ -35,7 +35,8 @@ impl<R: Runtime> Store<R> {
     /// The shard to checkpoint now, if one is due: the one with the most log since its checkpoint, if that is above
     /// the threshold; the one with the largest memtable if all memtables together are too large; the one that holds
     /// the oldest segment if recovery would have to read too many; one whose runs have a damaged value that was mended
-    /// or written again since; or one that keeps an evacuated segment from being reused. Considers only shards for
+    /// or written again since; one that keeps an evacuated segment from being reused; the one with the most replay
+    /// work if the log has too much; or one whose tombstones are dense or slow down scans. Considers only shards for
     /// which `may` is true.
     pub fn checkpoint_due(&self, may: impl Fn(ShardId) -> bool) -> Option<ShardId> {
         let inner = &self.inner;
@@ -68,7 +69,17 @@ impl<R: Runtime> Store<R> {
         let may = |id| whole().any(|(whole, _)| *whole == id);
         let evacuated = || inner.reclaiming.borrow().shard_due(may);
         let hiding = || inner.hides_most(may, |layers| layers.in_memory);
-        oldest.map(|(_, id)| id).or_else(mended).or_else(evacuated).or_else(hiding)
+        // These two only save time, so they leave the reserve of a full disk alone.
+        let room = inner.bytes_above_reserve();
+        let fitting = || able().filter(|(_, shard)| shard.index.memtable_bytes() as u64 <= room);
+        let slowest_to_replay = || {
+            let work: u64 = able().map(|(_, shard)| shard.replay_work()).sum();
+            let over = fitting().filter(|_| work > inner.options.replay_work_max);
+            over.max_by_key(|(_, shard)| shard.replay_work()).filter(|(_, shard)| shard.replay_work() > 0)
+        };
+        let deleting = || fitting().find(|(_, shard)| shard.index.is_tombstone_checkpoint_due(now));
+        let optional = || slowest_to_replay().or_else(deleting).map(|(id, _)| *id);
+        oldest.map(|(_, id)| id).or_else(mended).or_else(evacuated).or_else(hiding).or_else(optional)
     }
 }
 
@@ -135,16 +146,16 @@ impl<R: Runtime> Drop for NewRun<R> {
     }
 }
 
-/// Writes a run and opens it.
+/// Writes a run and opens it. `below` are all runs of the shard that are older than the input.
 pub(crate) async fn new_run<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,
     input: RunInput<'_, R>,
-    oldest: bool,
+    below: &[Rc<Run<R>>],
 ) -> Result<NewRun<R>, WriteError> {
     let identity = inner.run_identity(shard, inner.take_number());
     let directory = &inner.options.directory;
-    let target = RunTarget { runtime: &inner.runtime, directory, identity, oldest };
+    let target = RunTarget { runtime: &inner.runtime, directory, identity, below };
     let made = match write_run(target, input).await {
         Ok(None) => return Ok(NewRun::new(None)),
         Ok(Some(record)) => {
@@ -211,14 +222,16 @@ pub(crate) async fn write_meta<R: Runtime>(
 /// Writes and publishes the checkpoint.
 pub(crate) async fn run<R: Runtime>(inner: &Rc<Inner<R>>, started: Started) -> Result<(), LogError> {
     let shard = started.shard;
-    let mut bottom = inner.shards.borrow().get(&shard).is_none_or(|state| state.index.runs().is_empty());
+    // A merge may replace these meanwhile, but it adds no key.
+    let mut below = inner.shards.borrow().get(&shard).map_or(Vec::new(), |state| state.index.runs().to_vec());
     let mut new_runs = Vec::new();
     for memtable in &started.memtables {
-        let made = new_run(inner, shard, RunInput::Memtable(memtable), bottom).await;
+        let made = new_run(inner, shard, RunInput::Memtable(memtable), &below).await;
         let made = made.map_err(|error| write_error("writing a checkpoint", error))?;
-        bottom &= made.run().is_none();
+        below.extend(made.run().cloned());
         new_runs.push(made);
     }
+    drop(below);
     let meta = write_meta(inner, shard, &started.meta).await?;
     // The first closure looks at it, the second takes it.
     let made = RefCell::new(Some((new_runs, meta)));

@@ -10,6 +10,7 @@ use crate::cache::Lookup;
 use crate::error::{Corruption, ReadError};
 use crate::format::Reader;
 use crate::gate::detached;
+use crate::index::IndexView;
 use crate::inner::Inner;
 use crate::record::{self, RECORD_HEADER_BYTES, RecordHeader, RecordKind};
 use crate::segment::Segments;
@@ -57,6 +58,29 @@ impl<R: Runtime> Inner<R> {
             return Err(self.corruption(segment, offset, "the segment is too short".to_owned()).into());
         }
         Ok(bytes)
+    }
+
+    /// Scans a view of a shard for a client. Reports corruption, and counts the skipped tombstones towards a checkpoint
+    /// or a merge.
+    pub(crate) async fn scan(
+        &self,
+        shard: ShardId,
+        view: &IndexView<R>,
+        start: &[u8],
+        end: Option<&[u8]>,
+        items_max: usize,
+    ) -> Result<Vec<(Bytes, Slot)>, ReadError> {
+        let found = view.scan_counting(start, end, items_max).await;
+        let (items, skipped) = found.inspect_err(|error| self.report_index(shard, error))?;
+        let tombstones = skipped.in_memtables + skipped.in_runs;
+        if tombstones > 0 {
+            self.statistics.borrow_mut().tombstones_skipped += tombstones;
+            let mut shards = self.shards.borrow_mut();
+            if shards.get_mut(&shard).is_some_and(|state| state.index.record_skips(skipped)) {
+                self.merging_wake.notify();
+            }
+        }
+        Ok(items)
     }
 
     /// A value that is beside its key, checked.

@@ -80,6 +80,11 @@ impl Reclaiming {
         counted.map(|(_, evacuation)| evacuation.copied_bytes).sum()
     }
 
+    /// Whether a segment before `end` is dead or evacuated, but cannot be reused yet.
+    pub(crate) fn has_leaving(&self, end: SegmentId) -> bool {
+        self.dead.range(..end).next().is_some() || self.evacuated.range(..end).next().is_some()
+    }
+
     /// How many evacuated segments cannot be reused yet.
     pub(crate) fn evacuated_count(&self) -> u64 {
         self.evacuated.len() as u64

@@ -49,7 +49,7 @@ impl<R: Runtime> Inner<R> {
     /// See `Store::headroom`.
     pub(crate) fn headroom(&self) -> Headroom {
         let segment = u64::from(self.segment_bytes());
-        let free = self.available.get().saturating_sub(self.options.reserve_bytes);
+        let free = self.bytes_above_reserve();
         let room = if !self.manifest.allows_values() {
             free + self.segments.borrow().spare.len() as u64 * segment
         } else if free / 8 > self.budgets.get().memtable as u64 + self.merge_bytes.get() + segment {
@@ -63,6 +63,11 @@ impl<R: Runtime> Inner<R> {
             1..=3 => Headroom::Low,
             _ => Headroom::Ample,
         }
+    }
+
+    /// How many bytes were free beyond the reserve at the last check.
+    pub(crate) fn bytes_above_reserve(&self) -> u64 {
+        self.available.get().saturating_sub(self.options.reserve_bytes)
     }
 
     /// About how much values that are in the log now will take in runs besides.

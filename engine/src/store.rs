@@ -415,7 +415,7 @@ impl<R: Runtime> Store<R> {
         end: Option<&[u8]>,
         items_max: usize,
     ) -> Result<Vec<(Bytes, Slot)>, ReadError> {
-        self.noting(shard, self.view(shard)?.scan(start, end, items_max).await)
+        self.inner.scan(shard, &self.view(shard)?, start, end, items_max).await
     }
 
     /// About how many keys a shard has: overwritten ones may count several times until runs are merged.
@@ -499,6 +499,8 @@ impl<R: Runtime> Store<R> {
             run_memory_bytes: runs().map(|run| run.resident_bytes() as u64).sum(),
             filter_bytes: inner.run_caches.filter_bytes() as u64,
             memtable_bytes: shards.values().map(|shard| shard.index.memtable_bytes() as u64).sum(),
+            tombstones: shards.values().map(|shard| shard.index.counts().tombstones).sum(),
+            entries_to_replay: shards.values().map(Shard::entries_to_replay).sum(),
             block_cache_bytes: inner.run_caches.block_bytes() as u64,
             block_cache_hits: inner.run_caches.hits(),
             block_cache_misses: inner.run_caches.misses(),

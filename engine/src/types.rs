@@ -91,6 +91,9 @@ pub struct Options {
     /// Most segments that a recovery should have to read. Beyond it, the shard that holds the oldest one is due for a
     /// checkpoint.
     pub replay_segments_max: u64,
+    /// Most work that a recovery should have, over all shards, in entries. A delete counts as several entries, and an
+    /// entry that added a value to a memtable as none. Beyond it, the shard with the most work is due for a checkpoint.
+    pub replay_work_max: u64,
     /// How many applied entries from before its checkpoint a shard keeps readable, for followers that lag a little.
     /// Best effort: they never keep a segment from being reused, and a restart forgets them.
     pub entries_kept: usize,
@@ -192,6 +195,7 @@ impl Options {
             value_cache_bytes: 64 << 20,
             checkpoint_after_bytes: 32 << 20,
             replay_segments_max: 8,
+            replay_work_max: 2 << 20,
             entries_kept: 4096,
             seal_after: Duration::from_millis(10),
             reserve_bytes: 64 << 20,
@@ -506,6 +510,12 @@ pub struct Statistics {
     pub filter_bytes: u64,
     /// Memory taken by all memtables, in bytes.
     pub memtable_bytes: u64,
+    /// Tombstones in all memtables and runs.
+    pub tombstones: u64,
+    /// Tombstones that scans have skipped.
+    pub tombstones_skipped: u64,
+    /// Entries that were applied since their shards' last checkpoints: a restart would apply them again.
+    pub entries_to_replay: u64,
     /// Bytes in the cache of index blocks.
     pub block_cache_bytes: u64,
     /// Index blocks found in the cache.

@@ -321,6 +321,12 @@ pub(crate) fn victim(candidates: &[Candidate], segment_bytes: u64) -> Option<Can
     candidates.iter().filter(worth).min_by_key(|candidate| (candidate.alive, candidate.segment)).copied()
 }
 
+/// The same for a manual compaction, which is not short of space: it leaves a segment alone unless a quarter of it is
+/// dead. So repeating it moves nothing again.
+pub(crate) fn requested_victim(candidates: &[Candidate], segment_bytes: u64) -> Option<Candidate> {
+    victim(candidates, segment_bytes).filter(|victim| victim.alive <= segment_bytes / 4 * 3)
+}
+
 /// Whether walking indexes with this many items is less work than reading the victim and looking up its keys. It is
 /// if the indexes are small, or if the victim holds such a large part of all live values that the lookups would
 /// amount to a walk.

@@ -52,9 +52,32 @@ pub(crate) struct Compaction {
     /// How large the log was when last measured, and whether space is being freed.
     seen: Option<Sizes>,
     is_freeing: bool,
+    /// A manual compaction wants the segments before this one garbage-collected, however small the log is.
+    requested: Option<SegmentId>,
 }
 
 impl Compaction {
+    /// Asks for the garbage collection of all segments before `end` that are worth it.
+    pub(crate) fn request(&mut self, end: SegmentId) {
+        self.requested = self.requested.max(Some(end));
+        self.wake.notify();
+    }
+
+    /// Whether a request has segments left.
+    pub(crate) fn is_requested(&self) -> bool {
+        self.requested.is_some()
+    }
+
+    /// Ends the request for the segments before `end`, unless a later request has replaced it.
+    pub(crate) fn finish_request(&mut self, end: SegmentId) {
+        self.requested.take_if(|requested| *requested == end);
+    }
+
+    /// Whether the garbage collection of a segment before `end` has failed recently.
+    pub(crate) fn has_failed_before(&self, end: SegmentId) -> bool {
+        self.not_before.range(..end).next().is_some()
+    }
+
     /// Whether to checkpoint the shard that needs the oldest part of the log, so that the log can shrink.
     pub(crate) fn wants_checkpoint(&self) -> bool {
         self.wants_checkpoint
@@ -121,6 +144,8 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
 /// Measures how large the log is, which from then on decides how long writers are delayed. Returns the segment to
 /// evacuate, if one is due.
 pub(crate) async fn look<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candidate>, Sizes) {
+    // Read first: a request must not be judged by a survey that began before it.
+    let requested = inner.compaction.borrow().requested;
     learn_ends(inner).await;
     let (sizes, candidates) = survey(inner).await;
     inner.statistics.borrow_mut().dead_bytes = sizes.used.saturating_sub(sizes.alive);
@@ -130,6 +155,15 @@ pub(crate) async fn look<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candidate>
     let worth = choose::victim(&candidates, sizes.segment);
     let victim = worth.filter(|_| is_due);
     let mut compaction = inner.compaction.borrow_mut();
+    let on_request = requested.and_then(|end| {
+        let before_end = &candidates[..candidates.partition_point(|candidate| candidate.segment < end)];
+        let next = choose::requested_victim(before_end, sizes.segment);
+        let next = next.filter(|_| inner.options.regions_of.is_some());
+        if next.is_none() {
+            compaction.finish_request(end);
+        }
+        next.filter(|_| !sizes.has_copies_enough())
+    });
     // One old segment with a few large values may be worth emptying, and yet gain nothing on a full disk.
     let wants_merges = sizes.wants_room && (worth.is_none() || !sizes.lacks_room());
     let wanted_merges = std::mem::replace(&mut compaction.wants_merges, wants_merges);
@@ -141,7 +175,7 @@ pub(crate) async fn look<R: Runtime>(inner: &Rc<Inner<R>>) -> (Option<Candidate>
     let is_held = inner.log.borrow().head.segment > inner.oldest_needed() || sizes.leaving > 0;
     compaction.is_freeing = victim.is_some() || (compaction.wants_checkpoint && is_held);
     compaction.seen = Some(sizes);
-    (victim, sizes)
+    (victim.or(on_request), sizes)
 }
 
 /// Whether something may happen that nobody announces.

@@ -7,6 +7,7 @@
 //! Merge Compaction" (Mathieu, Staelin, Young, Yousefi 2014) driven by sizes alone: with K runs an item of n equal
 //! flushes is rewritten at most d times where C(K + d, d) >= n. Once the young runs hold too many of the base's bytes
 //! ([`young_bytes_max`]), everything is merged into a new base. A tombstone counts as what it may hide.
+//! [`super::tombstones`] asks for further merges where tombstones are dense or slow down scans.
 //!
 //! Write amplification, flush included, is about 1 + d + 4 for an index of places once it has reached its size, since
 //! every quarter of new data rewrites the whole base. A test measures 4.2 for an index of 16 flushes, 5.6 for 64, 7.7
@@ -176,11 +177,18 @@ pub(crate) struct MergeCursor<R: Runtime> {
     /// Newest first.
     sources: Vec<Source<R>>,
     steps: usize,
+    /// The position in `sources` of the layer that gave the last key of [`MergeCursor::next`].
+    at: usize,
 }
 
 impl<R: Runtime> MergeCursor<R> {
     pub(super) fn new(runtime: &R, sources: Vec<Source<R>>) -> Self {
-        Self { runtime: runtime.clone(), sources, steps: 0 }
+        Self { runtime: runtime.clone(), sources, steps: 0, at: 0 }
+    }
+
+    /// Whether the last key of [`MergeCursor::next`] came from a run and not from a memtable.
+    pub(super) fn is_at_run(&self) -> bool {
+        matches!(self.sources[self.at].layer, Layer::Run(_))
     }
 
     /// What a key maps to, including tombstones. Ask for keys in ascending order: those in between are skipped, which
@@ -219,6 +227,7 @@ impl<R: Runtime> MergeCursor<R> {
             }
         }
         let Some(least) = least else { return Ok(None) };
+        self.at = least;
         let found = self.sources[least].head.take();
         if let Some((key, _)) = &found {
             for source in &mut self.sources[least + 1..] {
@@ -234,8 +243,8 @@ pub(crate) struct RunTarget<'a, R: Runtime> {
     pub(crate) runtime: &'a R,
     pub(crate) directory: &'a Path,
     pub(crate) identity: RunIdentity,
-    /// There is no older layer below, so tombstones are left out.
-    pub(crate) oldest: bool,
+    /// All runs that are older than the new one. A tombstone is dropped unless one of them may hold its key.
+    pub(crate) below: &'a [Rc<Run<R>>],
 }
 
 /// The source of a new run.
@@ -275,7 +284,7 @@ pub(crate) async fn write_run<R: Runtime>(
     let mut cursor = MergeCursor::new(target.runtime, sources);
     let mut writer = None;
     while let Some((key, entry)) = cursor.next().await? {
-        if target.oldest && matches!(entry, Entry::Tombstone(_)) {
+        if matches!(entry, Entry::Tombstone(_)) && !target.below.iter().any(|run| run.may_hold(&key)) {
             continue;
         }
         let writer = match &mut writer {

@@ -21,6 +21,7 @@ mod memtable;
 mod merge;
 #[cfg(test)]
 mod tests;
+mod tombstones;
 mod view;
 
 use std::collections::BTreeMap;
@@ -37,6 +38,7 @@ use crate::types::{Held, Index, SegmentId, Slot};
 use known::Known;
 pub(crate) use memtable::Memtable;
 pub(crate) use merge::{MergeCursor, RunInput, RunTarget, WriteError, write_run};
+use tombstones::{CHECKPOINT_DELAY, Counts, SkipTotals, Skipped};
 pub(crate) use view::{IndexView, Prefetched};
 
 /// Most frozen memtables that are kept apart.
@@ -72,6 +74,9 @@ pub(crate) struct ShardIndex<R: Runtime> {
     runs: Rc<[Rc<Run<R>>]>,
     generation: Generation,
     known: Known,
+    skips: SkipTotals,
+    /// Since when the memtables have held tombstones; `None` if no key was deleted since the last flush.
+    deleting_since: Option<Instant>,
 }
 
 impl<R: Runtime> ShardIndex<R> {
@@ -85,6 +90,8 @@ impl<R: Runtime> ShardIndex<R> {
             runs: runs.into(),
             generation: Generation { index: runtime.random_u64(), flushes: 0 },
             known: Known::default(),
+            skips: SkipTotals::default(),
+            deleting_since: None,
         }
     }
 
@@ -95,6 +102,7 @@ impl<R: Runtime> ShardIndex<R> {
 
     /// Notes that the entry `version` deleted the key.
     pub(crate) fn delete(&mut self, key: &[u8], version: Index) {
+        self.deleting_since.get_or_insert_with(|| self.runtime.now());
         self.active.set(key, Entry::Tombstone(version));
     }
 
@@ -210,6 +218,8 @@ impl<R: Runtime> ShardIndex<R> {
         self.frozen = rest.into();
         self.runs = run.iter().chain(self.runs.iter()).cloned().collect();
         self.generation.flushes += 1;
+        self.skips.since_checkpoint = 0;
+        self.deleting_since = (self.memtable_counts().tombstones > 0).then(|| self.runtime.now());
     }
 
     /// The neighbouring runs `old` are now durable as one run, or without one if nothing was left. Every key still
@@ -221,6 +231,12 @@ impl<R: Runtime> ShardIndex<R> {
         let (newer, rest) = self.runs.split_at(start);
         let (merged, older) = rest.split_at(old.len());
         assert!(merged.iter().zip(old).all(|(one, other)| Rc::ptr_eq(one, other)), "neighbours are merged");
+        if older.len() <= 1 {
+            self.skips.since_young_merge = 0;
+        }
+        if older.is_empty() {
+            self.skips.since_full_merge = 0;
+        }
         self.runs = newer.iter().chain(new.iter()).chain(older).cloned().collect();
     }
 
@@ -239,6 +255,60 @@ impl<R: Runtime> ShardIndex<R> {
         let deleted: u64 = self.runs.iter().rev().skip(1).map(|run| run.tombstones()).sum();
         let due = merge::merge_plan(&sizes, young_bytes_max.saturating_sub(merge::held_for(deleted, base)));
         due.filter(fits).or_else(|| merge::merge_plan(&sizes, u64::MAX).filter(fits))
+    }
+
+    /// Records the tombstones that a scan has skipped. Returns true if that has just made a merge due.
+    pub(crate) fn record_skips(&mut self, skipped: Skipped) -> bool {
+        let before = self.tombstone_merge_due(u64::MAX);
+        self.skips.record(skipped);
+        self.tombstone_merge_due(u64::MAX) != before
+    }
+
+    /// Whether the tombstones in the memtables call for a checkpoint; see [`tombstones`].
+    pub(crate) fn is_tombstone_checkpoint_due(&self, now: Instant) -> bool {
+        let Some(since) = self.deleting_since else { return false };
+        let memtables = self.memtable_counts();
+        let is_dense = |counts: Counts| counts.is_dense(|| self.log_bytes_of_runs());
+        // If the runs are dense by themselves, their merge comes first.
+        let makes_dense =
+            || memtables.tombstones > 0 && is_dense(self.counts()) && !is_dense(counts_of(&self.runs));
+        memtables.is_paid_for_by(self.skips.since_checkpoint)
+            || (now.since(since) >= CHECKPOINT_DELAY && makes_dense())
+    }
+
+    /// Which runs to merge because of their tombstones, if they fit into `room` bytes; see [`tombstones`].
+    pub(crate) fn tombstone_merge_due(&self, room: u64) -> Option<Range<usize>> {
+        let (_, young) = self.runs.split_last()?;
+        let can_merge = |runs: &[Rc<Run<R>>]| {
+            runs.iter().map(|run| run.record().length).sum::<u64>() <= room
+                && !runs.iter().any(|run| run.is_damaged())
+        };
+        let all = counts_of(&self.runs);
+        let is_due =
+            all.is_dense(|| self.log_bytes_of_runs()) || all.is_paid_for_by(self.skips.since_full_merge);
+        if is_due && can_merge(&self.runs) {
+            return Some(0..self.runs.len());
+        }
+        // Short-lived keys never reach the base, so merging the young runs is enough to drop their tombstones.
+        let is_due = young.len() > 1 && counts_of(young).is_paid_for_by(self.skips.since_young_merge);
+        (is_due && can_merge(young)).then_some(0..young.len())
+    }
+
+    /// What the memtables hold.
+    pub(crate) fn memtable_counts(&self) -> Counts {
+        self.memtables().fold(Counts::default(), |sum, memtable| {
+            sum + Counts { items: memtable.len() as u64, tombstones: memtable.tombstones() as u64 }
+        })
+    }
+
+    /// What all layers hold.
+    pub(crate) fn counts(&self) -> Counts {
+        self.memtable_counts() + counts_of(&self.runs)
+    }
+
+    /// The bytes of the log to which the runs point.
+    fn log_bytes_of_runs(&self) -> u64 {
+        self.runs.iter().flat_map(|run| run.segments().values()).sum()
     }
 
     /// The most that a merge of all runs may write.
@@ -268,22 +338,13 @@ impl<R: Runtime> ShardIndex<R> {
 
     /// How many items all layers hold, tombstones included.
     pub(crate) fn items(&self) -> u64 {
-        let memtables: u64 = self.memtables().map(|memtable| memtable.len() as u64).sum();
-        memtables + self.runs.iter().map(|run| run.record().items).sum::<u64>()
+        self.counts().items
     }
 
     /// About how many keys there are; keys in several layers count several times.
     pub(crate) fn items_estimate(&self) -> u64 {
-        let (mut puts, mut tombstones) = (0, 0);
-        for memtable in self.memtables() {
-            tombstones += memtable.tombstones() as u64;
-            puts += (memtable.len() - memtable.tombstones()) as u64;
-        }
-        for run in self.runs.iter() {
-            tombstones += run.tombstones();
-            puts += run.record().items - run.tombstones();
-        }
-        puts.saturating_sub(tombstones)
+        let counts = self.counts();
+        counts.puts().saturating_sub(counts.tombstones)
     }
 
     /// Adds up the bytes (keys and regions) to which the slots of all layers point, by segment. This is an upper
@@ -328,4 +389,10 @@ impl<R: Runtime> ShardIndex<R> {
         self.memtables().any(|memtable| memtable.segments().contains_key(&segment))
             || self.runs.iter().any(|run| run.segments().contains_key(&segment))
     }
+}
+
+/// What these runs hold.
+fn counts_of<R: Runtime>(runs: &[Rc<Run<R>>]) -> Counts {
+    let of = |run: &Rc<Run<R>>| Counts { items: run.record().items, tombstones: run.tombstones() };
+    runs.iter().fold(Counts::default(), |sum, run| sum + of(run))
 }

@@ -140,11 +140,11 @@ impl<R: Runtime> Bench<R> {
     }
 
     /// Writes and opens a run; `None` if there was nothing to write.
-    async fn write(&mut self, input: RunInput<'_, R>, oldest: bool) -> Option<Rc<Run<R>>> {
+    async fn write(&mut self, input: RunInput<'_, R>, below: &[Rc<Run<R>>]) -> Option<Rc<Run<R>>> {
         let number = self.take_number();
         let identity = RunIdentity { log: LogId(0), shard: SHARD, number, nonce: 77 };
         let (runtime, directory) = (&self.runtime, &self.directory);
-        let target = RunTarget { runtime, directory, identity, oldest };
+        let target = RunTarget { runtime, directory, identity, below };
         let record = write_run(target, input).await.expect("the disk is well")?;
         let run = Run::open(runtime, directory, identity, record, &self.caches).await;
         Some(run.expect("the run was just written"))
@@ -152,8 +152,8 @@ impl<R: Runtime> Bench<R> {
 
     async fn flush(&mut self) {
         let Some(memtable) = self.index.memtables().skip(1).last().cloned() else { return };
-        let oldest = self.index.runs().is_empty();
-        let run = self.write(RunInput::Memtable(&memtable), oldest).await;
+        let below = self.index.runs().to_vec();
+        let run = self.write(RunInput::Memtable(&memtable), &below).await;
         self.index.flushed(&memtable, run);
     }
 
@@ -163,9 +163,9 @@ impl<R: Runtime> Bench<R> {
         if old.is_empty() {
             return;
         }
-        let oldest = range.start + old.len() == runs.len();
-        let new = self.write(RunInput::Runs(&old), oldest).await;
-        if oldest {
+        let below = runs[range.start + old.len()..].to_vec();
+        let new = self.write(RunInput::Runs(&old), &below).await;
+        if below.is_empty() {
             assert_eq!(new.as_ref().map_or(0, |run| run.tombstones()), 0, "a base has no tombstones");
         }
         self.index.merged(&old, new);

@@ -10,6 +10,7 @@ use krita_runtime::Runtime;
 
 use super::memtable::{Memtable, MemtableView};
 use super::merge::{MergeCursor, Source};
+use super::tombstones::Skipped;
 use super::{Generation, Now};
 use crate::epochs::Epoch;
 use crate::error::ReadError;
@@ -117,9 +118,19 @@ impl<R: Runtime> IndexView<R> {
         end: Option<&[u8]>,
         items_max: usize,
     ) -> Result<Vec<(Bytes, Slot)>, ReadError> {
-        let mut items = Vec::new();
+        self.scan_counting(start, end, items_max).await.map(|(items, _)| items)
+    }
+
+    /// Like [`IndexView::scan`], and also returns how many tombstones were skipped.
+    pub(crate) async fn scan_counting(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        items_max: usize,
+    ) -> Result<(Vec<(Bytes, Slot)>, Skipped), ReadError> {
+        let (mut items, mut skipped) = (Vec::new(), Skipped::default());
         if end.is_some_and(|end| end <= start) {
-            return Ok(items);
+            return Ok((items, skipped));
         }
         let from = Bound::Included(start);
         let all = self.run_items().max(1);
@@ -134,9 +145,13 @@ impl<R: Runtime> IndexView<R> {
             if end.is_some_and(|end| &key[..] >= end) {
                 break;
             }
-            items.extend(slot_of(entry).map(|slot| (key, slot)));
+            match entry {
+                Entry::Put(slot) => items.push((key, slot)),
+                Entry::Tombstone(_) if cursor.is_at_run() => skipped.in_runs += 1,
+                Entry::Tombstone(_) => skipped.in_memtables += 1,
+            }
         }
-        Ok(items)
+        Ok((items, skipped))
     }
 
     /// Walks all keys from a given bound on, including tombstones.

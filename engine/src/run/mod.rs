@@ -321,6 +321,11 @@ impl<R: Runtime> Run<R> {
         block::search(&bytes, key).map_err(|block::Malformed| self.malformed(block))
     }
 
+    /// False if the filter or the block index proves that the run has nothing for this key. No I/O.
+    pub(crate) fn may_hold(&self, key: &[u8]) -> bool {
+        self.locate(key).is_some()
+    }
+
     /// The block that would hold a key, unless memory shows that the run does not have it.
     fn locate(&self, key: &[u8]) -> Option<u32> {
         let passes = self.filter.as_ref().is_none_or(|(filter, _)| filter.may_hold(key));

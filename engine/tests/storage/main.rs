@@ -3,6 +3,7 @@
 mod common;
 mod compaction;
 mod damage;
+mod deletes;
 mod disks;
 mod foreign;
 mod full;

@@ -1,0 +1,133 @@
+//! Decides when the tombstones of an index are worth a checkpoint or a merge. Pure: counts in, decisions out.
+//!
+//! A tombstone is small, so thresholds in bytes never notice it. But it hides a value that still takes disk space, and
+//! every scan of its range has to skip it. It disappears once it is written into a run that has no older version of its
+//! key below it. Two triggers lead there:
+//!
+//! - **Density**, as in RocksDB's `CompactOnDeletionCollector` and Pebble's tombstone-density compactions: there is a
+//!   tombstone for every [`PUTS_PER_TOMBSTONE`] values. So a delete pays for rewriting a bounded number of items.
+//! - **Skips**, as in LevelDB's seek compaction and RocksDB's `memtable_op_scan_flush_trigger`: scans have spent as
+//!   much on skipping tombstones as it costs to rewrite the layers that hold them. This catches a few tombstones in a
+//!   hot range of a large index, such as the head of a queue.
+//!
+//! Both triggers need tombstones, so a load without deletes never meets them. The work that they ask for removes its
+//! own cause, so an idle index settles.
+
+use std::ops::Add;
+use std::time::Duration;
+
+/// How long the oldest tombstone stays in the memtables before density asks for a checkpoint. A bulk delete then causes
+/// one checkpoint per shard in this time, however fast it is.
+pub(super) const CHECKPOINT_DELAY: Duration = Duration::from_secs(10);
+
+/// Layers are dense with one tombstone for this many values.
+const PUTS_PER_TOMBSTONE: u64 = 4;
+/// Fewer tombstones are not worth the flushes of a new run, unless they hide [`HIDDEN_BYTES_MIN`] of the log.
+const TOMBSTONES_MIN: u64 = 256;
+const HIDDEN_BYTES_MIN: u64 = 1 << 20;
+
+/// Rewriting one item costs about as much as skipping this many tombstones.
+const SKIPS_PER_ITEM: u64 = 4;
+/// The fixed cost of a new run and its manifest frame, in skipped tombstones.
+const SKIPS_PER_RUN: u64 = 128 << 10;
+
+/// What some layers of an index hold. A key counts once for each layer that has it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Counts {
+    /// Values and tombstones.
+    pub(crate) items: u64,
+    /// At most `items`.
+    pub(crate) tombstones: u64,
+}
+
+impl Counts {
+    /// The items that are values.
+    pub(crate) fn puts(self) -> u64 {
+        self.items - self.tombstones
+    }
+
+    /// Whether these layers have so many tombstones that they should be merged. `log_bytes` returns how much of the log
+    /// their values take; it is only called where that decides.
+    pub(super) fn is_dense(self, log_bytes: impl FnOnce() -> u64) -> bool {
+        if self.tombstones == 0 || self.tombstones * PUTS_PER_TOMBSTONE < self.puts() {
+            return false;
+        }
+        let hidden_bytes = || log_bytes() / self.puts().max(1) * self.tombstones.min(self.puts());
+        self.tombstones >= TOMBSTONES_MIN || hidden_bytes() >= HIDDEN_BYTES_MIN
+    }
+
+    /// Whether skipping this many tombstones has cost as much as rewriting these layers would.
+    pub(super) fn is_paid_for_by(self, skips: u64) -> bool {
+        self.tombstones > 0 && skips >= SKIPS_PER_RUN + self.items * SKIPS_PER_ITEM
+    }
+}
+
+impl Add for Counts {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { items: self.items + other.items, tombstones: self.tombstones + other.tombstones }
+    }
+}
+
+/// The tombstones that one scan has skipped.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Skipped {
+    pub(crate) in_memtables: u64,
+    pub(crate) in_runs: u64,
+}
+
+/// The tombstones that scans of one index have skipped, counted towards each kind of rewrite.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct SkipTotals {
+    /// In memtables, since the last checkpoint.
+    pub(super) since_checkpoint: u64,
+    /// In runs, since all young runs were last merged.
+    pub(super) since_young_merge: u64,
+    /// In runs, since all runs were last merged.
+    pub(super) since_full_merge: u64,
+}
+
+impl SkipTotals {
+    pub(super) fn record(&mut self, skipped: Skipped) {
+        self.since_checkpoint += skipped.in_memtables;
+        self.since_young_merge += skipped.in_runs;
+        self.since_full_merge += skipped.in_runs;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counts(puts: u64, tombstones: u64) -> Counts {
+        Counts { items: puts + tombstones, tombstones }
+    }
+
+    #[test]
+    fn one_tombstone_for_four_values_is_dense() {
+        assert!(counts(40_000, 10_000).is_dense(|| 0));
+        assert!(!counts(40_000, 9_999).is_dense(|| u64::MAX));
+    }
+
+    #[test]
+    fn few_tombstones_are_dense_only_if_they_hide_large_values() {
+        assert!(!counts(10, 10).is_dense(|| 10 * 1_000));
+        assert!(counts(10, 10).is_dense(|| 10 << 20));
+        assert!(!counts(1, 200).is_dense(|| 100_000), "they cannot hide more than there is");
+    }
+
+    #[test]
+    fn larger_layers_need_more_skips() {
+        assert!(counts(0, 100).is_paid_for_by(200_000));
+        assert!(!counts(1_000_000, 100).is_paid_for_by(200_000));
+    }
+
+    #[test]
+    fn layers_without_tombstones_are_never_rewritten() {
+        for puts in [0, 1, 1_000_000] {
+            assert!(!counts(puts, 0).is_dense(|| u64::MAX));
+            assert!(!counts(puts, 0).is_paid_for_by(u64::MAX));
+        }
+    }
+}
