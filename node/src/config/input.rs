@@ -69,7 +69,9 @@ pub struct StopSignal(Arc<AtomicU8>);
 /// What a [`StopSignal`] says; the greater goes.
 const STOP: u8 = 1;
 
-const STOP_AND_ERASE: u8 = 2;
+const STOP_AFTER_FAILURE: u8 = 2;
+
+const STOP_AND_ERASE: u8 = 3;
 
 impl StopSignal {
     /// Asks the node to end.
@@ -80,6 +82,16 @@ impl StopSignal {
     /// The same, and what it holds is to go for ever: whoever runs the node erases its data directory then.
     pub(crate) fn stop_and_erase(&self) {
         self.0.fetch_max(STOP_AND_ERASE, Ordering::AcqRel);
+    }
+
+    /// Asks the node to end quickly, because one of its cores has failed.
+    pub(crate) fn stop_after_failure(&self) {
+        self.0.fetch_max(STOP_AFTER_FAILURE, Ordering::AcqRel);
+    }
+
+    /// Whether the node was asked to end without a failure, and keeps its data.
+    pub(crate) fn is_clean(&self) -> bool {
+        self.0.load(Ordering::Acquire) == STOP
     }
 
     /// Whether the data directory is to be erased now that the node has ended.

@@ -266,7 +266,7 @@ impl<R: Runtime> Core<R> {
     /// The same, but all cores first hand over their leaderships.
     pub(crate) fn give_up(&self, reason: String) {
         self.note_failure(reason);
-        self.input.stop.stop();
+        self.input.stop.stop_after_failure();
     }
 
     fn note_failure(&self, reason: String) {

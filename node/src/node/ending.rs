@@ -1,15 +1,25 @@
-//! Stops a core in good order: it hands over its leaderships and sends its last answers.
+//! Shuts a core down cleanly: it checkpoints its shards, transfers its leaderships and sends its last responses.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::select;
 use krita_raft::{ReplicationMode, Term};
 use krita_runtime::{Instant, Runtime};
 
 use crate::core::Core;
 use crate::meta::node_of;
 use crate::replica::raft_time;
+use crate::replication::checkpoints;
+
+/// How long a stopping node waits for its last checkpoints. Together with the steps after them, this must stay below
+/// the 9 s after which `kritad` exits regardless.
+const CHECKPOINTS_MAX: Duration = Duration::from_millis(2_500);
+
+/// How often the replicas are ticked during a shutdown.
+const TICK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a stopping node tries to hand over its leaderships.
 const HAND_OFF_MAX: Duration = Duration::from_secs(3);
@@ -20,6 +30,9 @@ const GIVE_UP_MAX: Duration = Duration::from_millis(500);
 impl<R: Runtime> Core<R> {
     /// Hands over every leadership, within a time limit, and ends the core.
     pub(crate) async fn hand_off_and_finish(self: &Rc<Self>) {
+        if self.input.stop.is_clean() {
+            self.checkpoint_before_shutdown().await;
+        }
         let limit = if self.has_failed() { GIVE_UP_MAX } else { HAND_OFF_MAX };
         self.begin_closing_doors();
         self.begin_leaving();
@@ -29,7 +42,7 @@ impl<R: Runtime> Core<R> {
             if self.hand_off(self.runtime.now(), &mut given) == 0 {
                 break;
             }
-            self.runtime.sleep(Duration::from_millis(20)).await;
+            self.runtime.sleep(TICK_INTERVAL).await;
             self.tick_replicas(self.runtime.now(), false);
         }
         self.has_left().await;
@@ -38,6 +51,20 @@ impl<R: Runtime> Core<R> {
         self.runtime.sleep(Duration::from_millis(50)).await;
         self.doors_closed().await;
         self.finish();
+    }
+
+    /// Checkpoints what the next start would have to replay, within a time limit. This comes before the leaderships are
+    /// transferred: the node still serves meanwhile, and its peers still receive the entries that the checkpoints cover.
+    async fn checkpoint_before_shutdown(self: &Rc<Self>) {
+        let deadline = self.runtime.now() + CHECKPOINTS_MAX;
+        let tick = async {
+            while self.runtime.now() < deadline && self.input.stop.is_clean() && !self.is_ending() {
+                self.runtime.sleep(TICK_INTERVAL).await;
+                self.tick_replicas(self.runtime.now(), true);
+            }
+        };
+        // The store writes checkpoints in tasks of its own, so giving up the wait drops no I/O.
+        select(pin!(checkpoints::before_shutdown(self)), pin!(tick)).await;
     }
 
     /// Starts a transfer of each leadership that can be given away; returns how many shards are still held, or owe

@@ -30,7 +30,7 @@ const CHECKPOINT_IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Checkpoints of one log that are written at once. Each flushes a file and its name, and the file system does that for
 /// all that wait at the same time: one after the other they would hold up the log's own writes many times as often.
-const CHECKPOINTS_AT_ONCE: usize = 8;
+pub(super) const CHECKPOINTS_AT_ONCE: usize = 8;
 
 /// How often a replica that should lead asks for votes while nobody leads.
 const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
@@ -189,34 +189,41 @@ impl<R: Runtime> Core<R> {
         }
         let mut due = BTreeSet::new();
         while due.len() < CHECKPOINTS_AT_ONCE {
-            let next = store.checkpoint_due(|shard| !due.contains(&shard) && self.may_checkpoint(shard));
+            let next = store.checkpoint_due(|shard| {
+                !due.contains(&shard) && self.may_checkpoint(shard) && !store.is_busy(shard)
+            });
             let Some(shard) = next else { break };
             due.insert(shard);
         }
         let taken = due.into_iter().map(|shard| self.checkpoint_shard(&store, shard));
-        join_all(taken).await
+        join_all(taken).await.iter().map(Result::is_ok).collect()
     }
 
     /// A stopped replica may have one, since what it applied is sound; one whose state is being replaced may not.
-    fn may_checkpoint(&self, shard: ShardId) -> bool {
+    pub(super) fn may_checkpoint(&self, shard: ShardId) -> bool {
         let serving = self.serving.borrow();
         let replica = serving.as_ref().and_then(|serving| serving.replicas.get(shard.0));
         replica.is_some_and(|replica| !replica.hold_output)
     }
 
-    /// Whether it was taken.
-    async fn checkpoint_shard(self: &Rc<Self>, store: &Store<R>, shard: ShardId) -> bool {
-        let Some(meta) = self.look_at(shard.0, |replica| checkpoint_meta(replica)) else { return false };
+    /// Checkpoints a shard at its applied index. A failure is logged here.
+    pub(super) async fn checkpoint_shard(
+        self: &Rc<Self>,
+        store: &Store<R>,
+        shard: ShardId,
+    ) -> Result<(), LogError> {
+        let meta = self.look_at(shard.0, |replica| checkpoint_meta(replica));
+        let meta = meta.ok_or(LogError::UnknownShard(shard))?;
         if let Err(error) = store.checkpoint(shard, meta).await {
             // The log keeps what the checkpoint would have freed; a poisoned log ends the node by itself.
             tracing::warn!(shard = shard.0, %error, "checkpoint failed");
             if let LogError::Corruption(corruption) = &error {
                 self.suspect(shard.0, Suspicion::NeedsSnapshot, &corruption.to_string());
             }
-            return false;
+            return Err(error);
         }
         self.with_replica(shard.0, |replica| self.tell_first_index(replica));
-        true
+        Ok(())
     }
 
     /// Moves leaderships to where the placement wants them, a few at a time, once the target is well.

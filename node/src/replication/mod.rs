@@ -1,6 +1,7 @@
 //! What drives Raft: input from other nodes, output to them and to the log, snapshots, and replicas that come and go.
 
 pub(crate) mod background;
+pub(crate) mod checkpoints;
 pub(crate) mod copies;
 pub(crate) mod emit;
 pub(crate) mod membership;

@@ -26,6 +26,7 @@
 //!   asks for more than it reads; [`lost_run`], a file that the node cannot read; [`wrong_clock`], a clock that is set
 //!   right; [`slow_reads`], reads on a slow disk; [`busy_scans`], scans beside transactions.
 //! - [`old_damage`]: a bad place in a log that a node needs which was away.
+//! - [`shutdown`]: what a clean shutdown leaves to replay.
 //! - [`cost`]: what puts and gets cost.
 //! - [`corruption`]: what comes of each kind of damage.
 //! - `trace`: what nodes say in their logs, counted.
@@ -61,6 +62,7 @@ pub(crate) mod plan;
 mod probes;
 pub mod process;
 mod rot;
+pub mod shutdown;
 pub mod sightings;
 mod site;
 pub mod slow_reads;

@@ -16,6 +16,7 @@ mod meta;
 mod money;
 mod moves;
 mod operators;
+mod shutdown;
 mod slow_reads;
 mod versions;
 mod wrong_clock;
