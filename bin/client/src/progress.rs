@@ -27,6 +27,11 @@ impl Progress {
         )
     }
 
+    /// Of shards whose number is known.
+    pub fn of_shards(what: &'static str, total: u64) -> Self {
+        Self::new(ProgressBar::new(total), "{msg}  {bar:30}  {pos} of {len} shards", what)
+    }
+
     /// Of keys whose number is not known.
     pub fn of_unknown(what: &'static str) -> Self {
         Self::new(ProgressBar::no_length(), "{msg}  {human_pos} keys  {per_sec}", what)

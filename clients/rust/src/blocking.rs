@@ -389,6 +389,16 @@ impl Client {
         self.runtime.block_on(self.client.scrub(address))
     }
 
+    /// See [`crate::Client::start_compaction`].
+    pub fn start_compaction(&self, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus> {
+        self.runtime.block_on(self.client.start_compaction(address, shard))
+    }
+
+    /// See [`crate::Client::compaction_status`].
+    pub fn compaction_status(&self, address: &str) -> Result<v1::CompactionStatus> {
+        self.runtime.block_on(self.client.compaction_status(address))
+    }
+
     /// See [`crate::Client::order_node`].
     pub fn order_node(&self, address: &str, order: v1::node_order::Order) -> Result<()> {
         self.runtime.block_on(self.client.order_node(address, order))

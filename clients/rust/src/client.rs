@@ -378,6 +378,17 @@ impl Client {
         self.cluster.scrub(address, HEALTH_TIMEOUT).await
     }
 
+    /// Starts a compaction of the node at `address`, or only of its replica of `shard`, and returns at once. Requires
+    /// the admin permission. Fails with [`Error::InvalidRequest`] if the node's version has no manual compaction.
+    pub async fn start_compaction(&self, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus> {
+        self.cluster.compact(address, v1::NodeCompact { start: true, shard }, ADMIN_TIMEOUT).await
+    }
+
+    /// Returns the progress of the current or last compaction that [`Client::start_compaction`] started on a node.
+    pub async fn compaction_status(&self, address: &str) -> Result<v1::CompactionStatus> {
+        self.cluster.compact(address, v1::NodeCompact::default(), ADMIN_TIMEOUT).await
+    }
+
     /// Has the node at `address` form or join a cluster, or erase itself: see `NodeOrder` in `docs/protocol.md`.
     pub async fn order_node(&self, address: &str, order: v1::node_order::Order) -> Result<()> {
         self.cluster.order_node(address, order, HEALTH_TIMEOUT).await

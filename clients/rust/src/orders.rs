@@ -119,6 +119,29 @@ impl Cluster {
         }
     }
 
+    /// Starts or polls a manual compaction of the node at `address`.
+    pub(crate) async fn compact(
+        &self,
+        address: &str,
+        request: v1::NodeCompact,
+        limit: Duration,
+    ) -> Result<v1::CompactionStatus> {
+        let target = Target { node_number: 0, address: address.to_owned(), core: None };
+        let order = v1::NodeOrder { order: Some(v1::node_order::Order::Compact(request)) };
+        let too_old = || {
+            let message =
+                format!("cannot compact {address}: its version has no manual compaction; upgrade it");
+            Error::new(ErrorCode::InvalidArgument, message)
+        };
+        match self.ask(&target, Request::NodeOrder(order), limit).await {
+            Ok(Response::NodeOrder(reply)) => reply.compaction.ok_or_else(too_old),
+            Ok(other) => Err(unexpected(&other)),
+            // A node that knows the request never finds it invalid.
+            Err(error) if error.code() == ErrorCode::InvalidArgument => Err(too_old()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// The cluster's own state, from whichever node can say it.
     pub(crate) async fn read_cluster(
         &self,

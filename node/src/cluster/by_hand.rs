@@ -56,6 +56,7 @@ impl<R: Runtime> Core<R> {
                 self.input.stop.stop_and_erase();
                 Ok(())
             }
+            Some(Order::Compact(_)) => unreachable!("the core that receives a compaction serves it"),
             None => Err(Failure::invalid("the order is empty or not known to this node")),
         }
     }

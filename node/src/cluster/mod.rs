@@ -3,6 +3,7 @@
 
 pub(crate) mod acquaintances;
 pub(crate) mod by_hand;
+pub(crate) mod compaction;
 pub(crate) mod downgrade_guard;
 pub(crate) mod gossiping;
 pub(crate) mod joining;

@@ -79,9 +79,10 @@ impl<R: Runtime> Core<R> {
             NodeRequest::CoreStatus { shards } => responder.message(&self.core_status(shards)),
             NodeRequest::CoreMetrics { shards } => self.answer_core_metrics(shards, responder),
             NodeRequest::Order(order) => match self.obey(*order) {
-                Ok(()) => responder.message(&v1::NodeOrderReply {}),
+                Ok(()) => responder.message(&v1::NodeOrderReply::default()),
                 Err(failure) => responder.fail(&failure),
             },
+            NodeRequest::CoreCompact(request) => super::compaction::on_core(self, &request, responder),
             NodeRequest::CoreScrub => responder.message(&self.begin_scrub()),
             NodeRequest::Scrub => {
                 let core = self.clone();

@@ -169,8 +169,16 @@ fn of_order(order: Option<Order>) -> Described {
         Some(Order::Create(nodes)) => changing("cluster create", nodes.addresses.join(" ")),
         Some(Order::Join(nodes)) => changing("node join", nodes.addresses.join(" ")),
         Some(Order::Erase(erase)) => changing("cluster destroy", erase.cluster_name),
+        Some(Order::Compact(request)) => of_compaction(&request, None),
         None => reading(changing("order to this node", "")),
     }
+}
+
+/// A manual compaction, or a poll of it. `node` is the target, if the request names one.
+pub(crate) fn of_compaction(request: &v1::NodeCompact, node: Option<&str>) -> Described {
+    let shard = request.shard.map(|shard| format!("shard {shard}"));
+    let details: Vec<&str> = node.into_iter().chain(shard.as_deref()).collect();
+    Described { changes: request.start, ..changing("compact", details.join(" ")) }
 }
 
 fn of_shard_order(order: &v1::ShardOrder) -> Described {

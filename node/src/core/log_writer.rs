@@ -1,6 +1,7 @@
 //! One log of a core, and what waits to be written to it; see `replication::emit`.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Batch, LogMark, Store};
@@ -8,6 +9,7 @@ use krita_raft::{Message, ReadyNumber};
 use krita_runtime::{Instant, Notify, Runtime};
 
 use crate::base::wire::Payload;
+use crate::core::compaction::ManualCompaction;
 
 /// One log of this core.
 pub(crate) struct LogWriter<R: Runtime> {
@@ -19,6 +21,7 @@ pub(crate) struct LogWriter<R: Runtime> {
     /// Its files were damaged or missing, and were made anew at this start.
     pub(crate) was_replaced: bool,
     pub(crate) scrub: Scrub,
+    pub(crate) compaction: Rc<RefCell<ManualCompaction>>,
     /// The next write.
     pub(crate) batch: Batch,
     pub(crate) holds: Holds,
@@ -64,6 +67,7 @@ impl<R: Runtime> LogWriter<R> {
             found,
             was_replaced,
             scrub: Scrub::default(),
+            compaction: Rc::default(),
             batch,
             holds: Holds::default(),
             waiting: Vec::new(),

@@ -138,6 +138,8 @@ pub enum NodeRequest {
     Scrub,
     /// The same for one core.
     CoreScrub,
+    /// Starts or polls the manual compaction of one core's logs.
+    CoreCompact(v1::NodeCompact),
     /// Which node leads each shard of this core: (shard, node) pairs in a ClusterStatusReply.
     CoreLeaders,
 }

@@ -56,6 +56,7 @@ use crate::server::doors::Doors;
 
 pub(crate) mod auditing;
 pub(crate) mod callers;
+pub(crate) mod compaction;
 pub(crate) mod deeds;
 pub(crate) mod gossip;
 pub(crate) mod incoming;

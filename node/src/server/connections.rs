@@ -430,7 +430,12 @@ impl<R: Runtime> Core<R> {
                 self.decode_and(frame, responder, Self::on_ask_membership);
             }
             FrameKind::Scrub => self.answer_node_request(NodeRequest::Scrub, responder),
-            FrameKind::NodeOrder if session.node.is_none() => match frame.decode() {
+            FrameKind::NodeOrder if !is_node || self.member_number(session).is_some() => match frame.decode()
+            {
+                Ok(v1::NodeOrder { order: Some(v1::node_order::Order::Compact(request)) }) => {
+                    crate::cluster::compaction::answer(self, request, responder);
+                }
+                Ok(_) if is_node => responder.fail(&Failure::invalid("nodes forward only compactions")),
                 Ok(order) => self.answer_node_request(NodeRequest::Order(Box::new(order)), responder),
                 Err(error) => responder.fail(&Failure::invalid(error.to_string())),
             },

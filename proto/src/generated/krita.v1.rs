@@ -600,7 +600,7 @@ pub struct ScrubReply {}
 /// An operator's order to one node, not to the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeOrder {
-    #[prost(oneof = "node_order::Order", tags = "1, 2, 3")]
+    #[prost(oneof = "node_order::Order", tags = "1, 2, 3, 4")]
     pub order: ::core::option::Option<node_order::Order>,
 }
 /// Nested message and enum types in `NodeOrder`.
@@ -617,7 +617,46 @@ pub mod node_order {
         /// The node stops and erases its data directory, if it belongs to this cluster.
         #[prost(message, tag = "3")]
         Erase(super::NodeErase),
+        /// Starts a manual compaction of the node, or polls it. Older nodes answer INVALID_ARGUMENT.
+        #[prost(message, tag = "4")]
+        Compact(super::NodeCompact),
     }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeCompact {
+    /// Start a compaction, or add shards to the one that is running. If false, only report the progress.
+    #[prost(bool, tag = "1")]
+    pub start: bool,
+    /// Compact only the node's replica of this shard, if it has one. If not set, compact all of its replicas.
+    #[prost(uint32, optional, tag = "2")]
+    pub shard: ::core::option::Option<u32>,
+}
+/// The node's current or last manual compaction. Sizes are for the whole node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompactionStatus {
+    /// False if no compaction was requested since the node started.
+    #[prost(bool, tag = "1")]
+    pub started: bool,
+    #[prost(bool, tag = "2")]
+    pub running: bool,
+    /// Replicas to compact, and how many of them were compacted or have failed.
+    #[prost(uint32, tag = "3")]
+    pub shards_total: u32,
+    #[prost(uint32, tag = "4")]
+    pub shards_done: u32,
+    /// Size of the sorted runs at the start and at the end. While the compaction runs, "after" is the current size.
+    #[prost(uint64, tag = "5")]
+    pub run_bytes_before: u64,
+    #[prost(uint64, tag = "6")]
+    pub run_bytes_after: u64,
+    /// The same for the log segments, including preallocated ones.
+    #[prost(uint64, tag = "7")]
+    pub log_bytes_before: u64,
+    #[prost(uint64, tag = "8")]
+    pub log_bytes_after: u64,
+    /// What has failed; at most 8 messages for each log.
+    #[prost(string, repeated, tag = "9")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeErase {
@@ -631,8 +670,12 @@ pub struct NodeAddresses {
     #[prost(string, repeated, tag = "1")]
     pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeOrderReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeOrderReply {
+    /// Set in the response to `compact`.
+    #[prost(message, optional, tag = "1")]
+    pub compaction: ::core::option::Option<CompactionStatus>,
+}
 /// Changes the members of a shard's group, moves its leadership, or asks for the present state. The shard's leader
 /// carries it out. An order names the configuration that it changes by its place in the shard's log, so an order that
 /// arrives late or twice does nothing.

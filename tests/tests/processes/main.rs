@@ -10,6 +10,7 @@ mod calls;
 mod certificates;
 mod cluster;
 mod commands;
+mod compact;
 mod configurations;
 mod descriptors;
 mod desk;

@@ -7,6 +7,7 @@ mod by_hand;
 mod cert;
 mod changes;
 mod cluster;
+mod compact;
 mod config_check;
 mod config_status;
 pub mod debug;
@@ -153,6 +154,8 @@ Examples:
         #[arg(long)]
         dry_run: bool,
     },
+    /// Free the disk space of deleted and overwritten keys now, and show the space before and after.
+    Compact(compact::CompactArguments),
     /// Look into files, with every checksum verified and nothing written. The node must be stopped.
     #[command(subcommand)]
     Debug(Debug),
@@ -521,6 +524,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
         Command::Slow => noteworthy::slow(&target()?, print),
         Command::Top => noteworthy::top(&target()?, print),
         Command::Scrub { all, dry_run } => cluster::scrub(&target()?, *all, *dry_run, print),
+        Command::Compact(arguments) => compact::run(&target()?, arguments, print),
         Command::Debug(command) => debug::run(command, print),
         Command::Completions { shell } => documents::completions(Arguments::command(), *shell, print),
         Command::Manual { directory } => documents::manual(Arguments::command(), directory, print),

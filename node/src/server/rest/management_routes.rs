@@ -2,6 +2,7 @@
 
 use krita_proto::admin::SETTINGS;
 
+use super::compaction;
 use super::routes::{Access, Answer, Endpoint, Kind, Location, Operation, Parameter, READ_ERRORS, Route};
 
 /// Statuses of what changes the cluster; 404 where the path names what is not there.
@@ -19,6 +20,11 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/nodes/{node}/decommission", allow: "POST", operations: &[DECOMMISSION] },
     Route { path: "/v1/nodes/{node}/call-back", allow: "POST", operations: &[CALL_BACK] },
     Route { path: "/v1/nodes/{node}/retire", allow: "POST", operations: &[RETIRE] },
+    Route {
+        path: "/v1/nodes/{node}/compact",
+        allow: "GET, HEAD, POST",
+        operations: &[compaction::SHOW, compaction::START],
+    },
     Route { path: "/v1/shards", allow: "GET, HEAD", operations: &[SHARDS] },
     Route { path: "/v1/shards/{shard}/move", allow: "POST", operations: &[MOVE] },
     Route { path: "/v1/shards/{shard}/transfer-leader", allow: "POST", operations: &[TRANSFER_LEADER] },
@@ -26,7 +32,7 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/jobs/{job}", allow: "GET, HEAD, DELETE", operations: &[GET_JOB, CANCEL_JOB] },
 ];
 
-const NODE: Parameter = Parameter {
+pub(super) const NODE: Parameter = Parameter {
     name: "node",
     location: Location::Path,
     is_required: true,

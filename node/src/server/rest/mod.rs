@@ -38,6 +38,7 @@ mod access_routes;
 mod answer;
 mod batch;
 mod changes;
+mod compaction;
 mod conditions;
 mod forms;
 mod health;
@@ -221,6 +222,8 @@ async fn answer_request<R: Runtime>(
         Endpoint::Decommission => changes::member(core, &call, Change::Decommission).await,
         Endpoint::CallBack => changes::member(core, &call, Change::CallBack).await,
         Endpoint::Retire => changes::retire(core, &call).await,
+        Endpoint::StartCompaction => compaction::start(core, &call).await,
+        Endpoint::GetCompaction => compaction::show(core, &call).await,
         Endpoint::MoveReplica => changes::move_replica(core, &call, body).await,
         Endpoint::TransferLeader => changes::transfer_leader(core, &call, body).await,
         Endpoint::Rebalance => changes::rebalance(core, &call).await,

@@ -506,6 +506,7 @@ fn change_schemas() -> Map<String, Value> {
         "Plan": object(json!({
             "dry_run": { "type": "boolean" }, "steps": texts, "findings": texts, "job": number_or_null,
         })),
+        "Compaction": object(super::compaction::properties()),
         "MoveBody": {
             "type": "object",
             "additionalProperties": false,

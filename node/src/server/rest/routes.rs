@@ -23,6 +23,8 @@ pub(crate) enum Endpoint {
     Decommission,
     CallBack,
     Retire,
+    StartCompaction,
+    GetCompaction,
     MoveReplica,
     TransferLeader,
     Rebalance,

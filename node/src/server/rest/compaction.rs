@@ -1,0 +1,183 @@
+//! `/v1/nodes/{node}/compact`: starts a manual compaction of a node and reports its progress. Any node accepts the
+//! request and forwards it to the node that the path names.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_channel::oneshot;
+use krita_net::RequestError;
+use krita_net::http::{OutgoingBody, Response, StatusCode};
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_proto::v1::node_order::Order;
+use krita_runtime::{Runtime, TaskClass};
+use serde_json::{Value, json};
+
+use super::changes::absent;
+use super::management_routes::{CHANGE_ERRORS, NODE};
+use super::refusal::Refusal;
+use super::routes::{Access, Answer, Endpoint, Kind, Location, Operation, Parameter};
+use super::{Call, answer};
+use crate::base::failure::Failure;
+use crate::cluster::compaction;
+use crate::core::Core;
+use crate::core::deeds::of_compaction;
+
+/// How long another node has to respond. It does not wait for the compaction.
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+
+const SHARD_MAX: u32 = 65_536;
+
+pub(super) const START: Operation = Operation {
+    endpoint: Endpoint::StartCompaction,
+    method: "POST",
+    id: "compactNode",
+    summary: "Start a compaction of a node",
+    description: "Frees the disk space of deleted and overwritten keys on one node, in the background. Returns at once; \
+                  poll with GET. If a compaction is running, the shards are added to it. Requires the admin permission \
+                  on all keys.",
+    access: Access::Token,
+    parameters: &[
+        NODE,
+        Parameter {
+            name: "shard",
+            location: Location::Query,
+            is_required: false,
+            kind: Kind::Number { least: 0, most: SHARD_MAX },
+            description: "Compact only the node's replica of this shard.",
+        },
+    ],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "The progress of the node's current or last compaction.",
+        forms: &[("application/json", "Compaction")],
+        has_etag: false,
+    }],
+    errors: CHANGE_ERRORS,
+};
+
+pub(super) const SHOW: Operation = Operation {
+    endpoint: Endpoint::GetCompaction,
+    method: "GET",
+    id: "getCompaction",
+    summary: "Show the progress of a node's compaction",
+    description: "Reports the current or last manual compaction since the node started, with the disk space before and \
+                  after. Requires the admin permission on all keys.",
+    parameters: &[NODE],
+    ..START
+};
+
+/// The properties of the response, for the OpenAPI document.
+pub(super) fn properties() -> Value {
+    let number = |description: &str| json!({ "type": "integer", "minimum": 0, "description": description });
+    json!({
+        "node": { "type": "string" },
+        "state": { "enum": ["not_started", "running", "done", "failed"] },
+        "shards_total": number("Replicas to compact."),
+        "shards_done": number("Replicas that were compacted or have failed."),
+        "run_bytes_before": number("Size of the node's sorted runs when the compaction started."),
+        "run_bytes_after": number("Their size when it ended, or now while it is running."),
+        "log_bytes_before": number("Size of the node's log segments when the compaction started."),
+        "log_bytes_after": number("Their size when it ended, or now while it is running."),
+        "problems": { "type": "array", "items": { "type": "string" }, "description": "What has failed." },
+    })
+}
+
+/// `POST /v1/nodes/{node}/compact`.
+pub(super) async fn start<R: Runtime>(
+    core: &Rc<Core<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let shard = call.query.number("shard", 0, SHARD_MAX)?;
+    serve(core, call, v1::NodeCompact { start: true, shard }).await
+}
+
+/// `GET /v1/nodes/{node}/compact`.
+pub(super) async fn show<R: Runtime>(
+    core: &Rc<Core<R>>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    serve(core, call, v1::NodeCompact::default()).await
+}
+
+async fn serve<R: Runtime>(
+    core: &Rc<Core<R>>,
+    call: &Call<'_>,
+    request: v1::NodeCompact,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let named = call.named()?;
+    let described = || of_compaction(&request, Some(&named));
+    core.judged(&call.caller, || described().deed, core.allow_other(&call.caller, FrameKind::NodeOrder))?;
+    let cluster = core.serving.borrow().as_ref().map(|serving| serving.cluster.clone());
+    let cluster = cluster.ok_or_else(|| core.not_serving())?;
+    let by_name =
+        cluster.members().filter(|member| member.node_id == named).max_by_key(|member| member.number);
+    let member = by_name.or_else(|| cluster.members().find(|member| named.parse() == Ok(member.number)));
+    let member = member.ok_or_else(|| absent(format!("no node is named {named:?}; see /v1/cluster")))?;
+    let (node, is_local) = (member.node_id, member.number == cluster.node_number);
+    if let Some(shard) = request.shard.filter(|shard| *shard > cluster.shard_count()) {
+        return Err(absent(format!("there is no shard {shard}; see /v1/shards")));
+    }
+    // In a task of its own, so that the request is audited even if the client disconnects.
+    let (task, caller, name, described) = (core.clone(), call.caller.clone(), node.clone(), described());
+    let (sender, receiver) = oneshot::channel();
+    core.runtime.spawn(TaskClass::Foreground, "compact", async move {
+        let outcome = match is_local {
+            true => compaction::on_node(&task, request).await,
+            false => forward(&task, member.number, &name, request).await,
+        };
+        if task.auditing.watches(FrameKind::NodeOrder) {
+            task.audit(&caller, described, outcome.as_ref().err());
+        }
+        // An error means that the client has disconnected.
+        let _ = sender.send(outcome);
+    });
+    let status = receiver.await.map_err(|_| Failure::unavailable("the node is shutting down"))??;
+    if let Some(shard) = request.shard.filter(|_| status.shards_total == 0) {
+        return Err(absent(format!("{node} has no replica of shard {shard}; see /v1/shards")));
+    }
+    Ok(answer::json(StatusCode::OK, &body(&node, &status)))
+}
+
+async fn forward<R: Runtime>(
+    core: &Core<R>,
+    number: u32,
+    node: &str,
+    request: v1::NodeCompact,
+) -> Result<v1::CompactionStatus, Failure> {
+    let order = v1::NodeOrder { order: Some(Order::Compact(request)) };
+    let too_old = || {
+        Failure::invalid(format!("cannot compact {node}: its version has no manual compaction; upgrade it"))
+    };
+    match core.peers.request(number, 0, &order, PEER_TIMEOUT).await {
+        Ok(reply) => reply.compaction.ok_or_else(too_old),
+        Err(RequestError::Refused(error)) => {
+            let failure = Failure::from_wire(*error);
+            // A node that knows the request never finds it invalid.
+            Err(if failure.code == ErrorCode::InvalidArgument { too_old() } else { failure })
+        }
+        Err(error) => Err(Failure::unavailable(format!("cannot reach {node}: {error}"))),
+    }
+}
+
+fn body(node: &str, status: &v1::CompactionStatus) -> Value {
+    let state = match (status.started, status.running, status.problems.is_empty()) {
+        (false, _, _) => "not_started",
+        (true, true, _) => "running",
+        (true, false, true) => "done",
+        (true, false, false) => "failed",
+    };
+    json!({
+        "node": node,
+        "state": state,
+        "shards_total": status.shards_total,
+        "shards_done": status.shards_done,
+        "run_bytes_before": status.run_bytes_before,
+        "run_bytes_after": status.run_bytes_after,
+        "log_bytes_before": status.log_bytes_before,
+        "log_bytes_after": status.log_bytes_after,
+        "problems": status.problems,
+    })
+}
