@@ -180,6 +180,17 @@ mod tests {
         assert_eq!(job_state(&job), "running");
     }
 
+    /// These are values of JSON fields in `kritactl` and REST.
+    #[test]
+    fn released_job_states_and_reasons_are_unchanged() {
+        let states = [1, 2, 3, 4, 5].map(|state| job_state(&v1::MetaJob { state, ..Default::default() }));
+        assert_eq!(states, ["running", "cancelling", "done", "cancelled", "failed"]);
+        let reasons = (1..=8).map(reason).collect::<Vec<_>>().join(", ");
+        let released =
+            "repair, node leaves, replication factor, zones, balance, meta group, leftover, asked for";
+        assert_eq!(reasons, released);
+    }
+
     #[test]
     fn settings_are_numbered_without_gaps_and_have_their_default_until_set() {
         assert!(SETTINGS.iter().zip(1..).all(|(row, number)| row.number == number));

@@ -41,6 +41,16 @@ pub fn has_opened_all(node: &v1::NodeStatusReply) -> bool {
 mod tests {
     use super::*;
 
+    /// Released clients match this text: `shard recover` uses it to check that a node has reported all replicas.
+    #[test]
+    fn released_status_strings_are_unchanged() {
+        assert_eq!([SERVING, ELECTING, WAITING], ["serving", "electing leaders", "waiting for quorum"]);
+        assert_eq!(silent("core 1"), "core 1 does not answer");
+        assert_eq!(not_open("core 1"), "core 1 has not opened its logs yet");
+        let peer = v1::PeerStatus { node_id: "n2".into(), address: "h:2".into(), ..Default::default() };
+        assert_eq!(cut_off(&peer), "cannot talk to n2 at h:2: ");
+    }
+
     #[test]
     fn a_node_that_opens_its_logs_must_be_waited_for() {
         let node = |state: &str, problem: String| v1::NodeStatusReply {

@@ -258,6 +258,16 @@ mod tests {
         Grant { key_prefix: key_prefix.into(), rights }
     }
 
+    /// Released versions of `kritactl` match this message to detect a node that does not support a change.
+    #[test]
+    fn released_message_for_an_unknown_change_is_unchanged() {
+        let unknown = crate::meta::change::MetaChange::from_wire(v1::ClusterChange::default());
+        assert_eq!(
+            unknown.expect_err("it is empty").message,
+            "the change is empty or not known to this node"
+        );
+    }
+
     #[test]
     fn a_role_grants_more_and_less() {
         let mut state = state();

@@ -29,6 +29,8 @@ use self::sample::CoreSample;
 use self::table::{BUCKETS_US, Id};
 
 mod noteworthy;
+#[cfg(test)]
+mod released_tests;
 pub(crate) mod sample;
 pub(crate) mod table;
 pub(crate) mod text;

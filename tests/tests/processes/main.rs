@@ -35,6 +35,7 @@ mod network;
 mod package;
 mod python;
 mod released;
+mod released_strings;
 mod reload;
 mod rest;
 mod restores;

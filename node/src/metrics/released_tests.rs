@@ -1,0 +1,39 @@
+//! Pins the metric names, types and labels that releases have exported, since dashboards and alerts select by them.
+//!
+//! `released.txt` has one line per metric: name, type, labels. Add lines at each release; never change or remove one.
+
+use krita_proto::stages;
+
+use super::table::METRICS;
+use super::{Door, Limit, Operation};
+
+#[test]
+fn released_metrics_keep_their_names_types_and_labels() {
+    let current: Vec<String> = METRICS
+        .iter()
+        .map(|metric| format!("{} {:?} {}", metric.name, metric.kind, metric.labels.join(" ")))
+        .collect();
+    for released in include_str!("released.txt").lines() {
+        assert!(current.iter().any(|line| line.trim_end() == released), "changed or removed: {released}");
+    }
+}
+
+#[test]
+fn released_label_values_still_exist() {
+    let cases: [(&[&str], &str); 5] = [
+        (&Operation::ALL.map(Operation::name), "put delete get batch scan verify"),
+        (&Door::ALL.map(Door::name), "native http peer"),
+        (
+            &Limit::ALL.map(Limit::name),
+            "connections connections_per_address handshakes_per_address wrong_tokens",
+        ),
+        (&stages::OF_WRITES, "queue append flush replicate apply reply"),
+        (&stages::OF_READS, "confirm reply"),
+    ];
+    for (current, released) in cases {
+        assert!(
+            released.split(' ').all(|value| current.contains(&value)),
+            "{current:?} must include {released}"
+        );
+    }
+}

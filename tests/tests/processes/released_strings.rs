@@ -1,0 +1,23 @@
+//! Pins text that a node sends and that released clients match. `krita_proto::condition` pins the node's states and
+//! problems.
+
+use krita_tests::process::Cluster;
+use kritaclient::Error;
+use kritaclient::blocking::Client;
+
+#[test]
+fn a_node_sends_the_text_that_released_clients_match() {
+    let cluster = Cluster::start_empty(1, 1, 2);
+    let client = Client::connect(cluster.client_options()).expect("the node is up");
+
+    // Health checks match the state, `may-stop` the role, and `node list` the gossip state.
+    let status = client.node_status(&cluster.address(1)).expect("a status");
+    assert_eq!(status.state, "serving");
+    assert_eq!(status.shards.iter().map(|shard| shard.role.as_str()).collect::<Vec<_>>(), ["leader"; 3]);
+    assert_eq!(status.sightings[0].state, "alive");
+
+    // Clients add advice to an error that mentions TLS.
+    let plain = Client::connect(cluster.client_options().insecure()).and_then(|plain| plain.cluster_status());
+    let refused = plain.expect_err("the port requires TLS");
+    assert!(matches!(&refused, Error::InvalidRequest(detail) if detail.message.contains("TLS")), "{refused}");
+}
