@@ -197,7 +197,9 @@ impl<R: Runtime> Core<R> {
     /// Core 0: has the cluster know this node as it is: its address, cores and the versions that it takes part in.
     pub(crate) async fn describe_itself(self: Rc<Self>) {
         while !self.is_ending() && !self.input.stop.is_set() {
-            self.runtime.sleep(DESCRIBE_INTERVAL).await;
+            // A new cluster is not ready until all members have described themselves.
+            let is_awaited = self.feature() == FEATURE_MIN && self.changed_description().is_some();
+            self.runtime.sleep(if is_awaited { FEATURE_LOOK_INTERVAL } else { DESCRIBE_INTERVAL }).await;
             let Some(own) = self.changed_description() else { continue };
             let change = v1::ClusterChange {
                 change: Some(Wire::Describe(crate::meta::wire::node_to_wire(&own))),

@@ -12,6 +12,7 @@ pub(crate) mod meta_driving;
 pub(crate) mod meta_leader;
 pub(crate) mod meta_requests;
 pub(crate) mod ordering;
+pub(crate) mod readiness;
 pub(crate) mod recovering;
 pub(crate) mod rivals;
 pub(crate) mod scrape;

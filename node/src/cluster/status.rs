@@ -78,6 +78,10 @@ impl<R: Runtime> Core<R> {
             NodeRequest::Join { from, join } => self.answer_join(&from, *join, responder),
             NodeRequest::CoreStatus { shards } => responder.message(&self.core_status(shards)),
             NodeRequest::CoreMetrics { shards } => self.answer_core_metrics(shards, responder),
+            NodeRequest::CoreReadiness => {
+                // Any frame kind other than an error will do between cores.
+                responder.body(FrameKind::NodeStatusReply, self.core_readiness().encode_to_vec().into());
+            }
             NodeRequest::Order(order) => match self.obey(*order) {
                 Ok(()) => responder.message(&v1::NodeOrderReply::default()),
                 Err(failure) => responder.fail(&failure),
@@ -255,6 +259,7 @@ impl<R: Runtime> Core<R> {
         if self.peers.own_room().is_full() {
             reply.problems.push("the disk is full: new values are refused".to_owned());
         }
+        reply.problems.extend(self.startup_problems(serving));
         reply.problems.extend(self.counters.losses.borrow().iter().cloned());
         let storage = self.storage_status(serving);
         if storage.log_write_waits_ms >= DISK_HANGS_AFTER_MS {

@@ -132,6 +132,8 @@ pub enum NodeRequest {
         /// With each shard.
         shards: bool,
     },
+    /// One core's part of the readiness check.
+    CoreReadiness,
     /// What an operator orders of this node. For core 0.
     Order(Box<v1::NodeOrder>),
     /// Begin to read and check all that is stored, on every core. For core 0.

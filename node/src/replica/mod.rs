@@ -35,6 +35,7 @@ use crate::replica::request::{Action, ClientRequest, Condition, KeyOperation, Wr
 use crate::replica::responder::Responder;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::Source;
+use crate::replica::startup::Startup;
 
 pub(crate) mod applying;
 pub(crate) mod belonging;
@@ -48,6 +49,7 @@ pub(crate) mod request;
 pub(crate) mod responder;
 pub(crate) mod shard_machine;
 pub(crate) mod source;
+mod startup;
 pub(crate) mod transaction;
 mod view_shares;
 pub(crate) mod views;
@@ -103,6 +105,7 @@ pub(crate) struct Replica<R: Runtime> {
     pub(crate) is_recording_doubt: bool,
     /// Number of shards of the cluster.
     pub(crate) shard_count: u32,
+    startup: Startup,
     log_time: LogTime,
     proposals: Proposals,
     reads: BTreeMap<u64, PendingRead>,
@@ -176,6 +179,7 @@ impl<R: Runtime> Replica<R> {
         let id = raft.status().id;
         let replica = Self {
             belonging: Belonging::new(raft.applied_membership(), id, now),
+            startup: Startup::new(&raft.status(), now),
             shard,
             id,
             log,

@@ -21,6 +21,7 @@ mod front_page;
 mod gossip;
 mod growth;
 mod grpc;
+mod health;
 mod inspector;
 mod joining;
 mod kills;

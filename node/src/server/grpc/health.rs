@@ -1,19 +1,18 @@
-//! Health checking for what stands in front of nodes: no token is asked for, and nothing is told but whether the node
-//! serves. It does while every shard that it holds has a leader that it hears.
+//! The standard gRPC health service, for load balancers. It needs no token and reports only whether the node is ready,
+//! by the same check as `/readyz`.
 
 use std::time::Duration;
 
 use krita_net::http::{BodySender, IncomingBody, OutgoingBody, Response};
 use krita_proto::grpc_health::health_check_response::ServingStatus;
 use krita_proto::grpc_health::{HealthCheckRequest, HealthCheckResponse};
-use krita_proto::{condition, v1};
 use krita_runtime::{Runtime, TaskClass, timeout};
 
 use super::framing::{frame, only, unary, with_body};
 use super::status::Status;
 use super::{Call, KRITA_SERVICE};
 use crate::base::failure::Failure;
-use crate::core::callers::Caller;
+use crate::cluster::readiness::Readiness;
 
 /// How often a watch looks whether the node stops, and every how many times at its state too.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -80,12 +79,8 @@ async fn tell_changes<R: Runtime>(call: Call<R>, is_known: bool, mut sender: Bod
 }
 
 async fn state<R: Runtime>(call: &Call<R>) -> ServingStatus {
-    if call.core.input.stop.is_set() {
-        // Its other cores may have ended already.
-        return ServingStatus::NotServing;
-    }
-    match call.core.ask(&Caller::Node, &v1::NodeStatus { shards: false }).await {
-        Ok(status) if status.state == condition::SERVING => ServingStatus::Serving,
-        Ok(_) | Err(_) => ServingStatus::NotServing,
+    match call.core.readiness().await == Readiness::Ready {
+        true => ServingStatus::Serving,
+        false => ServingStatus::NotServing,
     }
 }

@@ -1,8 +1,9 @@
-//! Whether this process, this node and every member are well. Nobody needs a token to ask, so what everyone is told
-//! names nodes and states only; addresses and problems are for those who show a good token.
+//! The HTTP health probes: liveness of the process, readiness of this node, and health of all members. Probes need no
+//! token, so they show only node names and states; addresses and problems require the monitor permission.
 
 use std::rc::Rc;
 
+use futures_util::future::join;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_runtime::Runtime;
 use serde_json::{Map, Value, json};
@@ -10,6 +11,7 @@ use serde_json::{Map, Value, json};
 use super::management::{MemberState, member_json, member_states, own_state};
 use super::refusal::Refusal;
 use super::{Call, answer};
+use crate::cluster::readiness::Readiness;
 use crate::core::Core;
 
 /// `GET /livez`: this core answers, that is all.
@@ -26,41 +28,46 @@ pub(crate) fn live<R: Runtime>(
     Ok(answer::json(StatusCode::OK, &Value::Object(body)))
 }
 
-/// `GET /readyz`: this node serves what is asked of it.
+/// `GET /readyz`: whether to send requests to this node.
 pub(crate) async fn ready<R: Runtime>(
     core: &Rc<Core<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let verbose = call.query.switch("verbose")?;
-    let own = own_state(core).await;
-    let mut body = Map::from_iter([
-        ("healthy".to_owned(), json!(own.is_well())),
-        ("state".to_owned(), json!(public_state(&own))),
-    ]);
+    let (readiness, own) = join(core.readiness(), own_state(core)).await;
+    let mut body = readiness_json(readiness, &own);
     if verbose {
         body.insert("checks".to_owned(), checks(&own));
         tell_problems(&own, call, &mut body);
     }
-    Ok(answer::json(status(own.is_well()), &Value::Object(body)))
+    Ok(answer::json(status(readiness == Readiness::Ready), &Value::Object(body)))
 }
 
-/// `GET /healthcheck`: this node's state.
+/// `GET /healthcheck`: the same as `/readyz`, with the node's name and problems.
 pub(crate) async fn node<R: Runtime>(
     core: &Rc<Core<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let verbose = call.query.switch("verbose")?;
-    let own = own_state(core).await;
-    let mut body = Map::from_iter([
-        ("healthy".to_owned(), json!(own.is_well())),
-        ("node_id".to_owned(), json!(own.node_id)),
-        ("state".to_owned(), json!(public_state(&own))),
-    ]);
+    let (readiness, own) = join(core.readiness(), own_state(core)).await;
+    let mut body = readiness_json(readiness, &own);
+    body.insert("node_id".to_owned(), json!(own.node_id));
     if verbose {
         body.insert("checks".to_owned(), checks(&own));
     }
     tell_problems(&own, call, &mut body);
-    Ok(answer::json(status(own.is_well()), &Value::Object(body)))
+    Ok(answer::json(status(readiness == Readiness::Ready), &Value::Object(body)))
+}
+
+fn readiness_json(readiness: Readiness, own: &MemberState) -> Map<String, Value> {
+    let mut body = Map::from_iter([
+        ("healthy".to_owned(), json!(readiness == Readiness::Ready)),
+        ("state".to_owned(), json!(public_state(own))),
+    ]);
+    if readiness != Readiness::Ready {
+        body.insert("reason".to_owned(), json!(readiness.to_string()));
+    }
+    body
 }
 
 /// `GET /healthz`, `GET /cluster/healthcheck`: every member's state.
@@ -71,19 +78,13 @@ pub(crate) async fn cluster<R: Runtime>(
     let verbose = call.query.switch("verbose")?;
     let states = member_states(core).await;
     let is_formed = core.serving.borrow().is_some();
-    let healthy = is_formed && states.iter().all(MemberState::is_well);
+    let healthy = is_formed && states.iter().all(is_healthy);
     let members: Vec<Value> = states
         .iter()
-        .map(|member| match call.may_monitor {
-            true => member_json(member),
-            false => json!({
-                "node_id": member.node_id,
-                "reachable": member.status.is_ok(),
-                "state": public_state(member),
-                "gossip": member.sighting.as_ref().map(|sighting| json!({
-                    "state": sighting.state, "for_ms": sighting.for_ms,
-                })),
-            }),
+        .map(|member| {
+            let mut value = if call.may_monitor { member_json(member) } else { public_member_json(member) };
+            value["healthy"] = json!(is_healthy(member));
+            value
         })
         .collect();
     let mut body = json!({ "healthy": healthy, "members": members });
@@ -95,6 +96,23 @@ pub(crate) async fn cluster<R: Runtime>(
         });
     }
     Ok(answer::json(status(healthy), &body))
+}
+
+/// Whether a member serves and reports no problem, such as a full disk or an expired certificate. `kritactl status`
+/// applies the same rule.
+fn is_healthy(member: &MemberState) -> bool {
+    member.is_well() && member.status.as_ref().is_ok_and(|status| status.problems.is_empty())
+}
+
+fn public_member_json(member: &MemberState) -> Value {
+    json!({
+        "node_id": member.node_id,
+        "reachable": member.status.is_ok(),
+        "state": public_state(member),
+        "gossip": member.sighting.as_ref().map(|sighting| json!({
+            "state": sighting.state, "for_ms": sighting.for_ms,
+        })),
+    })
 }
 
 fn status(is_well: bool) -> StatusCode {
@@ -147,4 +165,30 @@ fn tell_problems(own: &MemberState, call: &Call<'_>, body: &mut Map<String, Valu
         Err(problem) => vec![problem.clone()],
     };
     body.insert("problems".to_owned(), json!(problems));
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::{condition, v1};
+
+    use super::*;
+
+    fn member(state: &str, problems: &[&str]) -> MemberState {
+        let problems = problems.iter().map(|problem| (*problem).to_owned()).collect();
+        MemberState {
+            node_number: 1,
+            node_id: "node1".to_owned(),
+            address: String::new(),
+            status: Ok(v1::NodeStatusReply { state: state.to_owned(), problems, ..Default::default() }),
+            sighting: None,
+        }
+    }
+
+    #[test]
+    fn a_member_with_any_problem_is_unhealthy() {
+        assert!(is_healthy(&member(condition::SERVING, &[])));
+        assert!(!is_healthy(&member(condition::SERVING, &["the disk is full"])));
+        assert!(!is_healthy(&member(condition::SERVING, &["the certificate has expired"])));
+        assert!(!is_healthy(&member(condition::ELECTING, &[])));
+    }
 }

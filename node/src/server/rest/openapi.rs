@@ -454,6 +454,7 @@ fn cluster_schemas() -> Map<String, Value> {
             "properties": {
                 "node_number": number, "node_id": text, "address": text,
                 "reachable": { "type": "boolean" },
+                "healthy": { "type": "boolean", "description": "Only in health checks." },
                 "state": text,
                 "problems": { "type": "array", "items": text },
                 "version": text, "uptime_ms": number, "cores": number,
@@ -482,6 +483,7 @@ fn cluster_schemas() -> Map<String, Value> {
             "properties": {
                 "healthy": { "type": "boolean" },
                 "node_id": text, "state": text, "version": text, "uptime_ms": number,
+                "reason": { "type": "string", "description": "Why the node is not ready." },
                 "problems": { "type": "array", "items": text, "description": "Only for those who show a token." },
                 "checks": {
                     "type": "array",

@@ -528,8 +528,8 @@ const READY: Operation = Operation {
     endpoint: Endpoint::Ready,
     id: "ready",
     summary: "Whether this node serves",
-    description: "It has formed or joined its cluster and hears a leader for each of its shards: for those who send \
-                  requests only where they are served.",
+    description: "For load balancers. A node is ready once it has replayed its logs, accepts transactions and can \
+                  serve most keys.",
     answers: HEALTH_ANSWERS,
     ..LIVE
 };

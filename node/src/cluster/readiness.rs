@@ -1,0 +1,239 @@
+//! Decides whether a load balancer should send requests to this node, for `/readyz` and the gRPC health service.
+//!
+//! A node is ready once it has replayed its logs, its cluster accepts transactions, and it can serve most keys. It does
+//! not need a leader for every shard: with two of five nodes down, some shards have no quorum, but taking the survivors
+//! out of service would make the other shards unreachable too.
+//!
+//! Each core reports on its own shards, and the core that received the probe passes the reports to [`decide`].
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::rc::Rc;
+
+use krita_proto::condition;
+use krita_runtime::{CoreId, Mesh, Runtime};
+
+use crate::core::mesh::NodeRequest;
+use crate::core::{Core, Serving};
+use crate::meta::FEATURE_MIN;
+
+/// The result of a readiness check.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Readiness {
+    Ready,
+    /// The node is starting, stopping or removed from its cluster, or one of its cores did not respond.
+    NotRunning,
+    /// Replicas are still applying the log that they found on disk.
+    Replaying {
+        shards: u32,
+    },
+    /// At most half of the shards are available through this node.
+    Unavailable {
+        available: u32,
+        total: u32,
+    },
+    /// The node has just started, and shards that have a quorum have no leader yet.
+    Electing {
+        shards: u32,
+    },
+    /// The cluster is new and has not reached its feature version, so it rejects transactions.
+    Initializing,
+}
+
+impl fmt::Display for Readiness {
+    /// Names no node or address, because probes need no token.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ready => write!(f, "ready"),
+            Self::NotRunning => write!(f, "the node is starting, stopping, removed or unresponsive"),
+            Self::Replaying { shards } => write!(f, "replaying the log of {shards} shards"),
+            Self::Unavailable { available, total } => {
+                write!(f, "only {available} of {total} shards are available")
+            }
+            Self::Electing { shards } => write!(f, "electing the leaders of {shards} shards"),
+            Self::Initializing => {
+                write!(f, "the new cluster does not accept transactions until every member has registered")
+            }
+        }
+    }
+}
+
+/// What one core reports about the shards that it owns, including those that have no replica on this node.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct CoreReport {
+    /// The core has opened its logs, and the node is a member that is not stopping.
+    #[prost(bool, tag = "1")]
+    is_running: bool,
+    #[prost(bool, tag = "2")]
+    is_initializing: bool,
+    /// Includes the meta group, whose state holds the tokens.
+    #[prost(uint32, tag = "3")]
+    replaying: u32,
+    /// Data shards: `available + electing <= total`.
+    #[prost(uint32, tag = "4")]
+    total: u32,
+    #[prost(uint32, tag = "5")]
+    available: u32,
+    #[prost(uint32, tag = "6")]
+    electing: u32,
+}
+
+/// Decides on the reports of all cores of a node.
+fn decide(cores: &[CoreReport]) -> Readiness {
+    let sum = |count: fn(&CoreReport) -> u32| cores.iter().map(count).sum::<u32>();
+    let (replaying, electing) = (sum(|core| core.replaying), sum(|core| core.electing));
+    let (available, total) = (sum(|core| core.available), sum(|core| core.total));
+    if !cores.iter().all(|core| core.is_running) {
+        Readiness::NotRunning
+    } else if replaying > 0 {
+        Readiness::Replaying { shards: replaying }
+    } else if electing > 0 {
+        Readiness::Electing { shards: electing }
+    } else if 2 * available <= total {
+        // Keys are placed by hash, so most shards means most keys.
+        Readiness::Unavailable { available, total }
+    } else if cores.iter().any(|core| core.is_initializing) {
+        Readiness::Initializing
+    } else {
+        Readiness::Ready
+    }
+}
+
+/// Whether a new cluster is still to raise its feature version. `supported` has the highest version of each member, as
+/// far as it is known.
+///
+/// A cluster starts at the lowest version and raises it in one step, once all members have registered. A later raise is
+/// part of an upgrade, during which nodes must stay ready. So must a cluster that a member holds at the lowest version.
+fn is_initializing(active: u32, mut supported: impl Iterator<Item = u32>) -> bool {
+    active == FEATURE_MIN && supported.all(|version| version > FEATURE_MIN)
+}
+
+impl<R: Runtime> Core<R> {
+    /// Checks all cores of this node.
+    pub(crate) async fn readiness(self: &Rc<Self>) -> Readiness {
+        let mut reports = Vec::new();
+        for core in (0..self.mesh.cores()).map(CoreId) {
+            // The other cores of a stopping node may have ended, and would only time out.
+            if self.input.stop.is_set() {
+                return Readiness::NotRunning;
+            }
+            match self.ask_core(core, NodeRequest::CoreReadiness).await {
+                Some(report) => reports.push(report),
+                None => return Readiness::NotRunning,
+            }
+        }
+        decide(&reports)
+    }
+
+    /// This core's part of the check.
+    pub(crate) fn core_readiness(&self) -> CoreReport {
+        let guard = self.serving.borrow();
+        let is_running = self.forming_status.borrow().0 == condition::SERVING && !self.input.stop.is_set();
+        let Some(serving) = guard.as_ref().filter(|_| is_running) else { return CoreReport::default() };
+        let mut report = CoreReport {
+            is_running,
+            is_initializing: self.is_cluster_initializing(serving),
+            replaying: replaying(serving),
+            ..Default::default()
+        };
+        let (cluster, now, reachable) = (&serving.cluster, self.runtime.now(), self.reachable_nodes(serving));
+        let here = Some(self.runtime.core());
+        for shard in (1..=cluster.shard_count()).filter(|shard| cluster.core_of(*shard) == here) {
+            let has_quorum = || {
+                let voters = cluster.voting_nodes(shard);
+                2 * voters.iter().filter(|node| reachable.contains(node)).count() > voters.len()
+            };
+            report.total += 1;
+            match serving.replicas.get(shard).filter(|it| it.raft.configuration().is_voter(it.id)) {
+                Some(replica) if replica.is_led(now) => report.available += 1,
+                Some(replica) => {
+                    report.electing += u32::from(replica.awaits_first_leader(now) && has_quorum())
+                }
+                // This node forwards the shard's requests, and does not track its leader.
+                None => report.available += u32::from(has_quorum()),
+            }
+        }
+        report
+    }
+
+    /// What delays this core's startup, as problems for the node's status.
+    pub(crate) fn startup_problems(&self, serving: &Serving<R>) -> Vec<String> {
+        let mut problems = Vec::new();
+        let shards = replaying(serving);
+        if shards > 0 {
+            problems.push(format!("{} is {}", self.runtime.core(), Readiness::Replaying { shards }));
+        }
+        if self.is_cluster_initializing(serving) {
+            problems.push(Readiness::Initializing.to_string());
+        }
+        problems
+    }
+
+    fn is_cluster_initializing(&self, serving: &Serving<R>) -> bool {
+        // The cluster's state cannot tell an unregistered member from one that is held back; gossip can.
+        let view = self.gossiping.view();
+        let members = view.nodes().filter(|(node, _)| serving.cluster.number_of(*node).is_some());
+        let supported = members.map(|(_, sighting)| sighting.profile.feature_version);
+        is_initializing(self.feature(), supported.chain([self.input.config.feature_version_max]))
+    }
+
+    /// This node, and the members that it is connected to and that gossip has not declared down.
+    fn reachable_nodes(&self, serving: &Serving<R>) -> BTreeSet<u32> {
+        let view = self.gossiping.view();
+        let others = serving.cluster.others().filter(|member| {
+            let is_down = view.standing(member.node_uuid).is_some_and(|it| it.down_since().is_some());
+            self.peers.is_connected(member.number) && !is_down
+        });
+        others.map(|member| member.number).chain([serving.cluster.node_number]).collect()
+    }
+}
+
+fn replaying<R: Runtime>(serving: &Serving<R>) -> u32 {
+    serving.replicas.values().map(|replica| u32::from(replica.is_replaying())).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn core(available: u32, total: u32) -> CoreReport {
+        CoreReport { is_running: true, available, total, ..Default::default() }
+    }
+
+    #[test]
+    fn ready_while_most_shards_of_all_cores_are_available() {
+        assert_eq!(decide(&[core(32, 32), core(32, 32)]), Readiness::Ready);
+        assert_eq!(decide(&[core(30, 32), core(3, 32)]), Readiness::Ready);
+        assert_eq!(decide(&[core(1, 1), core(0, 0)]), Readiness::Ready);
+        assert_eq!(decide(&[core(30, 32), core(2, 32)]), Readiness::Unavailable { available: 32, total: 64 });
+    }
+
+    #[test]
+    fn not_ready_until_every_core_runs() {
+        assert_eq!(decide(&[core(32, 32), CoreReport::default()]), Readiness::NotRunning);
+    }
+
+    #[test]
+    fn not_ready_during_replay() {
+        let replaying = CoreReport { replaying: 1, ..core(32, 32) };
+        assert_eq!(decide(&[core(32, 32), replaying]), Readiness::Replaying { shards: 1 });
+    }
+
+    #[test]
+    fn not_ready_during_the_first_elections() {
+        assert_eq!(decide(&[CoreReport { electing: 1, ..core(31, 32) }]), Readiness::Electing { shards: 1 });
+    }
+
+    #[test]
+    fn not_ready_until_a_new_cluster_accepts_transactions() {
+        let initializing = CoreReport { is_initializing: true, ..core(32, 32) };
+        assert_eq!(decide(&[core(32, 32), initializing]), Readiness::Initializing);
+    }
+
+    #[test]
+    fn only_a_new_cluster_waits_for_its_feature_version() {
+        assert!(is_initializing(FEATURE_MIN, [9, 9].into_iter()));
+        assert!(!is_initializing(FEATURE_MIN, [9, FEATURE_MIN].into_iter()), "a member holds it back");
+        assert!(!is_initializing(2, [9, 9].into_iter()), "an upgrade");
+    }
+}

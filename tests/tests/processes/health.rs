@@ -1,0 +1,79 @@
+//! Health probes on real nodes: `/readyz` follows what the node can serve, and `/healthz` agrees with
+//! `kritactl status`.
+
+#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+
+use std::time::Duration;
+
+use krita_tests::process::{Cluster, wait_until};
+use krita_tests::rest::{Response, Rest};
+use kritaclient::blocking::Client;
+use serde_json::json;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Probes until the node responds as wanted. A starting node refuses connections.
+fn await_probe(node: &Rest, target: &str, is_wanted: impl Fn(&Response) -> bool) -> Response {
+    let probe = || node.connect().and_then(|mut connection| connection.call("GET", target, &[], b"")).ok();
+    wait_until(target, PATIENCE, || probe().filter(&is_wanted)).unwrap_or_else(|error| panic!("{error}"))
+}
+
+#[test]
+fn a_new_node_accepts_transactions_once_it_is_ready() {
+    let cluster = Cluster::start_waiting(1, 1, &[("KRITA_SHARDS", "4")]);
+    let node = Rest::of(&cluster, 1);
+    await_probe(&node, "/readyz", |answer| answer.status == 200);
+    let puts = ["a", "b", "c", "d"].map(|key| json!({ "put": { "key": key, "value": "1" } }));
+    let body = json!({ "atomic": true, "operations": puts }).to_string();
+    // Not `Rest::call`, which retries.
+    let mut connection = node.connect().expect("the node is up");
+    let answer =
+        connection.call("POST", "/v1/batch", &[("Content-Type", "application/json")], body.as_bytes());
+    answer.expect("a response").expect(200);
+}
+
+#[test]
+fn survivors_stay_ready_with_two_of_five_nodes_down() {
+    let mut cluster = Cluster::start_empty_with(5, 5, 32, &[("KRITA_CORES", "1")]);
+    let client = Client::connect(cluster.client_options()).expect("the cluster is up");
+    let map = client.cluster_status().expect("a shard map");
+    let number = |node: u16| {
+        let member = map.members.iter().find(|member| member.node_id == format!("node{node}"));
+        member.expect("a member").node_number
+    };
+    // Placement is random: choose two nodes whose loss stops some shards, but fewer than half.
+    let pairs = (1..=5).flat_map(|one| (one + 1..=5).map(move |other| [one, other]));
+    let lost = |pair: &[u16; 2]| {
+        map.shards.iter().filter(|place| pair.iter().all(|node| place.nodes.contains(&number(*node)))).count()
+    };
+    let down = pairs.filter(|pair| lost(pair) > 0).min_by_key(lost).expect("replicas share nodes");
+    down.into_iter().for_each(|node| cluster.kill(node));
+    let survivors: Vec<Rest> =
+        cluster.numbers().filter(|node| !down.contains(node)).map(|node| Rest::of(&cluster, node)).collect();
+
+    // The node's own state shows that shards have lost their quorum.
+    let shows_loss = |node: &Rest| node.get("/readyz").json()["state"] != "serving";
+    wait_until("a shard has no leader", PATIENCE, || survivors.iter().any(shows_loss).then_some(()))
+        .unwrap_or_else(|error| panic!("{error}"));
+    for node in &survivors {
+        await_probe(node, "/readyz", |answer| answer.status == 200);
+        node.get("/healthz").expect(503);
+    }
+}
+
+#[test]
+fn healthz_fails_while_the_disk_is_full() {
+    let mut cluster = Cluster::start_empty(1, 1, 2);
+    let node = Rest::of(&cluster, 1);
+    await_probe(&node, "/healthz", |answer| answer.status == 200);
+    // A reserve above the free space has the same effect as a full disk.
+    cluster.kill(1);
+    cluster.set("KRITA_DISK_RESERVE_BYTES", "1024GiB");
+    cluster.start_node(1);
+    await_probe(&node, "/readyz?verbose", |answer| {
+        let checks = answer.json()["checks"].as_array().cloned().unwrap_or_default();
+        answer.status == 200 && checks.iter().any(|check| check["name"] == "disk" && check["ok"] == false)
+    });
+    let health = node.with_token("").get("/healthz").expect(503).json();
+    assert_eq!(health["members"][0]["healthy"], false, "{health}");
+}
