@@ -152,7 +152,7 @@ impl<R: Runtime> Core<R> {
     ) -> Result<v1::ClusterChangeReply, Failure> {
         let mut last = Failure::unavailable("the meta group changes too fast: ask again");
         let feature_until = self.runtime.now() + FEATURE_WITHIN;
-        let mut attempts = 0;
+        let (mut attempts, mut is_confirmed) = (0, false);
         while attempts < ATTEMPTS_MAX {
             let (_, state) = self
                 .led_meta_state()
@@ -165,6 +165,12 @@ impl<R: Runtime> Core<R> {
                 refuse_loss(&state, &join.node)?;
             }
             let Some(command) = change.command(&state, self.clock_ms())? else {
+                // A new or deposed leader may have a stale state, in which a revoke finds nothing to remove.
+                if !is_confirmed {
+                    self.barrier(META_SHARD.0, self.runtime.now() + ADMIT_WITHIN).await?;
+                    is_confirmed = true;
+                    continue;
+                }
                 return Ok(v1::ClusterChangeReply::default());
             };
             if matches!(change, MetaChange::Trial(..)) {

@@ -87,11 +87,15 @@ impl<R: Runtime> Core<R> {
                 Err(failure) => responder.fail(&failure),
             },
             NodeRequest::CoreCompact(request) => super::compaction::on_core(self, &request, responder),
+            NodeRequest::CoreScrub if self.serving.borrow().is_none() => responder.fail(&self.not_serving()),
             NodeRequest::CoreScrub => responder.message(&self.begin_scrub()),
             NodeRequest::Scrub => {
                 let core = self.clone();
                 self.runtime.spawn(TaskClass::Foreground, "scrub", async move {
-                    responder.message(&core.begin_scrub_everywhere().await);
+                    match core.begin_scrub_everywhere().await {
+                        Ok(reply) => responder.message(&reply),
+                        Err(failure) => responder.fail(&failure),
+                    }
                 });
             }
             NodeRequest::CoreLeaders => responder.message(&self.core_leaders()),
@@ -416,15 +420,17 @@ impl<R: Runtime> Core<R> {
         tracing::info!("leads {} of {} shards{which}", led.len(), status.shards_total);
     }
 
-    /// Begins a pass on all cores of this node.
-    pub(crate) async fn begin_scrub_everywhere(self: &Rc<Self>) -> v1::ScrubReply {
+    /// Begins a pass on all cores of this node. Fails if any core did not begin one.
+    async fn begin_scrub_everywhere(self: &Rc<Self>) -> Result<v1::ScrubReply, Failure> {
+        let mut result = Ok(v1::ScrubReply {});
         for core in (0..self.mesh.cores()).map(CoreId) {
             let begun: Option<v1::ScrubReply> = self.ask_core(core, NodeRequest::CoreScrub).await;
             if begun.is_none() {
-                tracing::warn!(%core, "a core does not answer: it is not scrubbed");
+                let message = format!("cannot scrub {core}: it has not opened its logs, or did not respond");
+                result = Err(Failure::not_ready(message));
             }
         }
-        v1::ScrubReply {}
+        result
     }
 }
 

@@ -176,6 +176,11 @@ impl MetaChange {
             Self::Lead(number, node) => {
                 let shard = shard_of(state, *number)?;
                 let replica = replica_on(shard, *number, *node)?;
+                if state.member(*node).is_some_and(|member| member.is_down()) {
+                    let message =
+                        format!("cannot transfer leadership to node {node}: it is down; start it first");
+                    return Err(Failure::invalid(message));
+                }
                 let command = Command::PreferLeader { shard: *number, expected: shard.version, replica };
                 Ok((shard.preferred_leader != replica).then_some(command))
             }
@@ -280,6 +285,14 @@ mod tests {
         assert!(back.command(&state, 0).is_err(), "the map does not have it yet");
         let cancel = checked(Wire::CancelJob(1)).command(&state, 0).expect("it runs").expect("to be done");
         assert!(apply(&mut state, &cancel).is_ok());
+    }
+
+    #[test]
+    fn leadership_is_not_transferred_to_a_node_that_is_down() {
+        let mut state = formed(3, 8, 3);
+        let (number, expected) = (NodeNumber(2), crate::meta::Version(0));
+        apply(&mut state, &Command::ReportDown { number, expected, down_since_ms: 1 }).expect("accepted");
+        assert!(checked(Wire::Lead(v1::ClusterLead { shard: 1, node: 2 })).command(&state, 0).is_err());
     }
 
     #[test]

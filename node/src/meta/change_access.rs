@@ -1,10 +1,11 @@
 //! Changes to roles and tokens that an admin asks for, and the commands that make them.
 
+use krita_proto::admin::RIGHTS;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
 use crate::base::failure::Failure;
-use crate::meta::access::{Grant, PREVIOUS_MAX, PreviousSecret, SEVERAL_PREVIOUS_SINCE, TokenTerms};
+use crate::meta::access::{Grant, PREVIOUS_MAX, PreviousSecret, Rights, SEVERAL_PREVIOUS_SINCE, TokenTerms};
 use crate::meta::command::Command;
 use crate::meta::permissions::Permissions;
 use crate::meta::state::MetaState;
@@ -114,6 +115,7 @@ impl AccessChange {
             Self::Revoke(name, revoked) => {
                 let before = grants_of(state, name)?;
                 let after = without(before, revoked);
+                check_revoked(name, &after, revoked)?;
                 if after.is_empty() {
                     let message = format!("role {name:?} would grant nothing any more: delete it");
                     return Err(Failure::invalid(message));
@@ -217,6 +219,40 @@ fn without(grants: &[Grant], revoked: &[Grant]) -> Vec<Grant> {
     grants.iter().filter_map(left).collect()
 }
 
+/// Fails if the `remaining` grants of a role still give a revoked permission on any revoked key.
+///
+/// Overlapping grants are not removed implicitly. A wider grant cannot exclude a prefix, and a narrower one may be
+/// meant to stay.
+fn check_revoked(name: &str, remaining: &[Grant], revoked: &[Grant]) -> Result<(), Failure> {
+    for revoked in revoked {
+        for (permission, bit) in RIGHTS.into_iter().filter(|(_, bit)| revoked.rights.bits() & bit != 0) {
+            let wanted = Rights::from_bits(bit).expect("the table has valid permissions");
+            let overlaps = |prefix: &[u8]| match wanted == Rights::MONITOR {
+                // Only a grant on all keys allows monitoring.
+                true => prefix.is_empty(),
+                false => prefix.starts_with(&revoked.key_prefix) || revoked.key_prefix.starts_with(prefix),
+            };
+            let allows = |grant: &&Grant| grant.rights.include(wanted) && overlaps(&grant.key_prefix);
+            let Some(grant) = remaining.iter().find(allows) else { continue };
+            let held = if grant.rights.bits() & bit != 0 { permission } else { "admin" };
+            return Err(Failure::invalid(format!(
+                "cannot revoke {} from role {name:?}: the role would still allow it through its grant of {}; nothing \
+                 was changed. Revoke that grant too, then grant what the role should keep",
+                describe(permission, revoked),
+                describe(held, grant),
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn describe(permission: &str, grant: &Grant) -> String {
+    match grant.key_prefix.is_empty() {
+        true => format!("{permission} on all keys"),
+        false => format!("{permission} on prefix {:?}", String::from_utf8_lossy(&grant.key_prefix)),
+    }
+}
+
 fn taken(what: &str, name: &str) -> Failure {
     Failure::new(ErrorCode::ConditionFailed, format!("there is another {what} called {name:?}"))
 }
@@ -232,7 +268,6 @@ fn no_token(name: &str) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::access::Rights;
     use crate::meta::tests::{apply, formed, raise_feature};
 
     const HOUR_MS: u64 = 3_600_000;
@@ -294,6 +329,44 @@ mod tests {
         );
         assert_eq!(carry_out(&mut state, &AccessChange::DeleteRole(name.clone()), 0), Ok(true));
         assert!(carry_out(&mut state, &AccessChange::DeleteRole(name), 0).is_err());
+    }
+
+    /// Revokes from a role that has `granted` and an unrelated grant.
+    fn revoke(granted: &[Grant], revoked: &[Grant]) -> Result<bool, String> {
+        let mut state = state();
+        let granted = Permissions::of(granted.iter().chain([&grant("z/", Rights::WRITE)])).grants();
+        carry_out(&mut state, &AccessChange::CreateRole("shop".to_owned(), granted), 0).expect("created");
+        carry_out(&mut state, &AccessChange::Revoke("shop".to_owned(), revoked.to_vec()), 0)
+    }
+
+    #[test]
+    fn revoke_fails_while_another_grant_allows_the_same() {
+        let read = |prefix| grant(prefix, Rights::READ);
+        let admin = |prefix| grant(prefix, Rights::ADMINISTER);
+        for (granted, revoked, remaining) in [
+            (vec![read("a/")], read("a/b/"), r#"read on prefix "a/""#),
+            (vec![read("a/b/")], read("a/"), r#"read on prefix "a/b/""#),
+            (vec![read("a/b/")], read(""), r#"read on prefix "a/b/""#),
+            (vec![read(""), read("a/")], read("a/"), "read on all keys"),
+            (vec![read("a/"), read("a/b/")], read("a/"), r#"read on prefix "a/b/""#),
+            (vec![admin("a/")], read("a/"), r#"admin on prefix "a/""#),
+            (vec![admin("")], grant("", Rights::MONITOR), "admin on all keys"),
+            (vec![read("a/")], grant("a/b/", Rights::READ.and(Rights::WRITE)), r#"read on prefix "a/""#),
+        ] {
+            let message = revoke(&granted, &[revoked]).expect_err("the role keeps the permission");
+            assert!(message.contains(&format!("its grant of {remaining};")), "{message}");
+        }
+    }
+
+    #[test]
+    fn revoke_succeeds_once_no_grant_allows_the_same() {
+        let nested = [grant("a/", Rights::READ), grant("a/b/", Rights::READ)];
+        assert_eq!(revoke(&nested, &nested), Ok(true));
+        let admin = [grant("a/", Rights::ADMINISTER)];
+        assert_eq!(revoke(&[&admin[..], &nested].concat(), &admin), Ok(true), "read is not admin");
+        let monitor = [grant("", Rights::MONITOR)];
+        assert_eq!(revoke(&[&admin[..], &monitor].concat(), &monitor), Ok(true), "admin on a prefix");
+        assert_eq!(revoke(&nested, &[grant("b/", Rights::READ)]), Ok(false), "it was never granted");
     }
 
     #[test]

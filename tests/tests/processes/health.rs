@@ -62,6 +62,14 @@ fn survivors_stay_ready_with_two_of_five_nodes_down() {
 }
 
 #[test]
+fn scrub_fails_on_a_node_without_open_logs() {
+    let cluster = Cluster::start_waiting(1, 1, &[("KRITA_WAIT_FOR_ORDER", "true")]);
+    await_probe(&Rest::of(&cluster, 1), "/livez", |answer| answer.status == 200);
+    let refused = cluster.control(1, &["--timeout", "2s", "scrub"]).expect(5);
+    assert!(refused.stderr.contains("cannot scrub"), "{}", refused.stderr);
+}
+
+#[test]
 fn healthz_fails_while_the_disk_is_full() {
     let mut cluster = Cluster::start_empty(1, 1, 2);
     let node = Rest::of(&cluster, 1);

@@ -165,7 +165,19 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
             begun(client, Change::Grant(role.to_wire()), &format!("change role {}", role.name), print)
         }
         Role::Revoke(role) => {
-            begun(client, Change::Revoke(role.to_wire()), &format!("change role {}", role.name), print)
+            let role = role.to_wire();
+            let (name, permissions) = (role.name.clone(), granted(&role.grants));
+            let reply = client.change_cluster(Change::Revoke(role))?;
+            print.result(
+                |out| match reply.changed {
+                    true => writeln!(out, "change role {name}: done"),
+                    false => {
+                        writeln!(out, "change role {name}: nothing revoked; it does not grant {permissions}")
+                    }
+                },
+                || json!({ "changed": reply.changed, "job": null }),
+            )?;
+            Ok(())
         }
         Role::List => {
             let state = client.read_cluster(true)?;
