@@ -22,12 +22,15 @@ pub fn check(target: &Target, all: bool, print: &mut Printer<'_>) -> Result<(), 
 /// # Errors
 /// A member is not healthy, or refused to say.
 pub fn judge(members: &[MemberHealth]) -> Result<(), Failure> {
-    let refused = members.iter().filter_map(|member| member.status.as_ref().err());
-    if let Some(refused) = refused.into_iter().find(|error| print::is_refusal(error)) {
-        return Err(refused.clone().into());
-    }
+    check_access(members)?;
     let all_healthy = !members.is_empty() && members.iter().all(print::is_healthy);
     if all_healthy { Ok(()) } else { Err(Failure::Unhealthy) }
+}
+
+/// Fails with the first error by which a member rejected the token or the client's configuration.
+pub(crate) fn check_access(members: &[MemberHealth]) -> Result<(), Failure> {
+    let mut errors = members.iter().filter_map(|member| member.status.as_ref().err());
+    errors.find(|error| print::is_refusal(error)).map_or(Ok(()), |error| Err(error.clone().into()))
 }
 
 /// How the named node is, or all members of its cluster. A node that is not reached is among them.

@@ -12,6 +12,7 @@ mod cluster;
 mod commands;
 mod compact;
 mod configurations;
+mod denied;
 mod descriptors;
 mod desk;
 mod documents;

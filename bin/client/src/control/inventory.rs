@@ -152,7 +152,11 @@ pub(super) fn map(client: &Client) -> Result<v1::ClusterStatusReply, Error> {
             continue;
         }
         // If it is not reached, another replica's node may tell.
-        let Ok(status) = client.member_status(member, &map.cluster_id) else { continue };
+        let status = match client.member_status(member, &map.cluster_id) {
+            Ok(status) => status,
+            Err(error @ Error::Denied(_)) => return Err(error),
+            Err(_) => continue,
+        };
         for place in unknown {
             let replica = status.shards.iter().find(|replica| replica.shard == place.shard);
             place.leader_node = replica.map_or(0, |replica| replica.leader_node);

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use kritaclient::{ErrorCode, MemberHealth, shard_of};
+use bytes::Bytes;
+use kritaclient::{Error, ErrorCode, MemberHealth, ScanOptions, shard_of};
 use serde_json::json;
 
 use crate::connection::Target;
 use crate::failure::Failure;
-use crate::health::ask;
+use crate::health::{ask, check_access};
+use crate::note;
 use crate::output::Printer;
 
 /// Keys that are listed.
@@ -15,7 +17,7 @@ const TOP_MAX: usize = 20;
 
 /// Lists the last slow requests, the newest last.
 pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let members = ask(target, true)?;
+    let members = ask_members(target)?;
     let of_member = |member: &MemberHealth| {
         let requests = member.status.as_ref().map(|status| status.slow_requests.clone()).unwrap_or_default();
         let node = member.node_id.clone();
@@ -61,7 +63,7 @@ pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
 /// Lists the keys that are asked for most.
 pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
     let shards = u32::try_from(target.client()?.cluster_status()?.shards.len()).unwrap_or(u32::MAX);
-    let members = ask(target, true)?;
+    let members = ask_members(target)?;
     let mut rates: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     for hot in members.iter().flat_map(|member| member.status.iter().flat_map(|status| &status.hot_keys)) {
         *rates.entry(hot.key.to_vec()).or_default() += hot.per_second;
@@ -70,6 +72,7 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
     rates.sort_by_key(|(_, per_second)| std::cmp::Reverse(*per_second));
     rates.truncate(TOP_MAX);
     if rates.is_empty() {
+        check_reads_all_keys(target)?;
         let nothing = "no key has been asked for often enough lately to be seen in a sample";
         print.result(|out| writeln!(out, "{nothing}"), || json!({ "keys": 0, "reason": nothing }))?;
         return Ok(());
@@ -83,4 +86,35 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
     }
     print.end_list()?;
     Ok(())
+}
+
+/// The status of all members. Fails if access is denied or no member responds: an empty list would look like good news.
+fn ask_members(target: &Target) -> Result<Vec<MemberHealth>, Failure> {
+    let members = ask(target, true)?;
+    check_access(&members)?;
+    let any_responded = members.iter().any(|member| member.status.is_ok());
+    for member in &members {
+        match &member.status {
+            Ok(_) => {}
+            Err(error) if any_responded => {
+                note::say(format_args!("note: the results do not include {}: {error}", member.address));
+            }
+            Err(error) => return Err(error.clone().into()),
+        }
+    }
+    Ok(members)
+}
+
+/// Nodes silently omit hot keys for a token that cannot read all keys. Only such a token is denied a scan that starts
+/// at the empty key.
+fn check_reads_all_keys(target: &Target) -> Result<(), Failure> {
+    let before_first_key =
+        ScanOptions { end: Bytes::from_static(&[0]), keys_only: true, ..Default::default() };
+    match target.client()?.scan(before_first_key).next() {
+        Some(Err(Error::Denied(mut detail))) => {
+            detail.message = "cannot list hot keys: the token needs read permission on all keys".to_owned();
+            Err(Error::Denied(detail).into())
+        }
+        Some(_) | None => Ok(()),
+    }
 }

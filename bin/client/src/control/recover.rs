@@ -47,6 +47,9 @@ pub(super) fn recover(
     let (client, done) = (target.client()?, arguments.accept_data_loss);
     let mut status = client.cluster_status()?;
     let known = client.read_cluster(true);
+    if let Err(error @ Error::Denied(_)) = known {
+        return Err(error.into());
+    }
     let answers = |member: &v1::Member| client.member_status(member, &status.cluster_id).is_ok();
     let known_members = known.as_ref().map_or(&[][..], |state| &state.members);
     let mut lost = numbers(&status, known_members, &arguments.lost, answers)?;
@@ -236,6 +239,7 @@ fn insist(mut attempt: impl FnMut() -> Result<(), Error>) -> Result<(), Failure>
     loop {
         match attempt() {
             Ok(()) => return Ok(()),
+            Err(error @ Error::Denied(_)) => return Err(error.into()),
             Err(error) if began.elapsed() > PATIENCE => return Err(error.into()),
             Err(_) => std::thread::sleep(PAUSE),
         }

@@ -27,16 +27,22 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Asks every member.
+    /// Asks every member. Fails if a member denies access, which must not be mistaken for a member that is down.
     pub(super) fn take(client: &Client) -> Result<Self, Error> {
         let map = client.cluster_status()?;
-        let told = map.members.iter().filter_map(|member| {
-            let status = client.member_status(member, &map.cluster_id).ok()?;
+        let mut told = BTreeMap::new();
+        for member in &map.members {
+            let status = match client.member_status(member, &map.cluster_id) {
+                Ok(status) => status,
+                Err(error @ Error::Denied(_)) => return Err(error),
+                Err(_) => continue,
+            };
             // A new node without a number may have got the address since.
-            let is_same = status.node.as_ref().is_some_and(|node| node.node_number == member.node_number);
-            is_same.then_some((member.node_number, status))
-        });
-        let mut survey = Self { told: told.collect(), map, meta_nodes: Vec::new() };
+            if status.node.as_ref().is_some_and(|node| node.node_number == member.node_number) {
+                told.insert(member.node_number, status);
+            }
+        }
+        let mut survey = Self { told, map, meta_nodes: Vec::new() };
         if survey.leaders().any(|leader| leader.shard == 0 && !says_whom_it_needs(leader)) {
             survey.meta_nodes =
                 client.read_cluster(false).map(|state| meta_nodes(&state)).unwrap_or_default();

@@ -1,0 +1,102 @@
+//! A command that lacks a permission reports that and exits with 4, instead of showing an empty or unhealthy cluster.
+
+#![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
+
+use krita_tests::process::{Answer, Cluster, TestDirectory, run};
+use krita_tests::rest::await_token;
+
+/// `kritactl` commands that need more than permissions on some keys.
+const CONTROL: [&str; 32] = [
+    "status",
+    "slow",
+    "top",
+    "verify",
+    "scrub",
+    "scrub --all --dry-run",
+    "config status",
+    "node list",
+    "node status",
+    "node may-stop node1",
+    "node drain node1 --yes",
+    "node decommission node1 --dry-run",
+    "node call-back node1",
+    "node retire node1 --yes",
+    "shard show 1",
+    "shard move 1 --to node1",
+    "shard transfer-leader 1 --to node1",
+    "shard recover --lost 2 --dry-run",
+    "job list",
+    "job show 1",
+    "job cancel 1",
+    "cluster status",
+    "cluster settings",
+    "cluster set moves_max 7",
+    "cluster rebalance --dry-run",
+    "role list",
+    "role show shop",
+    "role create shop --read shop/",
+    "role revoke shop --read shop/",
+    "token list",
+    "token create till --read shop/",
+    "token revoke tenant --yes",
+];
+
+const PUT: &str = r#"{"op":"put","key":"a","value":"1"}"#;
+
+/// `kritaclient` commands with their input.
+const CLIENT: [(&str, &str); 15] = [
+    ("get a", ""),
+    ("put a 1", ""),
+    ("put a 1 --dry-run", ""),
+    ("delete a", ""),
+    ("delete --prefix a --yes", ""),
+    ("list-keys a", ""),
+    ("scan a", ""),
+    ("batch", PUT),
+    ("batch --atomic", PUT),
+    ("export", ""),
+    ("export --by-shard", ""),
+    ("import -", r#"{"key":"a","value":"1"}"#),
+    ("shell", "get a"),
+    ("health-check", ""),
+    ("health-check --all", ""),
+];
+
+fn create_token(cluster: &Cluster, arguments: &[&str]) -> String {
+    let created = cluster.control(1, &[&["token", "create"], arguments].concat()).expect(0);
+    let token = created.text().trim().to_owned();
+    await_token(cluster, &token);
+    token
+}
+
+fn is_denied(answer: &Answer) -> bool {
+    answer.code == Some(4) && answer.stderr.contains("PERMISSION_DENIED")
+}
+
+#[test]
+fn denied_commands_report_it_and_exit_with_4() {
+    let cluster = Cluster::start_empty(1, 1, 2);
+    let backups = TestDirectory::new("denied");
+    let tenant = create_token(&cluster, &["tenant", "--read", "other/", "--write", "other/"]);
+    let monitor = create_token(&cluster, &["dashboard", "--monitor"]);
+    let mut answers = Vec::new();
+    let mut control = |token: &str, arguments: &[&str]| {
+        answers.push((arguments.join(" "), run(&mut cluster.control_command(1, token, arguments), &[])));
+    };
+    for line in CONTROL {
+        control(&tenant, &line.split(' ').collect::<Vec<_>>());
+    }
+    control(&tenant, &["backup", "create", &backups.path().to_string_lossy()]);
+    control(&tenant, &["cluster", "destroy", "--name", cluster.cluster_name()]);
+    control(&tenant, &["node", "join", &cluster.address(1)]);
+    control(&tenant, &["cluster", "create", &cluster.address(1)]);
+    // Nodes hide hot keys from a token that cannot read all keys.
+    control(&monitor, &["top"]);
+    for (line, input) in CLIENT {
+        let arguments: Vec<&str> = line.split(' ').collect();
+        let mut command = cluster.client_command(1, cluster.cluster_name(), &tenant, &arguments);
+        answers.push((line.to_owned(), run(&mut command, format!("{input}\n").as_bytes())));
+    }
+    answers.retain(|(_, answer)| !is_denied(answer));
+    assert!(answers.is_empty(), "{answers:#?}");
+}
