@@ -97,6 +97,11 @@ impl<R: Runtime> Store<R> {
         let shards = self.inner.shards.borrow();
         shards.get(&shard).map(|shard| shard.entries_of_kind(kind)).unwrap_or_default()
     }
+
+    /// The payload bytes of a durable entry; `None` if the log does not have it. Answered from memory.
+    pub fn entry_bytes(&self, shard: ShardId, index: Index) -> Option<u64> {
+        Some(self.inner.shards.borrow().get(&shard)?.entry(index)?.payload.length())
+    }
 }
 
 impl<R: Runtime> Shard<R> {

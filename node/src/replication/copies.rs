@@ -12,6 +12,17 @@ use crate::replica::Replica;
 /// A follower that lacks no more entries than this is up to date: some are always on their way.
 const BEHIND_MAX: u64 = 1_000;
 
+/// The same in bytes of payload, since 1,000 entries may hold gigabytes.
+const BEHIND_BYTES_MAX: u64 = 4 << 20;
+
+/// Whether a follower whose log matches up to `matched` is close to the commit index. `bytes_of` gives the size of an
+/// entry, or `None` if it has been compacted, in which case the follower needs a snapshot.
+fn is_caught_up(matched: u64, commit: u64, bytes_of: impl Fn(u64) -> Option<u64>) -> bool {
+    // The newest entry is left out: it may be in flight, and larger than the limit.
+    let missing_bytes = || (matched + 1..commit).map(&bytes_of).sum::<Option<u64>>();
+    matched + BEHIND_MAX > commit && missing_bytes().is_some_and(|bytes| bytes <= BEHIND_BYTES_MAX)
+}
+
 /// What a leader knows of its shard's copies.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Copies {
@@ -59,11 +70,16 @@ impl<R: Runtime> Core<R> {
             return None;
         }
         let (status, view) = (replica.raft.status(), self.gossiping.view());
+        let bytes_of = |index: u64| match index <= status.durable.0 {
+            true => replica.store.entry_bytes(replica.engine_shard(), krita_engine::Index(index)),
+            // Followers committed it before the leader's own flush.
+            false => Some(0),
+        };
         let is_current = |follower: &FollowerStatus| {
             let node = node_of(follower.id).0;
             // Not how it is spoken to: a silent group's leader asks nothing when a connection comes back.
             !follower.suspect
-                && follower.matched.0 + BEHIND_MAX > status.commit.0
+                && is_caught_up(follower.matched.0, status.commit.0, bytes_of)
                 && self.peers.is_connected(node)
                 && !self.peers.is_silent(node)
                 && !view.is_failing(node)
@@ -95,6 +111,16 @@ mod tests {
         let mut configuration = Configuration::new(voters.iter().map(id), []);
         configuration.voters_outgoing = outgoing.iter().map(id).collect();
         Copies::of(&configuration, 3, |replica| current.contains(&node_of(replica).0))
+    }
+
+    #[test]
+    fn lag_is_limited_in_entries_and_bytes() {
+        assert!(is_caught_up(1, 1_000, |_| Some(100)));
+        assert!(!is_caught_up(0, 1_000, |_| Some(100)));
+        assert!(!is_caught_up(900, 1_000, |_| Some(100_000)));
+        assert!(is_caught_up(999, 1_000, |_| Some(16 << 20)), "one large entry is in flight");
+        assert!(!is_caught_up(900, 1_000, |_| None), "it needs a snapshot");
+        assert!(is_caught_up(1_001, 1_000, |_| None));
     }
 
     #[test]

@@ -88,6 +88,29 @@ impl Survey {
         stopped
     }
 
+    /// The commit index of each data shard that has a leader.
+    pub(super) fn commit_indexes(&self) -> BTreeMap<u32, u64> {
+        let of_data = self.leaders().filter(|leader| leader.shard != 0);
+        // Sorted, so that a deposed leader's lower index is overwritten.
+        let sorted: BTreeSet<(u32, u64)> =
+            of_data.map(|leader| (leader.shard, leader.commit_index)).collect();
+        sorted.into_iter().collect()
+    }
+
+    /// The shards that have a replica on this node, and whose other replicas that have applied `committed` are no
+    /// majority. Without the node, writes to them would stall until a replica has caught up.
+    pub(super) fn lagging_without(&self, number: u32, committed: &BTreeMap<u32, u64>) -> BTreeSet<u32> {
+        let is_lagging = |place: &&v1::ShardPlace| {
+            let Some(committed) = committed.get(&place.shard) else { return true };
+            let replicas = place.nodes.iter().filter(|node| **node != number);
+            let replicas = replicas.filter_map(|node| self.replica(*node, place.shard));
+            let current = replicas.filter(|replica| !replica.suspect && replica.applied_index >= *committed);
+            2 * current.count() <= place.nodes.len()
+        };
+        let held = self.map.shards.iter().filter(|place| place.nodes.contains(&number));
+        held.filter(is_lagging).map(|place| place.shard).collect()
+    }
+
     fn leaders(&self) -> impl Iterator<Item = &v1::ShardStatus> {
         self.told.values().flat_map(|status| &status.shards).filter(|shard| shard.role == "leader")
     }
@@ -219,6 +242,20 @@ mod tests {
         }
         let unknown = Survey { meta_nodes: Vec::new(), ..early(&[]) };
         assert_eq!(unknown.stopped_without(1), [0].into(), "nobody knows who votes in shard 0");
+    }
+
+    #[test]
+    fn a_replica_that_lacks_one_committed_entry_is_lagging() {
+        let mut survey = early(&[]);
+        for (node, status) in &mut survey.told {
+            status.shards[1].applied_index = if *node == 3 { 4_999 } else { 5_000 };
+        }
+        let committed = survey.commit_indexes();
+        assert_eq!([1, 2, 3, 4].map(|node| survey.lagging_without(node, &committed).len()), [1, 1, 0, 0]);
+        // Entries that commit after the first survey do not count: under load some are always in flight.
+        survey.told.get_mut(&3).expect("it responds").shards[1].applied_index = 5_000;
+        survey.told.get_mut(&1).expect("it responds").shards[1].commit_index = 5_100;
+        assert!(survey.lagging_without(1, &committed).is_empty());
     }
 
     #[test]
