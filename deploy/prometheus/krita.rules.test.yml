@@ -243,3 +243,114 @@ tests:
             exp_annotations:
               summary: a has dropped records of its audit log
               action: "Its log says why: a full disk, or more requests than the disk of the audit log can take."
+
+  - name: server errors count towards the error rate; client errors and forwarded requests do not
+    interval: 1m
+    input_series:
+      - series: 'krita_requests_total{job="krita", instance="a", operation="put", door="native", code="OK"}'
+        values: "0+540x20"
+      - series: 'krita_requests_total{job="krita", instance="a", operation="put", door="http", code="UNAVAILABLE"}'
+        values: "0+60x20"
+      - series: 'krita_requests_total{job="krita", instance="b", operation="put", door="native", code="CONDITION_FAILED"}'
+        values: "0+600x20"
+      - series: 'krita_requests_total{job="krita", instance="b", operation="put", door="native", code="OVERLOADED"}'
+        values: "0+6x20"
+      - series: 'krita_requests_total{job="krita", instance="b", operation="put", door="peer", code="UNAVAILABLE"}'
+        values: "0+600x20"
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: KritaHighErrorRate
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: KritaHighErrorRate
+        exp_alerts:
+          - exp_labels: { severity: page, job: krita, instance: a }
+            exp_annotations:
+              summary: "10% of client requests to a fail"
+              action: "Group krita_requests_total by code to find the error, then run kritactl status."
+
+  - name: slow puts alert; slow scans and fast gets do not
+    interval: 1m
+    input_series:
+      - series: 'krita_request_duration_seconds_bucket{job="krita", instance="a", operation="put", le="0.5"}'
+        values: "0x20"
+      - series: 'krita_request_duration_seconds_bucket{job="krita", instance="a", operation="put", le="1"}'
+        values: "0+600x20"
+      - series: 'krita_request_duration_seconds_bucket{job="krita", instance="a", operation="put", le="+Inf"}'
+        values: "0+600x20"
+      - series: 'krita_request_duration_seconds_bucket{job="krita", instance="a", operation="scan", le="0.5"}'
+        values: "0x20"
+      - series: 'krita_request_duration_seconds_bucket{job="krita", instance="a", operation="scan", le="1"}'
+        values: "0+600x20"
+      - series: 'krita_request_duration_seconds_bucket{job="krita", instance="a", operation="scan", le="+Inf"}'
+        values: "0+600x20"
+      - series: 'krita_request_duration_seconds_bucket{job="krita", instance="a", operation="get", le="0.5"}'
+        values: "0+600x20"
+      - series: 'krita_request_duration_seconds_bucket{job="krita", instance="a", operation="get", le="1"}'
+        values: "0+600x20"
+      - series: 'krita_request_duration_seconds_bucket{job="krita", instance="a", operation="get", le="+Inf"}'
+        values: "0+600x20"
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: KritaHighLatency
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: KritaHighLatency
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: krita, instance: a, operation: put }
+            exp_annotations:
+              summary: "The 99th percentile of put latency on a is 995ms"
+              action: "Run kritactl slow to see which stage takes the time, and kritactl top to find hot keys."
+
+  - name: memory is compared with each node's own limit
+    interval: 1m
+    input_series:
+      - series: 'process_resident_memory_bytes{job="krita", instance="a"}'
+        values: "950x10"
+      - series: 'krita_memory_limit_bytes{job="krita", instance="a"}'
+        values: "1000x10"
+      - series: 'process_resident_memory_bytes{job="krita", instance="b"}'
+        values: "950x10"
+      - series: 'krita_memory_limit_bytes{job="krita", instance="b"}'
+        values: "2000x10"
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: KritaHighMemory
+        exp_alerts:
+          - exp_labels: { severity: page, job: krita, instance: a }
+            exp_annotations:
+              summary: "a uses 95% of its memory limit"
+              action: "Lower block_cache_bytes, value_cache_bytes or memtable_bytes, or add memory, before the kernel kills the process."
+
+  - name: backup age is the newest that any node reports, and a missing backup has its own alert
+    interval: 4m
+    input_series:
+      - series: 'krita_last_backup_timestamp_seconds{job="stale", instance="a"}'
+        values: "3600x450"
+      - series: 'krita_last_backup_timestamp_seconds{job="fresh", instance="b"}'
+        values: "0+240x450"
+      - series: 'krita_last_backup_timestamp_seconds{job="fresh", instance="lagging"}'
+        values: "0x450"
+      - series: 'krita_last_backup_timestamp_seconds{job="never", instance="c"}'
+        values: "0x450"
+    alert_rule_test:
+      - eval_time: 25h
+        alertname: KritaBackupTooOld
+        exp_alerts: []
+      - eval_time: 25h
+        alertname: KritaNoBackup
+        exp_alerts: []
+      - eval_time: 28h
+        alertname: KritaBackupTooOld
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: stale }
+            exp_annotations:
+              summary: "The last backup is 1d 3h 0m 0s old"
+              action: "Check the job that runs kritactl backup create."
+      - eval_time: 28h
+        alertname: KritaNoBackup
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: never }
+            exp_annotations:
+              summary: "The cluster has no recorded backup"
+              action: "Schedule kritactl backup create."

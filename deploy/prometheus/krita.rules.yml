@@ -126,3 +126,54 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has dropped records of its audit log"
           action: "Its log says why: a full disk, or more requests than the disk of the audit log can take."
+
+      # Counts server-side errors only. A forwarded request is counted where the client sent it, not again as "peer".
+      - alert: KritaHighErrorRate
+        expr: |
+          sum by (job, instance) (rate(krita_requests_total{door!="peer", code=~"UNAVAILABLE|OVERLOADED|RESOURCE_EXHAUSTED|DEADLINE_EXCEEDED|UNKNOWN_OUTCOME|CORRUPTION|NOT_READY|INTERNAL"}[5m]))
+          / sum by (job, instance) (rate(krita_requests_total{door!="peer"}[5m])) > 0.05
+        for: 10m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of client requests to {{ $labels.instance }} fail"
+          action: "Group krita_requests_total by code to find the error, then run kritactl status."
+
+      # Scans and batches are left out because their duration depends on their size.
+      - alert: KritaHighLatency
+        expr: |
+          histogram_quantile(0.99, sum by (job, instance, operation, le) (rate(krita_request_duration_seconds_bucket{operation=~"get|put|delete"}[5m]))) > 0.5
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The 99th percentile of {{ $labels.operation }} latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          action: "Run kritactl slow to see which stage takes the time, and kritactl top to find hot keys."
+
+      - alert: KritaHighMemory
+        expr: process_resident_memory_bytes / krita_memory_limit_bytes > 0.9
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit"
+          action: "Lower block_cache_bytes, value_cache_bytes or memtable_bytes, or add memory, before the kernel kills the process."
+
+      # Both backup alerts assume daily backups.
+      - alert: KritaBackupTooOld
+        expr: time() - (max by (job) (krita_last_backup_timestamp_seconds) > 0) > 26 * 3600
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The last backup is {{ $value | humanizeDuration }} old"
+          action: "Check the job that runs kritactl backup create."
+
+      - alert: KritaNoBackup
+        expr: max by (job) (krita_last_backup_timestamp_seconds) == 0
+        for: 26h
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The cluster has no recorded backup"
+          action: "Schedule kritactl backup create."

@@ -21,13 +21,10 @@ use crate::replica::Replica;
 use crate::replica::responder::Responder;
 
 /// Files of `/proc` that are read are shorter.
-const PROCESS_FILE_BYTES_MAX: usize = 4096;
+const PROCESS_FILE_BYTES_MAX: usize = 64 << 10;
 
 /// The kernel counts in hundredths of a second for all programs (`USER_HZ`).
 const TICKS_PER_SECOND: f64 = 100.0;
-
-/// Pages of memory, as `/proc/self/statm` counts.
-const PAGE_BYTES: u64 = 4096;
 
 impl<R: Runtime> Core<R> {
     /// Everything that this node counts, as text.
@@ -115,6 +112,9 @@ impl<R: Runtime> Core<R> {
         if let Some(limit) = self.input.descriptors.limit() {
             sample.add(Id::ProcessFilesMax, &[], limit);
         }
+        if let Some(bytes) = config.machine_memory_bytes {
+            sample.add(Id::MemoryLimit, &[], bytes);
+        }
         sample.add(Id::AuditDropped, &[], self.auditing.dropped());
         sample.add(Id::ConfigurationRefused, &[], u64::from(self.running.is_refused()));
         let uptime = self.runtime.now().since(self.started_at);
@@ -130,7 +130,7 @@ impl<R: Runtime> Core<R> {
         if let Some(seconds) = read("/proc/self/stat").await.ok().and_then(|stat| processor_seconds(&stat)) {
             sample.add_fraction(Id::ProcessCpu, &[], seconds);
         }
-        if let Some((all, resident)) = read("/proc/self/statm").await.ok().and_then(|statm| memory(&statm)) {
+        if let Some((all, resident)) = read("/proc/self/status").await.ok().and_then(|text| memory(&text)) {
             sample.add(Id::ProcessVirtual, &[], all);
             sample.add(Id::ProcessMemory, &[], resident);
         }
@@ -149,12 +149,14 @@ fn processor_seconds(stat: &[u8]) -> Option<f64> {
     Some((user + system) as f64 / TICKS_PER_SECOND)
 }
 
-/// Address space and memory in `/proc/<pid>/statm`, in bytes.
-fn memory(statm: &[u8]) -> Option<(u64, u64)> {
-    let mut fields = std::str::from_utf8(statm).ok()?.split_whitespace();
-    let all: u64 = fields.next()?.parse().ok()?;
-    let resident: u64 = fields.next()?.parse().ok()?;
-    Some((all * PAGE_BYTES, resident * PAGE_BYTES))
+/// Virtual and resident memory in `/proc/<pid>/status`, in bytes. Unlike `statm`, it does not depend on the page size.
+fn memory(status: &[u8]) -> Option<(u64, u64)> {
+    let status = String::from_utf8_lossy(status);
+    let bytes = |name: &str| {
+        let value = status.lines().find_map(|line| line.strip_prefix(name))?;
+        value.trim().strip_suffix("kB")?.trim_end().parse::<u64>().ok()?.checked_mul(1024)
+    };
+    Some((bytes("VmSize:")?, bytes("VmRSS:")?))
 }
 
 /// The names of roles, in the order of their counts.
@@ -285,7 +287,8 @@ mod tests {
         let stat = b"7 (a) b) S 1 2 3 4 5 6 7 8 9 10 500 25 0 0 20";
         assert_eq!(processor_seconds(stat), Some(5.25));
         assert_eq!(processor_seconds(b"7 (short) S"), None);
-        assert_eq!(memory(b"300 20 3 4\n"), Some((300 * 4096, 20 * 4096)));
+        let status = b"Name:\tkritad\nVmPeak:\t  900 kB\nVmSize:\t  300 kB\nVmRSS:\t   20 kB\n";
+        assert_eq!(memory(status), Some((300 << 10, 20 << 10)));
         assert_eq!(memory(b""), None);
     }
 }

@@ -44,6 +44,8 @@ pub struct Config {
     pub join: Vec<String>,
     /// Where everything durable lives.
     pub data_directory: PathBuf,
+    /// The machine's memory, or the cgroup limit if that is lower. Detected, not configured.
+    pub machine_memory_bytes: Option<u64>,
     /// The one port.
     pub port: u16,
     /// The address to listen on.
@@ -330,6 +332,7 @@ fn assemble(values: &Values<'_>, wrong: &mut Wrong<'_>, warnings: &mut Vec<Strin
         peers,
         join,
         data_directory: values.path("data_directory"),
+        machine_memory_bytes: values.memory_bytes,
         port,
         bind_address,
         bind_address_ipv6,

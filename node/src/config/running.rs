@@ -48,6 +48,7 @@ impl Config {
             peers,
             join,
             data_directory,
+            machine_memory_bytes: _,
             port,
             bind_address,
             bind_address_ipv6,

@@ -120,6 +120,7 @@ metrics! {
     Serving, Gauge, "krita_node_serving", [], "1 while this node serves: its cluster is formed, and its logs are open.";
     BuildInfo, Gauge, "krita_build_info", ["version"], "1, with the version of this node.";
     NodeInfo, Gauge, "krita_node_info", ["cluster", "node"], "1, with the names of this node and its cluster.";
+    MemoryLimit, Gauge, "krita_memory_limit_bytes", [], "Memory available to this node at startup: the machine's total, or the cgroup limit if that is lower.";
     ProcessCpu, Counter, "process_cpu_seconds_total", [], "Processor time of this process, user and system.";
     ProcessMemory, Gauge, "process_resident_memory_bytes", [], "Memory of this process.";
     ProcessVirtual, Gauge, "process_virtual_memory_bytes", [], "Address space of this process.";
