@@ -19,10 +19,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: krita, instance: a }
             exp_annotations:
-              summary: a does not answer
-              action: "Start it. Before you stop any other node, ask kritactl node may-stop NODE."
+              summary: a is down
+              action: "Start the node. Before you stop any other node, run kritactl node may-stop NODE."
 
-  - name: an election pages nobody, a shard without a leader does
+  - name: an election does not page, a shard without a leader does
     interval: 15s
     input_series:
       - series: 'krita_shards_without_leader{job="krita", instance="a"}'
@@ -36,10 +36,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: krita, instance: a }
             exp_annotations:
-              summary: a hears no leader for 7 of its shards
-              action: "If other nodes say the same, these shards take no writes: start the nodes that are down. If it is this node alone, it is cut off: run kritactl doctor there."
+              summary: a has no leader for 7 of its shards
+              action: "If other nodes report this too, these shards reject writes: start the nodes that are down. If only this node does, it is partitioned from the cluster: run kritactl doctor on it."
 
-  - name: copies that cannot go on
+  - name: stopped replicas
     interval: 30s
     input_series:
       - series: 'krita_shards_stopped{job="krita", instance="a"}'
@@ -55,8 +55,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: krita, instance: a }
             exp_annotations:
-              summary: a has 2 shards whose copy there cannot go on
-              action: "kritactl status says why. Stop no other node: these shards live on their other copies."
+              summary: a has 2 replicas that stopped after an error
+              action: "Run kritactl status for the cause. Do not stop other nodes: these shards depend on their remaining replicas."
 
   - name: copies that are missing for ten minutes are counted over all nodes
     interval: 1m
@@ -74,8 +74,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: krita }
             exp_annotations:
-              summary: 6 shards have had fewer copies than they should for ten minutes
-              action: "Stop no other node. kritactl job list says what is being copied; a node or its disk may be missing."
+              summary: 6 shards have been under-replicated for ten minutes
+              action: "Do not stop other nodes. Check for a failed node or disk, and run kritactl job list to see which replicas are being rebuilt."
 
   - name: a disk that is full, and one that will be
     interval: 2m
@@ -98,15 +98,15 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: krita, instance: full }
             exp_annotations:
-              summary: full refuses new values for want of room
+              summary: full rejects puts because its disk is full
               action: "Delete keys, enlarge the disk, or add a node."
       - eval_time: 9h
         alertname: KritaDiskFilling
         exp_alerts:
           - exp_labels: { severity: ticket, job: krita, instance: filling }
             exp_annotations:
-              summary: "filling will have no room within two days, as it fills now"
-              action: "Enlarge the disk, or add a node: it takes its share."
+              summary: "filling will run out of disk space within two days at the current rate"
+              action: "Enlarge the disk, or add a node; shards are rebalanced automatically."
 
   - name: flushes of half a second
     interval: 1m
@@ -128,7 +128,7 @@ tests:
           - exp_labels: { severity: ticket, instance: a }
             exp_annotations:
               summary: "a takes 497.5ms to flush its log"
-              action: "Every write waits for that. Look for others who use the disk, and at the disk itself."
+              action: "Every write waits for a log flush. Check the disk's health, and whether other processes use it."
 
   - name: two nodes that cannot talk
     interval: 1m
@@ -146,7 +146,7 @@ tests:
           - exp_labels: { severity: ticket, job: krita, instance: a, peer: node2 }
             exp_annotations:
               summary: a cannot reach node2
-              action: "kritactl doctor on that machine names the step that fails: name, port, certificate or clock."
+              action: "Run kritactl doctor on that machine to check DNS, the port, certificates and the clock."
 
   - name: a clock that is two seconds slow
     interval: 1m
@@ -161,8 +161,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: krita, instance: a }
             exp_annotations:
-              summary: "The clock of a is 2s from those of most nodes"
-              action: "Keep it right with chrony or systemd-timesyncd. Nothing stored depends on it."
+              summary: "The clock of a is 2s off the cluster's median"
+              action: "Synchronize it with chrony or systemd-timesyncd. Stored data is not affected."
 
   - name: a certificate for ten more days, and one for a year
     interval: 1m
@@ -177,8 +177,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: krita, instance: a }
             exp_annotations:
-              summary: "The certificate of a runs out in 10d 0h 0m 0s"
-              action: "Put new files into its tls_cert_path; the node takes them up within seconds. Without a valid one no other node hears it."
+              summary: "The certificate of a expires in 10d 0h 0m 0s"
+              action: "Put a renewed certificate into its tls_cert_path; the node reloads it within seconds. Other nodes reject an expired certificate."
 
   - name: a node that starts again and again, and one that was upgraded
     interval: 10m
@@ -193,10 +193,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: krita, instance: a }
             exp_annotations:
-              summary: a has started 5 times within an hour
-              action: "Its log says why it ended: journalctl -u kritad."
+              summary: a has restarted 5 times within an hour
+              action: "Check the node's log for the cause: journalctl -u kritad."
 
-  - name: damage
+  - name: corruption
     interval: 10m
     input_series:
       - series: 'krita_storage_damages_total{job="krita", instance="a"}'
@@ -209,8 +209,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: krita, instance: a }
             exp_annotations:
-              summary: a has found damage on its disk
-              action: "It is mended from other replicas. If it comes again, replace the disk."
+              summary: a has detected data corruption
+              action: "Krita repairs it from other replicas. If it recurs, replace the disk."
 
   - name: configuration
     interval: 1m
@@ -225,8 +225,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: krita, instance: a }
             exp_annotations:
-              summary: a refuses its changed files and goes on as it was
-              action: "kritactl config status says what is wrong with them. With these files it would not start again."
+              summary: a rejected a configuration change and keeps using the previous configuration
+              action: "Run kritactl config status for the cause. Fix the files before a restart, or the node will not start."
 
   - name: audit
     interval: 10m
@@ -241,8 +241,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: krita, instance: a }
             exp_annotations:
-              summary: a has dropped records of its audit log
-              action: "Its log says why: a full disk, or more requests than the disk of the audit log can take."
+              summary: a has dropped audit log records
+              action: "Check the node's log for the cause: the audit log's disk is full, or too slow for the request rate."
 
   - name: server errors count towards the error rate; client errors and forwarded requests do not
     interval: 1m

@@ -1,5 +1,6 @@
-# Alerts for a Krita cluster: load this file by rule_files in prometheus.yml, and scrape /metrics of every node with its
-# token. Severity page wants somebody now, ticket within days. krita.rules.test.yml has an example of each.
+# Alerts for a Krita cluster. Add this file to rule_files in prometheus.yml, and scrape /metrics on every node with a
+# token that has the monitor permission. Severity "page" needs action now, "ticket" within days.
+# krita.rules.test.yml tests each rule.
 groups:
   - name: krita
     rules:
@@ -9,8 +10,8 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          action: "Start it. Before you stop any other node, ask kritactl node may-stop NODE."
+          summary: "{{ $labels.instance }} is down"
+          action: "Start the node. Before you stop any other node, run kritactl node may-stop NODE."
 
       - alert: KritaShardWithoutLeader
         expr: krita_shards_without_leader > 0
@@ -18,8 +19,8 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} hears no leader for {{ $value }} of its shards"
-          action: "If other nodes say the same, these shards take no writes: start the nodes that are down. If it is this node alone, it is cut off: run kritactl doctor there."
+          summary: "{{ $labels.instance }} has no leader for {{ $value }} of its shards"
+          action: "If other nodes report this too, these shards reject writes: start the nodes that are down. If only this node does, it is partitioned from the cluster: run kritactl doctor on it."
 
       - alert: KritaShardsStopped
         expr: krita_shards_stopped > 0
@@ -27,8 +28,8 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value }} shards whose copy there cannot go on"
-          action: "kritactl status says why. Stop no other node: these shards live on their other copies."
+          summary: "{{ $labels.instance }} has {{ $value }} replicas that stopped after an error"
+          action: "Run kritactl status for the cause. Do not stop other nodes: these shards depend on their remaining replicas."
 
       - alert: KritaUnderReplicated
         expr: sum by (job) (krita_shards_under_replicated) > 0
@@ -36,15 +37,15 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "{{ $value }} shards have had fewer copies than they should for ten minutes"
-          action: "Stop no other node. kritactl job list says what is being copied; a node or its disk may be missing."
+          summary: "{{ $value }} shards have been under-replicated for ten minutes"
+          action: "Do not stop other nodes. Check for a failed node or disk, and run kritactl job list to see which replicas are being rebuilt."
 
       - alert: KritaDiskFull
         expr: krita_disk_full == 1
         labels:
           severity: page
         annotations:
-          summary: "{{ $labels.instance }} refuses new values for want of room"
+          summary: "{{ $labels.instance }} rejects puts because its disk is full"
           action: "Delete keys, enlarge the disk, or add a node."
 
       - alert: KritaDiskFilling
@@ -53,8 +54,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} will have no room within two days, as it fills now"
-          action: "Enlarge the disk, or add a node: it takes its share."
+          summary: "{{ $labels.instance }} will run out of disk space within two days at the current rate"
+          action: "Enlarge the disk, or add a node; shards are rebalanced automatically."
 
       - alert: KritaSlowFlushes
         expr: |
@@ -64,7 +65,7 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} to flush its log"
-          action: "Every write waits for that. Look for others who use the disk, and at the disk itself."
+          action: "Every write waits for a log flush. Check the disk's health, and whether other processes use it."
 
       - alert: KritaPeersCannotTalk
         expr: krita_peer_connected == 0 and on (instance) up{job="krita"} == 1
@@ -73,7 +74,7 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.instance }} cannot reach {{ $labels.peer }}"
-          action: "kritactl doctor on that machine names the step that fails: name, port, certificate or clock."
+          action: "Run kritactl doctor on that machine to check DNS, the port, certificates and the clock."
 
       - alert: KritaClockOff
         expr: abs(krita_clock_offset_seconds) > 0.5
@@ -81,16 +82,16 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} from those of most nodes"
-          action: "Keep it right with chrony or systemd-timesyncd. Nothing stored depends on it."
+          summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off the cluster's median"
+          action: "Synchronize it with chrony or systemd-timesyncd. Stored data is not affected."
 
       - alert: KritaCertificateRunsOut
         expr: krita_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels:
           severity: ticket
         annotations:
-          summary: "The certificate of {{ $labels.instance }} runs out in {{ $value | humanizeDuration }}"
-          action: "Put new files into its tls_cert_path; the node takes them up within seconds. Without a valid one no other node hears it."
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          action: "Put a renewed certificate into its tls_cert_path; the node reloads it within seconds. Other nodes reject an expired certificate."
 
       - alert: KritaConfigurationRefused
         expr: krita_configuration_refused == 1
@@ -98,16 +99,16 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} refuses its changed files and goes on as it was"
-          action: "kritactl config status says what is wrong with them. With these files it would not start again."
+          summary: "{{ $labels.instance }} rejected a configuration change and keeps using the previous configuration"
+          action: "Run kritactl config status for the cause. Fix the files before a restart, or the node will not start."
 
       - alert: KritaRestarts
         expr: changes(process_start_time_seconds{job="krita"}[1h]) > 2
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} has started {{ $value }} times within an hour"
-          action: "Its log says why it ended: journalctl -u kritad."
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times within an hour"
+          action: "Check the node's log for the cause: journalctl -u kritad."
 
       - alert: KritaDamage
         expr: >-
@@ -116,16 +117,16 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} has found damage on its disk"
-          action: "It is mended from other replicas. If it comes again, replace the disk."
+          summary: "{{ $labels.instance }} has detected data corruption"
+          action: "Krita repairs it from other replicas. If it recurs, replace the disk."
 
       - alert: KritaAuditIncomplete
         expr: increase(krita_audit_records_dropped_total[1h]) > 0
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} has dropped records of its audit log"
-          action: "Its log says why: a full disk, or more requests than the disk of the audit log can take."
+          summary: "{{ $labels.instance }} has dropped audit log records"
+          action: "Check the node's log for the cause: the audit log's disk is full, or too slow for the request rate."
 
       # Counts server-side errors only. A forwarded request is counted where the client sent it, not again as "peer".
       - alert: KritaHighErrorRate

@@ -200,7 +200,7 @@ impl<R: Runtime> Core<R> {
         }
         let config = self.running.status();
         if !config.refused.is_empty() {
-            whole.problems.push(format!("the changed configuration is refused: {}", config.refused));
+            whole.problems.push(format!("cannot reload the configuration: {}", config.refused));
         }
         whole.config = Some(config);
         whole.shards.sort_by_key(|shard| shard.shard);
@@ -261,14 +261,14 @@ impl<R: Runtime> Core<R> {
         reply.problems =
             cut_off.map(|peer| format!("{}{}", condition::cut_off(peer), peer.problem)).collect();
         if self.peers.own_room().is_full() {
-            reply.problems.push("the disk is full: new values are refused".to_owned());
+            reply.problems.push("the disk is full: puts are rejected".to_owned());
         }
         reply.problems.extend(self.startup_problems(serving));
         reply.problems.extend(self.counters.losses.borrow().iter().cloned());
         let storage = self.storage_status(serving);
         if storage.log_write_waits_ms >= DISK_HANGS_AFTER_MS {
             let seconds = storage.log_write_waits_ms / 1_000;
-            reply.problems.push(format!("the disk has not answered a write for {seconds} s"));
+            reply.problems.push(format!("a disk write has been stalled for {seconds} s"));
         }
         reply.storage = Some(storage);
         reply.shards_under_replicated = self.under_replicated(serving);

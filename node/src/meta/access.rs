@@ -138,28 +138,28 @@ impl TokenTerms {
 
 pub(crate) fn check_name(name: &str) -> Result<(), Refusal> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
-        return Err(Refusal::Invalid("a name has 1 to 128 bytes"));
+        return Err(Refusal::Invalid("a name must be 1 to 128 bytes long"));
     }
     Ok(())
 }
 
 pub(crate) fn check_grants(grants: &[Grant]) -> Result<(), Refusal> {
     if grants.is_empty() || grants.len() > GRANTS_MAX {
-        return Err(Refusal::Invalid("a role has 1 to 64 grants"));
+        return Err(Refusal::Invalid("a role must have 1 to 64 grants"));
     }
     check_each_grant(grants)
 }
 
 fn check_each_grant(grants: &[Grant]) -> Result<(), Refusal> {
     if grants.iter().any(|grant| grant.key_prefix.len() > PREFIX_BYTES_MAX) {
-        return Err(Refusal::Invalid("a key prefix has at most 256 bytes"));
+        return Err(Refusal::Invalid("a key prefix must be at most 256 bytes long"));
     }
     if grants.windows(2).any(|pair| pair[0].key_prefix >= pair[1].key_prefix) {
-        return Err(Refusal::Invalid("grants are sorted by distinct prefixes"));
+        return Err(Refusal::Invalid("grants must be sorted by prefix, without duplicates"));
     }
     let monitors = |grant: &Grant| grant.rights.bits() & Rights::MONITOR.bits() != 0;
     if grants.iter().any(|grant| monitors(grant) && !grant.key_prefix.is_empty()) {
-        return Err(Refusal::Invalid("monitoring is about no keys: it is granted without a prefix"));
+        return Err(Refusal::Invalid("the monitor permission must be granted without a key prefix"));
     }
     Ok(())
 }
@@ -167,16 +167,16 @@ fn check_each_grant(grants: &[Grant]) -> Result<(), Refusal> {
 pub(crate) fn check_terms(terms: &TokenTerms) -> Result<(), Refusal> {
     let TokenTerms { roles, grants, .. } = terms;
     if roles.is_empty() && grants.is_empty() {
-        return Err(Refusal::Invalid("a token has a role, or grants of its own"));
+        return Err(Refusal::Invalid("a token must have at least one role or grant"));
     }
     if roles.len() > TOKEN_ROLES_MAX {
-        return Err(Refusal::Invalid("a token has at most 16 roles"));
+        return Err(Refusal::Invalid("a token must have at most 16 roles"));
     }
     if roles.windows(2).any(|pair| pair[0] >= pair[1]) {
-        return Err(Refusal::Invalid("a token's roles are sorted and distinct"));
+        return Err(Refusal::Invalid("a token's roles must be sorted, without duplicates"));
     }
     if grants.len() > TOKEN_GRANTS_MAX {
-        return Err(Refusal::Invalid("a token has at most 8 grants of its own; a role can have 64"));
+        return Err(Refusal::Invalid("a token must have at most 8 direct grants; use a role for up to 64"));
     }
     check_each_grant(grants)
 }

@@ -52,7 +52,7 @@ impl MetaState {
         let others = self.tokens.iter().filter(|(other, _)| *other != name);
         let taken: Vec<[u8; 32]> = others.flat_map(|(_, token)| token.terms.digests()).collect();
         if terms.digests().any(|own| taken.contains(&own)) {
-            return Err(Refusal::Invalid("another token has this digest"));
+            return Err(Refusal::Invalid("another token already has this secret"));
         }
         if self.tokens.len() >= TOKENS_MAX && !self.tokens.contains_key(name) {
             return Err(Refusal::Full("tokens"));

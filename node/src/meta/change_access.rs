@@ -117,7 +117,8 @@ impl AccessChange {
                 let after = without(before, revoked);
                 check_revoked(name, &after, revoked)?;
                 if after.is_empty() {
-                    let message = format!("role {name:?} would grant nothing any more: delete it");
+                    let message =
+                        format!("cannot revoke the last grant of role {name:?}: delete the role instead");
                     return Err(Failure::invalid(message));
                 }
                 Ok((after != *before).then(|| put_role(state, name, after)))
@@ -150,7 +151,9 @@ impl AccessChange {
                     return Ok(None);
                 }
                 if token.terms.expires_ms != 0 && token.terms.expires_ms <= now_ms {
-                    let message = format!("the token {name:?} has expired: revoke it, and create it anew");
+                    let message = format!(
+                        "cannot rotate token {name:?}: it has expired; revoke it and create a new one"
+                    );
                     return Err(Failure::invalid(message));
                 }
                 let until_ms = now_ms.saturating_add(*keep_ms);
@@ -194,7 +197,7 @@ fn digest_or_none(digest: &[u8]) -> Result<[u8; 32], Failure> {
 /// Puts together what is granted twice.
 fn grants_from_wire(grants: Vec<v1::MetaGrant>) -> Result<Vec<Grant>, Failure> {
     let grants: Result<Vec<Grant>, _> = grants.into_iter().map(grant_from_wire).collect();
-    let unknown = |_| Failure::invalid("a right is none that this node knows");
+    let unknown = |_| Failure::invalid("permissions must be one or more of read, write, admin and monitor");
     Ok(Permissions::of(&grants.map_err(unknown)?).grants())
 }
 
@@ -254,15 +257,15 @@ fn describe(permission: &str, grant: &Grant) -> String {
 }
 
 fn taken(what: &str, name: &str) -> Failure {
-    Failure::new(ErrorCode::ConditionFailed, format!("there is another {what} called {name:?}"))
+    Failure::new(ErrorCode::ConditionFailed, format!("another {what} named {name:?} already exists"))
 }
 
 fn no_role(name: &str) -> Failure {
-    Failure::invalid(format!("there is no role called {name:?}"))
+    Failure::invalid(format!("role {name:?} does not exist"))
 }
 
 fn no_token(name: &str) -> Failure {
-    Failure::invalid(format!("there is no token called {name:?}"))
+    Failure::invalid(format!("token {name:?} does not exist"))
 }
 
 #[cfg(test)]

@@ -108,7 +108,7 @@ fn a_bad_file_changes_nothing(world: &World) {
     world.await_status("request_timeout_ms is \"soon\"");
     world.await_refusal(true);
     let health = world.cluster.client(1, &["health-check", "--all"]);
-    assert!(health.text().contains("the changed configuration is refused"), "{}", health.text());
+    assert!(health.text().contains("cannot reload the configuration"), "{}", health.text());
     for (node, content) in world.cluster.numbers().zip(&before) {
         replace(&world.file(node), content);
     }

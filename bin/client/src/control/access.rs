@@ -18,91 +18,92 @@ use crate::note;
 use crate::output::{Output, Printer, insert_bytes, shown};
 
 const RIGHTS: &str = "\
-Rights are on the keys that begin with a prefix; an empty one (--read=) means all keys. admin is to read and write them,
-and to manage roles and tokens that go no further; on all keys also to change the cluster.";
+A permission applies to the keys with a given prefix; an empty prefix (--read=) means all keys. admin includes read and
+write, and allows managing roles and tokens within that prefix. admin on all keys also allows changing the cluster.";
 
-/// What of the roles.
+/// Manage roles.
 #[derive(Subcommand, Debug)]
 pub enum Role {
-    /// Make a role. Every token that has it may do what it grants.
+    /// Create a role: a named set of permissions that tokens can share.
     #[command(after_help = format!("{RIGHTS}\n\nExamples:\n  kritactl role create shop --read item/ --write order/\n  \
                                     kritactl role create dashboards --monitor"))]
     Create(RoleArguments),
-    /// Have a role grant more. It counts within seconds.
+    /// Add permissions to a role. The change takes effect within seconds.
     #[command(after_help = RIGHTS)]
     Grant(RoleArguments),
-    /// Have a role grant less. It counts within seconds.
-    #[command(after_help = RIGHTS)]
+    /// Remove permissions from a role. The change takes effect within seconds.
+    #[command(after_help = format!("{RIGHTS}\n\nFails without a change if another grant of the role would still allow \
+                                    the access: one with a shorter or longer prefix, or admin."))]
     Revoke(RoleArguments),
     /// List the roles.
     List,
-    /// Show one role, and the tokens that have it.
+    /// Show a role and the tokens that use it.
     Show {
-        /// Its name.
+        /// The role's name.
         name: String,
     },
-    /// Remove a role that no token has.
+    /// Delete a role. Fails if a token uses it.
     Delete {
-        /// Its name.
+        /// The role's name.
         name: String,
-        /// Do not ask.
+        /// Do not ask for confirmation.
         #[arg(long)]
         yes: bool,
     },
 }
 
-/// A role and rights.
+/// A role and permissions.
 #[derive(Args, Debug)]
 pub struct RoleArguments {
     /// The role's name.
     pub name: String,
-    /// Which rights.
+    /// The permissions.
     #[command(flatten)]
     pub rights: RightArguments,
 }
 
-/// Rights; at least one where they are asked for.
+/// Permissions; at least one is required.
 #[derive(Args, Debug)]
 #[group(id = "rights", required = true, multiple = true)]
 pub struct RightArguments {
-    /// To read and list keys that begin with this.
+    /// Permission to read and list keys with this prefix.
     #[arg(long, value_name = "PREFIX")]
     pub read: Vec<String>,
-    /// To write and delete them.
+    /// Permission to write and delete keys with this prefix.
     #[arg(long, value_name = "PREFIX")]
     pub write: Vec<String>,
-    /// To do all that, and to manage roles and tokens for them.
+    /// Permission to read and write keys with this prefix, and to manage roles and tokens for them.
     #[arg(long, value_name = "PREFIX")]
     pub admin: Vec<String>,
-    /// To see how the cluster is: status, health, metrics.
+    /// Permission to view cluster status, health and metrics.
     #[arg(long)]
     pub monitor: bool,
 }
 
-/// What of the tokens.
+/// Manage tokens.
 #[derive(Subcommand, Debug)]
 pub enum Token {
-    /// Make a token and print its secret, which is told this once.
+    /// Create a token and print its secret. The secret is shown only once.
     #[command(after_help = format!("{RIGHTS}\n\nExamples:\n  \
                                     kritactl token create till --role shop --expires 90d > till.token\n  \
                                     kritactl token create backup --read= --monitor"))]
     Create(TokenArguments),
-    /// List the tokens: what each may do, when it ends, and when it was last used, to the hour.
+    /// List the tokens with their permissions, expiry and last use (accurate to an hour).
     List,
-    /// Give a token a new secret and print it. Programs can take it up one by one while the old one is good, too.
+    /// Replace a token's secret and print the new one. With --keep, both are valid while applications switch over.
     #[command(after_help = "Examples:\n  kritactl token rotate till --keep 1h > till.token")]
     Rotate {
         /// The token's name.
         name: String,
-        /// How long the secret that it has now stays good, as 30m or 2h.
+        /// How long the old secret stays valid, such as 30m or 2h.
         #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
         keep: Duration,
     },
-    /// Remove a token. Nobody gets in with it any more, on any node, within seconds.
+    /// Delete a token. All nodes reject it within seconds.
     Revoke {
-        /// Its name.
+        /// The token's name.
         name: String,
-        /// Do not ask.
+        /// Do not ask for confirmation.
         #[arg(long)]
         yes: bool,
     },
@@ -112,24 +113,24 @@ pub enum Token {
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("allowed").required(true).multiple(true))]
 pub struct TokenArguments {
-    /// A name for it, which is no secret.
+    /// The token's name. It is not secret.
     pub name: String,
-    /// A role that it has. Several may be named.
+    /// Assign this role to the token. Can be repeated.
     #[arg(long = "role", value_name = "ROLE", group = "allowed")]
     pub roles: Vec<String>,
-    /// To read and list keys that begin with this.
+    /// Permission to read and list keys with this prefix.
     #[arg(long, value_name = "PREFIX", group = "allowed")]
     pub read: Vec<String>,
-    /// To write and delete them.
+    /// Permission to write and delete keys with this prefix.
     #[arg(long, value_name = "PREFIX", group = "allowed")]
     pub write: Vec<String>,
-    /// To do all that, and to manage roles and tokens for them.
+    /// Permission to read and write keys with this prefix, and to manage roles and tokens for them.
     #[arg(long, value_name = "PREFIX", group = "allowed")]
     pub admin: Vec<String>,
-    /// To see how the cluster is: status, health, metrics.
+    /// Permission to view cluster status, health and metrics.
     #[arg(long, group = "allowed")]
     pub monitor: bool,
-    /// How long it is good, as 12h or 90d [default: until it is revoked].
+    /// The token's lifetime, such as 12h or 90d [default: no expiry].
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub expires: Option<Duration>,
 }
@@ -193,7 +194,9 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
         Role::Show { name } => {
             let state = client.read_cluster(true)?;
             let role = state.roles.iter().find(|role| role.name == *name);
-            let role = role.ok_or_else(|| Failure::Refused(format!("there is no role called {name}")))?;
+            let role = role.ok_or_else(|| {
+                Failure::Refused(format!("role {name} does not exist, or this token may not manage it"))
+            })?;
             let has_it = |token: &&v1::MetaToken| token.roles.contains(name);
             let tokens: Vec<&str> =
                 state.tokens.iter().filter(has_it).map(|token| token.name.as_str()).collect();
@@ -236,7 +239,11 @@ pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -
             for token in &state.tokens {
                 print.item(|out| token_text(out, token), || token_value(token))?;
             }
-            end_list(state.tokens.is_empty(), "no tokens but those of the nodes' configuration", print)
+            end_list(
+                state.tokens.is_empty(),
+                "no tokens, apart from the admin token in the node configuration",
+                print,
+            )
         }
         Token::Revoke { name, yes } => {
             if !yes {

@@ -31,11 +31,11 @@ fn storage(out: &mut dyn Write, member: &MemberHealth) -> io::Result<()> {
         return Ok(());
     };
     let free = free_bytes(storage).map_or("unknown".to_owned(), |bytes| format!("{} MiB", bytes >> 20));
-    let full = if storage.full { " (full: no new values)" } else { "" };
+    let full = if storage.full { " (full: puts are rejected)" } else { "" };
     writeln!(
         out,
-        "{}  disk: {free} free{full}; scrubbed {} passes, {} MiB, {} logs now; {} damages, {} values mended, \
-         {} divergences, {} shards suspect",
+        "{}  disk: {free} free{full}; scrub: {} passes, {} MiB read, {} logs in progress; {} corruptions, \
+         {} values repaired, {} divergences, {} replicas awaiting repair",
         member.node_id,
         storage.scrub_passes,
         storage.scrub_bytes >> 20,
@@ -180,7 +180,7 @@ pub(super) fn scrub(
         let text = |out: &mut dyn Write| match (&error, dry_run) {
             (Some(error), _) => writeln!(out, "{address}  {error}"),
             (None, true) => writeln!(out, "{address}  would scrub"),
-            (None, false) => writeln!(out, "{address}  scrubbing; kritactl status tells how it goes"),
+            (None, false) => writeln!(out, "{address}  scrubbing; run kritactl status to see the progress"),
         };
         print.item(text, || {
             let has_begun = begun.is_ok() && !dry_run;

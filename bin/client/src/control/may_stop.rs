@@ -31,7 +31,11 @@ pub(super) fn may_stop(target: &Target, node: &str, print: &mut Printer<'_>) -> 
     print.result(
         |out| match may {
             true => writeln!(out, "{name} may stop: every shard has a majority without it"),
-            false => writeln!(out, "{name} must not stop now: {} would have no majority", listed(&stopped)),
+            false => writeln!(
+                out,
+                "{name} must not stop now: {} would have no up-to-date majority",
+                listed(&stopped)
+            ),
         },
         || json!({ "node_id": name, "node_number": number, "may_stop": may, "shards": stopped }),
     )?;

@@ -26,7 +26,7 @@ pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
     let mut requests: Vec<_> = members.iter().flat_map(of_member).collect();
     requests.sort_by_key(|(_, request)| std::cmp::Reverse(request.ago_ms));
     if requests.is_empty() {
-        let nothing = "no request has taken 100 ms or more lately";
+        let nothing = "no recent request took 100 ms or longer";
         print.result(|out| writeln!(out, "{nothing}"), || json!({ "slow": 0, "reason": nothing }))?;
         return Ok(());
     }
@@ -73,7 +73,7 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
     rates.truncate(TOP_MAX);
     if rates.is_empty() {
         check_reads_all_keys(target)?;
-        let nothing = "no key has been asked for often enough lately to be seen in a sample";
+        let nothing = "no hot keys: no key appeared in the sample of recent requests";
         print.result(|out| writeln!(out, "{nothing}"), || json!({ "keys": 0, "reason": nothing }))?;
         return Ok(());
     }

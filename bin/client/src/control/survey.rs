@@ -57,7 +57,7 @@ impl Survey {
         let by_number = || members.iter().find(|member| named.parse() == Ok(member.node_number));
         by_name.or_else(by_number).map(|member| member.node_number).ok_or_else(|| {
             let names: Vec<&str> = members.iter().map(|member| member.node_id.as_str()).collect();
-            Failure::Refused(format!("no member is called {named}; there are {}", names.join(", ")))
+            Failure::Refused(format!("unknown node {named}; the members are {}", names.join(", ")))
         })
     }
 

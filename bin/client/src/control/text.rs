@@ -35,7 +35,7 @@ pub(super) fn log(out: &mut dyn Write, path: &str, report: &LogReport) -> io::Re
 }
 
 fn chain(out: &mut dyn Write, chain: &ChainSummary) -> io::Result<()> {
-    let sealed = if chain.sealed { "sealed" } else { "without a seal" };
+    let sealed = if chain.sealed { "sealed" } else { "not sealed" };
     writeln!(
         out,
         "chain: batches {} to {} in {} to {}, {sealed}",
@@ -45,7 +45,7 @@ fn chain(out: &mut dyn Write, chain: &ChainSummary) -> io::Result<()> {
 
 fn counts(counts: &RecordCounts) -> String {
     format!(
-        "{} entries, {} truncations, {} hard states, {} relocated; {} pieces; {} bytes of payload",
+        "{} entries, {} truncations, {} hard states, {} relocated; {} chunks; {} bytes of payload",
         counts.entries,
         counts.truncations,
         counts.hard_states,
@@ -74,7 +74,7 @@ pub(super) fn findings(out: &mut dyn Write, findings: &Findings) -> io::Result<(
         findings.count(severity) - kept
     });
     if more != [0, 0] {
-        writeln!(out, "and {} more places of damage, {} more notices", more[0], more[1])?;
+        writeln!(out, "and {} more corruptions, {} more notices", more[0], more[1])?;
     }
     match findings.count(Severity::Damage) {
         0 => writeln!(out, "sound"),
@@ -131,10 +131,10 @@ pub(super) fn record(out: &mut dyn Write, record: &RecordInfo) -> io::Result<()>
         RecordName::Entry => {
             write!(out, ", {} {} kind {}", record.index, record.term, record.entry_kind)?;
         }
-        RecordName::Truncation => write!(out, ", {} stays", record.index)?,
+        RecordName::Truncation => write!(out, ", keeps entries through {}", record.index)?,
         RecordName::HardState => match &record.hard_state {
             Some(state) => write!(out, ", {}", hard_state(state))?,
-            None => write!(out, ", which does not parse")?,
+            None => write!(out, ", cannot be parsed")?,
         },
         RecordName::Relocated => {}
     }
@@ -179,11 +179,11 @@ fn shard_lines(out: &mut dyn Write, shard: &ShardSummary) -> io::Result<()> {
         CheckpointSummary::Inline { configuration_bytes, machine_bytes } => {
             writeln!(
                 out,
-                "    membership {configuration_bytes} bytes, machine {machine_bytes} bytes, in the manifest"
+                "    membership {configuration_bytes} bytes, state machine {machine_bytes} bytes, in the manifest"
             )?;
         }
         CheckpointSummary::File { file, length, root } => {
-            writeln!(out, "    membership and machine in {file}: {length} bytes, root {root:#018x}")?;
+            writeln!(out, "    membership and state machine in {file}: {length} bytes, root {root:#018x}")?;
         }
     }
     for run in &shard.runs {
@@ -201,7 +201,7 @@ fn shard_lines(out: &mut dyn Write, shard: &ShardSummary) -> io::Result<()> {
 
 /// A frame of a manifest.
 pub(super) fn frame(out: &mut dyn Write, frame: &FrameInfo) -> io::Result<()> {
-    let whole = if frame.is_whole { ", the whole state" } else { "" };
+    let whole = if frame.is_whole { ", full state" } else { "" };
     write!(out, "frame {} at byte {}: {} bytes{whole}", frame.sequence, frame.offset, frame.length)?;
     for change in &frame.changes {
         write!(out, "; {} {}", change.name, change.shard)?;
@@ -245,7 +245,7 @@ pub(super) fn run_item(out: &mut dyn Write, item: &RunItem<'_>) -> io::Result<()
     write!(out, "{} version {}", escaped(item.key), item.version.0)?;
     let Some(slot) = item.slot else { return writeln!(out, " deleted") };
     if let Held::Here(value) = &slot.held {
-        return writeln!(out, " with its value of {} bytes", value.len());
+        return writeln!(out, " inline value of {} bytes", value.len());
     }
     for extent in slot.extents() {
         write!(out, " {}:{}+{}", extent.segment, extent.offset, extent.length)?;
@@ -269,7 +269,7 @@ fn checkpoint_lines(out: &mut dyn Write, report: &CheckpointReport) -> io::Resul
     let Some(meta) = &report.meta else { return Ok(()) };
     writeln!(
         out,
-        "  applied to {} {}, generation {}; membership {} bytes, machine {} bytes",
+        "  applied to {} {}, generation {}; membership {} bytes, state machine {} bytes",
         meta.applied,
         meta.term,
         meta.generation,

@@ -31,7 +31,7 @@ pub(super) async fn check<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Status> {
     let request = only::<R, HealthCheckRequest>(call, body, REQUEST_BYTES_MAX).await?;
     if !SERVICES.contains(&request.service.as_str()) {
-        return Err(Status::not_found("this node has no such service"));
+        return Err(Status::not_found(format!("unknown service: use \"\" or {KRITA_SERVICE}")));
     }
     let status = state(call).await as i32;
     Ok(unary(frame(&HealthCheckResponse { status })))
@@ -66,7 +66,8 @@ async fn tell_changes<R: Runtime>(call: Call<R>, is_known: bool, mut sender: Bod
             return;
         }
         if is_stopping {
-            return sender.finish(Some(Status::from(Failure::not_ready("the node stops")).trailers()));
+            return sender
+                .finish(Some(Status::from(Failure::not_ready("the node is shutting down")).trailers()));
         }
         if call.left().is_some_and(|left| left.is_zero()) {
             return sender.finish(Some(Status::from(Failure::deadline()).trailers()));

@@ -129,7 +129,7 @@ fn public_state(member: &MemberState) -> &str {
 /// What was looked at.
 fn checks(own: &MemberState) -> Value {
     let Ok(status) = &own.status else {
-        return json!([{ "name": "node", "ok": false, "detail": "its cores do not answer" }]);
+        return json!([{ "name": "node", "ok": false, "detail": "the node's cores did not respond" }]);
     };
     let is_formed = status.node.as_ref().is_some_and(|node| node.node_number != 0);
     let connected = status.peers.iter().filter(|peer| peer.connected).count();
@@ -145,13 +145,13 @@ fn checks(own: &MemberState) -> Value {
         {
             "name": "leaders",
             "ok": is_formed && status.shards_with_leader == status.shards_total,
-            "detail": format!("{} of {} shards have one", status.shards_with_leader, status.shards_total),
+            "detail": format!("{} of {} shards have a leader", status.shards_with_leader, status.shards_total),
         },
-        { "name": "disk", "ok": !storage.full, "detail": if storage.full { "full" } else { "has room" } },
+        { "name": "disk", "ok": !storage.full, "detail": if storage.full { "full" } else { "not full" } },
         {
             "name": "data",
             "ok": storage.shards_suspect == 0,
-            "detail": format!("{} replicas wait to be healed", storage.shards_suspect),
+            "detail": format!("{} replicas are waiting for repair", storage.shards_suspect),
         },
     ])
 }
