@@ -30,6 +30,8 @@ use self::table::{BUCKETS_US, Id};
 
 mod noteworthy;
 #[cfg(test)]
+mod reference_tests;
+#[cfg(test)]
 mod released_tests;
 pub(crate) mod sample;
 pub(crate) mod table;
