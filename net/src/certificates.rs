@@ -10,9 +10,16 @@ use std::time::Duration;
 use krita_proto::routing::CORE_DOMAIN;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, Error,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SerialNumber,
-    date_time_ymd,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData,
+    SerialNumber, SignatureAlgorithm, SigningKey, date_time_ymd,
 };
+use rustls::SignatureScheme;
+use rustls::crypto::ring::sign::any_supported_type;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use x509_parser::extensions::ParsedExtension;
+use x509_parser::prelude::FromDer;
+use x509_parser::x509::SubjectPublicKeyInfo;
 
 /// What authorities are called, unless one of that name is there already.
 pub const AUTHORITY_NAME: &str = "Krita certificate authority";
@@ -77,15 +84,33 @@ pub fn authority(name: &str, validity: Validity) -> Result<CertifiedKey, Error> 
 }
 
 /// An authority that signs.
-pub struct Authority(Issuer<'static, KeyPair>);
+pub struct Authority {
+    issuer: Issuer<'static, PrivateKey>,
+    /// The CA's subject, as DER.
+    subject: Vec<u8>,
+    has_key_identifier: bool,
+}
 
 impl Authority {
-    /// From its certificate and its key, as PEM text. Whether they belong together is for the caller to know.
+    /// From its certificate and its key, as PEM text. The key may be PKCS#8, PKCS#1 or SEC1. The caller checks that
+    /// they belong together.
     ///
     /// # Errors
     /// They do not parse.
     pub fn new(certificate: &str, key: &str) -> Result<Self, Error> {
-        Issuer::from_ca_cert_pem(certificate, KeyPair::from_pem(key)?).map(Self)
+        let der = CertificateDer::from_pem_slice(certificate.as_bytes())
+            .map_err(|_| Error::CouldNotParseCertificate)?;
+        let (_, parsed) =
+            x509_parser::parse_x509_certificate(&der).map_err(|_| Error::CouldNotParseCertificate)?;
+        let identifier = parsed.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::SubjectKeyIdentifier(identifier) => Some(identifier.0.to_vec()),
+            _ => None,
+        });
+        let has_key_identifier = identifier.is_some();
+        let mut parameters = CertificateParams::default();
+        parameters.key_identifier_method = KeyIdMethod::PreSpecified(identifier.unwrap_or_default());
+        let issuer = Issuer::new(parameters, PrivateKey::from_pem(key)?);
+        Ok(Self { issuer, subject: parsed.subject().as_raw().to_vec(), has_key_identifier })
     }
 
     /// A certificate for nodes that can be reached by `hosts`, by this machine's own names, and by those of cores: for
@@ -124,18 +149,93 @@ impl Authority {
         usages: Vec<ExtendedKeyUsagePurpose>,
         key: Option<&str>,
     ) -> Result<CertifiedKey, Error> {
-        let key = key.map_or_else(KeyPair::generate, KeyPair::from_pem)?;
+        let key_pem = match key {
+            Some(key) => key.to_owned(),
+            None => KeyPair::generate()?.serialize_pem(),
+        };
+        let key = PrivateKey::from_pem(&key_pem)?;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = usages;
-        parameters.use_authority_key_identifier_extension = true;
+        parameters.use_authority_key_identifier_extension = self.has_key_identifier;
         // A key may get further certificates, whose numbers must differ. How a key begins and ends may tell only its
         // kind.
         let of_key = key.der_bytes().iter().rev().skip(8).take(8);
         let from = (parameters.not_before - date_time_ymd(1970, 1, 1)).whole_seconds();
         let number: Vec<u8> = from.to_be_bytes().iter().chain(of_key).copied().collect();
         parameters.serial_number = Some(SerialNumber::from(number));
-        let certificate = parameters.signed_by(&key, &self.0)?;
-        Ok(CertifiedKey { certificate: certificate.pem(), key: key.serialize_pem() })
+        let certificate = parameters.signed_by(&key, &self.issuer)?;
+        let certificate = pem::Pem::new("CERTIFICATE", self.with_own_name(certificate.der())?);
+        let format = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+        Ok(CertifiedKey { certificate: pem::encode_config(&certificate, format), key: key_pem })
+    }
+
+    /// Replaces a certificate's issuer with this CA's subject, and signs it again. Verifiers compare the two byte for
+    /// byte, and rcgen cannot express every name: it keeps only one value per attribute of `DC=com,DC=corp,CN=...`.
+    fn with_own_name(&self, certificate: &[u8]) -> Result<Vec<u8>, Error> {
+        /// The position of `issuer` in `TBSCertificate` (RFC 5280, section 4.1).
+        const ISSUER: usize = 3;
+        let elements = |sequence: &[u8]| {
+            yasna::parse_der(sequence, |reader| reader.collect_sequence_of(|element| element.read_der()))
+                .expect("rcgen writes valid DER")
+        };
+        let parts = elements(certificate);
+        let mut fields = elements(&parts[0]);
+        fields[ISSUER].clone_from(&self.subject);
+        let body = yasna::construct_der(|writer| {
+            writer.write_sequence(|writer| fields.iter().for_each(|field| writer.next().write_der(field)));
+        });
+        let signature = self.issuer.key().sign(&body)?;
+        Ok(yasna::construct_der(|writer| {
+            writer.write_sequence(|writer| {
+                writer.next().write_der(&body);
+                writer.next().write_der(&parts[1]);
+                writer.next().write_bitvec_bytes(&signature, signature.len() * 8);
+            });
+        }))
+    }
+}
+
+/// A private key loaded by rustls, which reads PKCS#1 and SEC1 as well as the PKCS#8 that rcgen is limited to.
+struct PrivateKey {
+    signer: Box<dyn rustls::sign::Signer>,
+    algorithm: &'static SignatureAlgorithm,
+    public_key: Vec<u8>,
+}
+
+impl PrivateKey {
+    fn from_pem(pem: &str) -> Result<Self, Error> {
+        let algorithms = [
+            (SignatureScheme::ECDSA_NISTP256_SHA256, &rcgen::PKCS_ECDSA_P256_SHA256),
+            (SignatureScheme::ECDSA_NISTP384_SHA384, &rcgen::PKCS_ECDSA_P384_SHA384),
+            (SignatureScheme::ED25519, &rcgen::PKCS_ED25519),
+            (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
+        ];
+        let load = || {
+            let key = any_supported_type(&PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok()?).ok()?;
+            let (signer, algorithm) = algorithms
+                .into_iter()
+                .find_map(|(scheme, algorithm)| Some((key.choose_scheme(&[scheme])?, algorithm)))?;
+            let info = key.public_key()?;
+            let public_key = SubjectPublicKeyInfo::from_der(&info).ok()?.1.subject_public_key.data.to_vec();
+            Some(Self { signer, algorithm, public_key })
+        };
+        load().ok_or(Error::CouldNotParseKeyPair)
+    }
+}
+
+impl PublicKeyData for PrivateKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.public_key
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        self.algorithm
+    }
+}
+
+impl SigningKey for PrivateKey {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
+        self.signer.sign(message).map_err(|_| Error::RingUnspecified)
     }
 }
 

@@ -5,6 +5,8 @@
 //! [`certificate_is_a_nodes`]). rustls takes random numbers and the date from the system, so none of this runs in the
 //! simulator.
 
+mod verify;
+
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,6 +19,8 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+
+pub use verify::{Defect, Expiry, Holder, PemFiles, Verification, timestamp, verify};
 
 /// The file in the certificate folder that has the authority's certificate.
 pub const CA_CERTIFICATE_FILE: &str = "ca.crt";
@@ -43,8 +47,11 @@ pub enum TlsError {
     /// A file holds no certificate.
     #[error("{0} holds no certificate")]
     Empty(&'static str),
-    /// The certificates and the key do not match, or are not supported.
-    #[error("the certificates cannot be used: {0}")]
+    /// The private key belongs to another certificate.
+    #[error("the private key does not match the first certificate in the file")]
+    KeyMismatch,
+    /// A certificate or the key is malformed or not supported.
+    #[error("invalid or unsupported certificate or key: {0}")]
     Unusable(#[from] rustls::Error),
     /// The authority cannot be used to verify clients.
     #[error("{CA_CERTIFICATE_FILE} cannot verify clients: {0}")]
@@ -82,7 +89,11 @@ impl TlsConfig {
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(chain.clone(), key.clone_key())?;
+            .with_single_cert(chain.clone(), key.clone_key())
+            .map_err(|error| match error {
+                rustls::Error::InconsistentKeys(_) => TlsError::KeyMismatch,
+                other => other.into(),
+            })?;
         server.alpn_protocols = vec![ALPN.to_vec(), ALPN_HTTP2.to_vec(), ALPN_HTTP1.to_vec()];
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
