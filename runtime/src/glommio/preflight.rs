@@ -9,6 +9,9 @@ use std::io;
 use super::NodeOptions;
 use super::signals::ignore_write_signals;
 
+#[cfg(not(target_env = "gnu"))]
+compile_error!("kritad requires glibc: build for a *-linux-gnu target. musl (Alpine) is not supported");
+
 /// `IORING_FEAT_NATIVE_WORKERS`, of Linux 5.12: what a ring cannot do at once is done by threads of the process itself.
 /// Distributions bring such things into older kernels, so that a version says little. Single operations are tried by
 /// glommio.
@@ -35,8 +38,10 @@ const CAP_IPC_LOCK: u32 = 14;
 
 /// How more memory may be locked, or less is needed.
 pub(super) const MEMLOCK_FIX: &str = "\
-    LimitMEMLOCK=infinity in the systemd unit, --ulimit memlock=-1:-1 (Docker, Podman), or a memlock line for this \
-    user in /etc/security/limits.conf; or fewer cores, as with --set cores=4";
+    use fewer cores (KRITA_CORES=4), or raise the limit, which all processes of this user share. systemd: \
+    LimitMEMLOCK=infinity in the unit. Docker, Podman: --ulimit memlock=-1:-1 (if rootless, raise the user's limit on \
+    the host first). Kubernetes: pods inherit the limit, so set LimitMEMLOCK=infinity in the unit of containerd or \
+    CRI-O on the host. Login shells: a memlock line in /etc/security/limits.conf";
 
 /// The result of the checks, for the log.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -140,8 +140,10 @@ mod linux {
         let needed = cores.saturating_mul(MEMLOCK_PER_CORE).max(MEMLOCK_MIN);
         // A node raises the soft limit to the hard one by itself.
         let limit = getrlimit(Resource::Memlock).maximum;
-        let advice = "LimitMEMLOCK=infinity in the systemd unit, --ulimit memlock=-1:-1 (Docker, Podman), or a \
-                      memlock line in /etc/security/limits.conf";
+        let advice = "use fewer cores, or raise the limit. systemd: LimitMEMLOCK=infinity in the unit. Docker, Podman: \
+                      --ulimit memlock=-1:-1 (if rootless, raise the user's limit on the host first). Kubernetes: pods \
+                      inherit the limit, so set LimitMEMLOCK=infinity in the unit of containerd or CRI-O on the host. \
+                      Login shells: a memlock line in /etc/security/limits.conf";
         match limit {
             None => Check::good("memlock", "no limit"),
             Some(limit) if limit >= needed || (may_lock_any() && limit >= MEMLOCK_MIN) => Check::good(
