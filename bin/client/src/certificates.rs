@@ -74,6 +74,11 @@ impl Certificate {
         if found.is_empty() { Err("holds no certificate in PEM form".to_owned()) } else { Ok(found) }
     }
 
+    /// The contents of a file with these certificates.
+    pub fn pem_of(all: &[Self]) -> String {
+        all.iter().map(|certificate| certificate.pem.as_str()).collect()
+    }
+
     fn read(pem: &str) -> Result<Self, String> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes())
             .map_err(|error| format!("holds no certificate in PEM form: {error}"))?;
@@ -121,8 +126,16 @@ impl Certificate {
     /// That is no key, or of a kind that is not known: a text for people, to go behind the file's name.
     pub fn has_key(&self, file: &[u8]) -> Result<bool, String> {
         let key = PrivateKeyDer::from_pem_slice(file)
-            .map_err(|error| format!("holds no private key in PEM form: {error}"))?;
-        let key = any_supported_type(&key).map_err(|error| format!("cannot be used: {error}"))?;
+            .map_err(|error| {
+            format!(
+                "contains no unencrypted private key in PEM format: {error}. To convert or decrypt a key, run \
+                 `openssl pkey -in OLD -out NEW`"
+            )
+        })?;
+        let key = any_supported_type(&key).map_err(|_| {
+            "must be an ECDSA P-256 or P-384 key, an Ed25519 key, or an RSA key of 2048 to 4096 bits"
+                .to_owned()
+        })?;
         Ok(CertifiedKey::new(vec![self.der.clone()], key).keys_match().is_ok())
     }
 }

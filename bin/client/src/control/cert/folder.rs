@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use krita_net::certificates::{self, Validity};
-use krita_net::tls::{CA_CERTIFICATE_FILE, NODE_CERTIFICATE_FILE};
+use krita_net::certificates::{self, CertifiedKey, Validity};
+use krita_net::tls::{CA_CERTIFICATE_FILE, Holder, NODE_CERTIFICATE_FILE, PemFiles, verify};
 use kritaclient::node_file::read_pem;
 use kritaclient::profile::folder_of as folder_of_profile;
 
@@ -24,6 +24,9 @@ const CERTIFICATES_FOLDER: &str = "certs";
 
 /// Clocks differ: a certificate is valid from a little before it is made.
 const EARLY: Duration = Duration::from_secs(60 * 60);
+
+/// A node whose number of cores is not known here.
+pub(super) const ANY_NODE: Holder = Holder::Node { cores: 1 };
 
 /// The folder that was typed, or else that of the profile.
 pub(super) fn folder_of(typed: Option<&Path>, connection: &ConnectionArguments) -> Result<PathBuf, Failure> {
@@ -98,11 +101,16 @@ pub(super) fn held(folder: &Path, authorities: &[Certificate]) -> Result<Vec<Hel
             Err(_) => continue,
         };
         let is_ours = authorities.iter().any(|authority| certificate.is_signed_by(authority));
-        if is_ours || certificate.role == Role::Node {
+        if is_ours || is_for_node(&path, &certificate) {
             found.push(Held { path, key_path, certificate, text, key });
         }
     }
     Ok(found)
+}
+
+/// Whether a certificate is meant for a node. A `node.crt` is, even if it lacks the names that would make it valid.
+pub(super) fn is_for_node(path: &Path, certificate: &Certificate) -> bool {
+    certificate.role == Role::Node || path.ends_with(NODE_CERTIFICATE_FILE)
 }
 
 /// The files of a folder that are called so, the authorities first.
@@ -183,6 +191,20 @@ impl Signer {
         Ok(Self { authorities, own, authority })
     }
 
+    /// Fails if peers or clients would reject a certificate that this CA has just signed, for example because of the
+    /// CA's name constraints. Its dates are as the user requested.
+    pub(super) fn verify(&self, made: &CertifiedKey, holder: Holder) -> Result<(), Failure> {
+        let (certificate, key) = (made.certificate.as_bytes(), Some(made.key.as_bytes()));
+        let reason = match verify(PemFiles { ca: self.own.pem.as_bytes(), certificate, key }, holder, now()) {
+            Ok(verified) => match verified.defects.iter().find(|defect| !defect.is_about_time()) {
+                None => return Ok(()),
+                Some(defect) => format!("the new certificate {defect}"),
+            },
+            Err(error) => error.to_string(),
+        };
+        Err(Failure::Refused(format!("cannot sign with the CA \"{}\": {reason}", self.own.subject)))
+    }
+
     /// From now on for so long, or, if nothing is said, for as long as can be: never longer than the authority.
     pub(super) fn validity(&self, length: Option<Duration>) -> Validity {
         let Validity { from, until } = validity(length);
@@ -200,7 +222,12 @@ pub(super) fn validity(length: Option<Duration>) -> Validity {
     }
 }
 
-/// How long a certificate was made for.
-pub(super) fn length_of(certificate: &Certificate) -> Duration {
-    Duration::from_secs(certificate.until.saturating_sub(certificate.from)).saturating_sub(EARLY)
+/// The lifetime that was requested for a certificate; `None` if it was simply valid for as long as the CA that signed
+/// it, so that a renewal under a new CA does not inherit the remaining lifetime of the old one.
+pub(super) fn length_of(certificate: &Certificate, authorities: &[Certificate]) -> Option<Duration> {
+    let is_capped =
+        authorities.iter().any(|ca| ca.until == certificate.until && certificate.is_signed_by(ca));
+    let length =
+        Duration::from_secs(certificate.until.saturating_sub(certificate.from)).saturating_sub(EARLY);
+    (!is_capped).then_some(length)
 }

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use krita_net::certificates::CertifiedKey;
-use krita_net::tls::{CA_CERTIFICATE_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE};
+use krita_net::tls::{CA_CERTIFICATE_FILE, Holder, NODE_CERTIFICATE_FILE, NODE_KEY_FILE};
 
-use super::folder::{Signer, authorities};
+use super::folder::{ANY_NODE, Signer, authorities};
 use super::steps::Steps;
 use super::{Asked, ClientArguments, NodeArguments, Signed, day};
 use crate::certificates::check_hosts;
@@ -30,6 +30,7 @@ pub(super) fn node(
         .authority
         .node(hosts, None, validity)
         .map_err(|error| Failure::Refused(format!("cannot make a certificate for these names: {error}")))?;
+    signer.verify(&made, ANY_NODE)?;
     let about = format!("for {}, valid until {}", hosts.join(", "), day(validity.until));
     let names = [NODE_CERTIFICATE_FILE, NODE_KEY_FILE];
     put(folder, &signer, &made, names, &about, &arguments.signed, print)
@@ -58,6 +59,7 @@ pub(super) fn client(
         .authority
         .client(name, None, validity)
         .map_err(|error| Failure::Refused(format!("cannot make a certificate: {error}")))?;
+    signer.verify(&made, Holder::Client)?;
     let about = format!("valid until {}", day(validity.until));
     let (certificate, key) = (format!("{name}.crt"), format!("{name}.key"));
     put(folder, &signer, &made, [&certificate, &key], &about, &arguments.signed, print)

@@ -5,10 +5,12 @@
 
 use std::path::Path;
 
-use super::folder::{Held, Signer, held, length_of, with_copies};
+use krita_net::tls::Holder;
+
+use super::folder::{ANY_NODE, Held, Signer, held, is_for_node, length_of, with_copies};
 use super::steps::Steps;
 use super::{RenewArguments, day};
-use crate::certificates::{Role, check_hosts};
+use crate::certificates::{Certificate, check_hosts};
 use crate::failure::Failure;
 use crate::note;
 use crate::output::{Output, Printer};
@@ -51,25 +53,27 @@ pub(super) fn renew(
 /// Renews one certificate, which may lie in several places.
 fn plan(
     signer: &Signer,
-    Held { certificate, key, key_path, .. }: &Held,
+    Held { path, certificate, text, key, key_path }: &Held,
     places: &[&Held],
     arguments: &RenewArguments,
     steps: &mut Steps,
 ) -> Result<(), Failure> {
-    let validity = signer.validity(Some(arguments.expires.unwrap_or(length_of(certificate))));
+    let issuers = [signer.authorities.clone(), Certificate::all(text).unwrap_or_default()].concat();
+    let validity = signer.validity(arguments.expires.or_else(|| length_of(certificate, &issuers)));
     let key = String::from_utf8_lossy(key);
     let key = (!arguments.new_key).then_some(&*key);
-    let (made, about) = if certificate.role == Role::Node {
+    let (made, holder, about) = if is_for_node(path, certificate) {
         let mut hosts = certificate.names.clone();
         hosts.extend(arguments.add_host.iter().filter(|host| !certificate.names.contains(host)).cloned());
-        (signer.authority.node(&hosts, key, validity), "for a node")
+        (signer.authority.node(&hosts, key, validity), ANY_NODE, "for a node")
     } else {
-        (signer.authority.client(&certificate.name, key, validity), "for a client")
+        (signer.authority.client(&certificate.name, key, validity), Holder::Client, "for a client")
     };
     let made = made.map_err(|error| {
         let advice = "--new-key makes another key";
         Failure::Refused(format!("no certificate can be made for {}: {error}; {advice}", key_path.display()))
     })?;
+    signer.verify(&made, holder)?;
     for place in places {
         if arguments.new_key {
             steps.replace(&place.key_path, &made.key, Secrecy::Secret, "");

@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use krita_net::CORE_DOMAIN;
-use krita_net::tls::CA_CERTIFICATE_FILE;
+use krita_net::tls::{CA_CERTIFICATE_FILE, Holder, PemFiles, verify};
+use kritaclient::node_file::read_pem;
 use serde_json::json;
 
-use super::folder::{certificate_files, certificates_of};
+use super::folder::{ANY_NODE, certificate_files, certificates_of, is_for_node};
 use super::{DAY_S, day, moment, now};
 use crate::certificates::{Certificate, Role};
 use crate::failure::Failure;
@@ -68,11 +69,13 @@ pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>)
             let beside = file.with_file_name(CA_CERTIFICATE_FILE);
             let authorities = if beside.exists() { Some(certificates_of(&beside)?) } else { None };
             let all = certificates_of(&file)?;
+            let mut problems = problems(&file, &all, authorities.as_deref(), now);
+            is_well &= problems.is_empty();
             for certificate in &all {
                 let is_trusted = authorities.as_ref().map(|them| certificate.is_vouched_for(them, &all));
                 let state = State::of(certificate, now, within);
                 is_well &= state == State::Valid && is_trusted != Some(false);
-                one(&file, certificate, state, is_trusted, now, print)?;
+                one(&file, certificate, state, is_trusted, &std::mem::take(&mut problems), now, print)?;
             }
         }
     }
@@ -80,11 +83,36 @@ pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>)
     if is_well { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
+/// Why peers or clients would reject the chain in a file. This needs the CAs; the key is checked if it is readable.
+fn problems(
+    file: &Path,
+    chain: &[Certificate],
+    authorities: Option<&[Certificate]>,
+    now: u64,
+) -> Vec<String> {
+    let Some(authorities) = authorities else { return Vec::new() };
+    let holder = match chain[0].role {
+        _ if is_for_node(file, &chain[0]) => ANY_NODE,
+        Role::Node | Role::Client => Holder::Client,
+        Role::Authority => return Vec::new(),
+    };
+    let (ca, certificate) = (Certificate::pem_of(authorities), Certificate::pem_of(chain));
+    let key = read_pem(&file.with_extension("key")).ok();
+    let files = PemFiles { ca: ca.as_bytes(), certificate: certificate.as_bytes(), key: key.as_deref() };
+    match verify(files, holder, now) {
+        Ok(verified) => {
+            verified.defects.iter().map(|defect| format!("{} {defect}", file.display())).collect()
+        }
+        Err(error) => vec![format!("cannot use {}: {error}", file.display())],
+    }
+}
+
 fn one(
     file: &Path,
     certificate: &Certificate,
     state: State,
     is_trusted: Option<bool>,
+    problems: &[String],
     now: u64,
     print: &mut Printer<'_>,
 ) -> std::io::Result<()> {
@@ -102,7 +130,10 @@ fn one(
     }
     text += &format!(", {}", state.text(certificate, now));
     print.item(
-        |out| writeln!(out, "{}", shown(text.as_bytes())),
+        |out| {
+            writeln!(out, "{}", shown(text.as_bytes()))?;
+            problems.iter().try_for_each(|problem| writeln!(out, "  PROBLEM: {}", shown(problem.as_bytes())))
+        },
         || {
             json!({
                 "file": name,
@@ -115,6 +146,7 @@ fn one(
                 "valid_until": moment(certificate.until),
                 "days_left": certificate.until.saturating_sub(now) / DAY_S,
                 "state": state.name(),
+                "problems": problems,
             })
         },
     )

@@ -1,8 +1,10 @@
 //! The certificate set and the token: whether they are there, fit together, have not run out, and are secret.
 
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 
+use krita_net::tls::{Defect, Holder, PemFiles, verify};
 use kritaclient::Profile;
 use kritaclient::node_file::read_pem;
 
@@ -22,7 +24,7 @@ pub(super) fn checks(subject: &Subject, known: &Profile) -> Vec<Check> {
             "none are known",
             "name their folder with --tls-cert-path, or run this where `init` was run",
         )],
-        Some(folder) => of_folder(folder, subject.is_node),
+        Some(folder) => of_folder(folder, subject),
     };
     checks.push(match known.token.as_deref() {
         Some(token) if !token.is_empty() => Check::good("token", "there is one"),
@@ -55,7 +57,7 @@ fn replacement(folder: &Path) -> String {
     }
 }
 
-fn of_folder(folder: &Path, is_node: bool) -> Vec<Check> {
+fn of_folder(folder: &Path, subject: &Subject) -> Vec<Check> {
     let read = |name: &str| {
         let path = folder.join(name);
         let advice =
@@ -73,10 +75,12 @@ fn of_folder(folder: &Path, is_node: bool) -> Vec<Check> {
         Err(check) => return vec![check],
     };
     let (now, ca) = (now(), folder.join("ca.crt"));
-    let mut checks: Vec<Check> =
-        authorities.iter().map(|one| expiry(&ca, one, now, &replacement(folder))).collect();
+    let mut checks: Vec<Check> = authorities
+        .iter()
+        .map(|one| expiry(&ca.display().to_string(), one.from..one.until, now, &replacement(folder)))
+        .collect();
     // What a node of another machine keeps to itself is not missed here.
-    if !is_node && !folder.join("node.crt").exists() {
+    if !subject.is_node && !folder.join("node.crt").exists() {
         return checks;
     }
     let (chain, key) = match (parsed("node.crt", renewal(folder)), read("node.key")) {
@@ -86,44 +90,68 @@ fn of_folder(folder: &Path, is_node: bool) -> Vec<Check> {
             return checks;
         }
     };
-    let node = &chain[0];
-    checks.push(expiry(&folder.join("node.crt"), node, now, &renewal(folder)));
-    checks.push(match fits(&authorities, &chain, &key) {
-        Ok(()) => Check::good("certificates", "node.crt is signed by ca.crt, and node.key is its key"),
-        Err(reason) => Check::bad("certificates", reason, renewal(folder)),
-    });
+    let (ca, certificate) = (Certificate::pem_of(&authorities), Certificate::pem_of(&chain));
+    let files = PemFiles { ca: ca.as_bytes(), certificate: certificate.as_bytes(), key: Some(&key) };
+    let cores = if subject.is_node { subject.cores } else { 1 };
+    checks.extend(verification(folder, files, &chain[0], cores, now));
     for name in ["node.key", "ca.key"] {
         checks.extend(secrecy(&folder.join(name)));
     }
     checks
 }
 
-fn expiry(path: &Path, certificate: &Certificate, now: u64, advice: &str) -> Check {
-    let (shown, until) = (path.display(), day(certificate.until));
-    if now < certificate.from {
-        let found = format!("{shown} is valid only from {} on", day(certificate.from));
+/// Verifies the node's certificate as its peers and clients will.
+fn verification(folder: &Path, files: PemFiles<'_>, node: &Certificate, cores: u64, now: u64) -> Vec<Check> {
+    let path = folder.join("node.crt").display().to_string();
+    let verified = match verify(files, Holder::Node { cores: u16::try_from(cores).unwrap_or(u16::MAX) }, now)
+    {
+        Ok(verified) => verified,
+        Err(error) => {
+            let found = format!("cannot use the certificates in {}: {error}", folder.display());
+            return vec![Check::bad(
+                "certificates",
+                found,
+                "install a matching ca.crt, node.crt and node.key",
+            )];
+        }
+    };
+    let first = &verified.expiry;
+    let mut checks = vec![match first.subject == node.subject {
+        true => expiry(&path, node.from..first.at, now, &renewal(folder)),
+        false => {
+            let shown = format!("the CA \"{}\" in the chain of {path}", first.subject);
+            expiry(&shown, node.from..first.at, now, "renew that CA, then reissue node.crt")
+        }
+    }];
+    let is_reported = |defect: &Defect| {
+        *defect == Defect::Expired(first.clone()) || *defect == Defect::NotYetValid(node.from)
+    };
+    for defect in verified.defects.iter().filter(|defect| !is_reported(defect)) {
+        checks.push(Check::bad("certificates", format!("{path} {defect}"), ""));
+    }
+    if verified.defects.is_empty() {
+        checks.push(Check::good(
+            "certificates",
+            "node.crt is valid for peers and clients, and matches node.key",
+        ));
+    }
+    checks
+}
+
+fn expiry(shown: &str, valid: Range<u64>, now: u64, advice: &str) -> Check {
+    let until = day(valid.end);
+    if now < valid.start {
+        let found = format!("{shown} is valid only from {} on", day(valid.start));
         return Check::bad("certificates", found, "set the clock, or wait");
     }
-    if certificate.until <= now {
+    if valid.end <= now {
         return Check::bad("certificates", format!("{shown} ran out on {until}"), advice);
     }
-    match (certificate.until - now) / DAY_S {
+    match (valid.end - now) / DAY_S {
         days @ 0..DAYS_MIN => {
             Check::warning("certificates", format!("{shown} runs out in {days} days ({until})"), advice)
         }
         days => Check::good("certificates", format!("{shown} is valid for {days} days, until {until}")),
-    }
-}
-
-/// Whether a node can show this certificate with this key to those who trust these authorities.
-fn fits(authorities: &[Certificate], chain: &[Certificate], key: &[u8]) -> Result<(), String> {
-    if !chain.iter().all(|one| one.is_vouched_for(authorities, chain)) {
-        return Err("node.crt is not signed by ca.crt".to_owned());
-    }
-    match chain[0].has_key(key) {
-        Ok(true) => Ok(()),
-        Ok(false) => Err("node.key is not the key of node.crt".to_owned()),
-        Err(reason) => Err(format!("node.key {reason}")),
     }
 }
 
