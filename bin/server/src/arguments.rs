@@ -63,6 +63,13 @@ Examples:
         /// The folder; made if it is not there.
         directory: PathBuf,
     },
+    /// Make a node reload its configuration, and fail if it is refused. For `ExecReload` in the systemd unit.
+    #[command(hide = true)]
+    Reload {
+        /// The node's process ID.
+        #[arg(value_parser = clap::value_parser!(i32).range(1..))]
+        pid: i32,
+    },
     /// Runs a node; the same as no command.
     #[command(hide = true)]
     Node(NodeArguments),

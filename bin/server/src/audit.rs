@@ -1,5 +1,6 @@
 //! Writes the audit log: a thread of its own takes the records of all cores, so that none waits for a disk, and puts
-//! each on a line. A file that gets too long is put aside under a number.
+//! each on a line. A file that gets too long is put aside under a number. A stream, such as `/dev/stdout` or a pipe,
+//! is never rotated.
 //!
 //! What does not fit the queue, or cannot be written, is counted; the log says so itself in its next line.
 
@@ -15,7 +16,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use krita_node::audit::{AuditLog, AuditRecord, AuditSink};
 use krita_node::config::Audit;
 
-use crate::Failure;
+use crate::{Failure, streams};
 
 /// Records that wait to be written, at most, and their bytes.
 const RECORDS_MAX: usize = 8192;
@@ -163,29 +164,37 @@ fn text_of(time: SystemTime) -> String {
 struct Rotated {
     path: PathBuf,
     file: File,
-    length: u64,
+    /// `None` for a stream, which is neither rotated nor truncated.
+    length: Option<u64>,
     bytes_max: u64,
     files_max: u32,
 }
 
 impl Rotated {
     fn open(path: &Path, bytes_max: u64, files_max: u32) -> io::Result<Self> {
-        let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
-        let length = file.metadata()?.len();
+        let (file, length) = match streams::standard_stream(path) {
+            Some(stream) => (stream, None),
+            None => {
+                let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
+                let metadata = file.metadata()?;
+                (file, (metadata.is_file() && !streams::is_descriptor(path)).then_some(metadata.len()))
+            }
+        };
         Ok(Self { path: path.to_owned(), file, length, bytes_max, files_max })
     }
 
     fn write(&mut self, line: &str) -> io::Result<()> {
         let line = format!("{line}\n");
-        if self.length > 0 && self.length + line.len() as u64 > self.bytes_max {
+        if self.length.is_some_and(|length| length > 0 && length + line.len() as u64 > self.bytes_max) {
             self.put_aside()?;
         }
+        let Some(length) = self.length else { return streams::write_all(&mut self.file, line.as_bytes()) };
         if let Err(error) = self.file.write_all(line.as_bytes()) {
             // A part of a line would spoil the next one. If even this fails, so does that.
-            let _cut_off = self.file.set_len(self.length);
+            let _cut_off = self.file.set_len(length);
             return Err(error);
         }
-        self.length += line.len() as u64;
+        self.length = Some(length + line.len() as u64);
         Ok(())
     }
 
@@ -227,6 +236,8 @@ impl Rotated {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd;
+
     use super::*;
     use krita_node::audit::Deed;
     use krita_runtime::WallTime;
@@ -265,6 +276,31 @@ mod tests {
             (names(&folder), read("audit.log")),
             (vec!["audit.log".to_owned()], "line 20\n".to_owned())
         );
+        fs::remove_dir_all(folder).expect("it can be removed");
+    }
+
+    #[test]
+    fn pipe_is_never_rotated() {
+        let folder = folder("pipe");
+        let (reader, writer) = io::pipe().expect("a pipe can be created");
+        let path = folder.join("audit.log");
+        std::os::unix::fs::symlink(format!("/dev/fd/{}", writer.as_raw_fd()), &path).expect("it is writable");
+        let mut rotated = Rotated::open(&path, 20, 3).expect("it can be opened");
+        (0..10).for_each(|_| rotated.write("a record").expect("it can be written"));
+        drop((rotated, writer));
+        assert_eq!(io::read_to_string(reader).expect("it is readable"), "a record\n".repeat(10));
+        assert_eq!(names(&folder), ["audit.log"]);
+        fs::remove_dir_all(folder).expect("it can be removed");
+    }
+
+    #[test]
+    fn inherited_descriptor_is_never_rotated() {
+        let folder = folder("descriptor");
+        let file = File::create(folder.join("output")).expect("it is writable");
+        let path = PathBuf::from(format!("/dev/fd/{}", file.as_raw_fd()));
+        let mut rotated = Rotated::open(&path, 20, 3).expect("it can be opened");
+        (0..10).for_each(|_| rotated.write("a record").expect("it can be written"));
+        assert_eq!(fs::read_to_string(folder.join("output")).expect("it is readable").lines().count(), 10);
         fs::remove_dir_all(folder).expect("it can be removed");
     }
 

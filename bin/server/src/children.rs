@@ -51,6 +51,9 @@ impl NodeProcess {
                 command.env_remove(&name);
             }
         }
+        for name in crate::systemd::VARIABLES {
+            command.env_remove(name);
+        }
         command.stdin(Stdio::piped());
         if let Some(path) = &start.output {
             let file = std::fs::OpenOptions::new().create(true).append(true).open(path).map_err(failed)?;

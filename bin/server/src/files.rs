@@ -5,15 +5,14 @@ use std::io;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 
-use krita_cli::certificates::Certificate;
 use krita_cli::save;
 pub(crate) use krita_cli::save::Secrecy;
-use krita_node::Certificates;
-use krita_node::config::{self, Config, Loaded, Sources};
-use kritaclient::node_file::read_pem;
+use krita_net::tls::Defect;
+use krita_node::config::{self, Loaded, Sources};
 
 use crate::Failure;
 use crate::arguments::NodeArguments;
+use crate::certificates::{self, LoadError, VerifiedSet};
 use crate::say::say;
 
 /// The configuration file where none is named.
@@ -98,12 +97,12 @@ pub fn load_config(arguments: &NodeArguments) -> Result<Loaded, Failure> {
     judged(arguments).map_err(Failure::from)
 }
 
-/// Prints everything that is wrong with the configuration.
+/// Prints everything that is wrong with the configuration and its certificates.
 ///
 /// # Errors
-/// A node would not start with it.
+/// The configuration is invalid, or clients or peers would reject the certificates.
 pub(crate) fn check(arguments: &NodeArguments) -> Result<(), Failure> {
-    match judged(arguments) {
+    match judged(arguments).and_then(check_certificates) {
         Ok(loaded) => {
             say("the configuration is valid");
             loaded.warnings.iter().for_each(|warning| say(format_args!("warning: {warning}")));
@@ -115,6 +114,24 @@ pub(crate) fn check(arguments: &NodeArguments) -> Result<(), Failure> {
             Err(Failure::new("the configuration is refused"))
         }
     }
+}
+
+fn check_certificates(mut loaded: Loaded) -> Result<Loaded, Refused> {
+    let mut errors = Vec::new();
+    match VerifiedSet::load(&loaded.config, certificates::now()) {
+        Ok(set) => {
+            for (defect, message) in set.iter().flat_map(VerifiedSet::defects) {
+                let is_harmless = *defect == Defect::NoClientAuth && !certificates::has_peers(&loaded.config);
+                if is_harmless { &mut loaded.warnings } else { &mut errors }.push(message);
+            }
+        }
+        // The file may be meant for another machine, or the key for another user.
+        Err(LoadError::Unreadable(reason)) => {
+            loaded.warnings.push(format!("the certificates were not checked: {reason}"));
+        }
+        Err(LoadError::Invalid(reason)) => errors.push(reason),
+    }
+    if errors.is_empty() { Ok(loaded) } else { Err(Refused::Wrong(errors)) }
 }
 
 fn judged(arguments: &NodeArguments) -> Result<Loaded, Refused> {
@@ -199,29 +216,6 @@ fn environment() -> Result<Vec<(String, String)>, Failure> {
         }
     }
     Ok(variables)
-}
-
-/// Reads the certificates that the configuration names; `None` for plain text.
-///
-/// # Errors
-/// Which file is missing and what to do.
-pub fn load_certificates(config: &Config) -> Result<Option<Certificates>, Failure> {
-    let Some(folder) = &config.tls_cert_path else { return Ok(None) };
-    let read = |name: &str| {
-        let path = folder.join(name);
-        read_pem(&path).map_err(|error| {
-            Failure::new(format!(
-                "cannot read the certificate file {}: {error}. Run `kritad init` to make a set, or set tls_cert_path \
-                 (KRITA_TLS_CERT_PATH) to the folder with ca.crt, node.crt and node.key; --insecure does without, \
-                 for trials on one machine",
-                path.display()
-            ))
-        })
-    };
-    let certificate = read("node.crt")?;
-    // Whether it can be used at all is for others to say.
-    let expiry = Certificate::all(&certificate).ok().map(|all| all[0].until);
-    Ok(Some(Certificates { ca: read("ca.crt")?, certificate, key: read("node.key")?, expiry }))
 }
 
 /// Writes a file that must not exist yet; `secret` ones only their owner can read.

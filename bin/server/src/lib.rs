@@ -2,7 +2,7 @@
 //!
 //! - [`arguments`]: what can be typed. [`files`]: configuration, certificates and tokens on disk.
 //! - [`node`]: runs a node in this process. [`log`]: where its log lines go. `audit`: its audit log. `memory`: what
-//!   budgets are shares of.
+//!   budgets are shares of. `certificates`: which certificate sets it accepts. `systemd`: start and reload results.
 //! - [`demo`] and [`init`] lay out folders (`layout`), run nodes as child processes (`children`) and load example
 //!   data (`examples`).
 //!
@@ -16,6 +16,7 @@
 
 pub mod arguments;
 mod audit;
+mod certificates;
 mod children;
 pub mod demo;
 mod examples;
@@ -30,6 +31,8 @@ pub mod node;
 mod readable;
 mod reload;
 mod say;
+mod streams;
+mod systemd;
 mod wait;
 
 use std::process::ExitCode;
@@ -66,6 +69,7 @@ pub fn kritad(arguments: &Arguments) -> ExitCode {
         Some(Command::Node(node)) => node::run(node),
         Some(Command::Demo(demo)) => demo::run(demo),
         Some(Command::Init(init)) => init::run(init),
+        Some(Command::Reload { pid }) => systemd::reload(*pid),
         Some(Command::Completions { shell }) => {
             document(|command, print| documents::completions(command, *shell, print))
         }

@@ -12,7 +12,7 @@ use krita_node::config::{LogFormat, log_filter};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
-use crate::{Failure, readable};
+use crate::{Failure, readable, streams};
 
 /// Lines that wait to be written, at most; further ones are counted and dropped.
 const LINES_MAX: usize = 8192;
@@ -109,6 +109,9 @@ fn open(file: Option<&Path>) -> Result<(Box<dyn Write + Send>, bool), Failure> {
     // Also without a file: one may be set later, when the node has another umask for its data.
     let mode = *MODE.get_or_init(|| mode_under(readable::umask()));
     let Some(path) = file else { return Ok((Box::new(io::stderr()), io::stderr().is_terminal())) };
+    if let Some(stream) = streams::standard_stream(path) {
+        return Ok((Box::new(stream), false));
+    }
     let file = readable::open(path, OpenOptions::new().append(true), mode).map_err(|error| {
         Failure::new(format!("cannot open the log file {}: {error}; correct log_file", path.display()))
     })?;

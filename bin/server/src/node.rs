@@ -21,10 +21,11 @@ use kritaclient::Profile;
 
 use crate::Failure;
 use crate::arguments::NodeArguments;
+use crate::certificates::{self, VerifiedSet};
 use crate::demo::{command_line, shown};
-use crate::files::{erase_data, load_certificates, load_config};
+use crate::files::{erase_data, load_config};
 use crate::reload::{self, Poke};
-use crate::{audit, in_place, log, readable};
+use crate::{audit, in_place, log, readable, systemd};
 
 /// A node that was told to stop and has not by then is ended: whatever it has acknowledged is durable anyway.
 const STOP_MAX: Duration = Duration::from_secs(9);
@@ -36,7 +37,9 @@ const STOP_MAX: Duration = Duration::from_secs(9);
 pub fn run(arguments: &NodeArguments) -> Result<(), Failure> {
     let loaded = load_config(arguments)?;
     let config = loaded.config;
-    let certificates = load_certificates(&config)?;
+    let verified = VerifiedSet::load(&config, certificates::now())?;
+    verified.iter().try_for_each(|set| set.check_start(&config))?;
+    let certificates = verified.as_ref().map(VerifiedSet::files);
     // Before a log is begun there.
     let is_fresh = fs::read_dir(&config.data_directory).map_or(true, |mut found| found.next().is_none());
     log::start(config.log_file.as_deref(), &config.log_level, config.log_format)?;
@@ -44,6 +47,7 @@ pub fn run(arguments: &NodeArguments) -> Result<(), Failure> {
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
+    verified.iter().for_each(VerifiedSet::log_defects);
     let options = NodeOptions { cores: cores(&config), ..NodeOptions::default() };
     let machine = preflight(&options).map_err(|error| Failure::new(error.to_string()))?;
     announce(&config, &options, &machine);
@@ -57,7 +61,7 @@ pub fn run(arguments: &NodeArguments) -> Result<(), Failure> {
     if arguments.stop_when_stdin_closes {
         stop_when_stdin_closes(stop.clone())?;
     }
-    let (poke, reloads) = reload::watch(arguments, &config)?;
+    let (poke, reloads) = reload::watch(arguments, &config, verified)?;
     let pid_file = Arc::new(PidFile { path: arguments.pid_file.clone(), is_written: AtomicBool::new(false) });
     let (data_directory, outcome) = (config.data_directory.clone(), stop.clone());
     let hint = hint(arguments.config.as_deref(), &config);
@@ -80,7 +84,8 @@ pub fn run(arguments: &NodeArguments) -> Result<(), Failure> {
     Ok(())
 }
 
-fn cores(config: &Config) -> u16 {
+/// How many cores the node runs on.
+pub(crate) fn cores(config: &Config) -> u16 {
     config.cores.unwrap_or_else(available_cores)
 }
 
@@ -150,7 +155,7 @@ async fn core_main(
     let claimed = claim_directory(&runtime, &input).await.unwrap_or_else(|failure| give_up(&failure.0));
     // Not before: a second start by mistake must leave the file of the running node alone.
     pid_file.write().unwrap_or_else(|failure| give_up(&failure.0));
-    run_first_core(runtime, mesh, input, claimed, reloads.into_stream())
+    run_first_core(runtime, mesh, input, claimed, reloads.into_stream(), systemd::notify_ready)
         .await
         .unwrap_or_else(|failure| give_up(&failure.0));
 }

@@ -7,14 +7,15 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use krita_cli::certificates::Certificate;
 use krita_node::Reload;
 use krita_node::config::Config;
 
 use crate::arguments::NodeArguments;
-use crate::files::{CONFIG_FILE, TOKEN_FILE, load_certificates, load_config};
+use crate::certificates::{VerifiedSet, now};
+use crate::files::{CONFIG_FILE, TOKEN_FILE, load_config};
+use crate::systemd::ReloadRequest;
 use crate::{Failure, audit, log};
 
 /// How often the files are looked at. What has changed counts after two looks.
@@ -42,22 +43,25 @@ struct Watcher {
     config: Config,
     /// What the node goes by, or has refused.
     known: Contents,
-    /// The certificate that the node shows.
-    certificate: Option<Vec<u8>>,
-    /// When one begins to be valid that came too early.
-    again_at: Option<SystemTime>,
+    /// The certificates that the node uses.
+    certificates: Option<VerifiedSet>,
+    /// When a certificate that was installed too early becomes valid, in seconds since 1970.
+    again_at: Option<u64>,
+    /// When to check next whether the certificates have expired or will soon, in seconds since 1970.
+    log_expiry_at: u64,
 }
 
 /// Begins to watch the files of a node that was started like this.
 pub(crate) fn watch(
     arguments: &NodeArguments,
     config: &Config,
+    certificates: Option<VerifiedSet>,
 ) -> Result<(Poke, flume::Receiver<Reload>), Failure> {
     let (poke, poked) = sync_channel(1);
     let (sender, receiver) = flume::bounded(WAITING_MAX);
-    let certificate = load_certificates(config).ok().flatten().map(|set| set.certificate);
     let (arguments, config) = (arguments.clone(), config.clone());
-    let mut watcher = Watcher { arguments, config, known: Contents::new(), certificate, again_at: None };
+    let mut watcher =
+        Watcher { arguments, config, known: Contents::new(), certificates, again_at: None, log_expiry_at: 0 };
     watcher.known = watcher.contents();
     std::thread::Builder::new()
         .name("krita-reload".to_owned())
@@ -70,18 +74,28 @@ impl Watcher {
     fn run(&mut self, poked: &Receiver<()>, reloads: &flume::Sender<Reload>) {
         let mut seen = None;
         loop {
+            if let Some(set) = self.certificates.as_ref().filter(|_| now() >= self.log_expiry_at) {
+                self.log_expiry_at = set.log_expiry(now());
+            }
             let is_poked = match poked.recv_timeout(LOOK_INTERVAL) {
                 Ok(()) => true,
                 Err(RecvTimeoutError::Timeout) => false,
                 Err(RecvTimeoutError::Disconnected) => return,
             };
+            let request = if is_poked { ReloadRequest::pending() } else { None };
             let contents = self.contents();
             let is_settled = contents != self.known && seen.as_ref() == Some(&contents);
-            let is_due = self.again_at.is_some_and(|at| SystemTime::now() >= at);
+            let is_due = self.again_at.is_some_and(|at| now() >= at);
             if is_poked || is_settled || is_due {
                 self.again_at = None;
                 let folder = self.config.tls_cert_path.clone();
                 let reload = self.read();
+                if let Some(request) = request {
+                    request.answer(match &reload {
+                        Reload::Accepted { .. } => None,
+                        Reload::Refused(reason) => Some(reason),
+                    });
+                }
                 // What has changed since then is for the next look.
                 self.known =
                     if self.config.tls_cert_path == folder { contents.clone() } else { self.contents() };
@@ -105,75 +119,46 @@ impl Watcher {
     }
 
     fn read(&mut self) -> Reload {
-        let loaded = load_config(&self.arguments).and_then(|loaded| {
-            let certificates = load_certificates(&loaded.config)?;
-            let newer = certificates.as_ref().map(|set| &set.certificate);
-            if let Some(newer) = newer.filter(|newer| self.certificate.as_ref() != Some(*newer)) {
-                let now = SystemTime::now();
-                self.again_at = begins_later(newer, now);
-                check_dates(newer, now)?;
+        match self.load() {
+            Ok((config, certificates)) => {
+                let files = certificates.as_ref().map(VerifiedSet::files);
+                if files != self.certificates.as_ref().map(VerifiedSet::files) {
+                    certificates.iter().for_each(VerifiedSet::log_defects);
+                    self.log_expiry_at = 0;
+                }
+                self.config = config.clone();
+                // Turning TLS off takes a restart.
+                self.certificates = certificates.or(self.certificates.take());
+                Reload::Accepted { config: Box::new(config), certificates: files }
             }
-            let go_on_auditing = audit::prepare(&loaded.config.audit)?;
-            log::take_up(loaded.config.log_file.as_deref(), &loaded.config.log_level)?;
-            go_on_auditing();
-            Ok((loaded, certificates))
-        });
-        match loaded {
-            Ok((loaded, certificates)) => {
-                loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-                self.config = loaded.config.clone();
-                self.certificate = certificates.as_ref().map(|set| set.certificate.clone());
-                Reload::Accepted { config: Box::new(loaded.config), certificates }
+            Err(Failure(reason)) => {
+                self.reopen_logs();
+                Reload::Refused(reason)
             }
-            Err(Failure(reason)) => Reload::Refused(reason),
         }
     }
-}
 
-/// From when on a certificate is valid, if that is yet to come.
-fn begins_later(certificate: &[u8], now: SystemTime) -> Option<SystemTime> {
-    let from = UNIX_EPOCH + Duration::from_secs(Certificate::all(certificate).ok()?[0].from);
-    (now < from).then_some(from)
-}
-
-/// Refuses a certificate that nobody would accept at this time, while the one before still is.
-fn check_dates(certificate: &[u8], now: SystemTime) -> Result<(), Failure> {
-    // Whether it can be used otherwise is for others to say.
-    let Ok(all) = Certificate::all(certificate) else { return Ok(()) };
-    let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
-    let (from, until) = (at(all[0].from), at(all[0].until));
-    let day = humantime::format_rfc3339_seconds;
-    if now < from {
-        return Err(Failure::new(format!(
-            "the new node.crt is valid only from {} on, and counts then: is a clock wrong?",
-            day(from)
-        )));
+    /// Loads and verifies the files. If they are good, switches to the logs that they name.
+    fn load(&mut self) -> Result<(Config, Option<VerifiedSet>), Failure> {
+        let loaded = load_config(&self.arguments)?;
+        let certificates = VerifiedSet::load(&loaded.config, now())?;
+        if let Some(set) = &certificates {
+            self.again_at = set.valid_from();
+            set.check_reload(self.certificates.as_ref())?;
+        }
+        let go_on_auditing = audit::prepare(&loaded.config.audit)?;
+        log::take_up(loaded.config.log_file.as_deref(), &loaded.config.log_level)?;
+        go_on_auditing();
+        loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        Ok((loaded.config, certificates))
     }
-    if now >= until {
-        return Err(Failure::new(format!("the new node.crt ran out on {}", day(until))));
-    }
-    Ok(())
-}
 
-#[cfg(test)]
-mod tests {
-    use krita_net::certificates::{Validity, authority};
-
-    use super::*;
-
-    #[test]
-    fn a_certificate_of_another_time_is_refused() {
-        let made = authority("any", Validity { from: 1_000, until: 2_000 }).unwrap().certificate;
-        let reason = |now| {
-            let checked = check_dates(made.as_bytes(), UNIX_EPOCH + Duration::from_secs(now));
-            checked.err().map(|Failure(reason)| reason)
-        };
-        assert!(reason(999).is_some_and(|reason| reason.contains("from 1970-01-01T00:16:40Z on")));
-        assert_eq!((reason(1_000), reason(1_999)), (None, None));
-        let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
-        assert_eq!(begins_later(made.as_bytes(), at(999)), Some(at(1_000)));
-        assert_eq!(begins_later(made.as_bytes(), at(1_000)), None);
-        assert!(reason(2_000).is_some_and(|reason| reason.contains("ran out on 1970-01-01T00:33:20Z")));
-        assert!(check_dates(b"no certificate", UNIX_EPOCH).is_ok(), "others say so");
+    /// Reopens the logs of the running configuration: logrotate relies on SIGHUP even if the new one is refused.
+    fn reopen_logs(&self) {
+        let log = log::take_up(self.config.log_file.as_deref(), &self.config.log_level);
+        let audit = audit::prepare(&self.config.audit).map(|switch| switch());
+        for failure in [log, audit].into_iter().filter_map(Result::err) {
+            tracing::error!("{failure}");
+        }
     }
 }

@@ -202,6 +202,9 @@ impl<R: Runtime> Core<R> {
         if !config.refused.is_empty() {
             whole.problems.push(format!("cannot reload the configuration: {}", config.refused));
         }
+        if self.running.certificate_expiry().is_some_and(|at| at <= self.runtime.wall_clock().0 / 1_000) {
+            whole.problems.push("the TLS certificate or one of its CAs has expired: renew it".to_owned());
+        }
         whole.config = Some(config);
         whole.shards.sort_by_key(|shard| shard.shard);
         // Every core sees the same trouble with a peer.

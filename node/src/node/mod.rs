@@ -43,7 +43,7 @@ pub async fn run_core<R: Runtime>(
     match runtime.core() {
         CoreId(0) => {
             let claimed = claim_directory(&runtime, &input).await?;
-            run_first_core(runtime, mesh, input, claimed, stream::pending()).await
+            run_first_core(runtime, mesh, input, claimed, stream::pending(), || ()).await
         }
         CoreId(_) => loop {
             if let CoreMessage::Identity(identity) = mesh.receive().await {
@@ -54,6 +54,7 @@ pub async fn run_core<R: Runtime>(
 }
 
 /// Runs core 0 with a directory that [`claim_directory`] has taken. `reloads` brings what changes while the node runs.
+/// `on_started` is called once the node listens and has accepted its data directory; it may still lack a quorum.
 ///
 /// # Errors
 /// As [`run_core`].
@@ -63,6 +64,7 @@ pub async fn run_first_core<R: Runtime>(
     input: Arc<NodeInput>,
     Claimed(identity): Claimed,
     reloads: impl Stream<Item = Reload> + 'static,
+    on_started: impl FnOnce(),
 ) -> Result<(), NodeFailure> {
     for core in (1..mesh.cores()).map(CoreId) {
         if mesh.send(core, CoreMessage::Identity(identity.clone())).is_err() {
@@ -74,6 +76,7 @@ pub async fn run_first_core<R: Runtime>(
     let follow = core.clone();
     core.runtime.spawn(TaskClass::Background, "reload", follow.follow_reloads(reloads));
     core.begin_forming().await?;
+    on_started();
     let watch = core.clone();
     core.runtime.spawn(TaskClass::Background, "watch-quorum", watch.watch_quorum());
     core.end().await

@@ -1,0 +1,174 @@
+//! Certificates from a CA that Krita did not create, issued here with `openssl`: every command and the node itself
+//! reach the same verdict as a peer would.
+
+#![allow(clippy::disallowed_methods, reason = "these tests run real processes")]
+
+use std::process::Command;
+
+use krita_tests::process::run;
+use serde_json::Value;
+
+use crate::service::Service;
+
+const EC: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
+const BOTH: &str = "serverAuth,clientAuth";
+const NAMES: &str = "DNS:localhost,IP:127.0.0.1,DNS:*.node.krita.internal";
+
+/// A service directory with a root CA and an intermediate; `None` if OpenSSL 3 is not installed.
+fn with_ca(name: &str, nodes: u16) -> Option<Service> {
+    if !Command::new("openssl").arg("version").output().is_ok_and(|it| it.stdout.starts_with(b"OpenSSL 3")) {
+        println!("SKIP: this needs OpenSSL 3");
+        return None;
+    }
+    let service = Service::new(name, nodes);
+    create(&service, "root", &format!("{EC} -days 900"));
+    create(&service, "issuing", &format!("{EC} -days 800 -CA root.crt -CAkey root.key"));
+    service.write("certs/ca.crt", &service.read("root.crt"));
+    issue(&service, "issuing", BOTH, NAMES);
+    Some(service)
+}
+
+fn openssl(service: &Service, arguments: &str) {
+    run(Command::new("openssl").args(arguments.split_whitespace()).current_dir(service.path("")), b"")
+        .expect(0);
+}
+
+/// Creates `NAME.crt` and `NAME.key`.
+fn create(service: &Service, name: &str, options: &str) {
+    let files = format!("-keyout {name}.key -out {name}.crt");
+    openssl(service, &format!("req -x509 -nodes -subj /DC=com/DC=corp/CN={name} {files} {options}"));
+}
+
+/// Installs a new node certificate, followed by the CA that issued it.
+fn issue(service: &Service, ca: &str, usages: &str, names: &str) {
+    let extensions = format!("-addext extendedKeyUsage={usages} -addext subjectAltName={names}");
+    let signer = format!("-CA {ca}.crt -CAkey {ca}.key -addext basicConstraints=CA:FALSE");
+    create(service, "leaf", &format!("{EC} -days 365 {signer} {extensions}"));
+    service.write("certs/node.key", &service.read("leaf.key"));
+    service.write("certs/node.crt", &(service.read("leaf.crt") + &service.read(&format!("{ca}.crt"))));
+}
+
+/// Installs one defective set after another, and calls `check` with a part of the expected message.
+fn for_each_defect(service: &Service, check: impl Fn(&str)) {
+    issue(service, "issuing", "serverAuth", NAMES);
+    check("does not allow clientAuth");
+    issue(service, "issuing", BOTH, "DNS:localhost");
+    check("DNS:*.node.krita.internal");
+    issue(service, "issuing", BOTH, NAMES);
+    service.write("certs/node.crt", &service.read("leaf.crt"));
+    check("CN=issuing\" is unknown");
+    create(
+        service,
+        "p521",
+        "-newkey ec -pkeyopt ec_paramgen_curve:P-521 -days 800 -CA root.crt -CAkey root.key",
+    );
+    issue(service, "p521", BOTH, NAMES);
+    check("the algorithm is not supported");
+}
+
+#[test]
+fn commands_and_start_reject_what_peers_would_reject() {
+    let Some(service) = with_ca("external-commands", 3) else { return };
+    service.run("kritactl config check node1/krita.yaml").expect(0);
+    service.run("kritactl cert show").expect(0);
+    for_each_defect(&service, |message| {
+        for (line, code) in [
+            ("kritactl config check node1/krita.yaml", 1),
+            ("kritactl cert show", 10),
+            ("kritad --config node1/krita.yaml", 1),
+        ] {
+            let answer = service.run(line).expect(code);
+            assert!((answer.text() + &answer.stderr).contains(message), "{line}: {answer:?}");
+        }
+    });
+}
+
+#[test]
+fn reload_and_doctor_reject_what_peers_would_reject() {
+    let Some(mut service) = with_ca("external-reload", 1) else { return };
+    service.start("");
+    for_each_defect(&service, |message| {
+        assert!(service.reload().expect(1).stderr.contains(message), "{message}");
+        service.await_put("with-the-old-certificate");
+        assert!(service.run("kritactl doctor").expect(10).text().contains(message), "{message}");
+    });
+    issue(&service, "issuing", BOTH, NAMES);
+    service.reload().expect(0);
+}
+
+#[test]
+fn single_node_starts_and_renews_without_client_auth() {
+    let Some(mut service) = with_ca("external-single", 1) else { return };
+    issue(&service, "issuing", "serverAuth", NAMES);
+    assert!(service.run("kritactl config check krita.yaml").expect(0).text().contains("warning: "));
+    service.start("");
+    issue(&service, "issuing", "serverAuth", NAMES);
+    service.reload().expect(0);
+    service.await_put("key");
+}
+
+#[test]
+fn doctor_warns_of_an_intermediate_that_expires_first() {
+    let Some(service) = with_ca("external-expiry", 1) else { return };
+    create(&service, "short", &format!("{EC} -days 2 -CA root.crt -CAkey root.key"));
+    issue(&service, "short", BOTH, NAMES);
+    let text = service.run("kritactl doctor").text();
+    assert!(text.lines().any(|line| line.starts_with("warning") && line.contains("CN=short")), "{text}");
+}
+
+#[test]
+fn expired_certificate_is_logged_and_fails_health() {
+    let mut service = Service::new("expired", 1);
+    // Only the CA expires. Krita's own client does not check that, so it can still ask for the node's health.
+    let long = service.read("certs/ca.crt");
+    if Command::new("openssl").arg("version").output().is_err() {
+        return println!("SKIP: this needs OpenSSL");
+    }
+    openssl(&service, "x509 -in certs/ca.crt -signkey certs/ca.key -days 0 -out certs/ca.crt");
+    service.start("");
+    service.await_put("key");
+    assert!(service.run("kritaclient health-check --all").expect(10).text().contains("has expired"));
+    service.await_that("the expiry is logged", || service.read("stderr").contains("expired at"));
+    service.write("certs/ca.crt", &long);
+    service.reload().expect(0);
+    service
+        .await_that("the node is healthy", || service.run("kritaclient health-check --all").code == Some(0));
+}
+
+#[test]
+fn ca_with_repeated_name_attributes_signs_with_any_key_format() {
+    let Some(service) = with_ca("external-signing", 1) else { return };
+    for (kind, label) in [(EC, "BEGIN EC PRIVATE KEY"), ("-newkey rsa:2048", "BEGIN RSA PRIVATE KEY")] {
+        create(&service, "ca", &format!("{kind} -days 900"));
+        service.write("certs/ca.crt", &service.read("ca.crt"));
+        openssl(&service, "pkey -traditional -in ca.key -out certs/ca.key");
+        assert!(service.read("certs/ca.key").contains(label));
+        service.run("kritactl cert renew --yes").expect(0);
+        openssl(&service, "verify -purpose sslserver -CAfile certs/ca.crt certs/node.crt");
+        service.run("kritactl cert show").expect(0);
+    }
+}
+
+#[test]
+fn certificate_outside_the_name_constraints_is_not_written() {
+    let Some(service) = with_ca("external-constraints", 1) else { return };
+    create(&service, "ca", &format!("{EC} -days 900 -addext nameConstraints=permitted;DNS:corp.example"));
+    let refused = service.run("kritactl cert node new --host a.corp.example --authority .").expect(1);
+    assert!(refused.stderr.contains("NameConstraintViolation"), "{refused:?}");
+    assert!(!service.path("new").exists());
+}
+
+#[test]
+fn renewal_does_not_inherit_the_short_life_of_the_old_ca() {
+    let service = Service::new("short-ca", 1);
+    for line in [
+        "authority short --expires 10d",
+        "node short --authority short --host a.example",
+        "authority short --add --yes",
+        "renew short --yes",
+    ] {
+        service.run(&format!("kritactl cert {line}")).expect(0);
+    }
+    let shown = service.run("kritactl cert show short/node.crt -o json").expect(0).text();
+    assert!(serde_json::from_str::<Value>(&shown).unwrap()["days_left"].as_u64() > Some(365), "{shown}");
+}
