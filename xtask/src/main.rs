@@ -11,6 +11,7 @@ mod compare;
 mod curves;
 mod fuzz;
 mod long;
+mod minimum_rust;
 mod nextest;
 mod package;
 mod planted;

@@ -2,6 +2,7 @@
 
 mod features;
 mod layers;
+mod minimum_rust;
 mod planted;
 mod python;
 mod rooms;
