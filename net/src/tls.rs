@@ -37,7 +37,7 @@ pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file is not valid PEM.
-    #[error("{file}: {source}")]
+    #[error("{file} is not valid PEM: {source}")]
     Pem {
         /// Which file of the folder.
         file: &'static str,
@@ -45,7 +45,7 @@ pub enum TlsError {
         source: rustls_pki_types::pem::Error,
     },
     /// A file holds no certificate.
-    #[error("{0} holds no certificate")]
+    #[error("{0} contains no certificate")]
     Empty(&'static str),
     /// The private key belongs to another certificate.
     #[error("the private key does not match the first certificate in the file")]
@@ -54,10 +54,10 @@ pub enum TlsError {
     #[error("invalid or unsupported certificate or key: {0}")]
     Unusable(#[from] rustls::Error),
     /// The authority cannot be used to verify clients.
-    #[error("{CA_CERTIFICATE_FILE} cannot verify clients: {0}")]
+    #[error("cannot verify clients with {CA_CERTIFICATE_FILE}: {0}")]
     Verifier(#[from] rustls::client::VerifierBuilderError),
     /// The host of an address cannot be in a certificate.
-    #[error("{0:?} cannot be verified by TLS: it is not a valid host name")]
+    #[error("cannot verify {0:?} with TLS: it is not a valid host name")]
     HostName(String),
 }
 

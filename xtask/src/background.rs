@@ -32,19 +32,19 @@ const MOVE_AGAIN: Duration = Duration::from_millis(100);
 /// What is measured.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
-    /// Reads for each second; an eighth to a quarter of what the machine can do.
+    /// Reads per second. Use an eighth to a quarter of the machine's maximum throughput.
     #[arg(long, default_value_t = 1_500, value_parser = clap::value_parser!(u32).range(1..))]
     reads: u32,
-    /// Writes for each second, which make compaction necessary.
+    /// Writes per second, to cause compaction.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
     writes: u32,
-    /// Replicas that are moved for each second.
+    /// Replica moves per second.
     #[arg(long, default_value_t = 0.75, value_parser = parse_moves)]
     moves: f64,
-    /// How often each cluster has its turn; the medians count.
+    /// The number of runs per cluster; the median is reported.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// How long each turn is measured.
+    /// The duration of each run.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
     #[command(flatten)]

@@ -10,9 +10,9 @@ use crate::steps::{Steps, target};
 /// What to run, and for how long.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Options {
-    /// One target alone, as a folder of `tests/fuzz/corpus` is called.
+    /// Run only this target: the name of a directory in `tests/fuzz/corpus`.
     target: Option<String>,
-    /// How long, divided among the targets.
+    /// The total time, divided among the targets.
     #[arg(long, value_name = "MINUTES", default_value_t = 20)]
     minutes: u64,
 }

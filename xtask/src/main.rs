@@ -28,7 +28,7 @@ use clap::{Parser, Subcommand};
 
 use simulate::Seeds;
 
-/// Krita's chores.
+/// Run Krita's development tasks.
 #[derive(Parser, Debug)]
 #[command(name = "cargo xtask")]
 struct Arguments {
@@ -38,49 +38,49 @@ struct Arguments {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Runs everything that must hold before a change lands: format, clippy, all tests.
+    /// Run all checks that a change must pass: formatting, clippy and all tests.
     Test(test::Options),
-    /// Makes the generated types of `krita-proto` anew from its .proto files.
+    /// Regenerate the types of `krita-proto` from its .proto files.
     Proto,
-    /// Compares Krita with etcd, NATS and redis on this machine: takes turns, and writes one table.
+    /// Benchmark Krita, etcd, NATS and Redis in turn on this machine, and write a comparison table.
     Compare(compare::Options),
-    /// Measures how Krita does as clients, values, shards, data and nodes grow, and draws it into docs/.
+    /// Measure how Krita scales with clients, value size, shards, data and nodes, and write charts to docs/.
     Curves(curves::Options),
-    /// Measures reads beside compaction and moving replicas, and without them.
+    /// Measure reads with and without concurrent compaction and replica moves.
     Background(background::Options),
-    /// Gives every parser any bytes for a while: `cargo xtask fuzz`, or `cargo xtask fuzz rest --minutes 60`.
+    /// Fuzz the parsers: `cargo xtask fuzz`, or `cargo xtask fuzz rest --minutes 60`.
     Fuzz(fuzz::Options),
-    /// Builds the programs for nodes that are to serve, optimised by what they do under load: half an hour.
+    /// Build production binaries with profile-guided optimization. Takes about half an hour.
     Production(production::Options),
-    /// Makes what a release has, below target/package: an archive, a Debian package, checksums.
+    /// Build the release files in target/package: an archive, a Debian package and checksums.
     Package(package::Options),
-    /// Runs the simulation of a whole cluster over a range of seeds.
+    /// Run the cluster simulation over a range of seeds.
     Simulate {
-        /// Which seeds, from A up to but without B.
+        /// The seeds, from A (inclusive) to B (exclusive).
         #[arg(long, value_name = "A..B")]
         seeds: Seeds,
-        /// Runs the planted bugs over these seeds instead: each must be caught.
+        /// Run the planted bugs over these seeds instead: each must be caught.
         #[arg(long)]
         planted: bool,
         /// Optimise fully: slower to build, faster to run.
         #[arg(long)]
         release: bool,
     },
-    /// Applies each of tests/planted/*.patch to a copy of the tree, and demands that a test fails.
+    /// Apply each of tests/planted/*.patch to a copy of the tree, and check that a test fails.
     Planted {
-        /// Which seeds, from A up to but without B; wins over a patch's own.
+        /// The seeds, from A (inclusive) to B (exclusive). Overrides the seeds that a patch specifies.
         #[arg(long, value_name = "A..B")]
         seeds: Option<Seeds>,
-        /// Only patches whose name contains this.
+        /// Run only patches whose name contains this.
         #[arg(long, value_name = "TEXT")]
         only: Option<String>,
-        /// Only patches that touch a file of the present change: what is not committed, or else the last commit.
+        /// Run only patches that touch a file with uncommitted changes or, if there is none, a file of the last commit.
         #[arg(long)]
         changed: bool,
-        /// Do not prove in the end that the tests pass without the bugs.
+        /// Skip the final check that the tests pass without the bugs.
         #[arg(long)]
         no_baseline: bool,
-        /// Go on after a run that was ended, or after mending a test: do not plant again what was caught.
+        /// Resume an earlier run: skip the bugs that were already caught.
         #[arg(long)]
         resume: bool,
     },

@@ -39,11 +39,11 @@ const MANUAL: [&str; 9] = [
 /// What is packed.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
-    /// How the programs are built.
+    /// The Cargo profile to build with.
     #[arg(long, default_value = "production")]
     profile: String,
-    /// A folder with kritad, kritaclient and kritactl as they are to be packed, for instance those of `cargo xtask
-    /// production`; without it they are built.
+    /// Package kritad, kritaclient and kritactl from this directory instead of building them, for example the output of
+    /// `cargo xtask production`.
     #[arg(long, value_name = "FOLDER", conflicts_with = "profile")]
     programs: Option<PathBuf>,
 }
@@ -75,7 +75,7 @@ fn pack(root: &Path, options: &Options) -> Result<Vec<PathBuf>, String> {
     succeed(tar.args([&names[0], &name]).current_dir(&folder))?;
     match Command::new("dpkg-shlibdeps").arg("--version").stdout(Stdio::null()).status() {
         Ok(_) => names.push(debian(root, &release, &folder)?),
-        Err(_) => println!("no Debian package: that takes dpkg-dev"),
+        Err(_) => println!("skipped the Debian package: dpkg-dev is not installed"),
     }
     let sums = text_of(Command::new("sha256sum").args(&names).current_dir(&folder))?;
     write(&folder.join("SHA256SUMS"), &sums)?;

@@ -25,7 +25,7 @@ const CLUSTER: Krita = Krita { nodes: 3, shards: 64, segment: "64MiB" };
 /// How it is built.
 #[derive(Args, Debug)]
 pub(crate) struct Options {
-    /// LLVM's program that merges counts: of Debian's package llvm-19 or newer, or of rustup's component llvm-tools.
+    /// The path of llvm-profdata, from Debian's package llvm-19 or newer, or from rustup's component llvm-tools.
     #[arg(long, default_value = "llvm-profdata", value_name = "PATH")]
     llvm_profdata: PathBuf,
     #[command(flatten)]

@@ -15,13 +15,14 @@ const SLOWEST: usize = 10;
 /// What to test.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Options {
-    /// Afterwards also what takes long, as long as there is time: fresh seeds, many kills, the planted bugs.
+    /// Also run the long checks: a build with the minimum Rust version, then new seeds, crash tests and planted bugs
+    /// until the time is up.
     #[arg(long, conflicts_with = "changed")]
     long: bool,
-    /// How much time `--long` has.
+    /// The time limit for `--long`.
     #[arg(long, value_name = "N", default_value_t = 60, requires = "long")]
     minutes: u64,
-    /// Only the crates that a change reaches, without whole clusters: what is not committed, or else the last commit.
+    /// Test only the crates affected by uncommitted changes (or else by the last commit), without cluster tests.
     #[arg(long)]
     changed: bool,
 }

@@ -71,7 +71,7 @@ impl Certificate {
         let text = String::from_utf8_lossy(file);
         let blocks = text.split_inclusive(END).filter_map(|block| block.find(BEGIN).map(|at| &block[at..]));
         let found: Vec<Self> = blocks.map(Self::read).collect::<Result<_, _>>()?;
-        if found.is_empty() { Err("holds no certificate in PEM form".to_owned()) } else { Ok(found) }
+        if found.is_empty() { Err("contains no certificate in PEM format".to_owned()) } else { Ok(found) }
     }
 
     /// The contents of a file with these certificates.
@@ -81,9 +81,9 @@ impl Certificate {
 
     fn read(pem: &str) -> Result<Self, String> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes())
-            .map_err(|error| format!("holds no certificate in PEM form: {error}"))?;
+            .map_err(|error| format!("contains no certificate in PEM format: {error}"))?;
         let (_, parsed) = parse_x509_certificate(&der)
-            .map_err(|error| format!("holds a certificate that does not parse: {error}"))?;
+            .map_err(|error| format!("contains a malformed certificate: {error}"))?;
         let seconds = |moment: x509_parser::time::ASN1Time| u64::try_from(moment.timestamp()).unwrap_or(0);
         let role = match () {
             () if parsed.is_ca() => Role::Authority,
@@ -167,16 +167,16 @@ pub fn check_hosts(flag: &str, hosts: &[String], port: &str) -> Result<(), Strin
     let is_plain = |host: &String| !host.is_empty() && !host.contains([' ', '/', '"', '[']);
     let has_port = |host: &&String| host.matches(':').count() == 1;
     if let Some(host) = hosts.iter().find(has_port) {
-        return Err(format!("{flag} has {host}: give the host alone, {port}"));
+        return Err(format!("invalid {flag} {host}: specify only the host, {port}"));
     }
     if let Some(host) = hosts.iter().find(|host| !host.is_ascii()) {
-        return Err(format!("{flag} has {host}: give it as it stands in DNS, which is in ASCII (xn--...)"));
+        return Err(format!("invalid {flag} {host}: use the ASCII form of the name (xn--...)"));
     }
     if let Some(host) = hosts.iter().find(|host| !is_plain(host)) {
-        return Err(format!("{flag} has \"{host}\": give names or IP addresses, as in a,b,c"));
+        return Err(format!("invalid {flag} \"{host}\": specify host names or IP addresses, such as a,b,c"));
     }
     if let Some(host) = hosts.iter().enumerate().find(|(at, host)| hosts[..*at].contains(host)) {
-        return Err(format!("{flag} has {} twice: name each machine once", host.1));
+        return Err(format!("{flag} lists {} twice: list each host once", host.1));
     }
     Ok(())
 }

@@ -6,10 +6,10 @@ use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
 const AFTER_HELP: &str = "\
-Without a command, a node is run from krita.yaml in the current directory. KRITA_* variables win over the file, flags
-over both; docs/configuration.md lists all keys. RUST_LOG says what is logged.";
+Without a command, kritad runs a node with krita.yaml from the current directory. KRITA_* environment variables
+override the file, and flags override both. docs/configuration.md lists all settings. RUST_LOG sets the log level.";
 
-/// Runs a node of Krita, or a whole demonstration cluster.
+/// Run a Krita node, or a local demo cluster.
 #[derive(Parser, Debug)]
 #[command(name = "kritad", version, after_help = AFTER_HELP, args_conflicts_with_subcommands = true)]
 pub struct Arguments {
@@ -21,7 +21,7 @@ pub struct Arguments {
     pub command: Option<Command>,
 }
 
-/// `init` as a command of its own.
+/// Create krita.yaml, certificates and an admin token in the current directory, and load example data.
 #[derive(Parser, Debug)]
 #[command(name = "init", version)]
 pub struct InitCommand {
@@ -36,7 +36,7 @@ pub struct InitCommand {
 /// The hidden command of `init`.
 #[derive(Subcommand, Debug)]
 pub enum InitNode {
-    /// Runs a node.
+    /// Run a node.
     #[command(hide = true)]
     Node(NodeArguments),
 }
@@ -44,23 +44,23 @@ pub enum InitNode {
 /// What `kritad` does.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Runs a cluster of nodes on this machine, with example data, until Ctrl-C.
+    /// Run a local cluster with example data until Ctrl-C.
     Demo(DemoArguments),
-    /// Writes krita.yaml, certificates and a token into the current directory, and loads example data.
+    /// Create krita.yaml, certificates and an admin token in the current directory, and load example data.
     Init(InitArguments),
-    /// Prints completions for a shell.
+    /// Print a shell completion script.
     #[command(after_help = "\
 Examples:
   source <(kritad completions bash)
   kritad completions zsh > ~/.zfunc/_kritad")]
     Completions {
-        /// For which shell.
+        /// The shell to generate completions for.
         shell: Shell,
     },
-    /// Writes man pages into a folder, one for each command.
+    /// Write man pages to a directory, one for each command.
     #[command(after_help = "Examples:\n  kritad manual /usr/local/share/man/man1")]
     Manual {
-        /// The folder; made if it is not there.
+        /// The output directory; created if it does not exist.
         directory: PathBuf,
     },
     /// Make a node reload its configuration, and fail if it is refused. For `ExecReload` in the systemd unit.
@@ -70,7 +70,7 @@ Examples:
         #[arg(value_parser = clap::value_parser!(i32).range(1..))]
         pid: i32,
     },
-    /// Runs a node; the same as no command.
+    /// Run a node; the same as no command.
     #[command(hide = true)]
     Node(NodeArguments),
 }
@@ -87,32 +87,31 @@ pub struct NodeArguments {
     /// This node's name.
     #[arg(long, value_name = "NAME")]
     pub node_id: Option<String>,
-    /// Where everything durable lives.
+    /// The directory where the node stores its data.
     #[arg(long, value_name = "FOLDER")]
     pub data_directory: Option<String>,
-    /// The one port.
+    /// The port for all traffic: native clients, REST, gRPC and other nodes.
     #[arg(long)]
     pub port: Option<u16>,
-    /// The folder with ca.crt, node.crt and node.key.
+    /// The directory with ca.crt, node.crt and node.key.
     #[arg(long, value_name = "FOLDER")]
     pub tls_cert_path: Option<String>,
-    /// The admin token; prefer KRITA_TOKEN, which other users cannot see.
+    /// The admin token. Prefer KRITA_TOKEN: other users can see command-line arguments.
     #[arg(long)]
     pub token: Option<String>,
-    /// Plain text instead of TLS, and no token needed unless one is set or admin.token is there: for trials on one
-    /// machine.
+    /// Disable TLS, and require no token unless one is configured or admin.token exists. Only for tests on one machine.
     #[arg(long)]
     pub insecure: bool,
-    /// Any other key of krita.yaml.
+    /// Override any setting of krita.yaml. Can be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub set: Vec<String>,
-    /// Say everything that is wrong with the configuration, and end.
+    /// Validate the configuration and certificates, print all errors, and exit.
     #[arg(long)]
     pub check: bool,
-    /// Write the process id here; removed at an orderly end.
+    /// Write the process ID to this file, and remove the file on a clean shutdown.
     #[arg(long, value_name = "FILE")]
     pub pid_file: Option<PathBuf>,
-    /// Stop in good order when standard input closes: for programs that start nodes.
+    /// Shut down cleanly when standard input closes. For programs that start nodes.
     #[arg(long)]
     pub stop_when_stdin_closes: bool,
 }
@@ -120,13 +119,13 @@ pub struct NodeArguments {
 /// How the demo is run.
 #[derive(Args, Debug)]
 pub struct DemoArguments {
-    /// How many nodes [default: 3, or as many as there were].
+    /// The number of nodes [default: 3, or the number in the previous run].
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: Option<u16>,
-    /// The first node's port; the others follow [default: 8080, or what it was].
+    /// The first node's port; the others use the next ports [default: 8080, or the port of the previous run].
     #[arg(long, alias = "base-port", value_parser = clap::value_parser!(u16).range(1..=65_000))]
     pub port: Option<u16>,
-    /// Where the demo keeps its state.
+    /// The directory for the demo's configuration and data.
     #[arg(long, value_name = "FOLDER", default_value = ".krita-demo")]
     pub directory: PathBuf,
 }
@@ -134,24 +133,24 @@ pub struct DemoArguments {
 /// What `init` lays out.
 #[derive(Args, Debug)]
 pub struct InitArguments {
-    /// A name or IP address by which other machines reach this one; may be given again. The certificate holds all of
-    /// them, and the first is the node's address. Without it a node serves this machine alone.
+    /// A host name or IP address that other machines use to reach this one. Can be repeated: the certificate includes
+    /// all of them, and the node advertises the first. Without this flag, the node accepts only local connections.
     #[arg(long, value_name = "NAME", value_delimiter = ',', conflicts_with = "hosts")]
     pub host: Vec<String>,
-    /// Several machines, a node on each, by the names or IP addresses by which they and clients reach each other. Each
-    /// gets a folder to be copied there; nothing is started.
+    /// Set up a cluster with one node on each of these hosts (names or IP addresses that nodes and clients can reach).
+    /// Creates one directory per host for you to copy there, and starts nothing.
     #[arg(long, value_name = "HOST,HOST,...", value_delimiter = ',', conflicts_with = "nodes")]
     pub hosts: Vec<String>,
-    /// How many nodes; more than one get a folder each.
+    /// The number of nodes on this machine. With more than one, each gets its own directory.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: u16,
-    /// The first node's port; further nodes get the next ones.
+    /// The first node's port; the others use the next ports.
     #[arg(long, alias = "base-port", default_value_t = 8080, value_parser = clap::value_parser!(u16).range(1..=65_000))]
     pub port: u16,
     /// The cluster's name.
     #[arg(long, value_name = "NAME", default_value = "mycluster")]
     pub cluster_name: String,
-    /// Load no example data.
+    /// Do not load example data.
     #[arg(long)]
     pub no_examples: bool,
 }
@@ -174,8 +173,9 @@ impl NodeArguments {
             keys.push(("insecure".to_owned(), "true".to_owned()));
         }
         for set in &self.set {
-            let (key, value) =
-                set.split_once('=').ok_or_else(|| format!("--set {set}: give KEY=VALUE, as in cores=2"))?;
+            let (key, value) = set
+                .split_once('=')
+                .ok_or_else(|| format!("--set {set}: expected KEY=VALUE, such as cores=2"))?;
             keys.push((key.trim().to_owned(), value.to_owned()));
         }
         Ok(keys)

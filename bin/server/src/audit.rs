@@ -108,7 +108,10 @@ fn open(settings: &Audit) -> Result<Option<Rotated>, Failure> {
     let Some(path) = &settings.file else { return Ok(None) };
     let opened = Rotated::open(path, settings.file_bytes, settings.files);
     opened.map(Some).map_err(|error| {
-        Failure::new(format!("cannot open the audit log {}: {error}; correct audit_file", path.display()))
+        Failure::new(format!(
+            "cannot open the audit log {}: {error}; check the audit_file setting",
+            path.display()
+        ))
     })
 }
 
@@ -135,7 +138,7 @@ fn write_records(messages: &Receiver<Message>, mut file: Option<Rotated>, counts
         if let Err(error) = &written {
             counts.dropped.fetch_add(1, Ordering::Relaxed);
             if !is_failing {
-                tracing::error!(%error, file = %file.path.display(), "the audit log cannot be written");
+                tracing::error!(%error, file = %file.path.display(), "cannot write the audit log");
             }
         }
         is_failing = written.is_err();

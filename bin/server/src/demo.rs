@@ -33,7 +33,7 @@ const LOADED_FILE: &str = "examples.loaded";
 const READY_MAX: Duration = Duration::from_secs(30);
 
 /// Small segments, so that a demo takes little disk; two cores, so that shards over cores are real.
-const MORE_KEYS: &str = "# Small, for a demonstration.\n\
+const MORE_KEYS: &str = "# Small sizes, suitable for a demo only.\n\
     cores: 2\n\
     segment_bytes: \"4MiB\"\n\
     checkpoint_after_bytes: \"16MiB\"\n\
@@ -50,7 +50,8 @@ const MORE_KEYS: &str = "# Small, for a demonstration.\n\
 /// It cannot start, or every node has ended.
 pub fn run(arguments: &DemoArguments) -> Result<(), Failure> {
     let started = Instant::now();
-    let signals = signals().map_err(|error| Failure::new(format!("cannot take over Ctrl-C: {error}")))?;
+    let signals =
+        signals().map_err(|error| Failure::new(format!("cannot install the Ctrl-C handler: {error}")))?;
     let demo = Demo::plan(arguments)?;
     check_ports(&demo.ports, "--port")?;
     let token = demo.lay_out()?;
@@ -59,9 +60,9 @@ pub fn run(arguments: &DemoArguments) -> Result<(), Failure> {
     say("stopping");
     let killed = stop_all(&mut nodes);
     if !killed.is_empty() {
-        eprintln!("killed, as they did not stop in time: {}", killed.join(", "));
+        eprintln!("killed nodes that did not shut down in time: {}", killed.join(", "));
     }
-    say(format_args!("stopped; the data stays in {}", demo.directory.display()));
+    say(format_args!("stopped; the data is kept in {}", demo.directory.display()));
     result
 }
 
@@ -80,8 +81,8 @@ impl Demo {
         let first_port = arguments.port.unwrap_or(before.map_or(DEFAULT_PORT, |(port, _)| port));
         if let Some((port, count)) = before.filter(|before| *before != (first_port, nodes)) {
             return Err(Failure::new(format!(
-                "{} holds a demo of {count} nodes from port {port} on. Run it as it was (without --nodes and \
-                 --port), choose another --directory, or erase it: rm -r {}",
+                "{} contains a demo with {count} nodes starting at port {port}. Run it without --nodes and --port, \
+                 choose another --directory, or delete it: rm -r {}",
                 directory.display(),
                 shown(&directory)
             )));
@@ -125,7 +126,7 @@ impl Demo {
         started: Instant,
     ) -> Result<(), Failure> {
         let count = self.ports.len();
-        say(format_args!("starting {count} nodes; their state is kept in {}", self.directory.display()));
+        say(format_args!("starting {count} nodes; their data is stored in {}", self.directory.display()));
         for number in 1..=self.ports.len() {
             let folder = self.folder(number);
             nodes.push(NodeProcess::start(&NodeStart {
@@ -145,7 +146,7 @@ impl Demo {
             Err(Vain::Interrupted) => return Ok(()),
             Err(Vain::Late) => {
                 return Err(Failure::new(format!(
-                    "the cluster is not healthy after {} s; look into {}",
+                    "the cluster is not healthy after {} s; check {}",
                     READY_MAX.as_secs(),
                     self.directory.join("node*/kritad.log").display()
                 )));
@@ -169,7 +170,7 @@ impl Demo {
             if let Some(status) = node.newly_ended() {
                 let log = self.folder(number).join("kritad.log");
                 return Err(Failure::new(format!(
-                    "{} has ended ({status}):\n{}\nAll of it: {}",
+                    "{} exited ({status}):\n{}\nFull log: {}",
                     node.name,
                     last_lines(&log),
                     log.display()
@@ -187,7 +188,7 @@ impl Demo {
                 if let Some(status) = node.newly_ended() {
                     running -= 1;
                     let command = self.restart(number);
-                    say(format_args!("{} has ended ({status}). To start it again:\n  {command}", node.name));
+                    say(format_args!("{} exited ({status}). To restart it:\n  {command}", node.name));
                 }
             }
             None::<()>
@@ -219,25 +220,25 @@ impl Demo {
         }
         let victim = self.ports.len();
         let kill_text = if victim >= 3 {
-            "Each node leads some of the shards, as health-check shows. Kill one, and everything goes on"
+            "Each node leads some of the shards, as health-check shows. Kill one, and the cluster stays available"
         } else {
-            "Kill a node, start it again, and find everything that was written"
+            "Kill a node and restart it; no acknowledged write is lost"
         };
         let (first, last) = (port, port + self.ports.len() as u16 - 1);
         format!(
-            "{} nodes serve on 127.0.0.1, ports {first} to {last}, after {:.1} s. \
-             In a second terminal, in this folder:\n\
+            "{} nodes are serving on 127.0.0.1, ports {first} to {last} (started in {:.1} s). \
+             In a second terminal, in this directory:\n\
              \n\
              read a key         {client} get capital:France\n\
-             write one          {client} put hello world\n\
-             list some          {client} list-keys capital:\n\
-             how is everyone    {client} health-check --all\n\
+             write a key        {client} put hello world\n\
+             list keys          {client} list-keys capital:\n\
+             check health       {client} health-check --all\n\
              \n\
              {kill_text}:\n\
              kill a leader      kill -9 $(cat {directory}/node{victim}/kritad.pid)\n\
              start it again     {}\n\
              \n\
-             stop               Ctrl-C here; the data stays, and the same command brings it back\n\
+             stop               Ctrl-C here; the data is kept for the next run\n\
              erase              rm -r {directory}",
             self.ports.len(),
             started.elapsed().as_secs_f64(),
@@ -256,7 +257,7 @@ fn refuse_other_nodes(directory: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(format!(
-        "{} holds nodes that `init` has laid out, and the demo leaves them alone. Start them with `kritad`, or choose \
+        "cannot run the demo in {}: it contains nodes created by `kritad init`. Start them with `kritad`, or choose \
          another --directory",
         directory.display()
     )))

@@ -27,9 +27,8 @@ pub const TOKEN_FILE: &str = "admin.token";
 /// # Errors
 /// What cannot be removed.
 pub(crate) fn erase_data(directory: &Path) -> Result<(), Failure> {
-    let failed = |path: &Path, error: &io::Error| {
-        Failure::new(format!("{} cannot be erased: {error}", path.display()))
-    };
+    let failed =
+        |path: &Path, error: &io::Error| Failure::new(format!("cannot erase {}: {error}", path.display()));
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).map_err(|error| failed(directory, &error))? {
         let path = entry.map_err(|error| failed(directory, &error))?.path();
@@ -82,9 +81,7 @@ impl From<Refused> for Failure {
     fn from(refused: Refused) -> Self {
         match refused {
             Refused::Unreadable(failure) => failure,
-            Refused::Wrong(mistakes) => {
-                Self::new(format!("the configuration is refused:\n{}", mistakes.join("\n")))
-            }
+            Refused::Wrong(mistakes) => Self::new(format!("invalid configuration:\n{}", mistakes.join("\n"))),
         }
     }
 }
@@ -111,7 +108,7 @@ pub(crate) fn check(arguments: &NodeArguments) -> Result<(), Failure> {
         Err(Refused::Unreadable(failure)) => Err(failure),
         Err(Refused::Wrong(mistakes)) => {
             mistakes.iter().for_each(say);
-            Err(Failure::new("the configuration is refused"))
+            Err(Failure::new("invalid configuration"))
         }
     }
 }
@@ -171,8 +168,8 @@ fn judged(arguments: &NodeArguments) -> Result<Loaded, Refused> {
         Ok(loaded) => Ok(loaded),
         // Where the environment and the flags say everything, no file is needed.
         Err(_) if text.is_none() && !names_a_node => Err(Refused::Unreadable(Failure::new(format!(
-            "{} does not exist. Run `kritad init` to write one, name another with --config, or see a whole cluster at \
-             once with `kritad demo`",
+            "{} does not exist. Create it with `kritad init`, specify another file with --config, or start a local \
+             cluster with `kritad demo`",
             path.display()
         )))),
         Err(errors) => Err(Refused::Wrong(errors.0.into_iter().chain(unreadable).collect())),
@@ -210,7 +207,7 @@ fn environment() -> Result<Vec<(String, String)>, Failure> {
         match (name.into_string(), value.into_string()) {
             (Ok(name), Ok(value)) => variables.push((name, value)),
             (Ok(name), Err(_)) if name.starts_with("KRITA_") => {
-                return Err(Failure::new(format!("{name} is not UTF-8")));
+                return Err(Failure::new(format!("{name} must be valid UTF-8")));
             }
             (_, _) => {}
         }
@@ -227,7 +224,7 @@ pub(crate) fn write_new(path: &Path, text: &str, secrecy: Secrecy) -> Result<(),
 /// Makes a folder and its parents.
 pub(crate) fn make_folder(path: &Path) -> Result<(), Failure> {
     fs::create_dir_all(path)
-        .map_err(|error| Failure::new(format!("cannot make the folder {}: {error}", path.display())))
+        .map_err(|error| Failure::new(format!("cannot create the directory {}: {error}", path.display())))
 }
 
 #[cfg(test)]

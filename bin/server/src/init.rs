@@ -77,10 +77,11 @@ pub fn run(arguments: &InitArguments) -> Result<(), Failure> {
         }
     }
     if loads {
-        let signals = signals().map_err(|error| Failure::new(format!("cannot take over Ctrl-C: {error}")))?;
+        let signals =
+            signals().map_err(|error| Failure::new(format!("cannot install the Ctrl-C handler: {error}")))?;
         load_examples(&cluster_name, &folders, &used_ports, &token, &signals)?;
     } else if !arguments.no_examples {
-        say("kept      the data as it is: there was a node here before");
+        say("kept      the existing data; no example data was loaded");
     }
     if unfinished.exists() && (loads || arguments.no_examples) {
         fs::remove_file(&unfinished)
@@ -150,7 +151,7 @@ fn note_what_stays(known: &kritaclient::node_file::NodeFile, arguments: &InitArg
         ("cluster_name", name.clone(), name == DEFAULT_CLUSTER_NAME),
     ] {
         if let Some(is) = known.text(key).filter(|is| !is_default && *is != wanted) {
-            say(format_args!("          with {key} {is} as before: for {wanted}, change it there"));
+            say(format_args!("          {key} is still {is}: edit the file to change it to {wanted}"));
         }
     }
 }
@@ -162,7 +163,7 @@ pub(crate) fn check_address(path: &Path, host: &str, address: &str) -> Result<()
         return Ok(());
     }
     Err(Failure::new(format!(
-        "{} is there already and does not name {host}: write advertised_address: \"{address}\" into it",
+        "{} already exists and does not advertise {host}: set advertised_address: \"{address}\" in it",
         path.display()
     )))
 }
@@ -173,8 +174,8 @@ fn admin_token(here: &Path, folders: &[String]) -> Result<AdminToken, Failure> {
         let text = config_text(&here.join(folder).join(CONFIG_FILE))?;
         if text.lines().any(|line| line.trim_start().starts_with("token")) {
             return Err(Failure::new(format!(
-                "{TOKEN_FILE} is gone, and {CONFIG_FILE} holds only the token's digest. Put the file back, or make a \
-                 new one as docs/security.md says under \"If the administrator's token is lost\""
+                "{TOKEN_FILE} is missing, and {CONFIG_FILE} contains only the token's hash. Restore the file, or \
+                 create a new token as described in docs/security.md under \"If the administrator's token is lost\""
             )));
         }
     }
@@ -221,20 +222,22 @@ fn load_examples(
     let cluster = LocalCluster { name: cluster_name, ports, certificates, token: &token.text };
     let healthy = cluster.await_health(READY_MAX, signals, || {
         match nodes.iter_mut().find_map(|node| Some((node.newly_ended()?, node.name.clone()))) {
-            Some((status, name)) => Err(Failure::new(format!("{name} has ended ({status}); see above"))),
+            Some((status, name)) => {
+                Err(Failure::new(format!("{name} exited ({status}); see its output above")))
+            }
             None => Ok(()),
         }
     });
     let loaded = match healthy {
         Ok(client) => client.and_then(|client| examples::load(&client)),
-        Err(Vain::Interrupted) => Err(Failure::new("interrupted; the example data is not loaded")),
+        Err(Vain::Interrupted) => Err(Failure::new("interrupted; the example data was not loaded")),
         Err(Vain::Late) => {
-            Err(Failure::new("the node does not become healthy; the example data is not loaded"))
+            Err(Failure::new("the node did not become healthy in time; the example data was not loaded"))
         }
     };
     let killed = stop_all(&mut nodes);
     if !killed.is_empty() {
-        eprintln!("killed, as they did not stop in time: {}", killed.join(", "));
+        eprintln!("killed nodes that did not shut down in time: {}", killed.join(", "));
     }
     say(format_args!("loaded    {} example keys", loaded?));
     Ok(())
@@ -249,12 +252,12 @@ fn next_steps(folders: &[String], has_examples: bool) -> String {
     let starts: Vec<String> = folders.iter().map(start).collect();
     let what = match starts.len() {
         1 => "start the node",
-        _ => "start the nodes, each in a terminal of its own",
+        _ => "start the nodes, each in its own terminal",
     };
     let first = if has_examples { "get capital:France" } else { "put hello world" };
     let second = if has_examples { "put hello world" } else { "get hello" };
     format!(
-        "{what}:\n  {}\nthen, in another terminal in this folder:\n  {client} {first}\n  {client} {second}\n  \
+        "{what}:\n  {}\nthen, in another terminal in this directory:\n  {client} {first}\n  {client} {second}\n  \
          {client} health-check --all",
         starts.join("\n  ")
     )

@@ -30,13 +30,13 @@ pub(crate) fn certificates(folder: &Path, hosts: &[String]) -> Result<bool, Fail
     // Its key is written first.
     if missing.len() < names.len() || certs.join("ca.key").exists() {
         return Err(Failure::new(format!(
-            "{} lacks {}: put it back, or move the folder away so that a whole new set can be made",
+            "{} is missing {}: restore the missing files, or move the directory away to generate new certificates",
             certs.display(),
             missing.join(", ")
         )));
     }
     let set = certificates::generate(hosts)
-        .map_err(|error| Failure::new(format!("cannot make certificates: {error}")))?;
+        .map_err(|error| Failure::new(format!("cannot create certificates: {error}")))?;
     make_folder(&certs)?;
     write_new(&certs.join("ca.key"), &set.ca_key, Secrecy::Secret)?;
     write_new(&certs.join("ca.crt"), &set.ca_crt, Secrecy::Public)?;
@@ -56,8 +56,7 @@ fn check_names(certificate: &Path, hosts: &[String]) -> Result<(), Failure> {
     match hosts.iter().find(|host| !names.contains(&spelt(host))) {
         None => Ok(()),
         Some(host) => Err(Failure::new(format!(
-            "{} is there already, and not for {host}: `kritactl cert renew --add-host {host}` makes it valid for that \
-             name too",
+            "{} already exists and is not valid for {host}: add the name with `kritactl cert renew --add-host {host}`",
             certificate.display()
         ))),
     }
@@ -82,15 +81,16 @@ pub(crate) fn admin_token(folder: &Path) -> Result<AdminToken, Failure> {
         let text = read_token(&path).map_err(Failure::new)?;
         if text.is_empty() {
             return Err(Failure::new(format!(
-                "{} is empty: put the token back, or remove the file, so that a new one can be made",
+                "{} is empty: restore the token, or delete the file to generate a new one",
                 path.display()
             )));
         }
         return Ok(AdminToken { text, is_new: false });
     }
     let mut random = [0; TOKEN_RANDOM_BYTES];
-    getrandom::fill(&mut random)
-        .map_err(|error| Failure::new(format!("the system gives no random numbers: {error}")))?;
+    getrandom::fill(&mut random).map_err(|error| {
+        Failure::new(format!("cannot get random numbers from the operating system: {error}"))
+    })?;
     let text = Token::generate(&random).reveal().to_owned();
     write_new(&path, &format!("{text}\n"), Secrecy::Secret)?;
     Ok(AdminToken { text, is_new: true })
@@ -136,17 +136,20 @@ impl NodeFile<'_> {
         let peers = if self.nodes.len() > 1 {
             let lines = self.nodes.iter().map(|address| format!("  - address: \"{address}\"\n"));
             format!(
-                "# All nodes of the cluster, this one included; the same list on each.\npeers:\n{}",
+                "# All nodes of the cluster, including this one. Use the same list on every node.\npeers:\n{}",
                 lines.collect::<String>()
             )
         } else {
-            "# No peers: this node is a cluster by itself.\npeers: []\n".to_owned()
+            "# No peers: this is a single-node cluster.\npeers: []\n".to_owned()
         };
         let address = self.advertised_address.map_or_else(String::new, |address| {
-            format!("# How the others and clients reach this node.\nadvertised_address: \"{address}\"\n")
+            format!(
+                "# The address that clients and other nodes use to reach this node.\nadvertised_address: \
+                \"{address}\"\n"
+            )
         });
         format!(
-            "# A node of Krita. All keys: docs/configuration.md. KRITA_* variables and flags win over this file.\n\
+            "# Krita node settings; see docs/configuration.md. KRITA_* variables and flags override this file.\n\
              cluster_name: \"{}\"\n\
              node_id: \"{}\"\n\
              {peers}\
@@ -154,9 +157,9 @@ impl NodeFile<'_> {
              data_directory: \"{}\"\n\
              port: {}\n\
              {address}\
-             # ca.crt, node.crt and node.key.\n\
+             # The directory with ca.crt, node.crt and node.key.\n\
              tls_cert_path: \"{}\"\n\
-             # SHA-256 of the token in admin.token; the token itself is not needed here.\n\
+             # SHA-256 hash of the token in admin.token. The node does not need the token itself.\n\
              token_sha256: \"{}\"\n\
              {}",
             self.cluster_name,
@@ -183,8 +186,8 @@ pub(crate) fn check_ports(ports: &[u16], flag: &str) -> Result<(), Failure> {
     for port in ports {
         if let Err(error) = std::net::TcpListener::bind(("127.0.0.1", *port)) {
             return Err(Failure::new(format!(
-                "port {port} cannot be used ({error}): another program listens there, perhaps another node or demo. \
-                 Stop it, or choose other ports with {flag}"
+                "cannot listen on port {port}: {error}. If another node, demo or program is using the port, stop it, \
+                 or choose other ports with {flag}"
             )));
         }
     }

@@ -65,7 +65,7 @@ pub fn start(file: Option<&Path>, level: &str, format: LogFormat) -> Result<(), 
             lines.try_init()
         }
     };
-    begun.map_err(|error| Failure::new(format!("cannot start the log: {error}")))?;
+    begun.map_err(|error| Failure::new(format!("cannot start logging: {error}")))?;
     // The subscriber was started just now, for the first time.
     WRITER.get_or_init(|| sender);
     Ok(())
@@ -97,7 +97,7 @@ fn filter(level: &str, variable: Option<&str>) -> Result<EnvFilter, Failure> {
         return Ok(filter);
     }
     let wrong = |why: &str| {
-        let advice = "give off, error, warn, info, debug or trace";
+        let advice = "use off, error, warn, info, debug or trace";
         Failure::new(format!("log_level is \"{}\"{why}: {advice}", level.escape_debug()))
     };
     let filter = log_filter(level).ok_or_else(|| wrong(""))?;
@@ -113,7 +113,10 @@ fn open(file: Option<&Path>) -> Result<(Box<dyn Write + Send>, bool), Failure> {
         return Ok((Box::new(stream), false));
     }
     let file = readable::open(path, OpenOptions::new().append(true), mode).map_err(|error| {
-        Failure::new(format!("cannot open the log file {}: {error}; correct log_file", path.display()))
+        Failure::new(format!(
+            "cannot open the log file {}: {error}; check the log_file setting",
+            path.display()
+        ))
     })?;
     Ok((Box::new(file), false))
 }
@@ -151,7 +154,9 @@ fn write_lines(lines: &Receiver<Message>, mut out: Box<dyn Write + Send>, format
         };
         let dropped = DROPPED.swap(0, Ordering::Relaxed);
         if dropped > 0 {
-            let message = format!("{dropped} log lines were dropped: they came too fast");
+            let message = format!(
+                "{dropped} log lines were dropped: they were produced faster than they could be written"
+            );
             let _written = match format {
                 LogFormat::Text => writeln!(out, "{message}"),
                 LogFormat::Json => writeln!(out, "{{\"level\":\"WARN\",\"message\":\"{message}\"}}"),
@@ -201,7 +206,7 @@ mod tests {
         assert_eq!(good("info", Some("info,krita_node=Warning")), "krita_node=warn,info");
         assert_eq!(good("warn", Some("inof")), "warn");
         let error = shown("inof", None).expect_err("there is no such level").0;
-        assert_eq!(error, "log_level is \"inof\": give off, error, warn, info, debug or trace");
+        assert_eq!(error, "log_level is \"inof\": use off, error, warn, info, debug or trace");
     }
 
     #[test]

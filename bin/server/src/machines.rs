@@ -39,19 +39,19 @@ pub(crate) fn lay_out(here: &Path, arguments: &InitArguments) -> Result<(), Fail
     for folder in &folders {
         copy_certificates(here, &here.join(folder))?;
     }
-    say("\ncopy each folder to its machine, and start a node in it:");
+    say("\ncopy each directory to its host, and start the node there:");
     for (folder, host) in folders.iter().zip(hosts) {
         say(format_args!("  {folder}/ to {host}: kritad --config {folder}/{CONFIG_FILE}"));
     }
     say(format_args!(
-        "keep {CERTIFICATES_FOLDER}/ca.key and admin.token here; then, in this folder:\n  kritactl status"
+        "keep {CERTIFICATES_FOLDER}/ca.key and admin.token here; then, in this directory:\n  kritactl status"
     ));
     Ok(())
 }
 
 /// Fails where one of the hosts that `flag` names can be none.
 pub(crate) fn check(flag: &str, hosts: &[String]) -> Result<(), Failure> {
-    check_hosts(flag, hosts, "and one --port for all").map_err(Failure::new)
+    check_hosts(flag, hosts, "and set one --port for all hosts").map_err(Failure::new)
 }
 
 /// A host's address as nodes write it.

@@ -52,12 +52,14 @@ pub fn run(arguments: &NodeArguments) -> Result<(), Failure> {
     let machine = preflight(&options).map_err(|error| Failure::new(error.to_string()))?;
     announce(&config, &options, &machine);
     let random = || {
-        getrandom::u64().map_err(|error| Failure::new(format!("the system gives no random numbers: {error}")))
+        getrandom::u64().map_err(|error| {
+            Failure::new(format!("cannot get random numbers from the operating system: {error}"))
+        })
     };
     let (boot_id, addresses) = (random()?, Addresses::new(random()?));
     let stop = StopSignal::default();
-    let signals = signals()
-        .map_err(|error| Failure::new(format!("cannot take over the process's signals: {error}")))?;
+    let signals =
+        signals().map_err(|error| Failure::new(format!("cannot install signal handlers: {error}")))?;
     if arguments.stop_when_stdin_closes {
         stop_when_stdin_closes(stop.clone())?;
     }
@@ -78,7 +80,7 @@ pub fn run(arguments: &NodeArguments) -> Result<(), Failure> {
     tracing::info!("stopped");
     if outcome.erases() {
         erase_data(&data_directory)?;
-        tracing::warn!(data = %data_directory.display(), "the data directory is erased");
+        tracing::warn!(data = %data_directory.display(), "erased the data directory");
     }
     pid_file.remove();
     Ok(())
@@ -149,7 +151,7 @@ async fn core_main(
     let directory = &input.config.data_directory;
     if is_fresh && let Err(error) = in_place::make(directory) {
         // If it cannot be made at all, the next step says so.
-        tracing::debug!(data = %directory.display(), %error, "whether files are overwritten in place is not known");
+        tracing::debug!(data = %directory.display(), %error, "cannot check or disable copy-on-write");
     }
     runtime.spawn(TaskClass::Foreground, "signals", obey(signals, poke, input.stop.clone()));
     let claimed = claim_directory(&runtime, &input).await.unwrap_or_else(|failure| give_up(&failure.0));
@@ -173,7 +175,7 @@ async fn obey(signals: Signals, poke: Poke, stop: StopSignal) {
     loop {
         match signals.next().await {
             Signal::Terminate | Signal::Interrupt => {
-                tracing::info!("told to stop");
+                tracing::info!("received a signal, shutting down");
                 begin_stop(&stop);
             }
             Signal::Hangup => poke.poke(),
@@ -188,10 +190,10 @@ fn begin_stop(stop: &StopSignal) {
         // The sender lives as long as the receiver waits, so that this can only time out.
         let (_sender, receiver) = mpsc::channel::<()>();
         let _timed_out = receiver.recv_timeout(STOP_MAX);
-        give_up("the node did not stop in time and is ended; nothing acknowledged is lost");
+        give_up("shutdown timed out, exiting now; no acknowledged write is lost");
     };
     if let Err(error) = std::thread::Builder::new().name("krita-stop".to_owned()).spawn(watch) {
-        tracing::warn!(%error, "nobody watches over the stop");
+        tracing::warn!(%error, "cannot start the shutdown timer");
     }
 }
 
@@ -200,7 +202,7 @@ fn stop_when_stdin_closes(stop: StopSignal) -> Result<(), Failure> {
         let mut ignored = [0; 256];
         let mut stdin = std::io::stdin();
         while matches!(stdin.read(&mut ignored), Ok(1..)) {}
-        tracing::info!("standard input closed: stopping");
+        tracing::info!("standard input closed, shutting down");
         begin_stop(&stop);
     };
     std::thread::Builder::new()
@@ -221,7 +223,7 @@ async fn check_storage(runtime: &GlommioRuntime, config: &Config, is_fresh: bool
     let first_bytes = krita_node::bytes_for_new_logs(u64::from(cores(config)), config.segment_bytes);
     let needed = first_bytes + config.disk_reserve_bytes;
     let free = runtime.available_bytes(&folder).await.map_err(|error| {
-        Failure::new(format!("cannot learn how much space {} has: {error}", folder.display()))
+        Failure::new(format!("cannot determine the free disk space of {}: {error}", folder.display()))
     })?;
     if free >= needed {
         return Ok(());
@@ -246,7 +248,7 @@ fn warn_of_small_reserve(config: &Config) {
         tracing::warn!(
             disk_reserve_bytes = config.disk_reserve_bytes,
             wanted_bytes = wanted,
-            "the reserve is smaller than a segment for each core: on a full disk, deletes may make no room"
+            "disk_reserve_bytes is less than one segment per core: if the disk fills up, deletes may not free space"
         );
     }
 }

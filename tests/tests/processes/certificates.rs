@@ -129,19 +129,19 @@ fn nothing_that_is_there_is_replaced_unasked() {
     let before = desk.files();
     for (line, code, word) in [
         ("authority", FAILED, "begin with --add"),
-        ("node --host c.example", FAILED, "stays as it is"),
-        ("node other --host c.example", FAILED, "has another authority"),
+        ("node --host c.example", FAILED, "already exists"),
+        ("node other --host c.example", FAILED, "does not contain the signing CA"),
         ("node new --host c.example:8080", USAGE, "without a port"),
         ("node new --host zürich.example", USAGE, "xn--"),
-        ("node new --host c.example --authority node1/certs", FAILED, "ca.key is not there"),
-        ("node new --host c.example --authority nowhere", FAILED, "nowhere/ca.crt is not there"),
-        ("client ca", USAGE, "neither ca nor node"),
-        ("client ../x", USAGE, "cannot be called"),
+        ("node new --host c.example --authority node1/certs", FAILED, "ca.key does not exist"),
+        ("node new --host c.example --authority nowhere", FAILED, "nowhere/ca.crt does not exist"),
+        ("client ca", USAGE, "ca and node are reserved"),
+        ("client ../x", USAGE, "invalid client name"),
         ("renew", USAGE, "--yes"),
         ("renew other", FAILED, "no certificate with its key"),
         ("authority --add", USAGE, "--yes"),
-        ("show certs/node.key", FAILED, "holds no certificate"),
-        ("show node1", FAILED, "no file there ends in .crt"),
+        ("show certs/node.key", FAILED, "contains no certificate"),
+        ("show node1", FAILED, "no .crt files"),
     ] {
         let answer = desk.cert(line).expect(code);
         assert!(answer.stdout.is_empty() && answer.stderr.contains(word), "{line}: {answer:?}");
@@ -197,7 +197,7 @@ fn renewal_reaches_all_copies_and_keeps_keys_unless_told() {
 fn an_end_that_is_near_is_an_exit_code_and_the_doctors_advice_mends_it() {
     let desk = Desk::of("certificates-end", &format!("--no-examples --port {}", free_ports(1)));
     desk.cert("show").expect(OK);
-    for (expires, word) in [("20d12h", "runs out in 20 days"), ("0s", "ran out on")] {
+    for (expires, word) in [("20d12h", "expires in 20 days"), ("0s", "expired on")] {
         desk.cert(&format!("renew --yes --expires {expires}")).expect(OK);
         desk.cert("show").expect(UNHEALTHY);
         let said = desk.run("kritactl", "doctor").text();
@@ -216,15 +216,15 @@ fn an_authority_is_replaced_in_steps_that_cannot_be_mixed_up() {
     let desk = Desk::new("certificates-authority");
     let (old, old_key) = (desk.read("certs/ca.crt"), desk.read("certs/ca.key"));
     let early = desk.cert("authority --drop-old --yes").expect(OK);
-    assert!(early.stderr.contains("nothing is left to do"), "{early:?}");
+    assert!(early.stderr.contains("nothing to do"), "{early:?}");
 
     desk.cert("authority --add --yes").expect(OK);
     let both = desk.read("node2/certs/ca.crt");
     assert!(both.starts_with(&old) && both == desk.read("certs/ca.crt"), "{both}");
     assert_eq!(desk.read("certs/ca.key.old"), old_key);
-    assert!(desk.cert("authority --add --yes").expect(FAILED).stderr.contains("2 authorities already"));
+    assert!(desk.cert("authority --add --yes").expect(FAILED).stderr.contains("already contains 2 CAs"));
     let refused = desk.cert("authority --drop-old --yes").expect(FAILED);
-    assert!(refused.stderr.contains("signed by the old authority"), "{refused:?}");
+    assert!(refused.stderr.contains("cannot drop the old CA"), "{refused:?}");
     desk.cert("show").expect(OK);
 
     desk.cert("renew --yes").expect(OK);

@@ -142,9 +142,9 @@ fn a_second_init_says_what_it_does_not_change() {
     let init = |port: &str| {
         run(command(&folder, "kritad").args(["init", "--no-examples", "--port", port]), b"").expect(0)
     };
-    let note = "with port 9100 as before: for 9200, change it there";
-    assert!(!init("9100").text().contains("as before"));
-    assert!(!init("9100").text().contains("as before"));
+    let note = "port is still 9100: edit the file to change it to 9200";
+    assert!(!init("9100").text().contains("is still"));
+    assert!(!init("9100").text().contains("is still"));
     assert!(init("9200").text().contains(note));
 }
 

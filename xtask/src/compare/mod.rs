@@ -30,26 +30,26 @@ pub(crate) struct Options {
     /// Bytes of each value.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(16..=1_048_576))]
     value_size: u32,
-    /// How long each run is measured.
+    /// The duration of each run.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
-    /// How the result is printed.
+    /// The output format.
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     output: Output,
-    /// How often all take their turn.
+    /// The number of runs per system.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
     rounds: u32,
-    /// Loads each alone for so many minutes instead, and tells whether its rate lasts.
+    /// Instead, load each system for this many minutes and report its sustained throughput.
     #[arg(long, value_name = "MINUTES", conflicts_with_all = ["rounds", "seconds"],
         value_parser = clap::value_parser!(u32).range(1..=1440))]
     steady: Option<u32>,
-    /// With --steady: writes every ten seconds as a row to this file.
+    /// With --steady: write one row per ten seconds to this file.
     #[arg(long, value_name = "FILE", requires = "steady")]
     csv: Option<PathBuf>,
-    /// With --steady: draws it as a PNG file.
+    /// With --steady: write a chart to this PNG file.
     #[arg(long, value_name = "FILE", requires = "steady")]
     picture: Option<PathBuf>,
-    /// What takes part.
+    /// The systems to compare.
     #[arg(long, value_delimiter = ',', value_enum, default_value = "krita,etcd,redis")]
     targets: Vec<Target>,
     /// Workloads of krita-bench.
@@ -83,7 +83,7 @@ pub(crate) struct Options {
     floor: PathBuf,
 }
 
-/// What takes part.
+/// The systems to compare.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum)]
 pub(crate) enum Target {
     /// Three nodes, by the native protocol.
@@ -121,7 +121,7 @@ impl Target {
     }
 }
 
-/// How the result is printed.
+/// The output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Output {
     /// For people.

@@ -30,22 +30,22 @@ pub(crate) struct Options {
     /// Only these curves.
     #[arg(long, value_delimiter = ',', value_enum)]
     only: Vec<Curve>,
-    /// How long each run is measured.
+    /// The duration of each run.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
-    /// Most points of each curve; its ends stay.
+    /// The maximum number of points per curve. The first and last are always measured.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     points: Option<u32>,
-    /// Where the curve of data ends. Ten million keys take minutes to load, and up to 20 GB.
+    /// The largest number of keys in the data curve. Ten million keys take minutes to load, and up to 20 GB.
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u64).range(10_000..=50_000_000))]
     keys_max: u64,
-    /// Also writes the numbers here; what it has of other curves stays.
+    /// Also write the results to this file, keeping its results for other curves.
     #[arg(long, value_name = "FILE")]
     csv: Option<PathBuf>,
-    /// Draws the numbers of this file, and measures nothing.
+    /// Draw charts from the results in this file; measure nothing.
     #[arg(long, value_name = "FILE", conflicts_with = "csv")]
     from: Option<PathBuf>,
-    /// Where the pictures go; without it, docs/.
+    /// The directory for the charts [default: docs/].
     #[arg(long, value_name = "FOLDER")]
     pictures: Option<PathBuf>,
     #[command(flatten)]

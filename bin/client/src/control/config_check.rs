@@ -23,7 +23,7 @@ pub(super) fn check(file: &Path, print: &mut Printer<'_>) -> Result<(), Failure>
     }
     let answer = command.output().map_err(|error| {
         Failure::Refused(format!(
-            "{NODE}, which judges the file, is neither beside this command nor on PATH: {error}"
+            "cannot run {NODE} to check the file: {error}. Install it next to this program or on PATH"
         ))
     })?;
     let found = String::from_utf8_lossy(&answer.stdout).into_owned();

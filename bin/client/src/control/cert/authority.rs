@@ -29,13 +29,13 @@ pub(super) fn make(
     let path = folder.join(CA_CERTIFICATE_FILE);
     if path.exists() {
         return Err(Failure::Refused(format!(
-            "{} is there already: to replace that authority, begin with --add",
+            "{} already exists: to replace this CA, begin with --add",
             path.display()
         )));
     }
     let made = new_authority(AUTHORITY_NAME, arguments)?;
     let mut steps = Steps::default();
-    steps.make(&folder.join(AUTHORITY_KEY_FILE), &made.key, Secrecy::Secret, "keep it off the nodes");
+    steps.make(&folder.join(AUTHORITY_KEY_FILE), &made.key, Secrecy::Secret, "do not copy it to the nodes");
     steps.make(&path, &made.certificate, Secrecy::Public, &until(&made.certificate));
     steps.carry_out(arguments.asked, print).map(drop)
 }
@@ -54,7 +54,7 @@ pub(super) fn add(
     // Without a key none of them signs any more, and nothing ends but by a new one.
     if known.len() > 1 && key.exists() {
         return Err(Failure::Refused(format!(
-            "{} has {} authorities already: end that replacement first, by `kritactl cert renew` and \
+            "{} already contains {} CAs: finish the current CA replacement first, with `kritactl cert renew` and \
              `kritactl cert authority --drop-old`",
             folder.join(CA_CERTIFICATE_FILE).display(),
             known.len()
@@ -69,21 +69,23 @@ pub(super) fn add(
     let copies = with_copies(folder, &all);
     if key.exists() {
         let text = String::from_utf8_lossy(&read(&key)?).into_owned();
-        let about = "the old authority's key";
+        let about = "the old CA's key";
         match old_key.exists() {
             true => steps.replace(&old_key, &text, Secrecy::Secret, about),
             false => steps.make(&old_key, &text, Secrecy::Secret, about),
         }
     }
     for copy in &copies {
-        steps.replace(&copy.join(CA_CERTIFICATE_FILE), &both, Secrecy::Public, "trusts both authorities");
+        steps.replace(&copy.join(CA_CERTIFICATE_FILE), &both, Secrecy::Public, "trusts both CAs");
     }
     match key.exists() {
-        true => steps.replace(&key, &made.key, Secrecy::Secret, "the new authority's key"),
-        false => steps.make(&key, &made.key, Secrecy::Secret, "the new authority's key"),
+        true => steps.replace(&key, &made.key, Secrecy::Secret, "the new CA's key"),
+        false => steps.make(&key, &made.key, Secrecy::Secret, "the new CA's key"),
     }
     if steps.carry_out(arguments.asked, print)? && print.output() == Output::Text {
-        note::say("next: have every node and client use the new ca.crt; only then `kritactl cert renew`");
+        note::say(
+            "next: copy the new ca.crt to every node and client, and only then run `kritactl cert renew`",
+        );
     }
     Ok(())
 }
@@ -97,8 +99,8 @@ pub(super) fn drop_old(folder: &Path, asked: Asked, print: &mut Printer<'_>) -> 
         let held = held(copy, &authorities)?;
         if let Some(one) = held.iter().find(|one| !one.certificate.is_signed_by(&own)) {
             return Err(Failure::Refused(format!(
-                "{} is signed by the old authority, and nobody would trust it any more: `kritactl cert renew` first, \
-                 and have the nodes use what it renews",
+                "cannot drop the old CA: {} is still signed by it. Run `kritactl cert renew` first, and copy the \
+                 renewed certificates to the nodes",
                 one.path.display()
             )));
         }
@@ -107,25 +109,25 @@ pub(super) fn drop_old(folder: &Path, asked: Asked, print: &mut Printer<'_>) -> 
     for copy in &copies {
         let path = copy.join(CA_CERTIFICATE_FILE);
         if self::authorities(copy)? != [own.clone()] {
-            steps.replace(&path, &own.pem, Secrecy::Public, "trusts the new authority alone");
+            steps.replace(&path, &own.pem, Secrecy::Public, "trusts only the new CA");
         }
     }
     if old_key.exists() {
-        steps.remove(&old_key, "the old authority's key");
+        steps.remove(&old_key, "the old CA's key");
     }
     if steps.is_empty() {
-        note::say(format_args!("nothing is left to do: {} is the only authority already", own.name));
+        note::say(format_args!("nothing to do: {} is already the only CA", own.name));
         return Ok(print.end_list()?);
     }
     if steps.carry_out(asked, print)? && print.output() == Output::Text {
-        note::say("next: have every node and client use the new ca.crt");
+        note::say("next: copy the new ca.crt to every node and client");
     }
     Ok(())
 }
 
 fn new_authority(name: &str, arguments: &AuthorityArguments) -> Result<certificates::CertifiedKey, Failure> {
     certificates::authority(name, validity(arguments.expires))
-        .map_err(|error| Failure::Refused(format!("cannot make an authority: {error}")))
+        .map_err(|error| Failure::Refused(format!("cannot create a CA: {error}")))
 }
 
 fn until(pem: &str) -> String {

@@ -66,8 +66,8 @@ pub(super) fn authorities(folder: &Path) -> Result<Vec<Certificate>, Failure> {
     let path = folder.join(CA_CERTIFICATE_FILE);
     if !path.exists() {
         return Err(Failure::Refused(format!(
-            "{} is not there: run this where `init` was run, or name that folder; `kritactl cert authority` makes an \
-             authority",
+            "{} does not exist: run this command where `kritad init` was run, or specify the certificate directory. \
+             To create a CA, run `kritactl cert authority`",
             path.display()
         )));
     }
@@ -160,8 +160,8 @@ impl Signer {
         let path = folder.join(AUTHORITY_KEY_FILE);
         if !path.exists() {
             return Err(Failure::Refused(format!(
-                "{} is not there, which signs certificates: run this where it is kept, which is where `init` was run, \
-                 or name that folder. If it is lost, `kritactl cert authority --add` makes a new authority",
+                "cannot sign: {} does not exist. Run this command where `kritad init` was run, or specify the \
+                 directory with the CA key. If the key is lost, create a new CA with `kritactl cert authority --add`",
                 path.display()
             )));
         }
@@ -175,15 +175,15 @@ impl Signer {
         }
         let Some(own) = own else {
             return Err(Failure::Refused(format!(
-                "{} is the key of none of the authorities in {CA_CERTIFICATE_FILE} beside it: put the right one back",
+                "{} does not match any CA in {CA_CERTIFICATE_FILE} in the same directory: restore the correct key",
                 path.display()
             )));
         };
         let authority = certificates::Authority::new(&own.pem, &String::from_utf8_lossy(&key))
-            .map_err(|error| Failure::Refused(format!("{} cannot sign: {error}", path.display())))?;
+            .map_err(|error| Failure::Refused(format!("cannot sign with {}: {error}", path.display())))?;
         if own.until <= now() {
             return Err(Failure::Refused(format!(
-                "the authority in {} ran out on {}: `kritactl cert authority --add` makes a new one",
+                "the CA in {} expired on {}: create a new one with `kritactl cert authority --add`",
                 folder.display(),
                 day(own.until)
             )));

@@ -29,7 +29,7 @@ pub(super) fn node(
     let made = signer
         .authority
         .node(hosts, None, validity)
-        .map_err(|error| Failure::Refused(format!("cannot make a certificate for these names: {error}")))?;
+        .map_err(|error| Failure::Refused(format!("cannot create a certificate for these names: {error}")))?;
     signer.verify(&made, ANY_NODE)?;
     let about = format!("for {}, valid until {}", hosts.join(", "), day(validity.until));
     let names = [NODE_CERTIFICATE_FILE, NODE_KEY_FILE];
@@ -48,8 +48,8 @@ pub(super) fn client(
     // Files of these names are others.
     if !is_name || name.starts_with('.') || ["ca", "node"].contains(&name.as_str()) {
         return Err(Failure::Usage(format!(
-            "a client cannot be called \"{}\": want up to {NAME_BYTES_MAX} letters, digits, \".\", \"_\" and \"-\", \
-             and neither ca nor node, whose files are others",
+            "invalid client name \"{}\": use up to {NAME_BYTES_MAX} letters, digits, \".\", \"_\" and \"-\", and no \
+             leading \".\". The names ca and node are reserved",
             name.escape_debug()
         )));
     }
@@ -58,7 +58,7 @@ pub(super) fn client(
     let made = signer
         .authority
         .client(name, None, validity)
-        .map_err(|error| Failure::Refused(format!("cannot make a certificate: {error}")))?;
+        .map_err(|error| Failure::Refused(format!("cannot create a certificate: {error}")))?;
     signer.verify(&made, Holder::Client)?;
     let about = format!("valid until {}", day(validity.until));
     let (certificate, key) = (format!("{name}.crt"), format!("{name}.key"));
@@ -82,7 +82,7 @@ fn put(
         steps.make(&ca, &all, Secrecy::Public, "");
     } else if !authorities(folder)?.contains(&signer.own) {
         return Err(Failure::Refused(format!(
-            "{} has another authority than the one that would sign: name another folder",
+            "{} does not contain the signing CA: choose another directory",
             ca.display()
         )));
     }

@@ -30,9 +30,9 @@ pub(super) const DAY_S: u64 = 24 * 60 * 60;
 /// What of the certificates.
 #[derive(Subcommand, Debug)]
 pub enum Cert {
-    /// Make an authority, which signs certificates: ca.crt, which everybody trusts, and ca.key. Or replace one.
+    /// Create or replace a certificate authority (CA): ca.crt and ca.key.
     #[command(after_help = "\
-An authority is replaced in three steps; each must have reached all nodes and clients before the next:
+Replace a CA in three steps. Each step must reach all nodes and clients before you start the next:
   kritactl cert authority --add       # then copy ca.crt to them: they trust both
   kritactl cert renew                 # then copy the nodes' node.crt to them
   kritactl cert authority --drop-old  # then copy ca.crt to them
@@ -41,41 +41,42 @@ Examples:
   kritactl cert authority
   kritactl cert authority --add --dry-run")]
     Authority(AuthorityArguments),
-    /// Make a certificate and a key for a node: node.crt and node.key, with ca.crt beside them.
+    /// Create a node certificate and key: node.crt and node.key, with a copy of ca.crt.
     #[command(after_help = "\
-Nodes know each other by such a certificate. This machine's own names are always in it.
+Nodes authenticate each other with this certificate. It always includes localhost, 127.0.0.1 and ::1.
 
 Examples:
   kritactl cert node node4/certs --host node4.example")]
     Node(NodeArguments),
-    /// Make a certificate and a key for a client: NAME.crt and NAME.key.
+    /// Create a client certificate and key: NAME.crt and NAME.key.
     #[command(after_help = "\
-Krita asks clients for no certificate: what one may do its token says. This is for proxies and tools that want to show
-one. It never passes for a node's.
+Krita does not require client certificates: a client's token determines its permissions. Use this command for proxies
+and tools that must present one. A client certificate is never accepted as a node certificate.
 
 Examples:
   kritactl cert client till-7")]
     Client(ClientArguments),
-    /// Say what certificates are: whose, for which names, who signed them, and until when they are valid.
+    /// Show and verify certificates: subject, host names, issuer and expiry date.
     #[command(after_help = "\
-Exit code 10 if one has run out or soon will, or if the authority that signed it is not in the ca.crt beside it.
+Exits with 10 if a certificate has expired or expires soon, or if nodes or clients that trust the ca.crt in the same
+directory would reject it.
 
 Examples:
   kritactl cert show
   kritactl cert show /etc/krita/certs/node.crt -o json
   kritactl cert show --within 60d")]
     Show {
-        /// Files, or folders of them [default: certs, or that of the profile].
+        /// Certificate files or directories [default: certs, or the profile's certificate directory].
         #[arg(value_name = "PATH")]
         paths: Vec<PathBuf>,
-        /// What \"soon\" is.
+        /// Report certificates that expire within this time.
         #[arg(long, value_name = "TIME", default_value = "30d", value_parser = humantime::parse_duration)]
         within: Duration,
     },
-    /// Renew the certificates of a folder, for the same names and as long again, signed by its ca.key. Keys stay.
+    /// Renew the certificates in a directory with its ca.key, keeping their names, lifetime and keys.
     #[command(after_help = "\
-Copies that `init --hosts` has laid out beside the folder (node1/certs and so on) are renewed as well. A running node
-takes a new node.crt up within seconds, and its connections stay.
+Also renews the copies that `kritad init --hosts` created next to the directory (node1/certs and so on). A running node
+reloads node.crt within seconds, without closing connections.
 
 Examples:
   kritactl cert renew --dry-run
@@ -87,15 +88,15 @@ Examples:
 /// An authority that is made or replaced.
 #[derive(Args, Debug)]
 pub struct AuthorityArguments {
-    /// The folder of ca.crt and ca.key [default: certs, or that of the profile].
+    /// The directory with ca.crt and ca.key [default: certs, or the profile's certificate directory].
     pub folder: Option<PathBuf>,
-    /// Make a second one, which signs from now on. Both are trusted.
+    /// Add a second CA, which signs all new certificates. Both CAs are trusted.
     #[arg(long)]
     pub add: bool,
-    /// Trust no longer any but the one that signs now.
+    /// Stop trusting all CAs except the current signing CA.
     #[arg(long, conflicts_with = "add")]
     pub drop_old: bool,
-    /// How long it is valid, as 3650d or 10y [default: until 2124].
+    /// Validity period, such as 3650d or 10y [default: until 2124].
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "drop_old")]
     pub expires: Option<Duration>,
     /// How surely.
@@ -106,9 +107,9 @@ pub struct AuthorityArguments {
 /// A node's certificate that is made.
 #[derive(Args, Debug)]
 pub struct NodeArguments {
-    /// Where it goes [default: certs, or that of the profile].
+    /// The output directory [default: certs, or the profile's certificate directory].
     pub folder: Option<PathBuf>,
-    /// The names and IP addresses by which others reach the node.
+    /// The host names and IP addresses that clients and other nodes use to reach the node.
     // The same name as the flag for the way to the cluster, which this command does not go.
     #[arg(id = "host", long, value_name = "NAME", required = true, num_args = 1.., value_delimiter = ',')]
     pub hosts: Vec<String>,
@@ -120,9 +121,9 @@ pub struct NodeArguments {
 /// A client's certificate that is made.
 #[derive(Args, Debug)]
 pub struct ClientArguments {
-    /// Its name: letters, digits, ".", "_" and "-".
+    /// The client's name: letters, digits, ".", "_" and "-".
     pub name: String,
-    /// Where it goes [default: certs, or that of the profile].
+    /// The output directory [default: certs, or the profile's certificate directory].
     pub folder: Option<PathBuf>,
     /// Who signs it, and until when.
     #[command(flatten)]
@@ -132,13 +133,13 @@ pub struct ClientArguments {
 /// Who signs a new certificate, and until when it is valid.
 #[derive(Args, Debug)]
 pub struct Signed {
-    /// The folder of ca.crt and ca.key [default: certs, or that of the profile].
+    /// The directory with ca.crt and ca.key [default: certs, or the profile's certificate directory].
     #[arg(long, value_name = "FOLDER")]
     pub authority: Option<PathBuf>,
-    /// How long it is valid, as 90d or 1y [default: as long as the authority].
+    /// Validity period, such as 90d or 1y [default: until the CA expires].
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub expires: Option<Duration>,
-    /// Say what would be made, and make nothing.
+    /// List the files that would be created; change nothing.
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -146,15 +147,15 @@ pub struct Signed {
 /// Certificates that are renewed.
 #[derive(Args, Debug)]
 pub struct RenewArguments {
-    /// The folder of ca.key and the certificates [default: certs, or that of the profile].
+    /// The directory with ca.key and the certificates [default: certs, or the profile's certificate directory].
     pub folder: Option<PathBuf>,
-    /// Make nodes' certificates valid for a further name or IP address. May be given again.
+    /// Add a host name or IP address to the node certificates. Can be repeated.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub add_host: Vec<String>,
-    /// Make new private keys as well.
+    /// Also generate new private keys.
     #[arg(long)]
     pub new_key: bool,
-    /// How long they are valid, as 90d or 1y [default: as long as they were].
+    /// Validity period, such as 90d or 1y [default: the previous period; until the CA expires if it was so before].
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub expires: Option<Duration>,
     /// How surely.
@@ -165,10 +166,10 @@ pub struct RenewArguments {
 /// Whether something that is there may be replaced.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct Asked {
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     pub yes: bool,
-    /// Say what would be done, and do nothing.
+    /// List the files that would change; change nothing.
     #[arg(long)]
     pub dry_run: bool,
 }

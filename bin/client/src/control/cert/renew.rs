@@ -30,7 +30,7 @@ pub(super) fn renew(
     }
     if all.is_empty() {
         return Err(Failure::Refused(format!(
-            "{} has no certificate with its key to renew; `kritactl cert node` makes one",
+            "nothing to renew: {} contains no certificate with its key. Create one with `kritactl cert node`",
             folder.display()
         )));
     }
@@ -45,7 +45,7 @@ pub(super) fn renew(
     }
     let has_copies = folders.len() > 1;
     if steps.carry_out(arguments.asked, print)? && has_copies && print.output() == Output::Text {
-        note::say("next: copy what has changed to the machines; their nodes take it up within seconds");
+        note::say("next: copy the changed files to the hosts; running nodes reload them within seconds");
     }
     Ok(())
 }
@@ -70,8 +70,8 @@ fn plan(
         (signer.authority.client(&certificate.name, key, validity), Holder::Client, "for a client")
     };
     let made = made.map_err(|error| {
-        let advice = "--new-key makes another key";
-        Failure::Refused(format!("no certificate can be made for {}: {error}; {advice}", key_path.display()))
+        let advice = "use --new-key to generate a new key";
+        Failure::Refused(format!("cannot create a certificate for {}: {error}; {advice}", key_path.display()))
     })?;
     signer.verify(&made, holder)?;
     for place in places {

@@ -46,8 +46,8 @@ impl State {
         let (until, days) = (day(certificate.until), certificate.until.saturating_sub(now) / DAY_S);
         match self {
             Self::Valid => format!("valid until {until} ({days} days)"),
-            Self::RunsOut => format!("RUNS OUT on {until} ({days} days)"),
-            Self::Expired => format!("RAN OUT on {until}"),
+            Self::RunsOut => format!("EXPIRES on {until} ({days} days)"),
+            Self::Expired => format!("EXPIRED on {until}"),
             Self::NotYet => format!("NOT VALID before {}", day(certificate.from)),
         }
     }
@@ -60,10 +60,7 @@ pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>)
     for path in paths {
         let files = if path.is_dir() { certificate_files(path)? } else { vec![path.clone()] };
         if files.is_empty() {
-            return Err(Failure::Refused(format!(
-                "{} has no certificates: no file there ends in .crt",
-                path.display()
-            )));
+            return Err(Failure::Refused(format!("{} contains no .crt files", path.display())));
         }
         for file in files {
             let beside = file.with_file_name(CA_CERTIFICATE_FILE);

@@ -58,7 +58,7 @@ impl Steps {
         let is_made = |step: &&Step| matches!(step.change, Change::Make(..));
         if let Some(step) = self.0.iter().filter(is_made).find(|step| step.path.exists()) {
             return Err(Failure::Refused(format!(
-                "{} is there already, and stays as it is: name another folder, or see `kritactl cert renew`",
+                "{} already exists and was not changed: choose another directory, or use `kritactl cert renew`",
                 step.path.display()
             )));
         }
@@ -88,7 +88,7 @@ impl Step {
     fn carry_out(&self) -> Result<(), Failure> {
         if let (Change::Make(..), Some(folder)) = (&self.change, self.path.parent()) {
             fs::create_dir_all(folder).map_err(|error| {
-                Failure::Refused(format!("cannot make the folder {}: {error}", folder.display()))
+                Failure::Refused(format!("cannot create the directory {}: {error}", folder.display()))
             })?;
         }
         let done = match &self.change {

@@ -16,22 +16,22 @@ pub(super) fn checks(subject: &Subject, known: &Profile) -> Vec<Check> {
     let mut checks = match &subject.certificates {
         _ if known.insecure => vec![Check::warning(
             "certificates",
-            "plain text was chosen: anybody on the path reads and changes everything",
-            "for trials on one machine only",
+            "TLS is disabled: anyone on the network path can read and modify all traffic",
+            "use this only for tests on one machine",
         )],
         None => vec![Check::bad(
             "certificates",
-            "none are known",
-            "name their folder with --tls-cert-path, or run this where `init` was run",
+            "no certificates found",
+            "specify their directory with --tls-cert-path, or run this command where `kritad init` was run",
         )],
         Some(folder) => of_folder(folder, subject),
     };
     checks.push(match known.token.as_deref() {
-        Some(token) if !token.is_empty() => Check::good("token", "there is one"),
+        Some(token) if !token.is_empty() => Check::good("token", "found"),
         Some(_) | None => Check::warning(
             "token",
-            "none is known: peers can be reached, but not asked",
-            "give one with KRITA_TOKEN, or run this beside admin.token",
+            "no token found: only connectivity to the nodes can be checked",
+            "set KRITA_TOKEN, or run this command in the directory with admin.token",
         ),
     });
     checks
@@ -41,18 +41,20 @@ pub(super) fn checks(subject: &Subject, known: &Profile) -> Vec<Check> {
 fn renewal(folder: &Path) -> String {
     match folder.join("ca.key").exists() {
         true => format!("kritactl cert renew {}", folder.display()),
-        false => "run `kritactl cert renew` where ca.key is kept, which is where `init` was run, and copy node.crt \
-                  from there"
-            .to_owned(),
+        false => {
+            "get a new node.crt from your CA. With Krita's own CA, run `kritactl cert renew` where ca.key is \
+            stored, and copy node.crt here"
+                .to_owned()
+        }
     }
 }
 
 /// The same about an authority.
 fn replacement(folder: &Path) -> String {
     match folder.join("ca.key").exists() {
-        true => format!("kritactl cert authority {} --add begins to replace it", folder.display()),
+        true => format!("start replacing the CA with `kritactl cert authority {} --add`", folder.display()),
         false => {
-            "run `kritactl cert authority --add` where ca.key is kept, which begins to replace it".to_owned()
+            "to start replacing the CA, run `kritactl cert authority --add` where ca.key is stored".to_owned()
         }
     }
 }
@@ -60,8 +62,7 @@ fn replacement(folder: &Path) -> String {
 fn of_folder(folder: &Path, subject: &Subject) -> Vec<Check> {
     let read = |name: &str| {
         let path = folder.join(name);
-        let advice =
-            "copy it from where `init` was run; `kritactl cert node` makes a certificate for a further node";
+        let advice = "copy it from where `kritad init` was run, or create a node certificate with `kritactl cert node`";
         read_pem(&path)
             .map_err(|error| Check::bad("certificates", format!("{}: {error}", path.display()), advice))
     };
@@ -70,7 +71,7 @@ fn of_folder(folder: &Path, subject: &Subject) -> Vec<Check> {
             Check::bad("certificates", format!("{} {reason}", folder.join(name).display()), advice)
         })
     };
-    let authorities = match parsed("ca.crt", "put the right file back".to_owned()) {
+    let authorities = match parsed("ca.crt", "restore the correct file".to_owned()) {
         Ok(authorities) => authorities,
         Err(check) => return vec![check],
     };
@@ -141,15 +142,15 @@ fn verification(folder: &Path, files: PemFiles<'_>, node: &Certificate, cores: u
 fn expiry(shown: &str, valid: Range<u64>, now: u64, advice: &str) -> Check {
     let until = day(valid.end);
     if now < valid.start {
-        let found = format!("{shown} is valid only from {} on", day(valid.start));
-        return Check::bad("certificates", found, "set the clock, or wait");
+        let found = format!("{shown} is not valid until {}", day(valid.start));
+        return Check::bad("certificates", found, "correct the system clock, or wait");
     }
     if valid.end <= now {
-        return Check::bad("certificates", format!("{shown} ran out on {until}"), advice);
+        return Check::bad("certificates", format!("{shown} expired on {until}"), advice);
     }
     match (valid.end - now) / DAY_S {
         days @ 0..DAYS_MIN => {
-            Check::warning("certificates", format!("{shown} runs out in {days} days ({until})"), advice)
+            Check::warning("certificates", format!("{shown} expires in {days} days ({until})"), advice)
         }
         days => Check::good("certificates", format!("{shown} is valid for {days} days, until {until}")),
     }
@@ -160,7 +161,7 @@ fn secrecy(path: &Path) -> Option<Check> {
     use std::os::unix::fs::PermissionsExt;
     let mode = fs::metadata(path).ok()?.permissions().mode() & 0o777;
     (mode & 0o077 != 0).then(|| {
-        let found = format!("{} can be read by others (mode {mode:o})", path.display());
+        let found = format!("{} is readable by other users (mode {mode:o})", path.display());
         Check::warning("certificates", found, format!("chmod 600 {}", path.display()))
     })
 }

@@ -21,11 +21,11 @@ fn clock() -> Check {
     if now < CLOCK_MIN {
         return Check::bad(
             "clock",
-            format!("it says {shown}, which is long past"),
-            "set it, and keep it right with chrony or systemd-timesyncd",
+            format!("the system time is {shown}, which is in the past"),
+            "set the clock, and synchronize it with chrony or systemd-timesyncd",
         );
     }
-    Check::good("clock", format!("it is {shown}; the peers' clocks are compared with it below"))
+    Check::good("clock", format!("{shown}; the peer checks below compare it with each node's clock"))
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -35,7 +35,7 @@ mod linux {
     use super::super::{Check, Subject};
 
     pub(super) fn checks(_subject: &Subject) -> Vec<Check> {
-        vec![Check::unknown("system", "nodes run on Linux alone; here are clients only")]
+        vec![Check::unknown("system", "nodes require Linux; this system can only run clients")]
     }
 }
 
@@ -80,14 +80,18 @@ mod linux {
         }
         Some(Check::warning(
             "btrfs",
-            format!("{} is copied on every write: once the disk is full, the node ends", directory.display()),
-            "stop the node, make a new directory, chattr +C it, and cp -a --reflink=never the files into it",
+            format!(
+                "{} uses copy-on-write: the node will shut down if the disk fills up",
+                directory.display()
+            ),
+            "stop the node, create a new directory, run `chattr +C` on it, and copy the files into it with `cp -a \
+             --reflink=never`",
         ))
     }
 
     fn kernel() -> Check {
         let Ok(release) = fs::read_to_string("/proc/sys/kernel/osrelease") else {
-            return Check::unknown("kernel", "its release cannot be read");
+            return Check::unknown("kernel", "cannot read the kernel version");
         };
         let release = release.trim();
         let mut numbers = release.split(|letter: char| !letter.is_ascii_digit());
@@ -107,7 +111,7 @@ mod linux {
                 format!("a node needs {major}.{minor} or newer"),
             ),
             Some(_) => Check::good("kernel", format!("Linux {release}")),
-            None => Check::unknown("kernel", format!("Linux {release}: no version that can be compared")),
+            None => Check::unknown("kernel", format!("Linux {release}: cannot parse the version")),
         }
     }
 
@@ -118,18 +122,19 @@ mod linux {
 
     fn io_uring() -> Check {
         let Err(refused) = io_uring::IoUring::new(2) else {
-            return Check::good("io_uring", "this user may use it");
+            return Check::good("io_uring", "available to this user");
         };
         let disabled = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
         match disabled.trim() {
             "1" | "2" => Check::bad(
                 "io_uring",
-                format!("it is switched off (kernel.io_uring_disabled = {})", disabled.trim()),
-                "sysctl -w kernel.io_uring_disabled=0, and the same line in /etc/sysctl.d/ to keep it",
+                format!("disabled (kernel.io_uring_disabled = {})", disabled.trim()),
+                "run `sysctl -w kernel.io_uring_disabled=0`, and add the setting to /etc/sysctl.d/ to make it \
+                 permanent",
             ),
             _other => Check::bad(
                 "io_uring",
-                format!("it is refused ({refused}), as by a container's seccomp profile"),
+                format!("blocked ({refused}), for example by a container's seccomp profile"),
                 "allow io_uring_setup, io_uring_enter and io_uring_register, or run with \
                  --security-opt seccomp=unconfined",
             ),
@@ -148,11 +153,11 @@ mod linux {
             None => Check::good("memlock", "no limit"),
             Some(limit) if limit >= needed || (may_lock_any() && limit >= MEMLOCK_MIN) => Check::good(
                 "memlock",
-                format!("{} KiB may be locked, {cores} cores need {} KiB", limit >> 10, needed >> 10),
+                format!("the limit is {} KiB; {cores} cores need {} KiB", limit >> 10, needed >> 10),
             ),
             Some(limit) => Check::bad(
                 "memlock",
-                format!("only {} KiB may be locked, {cores} cores need {} KiB", limit >> 10, needed >> 10),
+                format!("the limit is only {} KiB; {cores} cores need {} KiB", limit >> 10, needed >> 10),
                 advice,
             ),
         }
@@ -168,16 +173,20 @@ mod linux {
     }
 
     fn open_files() -> Check {
-        let advice =
-            "LimitNOFILE=1048576 in the systemd unit, --ulimit nofile=1048576 (Docker, Podman), or ulimit -n";
+        let advice = "raise it with LimitNOFILE=1048576 in the systemd unit, --ulimit nofile=1048576 (Docker, \
+            Podman), or ulimit -n";
         match getrlimit(Resource::Nofile).maximum {
             None => Check::good("open files", "no limit"),
-            Some(limit) if limit < FILES_MIN => {
-                Check::bad("open files", format!("only {limit}, at least {FILES_MIN} are needed"), advice)
-            }
-            Some(limit) if limit < FILES_WANTED => {
-                Check::warning("open files", format!("{limit} at most, too few for many connections"), advice)
-            }
+            Some(limit) if limit < FILES_MIN => Check::bad(
+                "open files",
+                format!("the limit is {limit}; a node needs at least {FILES_MIN}"),
+                advice,
+            ),
+            Some(limit) if limit < FILES_WANTED => Check::warning(
+                "open files",
+                format!("the limit is {limit}, which restricts the number of connections"),
+                advice,
+            ),
             Some(limit) => Check::good("open files", format!("{limit}")),
         }
     }
@@ -202,21 +211,21 @@ mod linux {
             return Check::bad(
                 "disk",
                 format!("{text}; a new node with {} cores needs {} MiB", subject.cores, first_bytes >> 20),
-                "make room, take a larger disk, or lower cores, segment_bytes or disk_reserve_bytes",
+                "free disk space, use a larger disk, or lower cores, segment_bytes or disk_reserve_bytes",
             );
         }
         if free < subject.reserve_bytes {
             return Check::bad(
                 "disk",
-                format!("{text}, less than disk_reserve_bytes ({reserve_mib} MiB): new values are refused"),
-                "make room, delete keys or take a larger disk",
+                format!("{text}, less than disk_reserve_bytes ({reserve_mib} MiB): puts are rejected"),
+                "free disk space, delete keys, or use a larger disk",
             );
         }
         if free < 4 * subject.reserve_bytes || free < total / 10 {
             return Check::warning(
                 "disk",
-                format!("{text}; with less than {reserve_mib} MiB new values are refused"),
-                "make room before that",
+                format!("{text}; puts are rejected below {reserve_mib} MiB"),
+                "free disk space soon",
             );
         }
         Check::good("disk", text)

@@ -225,8 +225,8 @@ fn configuration(found: Option<&Path>) -> Check {
         Some(path) => Check::good("configuration", path.display().to_string()),
         None => Check::warning(
             "configuration",
-            "no krita.yaml here or in the profile: the defaults are checked",
-            "name it with --config, or the profile with --profile",
+            "no krita.yaml in the current directory or the profile: checking the default settings",
+            "specify the file with --config, or a profile with --profile",
         ),
     }
 }

@@ -1,4 +1,4 @@
-//! Which nodes cannot talk to each other, as they say themselves, and which are gone.
+//! Which nodes cannot reach each other, as they say themselves, and which are gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,7 +36,8 @@ fn judge(members: &[MemberHealth]) -> Vec<Check> {
     checks.extend(cuts(&told, &gone.keys().copied().collect()));
     if checks.is_empty() {
         let nodes = told.len();
-        checks.push(Check::good("pairs", format!("{nodes} nodes say that they can talk to all others")));
+        checks
+            .push(Check::good("pairs", format!("{nodes} nodes report that they can reach all other nodes")));
     }
     checks
 }
@@ -49,9 +50,13 @@ fn gone(told: &[(&MemberHealth, &v1::NodeStatusReply)]) -> BTreeMap<u32, Check> 
         for sighting in of_members.filter(|sighting| matches!(sighting.state.as_str(), "dead" | "left")) {
             let (name, address, seconds) = (&sighting.node_id, &sighting.address, sighting.for_ms / 1_000);
             let state = &sighting.state;
-            let found = format!("{name} at {address} is {state} since {seconds} s, says {}", teller.node_id);
-            gone.entry(sighting.node_number)
-                .or_insert_with(|| Check::bad("nodes", found, "start it, or see its log and its machine"));
+            let found = format!(
+                "{name} at {address} has been marked {state} for {seconds} s, according to {}",
+                teller.node_id
+            );
+            gone.entry(sighting.node_number).or_insert_with(|| {
+                Check::bad("nodes", found, "start the node, or check its log and its host")
+            });
         }
     }
     gone
@@ -76,7 +81,7 @@ fn cuts(told: &[(&MemberHealth, &v1::NodeStatusReply)], gone: &BTreeSet<u32>) ->
             note(
                 sighting.node_number,
                 &sighting.node_id,
-                format!("others get answers, it has got none for {seconds} s"),
+                format!("no reply to pings for {seconds} s, although other nodes get replies"),
             );
         }
     }
@@ -88,10 +93,12 @@ fn cuts(told: &[(&MemberHealth, &v1::NodeStatusReply)], gone: &BTreeSet<u32>) ->
             continue;
         }
         let found = match both {
-            true => format!("{from_name} and {to_name} cannot talk to each other: {reason}"),
-            false => format!("{from_name} cannot talk to {to_name}, though the other way is open: {reason}"),
+            true => format!("{from_name} and {to_name} cannot reach each other: {reason}"),
+            false => {
+                format!("{from_name} cannot reach {to_name}, although the reverse direction works: {reason}")
+            }
         };
-        let advice = "look for a firewall, a route or a name that differs between the two";
+        let advice = "check firewalls, routes and DNS between the two hosts";
         checks.push(Check::bad("pairs", found, advice));
     }
     checks
@@ -133,10 +140,10 @@ mod tests {
     #[test]
     fn a_pair_is_named_once_and_with_its_direction() {
         let all = [member(1, &[2], &[]), member(2, &[1], &[]), member(3, &[], &[])];
-        assert_eq!(found(&all), ["n1 and n2 cannot talk to each other: refused"]);
+        assert_eq!(found(&all), ["n1 and n2 cannot reach each other: refused"]);
         let one_way = [member(1, &[], &[]), member(2, &[], &[(1, "alive", 9_000)])];
         let told = found(&one_way);
-        assert!(told.len() == 1 && told[0].starts_with("n2 cannot talk to n1, though"), "{told:?}");
+        assert!(told.len() == 1 && told[0].starts_with("n2 cannot reach n1, although"), "{told:?}");
         let lost = [member(1, &[], &[]), member(2, &[], &[(1, "alive", 900)])];
         assert_eq!(judge(&lost)[0].verdict, Verdict::Good);
     }
@@ -144,7 +151,7 @@ mod tests {
     #[test]
     fn a_dead_node_is_no_broken_pair() {
         let all = [member(1, &[3], &[(3, "dead", 0)]), member(2, &[3], &[(3, "dead", 0)])];
-        assert_eq!(found(&all), ["n3 at  is dead since 7 s, says n1"]);
+        assert_eq!(found(&all), ["n3 at  has been marked dead for 7 s, according to n1"]);
         assert!(judge(&[]).is_empty());
     }
 }

@@ -25,7 +25,7 @@ const AT_ONCE: usize = 32;
 pub(super) fn checks(known: &Profile, own: Option<&str>) -> Vec<Check> {
     let check = |address: &String| match own {
         Some(own) if own == address && is_free(own) => {
-            let found = format!("{own}: nothing listens there, so this node does not run");
+            let found = format!("{own}: nothing is listening, so this node is not running");
             Check::warning("peer", found, "start it with `kritad`")
         }
         _ => peer(address, known),
@@ -55,8 +55,8 @@ fn peer(address: &str, known: &Profile) -> Check {
         Err(reason) => {
             return Check::bad(
                 "peer",
-                format!("{address}: its name cannot be resolved: {reason}"),
-                "correct it in peers or join, in DNS or in /etc/hosts",
+                format!("{address}: the host name cannot be resolved: {reason}"),
+                "correct the name in the peers or join setting, in DNS, or in /etc/hosts",
             );
         }
     };
@@ -64,27 +64,29 @@ fn peer(address: &str, known: &Profile) -> Check {
         return Check::bad(
             "peer",
             format!("{address}: no connection to {}: {error}", shown(&resolved)),
-            "is the node running there? does a firewall stand between?",
+            "check that the node is running and that no firewall blocks the port",
         );
     }
     match ask(address, known) {
         Ok(difference_ms) if difference_ms.abs() > CLOCK_DIFFERENCE_MAX_MS => Check::warning(
             "peer",
-            format!("{address}: it answers, but its clock is {difference_ms} ms from this machine's"),
-            "keep all clocks right with chrony or systemd-timesyncd",
+            format!("{address}: reachable, but its clock differs from this host's by {difference_ms} ms"),
+            "synchronize all clocks with chrony or systemd-timesyncd",
         ),
         Ok(difference_ms) => Check::good(
             "peer",
-            format!("{address} ({}) answers; its clock is {difference_ms} ms from ours", shown(&resolved)),
+            format!("{address} ({}) is reachable; clock offset {difference_ms} ms", shown(&resolved)),
         ),
         Err(error @ Error::Denied(_)) => Check::warning(
             "peer",
-            format!("{address}: it can be reached, but {error}"),
-            "the token is not this cluster's",
+            format!("{address}: reachable, but the request failed: {error}"),
+            "use a token of this cluster with the monitor permission",
         ),
-        Err(error) => {
-            Check::bad("peer", format!("{address}: it can be reached, but {error}"), error.advice())
-        }
+        Err(error) => Check::bad(
+            "peer",
+            format!("{address}: reachable, but the request failed: {error}"),
+            error.advice(),
+        ),
     }
 }
 
@@ -103,10 +105,10 @@ fn resolve(address: &str) -> Result<Vec<SocketAddr>, String> {
         let _late = done.send(resolved);
     });
     match wait.recv_timeout(STEP_MAX) {
-        Ok(Ok(resolved)) if resolved.is_empty() => Err("it has no address".to_owned()),
+        Ok(Ok(resolved)) if resolved.is_empty() => Err("no address found".to_owned()),
         Ok(Ok(resolved)) => Ok(resolved),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {} s", STEP_MAX.as_secs())),
+        Err(_) => Err(format!("no response within {} s", STEP_MAX.as_secs())),
     }
 }
 
