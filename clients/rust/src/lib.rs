@@ -40,6 +40,8 @@ mod snapshot;
 #[cfg(feature = "tokio")]
 mod staggered;
 #[cfg(feature = "tokio")]
+mod tls_error;
+#[cfg(feature = "tokio")]
 mod trace;
 #[cfg(feature = "tokio")]
 mod transaction;

@@ -31,6 +31,7 @@ use crate::core::message::{Request, Response};
 use crate::error::{Error, Result};
 use crate::options::{Options, Security};
 use crate::staggered::{HEAD_START, first_success};
+use crate::tls_error::handshake_error;
 use crate::v1;
 
 /// Requests that wait for a connection's task; more wait in their callers.
@@ -193,7 +194,7 @@ impl Connector {
                 let name = core.map_or_else(|| format!("any.{CORE_DOMAIN}"), server_name_for_core);
                 let name = ServerName::try_from(name).expect("a fixed domain with a number is a name");
                 let tls = connector.connect(name, tcp).await;
-                Box::new(tls.map_err(|error| tls_failure(address, &error))?)
+                Box::new(tls.map_err(|error| handshake_error(address, &error))?)
             }
         };
         let greeting = Greeting {
@@ -228,8 +229,10 @@ impl Connector {
     /// Whoever gave no token learns where one lies, and whoever chose plain text that it was their choice.
     fn explained(&self, error: Error) -> Error {
         match error {
-            Error::InvalidRequest(mut detail) if self.tls.is_none() && detail.message.contains("TLS") => {
-                detail.message.push_str(" (plain text was chosen: give the cluster's ca.crt instead)");
+            Error::InvalidRequest(mut detail) if self.tls.is_none() => {
+                detail
+                    .message
+                    .push_str(" (this client has TLS disabled; to enable it, pass the cluster's ca.crt)");
                 Error::InvalidRequest(detail)
             }
             Error::Denied(mut detail) if self.token.is_empty() => {
@@ -278,24 +281,6 @@ fn tls_configuration(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfig>> {
         .with_no_client_auth();
     configuration.alpn_protocols = vec![ALPN.to_vec()];
     Ok(Arc::new(configuration))
-}
-
-/// Whether a failed handshake is a matter of configuration, or of a node that stops.
-fn tls_failure(address: &str, error: &std::io::Error) -> Error {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    match inner {
-        Some(rustls::Error::InvalidCertificate(reason)) => misconfigured(
-            address,
-            format!(
-                "its certificate is not accepted ({reason:?}): is this the cluster that the authority is of?"
-            ),
-        ),
-        Some(rustls::Error::InvalidMessage(_)) => {
-            misconfigured(address, "it does not speak TLS: does the node run with --insecure?")
-        }
-        Some(other) => misconfigured(address, format!("the TLS handshake failed: {other}")),
-        None => unreachable_node(address, format!("the TLS handshake broke off: {error}")),
-    }
 }
 
 /// Says hello; returns the answer.

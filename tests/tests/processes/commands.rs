@@ -308,7 +308,7 @@ fn exit_codes_follow_the_table(world: &World) {
         (&["get", "fruit-1", "--token", "wrong"], DENIED, "KRITA_TOKEN"),
         (&["health-check", "--all", "--token", "wrong"], DENIED, "KRITA_TOKEN"),
         (&["get", "fruit-1", "--cluster-name", "other"], FAILED, "--cluster-name"),
-        (&["get", "fruit-1", "--insecure"], FAILED, "give the cluster's ca.crt"),
+        (&["get", "fruit-1", "--insecure"], FAILED, "pass the cluster's ca.crt"),
         (
             &["get", "fruit-1", "--host", "127.0.0.1", "--port", &nobody, "--timeout", "1s"],
             UNAVAILABLE,
