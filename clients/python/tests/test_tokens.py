@@ -62,7 +62,7 @@ def test_secrets_are_replaced(client: KritaClient, prefix: str) -> None:
 
 
 def test_a_prefix_is_no_list(client: KritaClient) -> None:
-    with pytest.raises(TypeError, match="letter by letter"):
+    with pytest.raises(TypeError, match="must be a list"):
         client.create_token(read="acct/")
 
 

@@ -153,7 +153,7 @@ class AsyncKritaClient:
         self, operations: Iterable[Operation], *, atomic: bool = False, timeout: float | None = None
     ) -> list[Result]:
         """See :meth:`kritaclient.KritaClient.batch`."""
-        operations = list(operations)
+        operations = _calls.operations_of(operations)
         natives = [operation._native() for operation in operations]
         if keys := _calls.keys_read(operations, atomic):
             return _calls.results_read(operations, await self._run(self._handle.get_together(keys, timeout)))
@@ -181,7 +181,7 @@ class AsyncKritaClient:
                 with suppress(RequestError):
                     transaction.begin_with(keys, await self.get_together(keys, timeout=attempts.left()))
             try:
-                outcome = await body(transaction)
+                outcome = await transaction._run(body)
             except Exception as error:
                 if isinstance(error, KritaError) and not isinstance(error, RequestError):
                     raise

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, SupportsIndex, TypeVar, Union
 
 from . import _native
-from ._values import Bytes, Data, Get, Item, MemberHealth, Operation, Result, ShardVersion, Value
+from ._values import Bytes, Data, Delete, Get, Item, MemberHealth, Operation, Put, Result, ShardVersion, Value
 from .errors import KritaError, ManyFailed, OutcomeUnknown, RequestError
 
 T = TypeVar("T")
@@ -25,6 +25,9 @@ NativeTransaction = tuple[
 ]
 
 Pairs = Union[Mapping[Any, Bytes], Iterable[tuple[Bytes, Bytes]]]
+
+_STRINGS = (str, bytes, bytearray, memoryview)
+_OPERATIONS = (Put, Delete, Get)
 
 
 def handle(
@@ -53,7 +56,7 @@ def handle(
     path = None if ca is None or is_text else os.fsdecode(ca)
     return _native.Handle(
         profile=None if profile is None else os.fspath(profile),
-        nodes=[nodes] if isinstance(nodes, str) else list(nodes),
+        nodes=[nodes] if isinstance(nodes, str) else collection_of(nodes, "nodes"),
         host=host,
         port=port,
         cluster_name=cluster_name,
@@ -74,6 +77,16 @@ def data_of(key: Bytes) -> bytes:
     raise TypeError(f"want str or bytes, not {type(key).__name__}")
 
 
+def collection_of(values: Iterable[T], name: str) -> list[T]:
+    """Returns the argument ``name`` as a list. Rejects a lone string, which would be split into characters."""
+    if isinstance(values, _STRINGS):
+        raise TypeError(
+            f"{name} must be a list or another collection, not {type(values).__name__}: "
+            "wrap a single value in a list, as in ['acct/ed']"
+        )
+    return list(values)
+
+
 class Distinct:
     """Keys, each once, and where each of the caller's keys went."""
 
@@ -81,7 +94,7 @@ class Distinct:
         places: dict[bytes, int] = {}
         self.keys: list[Bytes] = []
         self.positions: list[int] = []
-        for key in keys:
+        for key in collection_of(keys, "keys"):
             data = data_of(key)
             if data not in places:
                 places[data] = len(self.keys)
@@ -101,15 +114,33 @@ def token_of(
     admin: Iterable[Bytes],
 ) -> tuple[str, tuple[list[str], list[Bytes], list[Bytes], list[Bytes]]]:
     """A new token's name, and its rights as the native module takes them."""
-    for given in (roles, read, write, admin):
-        if isinstance(given, (str, bytes, bytearray, memoryview)):
-            raise TypeError("give a list, as in read=['acct/']: text alone would be taken letter by letter")
-    return name or f"token-{secrets.token_hex(4)}", (list(roles), list(read), list(write), list(admin))
+    prefixes = collection_of(read, "read"), collection_of(write, "write"), collection_of(admin, "admin")
+    return name or f"token-{secrets.token_hex(4)}", (collection_of(roles, "roles"), *prefixes)
 
 
 def pairs_of(pairs: Pairs) -> list[tuple[Bytes, Bytes]]:
     """Pairs of a mapping or of an iterable."""
-    return list(pairs.items() if isinstance(pairs, Mapping) else pairs)
+    if isinstance(pairs, Mapping):
+        return list(pairs.items())
+    expected = "pairs must be a mapping or a collection of (key, value) tuples"
+    if isinstance(pairs, _STRINGS):
+        raise TypeError(f"{expected}, not {type(pairs).__name__}")
+    listed = list(pairs)
+    if any(isinstance(pair, _STRINGS) for pair in listed):
+        raise TypeError(f"{expected}, not of strings: wrap a single pair in a list, as in [('key', 'value')]")
+    return listed
+
+
+def operations_of(operations: Iterable[Operation]) -> list[Operation]:
+    """Returns the operations of a batch as a list, and rejects anything else."""
+    expected = "operations must be a collection of Put, Delete and Get objects"
+    if isinstance(operations, (*_STRINGS, *_OPERATIONS)):
+        raise TypeError(f"{expected}, not a single {type(operations).__name__}")
+    listed = list(operations)
+    for operation in listed:
+        if not isinstance(operation, _OPERATIONS):
+            raise TypeError(f"{expected}, but it contains a {type(operation).__name__}")
+    return listed
 
 
 def all_or_raise(results: Sequence[T | KritaError], client: object = None) -> list[T]:

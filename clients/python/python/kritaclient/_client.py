@@ -202,7 +202,7 @@ class KritaClient:
             :meth:`transact` for changes that depend on what was read.
         :param timeout: for each shard's part; the parts travel together, so this is about what the call takes at most.
         """
-        operations = list(operations)
+        operations = _calls.operations_of(operations)
         if keys := _calls.keys_read(operations, atomic):
             return _calls.results_read(operations, self._handle.get_together(keys, timeout).wait())
         if atomic:
@@ -245,7 +245,7 @@ class KritaClient:
                 with suppress(RequestError):
                     transaction.begin_with(keys, self.get_together(keys, timeout=attempts.left()))
             try:
-                outcome = body(transaction)
+                outcome = transaction._run(body)
             except Exception as error:
                 # What was asked wrongly may follow from a mixed state, as any other error of the body's own.
                 if isinstance(error, KritaError) and not isinstance(error, RequestError):

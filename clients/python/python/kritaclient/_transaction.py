@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 import random
 import time
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, TypeVar
 
 from . import _calls
 from ._scanned import Scanning, Seen, Wanted
@@ -15,6 +16,8 @@ from .errors import ConditionFailed, DeadlineExceeded
 if TYPE_CHECKING:
     from ._asyncio import AsyncKritaClient
     from ._client import KritaClient
+
+T = TypeVar("T")
 
 #: Seconds before a transaction is run again: the first pause, and the longest.
 _PAUSE_MIN = 0.001
@@ -36,6 +39,43 @@ class Draft:
         self._changes: dict[bytes, Value | None] = {}
         self._scans: list[Seen] = []
         self._is_of_one_moment = False
+        self._was_used = False
+        #: The body has returned or raised, so further changes would never be committed.
+        self._has_ended = False
+
+    def _check_result(self, result: object, advice_for_awaitable: str) -> None:
+        """Rejects a coroutine or generator whose code belongs to this transaction but would run after the commit.
+
+        A body may still return one that only iterates over values that it has already read.
+        """
+        if inspect.isawaitable(result):
+            problem = f"is async or returned an awaitable, so nothing was written: {advice_for_awaitable}"
+        elif inspect.isgenerator(result) or inspect.isasyncgen(result):
+            problem = "is or returned a generator, so nothing was written: remove the yield and return a list"
+        else:
+            return
+        frames = (getattr(result, name, None) for name in ("cr_frame", "gi_frame", "ag_frame"))
+        refers_to_self = any(value is self for frame in frames if frame for value in frame.f_locals.values())
+        if refers_to_self or not self._was_used:
+            if inspect.iscoroutine(result):
+                # Otherwise Python would also warn that it was never awaited.
+                result.close()
+            raise TypeError(f"the function passed to transact() {problem}")
+
+    def _use(self) -> None:
+        """Precedes every read and write. Raises if the transaction has ended."""
+        if self._has_ended:
+            raise RuntimeError(
+                "cannot use a transaction after the function passed to transact() has returned: "
+                "do all reads and writes inside that function, and wait there for any threads or tasks that it starts"
+            )
+        self._was_used = True
+
+    def _keys_to_read(self, keys: Iterable[Bytes]) -> tuple[list[bytes], list[bytes]]:
+        """Returns all requested keys, and those that must be fetched from the cluster."""
+        self._use()
+        wanted = [_calls.data_of(key) for key in _calls.collection_of(keys, "keys")]
+        return wanted, [key for key in wanted if not self.known(key)[0]]
 
     def known(self, key: bytes) -> tuple[bool, Value | None]:
         """Whether the transaction need not ask for the key, and what it sees there."""
@@ -50,13 +90,15 @@ class Draft:
 
     def was_read(self, keys: Iterable[bytes], found: Iterable[Value | None]) -> None:
         """Notes what was there. Of two reads side by side the first counts: all see the same, and that is checked."""
+        # A read that was still in flight when the body returned is not validated at commit.
+        self._use()
         for key, value in zip(keys, found, strict=True):
             self._reads.setdefault(key, value)
         self._is_of_one_moment = False
 
     def begin_with(self, keys: Iterable[bytes], found: Iterable[Value | None]) -> None:
         """Notes what was there at one moment, before anything else is read."""
-        self.was_read(keys, found)
+        self._reads.update(zip(keys, found, strict=True))
         self._is_of_one_moment = True
 
     def read_keys(self) -> list[bytes]:
@@ -65,16 +107,20 @@ class Draft:
 
     def put(self, key: Bytes, value: Bytes) -> None:
         """Sets a key's value, if the transaction is applied."""
+        self._use()
         self._changes[_calls.data_of(key)] = Value(_calls.data_of(value))
 
     def delete(self, key: Bytes) -> None:
         """Removes a key, if the transaction is applied."""
+        self._use()
         self._changes[_calls.data_of(key)] = None
 
     def _scan(self, wanted: Wanted) -> Scanning:
+        self._use()
         return Scanning(wanted, self._changes)
 
     def _was_scanned(self, scanning: Scanning) -> list[Item]:
+        self._use()
         items, seen = scanning.end()
         if seen.wanted.limit != 0:
             self._scans.append(seen)
@@ -144,14 +190,21 @@ class Transaction(Draft):
         self._client = client
         self._attempts = attempts
 
+    def _run(self, body: Callable[[Transaction], T]) -> T:
+        try:
+            result = body(self)
+        finally:
+            self._has_ended = True
+        self._check_result(result, "use a plain def, or AsyncKritaClient")
+        return result
+
     def get(self, key: Bytes) -> Value | None:
         """The key's value, with the changes that this transaction has made; ``None`` if it is absent."""
         return self.get_many([key])[0]
 
     def get_many(self, keys: Iterable[Bytes]) -> list[Value | None]:
         """The same for many keys, in few round trips."""
-        wanted = [_calls.data_of(key) for key in keys]
-        missing = [key for key in wanted if not self.known(key)[0]]
+        wanted, missing = self._keys_to_read(keys)
         if missing:
             self.was_read(missing, self._client.get_many(missing, timeout=self._attempts.left()))
         return [self.known(key)[1] for key in wanted]
@@ -189,14 +242,27 @@ class AsyncTransaction(Draft):
         self._client = client
         self._attempts = attempts
 
+    async def _run(self, body: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
+        try:
+            running = body(self)
+            if not inspect.isawaitable(running):
+                raise TypeError(
+                    "the function passed to AsyncKritaClient.transact() is not a coroutine function, so nothing was "
+                    "written: define it with async def and without yield, or use KritaClient"
+                )
+            result = await running
+        finally:
+            self._has_ended = True
+        self._check_result(result, "add the missing await")
+        return result
+
     async def get(self, key: Bytes) -> Value | None:
         """See :meth:`kritaclient.Transaction.get`."""
         return (await self.get_many([key]))[0]
 
     async def get_many(self, keys: Iterable[Bytes]) -> list[Value | None]:
         """See :meth:`kritaclient.Transaction.get_many`."""
-        wanted = [_calls.data_of(key) for key in keys]
-        missing = [key for key in wanted if not self.known(key)[0]]
+        wanted, missing = self._keys_to_read(keys)
         if missing:
             self.was_read(missing, await self._client.get_many(missing, timeout=self._attempts.left()))
         return [self.known(key)[1] for key in wanted]

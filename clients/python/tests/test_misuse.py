@@ -1,0 +1,131 @@
+"""Calls that could not do what the caller meant raise an error instead of silently doing something else."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any
+
+import pytest
+from kritaclient import AsyncKritaClient, AsyncTransaction, KritaClient, Put, Transaction
+
+pytestmark = pytest.mark.filterwarnings("error")
+
+Body = Callable[[Any], Any]
+
+#: Each use of a transaction, by name.
+USES: dict[str, Body] = {
+    "put": lambda t: t.put("py/late", "v"),
+    "delete": lambda t: t.delete("py/late"),
+    "get": lambda t: t.get("py/late"),
+    "get_many": lambda t: t.get_many([]),
+    "scan": lambda t: t.scan("py/late"),
+}
+
+
+def _bodies(key: str) -> dict[str, Body]:
+    """Transaction bodies that write ``key``, by kind."""
+
+    def plain(t: Transaction) -> None:
+        t.put(key, "v")
+
+    async def coroutine(t: Transaction) -> None:
+        t.put(key, "v")
+
+    def generator(t: Transaction) -> Iterator[None]:
+        t.put(key, "v")
+        yield
+
+    async def async_generator(t: Transaction) -> AsyncIterator[None]:
+        t.put(key, "v")
+        yield
+
+    def partly_deferred(t: Transaction) -> object:
+        t.put(key, "first half")
+        return generator(t)
+
+    async def missing_await(t: Transaction) -> object:
+        t.put(key, "first half")
+        return coroutine(t)
+
+    bodies: list[Body] = [plain, coroutine, generator, async_generator, partly_deferred, missing_await]
+    return {body.__name__: body for body in bodies} | {"wrapped": lambda t: coroutine(t)}
+
+
+@pytest.mark.parametrize("kind", ["coroutine", "generator", "async_generator", "partly_deferred", "wrapped"])
+def test_blocking_transact_rejects_a_body_that_does_not_run(client: KritaClient, prefix: str, kind: str) -> None:
+    with pytest.raises(TypeError, match="nothing was written"):
+        client.transact(_bodies(prefix)[kind])
+    assert client.get(prefix) is None
+
+
+@pytest.mark.parametrize("kind", ["plain", "generator", "async_generator", "missing_await"])
+def test_async_transact_rejects_a_body_that_does_not_run(client: KritaClient, prefix: str, kind: str) -> None:
+    with pytest.raises(TypeError, match="nothing was written"):
+        asyncio.run(AsyncKritaClient().transact(_bodies(prefix)[kind]))
+    assert client.get(prefix) is None
+
+
+def test_body_may_return_a_generator_over_what_it_read(client: KritaClient, prefix: str) -> None:
+    client.put(prefix, "7")
+    assert list(client.transact(lambda t: (int(item.value) for item in t.scan(prefix)))) == [7]
+
+
+@pytest.mark.parametrize("use", USES)
+def test_committed_transaction_cannot_be_used(client: KritaClient, use: str) -> None:
+    leaked = client.transact(lambda t: t)
+    with pytest.raises(RuntimeError, match="cannot use a transaction"):
+        USES[use](leaked)
+
+
+def test_aborted_transaction_cannot_be_used(client: KritaClient) -> None:
+    def abort(t: Transaction) -> None:
+        raise KeyError(t)
+
+    with pytest.raises(KeyError) as aborted:
+        client.transact(abort)
+    with pytest.raises(RuntimeError, match="cannot use a transaction"):
+        aborted.value.args[0].put("py/late", "v")
+
+
+@pytest.mark.parametrize("use", USES)
+def test_committed_async_transaction_cannot_be_used(use: str) -> None:
+    async def leak(t: AsyncTransaction) -> AsyncTransaction:
+        return t
+
+    async def main() -> None:
+        leaked = await AsyncKritaClient().transact(leak)
+        with pytest.raises(RuntimeError, match="cannot use a transaction"):
+            await USES[use](leaked)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("key", ["acct/ed", b"acct/ed", bytearray(b"acct/ed"), ""])
+def test_single_key_is_not_a_collection(client: KritaClient, key: Any) -> None:  # noqa: ANN401
+    with client.snapshot() as snapshot:
+        calls: list[Body] = [client.get_many, client.get_together, client.put_many, client.batch, snapshot.get_many]
+        for call in [*calls, lambda keys: client.transact(lambda t: t.get_many(keys))]:
+            with pytest.raises(TypeError, match="must be a"):
+                call(key)
+
+
+def test_single_key_is_not_a_collection_with_asyncio() -> None:
+    async def main() -> None:
+        async with AsyncKritaClient() as client, client.snapshot() as snapshot:
+            calls: list[Body] = [client.get_many, client.get_together, client.put_many, client.batch, snapshot.get_many]
+            for call in [*calls, lambda keys: client.transact(lambda t: t.get_many(keys))]:
+                with pytest.raises(TypeError, match="must be a"):
+                    await call("acct/ed")
+
+    asyncio.run(main())
+
+
+def test_single_pair_or_operation_is_not_a_collection(client: KritaClient) -> None:
+    untyped: Any = client
+    with pytest.raises(TypeError, match="wrap a single pair"):
+        untyped.put_many(("ab", "cd"))
+    with pytest.raises(TypeError, match="not a single Put"):
+        untyped.batch(Put("k", "v"))
+    with pytest.raises(TypeError, match="contains a str"):
+        untyped.batch(["k"])
