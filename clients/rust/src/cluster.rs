@@ -2,6 +2,7 @@
 //! one call from its first attempt to its end.
 
 pub(crate) mod map;
+pub(crate) mod routing;
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,6 +13,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::routing::{OnMismatch, Recipient};
 use crate::core::Moment;
 use crate::core::call::{Attempt, Call, CallKind, Next, Retry};
 use crate::core::message::{Request, Response};
@@ -23,6 +25,7 @@ use crate::options::{Options, node_address};
 use crate::pool::Pool;
 use crate::profile::DEFAULT_PORT;
 use crate::random::{SplitMix, unpredictable};
+use crate::reachability::Reachability;
 use crate::staggered::{HEAD_START, first_success};
 use crate::trace::Tracing;
 use crate::transport::{Connector, Patience};
@@ -75,6 +78,7 @@ struct Refreshed {
 
 struct State {
     topology: Option<Topology>,
+    reachability: Reachability,
     sessions: Sessions,
     unsettled: UnsettledWrites,
     budget: RetryBudget,
@@ -107,6 +111,7 @@ impl Cluster {
         let connector = Connector::new(&options)?;
         let state = State {
             topology: None,
+            reachability: Reachability::default(),
             sessions: Sessions::default(),
             unsettled: UnsettledWrites::default(),
             budget: RetryBudget::new(Moment(0)),
@@ -266,6 +271,7 @@ impl Cluster {
         let mut avoid = None;
         let mut last_asked = None;
         let cluster_id = self.id();
+        let recipient = cluster_id.clone().map_or(Recipient::Address, Recipient::AnyNode);
         loop {
             let now = self.now();
             if self.id() != cluster_id {
@@ -278,7 +284,7 @@ impl Cluster {
                 attempt_ms = attempt_ms.min(half.max(FIRST_REPLICA_MS_MIN));
             }
             let target = self.prepare(&call, shard, avoid, ticket.as_ref(), &mut request, now);
-            let Some(target) = target else {
+            let Some(mut target) = target else {
                 return Err(Error::new(ErrorCode::Internal, format!("the map has no shard {shard}")));
             };
             request.set_timeout_ms(server_timeout_ms(attempt_ms));
@@ -293,7 +299,8 @@ impl Cluster {
                 quiet: Duration::from_millis(attempt_ms),
                 at_most: self.instant(call.deadline()),
             };
-            let ended = self.attempt(&target, request.clone(), patience, cluster_id.as_ref()).await;
+            let preferred = target.node_number;
+            let ended = self.attempt(&mut target, &recipient, request.clone(), patience).await;
             let ended = ended.and_then(|response| self.still_holds(response, last_asked));
             if let Some(tracing) = &mut tracing {
                 let (failure, steps) = match &ended {
@@ -313,7 +320,7 @@ impl Cluster {
                 Err(attempt) => {
                     self.note_failure(&target, &attempt);
                     let retry = self.after_failure(&mut call, attempt).await?;
-                    avoid = retry.avoid.then_some(target.node_number);
+                    avoid = retry.avoid.then_some(preferred);
                     if let Some(log_time_ms) = retry.new_session_at_ms
                         && let Some(refused) = ticket.take()
                     {
@@ -362,30 +369,31 @@ impl Cluster {
         }
     }
 
-    /// Sends a request to a node, which must be of this cluster if one is given.
+    /// Sends a request once. If a seed node receives it in place of `target`, `target` is set to that node.
     async fn attempt(
         &self,
-        target: &Target,
+        target: &mut Target,
+        recipient: &Recipient,
         request: Request,
         patience: Patience,
-        cluster_id: Option<&Bytes>,
     ) -> Result<Response, Attempt> {
-        let link = self.pool.link(&target.address, target.core);
-        let link = match tokio::time::timeout_at(patience.until(), link).await {
-            Ok(Ok(link)) => link,
+        let is_status = matches!(request, Request::ClusterStatus(_) | Request::NodeStatus(_));
+        let on_mismatch = if is_status { OnMismatch::Send } else { OnMismatch::Fail };
+        let route = self.route(target, recipient, on_mismatch, patience.until() - patience.began);
+        let route = match tokio::time::timeout_at(patience.until(), route).await {
+            Ok(Ok(route)) => route,
             Ok(Err(error)) => return Err(Attempt::NotSent(error)),
             Err(_) => {
-                let message = format!("cannot reach {}: no connection in time", target.address);
+                let message = format!("cannot reach {}: the connection timed out", target.address);
                 return Err(Attempt::NotSent(Error::new(ErrorCode::Unavailable, message)));
             }
         };
-        if cluster_id.is_some_and(|cluster_id| !link.is_of(cluster_id)) {
-            link.leave_if_early();
-            let message = format!("{} is of another cluster of this name, or of none yet", target.address);
-            return Err(Attempt::NotSent(Error::new(ErrorCode::Unavailable, message)));
+        *target = route.target;
+        // A different cluster's log time must not be used for this cluster's sessions.
+        if recipient.accepts(&route.link, target) {
+            self.learn_log_time(route.link.take_log_time());
         }
-        self.learn_log_time(link.take_log_time());
-        link.call(request, patience).await
+        route.link.call(request, patience).await
     }
 
     fn learn_log_time(&self, log_time_ms: Option<u64>) {
@@ -488,8 +496,14 @@ impl Cluster {
     }
 
     /// One request to one node, once.
-    pub(crate) async fn ask(&self, target: &Target, request: Request, limit: Duration) -> Result<Response> {
-        let outcome = self.ask_for_change(target, request, limit).await;
+    pub(crate) async fn ask(
+        &self,
+        target: &Target,
+        recipient: &Recipient,
+        request: Request,
+        limit: Duration,
+    ) -> Result<Response> {
+        let outcome = self.ask_for_change(target, recipient, request, limit).await;
         outcome.map_err(|unanswered| unanswered.error)
     }
 
@@ -497,15 +511,17 @@ impl Cluster {
     pub(crate) async fn ask_for_change(
         &self,
         target: &Target,
+        recipient: &Recipient,
         request: Request,
         limit: Duration,
     ) -> Result<Response, Unanswered> {
-        let address = &target.address;
+        let mut target = target.clone();
         let began = Instant::now();
         let patience = Patience { began, quiet: limit, at_most: began + limit };
-        let outcome = self.attempt(target, request, patience, None).await;
+        let outcome = self.attempt(&mut target, recipient, request, patience).await;
+        let address = &target.address;
         outcome.map_err(|attempt| {
-            self.note_failure(target, &attempt);
+            self.note_failure(&target, &attempt);
             let (fate, error) = match attempt {
                 Attempt::Refused(error) => (Fate::Refused, error.to_error()),
                 Attempt::NotSent(error) => (Fate::NotSent, error),

@@ -32,6 +32,8 @@ mod pool;
 #[cfg(feature = "tokio")]
 mod random;
 #[cfg(feature = "tokio")]
+mod reachability;
+#[cfg(feature = "tokio")]
 mod scan;
 #[cfg(feature = "tokio")]
 mod scanned;

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use tokio::time::Instant;
 
+use crate::cluster::routing::Recipient;
 use crate::cluster::{Cluster, Fate, Unanswered, more_telling, server_timeout_ms, unexpected};
 use crate::core::call::CallKind;
 use crate::core::message::{Request, Response};
@@ -13,6 +14,7 @@ use crate::core::topology::Target;
 use crate::error::{Error, Result};
 use crate::v1;
 use crate::v1::cluster_change::Change;
+use crate::v1::node_order::Order;
 
 /// Fails unless the node that told its status is this member of this cluster. Only what both sides know counts: earlier
 /// releases do not say who they are, and a new node has neither a number nor a cluster.
@@ -81,15 +83,28 @@ impl Cluster {
         cluster_id: &Bytes,
         limit: Duration,
     ) -> Result<v1::NodeStatusReply> {
-        let status = self.node_status(&member.address, limit).await?;
+        let target = Target { node_number: member.node_number, address: member.address.clone(), core: None };
+        let is_identified = member.node_number != 0 && !cluster_id.is_empty();
+        let recipient =
+            if is_identified { Recipient::Member(cluster_id.clone()) } else { Recipient::Address };
+        let status = self.status_of_node(&target, &recipient, limit).await?;
         check_identity(&status, member, cluster_id).map(|()| status)
     }
 
     /// What the node at `address` says of itself.
     pub(crate) async fn node_status(&self, address: &str, limit: Duration) -> Result<v1::NodeStatusReply> {
-        let target = Target { node_number: 0, address: address.to_owned(), core: None };
+        let (target, recipient) = self.resolve(address);
+        self.status_of_node(&target, &recipient, limit).await
+    }
+
+    async fn status_of_node(
+        &self,
+        target: &Target,
+        recipient: &Recipient,
+        limit: Duration,
+    ) -> Result<v1::NodeStatusReply> {
         let request = Request::NodeStatus(v1::NodeStatus { shards: true });
-        match self.ask(&target, request, limit).await? {
+        match self.ask(target, recipient, request, limit).await? {
             Response::NodeStatus(status) => Ok(*status),
             other => Err(unexpected(&other)),
         }
@@ -97,23 +112,24 @@ impl Cluster {
 
     /// Has the node at `address` begin to check all that it stores.
     pub(crate) async fn scrub(&self, address: &str, limit: Duration) -> Result<()> {
-        let target = Target { node_number: 0, address: address.to_owned(), core: None };
-        match self.ask(&target, Request::Scrub(v1::Scrub {}), limit).await? {
+        let (target, recipient) = self.resolve(address);
+        match self.ask(&target, &recipient, Request::Scrub(v1::Scrub {}), limit).await? {
             Response::Scrub(_) => Ok(()),
             other => Err(unexpected(&other)),
         }
     }
 
     /// Has the node at `address` carry out an operator's order.
-    pub(crate) async fn order_node(
-        &self,
-        address: &str,
-        order: v1::node_order::Order,
-        limit: Duration,
-    ) -> Result<()> {
-        let target = Target { node_number: 0, address: address.to_owned(), core: None };
+    pub(crate) async fn order_node(&self, address: &str, order: Order, limit: Duration) -> Result<()> {
+        let (target, recipient) = match &order {
+            // These are for a node that is not a member yet, even if a lost member had the same address.
+            Order::Create(_) | Order::Join(_) => {
+                (Target { node_number: 0, address: address.to_owned(), core: None }, Recipient::Address)
+            }
+            Order::Erase(_) | Order::Compact(_) => self.resolve(address),
+        };
         let order = v1::NodeOrder { order: Some(order) };
-        match self.ask(&target, Request::NodeOrder(order), limit).await? {
+        match self.ask(&target, &recipient, Request::NodeOrder(order), limit).await? {
             Response::NodeOrder(_) => Ok(()),
             other => Err(unexpected(&other)),
         }
@@ -126,20 +142,26 @@ impl Cluster {
         request: v1::NodeCompact,
         limit: Duration,
     ) -> Result<v1::CompactionStatus> {
-        let target = Target { node_number: 0, address: address.to_owned(), core: None };
-        let order = v1::NodeOrder { order: Some(v1::node_order::Order::Compact(request)) };
+        let (target, recipient) = self.resolve(address);
+        let order = v1::NodeOrder { order: Some(Order::Compact(request)) };
         let too_old = || {
             let message =
                 format!("cannot compact {address}: its version has no manual compaction; upgrade it");
             Error::new(ErrorCode::InvalidArgument, message)
         };
-        match self.ask(&target, Request::NodeOrder(order), limit).await {
+        match self.ask(&target, &recipient, Request::NodeOrder(order), limit).await {
             Ok(Response::NodeOrder(reply)) => reply.compaction.ok_or_else(too_old),
             Ok(other) => Err(unexpected(&other)),
             // A node that knows the request never finds it invalid.
             Err(error) if error.code() == ErrorCode::InvalidArgument => Err(too_old()),
             Err(error) => Err(error),
         }
+    }
+
+    /// Which nodes may receive a request for the cluster's metadata. A seed always may, even if it is a node of a
+    /// re-created cluster that this client has not noticed yet.
+    fn admin_recipient(&self, target: &Target) -> Recipient {
+        if self.is_seed(&target.address) { Recipient::Address } else { self.any_node() }
     }
 
     /// The cluster's own state, from whichever node can say it.
@@ -153,7 +175,8 @@ impl Cluster {
         let mut round = Round::begin();
         loop {
             for target in self.informants() {
-                match self.ask_for_change(&target, Request::ClusterRead(read.clone()), limit).await {
+                let request = Request::ClusterRead(read.clone());
+                match self.ask_for_change(&target, &self.admin_recipient(&target), request, limit).await {
                     Ok(Response::ClusterRead(reply)) => return Ok(reply.state.unwrap_or_default()),
                     Ok(other) => return Err(unexpected(&other)),
                     Err(unanswered) => round.note(unanswered),
@@ -183,7 +206,8 @@ impl Cluster {
             let mut failed = None;
             for target in self.informants() {
                 let request = Request::ClusterChange(request.clone());
-                let unanswered = match self.ask_for_change(&target, request, limit).await {
+                let recipient = self.admin_recipient(&target);
+                let unanswered = match self.ask_for_change(&target, &recipient, request, limit).await {
                     Ok(Response::ClusterChange(reply)) => return Ok(reply),
                     Ok(other) => return Err(unexpected(&other)),
                     Err(unanswered) => unanswered,
@@ -231,8 +255,8 @@ impl Cluster {
         order: v1::ShardOrder,
         limit: Duration,
     ) -> Result<v1::ShardView> {
-        let target = Target { node_number: 0, address: address.to_owned(), core: None };
-        match self.ask(&target, Request::ShardOrder(order), limit).await? {
+        let (target, recipient) = self.resolve(address);
+        match self.ask(&target, &recipient, Request::ShardOrder(order), limit).await? {
             Response::ShardView(view) => Ok(view),
             other => Err(unexpected(&other)),
         }

@@ -62,14 +62,15 @@ impl Pool {
 
     /// Whether there is a connection to the node that is not meant for one of its cores.
     pub(crate) fn is_open(&self, address: &str) -> bool {
+        self.open_link(address, None).is_some()
+    }
+
+    /// The open connection to a core of a node, if there is one. Never connects and never waits.
+    pub(crate) fn open_link(&self, address: &str, core: Option<u16>) -> Option<Arc<Link>> {
         let slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-        let slot = slots.get(&(address.to_owned(), None)).cloned();
-        drop(slots);
-        // Whoever holds the slot is just connecting.
-        slot.is_some_and(|slot| {
-            let slot = slot.try_lock();
-            slot.is_ok_and(|slot| slot.link.as_ref().is_some_and(|link| link.is_open()))
-        })
+        // A locked slot is connecting. Holding `slots` stops two callers of this method from locking each other out.
+        let slot = slots.get(&(address.to_owned(), core))?.try_lock().ok()?;
+        slot.link.clone().filter(|link| link.is_open())
     }
 
     /// Forgets the connections to nodes that are not wanted any more. Calls in flight on them go on.

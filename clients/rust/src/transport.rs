@@ -83,6 +83,8 @@ pub(crate) struct Link {
     log_time_ms: AtomicU64,
     /// The cluster of which the node said it is; empty = of none yet. `None`: it did not say.
     cluster_id: Option<Bytes>,
+    /// The node's number in that cluster, if it has one and reported it.
+    node_number: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -335,7 +337,8 @@ impl Link {
         };
         let task = tokio::spawn(driver.run()).abort_handle();
         let cluster_id = hello.node.as_ref().map(|node| node.cluster_id.clone());
-        Self { sender, shared, task, log_time_ms: AtomicU64::new(hello.log_time_ms), cluster_id }
+        let node_number = hello.node.as_ref().map(|node| node.node_number).filter(|number| *number != 0);
+        Self { sender, shared, task, log_time_ms: AtomicU64::new(hello.log_time_ms), cluster_id, node_number }
     }
 
     /// Whether requests may be sent on it.
@@ -347,6 +350,11 @@ impl Link {
     /// Whether the node is of this cluster, as far as it said. Another one may have been formed under the same name.
     pub(crate) fn is_of(&self, cluster_id: &Bytes) -> bool {
         self.cluster_id.as_ref().is_none_or(|own| own == cluster_id)
+    }
+
+    /// The node's number, if it reported one in the handshake.
+    pub(crate) fn node_number(&self) -> Option<u32> {
+        self.node_number
     }
 
     /// The log time of the hello, to the first who asks.

@@ -84,6 +84,8 @@ impl Cluster {
             && let Some(topology) = &state.topology
         {
             let members = topology.members().map(|(_, address)| address.to_owned());
+            // An address that has never worked may belong to a different cluster, so it must not become a seed.
+            let members = members.filter(|address| !state.reachability.has_always_failed(address));
             let unnamed: Vec<String> = members.filter(|address| !nodes.contains(address)).collect();
             nodes.extend(unnamed);
         }
@@ -94,12 +96,18 @@ impl Cluster {
     pub(crate) async fn fetch_status(&self) -> Result<v1::ClusterStatusReply> {
         let (mut told, mut asked, mut others) = (None, 0, Vec::new());
         for target in self.informants() {
-            asked += 1;
+            // Behind a tunnel, an advertised address may lead to an unrelated cluster. Such an address has no vote on
+            // whether this cluster was re-created.
+            let has_vote =
+                self.is_seed(&target.address) || self.state().reachability.was_reached(&target.address);
+            asked += usize::from(has_vote);
             let error = match self.status_of(&target).await {
                 Ok(status) => match self.learn(&status) {
                     Ok(()) => return Ok(status),
                     Err(error) => {
-                        others.extend(Some(status).filter(|_| error == TopologyError::OtherCluster));
+                        others.extend(
+                            Some(status).filter(|_| has_vote && error == TopologyError::OtherCluster),
+                        );
                         Error::new(ErrorCode::NotReady, format!("{}: {error}", target.address))
                     }
                 },
@@ -136,7 +144,7 @@ impl Cluster {
 
     async fn status_of(&self, target: &Target) -> Result<v1::ClusterStatusReply> {
         let request = Request::ClusterStatus(v1::ClusterStatus {});
-        match self.ask(target, request, STATUS_TIMEOUT).await? {
+        match self.ask(target, &self.any_node(), request, STATUS_TIMEOUT).await? {
             Response::ClusterStatus(status) => Ok(status),
             other => Err(unexpected(&other)),
         }
@@ -158,11 +166,11 @@ impl Cluster {
     }
 
     fn forget_strangers(&self, status: &v1::ClusterStatusReply) {
-        let nodes = &self.options.nodes;
-        self.pool.retain(|address| {
-            nodes.iter().any(|node| node == address)
-                || status.members.iter().any(|member| member.address == address)
-        });
+        let is_in_use = |address: &str| {
+            self.is_seed(address) || status.members.iter().any(|member| member.address == address)
+        };
+        self.pool.retain(is_in_use);
+        self.state().reachability.retain(is_in_use);
     }
 
     pub(crate) fn informants(&self) -> Vec<Target> {

@@ -48,6 +48,8 @@ pub(crate) struct World {
     pub(crate) addresses: Vec<String>,
     /// Every shard's leader, as all nodes say.
     pub(crate) leader: u32,
+    /// Nodes other than the leader serve requests too, as real nodes do by forwarding them.
+    pub(crate) forwards: bool,
     pub(crate) faults: VecDeque<Fault>,
     /// What happens to every request on data that no fault is left for.
     pub(crate) always: Option<Fault>,
@@ -177,7 +179,8 @@ impl World {
                     send(out, correlation, &refusal(ErrorCode::Unauthenticated));
                     return true;
                 }
-                let node = v1::NodeIdentity { cluster_id: self.cluster_id.clone(), ..Default::default() };
+                let cluster_id = self.cluster_id.clone();
+                let node = v1::NodeIdentity { cluster_id, node_number: node, ..Default::default() };
                 let reply = v1::HelloReply {
                     protocol_version: 1,
                     log_time_ms: 1_000_000,
@@ -222,7 +225,7 @@ impl World {
                 true
             }
             // Any node takes an order to the cluster.
-            None if node != self.leader && frame.kind != FrameKind::ClusterChange => {
+            None if node != self.leader && !self.forwards && frame.kind != FrameKind::ClusterChange => {
                 let hint = Some(self.served_by(1));
                 send(out, correlation, &v1::Error { hint, ..refusal(ErrorCode::NotLeader) });
                 true
@@ -270,6 +273,7 @@ impl World {
                 let (applied, version) = (version.is_some(), version.unwrap_or_default());
                 send(out, correlation, &v1::SettleReply { applied, version, ..Default::default() });
             }
+            FrameKind::Scrub => send(out, correlation, &v1::ScrubReply::default()),
             FrameKind::Batch => self.batch(&frame.decode().unwrap(), correlation, out),
             FrameKind::Scan => self.scan(&frame.decode().unwrap(), correlation, out),
             other => panic!("a client does not send {other}"),
