@@ -8,8 +8,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use krita_cli::note;
 use krita_cli::progress::Progress;
 use krita_runtime::glommio::{NodeOptions, block_on, preflight};
+use kritaclient::Options;
 use kritaclient::blocking::Client;
 
 use crate::arguments::{Arguments, Output, TargetName};
@@ -87,6 +89,7 @@ fn reach(arguments: &Arguments) -> Result<(Reach, u32), Failure> {
     if !arguments.target.is_krita() {
         let reach = Reach {
             nodes: arguments.endpoints.clone(),
+            unreachable: Vec::new(),
             cluster_name: String::new(),
             token: String::new(),
             ca_pem: None,
@@ -101,9 +104,26 @@ fn reach(arguments: &Arguments) -> Result<(Reach, u32), Failure> {
     let options = target.options().map_err(told)?;
     let said = |error: kritaclient::Error| Failure::new(format!("{error}\n{}", error.advice()));
     let mut reach = Reach::of(&options);
-    let status = Client::connect(options).map_err(said)?.cluster_status().map_err(said)?;
-    // All nodes share the load, whichever were named.
-    reach.nodes = status.members.into_iter().map(|member| member.address).collect();
+    let status = Client::connect(options.clone()).map_err(said)?.cluster_status().map_err(said)?;
+    let leads_to_cluster = |address: &String| {
+        let client = Client::connect(Options { nodes: vec![address.clone()], ..options.clone() });
+        let node = client.and_then(|client| client.node_status(address)).map(|status| status.node);
+        node.is_ok_and(|node| node.is_none_or(|node| node.cluster_id == status.cluster_id))
+    };
+    let advertised = status.members.iter().map(|member| member.address.clone());
+    let (reachable, unreachable): (Vec<_>, Vec<_>) = advertised.partition(leads_to_cluster);
+    // All reachable nodes share the load, whichever were named. Through a tunnel only the named ones can.
+    if !reachable.is_empty() {
+        reach.nodes = reachable;
+    }
+    if !unreachable.is_empty() {
+        note::say(format_args!(
+            "cannot reach {}: requests go through {} instead, so the results include forwarding",
+            unreachable.join(", "),
+            reach.nodes.join(", ")
+        ));
+    }
+    reach.unreachable = unreachable;
     Ok((reach, u32::try_from(status.shards.len()).unwrap_or(SHARDS_ELSEWHERE)))
 }
 

@@ -4,8 +4,9 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
+use std::time::Duration;
 
-use krita_tests::process::{Answer, Cluster, TestDirectory, command_path, run};
+use krita_tests::process::{Answer, Cluster, TestDirectory, command_path, run, wait_until};
 use serde_json::Value;
 
 fn command(cluster: &Cluster, words: &str, seconds: u32) -> Command {
@@ -76,6 +77,23 @@ fn what_an_earlier_run_left_is_read_whatever_its_lengths() {
         assert_eq!(row["values_wrong"], 0, "{line}: {row}");
         assert!(row["values_checked"].as_u64() > Some(0), "{line}: {row}");
     }
+}
+
+#[test]
+fn native_target_retries_across_a_leader_handover() {
+    let mut cluster = Cluster::start(3);
+    let client = kritaclient::blocking::Client::connect(cluster.client_options()).expect("the cluster is up");
+    let mut command = command(&cluster, "put --clients 16 --no-load", 4);
+    let answer = std::thread::scope(|scope| {
+        let running = scope.spawn(|| run(&mut command, &[]));
+        let limit = Duration::from_secs(60);
+        let first_key = wait_until("the benchmark writes", limit, || client.list_keys("").next()?.ok());
+        first_key.unwrap_or_else(|error| panic!("{error}"));
+        assert_eq!(cluster.stop(2, limit), Some(0));
+        running.join().expect("the benchmark ends").expect(0)
+    });
+    let document: Value = serde_json::from_slice(&answer.stdout).expect("it prints JSON");
+    assert_eq!(document["rows"][0]["errors"], serde_json::json!({}), "{document}");
 }
 
 #[test]

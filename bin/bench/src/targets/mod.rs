@@ -7,6 +7,7 @@ pub mod native;
 pub mod nats;
 pub mod redis;
 pub mod rest;
+mod retries;
 
 use std::future::Future;
 use std::time::Duration;
@@ -20,6 +21,8 @@ use crate::Failure;
 pub struct Reach {
     /// `host:port` of every node.
     pub nodes: Vec<String>,
+    /// Advertised addresses that do not lead to the cluster from here. Their requests go through one of `nodes`.
+    pub unreachable: Vec<String>,
     /// The cluster's name; Krita only.
     pub cluster_name: String,
     /// The token; Krita only.
@@ -33,6 +36,7 @@ impl Reach {
     pub fn of(options: &Options) -> Self {
         Self {
             nodes: options.nodes.clone(),
+            unreachable: Vec::new(),
             cluster_name: options.cluster_name.clone(),
             token: options.token.clone(),
             ca_pem: match &options.security {

@@ -15,20 +15,25 @@ use krita_proto::v1;
 use krita_runtime::glommio::GlommioRuntime;
 use krita_runtime::{Clock, Instant, Rng, Spawn, TaskClass};
 use kritaclient::core::Moment;
+use kritaclient::core::call::{CallKind, Retry};
 use kritaclient::core::connection::Greeting;
 use kritaclient::core::merge::{Merge, Merged};
 use kritaclient::core::message::{Request as Wire, Response, ServerError};
-use kritaclient::core::session::{LogClock, Sessions};
+use kritaclient::core::session::{LogClock, Sessions, Ticket};
 use kritaclient::core::topology::{Target as Place, Topology};
 use rustls::ClientConfig;
 
 use super::link::Link;
+use super::retries::{Outcome, Retries, Step};
 use super::{REQUEST_TIMEOUT, Reach};
 use crate::Failure;
 use crate::target::{Answer, Change, Found, Problem, Request, Target};
 
 /// Workers that share a session: fewer than a session's window, so that one always has room.
 const WORKERS_PER_SESSION: usize = 128;
+
+/// How often a write checks whether its session's window has space again.
+const WINDOW_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The connections to one core of one node.
 struct Group {
@@ -161,9 +166,12 @@ impl Native {
             Slot::Open(_) | Slot::Empty => {}
         }
         *group.slots[slot].borrow_mut() = Slot::Connecting;
-        let greeting = greeting(&self.reach, group.place.core);
-        let connected =
-            Link::connect(&self.runtime, &group.place.address, self.tls.as_ref(), &greeting).await;
+        let (address, core) = match self.reach.unreachable.contains(&group.place.address) {
+            true => (self.reach.node(group.place.node_number as usize), None),
+            false => (group.place.address.as_str(), group.place.core),
+        };
+        let greeting = greeting(&self.reach, core);
+        let connected = Link::connect(&self.runtime, address, self.tls.as_ref(), &greeting).await;
         match connected {
             Ok((link, _)) => {
                 *group.slots[slot].borrow_mut() = Slot::Open(link.clone());
@@ -171,40 +179,54 @@ impl Native {
             }
             Err(_) => {
                 *group.slots[slot].borrow_mut() = Slot::Empty;
+                // The retry goes to another node, which knows the new leader.
+                self.topology.borrow_mut().failed(group.place.node_number, self.moment());
+                self.by_shard.borrow_mut().fill(None);
                 Err(Problem::refused("NOT_CONNECTED"))
             }
         }
     }
 
-    /// Sends a request to the leader of its shard; what the answer says of leaders is learnt.
-    async fn ask(
-        &self,
-        worker: u32,
-        shard: u32,
-        request: &Wire,
-    ) -> Result<Result<Response, ServerError>, Problem> {
+    /// Sends a request once, to the leader of its shard, and updates the map from the response.
+    async fn attempt(&self, worker: u32, shard: u32, request: &Wire) -> Outcome {
         let group = self.group_of(shard)?;
-        let asked = match self.link(&group, worker as usize % group.slots.len()).await {
-            Ok(link) => link.call(request).await,
-            Err(problem) => Err(problem),
+        let outcome = self.link(&group, worker as usize % group.slots.len()).await?.call(request).await;
+        let served_by = match &outcome {
+            Ok(Ok(response)) => response.served_by(),
+            Ok(Err(error)) => error.message.hint.as_ref(),
+            Err(_) => None,
         };
-        match &asked {
-            Err(_) => self.refresh().await,
-            Ok(Err(error)) if matches!(error.code, ErrorCode::NotLeader | ErrorCode::Unavailable) => {
-                self.refresh().await;
-            }
-            Ok(Err(_)) => {}
-            Ok(Ok(response)) => {
-                if let Some(served_by) = response.served_by()
-                    && (served_by.node_number != group.place.node_number
-                        || group.place.core.is_some_and(|core| u32::from(core) != served_by.core))
-                {
-                    self.topology.borrow_mut().hint(served_by);
-                    self.by_shard.borrow_mut()[shard as usize - 1] = None;
-                }
+        if let Some(served_by) = served_by
+            && (served_by.node_number != group.place.node_number
+                || group.place.core.is_some_and(|core| u32::from(core) != served_by.core))
+        {
+            self.topology.borrow_mut().hint(served_by);
+            self.by_shard.borrow_mut()[shard as usize - 1] = None;
+        }
+        outcome
+    }
+
+    /// A read, retried as the client library would.
+    async fn read(&self, worker: u32, shard: u32, mut request: Wire) -> Outcome {
+        let mut retries = Retries::new(CallKind::Read, self.moment());
+        loop {
+            let outcome = self.attempt(worker, shard, &request).await;
+            match retries.after(outcome, self.moment(), || self.runtime.random_u64()) {
+                Step::Done(outcome) => return outcome,
+                Step::Retry(retry) => self.prepare_retry(&retries, retry, &mut request).await,
             }
         }
-        asked
+    }
+
+    /// Waits and refreshes the map as `retry` says, and gives the request the time that remains.
+    async fn prepare_retry(&self, retries: &Retries, retry: Retry, request: &mut Wire) {
+        if retry.pause_ms > 0 {
+            self.runtime.sleep(Duration::from_millis(retry.pause_ms)).await;
+        }
+        if retry.refresh {
+            self.refresh().await;
+        }
+        request.set_timeout_ms(retries.remaining_ms(self.moment()));
     }
 
     /// Fetches the map from whoever has it; one worker at a time.
@@ -231,40 +253,59 @@ impl Native {
         self.is_refreshing.set(false);
     }
 
-    /// A write, under a request id.
-    async fn write(
-        &self,
-        worker: u32,
-        shard: u32,
-        mut request: Wire,
-    ) -> Result<Result<Response, ServerError>, Problem> {
+    /// A write, retried as the client library would. Its request id makes it apply at most once.
+    async fn write(&self, worker: u32, shard: u32, mut request: Wire) -> Outcome {
         let session = worker as usize / WORKERS_PER_SESSION;
-        let ticket = {
-            let mut sessions = self.sessions.borrow_mut();
-            if sessions.len() <= session {
-                let now = self.moment();
+        let mut retries = Retries::new(CallKind::Write { condition_is_remembered: true }, self.moment());
+        let mut ticket = self.begin_write(session, shard, &retries).await?;
+        let outcome = loop {
+            request.set_request_id(self.sessions.borrow()[session].request_id(&ticket));
+            let outcome = self.attempt(worker, shard, &request).await;
+            if let Ok(Err(error)) = &outcome
+                && error.session_refused()
+            {
+                self.sessions.borrow_mut()[session].refused(
+                    &ticket,
+                    error.message.log_time_ms,
+                    self.moment(),
+                );
+            }
+            let retry = match retries.after(outcome, self.moment(), || self.runtime.random_u64()) {
+                Step::Done(outcome) => break outcome,
+                Step::Retry(retry) => retry,
+            };
+            if retry.new_session_at_ms.is_some() {
+                ticket = self.begin_write(session, shard, &retries).await?;
+            }
+            self.prepare_retry(&retries, retry, &mut request).await;
+        };
+        let sessions = &mut self.sessions.borrow_mut()[session];
+        if let Ok(Ok(_)) = &outcome {
+            sessions.succeeded(&ticket);
+        }
+        sessions.end(&ticket);
+        outcome
+    }
+
+    /// Takes the next request id of a session. Waits while a write that is being retried blocks the session's window.
+    async fn begin_write(&self, session: usize, shard: u32, retries: &Retries) -> Result<Ticket, Problem> {
+        loop {
+            let now = self.moment();
+            if self.sessions.borrow().len() <= session {
                 let log_time_ms = self.clock.borrow().estimate(now);
-                sessions.resize_with(session + 1, || {
+                self.sessions.borrow_mut().resize_with(session + 1, || {
                     let mut new = Sessions::default();
                     new.learn_log_time(log_time_ms, now);
                     new
                 });
             }
-            sessions[session].begin(shard, self.moment(), self.runtime.random_u64())
-        };
-        let ticket = ticket.ok_or_else(|| Problem::refused("SESSION_FULL"))?;
-        request.set_request_id(self.sessions.borrow()[session].request_id(&ticket));
-        let asked = self.ask(worker, shard, &request).await;
-        let sessions = &mut self.sessions.borrow_mut()[session];
-        match &asked {
-            Ok(Ok(_)) => sessions.succeeded(&ticket),
-            Ok(Err(error)) if error.session_refused() => {
-                sessions.refused(&ticket, error.message.log_time_ms, self.moment());
+            let ticket = self.sessions.borrow_mut()[session].begin(shard, now, self.runtime.random_u64());
+            match ticket {
+                Some(ticket) => return Ok(ticket),
+                None if retries.has_expired(now) => return Err(Problem::refused("SESSION_FULL")),
+                None => self.runtime.sleep(WINDOW_POLL_INTERVAL).await,
             }
-            Ok(Err(_)) | Err(_) => {}
         }
-        sessions.end(&ticket);
-        asked
     }
 
     fn shard_of(&self, key: &[u8]) -> u32 {
@@ -315,7 +356,7 @@ impl Native {
                             ..v1::Scan::default()
                         };
                         let shard = fetch.shard;
-                        async move { self.ask(worker, shard, &Wire::Scan(scan)).await }
+                        async move { self.read(worker, shard, Wire::Scan(scan)).await }
                     }));
                     for (fetch, page) in fetches.iter().zip(pages.await) {
                         let Response::Scan(page) = page?.map_err(|error| problem(&error))? else {
@@ -342,7 +383,7 @@ impl Native {
                     timeout_ms: timeout_ms(),
                     ..Default::default()
                 };
-                match self.ask(worker, shard, &Wire::Batch(batch)).await? {
+                match self.read(worker, shard, Wire::Batch(batch)).await? {
                     Ok(Response::Batch(reply)) => Ok(reply.results),
                     Ok(_) => Err(Problem::odd()),
                     Err(error) => Err(problem(&error)),
@@ -458,7 +499,7 @@ impl Target for Native {
             Request::Get { key } => {
                 let shard = self.shard_of(&key);
                 let get = v1::Get { key, timeout_ms: timeout_ms(), ..Default::default() };
-                match self.ask(worker, shard, &Wire::Get(get)).await? {
+                match self.read(worker, shard, Wire::Get(get)).await? {
                     Ok(Response::Get(reply)) => {
                         let found = Found { value: reply.value, version: reply.version };
                         Ok(Answer::Value(reply.found.then_some(found)))

@@ -1,0 +1,100 @@
+//! Retries of the native target. The client library's state machine decides, so the benchmark sees what an
+//! application would: a leader handover adds latency, and only a request that finally fails counts as an error.
+
+use kritaclient::core::Moment;
+use kritaclient::core::call::{Attempt, Call, CallKind, Next, Retry};
+use kritaclient::core::message::{Response, ServerError};
+use kritaclient::{Error, ErrorCode, RetryPolicy};
+
+use super::REQUEST_TIMEOUT;
+use crate::target::Problem;
+
+/// The server's response or error, or the reason why there is neither.
+pub(super) type Outcome = Result<Result<Response, ServerError>, Problem>;
+
+/// What follows an attempt.
+#[derive(PartialEq, Debug)]
+pub(super) enum Step {
+    /// The request has ended with this outcome.
+    Done(Outcome),
+    /// Send the request again.
+    Retry(Retry),
+}
+
+/// The retry state of one request.
+pub(super) struct Retries {
+    call: Call,
+}
+
+impl Retries {
+    /// Starts a request that has [`REQUEST_TIMEOUT`] for all of its attempts.
+    pub(super) fn new(kind: CallKind, now: Moment) -> Self {
+        let timeout_ms = u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+        Self { call: Call::new(kind, RetryPolicy::default(), now, timeout_ms) }
+    }
+
+    /// Whether the deadline has passed.
+    pub(super) fn has_expired(&self, now: Moment) -> bool {
+        now >= self.call.deadline()
+    }
+
+    /// The server-side timeout of the next attempt. Never 0, which would mean the server's default.
+    pub(super) fn remaining_ms(&self, now: Moment) -> u32 {
+        u32::try_from(self.call.deadline().since(now)).unwrap_or(u32::MAX).max(1)
+    }
+
+    /// Decides what follows an attempt with this outcome. `random` supplies the jitter.
+    pub(super) fn after(&mut self, outcome: Outcome, now: Moment, random: impl FnOnce() -> u64) -> Step {
+        let attempt = match &outcome {
+            Ok(Ok(_)) => return Step::Done(outcome),
+            Ok(Err(error)) => Attempt::Refused(error.clone()),
+            Err(problem) if problem.is_unknown => Attempt::Lost(problem.name.clone()),
+            Err(problem) => Attempt::NotSent(Error::new(ErrorCode::Unavailable, problem.name.clone())),
+        };
+        match self.call.failed(attempt, now, random()) {
+            Next::Retry(retry) => Step::Retry(retry),
+            // An earlier attempt may have been applied, whatever the last one says.
+            Next::Fail(Error::UnknownOutcome(detail)) => {
+                Step::Done(Err(Problem::unknown(detail.code.name())))
+            }
+            Next::Fail(_) => Step::Done(outcome),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_proto::v1;
+
+    use super::*;
+
+    const WRITE: CallKind = CallKind::Write { condition_is_remembered: true };
+
+    fn refused(code: ErrorCode) -> ServerError {
+        ServerError::new(v1::Error { code: code as u32, ..Default::default() })
+    }
+
+    #[test]
+    fn leader_handover_is_retried_until_the_deadline() {
+        let mut retries = Retries::new(WRITE, Moment(0));
+        for code in [ErrorCode::NotLeader, ErrorCode::Unavailable] {
+            assert!(matches!(retries.after(Ok(Err(refused(code))), Moment(1), || 0), Step::Retry(_)));
+        }
+        let last = Ok(Err(refused(ErrorCode::NotLeader)));
+        assert_eq!(retries.after(last.clone(), Moment(60_000), || 0), Step::Done(last));
+    }
+
+    #[test]
+    fn failed_condition_is_not_retried() {
+        let failed = Ok(Err(refused(ErrorCode::ConditionFailed)));
+        assert_eq!(Retries::new(WRITE, Moment(0)).after(failed.clone(), Moment(1), || 0), Step::Done(failed));
+    }
+
+    #[test]
+    fn lost_write_stays_unknown_after_a_refused_retry() {
+        let mut retries = Retries::new(WRITE, Moment(0));
+        assert!(matches!(retries.after(Err(Problem::unknown("LOST")), Moment(1), || 0), Step::Retry(_)));
+        let last = retries.after(Ok(Err(refused(ErrorCode::Unavailable))), Moment(60_000), || 0);
+        assert_eq!(last, Step::Done(Err(Problem::unknown("UNKNOWN_OUTCOME"))));
+    }
+}
