@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -26,6 +25,7 @@ from ._values import (
     ShardVersion,
     Value,
 )
+from ._waiting import BackgroundCall, is_cooperative, sleep, wait
 from .errors import ConditionFailed, DeadlineExceeded, KritaError, OutcomeUnknown, RequestError
 
 T = TypeVar("T")
@@ -72,7 +72,7 @@ class KritaClient:
         timeout: float | None = None,
     ) -> None:
         self._handle = _calls.handle(host, port, cluster_name, profile, nodes, token, ca, insecure, timeout)
-        self._handle.connect().wait()
+        wait(self._handle.connect())
 
     def __enter__(self) -> KritaClient:
         return self
@@ -120,11 +120,11 @@ class KritaClient:
             same, or, if no leader is reached in most of the call's time, what any replica has. ``"any"``: what the
             replica that is asked has, which may be behind. What no quorum confirmed has :attr:`Value.stale_at`.
         """
-        return self._handle.get(key, consistency, timeout).wait()
+        return wait(self._handle.get(key, consistency, timeout))
 
     def read(self, key: Bytes, *, consistency: Consistency = "linearizable", timeout: float | None = None) -> Read:
         """As :meth:`get`, and also says of an absent key whether a quorum confirmed that."""
-        return Read(*self._handle.read(key, consistency, timeout).wait())
+        return Read(*wait(self._handle.read(key, consistency, timeout)))
 
     def delete(
         self,
@@ -140,7 +140,7 @@ class KritaClient:
     def _written(self, call: _native.Call[T]) -> T:
         """Waits for a write. If nobody can say how it ended, the error can settle it by this client."""
         try:
-            return call.wait()
+            return wait(call)
         except OutcomeUnknown as error:
             error.client = self
             raise
@@ -168,7 +168,7 @@ class KritaClient:
         :raises kritaclient.ManyFailed: some could not be read; its ``results`` has the others.
         """
         distinct = _calls.Distinct(keys)
-        found = self._handle.get_many(distinct.keys, consistency, timeout).wait()
+        found = wait(self._handle.get_many(distinct.keys, consistency, timeout))
         return _calls.all_or_raise(distinct.spread(found))
 
     def get_together(self, keys: Iterable[Bytes], *, timeout: float | None = None) -> list[Value | None]:
@@ -177,7 +177,7 @@ class KritaClient:
         It costs more than :meth:`get_many`, whose values are as of different moments.
         """
         distinct = _calls.Distinct(keys)
-        return distinct.spread(self._handle.get_together(distinct.keys, timeout).wait())
+        return distinct.spread(wait(self._handle.get_together(distinct.keys, timeout)))
 
     def put_many(self, pairs: _calls.Pairs, *, timeout: float | None = None) -> list[int]:
         """Sets many keys (a mapping, or pairs), in few round trips; one version per pair, in order.
@@ -187,7 +187,7 @@ class KritaClient:
         :param timeout: for each piece of it; large calls have many.
         :raises kritaclient.ManyFailed: some failed; its ``results`` says for each whether it was applied.
         """
-        return _calls.all_or_raise(self._handle.put_many(_calls.pairs_of(pairs), timeout).wait(), self)
+        return _calls.all_or_raise(wait(self._handle.put_many(_calls.pairs_of(pairs), timeout)), self)
 
     def batch(
         self, operations: Iterable[Operation], *, atomic: bool = False, timeout: float | None = None
@@ -204,11 +204,11 @@ class KritaClient:
         """
         operations = _calls.operations_of(operations)
         if keys := _calls.keys_read(operations, atomic):
-            return _calls.results_read(operations, self._handle.get_together(keys, timeout).wait())
+            return _calls.results_read(operations, wait(self._handle.get_together(keys, timeout)))
         if atomic:
             self._written(self._handle.commit([], [], [operation._native() for operation in operations], timeout))
             return [Result(operation) for operation in operations]
-        answers = self._handle.batch([operation._native() for operation in operations], timeout).wait()
+        answers = wait(self._handle.batch([operation._native() for operation in operations], timeout))
         return _calls.results_of(operations, answers, self)
 
     def transact(self, body: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
@@ -254,7 +254,7 @@ class KritaClient:
                 if failed is None:
                     raise
                 keys = transaction.read_keys()
-                time.sleep(attempts.pause(failed))
+                sleep(attempts.pause(failed))
                 continue
             keys = transaction.read_keys()
             parts = transaction._parts()
@@ -263,7 +263,7 @@ class KritaClient:
             try:
                 self._written(self._handle.commit(*parts, attempts.left()))
             except ConditionFailed as failed:
-                time.sleep(attempts.pause(failed))
+                sleep(attempts.pause(failed))
             else:
                 return outcome
 
@@ -274,7 +274,7 @@ class KritaClient:
         if parts is None:
             return None
         try:
-            self._handle.commit(*parts, attempts.left()).wait()
+            wait(self._handle.commit(*parts, attempts.left()))
         except ConditionFailed as failed:
             return failed
         except KritaError:
@@ -361,19 +361,19 @@ class KritaClient:
         :raises kritaclient.AccessError: this client may not grant so much.
         """
         name, rights = _calls.token_of(name, roles, read, write, admin)
-        return Secret(self._handle.create_token(name, *rights, monitor, lifetime).wait(), name)
+        return Secret(wait(self._handle.create_token(name, *rights, monitor, lifetime)), name)
 
     def rotate_token(self, name: str, *, keep: float = 0.0) -> Secret:
         """Gives a token a new secret and returns it. The one before stays good for ``keep`` seconds."""
-        return Secret(self._handle.rotate_token(name, keep).wait(), name)
+        return Secret(wait(self._handle.rotate_token(name, keep)), name)
 
     def revoke_token(self, name: str) -> None:
         """Removes a token: within seconds nobody gets in with it any more, on any node."""
-        self._handle.revoke_token(name).wait()
+        wait(self._handle.revoke_token(name))
 
     def health(self) -> Sequence[MemberHealth]:
         """How every member of the cluster is; members that do not answer are in the list."""
-        return _calls.members_of(self._handle.health().wait())
+        return _calls.members_of(wait(self._handle.health()))
 
 
 class Snapshot:
@@ -381,7 +381,7 @@ class Snapshot:
 
     def __init__(self, snapshot: _native.Snapshot) -> None:
         self._snapshot = snapshot
-        snapshot.begin().wait()
+        wait(snapshot.begin())
 
     def __enter__(self) -> Snapshot:
         return self
@@ -400,12 +400,12 @@ class Snapshot:
 
     def get(self, key: Bytes, *, timeout: float | None = None) -> Value | None:
         """The key's value at that moment; ``None`` if it was absent."""
-        return self._snapshot.get(key, timeout).wait()
+        return wait(self._snapshot.get(key, timeout))
 
     def get_many(self, keys: Iterable[Bytes], *, timeout: float | None = None) -> list[Value | None]:
         """Many keys at that moment; one value or ``None`` per key, in order."""
         distinct = _calls.Distinct(keys)
-        found = self._snapshot.get_many(distinct.keys, timeout).wait()
+        found = wait(self._snapshot.get_many(distinct.keys, timeout))
         return _calls.all_or_raise(distinct.spread(found))
 
     def scan(
@@ -455,6 +455,8 @@ class Scan(Iterator[Item]):
         self._scan = scan
         self._lock = threading.RLock()
         self._fetched: deque[tuple[bytes, bytes, int]] = deque()
+        #: Under gevent: the fetch in progress. It outlives a ``gevent.Timeout``, so that no items are lost.
+        self._step: BackgroundCall[list[tuple[bytes, bytes, int]]] | None = None
 
     def __iter__(self) -> Scan:
         return self
@@ -462,12 +464,26 @@ class Scan(Iterator[Item]):
     def __next__(self) -> Item:
         with self._lock:
             if not self._fetched:
-                self._scan.step().wait_into(self._fetched)
+                self._fetch()
             if not self._fetched:
                 raise StopIteration
             item = _calls.item_of(self._fetched[0])
             self._fetched.popleft()
             return item
+
+    def _fetch(self) -> None:
+        """Fetches the next items. ``_fetched`` stays empty only at the end of the scan."""
+        if self._step is None and not is_cooperative():
+            self._scan.step().wait_into(self._fetched)
+            return
+        while not self._fetched:
+            step = self._step = self._step or BackgroundCall(self._scan.step())
+            step.wait()
+            # Without monkey patching the lock admits other greenlets, and one of them may have taken the items.
+            if self._step is step:
+                self._step = None
+                self._fetched.extend(step.result())
+                return
 
     @property
     def versions(self) -> dict[int, ShardVersion]:
