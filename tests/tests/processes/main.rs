@@ -51,3 +51,4 @@ mod storage_faults;
 mod storage_soak;
 mod system_calls;
 mod transactions;
+mod tunnel;
