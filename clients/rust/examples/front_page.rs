@@ -1,6 +1,6 @@
-//! What the crate's page tells of, for tokio: a key, a condition, many keys at once, and a scan.
+//! Basic use of the async client: put, get, compare-and-swap, a batch and a scan.
 //!
-//! It finds the cluster as all clients do: by `KRITA_*`, or by the folder in which `init` or the demo was run.
+//! Connection settings come from `KRITA_*` variables, or from the directory where `init` or the demo was run.
 
 use kritaclient::{Client, Condition, Error, Operation, Options, Result};
 
@@ -17,7 +17,7 @@ pub(crate) async fn front_page(options: Options) -> Result<()> {
     let entry = client.get("testkey").await?.expect("it was just put");
     assert_eq!((&entry.value[..], entry.version), (&b"testvalue"[..], written.version));
 
-    // Compare-and-swap: only if nobody has changed the key since it was read.
+    // Compare-and-swap: succeeds only if the key has not changed since it was read.
     let unchanged = Condition::IfVersion(entry.version);
     client.put_with("testkey", "another", unchanged.clone().into()).await?;
     match client.put_with("testkey", "too late", unchanged.into()).await {

@@ -1,4 +1,4 @@
-//! Tokens for programs and people, each with rights of its own. What the rights mean stands in `docs/security.md`.
+//! Token management. `docs/security.md` describes the permissions.
 
 use std::time::Duration;
 
@@ -9,20 +9,20 @@ use krita_proto::v1::cluster_change::Change;
 
 use crate::{Client, Result};
 
-/// What a new token may do. With nothing set it is refused: a token that may do nothing is a mistake.
+/// The permissions of a new token. The server rejects a token with no permissions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TokenRights {
-    /// Names of roles whose rights it has.
+    /// Roles whose permissions the token inherits.
     pub roles: Vec<String>,
-    /// Read and list keys that begin with one of these; an empty one stands for all keys.
+    /// Key prefixes that the token may read and list. An empty prefix matches all keys.
     pub read: Vec<Bytes>,
-    /// Write and delete them.
+    /// Key prefixes that the token may write and delete.
     pub write: Vec<Bytes>,
-    /// Do both, and manage roles and tokens that go no further.
+    /// Key prefixes that the token may read and write, and within which it may manage roles and tokens.
     pub admin: Vec<Bytes>,
-    /// See how the cluster is.
+    /// Whether the token may read the cluster's status.
     pub monitor: bool,
-    /// How long it is good; `None` = until it is revoked.
+    /// How long the token is valid. `None` means until it is revoked.
     pub lifetime: Option<Duration>,
 }
 
@@ -46,10 +46,10 @@ impl TokenRights {
 }
 
 impl Client {
-    /// Makes a token with this name, which is no secret, and returns its secret. That is told this once.
+    /// Creates a token and returns its secret. The secret cannot be retrieved later. The name is not secret.
     ///
     /// # Errors
-    /// There is such a token already, or this client may not grant so much.
+    /// The name is taken, or this client may not grant these permissions.
     pub async fn create_token(&self, name: &str, rights: TokenRights) -> Result<String> {
         let token = v1::ClusterToken {
             name: name.to_owned(),
@@ -61,20 +61,20 @@ impl Client {
         Ok(self.change_cluster(Change::CreateToken(token)).await?.secret)
     }
 
-    /// Gives a token a new secret and returns it. The one before stays good for so long.
+    /// Replaces a token's secret and returns the new one. The old secret stays valid for `keep`.
     ///
     /// # Errors
-    /// There is no such token, or this client may not manage it.
+    /// The token does not exist, or this client may not manage it.
     pub async fn rotate_token(&self, name: &str, keep: Duration) -> Result<String> {
         let (name, keep_ms) = (name.to_owned(), milliseconds(keep));
         let rotation = v1::ClusterRotation { name, digest: Bytes::new(), keep_ms };
         Ok(self.change_cluster(Change::RotateToken(rotation)).await?.secret)
     }
 
-    /// Removes a token: within seconds nobody gets in with it any more.
+    /// Revokes a token. All nodes reject it within seconds.
     ///
     /// # Errors
-    /// There is no such token, or this client may not manage it.
+    /// The token does not exist, or this client may not manage it.
     pub async fn revoke_token(&self, name: &str) -> Result<()> {
         self.change_cluster(Change::RevokeToken(name.to_owned())).await.map(drop)
     }

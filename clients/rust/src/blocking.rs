@@ -1,4 +1,4 @@
-//! The client for programs without an executor: the same calls, which block.
+//! The synchronous client. It has the same methods as the async client.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -41,15 +41,15 @@ impl Drop for Threads {
     }
 }
 
-/// See [`crate::Client`]; cheap to clone, usable from any thread. It has one thread of its own for the network.
-/// Not for use inside an async task: there the calls panic.
+/// The synchronous version of [`crate::Client`]. It is cheap to clone, can be shared between threads, and runs one
+/// background thread for network I/O. Its methods panic if called inside an async task.
 #[derive(Clone, Debug)]
 pub struct Client {
     client: crate::Client,
     runtime: Arc<Threads>,
 }
 
-/// See [`crate::Scan`]; an iterator.
+/// The synchronous version of [`crate::Scan`], as an iterator.
 pub struct Scan {
     scan: crate::Scan,
     runtime: Arc<Threads>,

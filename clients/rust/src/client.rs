@@ -30,11 +30,11 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long one node may take for what concerns the cluster's own state.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A connection to a cluster. Cheap to clone; usable from any task and thread of a tokio runtime.
+/// A client for one cluster. It is cheap to clone and can be shared between the tasks and threads of a tokio runtime.
 ///
-/// Every call ends within its timeout; where a call has many parts, as [`Client::put_many`] and scans do, each part
-/// has that time. Reads are linearizable unless asked otherwise, see [`crate::Consistency`]. A write that returns
-/// `Ok` is durable on a majority.
+/// Every call returns within its timeout. If a call makes several requests, as [`Client::put_many`] and scans do, the
+/// timeout applies to each. Reads are linearizable by default; see [`crate::Consistency`]. A write that returns `Ok` is
+/// durable on a majority of replicas.
 #[derive(Clone)]
 pub struct Client {
     cluster: Arc<Cluster>,
@@ -51,35 +51,37 @@ impl std::fmt::Debug for Client {
 }
 
 impl Client {
-    /// Connects to the first of the nodes that answers and accepts the token. The cluster's map is fetched by the
-    /// first call that needs it, so that a node which is still forming can be asked for its health.
+    /// Connects to the first configured node that responds and accepts the token. The shard map is fetched by the first
+    /// call that needs it, so health checks also work while the cluster is still forming.
     pub async fn connect(options: Options) -> Result<Self> {
         let client = Self::new(options)?;
         client.greet().await?;
         Ok(client)
     }
 
-    /// A client that its first call connects, which tries for as long as it has time. For use on a tokio runtime.
+    /// Creates a client without connecting. The first call connects, and retries until its timeout. Must be called
+    /// inside a tokio runtime.
     ///
     /// # Errors
-    /// The options are none that a cluster could be reached with.
+    /// The options are invalid: no nodes, a malformed address, or an unusable CA certificate.
     pub fn new(options: Options) -> Result<Self> {
         let cluster = Arc::new(Cluster::new(options)?);
         tokio::spawn(keep_map(Arc::downgrade(&cluster)));
         Ok(Self { cluster, timeout: None })
     }
 
-    /// Makes sure that a node answers and accepts the token: asks each that was named once, until one does.
+    /// Checks that a node responds and accepts the token. Tries each configured node once, until one succeeds.
     pub async fn greet(&self) -> Result<()> {
         self.cluster.greet().await
     }
 
-    /// Where nodes are: those that were named, and the members that this client has learnt of since. Never waits.
+    /// Returns the configured addresses, followed by the members that this client has discovered, except those that it
+    /// has tried and never reached. Never blocks.
     pub fn known_nodes(&self) -> Vec<String> {
         self.cluster.known_nodes()
     }
 
-    /// The same client, connections and all, whose calls may take this long where they say nothing else.
+    /// Returns a client that shares this one's connections but has a different default timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { cluster: self.cluster.clone(), timeout: Some(timeout) }
@@ -125,7 +127,7 @@ impl Client {
         Ok(Written { version: reply.version })
     }
 
-    /// Reads a key; `None` = absent.
+    /// Reads a key. Returns `None` if it does not exist.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Entry>> {
         self.get_with(key, ReadOptions::default()).await
     }
@@ -135,7 +137,7 @@ impl Client {
         self.read_with(key, options).await.map(|read| read.entry)
     }
 
-    /// Reads a key, with options, and says whether a quorum has confirmed the answer.
+    /// Reads a key, with options, and reports whether the result may be stale.
     pub async fn read_with(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<Read> {
         let key = key.into();
         check_key(&key)?;
@@ -156,12 +158,12 @@ impl Client {
         }
     }
 
-    /// Removes a key. Deleting an absent key is no error.
+    /// Deletes a key. Deleting a key that does not exist is not an error.
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Deleted> {
         self.delete_with(key, WriteOptions::default()).await
     }
 
-    /// Removes a key, with options.
+    /// Deletes a key, with options.
     pub async fn delete_with(&self, key: impl Into<Bytes>, options: WriteOptions) -> Result<Deleted> {
         let key = key.into();
         check_key(&key)?;
@@ -182,21 +184,24 @@ impl Client {
         }
     }
 
-    /// Makes final how a write ended whose outcome was unknown: its keys' version if it was applied, `None` if it was
-    /// not and never will be. Within half a minute of the write that always succeeds once its shard can be reached;
-    /// much later the shard may have forgotten it.
+    /// Resolves a write that failed with [`Error::UnknownOutcome`]. Returns the version it wrote if it was applied, or
+    /// `None` if it was not applied and never will be. Within 30 seconds of the write this always succeeds if the shard
+    /// is reachable. Much later, the shard may no longer have a record of it.
     ///
     /// # Errors
-    /// [`Error::UnknownOutcome`]: nobody could say it. Settle that error to ask again. [`Error::InvalidRequest`] if the
-    /// outcome is not unknown.
+    /// [`Error::UnknownOutcome`] if the outcome still cannot be determined; pass that error to `settle` to try again.
+    /// [`Error::InvalidRequest`] if `error` is not an unknown outcome.
     pub async fn settle(&self, error: &Error) -> Result<Option<u64>> {
         let Error::UnknownOutcome(detail) = error else {
-            return Err(Error::invalid("only a write whose outcome is unknown can be settled"));
+            return Err(Error::invalid(
+                "cannot settle this error: only UNKNOWN_OUTCOME errors can be settled",
+            ));
         };
         let unknown = |message: String| Err(Error::new(ErrorCode::UnknownOutcome, message));
         let Some((write, settle)) = self.cluster.unsettled(detail) else {
             return unknown(
-                "this client has no write whose error says the same; another one may have".to_owned(),
+                "cannot settle the write: this client has no record of it; use the client that sent it"
+                    .to_owned(),
             );
         };
         let call = self.call(CallKind::Read, None);
@@ -207,19 +212,19 @@ impl Client {
             Err(reason) => reason,
         };
         // That nobody could be asked does not mean that nothing was applied.
-        unknown(format!("{write}; it cannot be settled for now: {reason}"))
+        unknown(format!("{write}; cannot settle it yet: {reason}"))
     }
 
-    /// Many operations, grouped by shard and sent in parallel. Atomic per shard: of the operations on one shard all
-    /// are applied, or none. One result per operation, in order; if a shard's part fails, each of its operations
-    /// carries the reason. A key may come once.
+    /// Runs several operations, grouped by shard and sent in parallel. The operations on each shard are applied
+    /// atomically, but the batch as a whole is not: use [`Client::transact`] for that. Returns one result per
+    /// operation, in order. If a shard's group fails, each of its operations gets the error. Keys must be unique.
     pub async fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
         let results = self.grouped(operations, plan_atomic, ReadOptions::default()).await;
         results.into_iter().map(|result| result.map(|(outcome, _)| outcome)).collect()
     }
 
-    /// Many puts in pieces of good size, for loading: each piece stands or falls alone. One result per pair, in
-    /// order. A key may come once.
+    /// Writes many keys in chunks, for bulk loading. Each chunk succeeds or fails independently. Returns one result per
+    /// pair, in order. Keys must be unique.
     pub async fn put_many(&self, pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<Written>> {
         let operations = pairs.into_iter().map(|(key, value)| Operation::put(key, value)).collect();
         let results = self.grouped(operations, plan_pieces, ReadOptions::default()).await;
@@ -230,19 +235,19 @@ impl Client {
         written.collect()
     }
 
-    /// Many gets in pieces of good size. One result per key, in order; each piece is read at one moment. A key may
-    /// come once.
+    /// Reads many keys in chunks. Each chunk is read atomically, but different chunks may be read at different times.
+    /// Returns one result per key, in order. Keys must be unique.
     pub async fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Entry>>> {
         self.get_many_with(keys, ReadOptions::default()).await
     }
 
-    /// The same with options, which hold for each piece.
+    /// Like [`Client::get_many`], with options that apply to each chunk.
     pub async fn get_many_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<Option<Entry>>> {
         let reads = self.read_many_with(keys, options).await;
         reads.into_iter().map(|read| read.map(|read| read.entry)).collect()
     }
 
-    /// The same, and says of each whether a quorum has confirmed it.
+    /// Like [`Client::get_many_with`], and also reports whether each result may be stale.
     pub async fn read_many_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<Read>> {
         let operations = keys.into_iter().map(Operation::get).collect();
         let results = self.grouped(operations, plan_pieces, options).await;
@@ -277,41 +282,42 @@ impl Client {
         results.into_values().collect()
     }
 
-    /// Keys and values of a range or prefix, ordered by key over all shards, fetched as they are read. Each shard's
-    /// part is that shard as of one log entry, see [`Scan::versions`]: a shard is held still for the scan, within
-    /// bounds of time and memory; beyond them the scan goes on as of a later entry, and says so.
+    /// Scans a range or prefix across all shards in key order, fetching pages as they are consumed. Each shard is read
+    /// from its own snapshot. If a shard drops that snapshot because of its time or memory limit, the scan continues
+    /// from a newer one, and [`Scan::versions`] reports it. For one consistent view of all shards, use
+    /// [`Client::snapshot`].
     ///
-    /// Memory: at most two pages per shard, see [`ScanOptions::page_items`].
+    /// The scan buffers at most two pages per shard; see [`ScanOptions::page_items`].
     pub fn scan(&self, options: ScanOptions) -> Scan {
         let timeout = options.timeout.or(self.timeout);
         Scan::new(self.cluster.clone(), ScanOptions { timeout, ..options })
     }
 
-    /// Keys that begin with `prefix`, in order.
+    /// Lists the keys that start with `prefix`, in order.
     pub fn list_keys(&self, prefix: impl Into<Bytes>) -> Scan {
         self.scan(ScanOptions::prefix(prefix).keys_only())
     }
 
-    /// Members and shards as the first node that answers knows them.
+    /// Returns the members and the shard map, as known to the first node that responds.
     pub async fn cluster_status(&self) -> Result<v1::ClusterStatusReply> {
         self.cluster.fetch_status().await
     }
 
-    /// The id by which the cluster differs from others of the same name. Waits for a node that serves, as calls on data
-    /// do.
+    /// Returns the id that distinguishes this cluster from others with the same name. Like a data request, it waits for
+    /// a node that is ready.
     pub async fn cluster_id(&self) -> Result<Bytes> {
         let mut call = self.call(CallKind::Read, None);
         self.cluster.with_topology(&mut call, |_| ()).await?;
         Ok(self.cluster.fetch_status().await?.cluster_id)
     }
 
-    /// What the node at `address` says of itself, its shards included.
+    /// Returns the status of the node at `address`, including its shards.
     pub async fn node_status(&self, address: &str) -> Result<v1::NodeStatusReply> {
         self.cluster.node_status(address, HEALTH_TIMEOUT).await
     }
 
-    /// What a member of the cluster with this id says of itself, its shards included. Fails where another node answers
-    /// at the member's address, and says which.
+    /// Returns the status of a member of the cluster `cluster_id`, including its shards. Fails if a different node
+    /// responds at the member's address; the error names that node.
     pub async fn member_status(
         &self,
         member: &v1::Member,
@@ -320,14 +326,15 @@ impl Client {
         self.cluster.member_status(member, cluster_id, HEALTH_TIMEOUT).await
     }
 
-    /// Changes who is in a shard's group, moves its leadership, or asks who is there, as `docs/protocol.md` tells; its
-    /// leader answers. An order that is sent again is carried out once. Needs the admin's token.
+    /// Sends an admin command to a shard's leader: change the replica set, transfer leadership, or list the replicas.
+    /// See `docs/protocol.md`. Retrying a command is safe. Requires an admin token.
     pub async fn order_shard(&self, order: v1::ShardOrder) -> Result<v1::ShardView> {
         self.cluster.order_shard(order).await
     }
 
-    /// Has a shard that lost most of its replicas for ever go on with the one that the node at `address` has. What only
-    /// the others held is lost. See `ShardRecovery` in `docs/protocol.md`, and rather use `kritactl shard recover`.
+    /// Recovers a shard that has permanently lost a majority of its replicas, using the replica on the node at
+    /// `address`. Writes that only the lost replicas had are lost. Prefer `kritactl shard recover`; see `ShardRecovery`
+    /// in `docs/protocol.md`.
     pub async fn recover_shard(
         &self,
         address: &str,
@@ -340,13 +347,12 @@ impl Client {
         self.cluster.recover_shard(address, order, ADMIN_TIMEOUT + HEALTH_TIMEOUT).await
     }
 
-    /// Compares the replicas of a shard with each other, at one index that all of them have applied, if they all get
-    /// there within the call's time.
+    /// Compares a shard's replicas at a common log index, provided that all of them reach it within the timeout.
     pub async fn verify(&self, shard: u32) -> Result<v1::VerifyReply> {
         self.cluster.verify(shard).await
     }
 
-    /// The same for all these shards, in their order, several at once.
+    /// Verifies several shards concurrently. Returns the results sorted by shard.
     pub async fn verify_all(&self, shards: Vec<u32>) -> Vec<(u32, Result<v1::VerifyReply>)> {
         let verify = |cluster: Arc<Cluster>, shard: u32| async move { (shard, cluster.verify(shard).await) };
         let mut verified = in_parallel(shards, BATCHES_AT_ONCE, verify, &self.cluster).await;
@@ -354,7 +360,7 @@ impl Client {
         verified
     }
 
-    /// The cluster's own state, no older than this call: members, shard map, settings and jobs.
+    /// Reads the cluster metadata with a linearizable read: members, shard map, settings and jobs.
     pub async fn read_cluster(&self, without_shards: bool) -> Result<v1::MetaSnapshot> {
         let read = v1::ClusterRead { without_shards, ..v1::ClusterRead::default() };
         self.cluster.read_cluster(read, ADMIN_TIMEOUT).await
@@ -367,13 +373,14 @@ impl Client {
         self.cluster.read_cluster(read, ADMIN_TIMEOUT).await
     }
 
-    /// Changes the cluster's own state: a setting, a job to begin or to cancel, who should lead. An error has changed
-    /// nothing, unless it says that the outcome is unknown; asking again does no harm then.
+    /// Changes the cluster metadata: sets a setting, starts or cancels a job, or chooses a leader. After an error
+    /// nothing has changed, except after [`Error::UnknownOutcome`], when retrying is safe.
     pub async fn change_cluster(&self, change: v1::cluster_change::Change) -> Result<v1::ClusterChangeReply> {
         self.cluster.change_cluster(change, ADMIN_TIMEOUT).await
     }
 
-    /// Has the node at `address` read and check everything that it stores, beginning now. Its status tells how it goes.
+    /// Starts a scrub on the node at `address`: it reads and verifies all of its data. The node's status shows the
+    /// progress.
     pub async fn scrub(&self, address: &str) -> Result<()> {
         self.cluster.scrub(address, HEALTH_TIMEOUT).await
     }
@@ -389,17 +396,17 @@ impl Client {
         self.cluster.compact(address, v1::NodeCompact::default(), ADMIN_TIMEOUT).await
     }
 
-    /// Has the node at `address` form or join a cluster, or erase itself: see `NodeOrder` in `docs/protocol.md`.
+    /// Tells the node at `address` to create a cluster, join one, or erase itself. See `NodeOrder` in
+    /// `docs/protocol.md`.
     pub async fn order_node(&self, address: &str, order: v1::node_order::Order) -> Result<()> {
         self.cluster.order_node(address, order, HEALTH_TIMEOUT).await
     }
 
-    /// What every member says of itself, by node number. A member that does not answer is in the list, with the
-    /// reason, and so is one at whose address another node answers. While the cluster has not formed, the nodes named
-    /// in the options and their peers stand for it.
+    /// Returns the status of every member, sorted by node number. If a member does not respond, or a different node
+    /// responds at its address, its entry holds the error. Before the cluster has formed, the list has the configured
+    /// nodes and their peers.
     ///
-    /// Fails only where no node can be asked at all because the token or the configuration is refused, or because this
-    /// client has never reached one.
+    /// Fails only if the token or the configuration is rejected, or if this client has never reached a node.
     pub async fn health(&self) -> Result<Vec<MemberHealth>> {
         self.cluster.greet_first().await?;
         let (cluster_id, members) = match self.cluster.fetch_status().await {
@@ -514,5 +521,5 @@ fn in_callers_terms(error: Error, positions: &[usize]) -> Error {
 }
 
 fn mixed_up() -> Error {
-    Error::new(ErrorCode::Internal, "the result is of another operation than was asked for")
+    Error::new(ErrorCode::Internal, "the result does not match the requested operation")
 }

@@ -103,7 +103,7 @@ impl Drop for OpenTicket<'_> {
 impl Cluster {
     pub(crate) fn new(mut options: Options) -> Result<Self> {
         if options.nodes.is_empty() {
-            return Err(Error::invalid("no node is named: give at least one host:port"));
+            return Err(Error::invalid("no nodes are configured: specify at least one host:port"));
         }
         for node in &mut options.nodes {
             *node = node_address(node, DEFAULT_PORT)?;
@@ -285,7 +285,10 @@ impl Cluster {
             }
             let target = self.prepare(&call, shard, avoid, ticket.as_ref(), &mut request, now);
             let Some(mut target) = target else {
-                return Err(Error::new(ErrorCode::Internal, format!("the map has no shard {shard}")));
+                return Err(Error::new(
+                    ErrorCode::Internal,
+                    format!("shard {shard} is not in the shard map"),
+                ));
             };
             request.set_timeout_ms(server_timeout_ms(attempt_ms));
             if let Request::Settle(settle) = &mut request {
@@ -470,17 +473,12 @@ impl Cluster {
         let reason = call.last_failure().map(tracing::field::display);
         let retry = match next {
             Next::Fail(error) => {
-                tracing::debug!(attempts, reason, %error, "a call has failed");
+                tracing::debug!(attempts, reason, %error, "call failed");
                 return Err(error);
             }
             Next::Retry(retry) => retry,
         };
-        tracing::debug!(
-            attempts,
-            reason,
-            pause_ms = retry.pause_ms,
-            "an attempt has failed; another follows"
-        );
+        tracing::debug!(attempts, reason, pause_ms = retry.pause_ms, "attempt failed; retrying");
         let charged_ms = if retry.is_charged { self.state().budget.take(now) } else { 0 };
         let until = now.after(retry.pause_ms + charged_ms).min(call.deadline());
         if until > now {
@@ -489,7 +487,7 @@ impl Cluster {
         if retry.refresh && self.state().topology.is_some() {
             // Without news the call goes on with what it knows.
             if let Err(error) = self.refresh(call.deadline()).await {
-                tracing::debug!(%error, "the map could not be refreshed");
+                tracing::debug!(%error, "cannot refresh the shard map");
             }
         }
         Ok(retry)
@@ -529,7 +527,7 @@ impl Cluster {
                     (Fate::MaybeDone, Error::new(ErrorCode::Unavailable, format!("{address}: {reason}")))
                 }
                 Attempt::TimedOut => {
-                    let message = format!("{address} gave no answer in {} ms", limit.as_millis());
+                    let message = format!("{address} did not respond within {} ms", limit.as_millis());
                     (Fate::MaybeDone, Error::new(ErrorCode::DeadlineExceeded, message))
                 }
             };
@@ -557,7 +555,7 @@ pub(crate) enum Fate {
 
 /// A good answer of another kind than was asked for. The connection matches kinds, so this is a bug.
 pub(crate) fn unexpected(response: &Response) -> Error {
-    Error::new(ErrorCode::Internal, format!("an answer of the wrong kind: {response:?}"))
+    Error::new(ErrorCode::Internal, format!("unexpected response type: {response:?}"))
 }
 
 /// The server gives up a little earlier than the client, so that its reason still arrives.

@@ -1,60 +1,61 @@
-//! How a call can fail, sorted by what the caller does next.
+//! Client errors, grouped by what the caller should do next.
 //!
-//! Every variant but [`Error::UnknownOutcome`] says that nothing was applied. That one says that the client could
-//! not learn it within the deadline, and never guesses.
+//! Every variant except [`Error::UnknownOutcome`] guarantees that nothing was applied. That variant means that the
+//! client could not determine the outcome before the deadline.
 
 use std::time::Duration;
 
 use krita_proto::error::ErrorCode;
 
-/// Result of this library.
+/// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// A call that did not succeed.
+/// The error of a failed call.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Correct the request: it is malformed or breaks a limit. Nothing was applied.
+    /// The request is malformed or exceeds a limit. Fix the request. Nothing was applied.
     #[error("{0}")]
     InvalidRequest(Detail),
-    /// Correct the configuration: wrong cluster, wrong address, TLS that does not fit. Nothing was applied.
+    /// The cluster name, address or TLS settings are wrong. Fix the configuration. Nothing was applied.
     #[error("{0}")]
     Configuration(Detail),
-    /// Get a valid token, or one that grants this. Nothing was applied.
+    /// The token is missing or invalid, or lacks the permission. Nothing was applied.
     #[error("{0}")]
     Denied(Detail),
-    /// Read the key again and decide anew: the condition did not hold. Nothing was applied.
+    /// A condition did not hold. Read the key again before you retry. Nothing was applied.
     #[error("{detail}")]
     ConditionFailed {
-        /// The key's version now; 0 = absent.
+        /// The key's current version, or 0 if it does not exist.
         current_version: u64,
-        /// Which operation of the caller's batch failed, from 0; 0 for a single write.
+        /// The zero-based index of the failed operation in the batch, or 0 for a single write.
         operation: usize,
-        /// Code, message and advice.
+        /// The error's code and message.
         detail: Detail,
     },
-    /// Try again later: no leader, overload, no room, or the deadline passed before it began. Nothing was applied.
+    /// A temporary failure: no leader, overload, a full disk, an expired node certificate, or a timeout before the
+    /// request was processed. Retry later. Nothing was applied.
     #[error("{0}")]
     Unavailable(Detail),
-    /// Settle it to learn what happened: the write may have been applied, or may still be.
+    /// The write may have been applied, or may still be. Call `Client::settle` to find out.
     #[error("{0}")]
     UnknownOutcome(Detail),
-    /// Begin a new snapshot: this one is not held any more.
+    /// The snapshot has expired or was released. Take a new one.
     #[error("{0}")]
     SnapshotEnded(Detail),
-    /// Look at the node's log: damaged data or a bug. Nothing was applied.
+    /// Data corruption or a bug. Check the node's log. Nothing was applied.
     #[error("{0}")]
     Failed(Detail),
 }
 
-/// What stands behind an [`Error`].
+/// The details of an [`Error`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Detail {
-    /// The stable code.
+    /// The stable error code.
     pub code: ErrorCode,
-    /// What happened, for people.
+    /// A human-readable description.
     pub message: String,
-    /// Come back after this long, if the server said so.
+    /// How long to wait before retrying, if the server specified it.
     pub retry_after: Option<Duration>,
 }
 
@@ -65,12 +66,12 @@ impl std::fmt::Display for Detail {
 }
 
 impl Error {
-    /// The error for a code that carries nothing but a message.
+    /// Creates an error from a code and a message.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self::from_detail(Detail { code, message: message.into(), retry_after: None })
     }
 
-    /// The variant that belongs to a code.
+    /// Creates the variant that matches the detail's code.
     pub fn from_detail(detail: Detail) -> Self {
         match detail.code {
             ErrorCode::InvalidArgument => Self::InvalidRequest(detail),
@@ -93,7 +94,7 @@ impl Error {
         Self::new(ErrorCode::InvalidArgument, message)
     }
 
-    /// Code, message and advice.
+    /// The error's code and message.
     pub fn detail(&self) -> &Detail {
         match self {
             Self::InvalidRequest(detail)
@@ -107,17 +108,17 @@ impl Error {
         }
     }
 
-    /// The stable code.
+    /// The stable error code.
     pub fn code(&self) -> ErrorCode {
         self.detail().code
     }
 
-    /// What to do about it, in one line.
+    /// One line of advice on how to handle the error.
     pub fn advice(&self) -> &'static str {
         self.code().row().advice
     }
 
-    /// The exit code of a command that ends with this error.
+    /// The exit code that the command-line tools use for this error.
     pub fn exit_code(&self) -> u8 {
         self.code().row().exit
     }

@@ -1,7 +1,8 @@
-//! The Rust client of Krita: shard-aware, failing over, with honest outcomes.
+//! The Rust client for Krita. It routes each request to the leader of its shard, fails over automatically, and reports
+//! whether a write was applied, was not applied, or has an unknown outcome.
 //!
-//! [`core`] is the protocol without I/O, for other executors; [`Client`] is async on tokio; [`blocking`] needs no
-//! executor of the caller's. [`profile`] finds out how a cluster is reached.
+//! [`Client`] is the async client for tokio, and [`blocking`] is the synchronous one. [`core`] implements the protocol
+//! without I/O, for other executors. [`profile`] loads connection settings.
 //!
 #![cfg_attr(feature = "tokio", doc = include_str!("../README.md"))]
 #![forbid(unsafe_code)]
@@ -54,22 +55,22 @@ mod unsettled;
 
 #[cfg(feature = "tokio")]
 pub use access::TokenRights;
-/// What keys and values are; text and byte vectors become it by themselves.
+/// The type of keys and values. Strings and byte vectors convert into it.
 pub use bytes::Bytes;
 #[cfg(feature = "tokio")]
 pub use client::Client;
 pub use core::retry::RetryPolicy;
 pub use error::{Detail, Error, Result};
-/// What the cluster's own state says, in words.
+/// Names and descriptions for cluster metadata.
 pub use krita_proto::admin;
-/// How a node is, in the words that it says it with.
+/// The status strings that nodes report.
 pub use krita_proto::condition;
 pub use krita_proto::error::ErrorCode;
-/// The shard of a key, in a cluster with so many.
+/// Returns the shard of a key, given the number of shards.
 pub use krita_proto::routing::shard_of;
 /// The checksum of a key and its value, as a page of a [`Snapshot`] reports it for omitted values.
 pub use krita_proto::routing::value_checksum;
-/// The published messages, as status calls return them.
+/// The protocol messages, as returned by status and admin calls.
 pub use krita_proto::v1;
 pub use options::{Options, Security};
 pub use profile::Profile;

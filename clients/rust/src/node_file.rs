@@ -1,4 +1,4 @@
-//! A node's `krita.yaml`, as far as clients care: the cluster's name, its nodes and its certificates.
+//! Reads the parts of a node's `krita.yaml` that clients need: the cluster name, node addresses and certificates.
 
 use std::path::{Path, PathBuf};
 
@@ -6,17 +6,17 @@ use serde_yaml::Value;
 
 use crate::profile::{DEFAULT_PORT, DEMO_FOLDER};
 
-/// The name of the file.
+/// The name of a node's configuration file.
 pub const NODE_FILE: &str = "krita.yaml";
 
-/// A node's krita.yaml, as far as clients care.
+/// A parsed `krita.yaml`.
 pub struct NodeFile {
     path: PathBuf,
     keys: Value,
 }
 
 impl NodeFile {
-    /// The one of a folder: its own, that of its first node, or the demo's.
+    /// Finds the configuration file in `folder`, in its `node1` subdirectory, or in the demo's directory.
     pub fn find(folder: &Path) -> Option<PathBuf> {
         let demo = folder.join(DEMO_FOLDER);
         let places = [folder.join(NODE_FILE), folder.join("node1").join(NODE_FILE)];
@@ -24,21 +24,21 @@ impl NodeFile {
         places.into_iter().find(|path| path.is_file())
     }
 
-    /// Reads it.
+    /// Reads and parses the file.
     ///
     /// # Errors
-    /// It cannot be read, or is no YAML: a text for people.
+    /// A message, if the file cannot be read or is not valid YAML.
     pub fn read(path: &Path) -> Result<Self, String> {
         let bytes =
             std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         let text =
             text_of(&bytes).ok_or_else(|| format!("{} is not UTF-8: save it as UTF-8", path.display()))?;
-        let keys: Value =
-            serde_yaml::from_str(&text).map_err(|error| format!("{} is no YAML: {error}", path.display()))?;
+        let keys: Value = serde_yaml::from_str(&text)
+            .map_err(|error| format!("{} is not valid YAML: {error}", path.display()))?;
         Ok(Self { path: path.to_owned(), keys })
     }
 
-    /// A key's text; `None` if it is not there.
+    /// Returns a scalar setting as text, or `None` if it is not set.
     pub fn text(&self, key: &str) -> Option<String> {
         match self.keys.get(key)? {
             Value::String(text) => Some(text.clone()),
@@ -48,17 +48,17 @@ impl NodeFile {
         }
     }
 
-    /// A key's path, which counts from the folder of the file.
+    /// Returns a path setting, resolved against the file's directory.
     pub fn path(&self, key: &str) -> Option<PathBuf> {
         self.text(key).map(|path| self.beside(&path))
     }
 
-    /// What lies beside the file.
+    /// Resolves `name` against the file's directory.
     pub fn beside(&self, name: &str) -> PathBuf {
         self.path.parent().unwrap_or(Path::new("")).join(name)
     }
 
-    /// The nodes that it names; alone, the node itself.
+    /// Returns the addresses in `peers`, or the node's own address if there are none.
     pub fn nodes(&self) -> Vec<String> {
         let nodes = self.addresses("peers");
         if !nodes.is_empty() {
@@ -68,7 +68,7 @@ impl NodeFile {
         vec![self.text("advertised_address").filter(|it| it != "auto").unwrap_or(format!("127.0.0.1:{port}"))]
     }
 
-    /// The members of a cluster by which the node becomes one.
+    /// Returns the addresses in `join`.
     pub fn join(&self) -> Vec<String> {
         self.addresses("join")
     }
@@ -88,12 +88,12 @@ impl NodeFile {
         }
     }
 
-    /// Plain text was chosen.
+    /// Whether TLS is disabled.
     pub fn is_insecure(&self) -> bool {
         self.text("insecure").as_deref() == Some("true")
     }
 
-    /// The folder of certificates that it names, if it is there.
+    /// Returns the configured certificate directory, if it contains `ca.crt`.
     pub fn certificates(&self) -> Option<PathBuf> {
         self.path("tls_cert_path").filter(|folder| folder.join("ca.crt").is_file())
     }
@@ -116,11 +116,10 @@ fn text_of(bytes: &[u8]) -> Option<String> {
     text.map(|text| text.trim_start_matches('\u{feff}').to_owned())
 }
 
-/// Certificates and keys as PEM, from a file that was saved in any such way, or indented like the text of another file
-/// that it was copied from.
+/// Reads a PEM file. Accepts UTF-8 and UTF-16, with or without a byte-order mark, and indented lines.
 ///
 /// # Errors
-/// It cannot be read.
+/// The file cannot be read.
 pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
     let bytes = std::fs::read(path)?;
     let flush = |text: String| -> String {
@@ -130,13 +129,13 @@ pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
     Ok(text_of(&bytes).map_or(bytes, |text| flush(text).into_bytes()))
 }
 
-/// The token of a file like `admin.token`.
+/// Reads a token from a file such as `admin.token`.
 ///
 /// # Errors
-/// It cannot be read, or is no text: a text for people.
+/// A message, if the file cannot be read or is not text.
 pub fn read_token(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    let text = text_of(&bytes).ok_or_else(|| format!("{} is no text", path.display()))?;
+    let text = text_of(&bytes).ok_or_else(|| format!("{} is not a text file", path.display()))?;
     Ok(text.trim().to_owned())
 }
 

@@ -1,4 +1,4 @@
-//! How to reach a cluster, and how patient to be.
+//! Connection, timeout and retry options.
 
 use std::net::Ipv6Addr;
 use std::path::Path;
@@ -10,53 +10,54 @@ use crate::node_file::read_pem;
 use crate::profile::Profile;
 use krita_proto::error::ErrorCode;
 
-/// How connections are protected.
+/// Whether connections use TLS.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Security {
-    /// TLS 1.3; the cluster's certificate authority, as PEM.
+    /// TLS 1.3, verified against the cluster's CA.
     Tls {
-        /// One or more certificates.
+        /// One or more CA certificates in PEM format.
         ca_pem: Vec<u8>,
     },
-    /// Plain text: anybody on the path reads and changes everything, the token included.
+    /// No TLS. Anyone on the network path can read and modify the traffic, including the token.
     Insecure,
 }
 
-/// How to reach a cluster. Start with [`Options::find`] or [`Options::new`].
+/// The options of a client. Create them with [`Options::find`] or [`Options::new`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Must be the cluster's.
+    /// The cluster's name. Nodes reject a client that gives a different one.
     pub cluster_name: String,
-    /// Nodes to ask first, `host:port`; any one that answers is enough.
+    /// Seed nodes as `host:port`. One reachable node is enough. The client also sends requests through these nodes when
+    /// it cannot reach the addresses that the cluster advertises, as with an SSH tunnel or NAT.
     pub nodes: Vec<String>,
-    /// Opaque; empty = none.
+    /// The access token, or empty for none.
     pub token: String,
-    /// How connections are protected.
+    /// Whether connections use TLS.
     pub security: Security,
-    /// How long a call may take, retries included, unless it says otherwise.
+    /// The default timeout of a call, including retries.
     pub timeout: Duration,
-    /// How long connecting to one node may take, TLS and hello included.
+    /// The timeout for connecting to one node, including the TLS and protocol handshakes.
     pub connect_timeout: Duration,
-    /// When and how calls are retried.
+    /// The retry policy.
     pub retry: RetryPolicy,
-    /// Name and version for the server's log.
+    /// The client's name and version, for the server's log.
     pub client_name: String,
     #[cfg(feature = "tokio")]
     pub(crate) tracer: Option<crate::trace::Tracer>,
 }
 
 impl Options {
-    /// For the cluster that the environment (`KRITA_*`) and the current folder tell of: where `init` or the demo was
-    /// run nothing needs to be said. [`Profile`] is for callers who know some of it.
+    /// Loads options from the `KRITA_*` environment variables and the current directory. In a directory where `init` or
+    /// the demo was run, no other settings are needed. Use [`Profile`] to override some of them.
     ///
     /// # Errors
-    /// Nothing tells of a cluster, or what does cannot be read.
+    /// No connection settings were found, or they cannot be read.
     pub fn find() -> Result<Self> {
         Profile::default().completed()?.options()
     }
 
-    /// For the cluster with this name, through any of `nodes` (`host:port`). TLS has no default authority: name
-    /// one, or say [`Security::Insecure`].
+    /// Creates options from a cluster name and seed nodes (`host:port`). There is no default CA: call
+    /// [`Options::certificates`] or [`Options::insecure`] next.
     pub fn new(cluster_name: impl Into<String>, nodes: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             cluster_name: cluster_name.into(),
@@ -72,25 +73,26 @@ impl Options {
         }
     }
 
-    /// With this token, without the white space around it, as a file leaves it behind one.
+    /// Sets the access token. Surrounding whitespace, such as a file's trailing newline, is removed.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = token.into().trim().to_owned();
         self
     }
 
-    /// Trust the authority in `place/ca.crt`, or in `place` itself if that is a file.
+    /// Trusts the CA in `place/ca.crt`, or in `place` itself if it is a file.
     ///
     /// # Errors
-    /// It cannot be read, or holds no certificate.
+    /// The file cannot be read or contains no certificate.
     pub fn certificates(mut self, place: impl AsRef<Path>) -> Result<Self> {
         let place = place.as_ref();
         let path = if place.is_file() { place.to_owned() } else { place.join("ca.crt") };
         let refused = |message: String| Error::new(ErrorCode::WrongCluster, message);
-        let ca_pem = read_pem(&path)
-            .map_err(|error| refused(format!("cannot read the authority {}: {error}", path.display())))?;
+        let ca_pem = read_pem(&path).map_err(|error| {
+            refused(format!("cannot read the CA certificate {}: {error}", path.display()))
+        })?;
         if !ca_pem.windows(PEM_CERTIFICATE.len()).any(|text| text == PEM_CERTIFICATE) {
             return Err(refused(format!(
-                "{} holds no certificate: want the cluster's ca.crt",
+                "{} contains no certificate: specify the cluster's ca.crt",
                 path.display()
             )));
         }
@@ -98,21 +100,21 @@ impl Options {
         Ok(self)
     }
 
-    /// Plain text.
+    /// Disables TLS.
     pub fn insecure(mut self) -> Self {
         self.security = Security::Insecure;
         self
     }
 
-    /// Tells of each put, get, delete and part of a batch, when it has ended, where its time went. The nodes are asked
-    /// to say what their part was, which costs them little. `tell` runs on the caller's task: it should not block.
+    /// Calls `tell` with a latency trace after each put, get, delete and per-shard batch request. The nodes report
+    /// their own timings, at little cost. `tell` runs on the caller's task and should not block.
     #[cfg(feature = "tokio")]
     pub fn trace(mut self, tell: impl Fn(crate::Trace) + Send + Sync + 'static) -> Self {
         self.tracer = Some(crate::trace::Tracer(std::sync::Arc::new(tell)));
         self
     }
 
-    /// How long a call may take, retries included.
+    /// Sets the default timeout of a call, including retries.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -144,9 +146,9 @@ pub(crate) fn node_address(node: &str, port: u16) -> Result<String> {
     match own_port.map(str::parse::<u16>) {
         Some(Ok(_)) if is_host => Ok(node.to_owned()),
         None if is_host => Ok(format!("{node}:{port}")),
-        _other => {
-            Err(Error::invalid(format!("{node:?} names no node: want host:port, as in localhost:8080")))
-        }
+        _other => Err(Error::invalid(format!(
+            "invalid node address {node:?}: it must be host:port, such as localhost:8080"
+        ))),
     }
 }
 

@@ -27,9 +27,9 @@ fn check_identity(status: &v1::NodeStatusReply, member: &v1::Member, cluster_id:
     let whom = match (is_of_other_cluster, is_other_member) {
         (false, false) => return Ok(()),
         (false, true) => format!("{}, number {}", node.node_id, node.node_number),
-        (true, _) => format!("{} of another cluster that has the same name", node.node_id),
+        (true, _) => format!("{} of a different cluster with the same name", node.node_id),
     };
-    let message = format!("another node answers at {}: {whom}", member.address);
+    let message = format!("a different node responds at {}: {whom}", member.address);
     Err(Error::new(ErrorCode::Unavailable, message))
 }
 
@@ -76,7 +76,7 @@ fn is_passing(error: &Error) -> bool {
 }
 
 impl Cluster {
-    /// What a member says of itself. That another node answers at its address is an error.
+    /// What a member says of itself. That a different node responds at its address is an error.
     pub(crate) async fn member_status(
         &self,
         member: &v1::Member,
@@ -216,7 +216,7 @@ impl Cluster {
                 if may_be_done && makes_secret {
                     let error = unanswered.error;
                     return Err(unknown(format!(
-                        "the token may have a secret now that nobody was told: {error}"
+                        "the token may now have a secret that was never returned; rotate it to get a new one: {error}"
                     )));
                 }
                 if !is_passing(&unanswered.error) {
@@ -234,7 +234,11 @@ impl Cluster {
             }
         };
         // The last node may have refused it because an earlier one had done it.
-        Err(if may_be_done { unknown(format!("it may have been done: {failure}")) } else { failure })
+        Err(if may_be_done {
+            unknown(format!("the change may have been applied: {failure}"))
+        } else {
+            failure
+        })
     }
 
     /// Compares the replicas of one shard.
@@ -303,10 +307,10 @@ mod tests {
         for (told, whom) in [
             (status(1, "ours"), "n, number 1"),
             (status(1, ""), "n, number 1"),
-            (status(2, "theirs"), "n of another cluster that has the same name"),
+            (status(2, "theirs"), "n of a different cluster with the same name"),
         ] {
             let error = check_identity(&told, &member(2), &known).expect_err("it is another node");
-            assert_eq!(error.to_string(), format!("UNAVAILABLE: another node answers at h:1: {whom}"));
+            assert_eq!(error.to_string(), format!("UNAVAILABLE: a different node responds at h:1: {whom}"));
         }
     }
 }

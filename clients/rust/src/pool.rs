@@ -56,7 +56,7 @@ impl Pool {
         });
         connecting.await.unwrap_or_else(|failure| match failure.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            Err(_) => Err(Error::new(ErrorCode::Unavailable, "the program's runtime is ending")),
+            Err(_) => Err(Error::new(ErrorCode::Unavailable, "the tokio runtime is shutting down")),
         })
     }
 

@@ -1,9 +1,9 @@
-//! How to reach a cluster where the caller did not say all of it: the environment, and the folder in which `init` or
-//! the demo was run. All clients share it: the commands, the Python package, and programs that ask for it.
+//! Loads connection settings from the environment and from the directory where `init` or the demo was run. The
+//! command-line tools and the Python package use the same rules.
 //!
-//! A [`Profile`] knows some parts and not others; `a.or(b)` takes from `b` what `a` does not know. The usual order
-//! is what the caller typed, then `KRITA_*`, then the folder that `KRITA_PROFILE` names or else the current one, then
-//! the defaults. [`Options::find`] is for callers who type nothing.
+//! A [`Profile`] is a partial set of settings; `a.or(b)` fills the gaps in `a` from `b`. The usual precedence is:
+//! explicit settings, `KRITA_*` variables, the directory named by `KRITA_PROFILE` (or the current directory), defaults.
+//! Use [`Options::find`] if you have no explicit settings.
 //!
 //! ```no_run
 //! # #[cfg(feature = "tokio")]
@@ -23,65 +23,66 @@ use crate::error::{Error, Result};
 use crate::node_file::{NODE_FILE, NodeFile, read_token};
 use crate::options::{Options, node_address};
 
-/// Where the demo keeps what a client needs, below the folder it was run in.
+/// The subdirectory in which the demo stores its token and certificates.
 pub const DEMO_FOLDER: &str = ".krita-demo";
 
-/// The admin token's file, as `init` and the demo write it.
+/// The name of the admin token file that `init` and the demo write.
 pub const TOKEN_FILE: &str = "admin.token";
 
-/// The folder of certificates, as `init` and the demo write it.
+/// The name of the certificate directory that `init` and the demo write.
 pub const CERTIFICATES_FOLDER: &str = "certs";
 
-/// The node that is asked if none is named.
+/// The default host.
 pub const DEFAULT_HOST: &str = "localhost";
 
-/// The port that is asked if none is named.
+/// The default port.
 pub const DEFAULT_PORT: u16 = 8080;
 
-/// The cluster that is meant if none is named.
+/// The default cluster name.
 pub const DEFAULT_CLUSTER_NAME: &str = "mycluster";
 
-/// What is known of how to reach a cluster.
+/// A partial set of connection settings.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Profile {
-    /// Nodes to ask first, `host:port`; empty = the host and port.
+    /// Seed nodes as `host:port`. If empty, `host` and `port` are used.
     pub nodes: Vec<String>,
-    /// A node's name or address.
+    /// A node's host name or IP address.
     pub host: Option<String>,
-    /// Its port.
+    /// That node's port.
     pub port: Option<u16>,
     /// The cluster's name.
     pub cluster_name: Option<String>,
-    /// Opaque; `Some("")` = known to be none.
+    /// The access token. `Some("")` means explicitly no token.
     pub token: Option<String>,
-    /// A folder that holds `ca.crt`, or such a file.
+    /// A directory that contains `ca.crt`, or the CA file itself.
     pub certificates: Option<PathBuf>,
-    /// Plain text instead of TLS.
+    /// Whether to disable TLS.
     pub insecure: bool,
-    /// How long a call may take, retries included.
+    /// The default timeout of a call, including retries.
     pub timeout: Option<Duration>,
 }
 
 impl Profile {
-    /// What the `KRITA_*` variables of this process say.
+    /// Reads the `KRITA_*` environment variables.
     ///
     /// # Errors
-    /// A variable that is set does not parse.
+    /// A variable has an invalid value.
     pub fn environment() -> Result<Self> {
         Self::of_variables(|name| std::env::var(name).ok())
     }
 
-    /// The same from any source of variables; see [`meant`].
+    /// Like [`Profile::environment`], with a custom lookup function. Values are cleaned up by [`meant`].
     ///
     /// # Errors
-    /// A variable that is set does not parse.
+    /// A variable has an invalid value.
     pub fn of_variables(variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let variable =
             |name: &str| variable(name).as_deref().and_then(|text| meant(name, text)).map(str::to_owned);
         let port = match variable("KRITA_PORT") {
             None => None,
             Some(text) => {
-                let invalid = || Error::invalid(format!("KRITA_PORT is {text:?}: want a number up to 65535"));
+                let invalid =
+                    || Error::invalid(format!("KRITA_PORT must be a number up to 65535, not {text:?}"));
                 Some(text.parse().map_err(|_| invalid())?)
             }
         };
@@ -95,11 +96,12 @@ impl Profile {
         })
     }
 
-    /// What `init` or the demo left in `folder`: the token, the certificates, and a node's `krita.yaml` with the
-    /// cluster's name and nodes. What is there comes before what is in the demo's folder below.
+    /// Reads the files that `init` or the demo wrote in `folder`: the token, the certificates, and a node's
+    /// `krita.yaml` for the cluster name and node addresses. Files in `folder` take precedence over those in the demo's
+    /// subdirectory.
     ///
     /// # Errors
-    /// One of these files is there and cannot be read.
+    /// One of these files exists but cannot be read.
     pub fn of_folder(folder: &Path) -> Result<Self> {
         let places = [folder.to_owned(), folder.join(DEMO_FOLDER)];
         let token_file = places.iter().map(|place| place.join(TOKEN_FILE)).find(|file| file.is_file());
@@ -126,16 +128,16 @@ impl Profile {
         })
     }
 
-    /// What stands in the folder that is called so, see [`folder_of`].
+    /// Reads the profile called `name`. [`folder_of`] describes the lookup.
     ///
     /// # Errors
-    /// There is no such profile, or a file of it cannot be read.
+    /// The profile does not exist, or one of its files cannot be read.
     pub fn named(name: &str) -> Result<Self> {
         Self::of_folder(&folder_of(name, Path::new("")).map_err(configuration)?)
     }
 
-    /// This, and what it does not know from `below`. Whoever names plain text is given no certificates, and whoever
-    /// names a host or a port no list of nodes.
+    /// Fills missing settings from `below`. A profile that disables TLS inherits no certificates, and one that sets a
+    /// host or port inherits no node list.
     #[must_use]
     pub fn or(self, below: Self) -> Self {
         let names_nodes = !self.nodes.is_empty() || self.host.is_some() || self.port.is_some();
@@ -152,21 +154,22 @@ impl Profile {
         }
     }
 
-    /// This, and what it does not know from the environment, then from the profile that `KRITA_PROFILE` names, or else
-    /// from the current folder. That is not asked if token and authority are known: what else is not, is as the
-    /// defaults say.
+    /// Fills missing settings from the environment, then from the profile named by `KRITA_PROFILE`, or else from the
+    /// current directory. The current directory is skipped if the token and the CA are already known; the remaining
+    /// settings then take their defaults.
     ///
     /// # Errors
-    /// A variable does not parse, there is no such profile, or a file that is there cannot be read.
+    /// A variable has an invalid value, the profile does not exist, or one of its files cannot be read.
     pub fn completed(self) -> Result<Self> {
         let variable = std::env::var("KRITA_PROFILE").ok();
         self.completed_by(variable.as_deref().and_then(|text| meant("KRITA_PROFILE", text)))
     }
 
-    /// The same with the profile of this name, see [`Profile::named`]; `None` = the current folder.
+    /// Like [`Profile::completed`], with an explicit profile name (see [`Profile::named`]). `None` means the current
+    /// directory.
     ///
     /// # Errors
-    /// As [`Profile::completed`].
+    /// The same as for [`Profile::completed`].
     pub fn completed_by(self, profile: Option<&str>) -> Result<Self> {
         self.or(Self::environment()?).filled_by(profile, Path::new("."))
     }
@@ -185,7 +188,7 @@ impl Profile {
         Ok(self.or(found))
     }
 
-    /// `host:port` of the node that is named; an IPv6 address in brackets. A host may bring its port.
+    /// Returns `host:port`, with brackets around an IPv6 address. A port that is part of `host` takes precedence.
     pub fn address(&self) -> String {
         let host = self.host.as_deref().unwrap_or(DEFAULT_HOST);
         let port = self.port.unwrap_or(DEFAULT_PORT);
@@ -193,11 +196,10 @@ impl Profile {
         node_address(host, port).unwrap_or_else(|_| host.to_owned())
     }
 
-    /// Options to connect with; what is not known is as the defaults say.
+    /// Converts the profile into client options, with defaults for missing settings.
     ///
     /// # Errors
-    /// There is neither an authority nor the wish to do without, or it cannot be read; or a node is named in a way that
-    /// is no address.
+    /// TLS is enabled but the CA is missing or unreadable, or a node address is malformed.
     pub fn options(self) -> Result<Options> {
         let nodes = if self.nodes.is_empty() { vec![self.address()] } else { self.nodes };
         let port = self.port.unwrap_or(DEFAULT_PORT);
@@ -212,8 +214,9 @@ impl Profile {
             (true, _) => Ok(options.insecure()),
             (false, Some(certificates)) => options.certificates(certificates),
             (false, None) => Err(configuration(format!(
-                "no certificates found in {}: run this where `init` or the demo was run, or name that folder \
-                 (KRITA_PROFILE) or the one of ca.crt (KRITA_TLS_CERT_PATH), or choose plain text",
+                "no certificates found in {}: run this in the directory where `init` or the demo was run, set \
+                 KRITA_PROFILE to that directory, set KRITA_TLS_CERT_PATH to the directory that contains ca.crt, or \
+                 disable TLS with the insecure option",
                 std::env::current_dir().unwrap_or_default().display()
             ))),
         }
@@ -223,12 +226,11 @@ impl Profile {
 /// The profile that is what the demo left in the current folder.
 const DEMO: &str = "demo";
 
-/// The folder of the profile that is called so: its path as seen from `here`, a name for
-/// `~/.config/krita/profiles/NAME`, or `demo` for what the demo left in `here`. The commands take the same as
-/// `--profile`.
+/// Finds the directory of a profile. `name` is a path relative to `here`, a name under `~/.config/krita/profiles/`, or
+/// `demo` for the demo that was run in `here`. The `--profile` flag takes the same values.
 ///
 /// # Errors
-/// There is none: a text for people.
+/// A message that lists the places searched, if the profile does not exist.
 pub fn folder_of(name: &str, here: &Path) -> std::result::Result<PathBuf, String> {
     let mut places = vec![here.join(name)];
     if name == DEMO {
@@ -238,8 +240,8 @@ pub fn folder_of(name: &str, here: &Path) -> std::result::Result<PathBuf, String
     places.iter().find(|place| is_profile(place)).cloned().ok_or_else(|| {
         let looked: Vec<String> = places.iter().map(|place| place.display().to_string()).collect();
         format!(
-            "there is no profile \"{name}\": name a folder with {NODE_FILE}, {TOKEN_FILE} and {CERTIFICATES_FOLDER}/ \
-             (looked for in {})",
+            "cannot find profile \"{name}\": specify a directory that contains {NODE_FILE}, {TOKEN_FILE} and \
+                 {CERTIFICATES_FOLDER}/ (searched {})",
             looked.join(" and ")
         )
     })
@@ -259,9 +261,9 @@ fn profiles_folder() -> Option<PathBuf> {
     config.map(|config| config.join("krita/profiles"))
 }
 
-/// What the text of a `KRITA_*` variable says, without the white space around it, as a secret or an editor leaves
-/// behind a token. `None` for what nobody has typed: compose files and units hand on empty variables, and Docker
-/// and Kubernetes set `KRITA_PORT=tcp://...` beside a service that is called `krita`.
+/// Returns the value of a `KRITA_*` variable without surrounding whitespace. Returns `None` for values that tools set
+/// implicitly: Compose files and systemd units pass empty variables, and Docker and Kubernetes set
+/// `KRITA_PORT=tcp://...` when a service is called `krita`.
 pub fn meant<'a>(name: &str, text: &'a str) -> Option<&'a str> {
     let text = text.trim();
     let is_service_link = name == "KRITA_PORT" && text.contains("://");

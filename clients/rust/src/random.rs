@@ -21,6 +21,6 @@ impl SplitMix {
 /// 64 bits from the operating system.
 pub(crate) fn unpredictable() -> Result<u64> {
     getrandom::u64().map_err(|error| {
-        Error::new(ErrorCode::Internal, format!("the operating system gives no random bytes: {error}"))
+        Error::new(ErrorCode::Internal, format!("cannot get random bytes from the operating system: {error}"))
     })
 }

@@ -31,7 +31,7 @@ const FETCHES_AT_ONCE: usize = 64;
 /// Shards that are told at once that a scan has ended.
 const RELEASES_AT_ONCE: usize = 32;
 
-/// A running scan. Dropping it ends it.
+/// A scan in progress. Dropping it releases its resources on the servers.
 pub struct Scan {
     cluster: Arc<Cluster>,
     options: ScanOptions,
@@ -77,8 +77,8 @@ impl Scan {
         scan
     }
 
-    /// The next item in order of keys; `None` at the end. After an error the scan has ended; to resume, scan from
-    /// the last key followed by a zero byte. May be dropped while it waits: nothing is lost.
+    /// Returns the next item in key order, or `None` at the end. An error ends the scan; to resume, start a new scan at
+    /// the last key plus a zero byte. This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<ScanItem>> {
         if self.has_ended || self.options.limit.is_some_and(|limit| self.returned >= limit) {
             self.stop();
@@ -101,10 +101,12 @@ impl Scan {
         }
     }
 
-    /// What each shard's items are as of, by shard; shards that have not answered yet are not in it. Fetching runs
-    /// ahead of the items that [`Scan::next`] has given: [`ShardVersion::start`] says from which key on it holds.
+    /// Returns the log position at which each shard is being read, for the shards that have responded. Pages are
+    /// prefetched, so an entry may describe items that [`Scan::next`] has not returned yet: it applies from the key
+    /// [`ShardVersion::start`].
     ///
-    /// As long as none [is newer](ShardVersion::is_newer), each shard's part is a consistent snapshot.
+    /// If no entry has [`is_newer`](ShardVersion::is_newer) set, each shard's items come from one consistent snapshot
+    /// of that shard.
     pub fn versions(&self) -> &BTreeMap<u32, ShardVersion> {
         self.merge.as_ref().map_or(&self.versions, Merge::versions)
     }
@@ -179,13 +181,16 @@ impl Scan {
 
     async fn take_page(&mut self) -> Result<()> {
         let Some(fetched) = self.fetching.join_next().await else {
-            return Err(Error::new(ErrorCode::Internal, "the scan waits for a page that nobody fetches"));
+            return Err(Error::new(
+                ErrorCode::Internal,
+                "the scan is waiting for a page that was never requested",
+            ));
         };
         let (shard, reply) =
             fetched.unwrap_or_else(|failure| std::panic::resume_unwind(failure.into_panic()));
         let reply = reply?;
         if self.cluster.id() != self.cluster_id {
-            let message = "the cluster was formed anew while the scan ran: begin it again";
+            let message = "the cluster was re-created during the scan: restart the scan";
             return Err(Error::new(ErrorCode::Unavailable, message));
         }
         let is_short =

@@ -59,7 +59,7 @@ pub(crate) async fn fetch(
     while let Some(item) = scan.next().await {
         if items.len() == TRANSACTION_RANGE_KEYS_MAX {
             return Err(Error::invalid(format!(
-                "a transaction scans at most {TRANSACTION_RANGE_KEYS_MAX} keys: read a snapshot instead"
+                "a transaction can scan at most {TRANSACTION_RANGE_KEYS_MAX} keys: use a snapshot instead"
             )));
         }
         items.push(item?);

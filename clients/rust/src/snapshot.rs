@@ -1,4 +1,4 @@
-//! All shards as of one moment.
+//! Consistent, read-only snapshots across all shards.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::types::{Consistency, Entry, ScanOptions};
 /// Keys that are read at the same time.
 const GETS_AT_ONCE: usize = 128;
 
-/// The whole cluster as it was at one moment: see [`Client::snapshot`]. Cheap to clone; it ends with its last copy.
+/// A consistent, read-only view of all shards; see [`Client::snapshot`]. It is cheap to clone, and is released when the
+/// last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     held: Arc<Held>,
@@ -55,21 +56,21 @@ impl Drop for Held {
     }
 }
 
-/// A part of one shard, for whoever copies all of it.
+/// One page of one shard, for copying a whole snapshot.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SnapshotPage {
-    /// In the order of their keys; values that were not asked for are `omitted`.
+    /// The items in key order. Values that were not requested are marked `omitted`.
     pub items: Vec<v1::ScanItem>,
-    /// Where the next page begins; `None` = this was the last.
+    /// The first key of the next page, or `None` after the last page.
     pub next: Option<Bytes>,
 }
 
 impl Client {
-    /// The whole cluster at one moment, which lies between this call and its return: everything that was acknowledged
-    /// before is in it, and each transaction whole or not at all. Writers wait for some milliseconds.
+    /// Takes a consistent snapshot of all shards. It includes every write acknowledged before the call, and never part
+    /// of a transaction. Taking it blocks writes for a few milliseconds.
     ///
-    /// The nodes keep what is overwritten meanwhile, within bounds: after five minutes, or earlier where memory or disk
-    /// space runs short, or a node stops or gives a shard away, reads fail with [`Error::SnapshotEnded`].
+    /// The nodes retain overwritten values for the snapshot for up to five minutes. It expires earlier if memory or
+    /// disk space runs low, a node stops, or a shard moves. Reads then fail with [`Error::SnapshotEnded`].
     ///
     /// ```no_run
     /// # async fn report(client: &kritaclient::Client) -> kritaclient::Result<()> {
@@ -87,10 +88,10 @@ impl Client {
         self.snapshot_of(ScanOptions::default()).await
     }
 
-    /// The same for a token that may not read all keys: of the range or prefix in `range`.
+    /// Takes a snapshot of only the range or prefix in `range`. Use it with a token that may not read all keys.
     ///
     /// # Errors
-    /// As [`Client::snapshot`].
+    /// The same as for [`Client::snapshot`].
     pub async fn snapshot_of(&self, range: ScanOptions) -> Result<Snapshot> {
         let mut call = self.call(CallKind::Read, range.timeout).with_long_attempts();
         let cluster = self.cluster();
@@ -117,21 +118,21 @@ impl Client {
 }
 
 impl Snapshot {
-    /// The same snapshot, whose calls may take this long.
+    /// Returns a handle to the same snapshot with a different timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { held: self.held.clone(), timeout: Some(timeout) }
     }
 
-    /// How long after its beginning it has ended at the latest.
+    /// The snapshot's maximum lifetime, counted from when it was taken.
     pub fn life(&self) -> Duration {
         self.held.life
     }
 
-    /// A key's value and version at that moment; `None` = it was absent.
+    /// Reads a key from the snapshot. Returns `None` if it did not exist.
     ///
     /// # Errors
-    /// [`Error::SnapshotEnded`]; a key that was not in the snapshot's range.
+    /// [`Error::SnapshotEnded`], or [`Error::InvalidRequest`] if the key is outside the snapshot's range.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Entry>> {
         let key = key.into();
         check_key(&key)?;
@@ -140,7 +141,7 @@ impl Snapshot {
         read_key(self.held.clone(), call, key).await
     }
 
-    /// Reads many keys; one result for each, in order.
+    /// Reads many keys from the snapshot. Returns one result per key, in order.
     pub async fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Entry>>> {
         let snapshot = self.clone();
         let get = move |_: Arc<Cluster>, key: Bytes| {
@@ -150,7 +151,7 @@ impl Snapshot {
         in_parallel(keys, GETS_AT_ONCE, get, &self.held.cluster).await
     }
 
-    /// Keys and values in order, as [`Client::scan`] gives them, but all as of that moment.
+    /// Scans the snapshot in key order, like [`Client::scan`].
     pub fn scan(&self, options: ScanOptions) -> Scan {
         let range = &self.held.range;
         let start = options.start.clone().max(range.start.clone());
@@ -173,17 +174,17 @@ impl Snapshot {
         self.held.applied.len() as u32
     }
 
-    /// The last log entry that a shard's part includes: no key of it has a newer version. 0 = there is no such shard.
+    /// Returns the index of the shard's last log entry that the snapshot includes, or 0 if the shard does not exist.
     pub fn applied_index(&self, shard: u32) -> u64 {
         let place = (shard as usize).wrapping_sub(1);
         self.held.applied.get(place).copied().unwrap_or(0)
     }
 
-    /// One page of one shard, from `start` on. Values whose version is not above `values_since` are left out: whoever
-    /// has an earlier copy has them.
+    /// Reads one page of one shard, starting at `start`. Omits values whose version is at most `values_since`, for
+    /// incremental copies.
     ///
     /// # Errors
-    /// [`Error::SnapshotEnded`]; a shard that cannot be reached.
+    /// [`Error::SnapshotEnded`], or [`Error::Unavailable`] if the shard is unreachable.
     pub async fn page(&self, shard: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage> {
         let held = &self.held;
         let request = v1::Scan {
@@ -206,7 +207,7 @@ impl Snapshot {
     fn check_range(&self, start: &Bytes, end: &Bytes) -> Result<()> {
         let range = &self.held.range;
         match *start < range.start || !range.end.is_empty() && *end > range.end {
-            true => Err(Error::invalid("the key is not in the range that the snapshot was made of")),
+            true => Err(Error::invalid("the key is outside the snapshot's range")),
             false => Ok(()),
         }
     }
@@ -237,7 +238,7 @@ impl Held {
         match self.cluster.run(call, CallKind::Read, shard, Request::Scan(request)).await? {
             Response::Scan(reply) if reply.held => Ok(reply),
             Response::Scan(_) => {
-                Err(Error::new(ErrorCode::SnapshotEnded, "a shard does not hold the snapshot any more"))
+                Err(Error::new(ErrorCode::SnapshotEnded, "the snapshot has expired on one of the shards"))
             }
             other => Err(unexpected(&other)),
         }

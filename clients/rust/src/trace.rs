@@ -1,4 +1,4 @@
-//! Where the time of a call went: what each node told of its part, and what is left for the way there and back.
+//! Latency traces: the time that each node reports, and the round-trip time seen by the client.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,31 +8,31 @@ use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use tokio::time::Instant;
 
-/// One call, from its beginning to its end. `Display` is a timeline of several lines.
+/// The trace of one call. `Display` prints a multi-line timeline.
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct Trace {
-    /// What was asked: `Put`, `Get`, ...
+    /// The request type, such as `Put` or `Get`.
     pub operation: &'static str,
-    /// How long the caller waited.
+    /// The total duration of the call.
     pub took: Duration,
-    /// Each time that it was sent, in order.
+    /// The attempts, in order.
     pub attempts: Vec<TraceAttempt>,
 }
 
-/// One time that a request was sent.
+/// One attempt of a call.
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct TraceAttempt {
-    /// The number of the node that was asked.
+    /// The number of the node that the request was sent to.
     pub node_number: u32,
-    /// From the call's beginning.
+    /// The start of the attempt, relative to the start of the call.
     pub began: Duration,
-    /// Until the answer was here, or none was waited for any more.
+    /// The time until the response arrived or the attempt timed out.
     pub took: Duration,
-    /// Why there had to be another, or the call failed.
+    /// Why the attempt failed, if it did.
     pub failure: Option<String>,
-    /// What each core did that worked on it, the first that was asked last.
+    /// The timings of each core that handled the request. The core that received it from the client comes last.
     pub steps: Vec<v1::TraceStep>,
 }
 
@@ -141,13 +141,13 @@ mod tests {
             operation: "Put",
             took: Duration::from_micros(2_100),
             attempts: vec![
-                attempt(1, Vec::new(), Some("no answer came in time".to_owned())),
+                attempt(1, Vec::new(), Some("the request timed out".to_owned())),
                 attempt(2, vec![proposed, step], None),
             ],
         };
         let expected = "\
 Put: 2.10 ms
-  after 0.02 ms to node 1, for 1.00 ms: no answer came in time
+  after 0.02 ms to node 1, for 1.00 ms: the request timed out
   after 0.02 ms to node 2, for 1.00 ms
     node 2, core 1: 0.90 ms
     node 3, core 1: 0.90 ms: queue 0.01 ms, append 0.10 ms, flush 0.40 ms, replicate 0.30 ms, apply 0.00 ms";

@@ -1,4 +1,4 @@
-//! Transactions: what a program read and changed becomes one change of all shards, at one moment, or none.
+//! Optimistic transactions: the client buffers writes, and commits them atomically if nothing that it read has changed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -107,7 +107,7 @@ impl Draft {
     }
 }
 
-/// One run of a transaction: see [`Client::transact`].
+/// One attempt of a transaction; see [`Client::transact`].
 #[derive(Debug)]
 pub struct Transaction {
     client: Client,
@@ -115,7 +115,7 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// A key's value, with the changes that this transaction has made; `None` = absent.
+    /// Reads a key, including this transaction's own writes. Returns `None` if it does not exist.
     pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
         let key = key.into();
         if let Some(known) = self.draft.known(&key) {
@@ -125,21 +125,21 @@ impl Transaction {
         Ok(self.draft.was_read(key, entry))
     }
 
-    /// Keys and values of a range over all shards in order, with the changes that this transaction has made: all at
-    /// once, so at most 100,000. If anybody adds, changes or removes a key there before the transaction is applied, it
-    /// runs again. With a limit, that holds as far as the last key returned. The transaction then has every shard take
-    /// part.
+    /// Reads a range in key order, including this transaction's own writes. The result is held in memory and limited to
+    /// 100,000 keys. If another client adds, changes or deletes a key in the range before the commit, the transaction
+    /// is retried. With a limit, only the range up to the last returned key is checked. A transaction that scans
+    /// involves every shard in its commit.
     pub async fn scan(&mut self, options: ScanOptions) -> Result<Vec<(Bytes, Bytes)>> {
         let found = scanned::fetch(&self.client, &options, self.draft.changes()).await?;
         Ok(self.draft.was_scanned(&options, found))
     }
 
-    /// Sets a key's value, if the transaction is applied.
+    /// Sets a key's value when the transaction commits.
     pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.draft.change(key.into(), Some(value.into()));
     }
 
-    /// Removes a key, if the transaction is applied.
+    /// Deletes a key when the transaction commits.
     pub fn delete(&mut self, key: impl Into<Bytes>) {
         self.draft.change(key.into(), None);
     }
@@ -179,10 +179,10 @@ impl Attempts {
 }
 
 impl Client {
-    /// Runs `body`, and applies what it has changed, over all shards at one moment: as if nobody else had done anything
-    /// from its first read to its end. If somebody has, it runs again, within the client's timeout, so it should do
-    /// nothing but read and change keys. Where it returns an error, nothing is applied; if what it had read was never
-    /// so at one moment, it runs again instead.
+    /// Runs `body` as a serializable transaction, and commits its writes atomically across all shards. On a conflict
+    /// with another writer, `body` is retried until the client's timeout, so it should have no other side effects. If
+    /// `body` returns an error, nothing is written. If that error is [`Error::InvalidRequest`] or
+    /// [`Error::ConditionFailed`] and the reads were inconsistent, `body` is retried instead.
     ///
     /// ```no_run
     /// # async fn pay(client: &kritaclient::Client) -> kritaclient::Result<()> {
@@ -201,8 +201,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// What `body` returned; [`Error::ConditionFailed`] if others were always faster; [`Error::UnknownOutcome`] if it
-    /// may have been applied.
+    /// The error that `body` returned; [`Error::ConditionFailed`] if every attempt conflicted;
+    /// [`Error::UnknownOutcome`] if the transaction may have committed.
     pub async fn transact<T>(&self, mut body: impl AsyncFnMut(&mut Transaction) -> Result<T>) -> Result<T> {
         let mut attempts = Attempts::new(self.patience());
         let mut draft = Draft::default();
@@ -235,8 +235,8 @@ impl Client {
         }
     }
 
-    /// Reads keys of any shards, all at one moment; one result per key, in order. A key may come once. It costs more
-    /// than [`Client::get_many`], whose results are as of different moments.
+    /// Reads keys atomically across shards. Returns one result per key, in order. Keys must be unique. It costs more
+    /// than [`Client::get_many`], which may read different keys at different times.
     pub async fn get_together(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>> {
         let Some(first) = keys.first().cloned() else { return Ok(Vec::new()) };
         keys.iter().try_for_each(|key| check_key(key))?;
@@ -245,7 +245,7 @@ impl Client {
         let operations = keys.into_iter().map(get).collect();
         let reply = self.run_together(&first, operations, CallKind::Read).await?;
         if reply.results.len() != count {
-            let message = "the node does not know how to read keys together: it is older than this client";
+            let message = "the node does not support atomic multi-key reads: upgrade it";
             return Err(Error::new(ErrorCode::Internal, message));
         }
         let found = reply.results.into_iter().map(|result| {
@@ -278,20 +278,21 @@ impl Client {
         self.commit_scanned(checks, ranges, changes).await
     }
 
-    /// Applies puts and deletes on any shards at one moment, if each key in `checks` still has the version beside it
-    /// (0 = absent) and all their own conditions hold; otherwise nothing. A key may come once among the operations.
+    /// Applies puts and deletes atomically across shards, if their own conditions hold and each key in `checks` still
+    /// has the given version (0 means that the key must not exist). Otherwise it applies nothing. Keys in `operations`
+    /// must be unique.
     ///
     /// # Errors
-    /// [`Error::ConditionFailed`], whose `operation` counts `operations`, then the other keys of `checks` in their
-    /// order; or any other: nothing was applied, unless it is [`Error::UnknownOutcome`].
+    /// [`Error::ConditionFailed`], whose `operation` is an index into `operations` followed by the remaining keys of
+    /// `checks` in key order. After any error except [`Error::UnknownOutcome`], nothing was applied.
     pub async fn commit(&self, checks: Vec<(Bytes, u64)>, operations: Vec<Operation>) -> Result<()> {
         self.commit_scanned(checks, Vec::new(), operations).await
     }
 
-    /// The same, if the ranges hold what was seen there, too: no key was added, changed or removed.
+    /// Like [`Client::commit`], and also requires that no key in `ranges` was added, changed or deleted since the scan.
     ///
     /// # Errors
-    /// As for [`Client::commit`]; the ranges are counted last.
+    /// The same as for [`Client::commit`]. The ranges come last in the numbering of `operation`.
     pub async fn commit_scanned(
         &self,
         checks: Vec<(Bytes, u64)>,
@@ -307,7 +308,7 @@ impl Client {
             v1::Operation { operation: Some(Wire::CheckRange(check)) }
         }));
         let Some(first) = scanned.or_else(|| operations.first().and_then(key_of).cloned()) else {
-            return Err(Error::invalid("a transaction has at least one operation"));
+            return Err(Error::invalid("a transaction must have at least one operation"));
         };
         let kind = CallKind::Write { condition_is_remembered: true };
         self.run_together(&first, operations, kind).await.map(|_| ())
@@ -331,15 +332,15 @@ fn together(checks: Vec<(Bytes, u64)>, operations: Vec<Operation>) -> Result<Vec
     let mut versions: BTreeMap<Bytes, u64> = BTreeMap::new();
     for (key, version) in checks {
         if versions.insert(key, version).is_some_and(|other| other != version) {
-            return Err(Error::invalid(
-                "a key was read twice, and had changed between: begin the transaction anew",
-            ));
+            return Err(Error::invalid("a key changed between two reads: restart the transaction"));
         }
     }
     let mut wire = Vec::with_capacity(versions.len() + operations.len());
     for operation in &operations {
         if !operation.is_write() {
-            return Err(Error::invalid("a transaction has no gets: read the keys before it"));
+            return Err(Error::invalid(
+                "an atomic write cannot contain gets: read the keys first, or use transact",
+            ));
         }
         let mut changed = to_wire(operation)?;
         if let Some(version) = versions.remove(operation.key()) {
@@ -351,7 +352,7 @@ fn together(checks: Vec<(Bytes, u64)>, operations: Vec<Operation>) -> Result<Vec
                 }
             };
             if condition.is_some() {
-                return Err(Error::invalid("a key has both a check and a condition"));
+                return Err(Error::invalid("a key must not have both a version check and a condition"));
             }
             *condition = if_version(version);
         }

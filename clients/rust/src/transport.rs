@@ -177,7 +177,7 @@ impl Connector {
             Ok(connected) => connected,
             Err(_) => {
                 let waited = self.connect_timeout.as_millis();
-                Err(unreachable_node(address, format!("no connection and hello within {waited} ms")))
+                Err(unreachable_node(address, format!("the connection timed out after {waited} ms")))
             }
         }
     }
@@ -185,7 +185,7 @@ impl Connector {
     async fn connect_unbounded(&self, address: &str, core: Option<u16>) -> Result<Link> {
         let tcp = self.connect_to_any(address).await.map_err(|error| match error.kind() {
             ErrorKind::ConnectionRefused => {
-                unreachable_node(address, format!("{error}; does a node run there?"))
+                unreachable_node(address, format!("{error}; check that a node is running at this address"))
             }
             _other => unreachable_node(address, error),
         })?;
@@ -222,9 +222,9 @@ impl Connector {
         let head_start = HEAD_START.min(self.connect_timeout / turns);
         let connected = first_success(found, head_start, TcpStream::connect::<SocketAddr>).await;
         connected.map_err(|mut errors| {
-            errors
-                .pop()
-                .unwrap_or_else(|| std::io::Error::new(ErrorKind::NotFound, "the name has no address"))
+            errors.pop().unwrap_or_else(|| {
+                std::io::Error::new(ErrorKind::NotFound, "the host name does not resolve to an address")
+            })
         })
     }
 
@@ -238,7 +238,7 @@ impl Connector {
                 Error::InvalidRequest(detail)
             }
             Error::Denied(mut detail) if self.token.is_empty() => {
-                detail.message.push_str(" (`init` and the demo write it into admin.token)");
+                detail.message.push_str(" (`init` and the demo write the admin token to admin.token)");
                 Error::Denied(detail)
             }
             other => other,
@@ -257,7 +257,7 @@ fn unreachable_node(address: &str, reason: impl std::fmt::Display) -> Error {
 }
 
 fn misconfigured(address: &str, reason: impl std::fmt::Display) -> Error {
-    Error::new(ErrorCode::WrongCluster, format!("{address}: {reason}"))
+    Error::new(ErrorCode::WrongCluster, format!("cannot connect to {address}: {reason}"))
 }
 
 fn tls_configuration(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfig>> {
@@ -265,13 +265,15 @@ fn tls_configuration(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfig>> {
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca_pem) {
         let certificate =
-            certificate.map_err(|error| invalid(format!("the authority is not PEM: {error}")))?;
-        roots.add(certificate).map_err(|error| invalid(format!("the authority does not parse: {error}")))?;
+            certificate.map_err(|error| invalid(format!("the CA certificate is not valid PEM: {error}")))?;
+        roots
+            .add(certificate)
+            .map_err(|error| invalid(format!("cannot parse the CA certificate: {error}")))?;
     }
     if roots.is_empty() {
         return Err(invalid(
-            "no certificate authority: name the folder that holds ca.crt (KRITA_TLS_CERT_PATH), or choose plain \
-             text"
+            "no CA certificate is configured: set KRITA_TLS_CERT_PATH to the directory that contains ca.crt, or \
+                 disable TLS with the insecure option"
                 .to_owned(),
         ));
     }
@@ -292,30 +294,37 @@ async fn greet(
     address: &str,
     is_tls: bool,
 ) -> Result<v1::HelloReply> {
-    let broken = |error: std::io::Error| unreachable_node(address, format!("the hello broke off: {error}"));
+    let broken =
+        |error: std::io::Error| unreachable_node(address, format!("the handshake was interrupted: {error}"));
     stream.write_all_buf(connection.outgoing()).await.map_err(broken)?;
     stream.flush().await.map_err(broken)?;
     loop {
         match connection.next_event() {
             Ok(Some(Event::Ready(reply))) => return Ok(reply),
             Ok(Some(Event::Answer { .. })) => {
-                return Err(misconfigured(address, "it answered a request before the hello"));
+                return Err(misconfigured(
+                    address,
+                    "the server sent a response before the handshake completed",
+                ));
             }
             Ok(None) => {}
             Err(ConnectionError::Refused(error)) => return Err(error.to_error()),
             Err(ConnectionError::Frame(error)) => {
-                let hint = if is_tls { "" } else { " (does it want TLS?)" };
+                let hint = if is_tls { "" } else { " (it may require TLS)" };
                 return Err(misconfigured(
                     address,
-                    format!("it does not speak this protocol{hint}: {error}"),
+                    format!("the server does not use Krita's native protocol{hint}: {error}"),
                 ));
             }
             Err(error @ ConnectionError::Protocol(_)) => return Err(misconfigured(address, error)),
         }
         let bytes = stream.read(connection.space()).await.map_err(broken)?;
         if bytes == 0 {
-            let hint = if is_tls { "" } else { "; does it want TLS?" };
-            return Err(unreachable_node(address, format!("it closed before it answered the hello{hint}")));
+            let hint = if is_tls { "" } else { "; it may require TLS" };
+            return Err(unreachable_node(
+                address,
+                format!("the server closed the connection during the handshake{hint}"),
+            ));
         }
         connection.received(bytes);
     }
@@ -374,13 +383,13 @@ impl Link {
         let not_sent = |reason: &str| Attempt::NotSent(Error::new(ErrorCode::Unavailable, reason));
         match timeout_at(until, self.sender.send(Outgoing { request, answer })).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(not_sent("the connection has just closed")),
-            Err(_) => return Err(not_sent("the connection is full of requests that wait")),
+            Ok(Err(_)) => return Err(not_sent("the connection closed before the request was sent")),
+            Err(_) => return Err(not_sent("the connection's request queue is full")),
         }
         loop {
             match timeout_at(until, &mut wait).await {
                 Ok(Ok(outcome)) => return outcome,
-                Ok(Err(_)) => return Err(Attempt::Lost("closed by the peer or the network".to_owned())),
+                Ok(Err(_)) => return Err(Attempt::Lost("closed by the server or the network".to_owned())),
                 Err(_) => {}
             }
             match self.shared.moving_until(is_large, patience) {
@@ -432,7 +441,10 @@ impl Driver {
         // What was never encoded never left; what was in flight has an unknown fate.
         self.receiver.close();
         while let Ok(outgoing) = self.receiver.try_recv() {
-            let error = Error::new(ErrorCode::Unavailable, format!("the connection has closed: {end}"));
+            let error = Error::new(
+                ErrorCode::Unavailable,
+                format!("the connection closed before the request was sent: {end}"),
+            );
             let _gone = outgoing.answer.send(Err(Attempt::NotSent(error)));
         }
         for answer in std::mem::take(&mut self.waiting).into_values() {
@@ -449,7 +461,7 @@ impl Driver {
             }
             self.shared.leaving_bytes.store(self.connection.outgoing().len(), Ordering::Relaxed);
             if self.is_abandoned && self.waiting.is_empty() {
-                return Poll::Ready("nobody uses it any more".to_owned());
+                return Poll::Ready("no longer in use".to_owned());
             }
             match self.read(context) {
                 Poll::Ready(Ok(())) => {}
@@ -536,7 +548,7 @@ impl Driver {
         }
         let bytes = buffer.filled().len();
         if bytes == 0 {
-            return Poll::Ready(Err("the peer closed it".to_owned()));
+            return Poll::Ready(Err("closed by the server".to_owned()));
         }
         self.connection.received(bytes);
         self.shared.note_life();
@@ -550,7 +562,9 @@ impl Driver {
                     // Whoever asked may have stopped waiting.
                     let _gone = waiting.send(answer.map_err(Attempt::Refused));
                 }
-                Ok(Some(Event::Ready(_))) => return Poll::Ready(Err("a second hello".to_owned())),
+                Ok(Some(Event::Ready(_))) => {
+                    return Poll::Ready(Err("the server sent a second handshake".to_owned()));
+                }
                 Err(error) => return Poll::Ready(Err(error.to_string())),
             }
         }

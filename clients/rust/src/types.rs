@@ -1,4 +1,4 @@
-//! What callers hand in and get back: operations, conditions, options, results.
+//! The types of requests and results.
 
 use std::time::Duration;
 
@@ -6,29 +6,29 @@ use bytes::Bytes;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 
-/// When a write is applied.
+/// The precondition of a write.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Condition {
-    /// Always.
+    /// No condition.
     #[default]
     None,
-    /// Only if the key's version is this; 0 = only if the key is absent.
+    /// The key must have this version. 0 means that the key must not exist.
     IfVersion(u64),
-    /// Only if the key is present with this value.
+    /// The key must exist and have this value.
     IfValue(Bytes),
 }
 
-/// How fresh a read must be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// It sees every write that ended before it began.
+    /// The read sees every write that completed before it started.
     #[default]
     Linearizable,
-    /// Linearizable; if the shard's leader cannot be reached, or no quorum confirms the read, for most of the call's
-    /// time, as [`Consistency::Any`].
+    /// Linearizable if possible. Falls back to [`Consistency::Any`] if the leader or a quorum is unreachable for most
+    /// of the timeout.
     Available,
-    /// Whatever the replica that is asked has applied: no other is asked, any may answer, and it may be behind.
+    /// Any replica responds from its local state, which may be stale.
     Any,
 }
 
@@ -43,43 +43,44 @@ impl Consistency {
     }
 }
 
-/// What a read found, and how sure that is.
+/// The result of a read, and whether it may be stale.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Read {
-    /// `None` = absent.
+    /// `None` if the key does not exist.
     pub entry: Option<Entry>,
-    /// `None` = confirmed by a quorum. Else the last log entry of the key's shard that the answer takes into account.
+    /// `None` if a quorum confirmed the read. Otherwise the result may be stale, and this is the index of the shard's
+    /// last log entry that it reflects.
     pub stale_at: Option<u64>,
 }
 
-/// What the items of one shard are as of, in a scan.
+/// The log position at which a scan reads one shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardVersion {
-    /// The last log entry of the shard that they take into account.
+    /// The index of the shard's last log entry that the items reflect.
     pub applied_index: u64,
-    /// From this key on.
+    /// The first key that was read at this position.
     pub start: Bytes,
-    /// Items of the shard before `start` are as of an earlier entry: what was held for the scan had gone.
+    /// The shard dropped the scan's snapshot, so its keys before `start` were read at an earlier position.
     pub is_newer: bool,
-    /// No quorum confirmed it.
+    /// No quorum confirmed the read, so the items may be stale.
     pub is_stale: bool,
 }
 
 /// Options of one read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReadOptions {
-    /// How fresh the answer must be.
+    /// The consistency level.
     pub consistency: Consistency,
-    /// How long the call may take, retries included; `None` = the client's default.
+    /// The timeout, including retries. `None` means the client's default.
     pub timeout: Option<Duration>,
 }
 
 /// Options of one write.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WriteOptions {
-    /// When it is applied.
+    /// The precondition.
     pub condition: Condition,
-    /// How long the call may take, retries included; `None` = the client's default.
+    /// The timeout, including retries. `None` means the client's default.
     pub timeout: Option<Duration>,
 }
 
@@ -94,23 +95,23 @@ impl From<Condition> for WriteOptions {
 pub struct Entry {
     /// The value.
     pub value: Bytes,
-    /// The log index of the key's last change in its shard; strictly increasing.
+    /// The key's version. It increases with every change, and is otherwise opaque.
     pub version: u64,
 }
 
-/// A put that was applied: durable on a majority.
+/// The result of a put. The write is durable on a majority of replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Written {
-    /// The key's version now.
+    /// The key's new version.
     pub version: u64,
 }
 
-/// A delete that was applied: durable on a majority.
+/// The result of a delete. The write is durable on a majority of replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Deleted {
-    /// The key was there.
+    /// Whether the key existed.
     pub existed: bool,
-    /// The log index of the change.
+    /// The version assigned to the delete.
     pub version: u64,
 }
 
@@ -119,23 +120,23 @@ pub struct Deleted {
 pub enum Operation {
     /// Set a key's value.
     Put {
-        /// Which key.
+        /// The key.
         key: Bytes,
-        /// Its value from now on.
+        /// The new value.
         value: Bytes,
-        /// When it is applied.
+        /// The precondition.
         condition: Condition,
     },
-    /// Remove a key.
+    /// Delete a key.
     Delete {
-        /// Which key.
+        /// The key.
         key: Bytes,
-        /// When it is applied.
+        /// The precondition.
         condition: Condition,
     },
     /// Read a key.
     Get {
-        /// Which key.
+        /// The key.
         key: Bytes,
     },
 }
@@ -156,14 +157,14 @@ impl Operation {
         Self::Get { key: key.into() }
     }
 
-    /// Which key it is about.
+    /// The operation's key.
     pub fn key(&self) -> &Bytes {
         match self {
             Self::Put { key, .. } | Self::Delete { key, .. } | Self::Get { key } => key,
         }
     }
 
-    /// Whether it changes anything.
+    /// Whether the operation is a put or a delete.
     pub fn is_write(&self) -> bool {
         match self {
             Self::Put { .. } | Self::Delete { .. } => true,
@@ -172,54 +173,54 @@ impl Operation {
     }
 }
 
-/// What one operation of a batch did.
+/// The result of one operation of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum OperationOutcome {
     /// The put was applied.
     Put(Written),
     /// The delete was applied.
     Deleted {
-        /// The key was there.
+        /// Whether the key existed.
         existed: bool,
     },
-    /// What the get read; `None` = absent.
+    /// The entry that was read, or `None` if the key does not exist.
     Got(Option<Entry>),
 }
 
-/// Which keys a scan goes over, and how.
+/// The range and options of a scan.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ScanOptions {
-    /// First key, inclusive; empty = from the first key.
+    /// The start of the range, inclusive. Empty means the first key.
     pub start: Bytes,
-    /// End of the range, exclusive; empty = to the last key.
+    /// The end of the range, exclusive. Empty means no upper bound.
     pub end: Bytes,
     /// Do not fetch values.
     pub keys_only: bool,
-    /// Most items in all; `None` = all.
+    /// The maximum number of items. `None` means no limit.
     pub limit: Option<u64>,
-    /// Most items in one page of one shard; 0 = a default that keeps memory small.
+    /// The maximum number of items per page and shard. 0 selects a default with low memory use.
     pub page_items: u32,
-    /// How fresh each page must be.
+    /// The consistency level of each page.
     pub consistency: Consistency,
-    /// How long fetching one page may take, retries included; `None` = the client's default.
+    /// The timeout for each page, including retries. `None` means the client's default.
     pub timeout: Option<Duration>,
 }
 
 impl ScanOptions {
-    /// All keys that begin with `prefix`.
+    /// Selects all keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start = prefix.into();
         let end = prefix_end(&start);
         Self { start, end, ..Self::default() }
     }
 
-    /// Keys without values.
+    /// Fetches only keys, without values.
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
         self
     }
 
-    /// At most this many items.
+    /// Limits the number of items.
     pub fn limit(mut self, limit: u64) -> Self {
         self.limit = Some(limit);
         self
@@ -234,7 +235,7 @@ fn prefix_end(prefix: &[u8]) -> Bytes {
     end.into()
 }
 
-/// One key of a scan.
+/// One item of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScanItem {
     /// The key.
@@ -245,21 +246,22 @@ pub struct ScanItem {
     pub version: u64,
 }
 
-/// What was seen of a range, over all shards: what a transaction depends on, as `Client::commit_scanned` checks it.
+/// A summary of a scanned range, which `Client::commit_scanned` validates at commit.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ScannedRange {
-    /// First key, inclusive; empty = from the first key.
+    /// The start of the range, inclusive. Empty means the first key.
     pub start: Bytes,
-    /// Exclusive; empty = to the last key. Of a scan that stopped early: its last key with a zero byte added.
+    /// The end of the range, exclusive. Empty means no upper bound. If the scan stopped early, use its last key plus a
+    /// zero byte.
     pub end: Bytes,
-    /// How many keys were seen.
+    /// The number of keys that the scan returned.
     pub keys: u64,
-    /// What [`ScannedRange::add`] has made of them.
+    /// A digest of the keys and their versions, computed by [`ScannedRange::add`].
     pub digest: u64,
 }
 
 impl ScannedRange {
-    /// Adds a key that was seen, in any order.
+    /// Adds a key that the scan returned. The order does not matter.
     pub fn add(&mut self, key: &[u8], version: u64) {
         let mut seen = RangeDigest { keys: self.keys, digest: self.digest };
         seen.add(key, version);
@@ -267,16 +269,16 @@ impl ScannedRange {
     }
 }
 
-/// One member of the cluster as `health` found it. A member that does not answer is in the list, with the reason.
+/// The status of one member, as returned by `Client::health`.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MemberHealth {
-    /// Given by the cluster; 0 = not known.
+    /// The node number assigned by the cluster, or 0 if unknown.
     pub node_number: u32,
-    /// Its name; empty = not known.
+    /// The node's name, or empty if unknown.
     pub node_id: String,
-    /// Where it was asked.
+    /// The node's address.
     pub address: String,
-    /// What it said of itself.
+    /// The node's status, or why it could not be fetched.
     pub status: Result<v1::NodeStatusReply, crate::Error>,
 }
 

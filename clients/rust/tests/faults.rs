@@ -86,7 +86,7 @@ async fn what_cannot_be_settled_for_now_stays_unknown() {
         cluster.world().faults.push_back(denied());
         error = client.settle(&error).await.unwrap_err();
         assert!(matches!(error, Error::UnknownOutcome(_)), "it was applied: {error}");
-        assert_eq!(error.to_string().matches("settled for now").count(), 1, "{error}");
+        assert_eq!(error.to_string().matches("cannot settle it yet").count(), 1, "{error}");
     }
     assert_eq!(client.settle(&error).await, Ok(Some(1)));
     let stranger = cluster.client().await.settle(&error).await.unwrap_err();
@@ -357,7 +357,7 @@ async fn health_says_who_answers_in_place_of_a_member() {
         .into_iter()
         .map(|member| (member.node_id, member.status.map(drop).map_err(|error| error.to_string())))
         .collect();
-    let refused = |who: String| Err(format!("UNAVAILABLE: another node answers at {who}"));
+    let refused = |who: String| Err(format!("UNAVAILABLE: a different node responds at {who}"));
     assert_eq!(
         found,
         [
@@ -365,7 +365,7 @@ async fn health_says_who_answers_in_place_of_a_member() {
             ("node2".to_owned(), refused(format!("{first}: node1, number 1"))),
             (
                 "node3".to_owned(),
-                refused(format!("{foreign}: node3 of another cluster that has the same name"))
+                refused(format!("{foreign}: node3 of a different cluster with the same name"))
             ),
         ]
     );

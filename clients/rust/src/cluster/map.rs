@@ -38,7 +38,7 @@ pub(crate) async fn keep_map(cluster: Weak<Cluster>) {
         }
         let deadline = cluster.now().after(milliseconds(MAP_TIMEOUT));
         if let Err(error) = cluster.refresh(deadline).await {
-            tracing::debug!(%error, "the map stays as it is");
+            tracing::debug!(%error, "cannot refresh the shard map");
         }
     }
 }
@@ -48,7 +48,7 @@ impl Cluster {
     pub(crate) async fn refresh(&self, deadline: Moment) -> Result<()> {
         let began = Instant::now();
         let until = self.instant(deadline);
-        let late = || Error::new(ErrorCode::DeadlineExceeded, "no node told the cluster's map in time");
+        let late = || Error::new(ErrorCode::DeadlineExceeded, "timed out fetching the shard map");
         let mut refreshed = match tokio::time::timeout_at(until, self.refreshing.lock()).await {
             Ok(refreshed) => refreshed,
             Err(_) => return Err(late()),
@@ -132,7 +132,7 @@ impl Cluster {
         let topology =
             Topology::new(status).map_err(|error| Error::new(ErrorCode::NotReady, error.to_string()))?;
         tracing::warn!(
-            "the cluster was formed anew under the same name: what is known of it is learnt again"
+            "the cluster was re-created with the same name; discarding the cached shard map and sessions"
         );
         let mut state = self.state();
         (state.topology, state.sessions) = (Some(topology), Sessions::default());

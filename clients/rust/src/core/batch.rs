@@ -1,4 +1,4 @@
-//! Which operations travel together: one group per shard, in the caller's order.
+//! Splits operations into one group per shard, preserving their order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,52 +19,53 @@ const ENTRY_OVERHEAD_BYTES: usize = 4 * 1024;
 /// Bytes of pieces that are on their way at once.
 const BYTES_AT_ONCE: usize = 16 << 20;
 
-/// How large one group may become.
+/// The size limits of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GroupLimit {
-    /// Most operations.
+    /// The maximum number of operations.
     pub operations: usize,
-    /// Most bytes.
+    /// The maximum size in bytes.
     pub bytes: usize,
 }
 
 impl GroupLimit {
-    /// What a shard takes as one atomic batch.
+    /// The limits of an atomic batch on one shard.
     pub const ATOMIC: Self =
         Self { operations: BATCH_OPERATIONS_MAX, bytes: ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES };
-    /// A good size where atomicity is not asked for: large enough to cost little, small enough to delay nobody.
+    /// The chunk size when atomicity is not required: large enough to be efficient, small enough not to delay other
+    /// requests.
     pub const PIECE: Self = Self { operations: 512, bytes: 512 * 1024 };
 }
 
-/// Operations on one shard that travel as one batch.
+/// Operations on one shard that are sent as one request.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Group {
-    /// Which shard.
+    /// The shard.
     pub shard: u32,
-    /// Where each operation stood in the caller's list.
+    /// The index of each operation in the caller's list.
     pub positions: Vec<usize>,
-    /// The operations, as many as `positions`.
+    /// The operations, one per entry of `positions`.
     pub operations: Vec<v1::Operation>,
-    /// Any of them changes something.
+    /// Whether any operation is a write.
     pub has_writes: bool,
-    /// Any of them depends on a value.
+    /// Whether any operation has a condition on a value.
     pub has_value_conditions: bool,
     /// Nothing was said of what it does as a whole.
     is_piece: bool,
     bytes: usize,
 }
 
-/// The operations in groups, and those that break a limit: `(position, why)`.
+/// The result of grouping operations.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// What to send.
+    /// The groups to send.
     pub groups: Vec<Group>,
-    /// What not to send.
+    /// The rejected operations: the index and the error of each.
     pub refused: Vec<(usize, Error)>,
 }
 
-/// Groups operations that are atomic per shard: a shard whose operations do not fit one batch, or of which one
-/// breaks a limit, is refused whole.
+/// Groups operations into one atomic batch per shard. If a shard's operations exceed the batch limit or one is invalid,
+/// all of them are rejected.
 pub fn plan_atomic(operations: &[Operation], shard_count: u32) -> Plan {
     let mut by_shard: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
     for (position, operation) in operations.iter().enumerate() {
@@ -89,7 +90,7 @@ fn atomic_group(shard: u32, positions: &[usize], operations: &[Operation]) -> Re
         let operation = &operations[position];
         if !keys.insert(operation.key()) {
             return Err(Error::invalid(format!(
-                "operation {position} names a key that the batch has already"
+                "operation {position} repeats a key: keys in a batch must be unique"
             )));
         }
         let wire = to_wire(operation).map_err(|error| {
@@ -99,7 +100,7 @@ fn atomic_group(shard: u32, positions: &[usize], operations: &[Operation]) -> Re
     }
     if !group.fits(GroupLimit::ATOMIC) {
         return Err(Error::invalid(format!(
-            "the batch has {} operations of {} bytes on shard {shard}; an atomic batch holds {} of {} bytes",
+            "the batch has {} operations and {} bytes on shard {shard}; the limit is {} operations and {} bytes",
             group.operations.len(),
             group.bytes,
             GroupLimit::ATOMIC.operations,
@@ -109,14 +110,14 @@ fn atomic_group(shard: u32, positions: &[usize], operations: &[Operation]) -> Re
     Ok(group)
 }
 
-/// Groups operations into pieces of good size; each stands or falls alone. A key may come once.
+/// Groups operations into chunks that succeed or fail independently. Keys must be unique.
 pub fn plan_pieces(operations: &[Operation], shard_count: u32) -> Plan {
     let mut plan = Plan::default();
     let mut open: BTreeMap<u32, Group> = BTreeMap::new();
     let mut keys = BTreeSet::new();
     for (position, operation) in operations.iter().enumerate() {
         if !keys.insert(operation.key()) {
-            plan.refused.push((position, Error::invalid("the key came before in the same call")));
+            plan.refused.push((position, Error::invalid("duplicate key: keys in one call must be unique")));
             continue;
         }
         let wire = match to_wire(operation) {
@@ -139,7 +140,8 @@ pub fn plan_pieces(operations: &[Operation], shard_count: u32) -> Plan {
     plan
 }
 
-/// How many pieces may be on their way at once: each has the time that the caller gave, and they share the line.
+/// Returns how many chunks to have in flight. They share the bandwidth, and each must finish within the caller's
+/// timeout.
 pub fn at_once(groups: &[Group]) -> usize {
     let mut pieces: Vec<usize> =
         groups.iter().filter(|group| group.is_piece).map(|group| group.bytes).collect();
@@ -169,7 +171,7 @@ impl Group {
         Self { is_piece: true, ..Self::new(shard) }
     }
 
-    /// The same gets in two parts, for values that do not fit one answer; `None` = they must stay together.
+    /// Splits a group of gets whose values do not fit in one response. Returns `None` if it cannot be split.
     pub fn halves(&self) -> Option<[Self; 2]> {
         if !self.is_piece || self.has_writes || self.operations.len() < 2 {
             return None;
@@ -240,7 +242,7 @@ pub(crate) fn to_wire(operation: &Operation) -> Result<v1::Operation> {
     Ok(v1::Operation { operation: Some(wire) })
 }
 
-/// What the server's result means for one operation.
+/// Converts the server's result for one operation.
 pub fn outcome(operation: &v1::Operation, result: v1::OperationResult) -> OperationOutcome {
     use v1::operation::Operation as Wire;
     match &operation.operation {
@@ -255,7 +257,7 @@ pub fn outcome(operation: &v1::Operation, result: v1::OperationResult) -> Operat
 /// Values up to this size are copied out of the read buffer before a caller may keep them for long.
 const COPIED_BYTES_MAX: usize = 32 * 1024;
 
-/// A value that does not keep a whole read buffer alive.
+/// Copies a small value, so that it does not keep a whole read buffer alive.
 pub fn detached(value: Bytes) -> Bytes {
     if value.len() <= COPIED_BYTES_MAX { Bytes::copy_from_slice(&value) } else { value }
 }

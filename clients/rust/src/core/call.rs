@@ -1,9 +1,9 @@
-//! One call from its first attempt to its end: a pure state machine that classifies outcomes.
+//! The retry state machine of one call. It classifies the outcome of each attempt.
 //!
-//! A write ends as applied, not applied, or unknown. An attempt that left and was not answered (the connection
-//! broke, time ran out, the server does not know either) makes the call *ambiguous*: from then on only an answer
-//! under the same request id can end it as applied or not applied, since only the shard's memory of that id says
-//! what became of the earlier attempt. "Nothing was applied" in any other answer speaks of that attempt alone.
+//! A write ends as applied, not applied, or unknown. An attempt that was sent but has no definite response (the
+//! connection broke, it timed out, or the server does not know) makes the call *ambiguous*. After that, only a response
+//! under the same request id can resolve it, because only the shard's record of that id shows what happened to the
+//! earlier attempt. Any other rejection covers only its own attempt.
 
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
@@ -25,29 +25,29 @@ const REFUSALS_MAX: u32 = 3;
 /// How fast a cluster takes in large values at the least. The way there has time of its own: see `transport`.
 const STORED_BYTES_PER_MS: u64 = 4 * 1024;
 
-/// What is called.
+/// The kind of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CallKind {
-    /// Changes nothing: may be sent again without care.
+    /// A read, which is always safe to retry.
     Read,
-    /// Carries a request id.
+    /// A write, which carries a request id.
     Write {
-        /// That its conditions, if any, do not hold is remembered under the id, as it is by every node: so it is the
-        /// answer to an earlier attempt, too.
+        /// Whether the shard records a failed condition under the request id, as all nodes do. If so, that error also
+        /// resolves earlier attempts.
         condition_is_remembered: bool,
     },
 }
 
-/// How an attempt ended, if not with a good answer.
+/// How an attempt failed.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Attempt {
-    /// The server answered with an error.
+    /// The server returned an error.
     Refused(ServerError),
-    /// It never left: no connection, or no room on it.
+    /// The request was not sent: there was no connection, or its queue was full.
     NotSent(Error),
-    /// The connection broke before the answer.
+    /// The connection broke before the response arrived.
     Lost(String),
-    /// It was sent, and its time ran out.
+    /// The request was sent and timed out.
     TimedOut,
 }
 
@@ -58,7 +58,7 @@ impl Attempt {
             Self::Refused(error) => (error.to_error().to_string(), &error.message.trace),
             Self::NotSent(error) => (error.to_string(), &[]),
             Self::Lost(reason) => (reason.clone(), &[]),
-            Self::TimedOut => ("no answer came in time".to_owned(), &[]),
+            Self::TimedOut => ("the request timed out".to_owned(), &[]),
         }
     }
 }
@@ -68,26 +68,27 @@ impl Attempt {
 pub enum Next {
     /// Send the request again.
     Retry(Retry),
-    /// The call has ended.
+    /// Fail the call with this error.
     Fail(Error),
 }
 
 /// How to send the request again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retry {
-    /// After a pause of this many milliseconds.
+    /// The backoff in milliseconds.
     pub pause_ms: u64,
-    /// Under an id of a new session, by this log time of the shard: it is known that the old one applied nothing.
+    /// If set, retry in a new session, opened at this log time of the shard. The old session is known to have applied
+    /// nothing.
     pub new_session_at_ms: Option<u64>,
-    /// Ask for the cluster's map first: the leader that was tried is gone or unknown.
+    /// Refresh the shard map first, because the leader is unreachable or unknown.
     pub refresh: bool,
-    /// Not to the node that was tried, if there is another.
+    /// Prefer a different node.
     pub avoid: bool,
-    /// It counts against the retry budget: all but a redirect and a new session do.
+    /// Whether the retry counts against the retry budget. Redirects and new sessions do not.
     pub is_charged: bool,
 }
 
-/// One call.
+/// The retry state of one call.
 #[derive(Debug)]
 pub struct Call {
     kind: CallKind,
@@ -106,7 +107,7 @@ pub struct Call {
 }
 
 impl Call {
-    /// A call that begins now and ends within `timeout_ms`.
+    /// Starts a call with a deadline `timeout_ms` from now.
     pub fn new(kind: CallKind, policy: RetryPolicy, now: Moment, timeout_ms: u64) -> Self {
         Self {
             kind,
@@ -131,12 +132,12 @@ impl Call {
         self
     }
 
-    /// How long the next attempt may take, in milliseconds; `None` = the deadline has passed.
+    /// Returns the timeout of the next attempt in milliseconds, or `None` if the deadline has passed.
     pub fn attempt_ms(&self, now: Moment) -> Option<u64> {
         self.attempt_ms_of(0, now)
     }
 
-    /// The same for a request of so many bytes, which the nodes pass on and store before they answer.
+    /// Like [`Call::attempt_ms`], with extra time to replicate and store a request of `request_bytes`.
     pub fn attempt_ms_of(&self, request_bytes: usize, now: Moment) -> Option<u64> {
         let rest = self.deadline.since(now);
         let storing_ms = request_bytes as u64 / STORED_BYTES_PER_MS;
@@ -147,22 +148,22 @@ impl Call {
         if rest == 0 { None } else { Some(rest.min(attempt_ms)) }
     }
 
-    /// Until when the call may go on.
+    /// The call's deadline.
     pub fn deadline(&self) -> Moment {
         self.deadline
     }
 
-    /// How many attempts have failed.
+    /// The number of failed attempts.
     pub fn attempts(&self) -> u32 {
         self.attempts
     }
 
-    /// How the last attempt failed.
+    /// The error of the last attempt.
     pub fn last_failure(&self) -> Option<&Error> {
         self.last.as_ref()
     }
 
-    /// An attempt failed: what now. `random` spreads the pauses.
+    /// Records a failed attempt and decides what to do next. `random` supplies the jitter.
     pub fn failed(&mut self, attempt: Attempt, now: Moment, random: u64) -> Next {
         self.attempts += 1;
         match attempt {
@@ -186,30 +187,30 @@ impl Call {
             }
             Attempt::Lost(reason) => {
                 self.is_ambiguous |= self.kind != CallKind::Read;
-                let message = format!("the connection broke before the answer: {reason}");
+                let message = format!("the connection was lost before the response arrived: {reason}");
                 self.last = Some(Error::new(ErrorCode::Unavailable, message));
                 self.elsewhere(now, random)
             }
             Attempt::TimedOut => {
                 self.is_ambiguous |= self.kind != CallKind::Read;
-                let message = "no answer came in time".to_owned();
+                let message = "the request timed out".to_owned();
                 self.last = Some(Error::new(ErrorCode::DeadlineExceeded, message));
                 self.elsewhere(now, random)
             }
         }
     }
 
-    /// Ends the call before another attempt: the deadline passed while it waited.
+    /// Returns the call's final error when no further attempt will be made.
     pub fn give_up(&self, now: Moment) -> Error {
         let attempts = self.attempts;
         let waited = now.since(self.began);
         let last = self.last.as_ref();
-        let reason = last.map_or_else(|| "nothing was tried".to_owned(), ToString::to_string);
-        let message = format!("after {attempts} attempts in {waited} ms; the last: {reason}");
+        let reason = last.map_or_else(|| "no attempt was made".to_owned(), ToString::to_string);
+        let message = format!("{attempts} attempts in {waited} ms; last error: {reason}");
         if self.is_ambiguous {
             return Error::new(
                 ErrorCode::UnknownOutcome,
-                format!("the write may have been applied, {message}"),
+                format!("the write may have been applied: {message}"),
             );
         }
         let code = match last.map(Error::code) {
@@ -224,7 +225,7 @@ impl Call {
                 error.detail().message,
                 if attempts == 1 { "attempt" } else { "attempts" }
             ),
-            None => "the deadline passed before anything was sent".to_owned(),
+            None => "the deadline passed before the request was sent".to_owned(),
         };
         Error::from_detail(Detail { code, message, retry_after })
     }
@@ -272,7 +273,7 @@ impl Call {
         if !self.is_ambiguous {
             return Next::Fail(error);
         }
-        let message = format!("an attempt may have been applied; the last answer: {error}");
+        let message = format!("an earlier attempt may have been applied; last error: {error}");
         Next::Fail(Error::new(ErrorCode::UnknownOutcome, message))
     }
 
@@ -281,7 +282,7 @@ impl Call {
             // The shard has forgotten what it knew of the earlier attempt; asking again tells nothing more.
             return self.end(error.to_error());
         }
-        let message = format!("the shard does not take this client's session: {}", error.message.message);
+        let message = format!("the shard rejected this client's session: {}", error.message.message);
         self.last = Some(Error::new(ErrorCode::Unavailable, message));
         if self.sessions_opened >= SESSIONS_MAX {
             return Next::Fail(self.give_up(now));

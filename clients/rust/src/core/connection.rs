@@ -1,8 +1,8 @@
-//! One connection's conversation: the hello first, then requests pipelined and answered in any order.
+//! The protocol state of one connection: a handshake, then pipelined requests whose responses arrive in any order.
 //!
-//! The owner moves bytes: what [`Connection::outgoing`] holds goes to the socket, what the socket gives goes to
-//! [`Connection::space`] and [`Connection::received`], and [`Connection::next_event`] says what it meant. Any error
-//! ends the connection; requests that are still in flight then have an unknown fate.
+//! The caller does the I/O. It writes [`Connection::outgoing`] to the socket, reads into [`Connection::space`], calls
+//! [`Connection::received`], and takes decoded events from [`Connection::next_event`]. Any error ends the connection,
+//! and the outcome of requests still in flight is then unknown.
 
 use std::collections::BTreeMap;
 
@@ -14,35 +14,35 @@ use krita_proto::v1;
 
 use crate::core::message::{Request, Response, ServerError};
 
-/// Most requests in flight on one connection.
+/// The maximum number of requests in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 1024;
 
 /// The correlation id of the hello; requests count on from it.
 const HELLO_CORRELATION: u64 = 1;
 
-/// Who connects, and to what.
+/// The contents of the client's handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Greeting {
-    /// Must be the cluster's.
+    /// The cluster's name. Nodes reject a different one.
     pub cluster_name: String,
-    /// Empty = none.
+    /// The access token, or empty for none.
     pub token: String,
-    /// The core that shall serve this connection; `None` = any.
+    /// The core that should serve this connection, or `None` for any.
     pub core: Option<u16>,
-    /// Name and version for the server's log.
+    /// The client's name and version, for the server's log.
     pub client_name: String,
 }
 
-/// Something that the peer said.
+/// A message from the server.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Event {
-    /// The hello was accepted: requests may be sent.
+    /// The handshake succeeded, and requests may be sent.
     Ready(v1::HelloReply),
-    /// A request was answered.
+    /// A response to a request.
     Answer {
-        /// What [`Connection::send`] returned.
+        /// The correlation id that [`Connection::send`] returned.
         correlation: u64,
-        /// The answer, good or bad.
+        /// The response or the server's error.
         answer: Result<Response, ServerError>,
     },
 }
@@ -50,32 +50,32 @@ pub enum Event {
 /// Why a connection ended.
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
 pub enum ConnectionError {
-    /// The peer refused the hello, or closed the connection with a reason.
+    /// The server rejected the handshake, or closed the connection with an error.
     #[error("{}: {}", .0.code, .0.message.message)]
     Refused(ServerError),
-    /// The peer's bytes are not this protocol.
+    /// The server sent an invalid frame.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// The peer answered what was not asked.
-    #[error("the peer broke the protocol: {0}")]
+    /// The server sent an unexpected message.
+    #[error("protocol error: {0}")]
     Protocol(String),
 }
 
-/// Why a request was not taken. Nothing was sent.
+/// Why a request could not be queued. Nothing was sent.
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
 pub enum SendError {
-    /// The hello has not been accepted yet.
+    /// The handshake has not completed.
     #[error("the connection is not ready")]
     NotReady,
-    /// As many requests are in flight as a connection carries.
+    /// The connection already has [`IN_FLIGHT_MAX`] requests in flight.
     #[error("too many requests are in flight on the connection")]
     Full,
     /// The request is larger than the peer accepts.
-    #[error("the request has {bytes} bytes; the peer accepts {limit}")]
+    #[error("the request is {bytes} bytes; the server accepts at most {limit}")]
     TooLarge {
-        /// Of the request's body.
+        /// The size of the request body.
         bytes: usize,
-        /// What the peer accepts.
+        /// The server's limit in bytes.
         limit: usize,
     },
 }
@@ -94,7 +94,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A connection that is about to say hello.
+    /// Creates a connection with its handshake queued for sending.
     pub fn new(greeting: &Greeting) -> Self {
         let hello = v1::Hello {
             protocol_version: PROTOCOL_VERSION,
@@ -118,7 +118,7 @@ impl Connection {
         }
     }
 
-    /// Appends a request to what is to be sent; its answer carries the returned correlation id.
+    /// Queues a request. Returns the correlation id that its response will carry.
     pub fn send(&mut self, request: &Request) -> Result<u64, SendError> {
         if !self.ready {
             return Err(SendError::NotReady);
@@ -144,27 +144,27 @@ impl Connection {
         Ok(correlation)
     }
 
-    /// Requests that have been sent and not been answered.
+    /// The number of requests awaiting a response.
     pub fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
 
-    /// What is to be written to the socket; take from the front what was written.
+    /// The bytes to write to the socket. Remove written bytes from the front.
     pub fn outgoing(&mut self) -> &mut BytesMut {
         &mut self.outgoing
     }
 
-    /// Where the next bytes from the socket go; never empty.
+    /// The buffer to read into. It is never empty.
     pub fn space(&mut self) -> &mut [u8] {
         self.reader.space()
     }
 
-    /// So many bytes have been read into [`Connection::space`].
+    /// Records that `bytes` were read into [`Connection::space`].
     pub fn received(&mut self, bytes: usize) {
         self.reader.advance(bytes);
     }
 
-    /// What the received bytes mean; `None` = more are needed.
+    /// Decodes the next event. Returns `None` if more bytes are needed.
     pub fn next_event(&mut self) -> Result<Option<Event>, ConnectionError> {
         match self.reader.next_frame()? {
             None => Ok(None),
@@ -180,7 +180,7 @@ impl Connection {
         let reply: v1::HelloReply = frame.decode()?;
         if reply.protocol_version != PROTOCOL_VERSION {
             return Err(ConnectionError::Protocol(format!(
-                "it speaks version {} and this client version {PROTOCOL_VERSION}",
+                "the server uses protocol version {}, but this client uses version {PROTOCOL_VERSION}",
                 reply.protocol_version
             )));
         }
@@ -198,7 +198,7 @@ impl Connection {
         }
         let Some(expected) = self.in_flight.remove(&correlation) else {
             return Err(ConnectionError::Protocol(format!(
-                "a {} frame answers the unknown correlation id {correlation}",
+                "received a {} frame with the unknown correlation id {correlation}",
                 frame.kind
             )));
         };

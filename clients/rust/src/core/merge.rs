@@ -1,8 +1,7 @@
-//! The order of a scan over all shards: a merge of sorted pages, as lazy as it can be.
+//! Merges the sorted pages of all shards into one ordered scan, fetching as little as possible.
 //!
-//! The least key of all shards is known only while every shard that has more keys has one in memory. So each shard
-//! holds at most one page and one more on its way, asked for when half of the page has been used up; an item goes out
-//! as soon as no shard is missing.
+//! The smallest remaining key is known only when every unfinished shard has a key in memory. So each shard has at most
+//! one page buffered and one in flight, requested when half of the buffered page is consumed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -12,31 +11,31 @@ use krita_proto::v1;
 
 use crate::types::ShardVersion;
 
-/// The next page of a shard.
+/// A request for a shard's next page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
-    /// Which shard.
+    /// The shard.
     pub shard: u32,
     /// First key, inclusive.
     pub start: Bytes,
-    /// What the page before was as of; 0 = there was none.
+    /// The log index at which the previous page was read, or 0 for the first page.
     pub applied_index: u64,
 }
 
-/// What a merge can say.
+/// The result of one step of a merge.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Merged {
     /// The next item.
     Item(v1::ScanItem),
-    /// A shard's page must come first.
+    /// A shard's next page is needed first.
     Waiting,
-    /// All shards have ended.
+    /// All shards are exhausted.
     End,
 }
 
-/// A page that cannot be the next one of its shard.
+/// A page that does not continue its shard's scan.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("shard {shard} sent a page that is not the one asked for: {reason}")]
+#[error("shard {shard} sent an unexpected page: {reason}")]
 pub struct BadPage {
     shard: u32,
     reason: &'static str,
@@ -71,7 +70,7 @@ pub struct Merge {
 }
 
 impl Merge {
-    /// Over shards 1 to `shard_count`, from `start` on.
+    /// Starts a merge of shards 1 to `shard_count` at the key `start`.
     pub fn new(shard_count: u32, start: &Bytes) -> Self {
         let cursors = (1..=shard_count).map(|shard| {
             let next_start = Some(start.clone());
@@ -85,7 +84,7 @@ impl Merge {
         }
     }
 
-    /// Has every shard seen as of the entry that is told for it, from shard 1 on.
+    /// Reads each shard at the given log index. `applied` starts with shard 1.
     pub fn as_of(mut self, applied: &[u64], start: &Bytes) -> Self {
         let version = |applied_index| ShardVersion {
             applied_index,
@@ -97,7 +96,7 @@ impl Merge {
         self
     }
 
-    /// The pages to ask for now. Each is asked for once; answer with [`Merge::page`].
+    /// Returns the pages to request now, each only once. Pass the responses to [`Merge::page`].
     pub fn fetches(&mut self) -> Vec<Fetch> {
         let mut fetches = Vec::new();
         for (&shard, cursor) in &mut self.cursors {
@@ -111,13 +110,13 @@ impl Merge {
         fetches
     }
 
-    /// A page has come. `start` is the one that was asked for.
+    /// Adds the page that a shard returned.
     pub fn page(&mut self, shard: u32, reply: v1::ScanReply) -> Result<(), BadPage> {
         let bad = |reason| Err(BadPage { shard, reason });
         let Some(cursor) = self.cursors.get_mut(&shard).filter(|cursor| cursor.is_fetching) else {
-            return bad("none was asked for");
+            return bad("no page was requested");
         };
-        let Some(start) = &cursor.next_start else { return bad("the shard had ended") };
+        let Some(start) = &cursor.next_start else { return bad("the shard had already sent its last page") };
         let is_sorted = reply.items.windows(2).all(|pair| pair[0].key < pair[1].key);
         if !is_sorted || reply.items.first().is_some_and(|first| first.key < *start) {
             return bad("its keys are out of order");
@@ -153,7 +152,7 @@ impl Merge {
         Ok(())
     }
 
-    /// The next item in order, if it is known.
+    /// Returns the next item in key order, if it is known.
     pub fn next_item(&mut self) -> Merged {
         if self.missing > 0 {
             return Merged::Waiting;
@@ -169,24 +168,24 @@ impl Merge {
         Merged::Item(item)
     }
 
-    /// What each shard that has answered is seen as of.
+    /// The log position of each shard that has responded.
     pub fn versions(&self) -> &BTreeMap<u32, ShardVersion> {
         &self.versions
     }
 
-    /// The shards that have not ended.
+    /// The shards that are not exhausted.
     pub fn open_shards(&self) -> Vec<u32> {
         let open = self.cursors.iter().filter(|(_, cursor)| cursor.next_start.is_some());
         open.map(|(shard, _)| *shard).collect()
     }
 
-    /// Items in memory.
+    /// The number of buffered items.
     pub fn buffered(&self) -> usize {
         self.cursors.values().map(|cursor| cursor.items.len()).sum()
     }
 }
 
-/// The least key that is greater.
+/// Returns the smallest key greater than the given one.
 pub(crate) fn successor(key: &[u8]) -> Bytes {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);

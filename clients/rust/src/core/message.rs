@@ -1,4 +1,4 @@
-//! What can be asked and answered on a connection, and the limits that are checked before anything is sent.
+//! Request and response types, and the limits that the client checks before sending.
 
 use bytes::BytesMut;
 use krita_proto::error::ErrorCode;
@@ -14,40 +14,40 @@ use crate::types::Condition;
 pub enum Request {
     /// Writes one key.
     Put(v1::Put),
-    /// Removes one key.
+    /// Deletes one key.
     Delete(v1::Delete),
     /// Reads one key.
     Get(v1::Get),
-    /// Many operations on one shard.
+    /// Runs several operations on one shard.
     Batch(v1::Batch),
-    /// Changes to keys of any shards, all or none.
+    /// Commits a transaction across shards.
     Transact(v1::Transact),
-    /// Makes the outcome of a write final.
+    /// Resolves a write whose outcome is unknown.
     Settle(v1::Settle),
-    /// Fixes the state of all shards at one moment.
+    /// Takes a snapshot of all shards.
     Moment(v1::Moment),
-    /// One page of a shard's keys.
+    /// Reads one page of a shard's keys.
     Scan(v1::Scan),
-    /// Members and the shard map.
+    /// Reads the members and the shard map.
     ClusterStatus(v1::ClusterStatus),
-    /// The node's own state.
+    /// Reads the node's status.
     NodeStatus(v1::NodeStatus),
-    /// Whether the replicas of a shard hold the same.
+    /// Compares the replicas of a shard.
     Verify(v1::Verify),
-    /// Has the node read and check all that it stores.
+    /// Starts a scrub of the node's data.
     Scrub(v1::Scrub),
-    /// Reads the cluster's own state.
+    /// Reads the cluster metadata.
     ClusterRead(v1::ClusterRead),
-    /// Changes the cluster's own state.
+    /// Changes the cluster metadata.
     ClusterChange(v1::ClusterChange),
-    /// Changes a shard's group, or asks who is in it. Sending it again does no harm.
+    /// Changes or lists a shard's replicas. It is safe to retry.
     ShardOrder(v1::ShardOrder),
-    /// Has one node form or join a cluster, or go for ever.
+    /// Tells a node to create a cluster, join one, or erase itself.
     NodeOrder(v1::NodeOrder),
 }
 
 impl Request {
-    /// The kind of its frame.
+    /// The request's frame kind.
     pub fn kind(&self) -> FrameKind {
         match self {
             Self::Put(_) => FrameKind::Put,
@@ -69,7 +69,7 @@ impl Request {
         }
     }
 
-    /// Appends its frame.
+    /// Appends the request's frame to `outgoing`.
     pub fn encode(&self, outgoing: &mut BytesMut, correlation: u64) -> Result<(), FrameError> {
         match self {
             Self::Put(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
@@ -91,7 +91,7 @@ impl Request {
         }
     }
 
-    /// How large its body is, but for the id and the times that are put into it when it is sent.
+    /// The size of the body in bytes, without the request id and timeouts that are added when it is sent.
     pub fn bytes(&self) -> usize {
         fn of<M: frame::FrameMessage>(message: &M) -> usize {
             message.encoded_len()
@@ -116,7 +116,7 @@ impl Request {
         }
     }
 
-    /// Makes a write one that is applied once however often it is sent; nothing for a read.
+    /// Sets the request id that makes a write safe to retry. Has no effect on a read.
     pub fn set_request_id(&mut self, id: v1::RequestId) {
         match self {
             Self::Put(message) => message.request_id = Some(id),
@@ -138,7 +138,7 @@ impl Request {
         }
     }
 
-    /// Asks for what became of its time; false for requests that cannot tell.
+    /// Requests a latency trace. Returns `false` if this request type does not support tracing.
     pub fn set_trace(&mut self) -> bool {
         let trace = match self {
             Self::Put(message) => &mut message.trace,
@@ -162,7 +162,7 @@ impl Request {
         true
     }
 
-    /// Whether any replica may answer it.
+    /// Whether any replica may serve the request.
     pub fn takes_any(&self) -> bool {
         let consistency = match self {
             Self::Get(message) => message.consistency,
@@ -185,7 +185,7 @@ impl Request {
         consistency == v1::Consistency::Any as i32
     }
 
-    /// How long the server may take, in milliseconds; nothing for status requests.
+    /// Sets the server-side timeout in milliseconds. Has no effect on status requests.
     pub fn set_timeout_ms(&mut self, milliseconds: u32) {
         match self {
             Self::Put(message) => message.timeout_ms = milliseconds,
@@ -205,38 +205,38 @@ impl Request {
     }
 }
 
-/// One good answer.
+/// A successful response.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Response {
-    /// To a put or a delete.
+    /// The response to a put or a delete.
     Write(v1::WriteReply),
-    /// To a get.
+    /// The response to a get.
     Get(v1::GetReply),
-    /// To a batch.
+    /// The response to a batch.
     Batch(v1::BatchReply),
-    /// To a transact.
+    /// The response to a transaction.
     Transact(v1::TransactReply),
-    /// To a settle.
+    /// The response to a settle request.
     Settle(v1::SettleReply),
-    /// To a moment.
+    /// The response to a snapshot request.
     Moment(v1::MomentReply),
-    /// To a scan.
+    /// The response to a scan.
     Scan(v1::ScanReply),
-    /// To a cluster status.
+    /// The response to a cluster status request.
     ClusterStatus(v1::ClusterStatusReply),
-    /// To a node status.
+    /// The response to a node status request.
     NodeStatus(Box<v1::NodeStatusReply>),
-    /// To a verify.
+    /// The response to a verify request.
     Verify(v1::VerifyReply),
-    /// To a scrub.
+    /// The response to a scrub request.
     Scrub(v1::ScrubReply),
-    /// To a cluster read.
+    /// The response to a metadata read.
     ClusterRead(Box<v1::ClusterReadReply>),
-    /// To a cluster change.
+    /// The response to a metadata change.
     ClusterChange(v1::ClusterChangeReply),
-    /// To a shard order.
+    /// The response to a shard admin command.
     ShardView(v1::ShardView),
-    /// To a node order.
+    /// The response to a node admin command.
     NodeOrder(v1::NodeOrderReply),
 }
 
@@ -263,7 +263,7 @@ impl Response {
         }
     }
 
-    /// What the nodes tell of their part, if they were asked to.
+    /// The timings that the nodes reported, if a trace was requested.
     pub fn trace(&self) -> &[v1::TraceStep] {
         match self {
             Self::Write(reply) => &reply.trace,
@@ -284,7 +284,7 @@ impl Response {
         }
     }
 
-    /// Who leads the shard, where the answer shows it: whoever has answered, unless any replica might have.
+    /// The shard's leader, if the response identifies it. A read that any replica may serve does not.
     pub fn served_by(&self) -> Option<&v1::ServedBy> {
         match self {
             Self::Write(reply) => reply.served_by.as_ref(),
@@ -307,30 +307,30 @@ impl Response {
     }
 }
 
-/// An answer that is an error.
+/// An error response from the server.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ServerError {
-    /// The stable code.
+    /// The stable error code.
     pub code: ErrorCode,
-    /// The whole message.
+    /// The full error message from the server.
     pub message: v1::Error,
 }
 
 impl ServerError {
-    /// Reads the code.
+    /// Wraps a protocol error and decodes its code.
     pub fn new(message: v1::Error) -> Self {
         Self { code: ErrorCode::from_number(message.code), message }
     }
 
-    /// The shard does not know the session and may not register it any more: *this attempt* was not applied. An
-    /// earlier attempt under the same id may have been.
+    /// Whether the shard rejected the session as unknown and too old to register. *This attempt* was not applied, but
+    /// an earlier attempt with the same id may have been.
     ///
-    /// A server that refuses a session tells its log time; it tells it with no other unknown outcome.
+    /// This is the only unknown-outcome error in which the server includes its log time.
     pub fn session_refused(&self) -> bool {
         self.code == ErrorCode::UnknownOutcome && self.message.log_time_ms != 0
     }
 
-    /// As the error of a call.
+    /// Converts it into a client error.
     pub fn to_error(&self) -> Error {
         let detail = Detail {
             code: self.code,
@@ -351,7 +351,7 @@ impl ServerError {
     }
 }
 
-/// A key within the limits.
+/// Checks that a key is not empty and not too long.
 pub fn check_key(key: &[u8]) -> Result<()> {
     match key.len() {
         0 => Err(Error::invalid("the key is empty")),
@@ -362,7 +362,7 @@ pub fn check_key(key: &[u8]) -> Result<()> {
     }
 }
 
-/// A value within the limits.
+/// Checks that a value is not too large.
 pub fn check_value(value: &[u8]) -> Result<()> {
     match value.len() {
         0..=VALUE_BYTES_MAX => Ok(()),
@@ -372,7 +372,7 @@ pub fn check_value(value: &[u8]) -> Result<()> {
     }
 }
 
-/// A write's condition on the wire.
+/// Converts a condition into its protocol message.
 pub fn condition_to_wire(condition: &Condition) -> Result<Option<v1::Condition>> {
     use v1::condition::Condition as Wire;
     let wire = match condition {

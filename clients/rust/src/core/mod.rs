@@ -1,18 +1,18 @@
-//! The protocol without I/O: usable on any executor, and the whole of this crate without the `tokio` feature.
+//! The protocol without I/O, for use with any executor. It is available without the `tokio` feature.
 //!
-//! | module | decides |
+//! | module | provides |
 //! |---|---|
-//! | [`message`] | what can be asked and answered, and which requests break a limit |
-//! | [`connection`] | what bytes one connection sends, and what the bytes it receives mean |
-//! | [`topology`] | which node and core a shard's request goes to |
-//! | [`session`] | the request ids that make a retried write apply once |
-//! | [`call`] | after each failed attempt: try again, when, under which id; or how the call ends |
-//! | [`retry`] | how patient it is, and the budget that keeps retries from becoming a storm |
-//! | [`batch`] | which operations travel together |
-//! | [`merge`] | the order of a scan over all shards |
+//! | [`message`] | request and response types, and size limits |
+//! | [`connection`] | the handshake, framing and pipelining of one connection |
+//! | [`topology`] | the shard map, and the choice of node and core |
+//! | [`session`] | the request ids that make a retried write apply at most once |
+//! | [`call`] | the decision to retry or fail after each attempt |
+//! | [`retry`] | backoff and the retry budget |
+//! | [`batch`] | the grouping of operations by shard |
+//! | [`merge`] | the ordered merge of a scan across shards |
 //!
-//! None of it knows a clock, a socket or a random source: time and randomness are arguments, so that every
-//! decision can be tested and replayed.
+//! Nothing here uses a clock, a socket or a random source. Time and randomness are arguments, so every decision can be
+//! tested and replayed.
 
 pub mod batch;
 pub mod call;
@@ -23,18 +23,18 @@ pub mod retry;
 pub mod session;
 pub mod topology;
 
-/// A point in time: milliseconds since an origin that the caller chose once.
+/// A point in time, in milliseconds since an origin chosen by the caller.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Moment(pub u64);
 
 impl Moment {
-    /// This long after.
+    /// Returns the point `milliseconds` later.
     #[must_use]
     pub fn after(self, milliseconds: u64) -> Self {
         Self(self.0.saturating_add(milliseconds))
     }
 
-    /// Milliseconds from `earlier` to here; 0 if it is later.
+    /// Returns the milliseconds since `earlier`, or 0 if `earlier` is later.
     pub fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }

@@ -1,4 +1,4 @@
-//! How patient a client is: pauses that grow and differ, and a budget that keeps retries from becoming a storm.
+//! Exponential backoff with jitter, and a retry budget that prevents retry storms.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use crate::core::Moment;
 /// How calls are retried.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RetryPolicy {
-    /// How long one attempt may take before the next one goes elsewhere.
+    /// The timeout of one attempt, after which the client tries another node.
     pub attempt_timeout: Duration,
-    /// First pause between attempts; it doubles from one to the next.
+    /// The initial backoff. It doubles after each attempt.
     pub pause_min: Duration,
-    /// Longest pause between attempts, but for one that the server asks for.
+    /// The maximum backoff, unless the server asks for a longer one.
     pub pause_max: Duration,
-    /// Most retries of one call, besides redirects that are followed at once.
+    /// The maximum number of retries per call. Redirects that are followed immediately do not count.
     pub retries_max: u32,
 }
 
@@ -29,8 +29,8 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// The pause before the retry that follows `pauses` earlier ones, in milliseconds: between a half and the whole
-    /// of an exponentially growing bound, so that clients that failed together do not return together.
+    /// Returns the backoff in milliseconds after `pauses` earlier backoffs. It is a random value between half and all
+    /// of an exponentially growing bound, so clients that failed together do not retry together.
     pub fn pause_ms(&self, pauses: u32, random: u64) -> u64 {
         let grown = milliseconds(self.pause_min).saturating_mul(1 << pauses.min(20));
         let bound = grown.min(milliseconds(self.pause_max)).max(1);
@@ -44,8 +44,8 @@ pub(crate) fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A token bucket for retries, shared by all calls of a client. A good answer earns a fraction of a retry and time
-/// earns some, so that retries stay a bounded share of the load, while a small client is never stuck.
+/// A token bucket for retries, shared by all calls of a client. It refills with each success and over time, so retries
+/// stay a bounded share of the load and a client with little traffic can still retry.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryBudget {
     /// In thousandths of a retry; at most [`Self::CAPACITY`].
@@ -65,13 +65,13 @@ impl RetryBudget {
         Self { tokens: Self::CAPACITY, filled_at: now }
     }
 
-    /// A call was answered well.
+    /// Records a successful call.
     pub fn succeeded(&mut self) {
         self.tokens = (self.tokens + Self::PER_SUCCESS).min(Self::CAPACITY);
     }
 
-    /// Takes one retry out. Returns how long to wait before it may be sent, in milliseconds: 0 while the budget
-    /// lasts.
+    /// Takes one retry from the budget. Returns how many milliseconds to wait before sending it: 0 unless the budget is
+    /// exhausted.
     pub fn take(&mut self, now: Moment) -> u64 {
         let earned = now.since(self.filled_at).saturating_mul(Self::PER_MILLISECOND);
         self.filled_at = self.filled_at.max(now);

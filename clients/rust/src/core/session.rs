@@ -1,9 +1,10 @@
-//! Request ids: what makes a retried write apply once (Ongaro, "Consensus: Bridging Theory and Practice", §6.3).
+//! Request ids, which make a retried write apply at most once (Ongaro, "Consensus: Bridging Theory and Practice",
+//! §6.3).
 //!
-//! A client has one session per shard: a random id, and sequences that count up. The shard remembers the outcome of
-//! each sequence from the lowest unacknowledged one on. A session is registered by the first write under it, and
-//! only up to a log time that is fixed when the session is opened: a retry that arrives after the shard has
-//! forgotten the session can then not register it again and apply a second time.
+//! A client has one session per shard: a random id and an increasing sequence number. The shard records the outcome of
+//! every sequence number from the lowest unacknowledged one. The first write registers the session, but only until a
+//! log time that is fixed when the session is opened. So a retry that arrives after the shard has expired the session
+//! cannot register it again and apply twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,11 +12,12 @@ use krita_proto::v1;
 
 use crate::core::Moment;
 
-/// Most sequences between the lowest unacknowledged and the newest of a session: what a shard must remember.
+/// The maximum distance between a session's lowest unacknowledged and newest sequence numbers. It bounds what a shard
+/// must record.
 pub const WINDOW: u64 = 256;
 
-/// How long after it was opened a session may be registered, in milliseconds of log time: so long a write may look for
-/// a leader. Shards allow 30 s, by clocks that may differ.
+/// How long after opening a session may be registered, in milliseconds of log time. It bounds how long the first write
+/// may wait for a leader. Shards allow 30 s, which leaves a margin for clock skew.
 pub const REGISTRATION_MS: u64 = 20_000;
 
 /// So long after its last write a session is not used again, in milliseconds of log time: a shard forgets it after ten
@@ -28,7 +30,7 @@ const HELD_UP_AFTER_MS: u64 = 1_000;
 /// A session this close to the end of its registration is not begun with: its writes would arrive too late.
 const REGISTRATION_MARGIN_MS: u64 = 10_000;
 
-/// The cluster's log time, as last heard and advanced by the client's own clock.
+/// An estimate of the cluster's log time: the last reported value plus the local time elapsed since.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogClock {
     heard_ms: u64,
@@ -36,23 +38,24 @@ pub struct LogClock {
 }
 
 impl LogClock {
-    /// A server told its log time. It never goes back: nodes differ a little, and the latest is the safe one.
+    /// Records a log time reported by a server. The estimate never decreases: nodes differ slightly, and the latest
+    /// time is the safe one.
     pub fn learn(&mut self, log_time_ms: u64, now: Moment) {
         if log_time_ms > self.estimate(now) {
             *self = Self { heard_ms: log_time_ms, at: now };
         }
     }
 
-    /// The log time now; 0 = nothing has been heard yet.
+    /// Returns the estimated log time, or 0 if no server has reported one.
     pub fn estimate(&self, now: Moment) -> u64 {
         if self.heard_ms == 0 { 0 } else { self.heard_ms.saturating_add(now.since(self.at)) }
     }
 }
 
-/// One write's place in a session. Not `Clone`: it is ended once.
+/// One write's sequence number in a session. It is not `Clone`, because it must be ended exactly once.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Ticket {
-    /// Which shard.
+    /// The shard.
     pub shard: u32,
     session: u64,
     sequence: u64,
@@ -97,13 +100,13 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// A server told its log time.
+    /// Records a log time reported by a server.
     pub fn learn_log_time(&mut self, log_time_ms: u64, now: Moment) {
         self.clock.learn(log_time_ms, now);
     }
 
-    /// A place for one more write to `shard`; `None` = the window is full, wait until one of them has ended.
-    /// `random` becomes the id if a session must be opened: 64 unpredictable bits.
+    /// Allocates a sequence number for a write to `shard`. Returns `None` if the window is full; try again after a
+    /// write has ended. `random` must be 64 unpredictable bits, and becomes the id if a session is opened.
     pub fn begin(&mut self, shard: u32, now: Moment, random: u64) -> Option<Ticket> {
         let clock = self.shard_clocks.get(&shard).unwrap_or(&self.clock);
         let log_time_ms = clock.estimate(now);
@@ -137,7 +140,8 @@ impl Sessions {
         Some(Ticket { shard, session: session.id, sequence, lowest_unacknowledged, register_until_ms })
     }
 
-    /// The id to send with an attempt of this write, the same for each but for what only grows stricter.
+    /// Returns the request id for an attempt. The session and sequence number are the same for every attempt; the other
+    /// fields only become stricter.
     pub fn request_id(&self, ticket: &Ticket) -> v1::RequestId {
         let current = self.current(ticket);
         v1::RequestId {
@@ -152,15 +156,15 @@ impl Sessions {
         }
     }
 
-    /// A write under it was applied: the shard knows the session.
+    /// Records that a write was applied, which means that the session is registered.
     pub fn succeeded(&mut self, ticket: &Ticket) {
         if let Some(session) = self.current_mut(ticket) {
             session.is_registered = true;
         }
     }
 
-    /// The shard refused the session and told its log time: what begins from here on uses another session, which
-    /// is registered by that time, whether it is before or after the latest one heard.
+    /// Records that the shard rejected the session and reported its log time. Later writes use a new session based on
+    /// that time, even if it is earlier than the client's estimate.
     pub fn refused(&mut self, ticket: &Ticket, log_time_ms: u64, now: Moment) {
         self.shard_clocks.insert(ticket.shard, LogClock { heard_ms: log_time_ms, at: now });
         if self.current(ticket).is_some() {
@@ -168,14 +172,15 @@ impl Sessions {
         }
     }
 
-    /// Nobody learnt how this write ended. Its session goes on to remember that: further writes open another one.
+    /// Records that a write's outcome is unknown. Later writes use a new session, so the shard retains this one's
+    /// record.
     pub fn leave(&mut self, ticket: &Ticket) {
         if self.current(ticket).is_some() {
             self.by_shard.remove(&ticket.shard);
         }
     }
 
-    /// The write has ended, in whatever way: it will not be sent again.
+    /// Releases the sequence number of a write that will not be sent again.
     pub fn end(&mut self, ticket: &Ticket) {
         if let Some(session) = self.current_mut(ticket) {
             session.outstanding.remove(&ticket.sequence);

@@ -1,7 +1,8 @@
-//! Which node and core a shard's request goes to: the cluster's map as last heard, corrected by what answers say.
+//! The client's copy of the shard map, updated by the leader hints in responses. It chooses the node and core for each
+//! request.
 //!
-//! The map may be stale at any time; then a request reaches a node that forwards it once, or refuses it with a
-//! hint. So nothing here needs to be right for a call to be correct, only for it to be fast.
+//! The map may be stale at any time. A request then reaches a node that forwards it once or rejects it with a hint, so
+//! a stale map affects only latency, not correctness.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +12,14 @@ use krita_proto::v1;
 
 use crate::core::Moment;
 
-/// Where one request goes.
+/// The destination of a request.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Target {
-    /// The node's number; 0 = not known.
+    /// The node's number, or 0 if unknown.
     pub node_number: u32,
     /// `host:port`.
     pub address: String,
-    /// The core that shall serve it; `None` = any.
+    /// The core that should serve the request, or `None` for any.
     pub core: Option<u16>,
 }
 
@@ -30,7 +31,7 @@ struct Place {
     core: Option<u16>,
 }
 
-/// The cluster as this client knows it.
+/// The client's copy of the member list and shard map.
 #[derive(Clone, Debug)]
 pub struct Topology {
     cluster_id: Bytes,
@@ -57,24 +58,26 @@ const AGE_MAX_MS: u64 = 10_000;
 const SUSPICION_MS_MIN: u64 = 1_000;
 const SUSPICION_MS_MAX: u64 = 32_000;
 
-/// A status that cannot be used.
+/// Why a cluster status cannot be used.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TopologyError {
-    /// It is another cluster of the same name.
-    #[error("the node belongs to another cluster of the same name: it was erased and formed anew")]
+    /// The status is from a different cluster with the same name.
+    #[error(
+        "the node belongs to a different cluster with the same name; the cluster may have been re-created"
+    )]
     OtherCluster,
-    /// It has no shards or members yet, or more than there can be.
-    #[error("the node's map has {shards} shards and {members} members")]
+    /// The status has no shards or members yet, or too many shards.
+    #[error("the node's shard map is unusable: it has {shards} shards and {members} members")]
     Unusable {
-        /// How many shards it names.
+        /// The number of shards in the status.
         shards: usize,
-        /// How many members it names.
+        /// The number of members in the status.
         members: usize,
     },
 }
 
 impl Topology {
-    /// The map in a status.
+    /// Builds the map from a cluster status.
     pub fn new(status: &v1::ClusterStatusReply) -> Result<Self, TopologyError> {
         let mut topology = Self {
             cluster_id: status.cluster_id.clone(),
@@ -90,7 +93,7 @@ impl Topology {
         Ok(topology)
     }
 
-    /// Takes over a newer status; an older epoch is ignored. A leader that the status does not know stays.
+    /// Updates the map from a status, unless its epoch is older. A known leader is kept if the status names none.
     pub fn update(&mut self, status: &v1::ClusterStatusReply) -> Result<(), TopologyError> {
         if status.cluster_id != self.cluster_id {
             return Err(TopologyError::OtherCluster);
@@ -120,12 +123,12 @@ impl Topology {
         Ok(())
     }
 
-    /// Of which cluster it is: another may be formed under the same name.
+    /// The cluster's id. A re-created cluster has the same name but a new id.
     pub fn cluster_id(&self) -> &Bytes {
         &self.cluster_id
     }
 
-    /// How many data shards there are.
+    /// The number of data shards.
     pub fn shard_count(&self) -> u32 {
         // At most SHARDS_MAX, see `update`.
         self.places.len() as u32
@@ -141,8 +144,8 @@ impl Topology {
         self.members.iter().map(|(number, address)| (*number, address.as_str()))
     }
 
-    /// An answer said who serves a shard. Returns whether the map should be refreshed: the hint names a newer map,
-    /// or a node that this one lacks.
+    /// Applies a leader hint from a response. Returns whether to refresh the map, because the hint names a newer epoch
+    /// or an unknown node.
     pub fn hint(&mut self, hint: &v1::ServedBy) -> bool {
         let is_newer = hint.epoch > self.epoch_hinted;
         self.epoch_hinted = self.epoch_hinted.max(hint.epoch);
@@ -157,7 +160,7 @@ impl Topology {
         is_newer || !self.members.contains_key(&hint.node_number)
     }
 
-    /// Whether it is time to ask for a newer map; true once in a while, for whoever asks first.
+    /// Returns whether a periodic refresh is due. Only one caller per interval gets `true`.
     pub fn is_old(&mut self, now: Moment) -> bool {
         let is_old = self.old_at.is_some_and(|old_at| now >= old_at);
         if is_old || self.old_at.is_none() {
@@ -166,7 +169,8 @@ impl Topology {
         is_old
     }
 
-    /// A node did not answer: it is asked last for a while, twice as long as before if it has not answered since.
+    /// Records that a node did not respond. It is deprioritized for a period that doubles with each consecutive
+    /// failure.
     pub fn failed(&mut self, node_number: u32, now: Moment) {
         if self.suspects.get(&node_number).is_some_and(|until| now < *until) {
             // One of many calls that were under way when it went.
@@ -180,21 +184,22 @@ impl Topology {
         }
     }
 
-    /// A node did not answer: ask it last until `until`.
+    /// Deprioritizes a node until `until`.
     pub fn suspect(&mut self, node_number: u32, until: Moment) {
         if self.members.contains_key(&node_number) {
             self.suspects.insert(node_number, until);
         }
     }
 
-    /// A node answered.
+    /// Records that a node responded.
     pub fn clear_suspicion(&mut self, node_number: u32) {
         self.suspects.remove(&node_number);
         self.suspicions_ms.remove(&node_number);
     }
 
-    /// Where the next attempt for `shard` goes: the leader, if it is known, not suspect and not `avoid`; else
-    /// another replica, by `rotation`; else any other member, which forwards; else whoever there is.
+    /// Chooses the node for the next attempt on `shard`. It skips `avoid` and recently failed nodes, and prefers the
+    /// leader, then another replica (chosen by `rotation`), then any member, which forwards the request. If all were
+    /// skipped, it still returns one.
     pub fn target(&self, shard: u32, avoid: Option<u32>, rotation: u32, now: Moment) -> Option<Target> {
         let place = self.places.get((shard as usize).wrapping_sub(1))?;
         let is_fit = |node: u32| Some(node) != avoid && self.is_fit(node, now);
@@ -211,8 +216,8 @@ impl Topology {
         self.target_at(fit, core)
     }
 
-    /// Where the next attempt for `shard` goes if any replica may answer: one that is not suspect and not `avoid`, by
-    /// `rotation`; else as [`Topology::target`].
+    /// Chooses a replica by `rotation` for a read that any replica may serve, skipping `avoid` and recently failed
+    /// nodes. Falls back to [`Topology::target`].
     pub fn target_of_any(
         &self,
         shard: u32,
@@ -228,7 +233,7 @@ impl Topology {
         }
     }
 
-    /// Whether there is a second replica to ask if the first does not answer.
+    /// Whether the shard has at least two replicas that have not failed recently.
     pub fn has_second(&self, shard: u32, now: Moment) -> bool {
         let place = self.places.get((shard as usize).wrapping_sub(1));
         let replicas = place.into_iter().flat_map(|place| &place.nodes);
@@ -245,7 +250,8 @@ impl Topology {
         Some(Target { node_number, address, core })
     }
 
-    /// All members, those that are not suspect first, from `rotation` on: whom to ask for a newer map.
+    /// Returns all members in the order in which to request the map: rotated by `rotation`, with recently failed nodes
+    /// last.
     pub fn informants(&self, rotation: u32, now: Moment) -> Vec<Target> {
         let mut targets: Vec<_> =
             self.members.keys().filter_map(|node| self.target_at(*node, None)).collect();
