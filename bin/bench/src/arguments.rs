@@ -19,84 +19,85 @@ const KEY_BYTES_MAX: u32 = 4096;
 /// Longest value of a load.
 const VALUE_BYTES_MAX: u32 = 1 << 20;
 
-/// Puts a database under load and says how it does. Every value that is read is checked.
+/// Measure the throughput and latency of a database, and verify every value that is read.
 #[derive(Parser, Debug)]
 #[command(name = "krita-bench", version, after_help = PROFILE_HELP)]
 pub struct Arguments {
-    /// What the clients do.
+    /// Choose the workload to run.
     #[arg(value_enum)]
     pub workload: Workload,
-    /// What they do it to.
+    /// Choose the database and protocol to test.
     #[arg(long, value_enum, default_value_t = TargetName::Krita)]
     pub target: TargetName,
-    /// How Krita is reached.
+    /// Connection settings for Krita.
     #[command(flatten)]
     pub connection: ConnectionArguments,
-    /// The nodes of etcd or NATS, or redis: host:port, separated by commas.
+    /// Connect to these etcd, NATS or Redis nodes (comma-separated).
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     pub endpoints: Vec<String>,
-    /// Numbers of clients, measured one after the other.
+    /// Run once with each of these numbers of concurrent clients (comma-separated).
     #[arg(long, value_delimiter = ',', default_value = "1,64,256",
         value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub clients: Vec<u32>,
-    /// Operations that each client has under way at once.
+    /// Keep this many operations in flight per client.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub pipeline: u32,
-    /// Connections that the clients share; without it, one each. Native clients have at least one to each core.
+    /// Share this many connections among the clients (default: one per client). The native target opens at least one
+    /// per server core.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub connections: Option<u32>,
-    /// Threads that the clients run on.
+    /// Run the clients on this many threads.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub threads: u32,
-    /// Operations per second in all (open loop): they begin on time, however slow the answers are.
+    /// Start this many operations per second in total, however slow the responses are (open loop).
     #[arg(long, value_parser = parse_rate)]
     pub rate: Option<f64>,
-    /// How an open loop spaces them.
+    /// Choose how operations are spaced with --rate.
     #[arg(long, value_enum, default_value_t = Arrivals::Constant)]
     pub arrivals: Arrivals,
-    /// How long is measured.
+    /// Measure for this many seconds.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     pub seconds: u32,
-    /// How long the clients run before anything counts.
+    /// Run for this many seconds before measuring.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(0..=3_600))]
     pub warm_up: u32,
-    /// How many keys there are.
+    /// Use this many keys.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(100..=50_000_000))]
     pub keys: u64,
-    /// How keys are chosen; without it, as the workload has it.
+    /// Choose the key distribution (default: depends on the workload).
     #[arg(long, value_enum)]
     pub distribution: Option<Distribution>,
-    /// Bytes of keys: a number, uniform:LEAST-MOST, or LENGTH*WEIGHT,LENGTH*WEIGHT.
+    /// Set the key size in bytes: a number, uniform:MIN-MAX, or SIZE*WEIGHT,SIZE*WEIGHT.
     #[arg(long, default_value = "14")]
     pub key_size: Sizes,
-    /// Bytes of values, likewise.
+    /// Set the value size in bytes, in the same formats as --key-size.
     #[arg(long, default_value = "100", visible_alias = "value-bytes")]
     pub value_size: Sizes,
-    /// Most items of a scan; each has 1 to that many.
+    /// Read between 1 and this many items per scan.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub scan_items: u32,
-    /// Operations of a batch.
+    /// Put this many operations in each batch.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub batch_size: u32,
-    /// Use the keys that are there.
+    /// Skip loading the keys, and use the existing ones.
     #[arg(long)]
     pub no_load: bool,
-    /// Process ids of all servers, for what it cost them; without it, those of the demo here.
+    /// Report the CPU, memory and disk use of these server processes (default: the demo in this directory).
     #[arg(long, value_delimiter = ',')]
     pub server_pids: Vec<u32>,
-    /// The block device whose flushes are counted, as in /proc/diskstats; the whole machine's count.
+    /// Count the flushes of this block device, named as in /proc/diskstats. The count includes all processes.
     #[arg(long, value_name = "DEVICE")]
     pub flush_device: Option<String>,
-    /// How results are printed.
+    /// Choose the output format.
     #[arg(short, long, value_enum, default_value_t = Output::Table)]
     pub output: Output,
-    /// Every second's histogram, as a log of HdrHistogram.
+    /// Write each second's latency histogram to this file, as an HdrHistogram log.
     #[arg(long, value_name = "FILE")]
     pub hdr_log: Option<PathBuf>,
-    /// A chart of the times by percentile, and of the rate over time, as SVG.
+    /// Write an SVG chart of latency percentiles and throughput over time.
     #[arg(long, value_name = "FILE.svg")]
     pub plot: Option<PathBuf>,
-    /// No line per second.
+    /// Do not print a progress line every second.
     #[arg(short, long)]
     pub quiet: bool,
 }
@@ -104,17 +105,17 @@ pub struct Arguments {
 /// What is put under load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum TargetName {
-    /// Krita by its native protocol.
+    /// Krita over its native protocol.
     Krita,
-    /// Krita by gRPC.
+    /// Krita over gRPC.
     KritaGrpc,
-    /// Krita by REST.
+    /// Krita over REST.
     KritaRest,
-    /// etcd by gRPC.
+    /// etcd over gRPC.
     Etcd,
     /// NATS JetStream.
     Nats,
-    /// redis by RESP.
+    /// Redis over RESP.
     Redis,
 }
 
@@ -140,20 +141,20 @@ impl TargetName {
     }
 }
 
-/// How results are printed.
+/// Choose the output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Output {
-    /// For people.
+    /// A human-readable table.
     #[value(alias = "text")]
     Table,
-    /// One JSON value.
+    /// One JSON document.
     Json,
 }
 
 fn parse_rate(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(rate) if (0.1..=10_000_000.0).contains(&rate) => Ok(rate),
-        Ok(_) | Err(_) => Err("want 0.1 to 10000000 operations per second".to_owned()),
+        Ok(_) | Err(_) => Err("the rate must be between 0.1 and 10000000 operations per second".to_owned()),
     }
 }
 
@@ -166,17 +167,19 @@ impl Arguments {
         self.key_size.within(KEY_BYTES_MIN, KEY_BYTES_MAX, "keys").map_err(Failure::new)?;
         self.value_size.within(VALUE_BYTES_MIN, VALUE_BYTES_MAX, "values").map_err(Failure::new)?;
         if self.target == TargetName::Redis && self.workload.mix().iter().any(|(it, _)| it.name() == "scan") {
-            return Err(Failure::new("redis has no ordered scan: choose another workload for it"));
+            return Err(Failure::new(
+                "cannot run this workload on Redis: it has no ordered scan; choose another",
+            ));
         }
         let is_transfer = self.workload == Workload::Transfer;
         if is_transfer && matches!(self.target, TargetName::Redis | TargetName::Nats) {
-            return Err(Failure::new("this program has transactions for Krita and etcd alone"));
+            return Err(Failure::new("the transfer workload supports only Krita and etcd"));
         }
         if !self.target.is_krita() && self.endpoints.is_empty() {
-            return Err(Failure::new("name the nodes with --endpoints host:port,host:port"));
+            return Err(Failure::new("this target requires --endpoints host:port,host:port"));
         }
         if self.keys < u64::from(self.threads) {
-            return Err(Failure::new("there are fewer keys than threads"));
+            return Err(Failure::new("--keys must be at least --threads"));
         }
         Ok(())
     }
@@ -199,7 +202,9 @@ impl Arguments {
         for folder in folders.flatten() {
             let Ok(text) = std::fs::read_to_string(folder.path().join("kritad.pid")) else { continue };
             let pid = text.trim().parse();
-            let invalid = |_| Failure::new(format!("{} has no process id", folder.path().display()));
+            let invalid = |_| {
+                Failure::new(format!("{}/kritad.pid does not contain a process id", folder.path().display()))
+            };
             pids.push(pid.map_err(invalid)?);
         }
         // A demo that has ended leaves its files: then nothing is known.

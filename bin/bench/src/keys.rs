@@ -23,13 +23,13 @@ const HOT_SHARD: u32 = 1;
 /// How keys are chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Distribution {
-    /// Each key alike.
+    /// All keys are equally likely.
     Uniform,
-    /// A few keys are much more popular, wherever they lie.
+    /// A few keys, spread over all shards, get most operations.
     Zipfian,
-    /// The keys that were added last are the most popular.
+    /// Recently inserted keys get most operations.
     Latest,
-    /// Nine of ten operations are on the keys of one shard.
+    /// One shard gets 90 % of the operations.
     HotShard,
 }
 

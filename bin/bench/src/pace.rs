@@ -12,9 +12,9 @@ use crate::values::Random;
 /// How an open loop spaces its operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Arrivals {
-    /// At equal distances.
+    /// Evenly spaced.
     Constant,
-    /// At random (a Poisson process), as from many people.
+    /// Randomly spaced (a Poisson process), as from many independent users.
     Poisson,
 }
 

@@ -80,7 +80,7 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
     if is_first {
         writeln!(
             out,
-            "{} on {}: {} keys, {} by {} bytes, {:?}, pipelining {}, {}, {} s each",
+            "{} on {}: {} keys, key size {}, value size {}, {:?}, pipelining {}, {}, {} s each",
             arguments.workload.name(),
             arguments.target.name(),
             arguments.keys,
@@ -128,7 +128,7 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
             let Some(times) = row.tally.times_of(operation) else { continue };
             writeln!(
                 out,
-                "         {:>17}: {} times, p50 {} us, p99 {} us, p99.9 {} us",
+                "         {:>17}: {} ops, p50 {} us, p99 {} us, p99.9 {} us",
                 operation.name(),
                 times.len(),
                 times.value_at_quantile(0.5),
@@ -141,10 +141,10 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
         writeln!(out, "         {error}: {count}")?;
     }
     if row.tally.conflicts > 0 {
-        writeln!(out, "         swaps that another writer forestalled: {}", row.tally.conflicts)?;
+        writeln!(out, "         compare-and-swap conflicts: {}", row.tally.conflicts)?;
     }
     if row.behind > 0 {
-        writeln!(out, "         operations that were due and had not begun: {}", row.behind)?;
+        writeln!(out, "         operations scheduled but not started: {}", row.behind)?;
     }
     Ok(())
 }
@@ -256,10 +256,11 @@ impl Recorder {
             None => None,
             Some(path) => {
                 let file = File::create(path)
-                    .map_err(|error| Failure::new(format!("cannot make {}: {error}", path.display())))?;
+                    .map_err(|error| Failure::new(format!("cannot create {}: {error}", path.display())))?;
                 let (started, begun) = (SystemTime::now(), std::time::Instant::now());
                 let mut log = HistogramLog { file: BufWriter::new(file), started, begun };
-                log.head().map_err(|error| Failure::new(format!("cannot write the log: {error}")))?;
+                log.head()
+                    .map_err(|error| Failure::new(format!("cannot write the histogram log: {error}")))?;
                 Some(log)
             }
         };
@@ -290,7 +291,7 @@ impl Recorder {
     pub fn record(&mut self, clients: u32, took: Duration, stretch: &Tally) -> Result<(), Failure> {
         let Some(log) = &mut self.log else { return Ok(()) };
         log.append(clients, took, stretch)
-            .map_err(|error| Failure::new(format!("cannot write the log: {error}")))
+            .map_err(|error| Failure::new(format!("cannot write the histogram log: {error}")))
     }
 }
 
@@ -313,7 +314,7 @@ impl HistogramLog {
         for operation in Operation::ALL {
             let Some(times) = stretch.times_of(operation) else { continue };
             let tag = format!("{clients}-{}", operation.name());
-            let tag = Tag::new(&tag).ok_or("a tag has a character that tags have not")?;
+            let tag = Tag::new(&tag).ok_or("a histogram tag contains an invalid character")?;
             log.write_histogram(times, from, took, Some(tag)).map_err(|error| error.to_string())?;
         }
         self.file.flush().map_err(|error| error.to_string())

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use krita_cli::note;
 use krita_cli::progress::Progress;
 use krita_runtime::glommio::{NodeOptions, block_on, preflight};
-use kritaclient::Options;
 use kritaclient::blocking::Client;
 
 use crate::arguments::{Arguments, Output, TargetName};
@@ -75,8 +74,8 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     match sum(Tally::wrong) {
         0 => Ok(()),
         wrong => Err(Failure::new(format!(
-            "{wrong} reads were wrong: {} found bytes that nobody wrote, {} what had been replaced before they \
-             began, {} nothing where something was written",
+            "{wrong} reads were wrong: {} returned a value that was never written, {} returned a stale value, and {} \
+                 missed a key that exists",
             sum(|tally| tally.foreign),
             sum(|tally| tally.stale),
             sum(|tally| tally.missing),
@@ -106,7 +105,9 @@ fn reach(arguments: &Arguments) -> Result<(Reach, u32), Failure> {
     let mut reach = Reach::of(&options);
     let status = Client::connect(options.clone()).map_err(said)?.cluster_status().map_err(said)?;
     let leads_to_cluster = |address: &String| {
-        let client = Client::connect(Options { nodes: vec![address.clone()], ..options.clone() });
+        let mut options = options.clone();
+        options.nodes = vec![address.clone()];
+        let client = Client::connect(options);
         let node = client.and_then(|client| client.node_status(address)).map(|status| status.node);
         node.is_ok_and(|node| node.is_none_or(|node| node.cluster_id == status.cluster_id))
     };
@@ -184,8 +185,10 @@ impl Phase<'_> {
     fn start(&self) -> Result<Threads, Failure> {
         let arguments = self.arguments;
         let threads = arguments.threads.min(self.clients);
-        let run = getrandom::u32().map_err(|error| Failure::new(format!("no random numbers: {error}")))?;
-        let seed = getrandom::u64().map_err(|error| Failure::new(format!("no random numbers: {error}")))?;
+        let run =
+            getrandom::u32().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
+        let seed =
+            getrandom::u64().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
         let (said_sender, said) = channel();
         let control = Arc::new(Control::default());
         let mut started =
@@ -288,7 +291,7 @@ impl Threads {
             Ok(said) => Ok(Some(said)),
             Err(RecvTimeoutError::Timeout) => Ok(None),
             Err(RecvTimeoutError::Disconnected) => {
-                Err(self.abandon(Failure::new("a thread ended without a result")))
+                Err(self.abandon(Failure::new("a benchmark thread exited without a result")))
             }
         }
     }
@@ -320,7 +323,7 @@ impl Threads {
                 return Ok(());
             }
             if let Some(Said::Ended(Ok(()))) = self.hear(left)? {
-                return Err(self.abandon(Failure::new("a thread ended before its time")));
+                return Err(self.abandon(Failure::new("a benchmark thread exited early")));
             }
         }
     }
@@ -334,7 +337,7 @@ impl Threads {
             match self.hear(left)? {
                 Some(Said::Ended(_)) => ended += 1,
                 Some(Said::Ready) => {}
-                None => return Err(Failure::new("requests that were under way never ended")),
+                None => return Err(Failure::new("timed out waiting for requests in flight to finish")),
             }
         }
         Ok(())
@@ -377,7 +380,7 @@ impl Share {
             TargetName::Etcd => self.work(Etcd::connect(&reach, connections, thread).await?).await,
             TargetName::Nats => self.work(Nats::connect(&reach, connections, thread).await?).await,
             TargetName::Redis => self.work(Redis::connect(&reach, connections, thread).await?).await,
-            TargetName::Krita => Err(Failure::new("the native driver has its own runtime")),
+            TargetName::Krita => Err(Failure::new("internal error: the native target cannot run on tokio")),
         }
     }
 
@@ -398,7 +401,10 @@ impl Share {
         let thread = Thread::new(target, parts);
         if self.loads {
             thread.load().await.map_err(|problem| {
-                Failure::new(format!("cannot load the keys: {}; does the database work?", problem.name))
+                Failure::new(format!(
+                    "cannot load the keys: {}; check that the database is healthy",
+                    problem.name
+                ))
             })?;
         }
         // Nobody listens if another thread has failed; then `stop` is set.

@@ -71,7 +71,7 @@ impl Sizes {
     pub fn within(&self, least: u32, most: u32, what: &str) -> Result<(), String> {
         let (shortest, longest) = self.bounds();
         if shortest < least || longest > most {
-            return Err(format!("{what} have {least} to {most} bytes, not {self}"));
+            return Err(format!("{what} must be {least} to {most} bytes long, not {self}"));
         }
         Ok(())
     }
@@ -82,30 +82,30 @@ impl FromStr for Sizes {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let number =
-            |text: &str| text.trim().parse::<u32>().map_err(|_| format!("{text:?} is no number of bytes"));
+            |text: &str| text.trim().parse::<u32>().map_err(|_| format!("{text:?} is not a number of bytes"));
         if let Some(range) = text.strip_prefix("uniform:") {
-            let (least, most) = range.split_once('-').ok_or("want uniform:LEAST-MOST")?;
+            let (least, most) = range.split_once('-').ok_or("a range must have a minimum and a maximum")?;
             let (least, most) = (number(least)?, number(most)?);
             if least > most {
-                return Err(format!("{least} is more than {most}"));
+                return Err(format!("the minimum {least} is greater than the maximum {most}"));
             }
             return Ok(Self::Uniform(least, most));
         }
         if text.contains('*') {
             let mut choices = Vec::new();
             for choice in text.split(',') {
-                let (length, weight) = choice.split_once('*').ok_or("want LENGTH*WEIGHT,LENGTH*WEIGHT")?;
+                let (length, weight) = choice.split_once('*').ok_or("each size must have a weight")?;
                 let weight = number(weight)?;
                 if weight == 0 {
-                    return Err("a weight is at least 1".to_owned());
+                    return Err("a weight must be at least 1".to_owned());
                 }
                 choices.push((number(length)?, weight));
             }
             return Ok(Self::Weighted(choices));
         }
-        number(text).map(Self::Fixed).map_err(|error| {
-            format!("{error}; want a number, uniform:LEAST-MOST, or LENGTH*WEIGHT,LENGTH*WEIGHT")
-        })
+        number(text)
+            .map(Self::Fixed)
+            .map_err(|error| format!("{error}; use a number, uniform:MIN-MAX, or SIZE*WEIGHT,SIZE*WEIGHT"))
     }
 }
 

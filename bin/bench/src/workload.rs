@@ -9,21 +9,21 @@ use crate::values::Random;
 /// What the clients do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Workload {
-    /// Replace values.
+    /// Overwrite values.
     Put,
     /// Read values.
     Get,
-    /// As many of each.
+    /// Read and overwrite values in equal shares.
     Mixed,
-    /// Read keys in order.
+    /// Scan key ranges.
     Scan,
-    /// Replace many values at once.
+    /// Write values in batches.
     Batch,
-    /// Read many values at once.
+    /// Read values in batches.
     BatchGet,
-    /// Read a value, and replace it if nobody else did meanwhile.
+    /// Read a value, then update it with compare-and-swap.
     Cas,
-    /// Read two values, and replace both at once if nobody else did meanwhile: as a payment does.
+    /// Read two values, then update both in one transaction, as a payment does.
     Transfer,
     /// YCSB A: half reads, half updates.
     #[value(alias = "a")]
@@ -31,16 +31,16 @@ pub enum Workload {
     /// YCSB B: 95 % reads, 5 % updates.
     #[value(alias = "b")]
     YcsbB,
-    /// YCSB C: reads.
+    /// YCSB C: reads only.
     #[value(alias = "c")]
     YcsbC,
-    /// YCSB D: 95 % reads of what was added last, 5 % inserts.
+    /// YCSB D: 95 % reads of recently inserted keys, 5 % inserts.
     #[value(alias = "d")]
     YcsbD,
     /// YCSB E: 95 % scans of up to 100 keys, 5 % inserts.
     #[value(alias = "e")]
     YcsbE,
-    /// YCSB F: half reads, half reads that are followed by an update.
+    /// YCSB F: half reads, half read-modify-writes.
     #[value(alias = "f")]
     YcsbF,
 }

@@ -28,13 +28,13 @@ impl KritaGrpc {
     /// Connects.
     ///
     /// # Errors
-    /// A node cannot be reached, or the token is no text for a header.
+    /// A node cannot be reached, or the token contains characters that are not valid in an HTTP header.
     pub async fn connect(reach: &Reach, connections: u32, thread: usize) -> Result<Self, Failure> {
         let mut channels = Vec::new();
         for number in 0..connections as usize {
             let address = reach.node(thread + number);
             let failed = |error: tonic::transport::Error| {
-                Failure::new(format!("cannot connect to {address} by gRPC: {error}"))
+                Failure::new(format!("cannot connect to {address} over gRPC: {error}"))
             };
             let scheme = if reach.ca_pem.is_some() { "https" } else { "http" };
             let endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(failed)?;
@@ -51,7 +51,9 @@ impl KritaGrpc {
             "" => None,
             token => {
                 let header = format!("Bearer {token}").parse();
-                Some(header.map_err(|_| Failure::new("the token is no text for a header"))?)
+                Some(header.map_err(|_| {
+                    Failure::new("the token contains characters that are not valid in an HTTP header")
+                })?)
             }
         };
         Ok(Self { channels, token })

@@ -71,7 +71,7 @@ impl Link {
         let connecting = Self::connect_unbounded(runtime, address, tls, greeting);
         match timeout(runtime, CONNECT_TIMEOUT, connecting).await {
             Ok(connected) => connected,
-            Err(_) => Err(ConnectFailure::Unreachable(format!("{address} does not answer"))),
+            Err(_) => Err(ConnectFailure::Unreachable(format!("{address}: the connection timed out"))),
         }
     }
 
@@ -81,8 +81,7 @@ impl Link {
         tls: Option<&Arc<ClientConfig>>,
         greeting: &Greeting,
     ) -> Result<(Rc<Self>, v1::HelloReply), ConnectFailure> {
-        let unreachable =
-            |error: std::io::Error| ConnectFailure::Unreachable(format!("cannot reach {address}: {error}"));
+        let unreachable = |error: std::io::Error| ConnectFailure::Unreachable(format!("{address}: {error}"));
         let refused = |reason: String| ConnectFailure::Refused(format!("{address}: {reason}"));
         let tcp = runtime.connect(address, CONNECT_TIMEOUT).await.map_err(unreachable)?;
         let mut stream: Box<dyn Stream> = match tls {
@@ -103,14 +102,16 @@ impl Link {
             match connection.next_event() {
                 Ok(Some(Event::Ready(reply))) => break reply,
                 Ok(Some(Event::Answer { .. })) => {
-                    return Err(refused("it answered before the hello".to_owned()));
+                    return Err(refused(
+                        "the server sent a response before the handshake completed".to_owned(),
+                    ));
                 }
                 Ok(None) => {}
                 Err(error) => return Err(refused(error.to_string())),
             }
             let bytes = stream.read(connection.space()).await.map_err(unreachable)?;
             if bytes == 0 {
-                return Err(refused("it closed the connection; does it want TLS?".to_owned()));
+                return Err(refused("the server closed the connection; it may require TLS".to_owned()));
             }
             connection.received(bytes);
         };

@@ -78,7 +78,7 @@ impl Native {
                 Some(tls.map_err(|error| Failure::new(error.to_string()))?)
             }
         };
-        let mut failure = Failure::new("no node is named");
+        let mut failure = Failure::new("no nodes are configured");
         let mut first = None;
         for address in &reach.nodes {
             let greeting = greeting(&reach, None);
@@ -91,7 +91,7 @@ impl Native {
             }
         }
         let (link, hello) = first.ok_or(failure)?;
-        let failed = |reason: String| Failure::new(format!("cannot learn the shard map: {reason}"));
+        let failed = |reason: String| Failure::new(format!("cannot fetch the shard map: {reason}"));
         let status = status(&link).await.map_err(|problem| failed(problem.name))?;
         let topology = Topology::new(&status).map_err(|error| failed(error.to_string()))?;
         let shards = topology.shard_count();

@@ -54,7 +54,8 @@ impl Nats {
                 ..Config::default()
             };
             let stream = context.get_or_create_stream(config).await;
-            let stream = stream.map_err(|error| Failure::new(format!("NATS makes no stream: {error}")))?;
+            let stream =
+                stream.map_err(|error| Failure::new(format!("cannot create the NATS stream: {error}")))?;
             links.push(Link { context, stream });
         }
         Ok(Self { links })

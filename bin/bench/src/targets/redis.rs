@@ -31,7 +31,7 @@ impl Redis {
         for number in 0..connections as usize {
             let address = reach.node(thread + number);
             let failed =
-                |error: RedisError| Failure::new(format!("cannot connect to redis at {address}: {error}"));
+                |error: RedisError| Failure::new(format!("cannot connect to Redis at {address}: {error}"));
             let client = Client::open(format!("redis://{address}/")).map_err(failed)?;
             let config = AsyncConnectionConfig::new()
                 .set_connection_timeout(Some(CONNECT_TIMEOUT))

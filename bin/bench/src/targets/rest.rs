@@ -55,7 +55,7 @@ impl KritaRest {
         for worker in 0..workers {
             let sender = rest.open(worker).await.map_err(|reason| {
                 let address = rest.reach.node(thread + worker as usize);
-                Failure::new(format!("cannot connect to {address} by HTTP: {reason}"))
+                Failure::new(format!("cannot connect to {address} over HTTP: {reason}"))
             })?;
             rest.senders.borrow_mut().push(Some(sender));
         }
@@ -77,7 +77,9 @@ impl KritaRest {
                 }
             }
         };
-        tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or(Err("no answer in time".to_owned()))
+        tokio::time::timeout(CONNECT_TIMEOUT, connecting)
+            .await
+            .unwrap_or(Err("the connection timed out".to_owned()))
     }
 
     /// Sends one request over the worker's connection; status, version and body of the answer.
