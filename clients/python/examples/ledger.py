@@ -1,10 +1,10 @@
-"""Sixteen threads move money between accounts, and reports are made meanwhile: the sum must be the same in each.
+"""Sixteen threads transfer money between accounts while a report checks that the total never changes.
 
-Run it where ``kritad demo`` or ``kritad init`` was run, or with KRITA_HOST and the like::
+Run it in the directory where ``kritad demo`` or ``kritad init`` was run, or set the ``KRITA_*`` variables::
 
     python ledger.py --seconds 10
 
-It works on keys that begin with ``ledger/``, and removes them in the end.
+It uses keys that start with ``ledger/``, and deletes them at the end.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ THREADS = 16
 
 
 def open_accounts(t: Transaction) -> None:
-    """Everybody begins with the same."""
+    """Gives every account the same opening balance."""
     for account in ACCOUNTS:
         t.put(account, str(COINS))
 
 
 def pay(t: Transaction, payer: str, payee: str, amount: int) -> bool:
-    """Moves money, if the payer has it. Both accounts change, or neither."""
+    """Transfers money if the payer has enough. Either both accounts change or neither does."""
     has, gets = (int(found or 0) for found in t.get_many([payer, payee]))
     if has < amount:
         return False
@@ -39,18 +39,18 @@ def pay(t: Transaction, payer: str, payee: str, amount: int) -> bool:
 
 
 def report(t: Transaction) -> int:
-    """All money, as of one moment."""
+    """Returns the total of all accounts, read consistently."""
     return sum(int(found or 0) for found in t.get_many(ACCOUNTS))
 
 
 def close_accounts(t: Transaction) -> None:
-    """Nothing is left behind."""
+    """Deletes all accounts."""
     for account in ACCOUNTS:
         t.delete(account)
 
 
 def main() -> None:
-    """Pays and reports for a while."""
+    """Runs payments and reports for the given time."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=10.0)
     until = time.monotonic() + parser.parse_args().seconds
@@ -65,8 +65,8 @@ def main() -> None:
                 try:
                     payments[number] += client.transact(partial(pay, payer=payer, payee=payee, amount=amount))
                 except (NotApplied, OutcomeUnknown) as error:
-                    # A node has died: it was applied whole, or not at all.
-                    print(f"a payment: {error}")
+                    # A node has failed. The payment was applied atomically or not at all.
+                    print(f"payment failed: {error}")
 
         threads = [threading.Thread(target=work, args=(number,)) for number in range(THREADS)]
         for thread in threads:
@@ -75,7 +75,7 @@ def main() -> None:
         while any(thread.is_alive() for thread in threads):
             total = client.transact(report)
             if total != COINS * len(ACCOUNTS):
-                raise SystemExit(f"there are {total} coins")
+                raise SystemExit(f"wrong total: {total} coins")
             reports += 1
         client.transact(close_accounts)
     print(f"{sum(payments)} payments, {reports} reports: every report added up")

@@ -39,10 +39,11 @@ impl Call {
 
     fn take(&self) -> PyResult<(&'static Process, Running)> {
         let call = self.call.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let call = call.ok_or_else(|| PyRuntimeError::new_err("the call has begun already"))?;
+        let call = call.ok_or_else(|| PyRuntimeError::new_err("the call has already been started"))?;
         let process = call.process();
         let running = call.into_inner();
-        let running = running.ok_or_else(|| PyRuntimeError::new_err("the call was made before a fork"))?;
+        let running = running
+            .ok_or_else(|| PyRuntimeError::new_err("cannot run a call that was created before a fork"))?;
         Ok((process, running))
     }
 }
@@ -80,7 +81,7 @@ impl Call {
         let (process, running) = self.take()?;
         if process.has_ended_wakes() {
             let message =
-                "Python is exiting, and tells no event loop of an answer any more: use KritaClient here";
+                "cannot start an asyncio call while the interpreter is exiting: use KritaClient instead";
             return Err(PyRuntimeError::new_err(message));
         }
         let mut promise =
@@ -133,7 +134,7 @@ impl Promise {
 impl Drop for Promise {
     fn drop(&mut self) {
         // A call that was given up has a future that is done: the loop passes over it.
-        self.keep(Err(Error::new(ErrorCode::UnknownOutcome, "the call ended without an answer")));
+        self.keep(Err(Error::new(ErrorCode::UnknownOutcome, "the call ended without a response")));
     }
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn data(object: &Bound<'_, PyAny>) -> PyResult<Bytes> {
         return Ok(Bytes::copy_from_slice(copied.cast::<PyBytes>()?.as_bytes()));
     }
     let name = object.get_type().name()?;
-    Err(PyTypeError::new_err(format!("want str or bytes, not {name}")))
+    Err(PyTypeError::new_err(format!("a key or value must be str or bytes, not {name}")))
 }
 
 /// A condition on a write; at most one of the two.
@@ -54,7 +54,7 @@ pub(crate) fn condition(if_version: Option<u64>, if_value: Option<&Bound<'_, PyA
         (None, None) => Ok(Condition::None),
         (Some(version), None) => Ok(Condition::IfVersion(version)),
         (None, Some(value)) => Ok(Condition::IfValue(data(value)?)),
-        (Some(_), Some(_)) => Err(PyValueError::new_err("give if_version or if_value, not both")),
+        (Some(_), Some(_)) => Err(PyValueError::new_err("pass either if_version or if_value, not both")),
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn freshness(name: &str) -> PyResult<Consistency> {
         "available" => Ok(Consistency::Available),
         "any" => Ok(Consistency::Any),
         other => {
-            let message = format!("consistency is linearizable, available or any, not {other:?}");
+            let message = format!("consistency must be linearizable, available or any, not {other:?}");
             Err(PyValueError::new_err(message))
         }
     }
@@ -74,7 +74,7 @@ pub(crate) fn freshness(name: &str) -> PyResult<Consistency> {
 /// Seconds, as Python counts time.
 pub(crate) fn duration(seconds: Option<f64>) -> PyResult<Option<Duration>> {
     let Some(seconds) = seconds else { return Ok(None) };
-    let invalid = || PyValueError::new_err("a timeout is a positive number of seconds");
+    let invalid = || PyValueError::new_err("a timeout or duration must be a positive number of seconds");
     let duration = Duration::try_from_secs_f64(seconds).map_err(|_| invalid())?;
     if duration.is_zero() { Err(invalid()) } else { Ok(Some(duration)) }
 }
@@ -92,7 +92,7 @@ pub(crate) fn operation(object: &Bound<'_, PyAny>) -> PyResult<Operation> {
         }),
         "delete" => Ok(Operation::Delete { key, condition: condition(if_version, if_value.as_ref())? }),
         "get" => Ok(Operation::Get { key }),
-        other => Err(PyValueError::new_err(format!("there is no operation {other:?}"))),
+        other => Err(PyValueError::new_err(format!("unknown operation {other:?}"))),
     }
 }
 

@@ -91,7 +91,7 @@ impl Scan {
     fn step(&self) -> PyResult<Call> {
         let process = self.state.process();
         if !process.is_this_one() {
-            let message = "the scan belongs to the process that this one was forked from: begin a new one";
+            let message = "cannot continue a scan in a forked child process: start a new scan";
             return Err(PyRuntimeError::new_err(message));
         }
         let state = Arc::clone(&self.state);
@@ -123,7 +123,7 @@ impl State {
             };
             (self.scan, self.options) = (Some(scan), None);
         }
-        let no_scan = || Error::new(ErrorCode::Internal, "the scan did not begin");
+        let no_scan = || Error::new(ErrorCode::Internal, "the scan was not started");
         let scan = self.scan.as_mut().ok_or_else(no_scan)?;
         let mut items = match scan.next().await {
             Some(item) => vec![item?],

@@ -33,7 +33,12 @@ impl Snapshot {
 
     fn held(&self, timeout: Option<f64>) -> PyResult<Result<kritaclient::Snapshot, Error>> {
         let held = self.state.held.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let ended = || Error::new(ErrorCode::SnapshotEnded, "the snapshot was closed");
+        let ended = || {
+            Error::new(
+                ErrorCode::SnapshotEnded,
+                "the snapshot is closed, or was never opened with `async with`",
+            )
+        };
         let held = held.ok_or_else(ended);
         Ok(match duration(timeout)? {
             Some(timeout) => held.map(|held| held.with_timeout(timeout)),

@@ -68,11 +68,11 @@ def test_values_behave_like_bytes() -> None:
 
 def test_what_is_no_key_or_value_is_refused_before_it_is_sent(client: KritaClient, prefix: str) -> None:
     for wrong in (1, None, 1.5, ["k"], object()):
-        with pytest.raises(TypeError, match="want str or bytes"):
+        with pytest.raises(TypeError, match="must be str or bytes"):
             client.put(prefix + "k", wrong)  # type: ignore[arg-type]
-        with pytest.raises(TypeError, match="want str or bytes"):
+        with pytest.raises(TypeError, match="must be str or bytes"):
             client.get(wrong)  # type: ignore[arg-type]
-        with pytest.raises(TypeError, match="want str or bytes"):
+        with pytest.raises(TypeError, match="must be str or bytes"):
             client.get_many([prefix, wrong])  # type: ignore[list-item]
     with pytest.raises(UnicodeEncodeError):
         client.put(prefix + "k", "\udcff")

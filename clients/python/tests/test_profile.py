@@ -67,9 +67,9 @@ def test_a_client_finds_the_cluster_of_its_folder(tmp_path: Path) -> None:
     elsewhere.mkdir()
     assert run_in(elsewhere, KRITA_PROFILE="../demo") == found
     said = run_in(elsewhere)
-    assert len(said) == 1 and f"no certificates found in {elsewhere}: run this where" in said[0]
+    assert len(said) == 1 and f"no certificates found in {elsewhere}: run this in the directory" in said[0]
     said = run_in(elsewhere, KRITA_PROFILE="dmeo")
-    assert len(said) == 1 and 'there is no profile "dmeo"' in said[0]
+    assert len(said) == 1 and 'cannot find profile "dmeo"' in said[0]
 
 
 def test_a_profile_may_be_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,17 +89,17 @@ def test_a_wrong_way_to_the_cluster_is_told_as_what_it_is() -> None:
         KritaClient(cluster_name="another")
     with pytest.raises(AccessError, match=r"no token given .*admin\.token"):
         KritaClient(token="")
-    with pytest.raises(ConfigurationError, match="holds no certificate"):
+    with pytest.raises(ConfigurationError, match="contains no certificate"):
         KritaClient(ca=__file__)
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
-        with pytest.raises(UnavailableError, match="does a node run there"):
+        with pytest.raises(UnavailableError, match="check that a node is running"):
             KritaClient(host="127.0.0.1", port=nobody.getsockname()[1])
     for wrong in ("https://localhost:8080", "local host"):
-        with pytest.raises(RequestError, match="want host:port"):
+        with pytest.raises(RequestError, match="must be host:port"):
             KritaClient(host=wrong)
     for number in (0, 65536):
         with pytest.raises(RequestError, match="1 to 65535"):
             KritaClient(port=number)
-    with pytest.raises(TypeError, match="port is a number"):
+    with pytest.raises(TypeError, match="port must be an integer"):
         KritaClient(port="8080")  # type: ignore[arg-type]

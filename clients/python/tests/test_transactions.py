@@ -38,7 +38,7 @@ def test_a_batch_is_applied_whole_or_not_at_all(client: KritaClient, prefix: str
         client.batch([*(Put(key, "2") for key in keys[:-1]), Delete(keys[-1], if_value="9")], atomic=True)
     assert failed.value.operation == 19
     assert client.get_together(keys) == ["1"] * 20
-    with pytest.raises(RequestError, match="no gets"):
+    with pytest.raises(RequestError, match="cannot contain gets"):
         client.batch([Put(keys[0], "3"), Get(keys[1])], atomic=True)
     with pytest.raises(RequestError):
         client.batch([], atomic=True)

@@ -1,16 +1,18 @@
-"""Python client of Krita, a replicated key-value database for data that must not be lost or misread.
+"""The Python client for Krita, a replicated, transactional key-value database.
 
     from kritaclient import KritaClient
 
-    client = KritaClient(host='localhost', port=8080, cluster_name='mycluster')
+    client = KritaClient()
     client.put('testkey', 'testvalue')
     value = client.get('testkey')
     print(value)
 
-Where ``init`` or the demo was run, ``KritaClient()`` is enough: nodes, name, token and certificate authority come from
-arguments, from ``KRITA_*`` variables, or from that folder. :class:`AsyncKritaClient` has the same calls for asyncio.
-Reads see every write that ended before they began; a write that returned is durable on a majority.
-:mod:`kritaclient.errors` has what else can happen.
+``KritaClient()`` needs no arguments in the directory where ``init`` or the demo was run. Elsewhere, pass the node
+address, cluster name, token and CA as arguments or in ``KRITA_*`` environment variables. :class:`AsyncKritaClient` has
+the same methods for asyncio.
+
+Reads are linearizable by default. A write that returns is durable on a majority of replicas. :mod:`kritaclient.errors`
+describes how calls can fail.
 """
 
 from __future__ import annotations

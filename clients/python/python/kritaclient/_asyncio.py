@@ -1,4 +1,4 @@
-"""The client for asyncio: the same calls, none of which blocks the loop."""
+"""The asyncio client. It has the same methods as the synchronous client, and never blocks the event loop."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ T = TypeVar("T")
 
 
 class AsyncKritaClient:
-    """See :class:`kritaclient.KritaClient`, whose parameters it takes; the first call connects.
+    """The asyncio version of :class:`kritaclient.KritaClient`, with the same parameters. The first call connects.
 
-    Tasks may share it. A task that is cancelled in a write gives it up: the write may or may not be applied.
+    Tasks can share one client. If a task is cancelled during a write, the write may or may not be applied.
     """
 
     def __init__(
@@ -69,11 +69,11 @@ class AsyncKritaClient:
         return f"<AsyncKritaClient {self._handle.description}{' (closed)' if self._handle.is_closed else ''}>"
 
     def close(self) -> None:
-        """Closes the connections once the calls under way have ended. Later calls raise."""
+        """Closes the connections once the calls in flight have finished. Later calls raise :class:`RuntimeError`."""
         self._handle.close()
 
     def _begin(self, call: _native.Call[T]) -> tuple[asyncio.Future[T], _native.Task]:
-        """Begins a call, whose answer comes to this loop; it goes on until it has ended or is aborted."""
+        """Starts a call whose result is delivered to the running loop. It runs until it finishes or is aborted."""
         loop, process = asyncio.get_running_loop(), os.getpid()
         answers = self._answers
         if answers is None or answers[0] is not loop or answers[1] != process:
@@ -125,7 +125,7 @@ class AsyncKritaClient:
         return await self._run(self._handle.delete(key, if_version, if_value, timeout))
 
     async def settle(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
-        """Makes final how a write ended: see :meth:`kritaclient.KritaClient.settle`."""
+        """Resolves an unknown outcome; see :meth:`kritaclient.KritaClient.settle`."""
         return await self._run(self._handle.settle(error.message, timeout))
 
     async def get_many(
@@ -163,7 +163,7 @@ class AsyncKritaClient:
         return _calls.results_of(operations, await self._run(self._handle.batch(natives, timeout)))
 
     async def transact(self, body: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: float | None = None) -> T:
-        """See :meth:`kritaclient.KritaClient.transact`; ``body`` is a coroutine function."""
+        """See :meth:`kritaclient.KritaClient.transact`. Here ``body`` must be an ``async def`` function."""
         attempts = Attempts(self._handle.timeout if timeout is None else timeout)
         try:
             return await self._transact(body, attempts)
@@ -228,7 +228,7 @@ class AsyncKritaClient:
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> AsyncScan:
-        """See :meth:`kritaclient.KritaClient.scan`; for ``async for``."""
+        """See :meth:`kritaclient.KritaClient.scan`. Use it with ``async for``."""
         scan = self._handle.scan(
             prefix=prefix,
             start=start,
@@ -242,11 +242,11 @@ class AsyncKritaClient:
         return AsyncScan(self, scan)
 
     def snapshot(self, prefix: Bytes | None = None, *, timeout: float | None = None) -> AsyncSnapshot:
-        """See :meth:`kritaclient.KritaClient.snapshot`; for ``async with``."""
+        """See :meth:`kritaclient.KritaClient.snapshot`. Use it with ``async with``."""
         return AsyncSnapshot(self, self._handle.snapshot(prefix, timeout))
 
     def list_keys(self, prefix: Bytes = b"", *, limit: int | None = None) -> AsyncIterator[Data]:
-        """See :meth:`kritaclient.KritaClient.list_keys`; for ``async for``."""
+        """See :meth:`kritaclient.KritaClient.list_keys`. Use it with ``async for``."""
         return _AsyncKeys(self.scan(prefix, keys_only=True, limit=limit))
 
     async def create_token(
@@ -278,7 +278,7 @@ class AsyncKritaClient:
 
 
 class AsyncSnapshot:
-    """All shards as of one moment: see :meth:`kritaclient.KritaClient.snapshot`."""
+    """A consistent, read-only view of all shards; see :meth:`kritaclient.KritaClient.snapshot`."""
 
     def __init__(self, client: AsyncKritaClient, snapshot: _native.Snapshot) -> None:
         self._client = client
@@ -317,7 +317,7 @@ class AsyncSnapshot:
         page_items: int = 0,
         timeout: float | None = None,
     ) -> AsyncScan:
-        """See :meth:`kritaclient.Snapshot.scan`; for ``async for``."""
+        """See :meth:`kritaclient.Snapshot.scan`. Use it with ``async for``."""
         scan = self._snapshot.scan(
             prefix=prefix,
             start=start,
@@ -331,8 +331,7 @@ class AsyncSnapshot:
 
 
 class AsyncScan(AsyncIterator[Item]):
-    """The items of a scan, fetched as they are read. Whoever gives up waiting for the next one may ask again: none is
-    lost."""
+    """An async iterator over the items of a scan. Cancelling a wait for the next item loses no items."""
 
     def __init__(self, client: AsyncKritaClient, scan: _native.Scan) -> None:
         self._client = client
@@ -371,22 +370,22 @@ class AsyncScan(AsyncIterator[Item]):
 
 
 def _hear(future: asyncio.Future[T]) -> None:
-    """Nobody need ask how it ended: asyncio does not complain of an error then."""
+    """Retrieves the future's exception, so that asyncio does not log it as never retrieved."""
     if not future.cancelled():
         future.exception()
 
 
 async def _ended(future: asyncio.Future[T]) -> None:
-    """Waits for the end of what goes on if the wait is given up."""
+    """Waits for a future without cancelling it if the wait is cancelled."""
     if future.done():
         return
     if future.get_loop() is not asyncio.get_running_loop():
-        raise RuntimeError("the scan waits for an answer to another event loop: begin a new one")
+        raise RuntimeError("cannot continue a scan that is waiting on another event loop: start a new scan")
     await asyncio.wait([future])
 
 
 class _AsyncKeys(AsyncIterator[Data]):
-    """The keys of a scan. Unlike a generator it goes on after a wait that was given up."""
+    """The keys of a scan. Unlike an async generator, it can continue after a cancelled wait."""
 
     def __init__(self, scan: AsyncScan) -> None:
         self._scan: AsyncScan | None = scan
@@ -397,5 +396,5 @@ class _AsyncKeys(AsyncIterator[Data]):
         return (await self._scan.__anext__()).key
 
     async def aclose(self) -> None:
-        """Ends it, as a generator."""
+        """Ends the iteration, like an async generator's ``aclose``."""
         self._scan = None

@@ -1,4 +1,4 @@
-"""What both clients share: how a cluster is reached, and what the native module's answers mean."""
+"""Argument and result conversion shared by the synchronous and asyncio clients."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ def handle(
     insecure: bool,
     timeout: float | None,
 ) -> _native.Handle:
-    """A way to reach a cluster; nothing is sent yet."""
+    """Creates the native client without connecting."""
     if insecure and ca is not None:
-        raise RequestError("give ca or insecure=True, not both")
+        raise RequestError("pass either ca or insecure=True, not both")
     if port is not None:
         if not isinstance(port, SupportsIndex):
-            raise TypeError(f"port is a number, not {type(port).__name__}")
+            raise TypeError(f"port must be an integer, not {type(port).__name__}")
         if not 0 < port < 65536:
-            raise RequestError(f"port is a number from 1 to 65535, not {port}")
+            raise RequestError(f"port must be from 1 to 65535, not {port}")
     is_text = isinstance(ca, (bytes, str)) and "-----BEGIN" in (ca if isinstance(ca, str) else ca.decode("latin-1"))
     pem = None
     if is_text and ca is not None:
@@ -69,12 +69,12 @@ def handle(
 
 
 def data_of(key: Bytes) -> bytes:
-    """What is stored for a key or a value."""
+    """Returns the bytes that are stored for a key or a value."""
     if isinstance(key, str):
         return key.encode("utf-8")
     if isinstance(key, (bytes, bytearray, memoryview)):
         return bytes(key)
-    raise TypeError(f"want str or bytes, not {type(key).__name__}")
+    raise TypeError(f"a key or value must be str or bytes, not {type(key).__name__}")
 
 
 def collection_of(values: Iterable[T], name: str) -> list[T]:
@@ -88,7 +88,7 @@ def collection_of(values: Iterable[T], name: str) -> list[T]:
 
 
 class Distinct:
-    """Keys, each once, and where each of the caller's keys went."""
+    """Removes duplicate keys, and remembers their original positions."""
 
     def __init__(self, keys: Iterable[Bytes]) -> None:
         places: dict[bytes, int] = {}
@@ -102,7 +102,7 @@ class Distinct:
             self.positions.append(places[data])
 
     def spread(self, found: Sequence[T]) -> list[T]:
-        """The results, as many as the caller had keys."""
+        """Returns one result per original key."""
         return [found[position] for position in self.positions]
 
 
@@ -113,13 +113,13 @@ def token_of(
     write: Iterable[Bytes],
     admin: Iterable[Bytes],
 ) -> tuple[str, tuple[list[str], list[Bytes], list[Bytes], list[Bytes]]]:
-    """A new token's name, and its rights as the native module takes them."""
+    """Returns a new token's name and permissions in the native module's format."""
     prefixes = collection_of(read, "read"), collection_of(write, "write"), collection_of(admin, "admin")
     return name or f"token-{secrets.token_hex(4)}", (collection_of(roles, "roles"), *prefixes)
 
 
 def pairs_of(pairs: Pairs) -> list[tuple[Bytes, Bytes]]:
-    """Pairs of a mapping or of an iterable."""
+    """Returns the items of a mapping, or the pairs of an iterable, as a list."""
     if isinstance(pairs, Mapping):
         return list(pairs.items())
     expected = "pairs must be a mapping or a collection of (key, value) tuples"
@@ -144,7 +144,7 @@ def operations_of(operations: Iterable[Operation]) -> list[Operation]:
 
 
 def all_or_raise(results: Sequence[T | KritaError], client: object = None) -> list[T]:
-    """The results; raises if one of them is an error: that one if it is the only part, else all together."""
+    """Returns the results, or raises if any is an error: the error itself for a single result, else ``ManyFailed``."""
     good: list[T] = []
     errors: list[KritaError] = []
     for result in results:
@@ -158,7 +158,9 @@ def all_or_raise(results: Sequence[T | KritaError], client: object = None) -> li
         return good
     if len(results) == 1:
         raise errors[0]
-    raise ManyFailed(f"{len(errors)} of {len(results)} failed; the first: {errors[0]}", results) from errors[0]
+    raise ManyFailed(
+        f"{len(errors)} of {len(results)} operations failed; first error: {errors[0]}", results
+    ) from errors[0]
 
 
 def results_of(
@@ -166,7 +168,7 @@ def results_of(
     answers: Sequence[tuple[int | None, bool | None, Value | None] | KritaError],
     client: object = None,
 ) -> list[Result]:
-    """The results of a batch."""
+    """Converts the native results of a batch."""
     results = []
     for operation, answer in zip(operations, answers, strict=True):
         if isinstance(answer, OutcomeUnknown):
@@ -180,13 +182,13 @@ def results_of(
 
 
 def keys_read(operations: Sequence[Operation], atomic: bool) -> list[Bytes]:
-    """The keys of an atomic batch that only reads; none for any other batch."""
+    """Returns the keys of an atomic, read-only batch, or an empty list for any other batch."""
     keys = [operation.key for operation in operations if isinstance(operation, Get)]
     return keys if atomic and len(keys) == len(operations) else []
 
 
 def results_read(operations: Sequence[Operation], values: Sequence[Value | None]) -> list[Result]:
-    """The results of a batch that only reads."""
+    """Builds the results of a read-only batch."""
     return [
         Result(operation, value=value, version=None if value is None else value.version, existed=value is not None)
         for operation, value in zip(operations, values, strict=True)
@@ -194,18 +196,18 @@ def results_read(operations: Sequence[Operation], values: Sequence[Value | None]
 
 
 def item_of(parts: tuple[bytes, bytes, int]) -> Item:
-    """One key of a scan."""
+    """Converts one native scan item."""
     key, value, version = parts
     return Item(Data(key), Value(value, version))
 
 
 def members_of(told: Sequence[dict[str, Any]]) -> list[MemberHealth]:
-    """The members, as they were found."""
+    """Converts the native health reports."""
     return [MemberHealth(**{**member, "problems": tuple(member.get("problems", ()))}) for member in told]
 
 
 def versions_of(scan: _native.Scan) -> dict[int, ShardVersion]:
-    """What a scan has seen of the shards."""
+    """Converts a scan's per-shard log positions."""
     return {
         shard: ShardVersion(applied_index, Data(start), is_newer, is_stale)
         for shard, applied_index, start, is_newer, is_stale in scan.versions()

@@ -1,4 +1,4 @@
-"""The client whose calls wait for their end."""
+"""The synchronous client."""
 
 from __future__ import annotations
 
@@ -32,30 +32,33 @@ T = TypeVar("T")
 
 
 class KritaClient:
-    """A connection to a cluster. Threads may share it: calls of different threads travel together.
+    """A client for one cluster. It is thread-safe, and calls from different threads share its connections.
 
-    Any node may be named: the client finds the leaders by itself, follows them when they change, and retries within
-    the timeout. A retry never applies a write twice. While a call waits, other threads run. After a fork the child
-    uses connections of its own.
+    Connect to any node: the client discovers the shard leaders, follows leader changes, and retries until the timeout.
+    A retry never applies a write twice. If the addresses that the nodes advertise are unreachable, as through an SSH
+    tunnel, requests go through the node that you named.
 
-    Where ``init`` or the demo was run, ``KritaClient()`` is enough: what is not given comes from the environment, then
-    from the profile, then from the defaults.
+    A call releases the GIL while it waits. Under gevent it blocks only the calling greenlet. After a fork, the child
+    opens its own connections.
 
-    :param host: a node's name or address; ``KRITA_HOST``, else the profile's nodes, else ``localhost``.
-    :param port: its port; ``KRITA_PORT``, else the profile's, else 8080.
-    :param cluster_name: guards against the wrong cluster; ``KRITA_CLUSTER_NAME``, else the profile's, else
-        ``mycluster``.
-    :param profile: a folder that ``init`` or the demo laid out, ``"demo"``, or a name for
-        ``~/.config/krita/profiles/NAME``; ``KRITA_PROFILE``, else the current folder.
-    :param nodes: one node or several as ``host:port``, instead of host and port: one that answers suffices.
-    :param token: opaque; ``KRITA_TOKEN``, else the profile's ``admin.token``.
-    :param ca: the certificate authority: a folder that holds ``ca.crt``, such a file, or its text;
-        ``KRITA_TLS_CERT_PATH``, else the profile's ``certs``.
-    :param insecure: plain text: anybody on the path reads and changes everything, the token included.
-    :param timeout: seconds that a call may take, retries included; 10 unless given.
-    :raises kritaclient.ConfigurationError: nothing says how to reach a cluster, or the name or authority do not fit.
-    :raises kritaclient.AccessError: the token is missing or unknown.
-    :raises kritaclient.UnavailableError: no node was reached.
+    Settings that you omit come from the environment, then from the profile, then from the defaults. In the directory
+    where ``init`` or the demo was run, ``KritaClient()`` needs no arguments.
+
+    :param host: a node's host name or IP address. Default: ``KRITA_HOST``, the profile's nodes, or ``localhost``.
+    :param port: that node's port. Default: ``KRITA_PORT``, the profile's port, or 8080.
+    :param cluster_name: the expected cluster name, which prevents connecting to the wrong cluster. Default:
+        ``KRITA_CLUSTER_NAME``, the profile's name, or ``mycluster``.
+    :param profile: a directory created by ``init`` or the demo, ``"demo"``, or a name under
+        ``~/.config/krita/profiles/``. Default: ``KRITA_PROFILE``, or the current directory.
+    :param nodes: one or more ``host:port`` addresses, instead of ``host`` and ``port``. One reachable node is enough.
+    :param token: the access token. Default: ``KRITA_TOKEN``, or the profile's ``admin.token``.
+    :param ca: the CA certificate: a directory that contains ``ca.crt``, a file, or PEM text. Default:
+        ``KRITA_TLS_CERT_PATH``, or the profile's ``certs`` directory.
+    :param insecure: disable TLS. Anyone on the network path can then read and modify the traffic, including the token.
+    :param timeout: the default timeout of a call in seconds, including retries. Default: 10.
+    :raises kritaclient.ConfigurationError: no connection settings were found, or the cluster name or CA is wrong.
+    :raises kritaclient.AccessError: the token is missing or invalid.
+    :raises kritaclient.UnavailableError: no node is reachable, or the node's certificate has expired.
     """
 
     def __init__(
@@ -89,7 +92,7 @@ class KritaClient:
         return f"<KritaClient {self._handle.description}{' (closed)' if self._handle.is_closed else ''}>"
 
     def close(self) -> None:
-        """Closes the connections. Later calls raise; closing again does nothing."""
+        """Closes the connections. Later calls raise :class:`RuntimeError`. Closing twice has no effect."""
         self._handle.close()
 
     def put(
@@ -101,29 +104,29 @@ class KritaClient:
         if_value: Bytes | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Sets a key's value; returns the key's version. It is durable on a majority then.
+        """Sets a key's value and returns its new version. On return, the write is durable on a majority of replicas.
 
-        :param if_version: only if the key's version is this; 0 = only if the key is absent.
-        :param if_value: only if the key has this value. ``None`` is no condition: after a read that found nothing, say
-            ``if_version=0``.
-        :raises kritaclient.ConditionFailed: the condition did not hold; nothing was changed.
-        :raises kritaclient.OutcomeUnknown: the write may have been applied, or may still be.
+        :param if_version: write only if the key has this version. 0 means that the key must not exist.
+        :param if_value: write only if the key has this value. ``None`` means no condition; to require that the key does
+            not exist, use ``if_version=0``.
+        :raises kritaclient.ConditionFailed: the condition did not hold, and nothing was written.
+        :raises kritaclient.OutcomeUnknown: the write may have been applied, or may still be. See :meth:`settle`.
         """
         return self._written(self._handle.put(key, value, if_version, if_value, timeout))
 
     def get(
         self, key: Bytes, *, consistency: Consistency = "linearizable", timeout: float | None = None
     ) -> Value | None:
-        """The key's value, which carries its version; ``None`` if the key is absent.
+        """Returns a key's value, or ``None`` if the key does not exist. The value has a ``version`` attribute.
 
-        :param consistency: ``"linearizable"``: it sees every write that ended before the call. ``"available"``: the
-            same, or, if no leader is reached in most of the call's time, what any replica has. ``"any"``: what the
-            replica that is asked has, which may be behind. What no quorum confirmed has :attr:`Value.stale_at`.
+        :param consistency: ``"linearizable"`` sees every write that completed before the call. ``"any"`` reads from any
+            replica and may be stale. ``"available"`` is linearizable if possible, and falls back to ``"any"`` if no
+            leader is reachable for most of the timeout. A value that may be stale has :attr:`Value.stale_at` set.
         """
         return wait(self._handle.get(key, consistency, timeout))
 
     def read(self, key: Bytes, *, consistency: Consistency = "linearizable", timeout: float | None = None) -> Read:
-        """As :meth:`get`, and also says of an absent key whether a quorum confirmed that."""
+        """Like :meth:`get`, but also reports whether a "not found" result may be stale."""
         return Read(*wait(self._handle.read(key, consistency, timeout)))
 
     def delete(
@@ -134,11 +137,11 @@ class KritaClient:
         if_value: Bytes | None = None,
         timeout: float | None = None,
     ) -> bool:
-        """Removes a key; returns whether it was there. Conditions and errors as with :meth:`put`."""
+        """Deletes a key and returns whether it existed. Conditions and errors are the same as for :meth:`put`."""
         return self._written(self._handle.delete(key, if_version, if_value, timeout))
 
     def _written(self, call: _native.Call[T]) -> T:
-        """Waits for a write. If nobody can say how it ended, the error can settle it by this client."""
+        """Waits for a write. Attaches this client to an unknown outcome, so that ``error.settle()`` works."""
         try:
             return wait(call)
         except OutcomeUnknown as error:
@@ -146,11 +149,11 @@ class KritaClient:
             raise
 
     def settle(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
-        """Makes final how a write ended: ``True`` if it was applied, ``False`` if it was not and never will be.
+        """Resolves an unknown outcome: ``True`` if the write was applied, ``False`` if it was not and never will be.
 
-        The same as :meth:`kritaclient.OutcomeUnknown.settle`.
+        Equivalent to :meth:`kritaclient.OutcomeUnknown.settle`.
 
-        :raises kritaclient.OutcomeUnknown: nobody could say it; settle that error to ask again.
+        :raises kritaclient.OutcomeUnknown: the outcome still cannot be determined. Settle the new error to try again.
         """
         return self._written(self._handle.settle(error.message, timeout))
 
@@ -161,46 +164,52 @@ class KritaClient:
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> list[Value | None]:
-        """Reads many keys, in few round trips; one value or ``None`` per key, in order.
+        """Reads many keys in few round trips. Returns one value or ``None`` per key, in order.
 
-        :param consistency: as with :meth:`get`.
-        :param timeout: for each piece of it; large calls have many.
-        :raises kritaclient.ManyFailed: some could not be read; its ``results`` has the others.
+        Different keys may be read at different times. For an atomic read, use :meth:`get_together`.
+
+        :param consistency: see :meth:`get`.
+        :param timeout: the timeout for each chunk. A large call is split into many chunks.
+        :raises kritaclient.ManyFailed: some reads failed. Its ``results`` has a value or an error for each key.
+        :raises TypeError: ``keys`` is a single string instead of a collection.
         """
         distinct = _calls.Distinct(keys)
         found = wait(self._handle.get_many(distinct.keys, consistency, timeout))
         return _calls.all_or_raise(distinct.spread(found))
 
     def get_together(self, keys: Iterable[Bytes], *, timeout: float | None = None) -> list[Value | None]:
-        """Reads keys of any shards, all at one moment; one value or ``None`` per key, in order.
+        """Reads keys atomically across shards. Returns one value or ``None`` per key, in order.
 
-        It costs more than :meth:`get_many`, whose values are as of different moments.
+        It costs more than :meth:`get_many`, which may read different keys at different times.
         """
         distinct = _calls.Distinct(keys)
         return distinct.spread(wait(self._handle.get_together(distinct.keys, timeout)))
 
     def put_many(self, pairs: _calls.Pairs, *, timeout: float | None = None) -> list[int]:
-        """Sets many keys (a mapping, or pairs), in few round trips; one version per pair, in order.
+        """Writes a mapping or ``(key, value)`` pairs in few round trips. Returns one version per pair, in order.
 
-        Pieces stand or fall alone: for all or nothing on a shard use :meth:`batch`. A key may come once.
+        The pairs are sent in chunks that succeed or fail independently. For an atomic write, use :meth:`batch` with
+        ``atomic=True``. Keys must be unique.
 
-        :param timeout: for each piece of it; large calls have many.
-        :raises kritaclient.ManyFailed: some failed; its ``results`` says for each whether it was applied.
+        :param timeout: the timeout for each chunk. A large call is split into many chunks.
+        :raises kritaclient.ManyFailed: some writes failed. Its ``results`` has a version or an error for each pair.
         """
         return _calls.all_or_raise(wait(self._handle.put_many(_calls.pairs_of(pairs), timeout)), self)
 
     def batch(
         self, operations: Iterable[Operation], *, atomic: bool = False, timeout: float | None = None
     ) -> list[Result]:
-        """Many operations in a round trip, atomic per shard; one result per operation, in order.
+        """Runs several operations in one round trip. Returns one result per operation, in order.
 
-        Of the operations on one shard all are applied, or none, and then each has the error. Nothing is raised
-        for a failed operation: see :attr:`Result.error`, or :meth:`Result.check`. A key may come once.
+        By default the operations on each shard are atomic, but the batch as a whole is not. If one operation fails, all
+        operations on its shard get the error. Nothing is raised: check :attr:`Result.error`, or call
+        :meth:`Result.check`. Keys must be unique.
 
-        :param atomic: all are applied, over all shards and at one moment, or none is: then the reason is raised. Takes
-            writes alone, whose results have no versions, or gets alone, which are all read at one moment. See
-            :meth:`transact` for changes that depend on what was read.
-        :param timeout: for each shard's part; the parts travel together, so this is about what the call takes at most.
+        :param atomic: apply all operations atomically across shards, and raise an error on failure. The batch must
+            contain only writes, whose results then have no versions, or only gets. For writes that depend on reads, use
+            :meth:`transact`.
+        :param timeout: the timeout for each shard. Shards are contacted in parallel, so it roughly bounds the whole
+            call.
         """
         operations = _calls.operations_of(operations)
         if keys := _calls.keys_read(operations, atomic):
@@ -212,11 +221,7 @@ class KritaClient:
         return _calls.results_of(operations, answers, self)
 
     def transact(self, body: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
-        """Runs ``body``, and applies what it has changed over all shards, at one moment, or nothing.
-
-        It is as if nobody else had done anything between its first read and its end. If somebody has, ``body`` runs
-        again, so it should do nothing but read and change keys. What it raises ends the transaction, and nothing is
-        applied; unless what it had read was never so at one moment: then it runs again. Its result is returned::
+        """Runs ``body`` as a serializable transaction, commits its writes atomically, and returns its result::
 
             def pay(t):
                 ann, bob = t.get_many(['acct/ann', 'acct/bob'])
@@ -224,9 +229,17 @@ class KritaClient:
                 t.put('acct/bob', str(int(bob) + 5))
             client.transact(pay)
 
-        :param timeout: seconds for all runs together, with all that is read in them; the client's own unless given.
-        :raises kritaclient.ConditionFailed: others were always faster; nothing was changed.
-        :raises kritaclient.OutcomeUnknown: it may have been applied, or may still be.
+        Transactions are optimistic: if another client changes something that ``body`` has read, ``body`` runs again. It
+        should therefore have no other side effects. If ``body`` raises, nothing is written and the exception
+        propagates. If the reads that led to the exception were inconsistent, ``body`` runs again instead.
+
+        ``body`` must be a regular function, and must not use the transaction after it returns.
+
+        :param timeout: the timeout in seconds for all attempts together, including their reads. Default: the client's
+            timeout.
+        :raises kritaclient.ConditionFailed: every attempt conflicted with another writer, and nothing was written.
+        :raises kritaclient.OutcomeUnknown: the transaction may have committed, or may still commit.
+        :raises TypeError: ``body`` is an ``async def`` or a generator function.
         """
         attempts = Attempts(self._handle.timeout if timeout is None else timeout)
         try:
@@ -268,7 +281,7 @@ class KritaClient:
                 return outcome
 
     def _overtaken(self, transaction: Transaction, attempts: Attempts) -> ConditionFailed | None:
-        """Says if others have changed what a transaction has read before it had read all of it."""
+        """Validates the reads of a body that raised. Returns the conflict, if there was one."""
         transaction.forget_changes()
         parts = transaction._parts()
         if parts is None:
@@ -293,18 +306,20 @@ class KritaClient:
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> Scan:
-        """Keys and values over all shards in order of keys, fetched as they are read, in bounded memory.
+        """Iterates over keys and values in key order, across all shards. Pages are fetched on demand, in bounded
+        memory.
 
-        Each shard's part is that shard as of one moment: see :attr:`Scan.versions`.
+        Each shard is read from its own snapshot; see :attr:`Scan.versions`. For one consistent view of all shards, use
+        :meth:`snapshot`.
 
-        :param prefix: only keys that begin with it.
-        :param start: only keys from this one on.
-        :param end: only keys before this one.
+        :param prefix: return only keys that start with this prefix.
+        :param start: the start of the range, inclusive.
+        :param end: the end of the range, exclusive.
         :param keys_only: do not fetch values.
-        :param limit: at most this many.
-        :param page_items: keys per page and shard; 0 = a default that keeps memory small.
-        :param consistency: as with :meth:`get`.
-        :param timeout: for each page.
+        :param limit: the maximum number of items.
+        :param page_items: the number of keys per page and shard. 0 selects a default with low memory use.
+        :param consistency: see :meth:`get`.
+        :param timeout: the timeout for each page.
         """
         scan = self._handle.scan(
             prefix=prefix,
@@ -319,23 +334,22 @@ class KritaClient:
         return Scan(scan)
 
     def snapshot(self, prefix: Bytes | None = None, *, timeout: float | None = None) -> Snapshot:
-        """All shards as of one moment, for reports and exports: use it with ``with``::
+        """Takes a consistent, read-only snapshot of all shards, for reports and exports. Use it in a ``with`` block::
 
-            with client.snapshot() as moment:
-                total = sum(int(account.value) for account in moment.scan('acct/'))
+            with client.snapshot() as snapshot:
+                total = sum(int(account.value) for account in snapshot.scan('acct/'))
 
-        What was acknowledged before the call is in it, and each transaction whole or not at all. Writers wait for some
-        milliseconds when it begins. The nodes keep what is overwritten meanwhile, within bounds: after five minutes, or
-        earlier where memory or disk space runs short, or a node stops or gives a shard away, reads raise
-        :class:`kritaclient.SnapshotEnded`.
+        The snapshot includes every write acknowledged before the call, and never part of a transaction. Taking it
+        blocks writes for a few milliseconds. It lasts up to five minutes, and expires earlier if memory or disk space
+        runs low, a node stops, or a shard moves. Reads then raise :class:`kritaclient.SnapshotEnded`.
 
-        :param prefix: only keys that begin with it; for a token that may not read all keys.
-        :param timeout: seconds that it may take to begin.
+        :param prefix: include only keys with this prefix. Use it with a token that may not read all keys.
+        :param timeout: the timeout in seconds for taking the snapshot.
         """
         return Snapshot(self._handle.snapshot(prefix, timeout))
 
     def list_keys(self, prefix: Bytes = b"", *, limit: int | None = None) -> Iterator[Data]:
-        """Keys that begin with ``prefix``, in order, fetched as they are read."""
+        """Iterates over the keys that start with ``prefix``, in order. Pages are fetched on demand."""
         return _Keys(self.scan(prefix, keys_only=True, limit=limit))
 
     def create_token(
@@ -349,35 +363,35 @@ class KritaClient:
         monitor: bool = False,
         lifetime: float | None = None,
     ) -> Secret:
-        """Makes a token that may do this, and nothing else; returns its secret, which is told this once.
+        """Creates a token with exactly these permissions and returns its secret, which cannot be retrieved later.
 
-        :param name: what it is called, which is no secret; left out, one is made up: see :attr:`Secret.name`.
-        :param roles: names of roles whose rights it has.
-        :param read: it may read keys that begin with one of these; an empty one stands for all keys.
-        :param write: the same for writing and deleting.
-        :param admin: both, and managing tokens that go no further.
-        :param monitor: it may see how the cluster is.
-        :param lifetime: for so many seconds; ``None`` = until it is revoked.
-        :raises kritaclient.AccessError: this client may not grant so much.
+        :param name: the token's name, which is not secret. Default: a generated name; see :attr:`Secret.name`.
+        :param roles: roles whose permissions the token inherits.
+        :param read: key prefixes that the token may read. An empty prefix matches all keys.
+        :param write: key prefixes that the token may write and delete.
+        :param admin: key prefixes that the token may read and write, and within which it may manage tokens.
+        :param monitor: whether the token may read the cluster's status.
+        :param lifetime: how many seconds the token is valid. ``None`` means until it is revoked.
+        :raises kritaclient.AccessError: this client may not grant these permissions.
         """
         name, rights = _calls.token_of(name, roles, read, write, admin)
         return Secret(wait(self._handle.create_token(name, *rights, monitor, lifetime)), name)
 
     def rotate_token(self, name: str, *, keep: float = 0.0) -> Secret:
-        """Gives a token a new secret and returns it. The one before stays good for ``keep`` seconds."""
+        """Replaces a token's secret and returns the new one. The old secret stays valid for ``keep`` seconds."""
         return Secret(wait(self._handle.rotate_token(name, keep)), name)
 
     def revoke_token(self, name: str) -> None:
-        """Removes a token: within seconds nobody gets in with it any more, on any node."""
+        """Revokes a token. All nodes reject it within seconds."""
         wait(self._handle.revoke_token(name))
 
     def health(self) -> Sequence[MemberHealth]:
-        """How every member of the cluster is; members that do not answer are in the list."""
+        """Returns the health of every cluster member, including those that do not respond."""
         return _calls.members_of(wait(self._handle.health()))
 
 
 class Snapshot:
-    """All shards as of one moment: see :meth:`KritaClient.snapshot`."""
+    """A consistent, read-only view of all shards; see :meth:`KritaClient.snapshot`."""
 
     def __init__(self, snapshot: _native.Snapshot) -> None:
         self._snapshot = snapshot
@@ -395,15 +409,15 @@ class Snapshot:
         self.close()
 
     def close(self) -> None:
-        """Ends it. Later reads raise; closing again does nothing."""
+        """Releases the snapshot. Later reads raise :class:`kritaclient.SnapshotEnded`. Closing twice has no effect."""
         self._snapshot.end()
 
     def get(self, key: Bytes, *, timeout: float | None = None) -> Value | None:
-        """The key's value at that moment; ``None`` if it was absent."""
+        """Returns a key's value in the snapshot, or ``None`` if the key did not exist."""
         return wait(self._snapshot.get(key, timeout))
 
     def get_many(self, keys: Iterable[Bytes], *, timeout: float | None = None) -> list[Value | None]:
-        """Many keys at that moment; one value or ``None`` per key, in order."""
+        """Reads many keys from the snapshot. Returns one value or ``None`` per key, in order."""
         distinct = _calls.Distinct(keys)
         found = wait(self._snapshot.get_many(distinct.keys, timeout))
         return _calls.all_or_raise(distinct.spread(found))
@@ -419,7 +433,7 @@ class Snapshot:
         page_items: int = 0,
         timeout: float | None = None,
     ) -> Scan:
-        """Keys and values in order of keys, as :meth:`KritaClient.scan` gives them, all as of that moment."""
+        """Iterates over the snapshot in key order. The parameters are those of :meth:`KritaClient.scan`."""
         scan = self._snapshot.scan(
             prefix=prefix,
             start=start,
@@ -433,7 +447,7 @@ class Snapshot:
 
 
 class _Keys(Iterator[Data]):
-    """The keys of a scan. Unlike a generator it goes on after an exception out of a signal handler."""
+    """The keys of a scan. Unlike a generator, it can continue after a signal handler has raised an exception."""
 
     def __init__(self, scan: Scan) -> None:
         self._scan: Scan | None = scan
@@ -444,12 +458,12 @@ class _Keys(Iterator[Data]):
         return next(self._scan).key
 
     def close(self) -> None:
-        """Ends it, as a generator."""
+        """Ends the iteration, like a generator's ``close``."""
         self._scan = None
 
 
 class Scan(Iterator[Item]):
-    """The items of a scan, fetched as they are read. Threads may share it: each item comes to one of them."""
+    """An iterator over the items of a scan. It is thread-safe: each item is delivered to exactly one thread."""
 
     def __init__(self, scan: _native.Scan) -> None:
         self._scan = scan
@@ -487,9 +501,10 @@ class Scan(Iterator[Item]):
 
     @property
     def versions(self) -> dict[int, ShardVersion]:
-        """What each shard's items are as of, by shard number.
+        """The log position at which each shard is being read, by shard number.
 
-        A shard is held still for the scan, within bounds of time and memory; beyond them the scan goes on as of a later
-        entry, and the version is newer from its ``start`` on. Fetching runs ahead of the items that were read.
+        Each shard keeps a snapshot for the scan, within time and memory limits. If it drops the snapshot, the scan
+        continues from a newer one: the shard's entry then has ``is_newer`` set, and applies from the key ``start``.
+        Pages are prefetched, so an entry may describe items that have not been returned yet.
         """
         return _calls.versions_of(self._scan)

@@ -1,4 +1,4 @@
-"""Scans within a transaction: what they have seen, and what the transaction's own changes make of it."""
+"""Scans inside a transaction: the range to validate at commit, merged with the transaction's own writes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NativeRange = tuple[bytes, bytes, list[tuple[bytes, int]]]
 
 
 class Wanted(NamedTuple):
-    """What a transaction wants to scan."""
+    """The range and options of a scan."""
 
     start: bytes
     #: Exclusive; empty = to the last key.
@@ -31,7 +31,7 @@ class Wanted(NamedTuple):
     def of(
         cls, prefix: Bytes | None, start: Bytes | None, end: Bytes | None, keys_only: bool, limit: int | None
     ) -> Wanted:
-        """The range that an ordinary scan with these arguments goes over."""
+        """Computes the range that a regular scan with these arguments covers."""
         begins = b"" if prefix is None else _calls.data_of(prefix)
         # The first key behind all that begin with the prefix; empty = there is none.
         kept = begins.rstrip(b"\xff")
@@ -42,29 +42,29 @@ class Wanted(NamedTuple):
         return cls(max(begins, first), min(ends, default=b""), keys_only, limit)
 
     def has(self, key: bytes) -> bool:
-        """Whether the key lies in it."""
+        """Whether the key is in the range."""
         return self.start <= key and (not self.end or key < self.end)
 
 
 class Seen(NamedTuple):
-    """What a scan has found; nothing else was there."""
+    """The complete contents of a scanned range."""
 
     wanted: Wanted
     found: dict[bytes, Value]
 
     def native(self) -> NativeRange:
-        """What must still be so when the transaction is applied."""
+        """Returns the range and its keys' versions, for validation at commit."""
         return self.wanted.start, self.wanted.end, [(key, value.version) for key, value in self.found.items()]
 
     def known(self, key: bytes) -> tuple[bool, Value | None]:
-        """Whether the scan says what is there, and what."""
+        """Returns whether this scan determines the key's value, and that value."""
         if not self.wanted.has(key) or (self.wanted.keys_only and key in self.found):
             return False, None
         return True, self.found.get(key)
 
 
 class Scanning:
-    """One scan of a transaction, from the moment on in which it is asked for."""
+    """A scan in progress. It sees the writes that the transaction made before it started."""
 
     def __init__(self, wanted: Wanted, changes: dict[bytes, Value | None]) -> None:
         self._wanted = wanted
@@ -75,13 +75,13 @@ class Scanning:
         self.limit = None if wanted.limit is None else wanted.limit + removed
 
     def add(self, item: Item) -> None:
-        """Takes a key that was there."""
+        """Adds an item returned by the cluster."""
         if len(self._found) == _KEYS_MAX:
-            raise InvalidArgument(f"a transaction scans at most {_KEYS_MAX} keys: read a snapshot instead")
+            raise InvalidArgument(f"a transaction can scan at most {_KEYS_MAX} keys: use a snapshot instead")
         self._found[bytes(item.key)] = item.value
 
     def end(self) -> tuple[list[Item], Seen]:
-        """The keys as the transaction sees them, and what was there."""
+        """Returns the items as the transaction sees them, and the stored contents of the range."""
         wanted, found = self._wanted, self._found
         merged: dict[bytes, Value | None] = {**found, **self._changes}
         keys = sorted(key for key, value in merged.items() if value is not None)[: wanted.limit]

@@ -1,4 +1,4 @@
-"""Transactions: what was read and changed becomes one change over all shards, at one moment, or none."""
+"""Optimistic transactions: writes are buffered, and committed atomically if nothing that was read has changed."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _CALL_MIN = 0.001
 
 
 class Draft:
-    """What a transaction has read, and what it will change."""
+    """The read set and the buffered writes of one attempt."""
 
     def __init__(self) -> None:
         self._reads: dict[bytes, Value | None] = {}
@@ -78,7 +78,7 @@ class Draft:
         return wanted, [key for key in wanted if not self.known(key)[0]]
 
     def known(self, key: bytes) -> tuple[bool, Value | None]:
-        """Whether the transaction need not ask for the key, and what it sees there."""
+        """Returns whether the key's value is already known to the transaction, and that value."""
         for seen in (self._changes, self._reads):
             if key in seen:
                 return True, seen[key]
@@ -89,7 +89,7 @@ class Draft:
         return False, None
 
     def was_read(self, keys: Iterable[bytes], found: Iterable[Value | None]) -> None:
-        """Notes what was there. Of two reads side by side the first counts: all see the same, and that is checked."""
+        """Records reads. If concurrent reads of a key differ, the first is kept, and validated at commit."""
         # A read that was still in flight when the body returned is not validated at commit.
         self._use()
         for key, value in zip(keys, found, strict=True):
@@ -97,21 +97,21 @@ class Draft:
         self._is_of_one_moment = False
 
     def begin_with(self, keys: Iterable[bytes], found: Iterable[Value | None]) -> None:
-        """Notes what was there at one moment, before anything else is read."""
+        """Records the result of an atomic read, made before the body runs."""
         self._reads.update(zip(keys, found, strict=True))
         self._is_of_one_moment = True
 
     def read_keys(self) -> list[bytes]:
-        """What was read."""
+        """Returns the keys that were read."""
         return list(self._reads)
 
     def put(self, key: Bytes, value: Bytes) -> None:
-        """Sets a key's value, if the transaction is applied."""
+        """Sets a key's value when the transaction commits."""
         self._use()
         self._changes[_calls.data_of(key)] = Value(_calls.data_of(value))
 
     def delete(self, key: Bytes) -> None:
-        """Removes a key, if the transaction is applied."""
+        """Deletes a key when the transaction commits."""
         self._use()
         self._changes[_calls.data_of(key)] = None
 
@@ -127,11 +127,11 @@ class Draft:
         return items
 
     def forget_changes(self) -> None:
-        """Leaves only what was read."""
+        """Discards the buffered writes and keeps the read set."""
         self._changes.clear()
 
     def _parts(self) -> _calls.NativeTransaction | None:
-        """What must still be so, of keys and of ranges, and what changes; ``None`` if one read is the whole of it."""
+        """Returns the keys and ranges to validate and the writes, or ``None`` if one atomic read needs no commit."""
         if not self._changes and not self._scans and (len(self._reads) < 2 or self._is_of_one_moment):
             return None
         checks: list[tuple[Bytes, int]] = [
@@ -145,7 +145,7 @@ class Draft:
 
 
 class Attempts:
-    """How long a transaction may take, in which it is run again because others were faster."""
+    """The deadline and backoff shared by all attempts of a transaction."""
 
     def __init__(self, timeout: float) -> None:
         #: When this run began.
@@ -157,18 +157,18 @@ class Attempts:
         self.overtaken: ConditionFailed | None = None
 
     def left(self) -> float:
-        """Seconds that are left for whatever comes next; raises if there are none."""
+        """Returns the seconds until the deadline. Raises if it has passed."""
         left = self._until - time.monotonic()
         if left <= 0:
-            raise DeadlineExceeded("the transaction's time was up before it was applied: nothing was changed")
+            raise DeadlineExceeded("the transaction timed out before it could commit: nothing was written")
         return max(left, _CALL_MIN)
 
     def reads_before(self) -> bool:
-        """Whether the next run begins with what the last one has read."""
+        """Whether the next attempt starts by atomically reading the previous attempt's keys."""
         return self._runs > _RUNS_APART
 
     def pause(self, failed: ConditionFailed) -> float:
-        """Seconds to wait before the next run; raises what failed if there is no time for it."""
+        """Returns the backoff in seconds. Raises ``failed`` if there is no time for another attempt."""
         # Only to spread them.
         pause = self._pause * (0.5 + random.random())
         self._pause = min(2 * self._pause, _PAUSE_MAX)
@@ -183,7 +183,10 @@ class Attempts:
 
 
 class Transaction(Draft):
-    """One run of :meth:`kritaclient.KritaClient.transact`."""
+    """One attempt of :meth:`kritaclient.KritaClient.transact`.
+
+    It is valid only while the transaction function runs. Afterwards, its methods raise :class:`RuntimeError`.
+    """
 
     def __init__(self, client: KritaClient, attempts: Attempts) -> None:
         super().__init__()
@@ -199,11 +202,11 @@ class Transaction(Draft):
         return result
 
     def get(self, key: Bytes) -> Value | None:
-        """The key's value, with the changes that this transaction has made; ``None`` if it is absent."""
+        """Returns a key's value, including this transaction's own writes, or ``None`` if the key does not exist."""
         return self.get_many([key])[0]
 
     def get_many(self, keys: Iterable[Bytes]) -> list[Value | None]:
-        """The same for many keys, in few round trips."""
+        """Like :meth:`get` for many keys, in few round trips."""
         wanted, missing = self._keys_to_read(keys)
         if missing:
             self.was_read(missing, self._client.get_many(missing, timeout=self._attempts.left()))
@@ -218,11 +221,11 @@ class Transaction(Draft):
         keys_only: bool = False,
         limit: int | None = None,
     ) -> list[Item]:
-        """Keys and values in order, as :meth:`kritaclient.KritaClient.scan` gives them, with the changes that this
-        transaction has made; all at once, so at most 100,000.
+        """Returns a range as a list in key order, including this transaction's own writes; at most 100,000 keys.
 
-        If anybody adds, changes or removes a key there before the transaction is applied, it runs again. With a
-        ``limit``, that holds as far as the last key returned. The transaction then has every shard take part.
+        The parameters are those of :meth:`kritaclient.KritaClient.scan`. If another client adds, changes or deletes a
+        key in the range before the commit, the transaction runs again. With a ``limit``, only the range up to the last
+        returned key is checked. A transaction that scans involves every shard in its commit.
         """
         scanning = self._scan(Wanted.of(prefix, start, end, keys_only, limit))
         left, limit = self._attempts.left, scanning.limit
@@ -235,7 +238,10 @@ class Transaction(Draft):
 
 
 class AsyncTransaction(Draft):
-    """One run of :meth:`kritaclient.AsyncKritaClient.transact`."""
+    """One attempt of :meth:`kritaclient.AsyncKritaClient.transact`. Await its reads, but not ``put`` or ``delete``.
+
+    It is valid only while the transaction function runs. Afterwards, its methods raise :class:`RuntimeError`.
+    """
 
     def __init__(self, client: AsyncKritaClient, attempts: Attempts) -> None:
         super().__init__()

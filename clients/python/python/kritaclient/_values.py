@@ -1,4 +1,4 @@
-"""What callers hand in and get back: keys and values, operations of a batch, results, members."""
+"""The types of arguments and results."""
 
 from __future__ import annotations
 
@@ -7,26 +7,26 @@ from typing import Any, Literal, NamedTuple, Union
 
 from .errors import KritaError
 
-#: What can be a key or a value: text is stored as UTF-8.
+#: The accepted types of keys and values. A ``str`` is stored as UTF-8.
 Bytes = Union[str, bytes, bytearray, memoryview]
 
-#: How fresh a read must be.
+#: The consistency level of a read.
 Consistency = Literal["linearizable", "available", "any"]
 
 
 class Data(bytes):
-    """Bytes from the database: a key or a value.
+    """A key or a value from the database: a ``bytes`` subclass with exactly the stored bytes.
 
-    They are what was stored, byte for byte, and ``bytes`` in every way, with two conveniences for text: printed or
-    formatted they are text if they are UTF-8 (and ``b'...'`` if not), and they are equal to a ``str`` with the same
-    UTF-8. :attr:`text` is a real ``str``, and an error where there is none; nothing is ever replaced or guessed.
+    It has two conveniences for text. It prints and formats as text if it is valid UTF-8, and as ``b'...'`` otherwise.
+    It compares equal to a ``str`` with the same UTF-8 encoding. :attr:`text` returns a real ``str``, and never replaces
+    invalid bytes.
 
-    The hash is that of the bytes: in a ``dict`` or ``set`` use either bytes or text, not both.
+    It hashes like ``bytes``, so do not mix it with ``str`` keys in a ``dict`` or ``set``.
     """
 
     @property
     def text(self) -> str:
-        """As text. Raises :class:`UnicodeDecodeError` if it is not UTF-8."""
+        """The bytes decoded as UTF-8. Raises :class:`UnicodeDecodeError` if they are invalid."""
         return self.decode("utf-8")
 
     def __str__(self) -> str:
@@ -54,13 +54,13 @@ class Data(bytes):
 
 
 class Value(Data):
-    """A key's value, and the version of the key that it belongs to."""
+    """A key's value, together with its version."""
 
-    #: The key's version, which every change increases: for ``if_version``.
+    #: The key's version, for use with ``if_version``. It increases with every change, and is otherwise opaque.
     version: int
 
-    #: ``None``: a quorum confirmed it. Else it may be stale, and this is the last log entry of the key's shard that it
-    #: takes into account; only reads with a weaker ``consistency`` give such.
+    #: ``None`` if a quorum confirmed the read. Otherwise the value may be stale, and this is the index of the shard's
+    #: last log entry that it reflects. Only reads with a weaker ``consistency`` can be stale.
     stale_at: int | None
 
     def __new__(cls, data: bytes | str, version: int = 0, stale_at: int | None = None) -> Value:
@@ -71,9 +71,9 @@ class Value(Data):
 
 
 class Secret(str):
-    """The secret of a token, which is told this once. It is text to pass on; its ``repr`` does not show it."""
+    """A token's secret, which cannot be retrieved again. It is a ``str`` whose ``repr`` hides the contents."""
 
-    #: The token's name, which is no secret.
+    #: The token's name, which is not secret.
     name: str
 
     def __new__(cls, secret: str, name: str = "") -> Secret:
@@ -86,19 +86,19 @@ class Secret(str):
 
 
 class Read(NamedTuple):
-    """What a read found, an absence included, and whether a quorum confirmed it."""
+    """The result of a read, and whether it may be stale."""
 
-    #: ``None``: the key is absent.
+    #: The value, or ``None`` if the key does not exist.
     value: Value | None
-    #: ``None``: a quorum confirmed it. Else it may be stale, as with :attr:`Value.stale_at`.
+    #: ``None`` if a quorum confirmed the read; see :attr:`Value.stale_at`.
     stale_at: int | None
 
 
 class Item(NamedTuple):
-    """One key of a scan."""
+    """One item of a scan."""
 
     key: Data
-    #: Carries the version; empty where the scan is over keys only.
+    #: The value and its version. The value is empty in a ``keys_only`` scan.
     value: Value
 
     @property
@@ -109,13 +109,13 @@ class Item(NamedTuple):
 
 @dataclass(frozen=True)
 class Put:
-    """Set a key's value, as one operation of a batch."""
+    """A batch operation that sets a key's value."""
 
     key: Bytes
     value: Bytes
-    #: Only if the key's version is this; 0 = only if it is absent.
+    #: Write only if the key has this version. 0 means that the key must not exist.
     if_version: int | None = None
-    #: Only if the key has this value.
+    #: Apply the operation only if the key has this value.
     if_value: Bytes | None = None
 
     def _native(self) -> tuple[Any, ...]:
@@ -124,12 +124,12 @@ class Put:
 
 @dataclass(frozen=True)
 class Delete:
-    """Remove a key, as one operation of a batch."""
+    """A batch operation that deletes a key."""
 
     key: Bytes
-    #: Only if the key's version is this.
+    #: Delete only if the key has this version.
     if_version: int | None = None
-    #: Only if the key has this value.
+    #: Apply the operation only if the key has this value.
     if_value: Bytes | None = None
 
     def _native(self) -> tuple[Any, ...]:
@@ -138,7 +138,7 @@ class Delete:
 
 @dataclass(frozen=True)
 class Get:
-    """Read a key, as one operation of a batch."""
+    """A batch operation that reads a key."""
 
     key: Bytes
 
@@ -151,26 +151,26 @@ Operation = Union[Put, Delete, Get]
 
 @dataclass(frozen=True)
 class Result:
-    """What one operation of a batch did."""
+    """The result of one operation of a batch."""
 
-    #: Which one.
+    #: The operation.
     operation: Operation
-    #: What a get read; ``None`` if the key is absent, and for writes.
+    #: The value that a get returned. ``None`` if the key does not exist, and for writes.
     value: Value | None = None
-    #: The key's version, after a put or as a get found it.
+    #: The key's new version after a put, or its current version for a get.
     version: int | None = None
-    #: Whether the key of a get or a delete was there.
+    #: For a get or a delete, whether the key existed.
     existed: bool | None = None
-    #: Why it was not done, or :class:`kritaclient.OutcomeUnknown`.
+    #: The error, if the operation failed or its outcome is unknown.
     error: KritaError | None = None
 
     @property
     def ok(self) -> bool:
-        """Whether it was done."""
+        """Whether the operation succeeded."""
         return self.error is None
 
     def check(self) -> Result:
-        """This result; raises its error if it has one."""
+        """Raises the operation's error if it failed, and otherwise returns this result."""
         if self.error is not None:
             raise self.error
         return self
@@ -178,39 +178,39 @@ class Result:
 
 @dataclass(frozen=True)
 class MemberHealth:
-    """One member of the cluster, as it was found. One that does not answer is listed, with the reason."""
+    """The health of one cluster member. If the member did not respond, ``error`` has the reason."""
 
-    #: Its name; empty if not known.
+    #: The node's name, or empty if unknown.
     node_id: str
-    #: Where it was asked.
+    #: The node's address.
     address: str
-    #: What it said of itself, ``serving`` above all; ``None`` if it did not answer.
+    #: The node's state, normally ``serving``. ``None`` if it did not respond.
     state: str | None = None
-    #: What is wrong, one line each.
+    #: The problems that the node reports, one line each.
     problems: tuple[str, ...] = ()
-    #: Shards that it leads.
+    #: The number of shards that the node leads.
     shards_led: int = 0
-    #: Shards of which it knows a leader.
+    #: The number of shards for which the node knows a leader.
     shards_with_leader: int = 0
-    #: Shards in all.
+    #: The total number of shards.
     shards_total: int = 0
-    #: Why there is no answer.
+    #: The error, if the node did not respond.
     error: KritaError | None = None
 
     @property
     def healthy(self) -> bool:
-        """It serves, sees no problem, and knows a leader of every shard."""
+        """Whether the node is serving, reports no problems, and knows a leader for every shard."""
         return self.state == "serving" and not self.problems and self.shards_with_leader == self.shards_total
 
 
 class ShardVersion(NamedTuple):
-    """What the items of one shard are as of, in a scan."""
+    """The log position at which a scan reads one shard."""
 
-    #: The last log entry of the shard that they take into account.
+    #: The index of the shard's last log entry that the items reflect.
     applied_index: int
-    #: From this key on.
+    #: The first key that was read at this position.
     start: Data
-    #: Items of the shard before ``start`` are as of an earlier entry: what was held for the scan had gone.
+    #: The shard dropped the scan's snapshot, so its keys before ``start`` were read at an earlier position.
     is_newer: bool
-    #: No quorum confirmed it.
+    #: No quorum confirmed the read, so the items may be stale.
     is_stale: bool

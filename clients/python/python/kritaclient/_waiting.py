@@ -68,9 +68,10 @@ class BackgroundCall(Generic[T]):
         from gevent.event import AsyncResult  # type: ignore[import-untyped, unused-ignore]
 
         # It has the methods of a future that the native module calls.
-        self._result: Any = AsyncResult()
+        result: Any = AsyncResult()
+        self._result = result
         loop = sys.modules["gevent"].get_hub().loop
-        self._task = call.start(_native.Completions(loop.run_callback_threadsafe), self._result)
+        self._task = call.start(_native.Completions(loop.run_callback_threadsafe), result)
 
     def wait(self) -> None:
         """Runs other greenlets until the call has ended."""
@@ -84,8 +85,8 @@ class BackgroundCall(Generic[T]):
 
     def result(self) -> T:
         """Returns the result of a call that has ended, or raises its error."""
-        result: T = self._result.get(block=False)
-        return result
+        value: T = self._result.get(block=False)
+        return value
 
     def abort(self) -> None:
         """Cancels the call. A write may or may not have been applied."""
