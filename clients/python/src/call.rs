@@ -76,14 +76,10 @@ impl Call {
         taken.call_method1("extend", (items,)).map(drop)
     }
 
-    /// Runs the call in the background; its answer goes to `future`, on the loop of `completions`.
+    /// Runs the call in the background; its answer goes to `future`, on the loop of `completions`. Once the
+    /// interpreter is exiting, the loop is no longer woken, and must poll [`Completions::deliver`].
     fn start(&self, completions: &Bound<'_, Completions>, future: Py<PyAny>) -> PyResult<Task> {
         let (process, running) = self.take()?;
-        if process.has_ended_wakes() {
-            let message =
-                "cannot start an asyncio call while the interpreter is exiting: use KritaClient instead";
-            return Err(PyRuntimeError::new_err(message));
-        }
         let mut promise =
             Promise { process, waiting: completions.get().waiting.clone(), future: Some(future) };
         let task = process.runtime.spawn(async move {

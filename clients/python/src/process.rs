@@ -70,11 +70,6 @@ impl Process {
         self.id == std::process::id()
     }
 
-    /// Whether Python is exiting, and wakes no loop any more.
-    pub(crate) fn has_ended_wakes(&self) -> bool {
-        self.waker.lock().unwrap_or_else(PoisonError::into_inner).is_none()
-    }
-
     /// Has the loop of these calls be woken.
     pub(crate) fn wake(&self, waiting: Arc<Waiting>) {
         // The thread is gone only when the interpreter is about to be.

@@ -25,9 +25,14 @@ from ._values import (
     ShardVersion,
     Value,
 )
+from ._waiting import is_exiting
 from .errors import ConditionFailed, DeadlineExceeded, KritaError, OutcomeUnknown, RequestError
 
 T = TypeVar("T")
+
+#: Seconds between polls for a result while the interpreter exits. Long enough that a daemon thread is rarely inside the
+#: native module when the interpreter stops it.
+_EXIT_POLL_INTERVAL = 0.05
 
 
 class AsyncKritaClient:
@@ -79,6 +84,8 @@ class AsyncKritaClient:
         if answers is None or answers[0] is not loop or answers[1] != process:
             answers = self._answers = (loop, process, _native.Completions(loop.call_soon_threadsafe))
         future: asyncio.Future[T] = loop.create_future()
+        if is_exiting():
+            loop.call_later(_EXIT_POLL_INTERVAL, _poll, answers[2], future)
         return future, call.start(answers[2], future)
 
     async def _run(self, call: _native.Call[T]) -> T:
@@ -367,6 +374,13 @@ class AsyncScan(AsyncIterator[Item]):
     def versions(self) -> dict[int, ShardVersion]:
         """See :attr:`kritaclient.Scan.versions`."""
         return _calls.versions_of(self._scan)
+
+
+def _poll(completions: _native.Completions, future: asyncio.Future[T]) -> None:
+    """Delivers results until ``future`` is done. Daemon threads and exit handlers still make calls during exit."""
+    completions.deliver()
+    if not future.done():
+        future.get_loop().call_later(_EXIT_POLL_INTERVAL, _poll, completions, future)
 
 
 def _hear(future: asyncio.Future[T]) -> None:

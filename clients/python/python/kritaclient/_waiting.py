@@ -15,7 +15,7 @@ from . import _native
 
 T = TypeVar("T")
 
-#: The native module stops delivering results to event loops when the interpreter exits.
+#: Set just before the native module's own exit handler runs, which was registered earlier.
 _is_exiting = False
 
 
@@ -23,6 +23,11 @@ _is_exiting = False
 def _mark_exiting() -> None:
     global _is_exiting
     _is_exiting = True
+
+
+def is_exiting() -> bool:
+    """Whether the interpreter is exiting, so that the native module no longer wakes event loops."""
+    return _is_exiting
 
 
 def wait(call: _native.Call[T]) -> T:
