@@ -38,6 +38,7 @@ mod network;
 mod package;
 mod python;
 mod released;
+mod released_output;
 mod released_strings;
 mod reload;
 mod rest;
