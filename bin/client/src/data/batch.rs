@@ -9,16 +9,20 @@ use kritaclient::{Condition, Error, Operation, OperationOutcome, ScannedRange};
 use serde_json::{Map, Value, json};
 
 use super::elements::fields;
-use super::forms::{Wanted, as_lines};
-use super::lines::{Lines, bytes_of, object};
+use super::forms::{Formed, Wanted, as_lines};
+use super::lines::{bytes_of, object};
+use super::warnings::Advice;
 use super::write::{Settled, open, settled};
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::note;
 use crate::output::{Printer, insert_bytes, shown};
 
 /// Most operations of one call, and most bytes of its lines: it is held in memory.
 const OPERATIONS_MAX: usize = 100_000;
 const BYTES_MAX: u64 = 256 * 1024 * 1024;
+
+const ADVICE: Advice = Advice { keep: "put quotes around the field", trim: "remove it from the file" };
 
 /// What belongs together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,6 +41,8 @@ pub(crate) struct Asked {
     checks: Vec<(Bytes, u64)>,
     /// What a scan has seen, and must still be so.
     ranges: Vec<ScannedRange>,
+    /// Messages for stderr.
+    warnings: Vec<String>,
 }
 
 /// Does the operations of a file.
@@ -47,11 +53,12 @@ pub(super) fn run(
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let Asked { operations, checks, ranges } = if file == Path::new("-") {
+    let Asked { operations, checks, ranges, warnings } = if file == Path::new("-") {
         read(io::stdin().lock(), "stdin")?
     } else {
         read(BufReader::new(open(file)?), &file.display().to_string())?
     };
+    warnings.iter().for_each(note::say);
     let mut keys = BTreeSet::new();
     if let Some(twice) = operations.iter().map(Operation::key).find(|key| !keys.insert(*key)) {
         let reason = format!("{} comes twice: a batch holds no key twice; nothing was done", shown(twice));
@@ -133,18 +140,24 @@ const NO_GETS: &str =
 pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
     let from = as_lines(from, Wanted::Operations);
     let from = from.map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was done")))?;
-    let mut lines = Lines::new(from.text, 0);
+    let Formed { mut lines, is_table, warnings } = from;
     let mut asked = Asked::default();
-    let refused = |number: u64, reason: &str| {
-        Failure::Refused(format!("{name}, line {number}: {reason}; nothing was done"))
+    let refused = |position: String, reason: &str| {
+        Failure::Refused(format!("{name}, {position}: {reason}; nothing was done"))
     };
     loop {
         let line = match lines.next() {
             Ok(Some(line)) => line.to_vec(),
-            Ok(None) => return Ok(asked),
-            Err(error) => return Err(refused(lines.number, &error.to_string())),
+            Ok(None) => return Ok(Asked { warnings: warnings.messages(name, &ADVICE), ..asked }),
+            Err(error) => return Err(refused(lines.position(), &error.to_string())),
         };
-        match parse(&line).map_err(|reason| refused(lines.number, &reason))? {
+        let line = parse(&line).map_err(|reason| refused(lines.position(), &reason))?;
+        match &line {
+            Line::Operation(operation) if is_table => warnings.check_key(operation.key(), lines.number),
+            Line::Check(key, _) if is_table => warnings.check_key(key, lines.number),
+            Line::Operation(_) | Line::Check(..) | Line::CheckRange(_) => {}
+        }
+        match line {
             Line::Operation(operation) => asked.operations.push(operation),
             Line::Check(key, version) => asked.checks.push((key, version)),
             Line::CheckRange(range) => asked.ranges.push(range),
@@ -156,7 +169,7 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
                 "more than {OPERATIONS_MAX} operations or {} MiB in one batch; for loading, use import",
                 BYTES_MAX >> 20
             );
-            return Err(refused(lines.number, &reason));
+            return Err(refused(lines.position(), &reason));
         }
     }
 }
@@ -402,6 +415,6 @@ mod tests {
         let Err(Failure::Refused(reason)) = read(&b"{\"op\":\"get\",\"key\":\"a\"}\nx\n"[..], "f") else {
             panic!("a wrong line is refused");
         };
-        assert!(reason.starts_with("f, line 2: not JSON"), "{reason}");
+        assert!(reason.starts_with("f, line 2: invalid JSON"), "{reason}");
     }
 }

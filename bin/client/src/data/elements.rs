@@ -44,7 +44,7 @@ impl<R: BufRead> Elements<R> {
                 b'}' | b']' if depth > 0 => depth -= 1,
                 b']' => {
                     self.has_ended = true;
-                    return self.nothing_follows().map(|()| (!element.is_empty()).then_some(element));
+                    return self.nothing_follows(begin).map(|()| (!element.is_empty()).then_some(element));
                 }
                 b',' if depth == 0 => return Ok(Some(element)),
                 _ => {}
@@ -64,9 +64,12 @@ impl<R: BufRead> Elements<R> {
         Err(io::Error::other("the list is cut off: its last ] is missing"))
     }
 
-    fn nothing_follows(&mut self) -> io::Result<()> {
+    fn nothing_follows(&mut self, begin: &mut u64) -> io::Result<()> {
         for byte in self.bytes.by_ref() {
-            if !byte?.is_ascii_whitespace() {
+            let byte = byte?;
+            self.line += u64::from(byte == b'\n');
+            if !byte.is_ascii_whitespace() {
+                *begin = self.line;
                 return Err(io::Error::other("there is more behind the end of the list"));
             }
         }

@@ -4,82 +4,116 @@
 //! One column of a table is the key; one is the value, or else each row as a JSON object.
 
 use std::io::{self, BufRead};
+use std::iter;
+use std::rc::Rc;
 
 use serde_json::Value;
 
 use super::decode::{NOT_UTF8, Text};
 use super::elements::{Elements, fields};
-use super::lines::{is_of_a_batch, of_a_batch, pair_line};
+use super::lines::{Element, Lines, is_of_a_batch, of_a_batch, pair_line};
 use super::made::{Made, as_text};
-use super::rows::{Row, rows};
+use super::rows::{Row, Table, rows};
+use super::spaces::Spaces;
+use super::warnings::{Warnings, listed};
 use crate::output::base64_decoded;
 
-/// Which columns to take, where they are not called `key` and `value`, and which rows.
+/// How the rows of a file become keys and values.
 #[derive(clap::Args, Clone, Default, PartialEq, Eq, Debug)]
 pub struct Columns {
-    /// The column of a table, or the field of JSON objects, that is the key.
+    /// Take the key from this column or JSON field [default: key or key_base64].
     #[arg(long, value_name = "NAME")]
     pub key_column: Option<String>,
-    /// The one that is the value; without it and without a column "value" or "value_base64", the whole row as a JSON
-    /// object.
+    /// Take the value from this column or JSON field [default: value or value_base64, else the whole row].
     #[arg(long, value_name = "NAME")]
     pub value_column: Option<String>,
-    /// Of the rows of a table that have the same key take the last; without this such a table is refused.
+    /// Store each row as a JSON object with all its columns, even if one of them is named "value".
+    #[arg(long, conflicts_with = "value_column")]
+    pub whole_row: bool,
+    /// Prepend this text to every key.
+    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
+    pub key_prefix: String,
+    /// Keep the last row when rows of a table have the same key, instead of rejecting the table.
     #[arg(long)]
     pub last_wins: bool,
+    /// Choose what to do with unquoted spaces around the fields of a table.
+    #[arg(long, value_enum, default_value_t = Spaces::Auto)]
+    pub spaces: Spaces,
 }
+
+/// What a row was read from.
+#[derive(Clone, Copy)]
+enum Shape {
+    Table,
+    Object,
+}
+
+impl Shape {
+    /// The error for a column that is not in `row`.
+    fn missing(self, row: &Row, wanted: &str, advice: &str) -> String {
+        let names = listed(row.iter().map(|(name, _)| name.as_str()).filter(|name| !name.is_empty()));
+        let found = if names.is_empty() { String::new() } else { format!(", only {names}") };
+        match self {
+            Self::Table => {
+                format!("the header row has no column \"{wanted}\"{found}: {advice}; {HEADER_FIRST}")
+            }
+            Self::Object => format!("the object has no field \"{wanted}\"{found}: {advice}"),
+        }
+    }
+}
+
+const HEADER_FIRST: &str = "the first row must hold the column names, with no title or comment above it";
 
 impl Columns {
     fn are_named(&self) -> bool {
-        self.key_column.is_some() || self.value_column.is_some()
+        self.key_column.is_some() || self.value_column.is_some() || self.whole_row
     }
 
-    /// The line of a row, or of an object that is `whole`.
+    fn key_name(&self) -> &str {
+        self.key_column.as_deref().unwrap_or("key")
+    }
+
+    /// The line of a row, or of an object that is `whole`. Columns that it omits are added to `warnings`.
     fn line(
         &self,
         row: &Row,
-        place: &str,
+        shape: Shape,
+        warnings: &Warnings,
         whole: impl FnOnce() -> Result<String, String>,
     ) -> Result<String, String> {
-        let missing = |wanted: &str, flag: &str| {
-            let names = row.iter().map(|(name, _)| name.as_str()).filter(|name| !name.is_empty());
-            let names: Vec<&str> = names.collect();
-            format!("there is no \"{wanted}\" in {place}, only {}: {flag}", names.join(", "))
-        };
         let taken = |name: &str| match name {
             "key" | "value" => bytes_of(row, name),
             _ => Ok(find(row, name).map(|text| text.as_bytes().to_vec())),
         };
-        let (key_name, key) = match &self.key_column {
-            Some(name) => (name.as_str(), taken(name)?),
-            None => ("key", bytes_of(row, "key")?),
-        };
-        let key = key.ok_or_else(|| missing(key_name, "name the key with --key-column"))?;
-        let value = match &self.value_column {
-            Some(name) => {
-                let advice = "name the value with --value-column, or leave that out to take the whole row";
-                taken(name)?.ok_or_else(|| missing(name, advice))?
+        let (key_name, value_name) = (self.key_name(), self.value_column.as_deref().unwrap_or("value"));
+        let key = taken(key_name)?
+            .ok_or_else(|| shape.missing(row, key_name, "select the key with --key-column"))?;
+        let value = if self.whole_row { None } else { taken(value_name)? };
+        match value {
+            Some(value) => {
+                ignored_columns(row, [key_name, value_name]).for_each(|name| warnings.ignore_column(name));
+                Ok(pair_line(&key, &value, 0))
             }
-            None => match bytes_of(row, "value")? {
-                Some(value) => value,
-                None => whole()?.into_bytes(),
-            },
-        };
-        Ok(pair_line(&key, &value, 0))
+            None if self.value_column.is_some() => {
+                let advice = "select the value with --value-column, or use --whole-row instead";
+                Err(shape.missing(row, value_name, advice))
+            }
+            None => Ok(pair_line(&key, whole()?.as_bytes(), 0)),
+        }
     }
 
-    fn line_of_row(&self, row: &Row) -> Result<String, String> {
+    fn line_of_row(&self, row: &Row, warnings: &Warnings) -> Result<String, String> {
         let mut said = row.iter().filter(|(_, text)| !text.is_empty() && !text.eq_ignore_ascii_case("false"));
         if let Some((name, _)) =
             said.find(|(name, text)| !self.are_named() && is_of_a_batch(name, Some(text)))
         {
             return Err(of_a_batch(name));
         }
-        self.line(row, "the first row", || as_object(row))
+        self.line(row, Shape::Table, warnings, || as_object(row))
     }
 
     /// Texts lose their quotes; all else is taken as it stands.
-    fn line_of_object(&self, object: &str) -> Result<String, String> {
+    fn line_of_object(&self, object: &str, warnings: &Warnings) -> Result<String, String> {
         let text = |value: &str| serde_json::from_str::<String>(value).unwrap_or_else(|_| value.to_owned());
         let named = |name: &str| {
             [&self.key_column, &self.value_column].into_iter().flatten().any(|known| known == name)
@@ -89,7 +123,7 @@ impl Columns {
             fields.iter().any(|(name, value)| name.eq_ignore_ascii_case(wanted) && value.starts_with('"'))
         };
         // Where there is no key, none is called "null".
-        let is_key = |name: &str| name.eq_ignore_ascii_case(self.key_column.as_deref().unwrap_or("key"));
+        let is_key = |name: &str| name.eq_ignore_ascii_case(self.key_name());
         // Base64 is text. `null` says that there is none, and beside base64 that there is nothing else.
         let is_said = |(name, value): &&(String, &str)| match name.to_ascii_lowercase().as_str() {
             "key_base64" | "value_base64" => named(name) || value.starts_with('"'),
@@ -99,15 +133,43 @@ impl Columns {
         };
         let said = fields.iter().filter(is_said);
         let row: Row = said.map(|(name, value)| (name.clone(), text(value))).collect();
-        self.line(&row, "the object", || Ok(object.trim().to_owned()))
+        let is_null = fields.iter().any(|(name, value)| is_key(name) && *value == "null");
+        if is_null && positions(&row, self.key_name()).next().is_none() {
+            return Err(format!("the key field \"{}\" is null", self.key_name()));
+        }
+        self.line(&row, Shape::Object, warnings, || Ok(object.trim().to_owned()))
     }
 }
 
-/// The text under a name, be it written in small letters or capitals.
+/// The position of a column. An exact match is preferred to one that differs in case.
+fn position(row: &Row, wanted: &str) -> Option<usize> {
+    let exact = row.iter().rposition(|(name, _)| name == wanted);
+    exact.or_else(|| row.iter().position(|(name, _)| name.eq_ignore_ascii_case(wanted)))
+}
+
 fn find<'r>(row: &'r Row, wanted: &str) -> Option<&'r str> {
-    let exact = row.iter().rfind(|(name, _)| name == wanted);
-    let found = exact.or_else(|| row.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)));
-    found.map(|(_, text)| text.as_str())
+    position(row, wanted).map(|at| row[at].1.as_str())
+}
+
+/// The positions of the columns that are read for `name`.
+fn positions(row: &Row, name: &str) -> impl Iterator<Item = usize> + use<> {
+    let encoded = match name {
+        "key" => position(row, "key_base64"),
+        "value" => position(row, "value_base64"),
+        _ => None,
+    };
+    position(row, name).into_iter().chain(encoded)
+}
+
+/// The columns that have data and are neither the key nor the value, nor the version that `export` and `scan` add.
+fn ignored_columns<'r>(row: &'r Row, names: [&str; 2]) -> impl Iterator<Item = &'r str> + use<'r> {
+    let is_export = names == ["key", "value"];
+    let used: Vec<usize> = names.into_iter().flat_map(|name| positions(row, name)).collect();
+    let ignored = row.iter().enumerate().filter(move |(at, (name, text))| {
+        let is_version = is_export && name == "version" && text.parse::<u64>().is_ok();
+        !used.contains(at) && !text.is_empty() && !is_version
+    });
+    ignored.map(|(_, (name, _))| name.as_str())
 }
 
 /// The bytes under `name`, or in base64 under `name_base64`. Where both are filled they must say the same.
@@ -154,11 +216,18 @@ impl Wanted {
         }
     }
 
-    fn line_of_object(&self, object: Vec<u8>) -> io::Result<String> {
+    fn spaces(&self) -> Spaces {
+        match self {
+            Self::Pairs(columns) => columns.spaces,
+            Self::Operations => Spaces::Auto,
+        }
+    }
+
+    fn line_of_object(&self, object: Vec<u8>, warnings: &Warnings) -> io::Result<String> {
         let object = String::from_utf8(object).map_err(|_| io::Error::other(NOT_UTF8))?;
         match self {
             Self::Pairs(columns) if columns.are_named() => {
-                columns.line_of_object(&object).map_err(io::Error::other)
+                columns.line_of_object(&object, warnings).map_err(io::Error::other)
             }
             Self::Pairs(_) | Self::Operations => Ok(object),
         }
@@ -168,17 +237,20 @@ impl Wanted {
         let row: Row = names.into_iter().map(|name| (name, String::new())).collect();
         let is_there = |wanted: &str| row.iter().any(|(name, _)| name == wanted);
         match self {
-            Self::Pairs(columns) => columns.line_of_row(&row).map(drop).map_err(io::Error::other),
+            Self::Pairs(columns) => {
+                columns.line_of_row(&row, &Warnings::default()).map(drop).map_err(io::Error::other)
+            }
             Self::Operations if is_there("op") => Ok(()),
             Self::Operations => {
-                Err(io::Error::other("the first row of a table names its columns: \"op\", \"key\" ..."))
+                let advice = "name the columns op, key and value, in lower case";
+                Err(io::Error::other(Shape::Table.missing(&row, "op", advice)))
             }
         }
     }
 
-    fn line_of_row(&self, row: &Row) -> io::Result<String> {
+    fn line_of_row(&self, row: &Row, warnings: &Warnings) -> io::Result<String> {
         match self {
-            Self::Pairs(columns) => columns.line_of_row(row).map_err(io::Error::other),
+            Self::Pairs(columns) => columns.line_of_row(row, warnings).map_err(io::Error::other),
             Self::Operations => Ok(operation(row)),
         }
     }
@@ -205,9 +277,11 @@ fn operation(row: &Row) -> String {
 
 /// What a file says, a JSON object on each line.
 pub(super) struct Formed<'r> {
-    pub(super) text: Box<dyn BufRead + 'r>,
+    pub(super) lines: Lines<Box<dyn BufRead + 'r>>,
     /// The file is a table.
     pub(super) is_table: bool,
+    /// Complete once all lines are read.
+    pub(super) warnings: Warnings,
 }
 
 /// What is wanted, a JSON object on each line. A file of such lines comes back as it is.
@@ -216,22 +290,28 @@ pub(super) struct Formed<'r> {
 /// It cannot be read, or is none of the forms.
 pub(super) fn as_lines<'r>(from: impl BufRead + 'r, wanted: Wanted) -> io::Result<Formed<'r>> {
     let text = Text::of_file(from)?;
-    match text.head.iter().find(|byte| !byte.is_ascii_whitespace()) {
-        None => Ok(Formed { text: text.all, is_table: false }),
-        Some(b'[') => Ok(Formed { text: of_elements(text, wanted), is_table: false }),
-        Some(b'{') => Ok(Formed { text: of_objects(text, wanted), is_table: false }),
-        Some(_) => Ok(Formed { text: of_rows(text, wanted)?, is_table: true }),
-    }
+    let warnings = Warnings::default();
+    let (lines, is_table) = match text.head.iter().find(|byte| !byte.is_ascii_whitespace()) {
+        None => (Lines::new(text.all, 0), false),
+        Some(b'[') => (of_elements(text, wanted, warnings.clone()), false),
+        Some(b'{') => (Lines::new(of_objects(text, wanted, warnings.clone()), 0), false),
+        Some(_) => (Lines::new(of_rows(text, wanted, warnings.clone()), 0), true),
+    };
+    Ok(Formed { lines, is_table, warnings })
 }
 
-fn of_elements<'r>(text: Text<'r>, wanted: Wanted) -> Box<dyn BufRead + 'r> {
-    as_text(Elements::new(text.all).map(move |(line, element)| Made {
-        line,
-        text: element.and_then(|element| wanted.line_of_object(element)),
-    }))
+fn of_elements<'r>(text: Text<'r>, wanted: Wanted, warnings: Warnings) -> Lines<Box<dyn BufRead + 'r>> {
+    let last = Element::default();
+    let current = Rc::clone(&last);
+    // `as_text` converts one element per read, so `current` is never ahead of the line that is being parsed.
+    let made = (1..).zip(Elements::new(text.into_lines())).map(move |(number, (line, element))| {
+        current.set(Some((line, number)));
+        Made { line, text: element.and_then(|element| wanted.line_of_object(element, &warnings)) }
+    });
+    Lines::of_elements(as_text(made), last)
 }
 
-fn of_objects<'r>(text: Text<'r>, wanted: Wanted) -> Box<dyn BufRead + 'r> {
+fn of_objects<'r>(text: Text<'r>, wanted: Wanted, warnings: Warnings) -> Box<dyn BufRead + 'r> {
     if wanted.takes_objects_as_they_are() {
         return text.into_lines();
     }
@@ -240,33 +320,41 @@ fn of_objects<'r>(text: Text<'r>, wanted: Wanted) -> Box<dyn BufRead + 'r> {
         |line: &io::Result<Vec<u8>>| line.as_ref().is_ok_and(|line| line.iter().all(u8::is_ascii_whitespace));
     as_text(lines.filter(move |(_, line)| !is_blank(line)).map(move |(line, object)| Made {
         line,
-        text: object.and_then(|object| wanted.line_of_object(object)),
+        text: object.and_then(|object| wanted.line_of_object(object, &warnings)),
     }))
 }
 
-fn of_rows<'r>(text: Text<'r>, wanted: Wanted) -> io::Result<Box<dyn BufRead + 'r>> {
-    let (names, rows) = rows(text)?;
-    let mut rows = rows.peekable();
-    if rows.peek().is_none() {
-        // A single row without names above it looks like names without rows.
-        wanted.check_names(names)?;
+fn of_rows<'r>(text: Text<'r>, wanted: Wanted, warnings: Warnings) -> Box<dyn BufRead + 'r> {
+    let failed = |line, error| as_text(iter::once(Made { line, text: Err(error) }));
+    let Table { names, line, is_trimmed, rows } = match rows(text, wanted.spaces()) {
+        Ok(table) => table,
+        Err((line, error)) => return failed(line, error),
+    };
+    if let Err(error) = wanted.check_names(names) {
+        return failed(line, error);
     }
-    Ok(as_text(
-        rows.map(move |(line, row)| Made { line, text: row.and_then(|row| wanted.line_of_row(&row)) }),
-    ))
+    if is_trimmed && wanted.spaces() == Spaces::Auto {
+        warnings.trim_spaces();
+    }
+    as_text(
+        rows.map(move |(line, row)| Made {
+            line,
+            text: row.and_then(|row| wanted.line_of_row(&row, &warnings)),
+        }),
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::decode::tests::forms;
-    use super::super::lines::{Line, Lines, parse};
+    use super::super::lines::{Line, parse};
     use super::*;
 
     fn pairs(file: &[u8], key: &str, value: &str) -> Result<Vec<(String, String)>, String> {
         let named = |name: &str| (!name.is_empty()).then(|| name.to_owned());
-        let columns = Columns { key_column: named(key), value_column: named(value), last_wins: false };
+        let columns = Columns { key_column: named(key), value_column: named(value), ..Columns::default() };
         let formed = as_lines(file, Wanted::Pairs(columns)).map_err(|error| error.to_string())?;
-        let mut lines = Lines::new(formed.text, 0);
+        let mut lines = formed.lines;
         let mut pairs = Vec::new();
         loop {
             let line = match lines.next() {
@@ -274,7 +362,7 @@ mod tests {
                 Ok(Some(line)) => parse(line),
                 Err(error) => Err(error.to_string()),
             };
-            match line.map_err(|error| format!("line {}: {error}", lines.number))? {
+            match line.map_err(|error| format!("{}: {error}", lines.position()))? {
                 Line::Pair(key, value) => {
                     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
                     pairs.push((text(&key), text(&value)));
@@ -347,7 +435,7 @@ mod tests {
         }
         assert_eq!(pairs(br#"{"id":"a","value":null}"#, "id", "value"), expected(&[("a", "null")]));
         let error = pairs(br#"[{"id":null,"name":"A"}]"#, "id", "").unwrap_err();
-        assert!(error.contains("no \"id\""), "{error}");
+        assert!(error.contains("\"id\" is null"), "{error}");
         for (row, reason) in [("a,1,Mg==", "say different things"), ("a,,x", "not base64")] {
             let error = pairs(format!("key,value,value_base64\n{row}\n").as_bytes(), "", "").unwrap_err();
             assert!(error.starts_with("line 2: ") && error.contains(reason), "{error}");
@@ -376,10 +464,10 @@ mod tests {
         for (file, reason) in [
             (
                 &b"id,name\n1,x\n"[..],
-                "line 2: there is no \"key\" in the first row, only id, name: name the key with --key-column",
+                "line 1: the header row has no column \"key\", only id, name: select the key with --key-column",
             ),
             (b"key,value\n\n1\n", "line 3: the row has 1 fields"),
-            (b"acct:9,5\n", "there is no \"key\" in the first row, only acct:9, 5"),
+            (b"acct:9,5\n", "no column \"key\", only acct:9, 5"),
             (b"op,key,value\ndelete,a,\n", "line 2: \"op\": an import puts keys"),
             (b"key,value,if_version\na,1,7\n", "`kritaclient batch` does operations"),
             (b"key,value\nM\xfcller,x\n", "line 2: this is not UTF-8 but probably Windows-1252"),
@@ -394,7 +482,7 @@ mod tests {
         }
         let error = pairs(b"id,name\n1,x\n", "id", "nmae").expect_err("refused");
         assert!(
-            error.contains("name the value with --value-column") && !error.contains("--key-column"),
+            error.contains("select the value with --value-column") && !error.contains("--key-column"),
             "{error}"
         );
     }
@@ -402,14 +490,15 @@ mod tests {
     #[test]
     fn a_table_may_hold_operations() {
         let table = "op,key,value,if_version,if_absent\nput,a,,,TRUE\nput,b,1,7,\ndelete,c,,,\n";
-        let mut lines = String::new();
-        as_lines(table.as_bytes(), Wanted::Operations).unwrap().text.read_to_string(&mut lines).unwrap();
+        let mut lines = as_lines(table.as_bytes(), Wanted::Operations).unwrap().lines;
         let wanted = [
-            "",
             r#"{"if_absent":true,"key":"a","op":"put","value":""}"#,
             r#"{"if_version":7,"key":"b","op":"put","value":"1"}"#,
             r#"{"key":"c","op":"delete"}"#,
         ];
-        assert_eq!(lines.lines().collect::<Vec<_>>(), wanted);
+        for line in wanted {
+            assert_eq!(lines.next().unwrap(), Some(format!("{line}\n").as_bytes()));
+        }
+        assert_eq!(lines.next().unwrap(), None);
     }
 }

@@ -8,12 +8,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufReader};
 use std::path::Path;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use clap::ValueEnum;
 use kritaclient::Error;
 use kritaclient::blocking::Client;
 use ring::digest::{Context, SHA256};
@@ -21,9 +22,11 @@ use serde_json::{Value, json};
 
 use super::arguments::AgainArguments;
 use super::export::beside;
-use super::forms::{Columns, Wanted, as_lines};
-use super::lines::{Line, Lines, parse};
+use super::forms::Columns;
+use super::lines::Line;
 use super::order::Order;
+use super::source::Source;
+use super::spaces::Spaces;
 use super::write::open;
 use crate::connection::Target;
 use crate::failure::Failure;
@@ -35,10 +38,11 @@ use crate::progress::Progress;
 /// Checks a file, and counts.
 pub(super) fn check(file: &Path, columns: &Columns, print: &mut Printer<'_>) -> Result<(), Failure> {
     let found = if file == Path::new("-") {
-        checked(io::stdin().lock(), columns, "stdin", |_| ())?
+        check_and_warn(Source::open(io::stdin().lock(), columns, "stdin")?, None)?
     } else {
         let progress = Progress::of_bytes("checking", length(file)?);
-        checked(BufReader::new(open(file)?), columns, &file.display().to_string(), |at| progress.at(at))?
+        let source = Source::open(BufReader::new(open(file)?), columns, &file.display().to_string())?;
+        check_and_warn(source, Some(progress))?
     };
     report(print, file, &found, true)
 }
@@ -56,8 +60,13 @@ pub(super) fn run(
             return Err(Failure::Usage("--resume needs a file: stdin cannot be read again".to_owned()));
         }
         let mut import = Import::new(target.client()?);
-        let (lines, mut order) = lines_of(io::stdin().lock(), columns, "stdin")?;
-        import.put_all(lines, &mut order, "stdin", |_| Ok(()))?;
+        let mut source = Source::open(io::stdin().lock(), columns, "stdin")?;
+        let mut order = source.order();
+        let put = import.put_all(&mut source, &mut order, "stdin", |_| Ok(()));
+        if put.is_ok() || import.keys > 0 {
+            source.print_warnings();
+        }
+        put?;
         return report(print, file, &order, false);
     }
     let name = file.display().to_string();
@@ -82,12 +91,11 @@ pub(super) fn run(
         }
         None => new,
     };
-    let checking = Progress::of_bytes("checking", bytes);
-    let found = checked(BufReader::new(open(file)?), columns, &name, |at| checking.at(at))?;
-    drop(checking);
-    let mut import = Import::new(client);
-    let lines = import.behind(&state, lines_of(BufReader::new(open(file)?), columns, &name)?.0, &name)?;
-    import.put_file(lines, state, &state_file, &name)?;
+    let source = || Source::open(BufReader::new(open(file)?), columns, &name);
+    let found = check_and_warn(source()?, Some(Progress::of_bytes("checking", bytes)))?;
+    let (mut import, mut source) = (Import::new(client), source()?);
+    import.skip_imported(&state, &mut source, &name)?;
+    import.put_file(&mut source, state, &state_file, &name)?;
     if import.keys != found.pairs {
         return Err(Failure::Refused(format!(
             "{} keys were put, but {name} has {}: it was changed meanwhile; begin anew with --restart",
@@ -187,48 +195,12 @@ fn remove(state_file: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Goes over a whole file. Returns what it has.
-pub(crate) fn checked(
-    from: impl BufRead,
-    columns: &Columns,
-    name: &str,
-    at: impl Fn(u64),
-) -> Result<Order, Failure> {
-    let (mut lines, mut order) = lines_of(from, columns, name)?;
-    while let Some(line) = next(&mut lines, name, 0)? {
-        order.take(&line, lines.number).map_err(|reason| wrong(name, &lines, &reason, 0))?;
-        at(lines.offset);
-    }
-    order.end().map_err(|reason| Failure::Refused(format!("{name}: {reason}; nothing was imported")))?;
-    Ok(order)
-}
-
-/// Whatever form the file has, as lines, and what is demanded of them.
-fn lines_of<'r>(
-    from: impl BufRead + 'r,
-    columns: &Columns,
-    name: &str,
-) -> Result<(Lines<Box<dyn BufRead + 'r>>, Order), Failure> {
-    let refused = |error| Failure::Refused(format!("{name}: {error}; nothing was imported"));
-    let formed = as_lines(from, Wanted::Pairs(columns.clone())).map_err(refused)?;
-    Ok((Lines::new(formed.text, 0), Order::of_unknown(formed.is_table && !columns.last_wins)))
-}
-
-fn next<R: BufRead>(lines: &mut Lines<R>, name: &str, keys: u64) -> Result<Option<Line>, Failure> {
-    let line = match lines.next() {
-        Ok(None) => return Ok(None),
-        Ok(Some(line)) => parse(line),
-        Err(error) => Err(error.to_string()),
-    };
-    line.map(Some).map_err(|reason| wrong(name, lines, &reason, keys))
-}
-
-fn wrong<R>(name: &str, lines: &Lines<R>, reason: &str, keys: u64) -> Failure {
-    let done = match keys {
-        0 => "nothing was imported".to_owned(),
-        keys => format!("{keys} keys before it were imported"),
-    };
-    Failure::Refused(format!("{name}, line {}: {reason}; {done}", lines.number))
+/// Validates a whole file and prints its warnings, before anything is written.
+fn check_and_warn(mut source: Source<'_>, progress: Option<Progress>) -> Result<Order, Failure> {
+    let found = source.check(|offset| progress.iter().for_each(|progress| progress.at(offset)))?;
+    drop(progress);
+    source.print_warnings();
+    Ok(found)
 }
 
 /// Pairs that are put together.
@@ -276,28 +248,22 @@ impl<'c> Import<'c> {
         hexadecimal(self.digest.clone().finish().as_ref())
     }
 
-    /// The lines that an earlier attempt has not put.
-    fn behind<R: BufRead>(
-        &mut self,
-        state: &State,
-        mut lines: Lines<R>,
-        name: &str,
-    ) -> Result<Lines<R>, Failure> {
+    /// Skips the lines that an earlier attempt has imported.
+    fn skip_imported(&mut self, state: &State, source: &mut Source<'_>, name: &str) -> Result<(), Failure> {
         self.keys = state.keys;
-        while lines.offset < state.offset {
-            let Some(line) = lines.next()? else { break };
-            self.digest.update(line);
+        while source.offset() < state.offset && source.next(0)?.is_some() {
+            self.digest.update(source.last());
         }
         // Earlier releases noted no digest.
         let is_same = state.digest.as_ref().is_none_or(|digest| *digest == self.digest_so_far());
-        if lines.offset == state.offset && is_same { Ok(lines) } else { Err(changed(name)) }
+        if source.offset() == state.offset && is_same { Ok(()) } else { Err(changed(name)) }
     }
 
     /// Puts what is left of a file, and notes how far it is: first that it begins, for where that cannot be written
     /// nothing shall be put.
     fn put_file(
         &mut self,
-        lines: Lines<impl BufRead>,
+        source: &mut Source<'_>,
         mut state: State,
         state_file: &Path,
         name: &str,
@@ -314,7 +280,7 @@ impl<'c> Import<'c> {
             )
         })?;
         let progress = Progress::of_bytes("importing", state.bytes);
-        let put = self.put_all(lines, &mut Order::of_checked(state.keys), name, |done| {
+        let put = self.put_all(source, &mut Order::of_checked(state.keys), name, |done| {
             let Done { offset, keys, digest, last_key } = done;
             progress.at(offset);
             state = State { offset, keys, digest: Some(digest), last_key: Some(last_key), ..state.clone() };
@@ -331,15 +297,15 @@ impl<'c> Import<'c> {
     /// Puts all that is left. After each piece `at` is told how far it is.
     fn put_all(
         &mut self,
-        mut lines: Lines<impl BufRead>,
+        source: &mut Source<'_>,
         order: &mut Order,
         name: &str,
         mut at: impl FnMut(Done) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let offset = lines.offset;
+        let offset = source.offset();
         loop {
-            let before = lines.offset;
-            let line = next(&mut lines, name, self.keys)?;
+            let before = source.offset();
+            let line = source.next(self.keys)?;
             if (line.is_none() || self.piece.is_full())
                 && let Some(last_key) = self.piece.pairs.keys().next_back().cloned()
             {
@@ -347,9 +313,9 @@ impl<'c> Import<'c> {
                 at(Done { offset: before, keys: self.keys, digest: self.digest_so_far(), last_key })?;
             }
             let Some(line) = line else { break };
-            self.digest.update(lines.last());
+            self.digest.update(source.last());
             // From elsewhere, a file has neither first nor last line; what was checked before is in order.
-            order.take(&line, lines.number).map_err(|reason| wrong(name, &lines, &reason, self.keys))?;
+            source.check_order(order, &line, self.keys)?;
             if let Line::Pair(key, value) = line {
                 self.piece.bytes += key.len() + value.len();
                 self.piece.lines += 1;
@@ -424,7 +390,12 @@ impl State {
             columns: Columns {
                 key_column: text("key_column"),
                 value_column: text("value_column"),
-                // Earlier releases did not know it.
+                // Earlier releases did not write these.
+                whole_row: value["whole_row"].as_bool().unwrap_or_default(),
+                key_prefix: text("key_prefix").unwrap_or_default(),
+                spaces: text("spaces")
+                    .and_then(|name| Spaces::from_str(&name, false).ok())
+                    .unwrap_or_default(),
                 last_wins: value["last_wins"].as_bool().unwrap_or_default(),
             },
             bytes: number("bytes")?,
@@ -442,6 +413,9 @@ impl State {
             "cluster_id": self.cluster_id,
             "key_column": self.columns.key_column,
             "value_column": self.columns.value_column,
+            "whole_row": self.columns.whole_row,
+            "key_prefix": self.columns.key_prefix,
+            "spaces": self.columns.spaces.to_possible_value().map(|value| value.get_name().to_owned()),
             "last_wins": self.columns.last_wins,
             "bytes": self.bytes,
             "offset": self.offset,
@@ -462,8 +436,9 @@ mod tests {
 
     /// How many keys there are, and how many of them come more than once.
     fn check_text(text: &str, columns: &Columns) -> Result<(u64, u64), String> {
-        let found =
-            checked(text.as_bytes(), columns, "f", |_| ()).map_err(|error| error.message().unwrap())?;
+        let found = Source::open(text.as_bytes(), columns, "f")
+            .and_then(|mut source| source.check(|_| ()))
+            .map_err(|error| error.message().unwrap())?;
         Ok((found.keys(), found.keys_again()))
     }
 
@@ -521,7 +496,14 @@ mod tests {
     #[test]
     fn a_state_reads_back() {
         let path = std::env::temp_dir().join(format!("krita-import-{}", std::process::id()));
-        let columns = Columns { key_column: Some("id".to_owned()), value_column: None, last_wins: true };
+        let columns = Columns {
+            key_column: Some("id".to_owned()),
+            value_column: None,
+            whole_row: true,
+            key_prefix: "p/".to_owned(),
+            last_wins: true,
+            spaces: Spaces::Keep,
+        };
         let (cluster_name, cluster_id) = ("c".to_owned(), Some("1".to_owned()));
         let (digest, last_key) = (Some("d".to_owned()), Some(Bytes::from_static(&[0, 255])));
         let state =

@@ -7,7 +7,9 @@
 //! {"krita_export_end":true,"keys":2}
 //! ```
 
+use std::cell::Cell;
 use std::io::{self, BufRead, Read};
+use std::rc::Rc;
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
@@ -24,6 +26,9 @@ pub(super) const LINE_BYTES_MAX: u64 = 112 * 1024 * 1024;
 /// What a node takes; a file with anything else is refused before any of it is put.
 const KEY_BYTES_MAX: usize = 4 * 1024;
 pub(super) const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+const INCOMPLETE: &str = "invalid JSON: the object does not end on this line; the file is truncated or \
+                          pretty-printed (write one object per line, as jq -c does)";
 
 /// What a line of an export says.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -84,7 +89,14 @@ pub(super) fn end_line(keys: u64) -> String {
 /// # Errors
 /// What is wrong with it.
 pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
-    let object = object(line)?;
+    parse_object(&object(line)?)
+}
+
+/// The same for a line that is already parsed as JSON.
+///
+/// # Errors
+/// What is wrong with it.
+pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> {
     if let Some(format) = object.get("krita_export") {
         if format.as_u64() != Some(FORMAT) {
             return Err(format!("an export of format {format}; this command knows {FORMAT}"));
@@ -93,7 +105,7 @@ pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
         return Ok(Line::Header(Header {
             cluster_name: text("cluster_name").unwrap_or_default(),
             cluster_id: text("cluster_id"),
-            prefix: bytes_of(&object, "prefix")?.unwrap_or_default(),
+            prefix: bytes_of(object, "prefix")?.unwrap_or_default(),
         }));
     }
     if object.contains_key("krita_export_end") {
@@ -114,7 +126,7 @@ pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
         Some(other) if !other.is_string() => {
             Err(format!("\"{name}\" is no string; --{name}-column {name} takes it as it stands"))
         }
-        _ => bytes_of(&object, name)?.ok_or_else(|| {
+        _ => bytes_of(object, name)?.ok_or_else(|| {
             format!("no \"{name}\" or \"{name}_base64\"; --{name}-column takes a field of another name")
         }),
     };
@@ -122,12 +134,38 @@ pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
     if key.is_empty() {
         return Err("the key is empty".to_owned());
     }
-    for (name, length, max) in [("key", key.len(), KEY_BYTES_MAX), ("value", value.len(), VALUE_BYTES_MAX)] {
-        if length > max {
-            return Err(format!("the {name} has {length} bytes, of which there may be {max}"));
-        }
-    }
+    check_length("key", &key, KEY_BYTES_MAX)?;
+    check_length("value", &value, VALUE_BYTES_MAX)?;
     Ok(Line::Pair(key, value))
+}
+
+/// Prepends `prefix` to a key.
+///
+/// # Errors
+/// The result is too long for a key.
+pub(super) fn prefixed(prefix: &str, key: Bytes) -> Result<Bytes, String> {
+    if prefix.is_empty() {
+        return Ok(key);
+    }
+    let key = [prefix.as_bytes(), &key].concat();
+    check_length("key with --key-prefix", &key, KEY_BYTES_MAX).map(|()| key.into())
+}
+
+fn check_length(name: &str, bytes: &[u8], max: usize) -> Result<(), String> {
+    match bytes.len() {
+        length if length > max => Err(format!("the {name} has {length} bytes; the limit is {max}")),
+        _ => Ok(()),
+    }
+}
+
+/// The fields of a key's line that are not imported. The version that `export` and `scan` add is not user data.
+pub(super) fn ignored_fields(object: &Map<String, Value>) -> impl Iterator<Item = &str> {
+    let is_ignored = |(name, value): &(&String, &Value)| match name.as_str() {
+        "key" | "key_base64" | "value" | "value_base64" => false,
+        "version" => !value.is_u64(),
+        _ => true,
+    };
+    object.iter().filter(is_ignored).map(|(name, _)| name.as_str())
 }
 
 /// Whether a field that is not empty says that more is wanted than to put a value.
@@ -154,11 +192,13 @@ pub(super) fn object(line: &[u8]) -> Result<Map<String, Value>, String> {
     match serde_json::from_str(line) {
         Ok(Value::Object(object)) => Ok(object),
         Ok(_) => Err("no JSON object".to_owned()),
-        // As programs print it for people.
-        Err(error) if error.is_eof() => {
-            Err(format!("not JSON: {error}; write each object on one line, as jq -c does"))
+        Err(error) if error.is_eof() => Err(INCOMPLETE.to_owned()),
+        Err(error) => {
+            // The parser sees one line at a time, so its line number would contradict the caller's.
+            let text = error.to_string();
+            let cause = text.rsplit_once(" at line ").map_or(text.as_str(), |(cause, _)| cause);
+            Err(format!("invalid JSON: {cause} at byte {} of the object", error.column()))
         }
-        Err(error) => Err(format!("not JSON: {error}")),
     }
 }
 
@@ -176,9 +216,13 @@ pub(super) fn bytes_of(object: &Map<String, Value>, name: &str) -> Result<Option
             Err(reason) => Err(format!("\"{encoded_name}\" is {reason}")),
         },
         (Some(_), Some(_)) => Err(format!("both \"{name}\" and \"{encoded_name}\"")),
-        (Some(_), None) | (None, Some(_)) => Err(format!("\"{name}\" is no string")),
+        (Some(_), None) => Err(format!("\"{name}\" must be a string")),
+        (None, Some(_)) => Err(format!("\"{encoded_name}\" must be a string")),
     }
 }
+
+/// The line of the file and the position in the array, both from 1, of the JSON array element that was read last.
+pub(super) type Element = Rc<Cell<Option<(u64, u64)>>>;
 
 /// Reads lines of bounded length, and knows where it is.
 pub(super) struct Lines<R> {
@@ -188,12 +232,26 @@ pub(super) struct Lines<R> {
     /// Bytes up to the end of that line.
     pub(super) offset: u64,
     line: Vec<u8>,
+    element: Element,
 }
 
 impl<R: BufRead> Lines<R> {
     /// From here on, where the byte `offset` is.
     pub(super) fn new(from: R, offset: u64) -> Self {
-        Self { from, number: 0, offset, line: Vec::new() }
+        Self { from, number: 0, offset, line: Vec::new(), element: Element::default() }
+    }
+
+    /// Reads lines that are converted from the elements of a JSON array.
+    pub(super) fn of_elements(from: R, element: Element) -> Self {
+        Self { element, ..Self::new(from, 0) }
+    }
+
+    /// The position in the file, for messages. It differs from `number` if several elements share a line.
+    pub(super) fn position(&self) -> String {
+        match self.element.get() {
+            Some((line, element)) if line != self.number => format!("line {line}, element {element}"),
+            Some(_) | None => format!("line {}", self.number),
+        }
     }
 
     /// The next line that is not empty, with its line feed if it has one; `None` at the end.
@@ -248,7 +306,7 @@ mod tests {
     #[test]
     fn what_is_wrong_is_said() {
         for (line, reason) in [
-            ("", "not JSON"),
+            ("", "invalid JSON"),
             ("[]", "no JSON object"),
             ("{\"key\":\"a\"}", "no \"value\""),
             ("{\"value\":\"a\"}", "no \"key\""),

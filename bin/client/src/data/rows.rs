@@ -3,10 +3,11 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::io::{self, BufRead, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::rc::Rc;
 
 use super::decode::{NOT_UTF8, Text};
+use super::spaces::{Spaces, Trimmed};
 
 /// Letters with which spreadsheets take a text for a formula. A text that begins so is written behind an apostrophe.
 const FORMULA: [char; 6] = ['=', '+', '-', '@', '\t', '\r'];
@@ -20,51 +21,69 @@ pub(super) type Row = Vec<(String, String)>;
 /// A row, or why there is none, and the line on which it begins.
 pub(super) type Numbered = (u64, io::Result<Row>);
 
-/// The names of a table's columns, and its rows, each with the line on which it begins. Rows without any text are left
-/// out: spreadsheets write them where something was once.
+/// A table whose header row has been read.
+pub(super) struct Table<'r> {
+    pub(super) names: Vec<String>,
+    /// The line of the header row.
+    pub(super) line: u64,
+    /// Whether spaces around fields are removed.
+    pub(super) is_trimmed: bool,
+    pub(super) rows: Box<dyn Iterator<Item = Numbered> + 'r>,
+}
+
+/// Opens a table. Rows without any text are skipped, also above the header: spreadsheets write them for cleared cells.
 ///
 /// # Errors
-/// The first row has no names.
-pub(super) fn rows<'r>(text: Text<'r>) -> io::Result<(Vec<String>, impl Iterator<Item = Numbered> + 'r)> {
+/// The header row is invalid; returned with its line.
+pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io::Error)> {
     let Text { head, mut all } = text;
     let end = head.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(head.len());
-    let first = String::from_utf8_lossy(&head[..end]).into_owned();
     // Excel's own word for the separator.
-    let (separator, lines_before) = match first.strip_prefix("sep=") {
+    let (separator, head, first_line) = match head[..end].strip_prefix(b"sep=") {
         Some(separator) => {
-            let end_length = if head[end..].starts_with(b"\r\n") { 2 } else { 1 };
-            io::copy(&mut (&mut all).take((end + end_length) as u64), &mut io::sink())?;
-            (separator.bytes().next().unwrap_or(b','), 1)
+            let length = end + if head[end..].starts_with(b"\r\n") { 2 } else { 1 };
+            io::copy(&mut (&mut all).take(length as u64), &mut io::sink()).map_err(|error| (1, error))?;
+            (separator.first().copied().unwrap_or(b','), head.get(length..).unwrap_or_default(), 2)
         }
-        None => (separator_of(&head), 0),
+        None => (separator_of(&head), &head[..], 1),
     };
+    let is_trimmed = spaces.trims(head, separator);
+    if is_trimmed {
+        all = Box::new(BufReader::new(Trimmed::new(all, separator)));
+    }
     let begins = Begins::default();
     let watched = Watched {
         from: all,
         separator,
         place: Place::RowStart,
-        line: 1 + lines_before,
+        line: first_line,
         after_return: false,
         quote: 0,
         begins: Rc::clone(&begins),
         wrong: None,
     };
-    let mut reader = csv::ReaderBuilder::new().delimiter(separator).flexible(true).from_reader(watched);
+    let mut reader = csv::ReaderBuilder::new();
+    let reader = reader.delimiter(separator).flexible(true).has_headers(false).from_reader(watched);
+    let mut last = first_line;
+    let mut records = reader.into_records().map(move |record| {
+        // An error of reading belongs to no row.
+        last = begins.borrow_mut().pop_front().unwrap_or(last);
+        (last, record.map_err(of_table))
+    });
+    let has_no_text = |record: &csv::StringRecord| record.iter().all(|text| text.trim().is_empty());
+    let header = records.find(|(_, record)| !record.as_ref().is_ok_and(has_no_text));
+    let (line, header) = header.unwrap_or_else(|| (first_line, Ok(csv::StringRecord::new())));
     let names: Vec<String> =
-        reader.headers().map_err(of_table)?.iter().map(|name| name.trim().to_owned()).collect();
-    check_names(&names)?;
-    begins.borrow_mut().pop_front();
-    let (mut last, columns) = (0, names.clone());
+        header.map_err(|error| (line, error))?.iter().map(|name| name.trim().to_owned()).collect();
+    check_names(&names).map_err(|error| (line, error))?;
+    let columns = names.clone();
     // A spreadsheet may have added columns without names.
     let is_own = names.iter().filter(|name| !name.is_empty()).eq(OWN_NAMES);
     let text_of: fn(&str) -> &str = if is_own { unguarded } else { |text| text };
-    let rows = reader.into_records().map(move |row| {
-        // An error of reading belongs to no row.
-        last = begins.borrow_mut().pop_front().unwrap_or(last);
-        (last, row.map_err(of_table).and_then(|row| named(&columns, &row, text_of)))
-    });
+    let rows = records.map(move |(line, row)| (line, row.and_then(|row| named(&columns, &row, text_of))));
     let is_blank = |row: &Row| row.iter().all(|(_, text)| text.is_empty());
-    Ok((names, rows.filter(move |(_, row)| !row.as_ref().is_ok_and(is_blank))))
+    let rows = Box::new(rows.filter(move |(_, row)| !row.as_ref().is_ok_and(is_blank)));
+    Ok(Table { names, line, is_trimmed, rows })
 }
 
 fn named(names: &[String], row: &csv::StringRecord, text_of: fn(&str) -> &str) -> io::Result<Row> {
@@ -72,8 +91,13 @@ fn named(names: &[String], row: &csv::StringRecord, text_of: fn(&str) -> &str) -
     let is_blank = row.len() == 1 && row[0].trim_end_matches('\u{1a}').trim().is_empty();
     if row.len() != names.len() && !is_blank {
         let (fields, columns) = (row.len(), names.len());
+        let advice = if fields > columns {
+            "put quotes around fields that contain the separator"
+        } else {
+            "add a separator for each empty field, or remove the line if it is not data"
+        };
         return Err(io::Error::other(format!(
-            "the row has {fields} fields, and the table {columns} columns"
+            "the row has {fields} fields, but the header row has {columns}: {advice}"
         )));
     }
     let fields = names.iter().cloned().zip(row.iter().map(|text| text_of(text).to_owned()));
@@ -94,7 +118,9 @@ fn separator_of(head: &[u8]) -> u8 {
     let fit = |separator: &u8| {
         let mut reader = csv::ReaderBuilder::new();
         let reader = reader.delimiter(*separator).flexible(true).has_headers(false).from_reader(head);
-        let mut lengths = reader.into_byte_records().map_while(Result::ok).map(|row| row.len());
+        let rows = reader.into_byte_records().map_while(Result::ok);
+        let mut lengths =
+            rows.filter(|row| row.len() > 1 || !row.as_slice().trim_ascii().is_empty()).map(|row| row.len());
         let names = lengths.next().unwrap_or_default();
         (names > 1 && lengths.next().is_none_or(|fields| fields == names), names)
     };
@@ -110,10 +136,6 @@ fn of_table(error: csv::Error) -> io::Error {
         other => io::Error::other(format!("the table cannot be read: {other:?}")),
     }
 }
-
-/// What is said of `"a \"b\""`, as Spark and MySQL write it.
-const CLOSED_TOO_EARLY: &str = "there is text behind a closing quote: within quotes a quote is written twice (\"\"), \
-                                not with a backslash";
 
 /// The lines on which the rows begin that are read already.
 type Begins = Rc<RefCell<VecDeque<u64>>>;
@@ -162,13 +184,30 @@ impl<R> Watched<R> {
             }
             (_, _) if is_end => Place::RowStart,
             (_, byte) if byte == self.separator => Place::FieldStart,
-            (Place::QuoteInQuoted, _) => return Err(io::Error::other(CLOSED_TOO_EARLY)),
+            (Place::QuoteInQuoted, _) => return Err(self.text_after_quote(byte)),
             (_, _) => Place::Field,
         };
         // A carriage return and a line feed are one end.
         self.line += u64::from(is_end && !(byte == b'\n' && self.after_return));
         self.after_return = byte == b'\r';
         Ok(())
+    }
+
+    /// The error for a `byte` after a closing quote, with its likely cause.
+    fn text_after_quote(&self, byte: u8) -> io::Error {
+        // Spark and MySQL escape with a backslash.
+        let escape = "write a quote inside a quoted field as \"\", not as \" or \\\"";
+        io::Error::other(if self.quote < self.line {
+            format!(
+                "the quote that opens on line {} ends in the middle of a field on line {}: add the missing closing \
+                 quote, or {escape}",
+                self.quote, self.line
+            )
+        } else if byte == b' ' {
+            format!("a space follows a closing quote: remove it (import: --spaces trim), or {escape}")
+        } else {
+            format!("text follows a closing quote: {escape}")
+        })
     }
 }
 
@@ -225,7 +264,8 @@ mod tests {
     use super::*;
 
     fn read(table: &str) -> Result<Vec<(u64, String)>, String> {
-        let (_, rows) = Text::of_file(table.as_bytes()).and_then(rows).map_err(|error| error.to_string())?;
+        let table = rows(Text::of_file(table.as_bytes()).unwrap(), Spaces::Auto);
+        let rows = table.map_err(|(line, error)| format!("line {line}: {error}"))?.rows;
         let shown = |(line, row): (u64, io::Result<Row>)| {
             let row = row.map_err(|error| format!("line {line}: {error}"))?;
             let fields: Vec<String> = row.iter().map(|(name, text)| format!("{name}={text}")).collect();
@@ -257,6 +297,7 @@ mod tests {
             ("a;b, c\n1;2,5\n", "a=1 b, c=2,5"),
             ("\r\na;b\r\n1;2\r\n", "a=1 b=2"),
             ("a|b\n1|2\n", "a=1 b=2"),
+            (" \n;\na;b\n1;2\n", "a=1 b=2"),
             ("a\nx;y\n", "a=x;y"),
             ("a,b\r\n1,2\r\n\u{1a}", "a=1 b=2"),
         ] {
@@ -271,9 +312,14 @@ mod tests {
             ("a,b\n1,2\n3,\"x\n4,5\n6,7\n", "the quote that opens on line 3 is never closed"),
             ("a,b\n \n1\n", "line 3: the row has 1 fields"),
             ("a, a\n1,2\n", "two columns are called \"a\""),
-            ("a,b\n1,2\n3,\"{\\\"sum\\\":12}\"\n", "line 3: there is text behind a closing quote"),
-            ("a,b\n1,\"x\" \n", "line 2: there is text behind a closing quote"),
-            ("a,\"b\\\"c\"\n1,2\n", "there is text behind a closing quote"),
+            ("a,b\n1,2\n3,\"{\\\"sum\\\":12}\"\n", "line 3: text follows a closing quote"),
+            ("a,b\n1,\"x\" \n", "line 2: a space follows a closing quote"),
+            ("a,\"b\\\"c\"\n1,2\n", "line 1: text follows a closing quote"),
+            (
+                "a,b\n1,\"x\n2,\"y\"\n",
+                "line 2: the quote that opens on line 2 ends in the middle of a field on line 3",
+            ),
+            ("a,b\n1,2,5\n", "line 2: the row has 3 fields, but the header row has 2: put quotes around"),
         ] {
             let error = read(table).expect_err(reason);
             assert!(error.contains(reason), "{error}");
@@ -284,7 +330,7 @@ mod tests {
     fn rows_before_a_wrong_one_are_whole() {
         let long = "x".repeat(100_000);
         let table = format!("a,b\n1,2\n\"y\ny\",{long}\n3,\"{long}\"z\n4,5\n");
-        let (_, rows) = rows(Text::of_file(table.as_bytes()).unwrap()).unwrap();
+        let rows = rows(Text::of_file(table.as_bytes()).unwrap(), Spaces::Auto).unwrap().rows;
         let rows: Vec<_> = rows.take(3).map(|(line, row)| (line, row.is_ok())).collect();
         assert_eq!(rows, [(2, true), (3, true), (5, false)]);
     }

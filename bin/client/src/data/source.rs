@@ -1,0 +1,242 @@
+//! The input of `import`: a file in any supported format, read as keys and values. Errors name the file and the line.
+
+use std::io::BufRead;
+
+use super::forms::{Columns, Formed, Wanted, as_lines};
+use super::lines::{Line, ignored_fields, object, parse_object, prefixed};
+use super::order::Order;
+use super::spaces::Spaces;
+use super::warnings::Advice;
+use crate::failure::Failure;
+
+const ADVICE: Advice = Advice { keep: "use --spaces keep", trim: "import with --spaces trim" };
+
+/// A file that is being read.
+pub(crate) struct Source<'r> {
+    formed: Formed<'r>,
+    columns: Columns,
+    name: String,
+}
+
+impl<'r> Source<'r> {
+    /// Detects the format. `name` identifies the file in messages.
+    ///
+    /// # Errors
+    /// The file cannot be read or is not text.
+    pub(crate) fn open(from: impl BufRead + 'r, columns: &Columns, name: &str) -> Result<Self, Failure> {
+        let formed = as_lines(from, Wanted::Pairs(columns.clone()))
+            .map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was imported")))?;
+        Ok(Self { formed, columns: columns.clone(), name: name.to_owned() })
+    }
+
+    /// Reads and validates the whole file, and passes each offset to `progress`.
+    ///
+    /// # Errors
+    /// The first problem in the file.
+    pub(crate) fn check(&mut self, progress: impl Fn(u64)) -> Result<Order, Failure> {
+        let mut order = self.order();
+        while let Some(line) = self.next(0)? {
+            self.check_order(&mut order, &line, 0)?;
+            progress(self.offset());
+        }
+        let name = &self.name;
+        order.end().map_err(|reason| Failure::Refused(format!("{name}: {reason}; nothing was imported")))?;
+        Ok(order)
+    }
+
+    /// The rules for the sequence of lines in this file.
+    pub(super) fn order(&self) -> Order {
+        Order::of_unknown(self.formed.is_table && !self.columns.last_wins)
+    }
+
+    /// The next line, or `None` at the end. An error reports that `imported` keys are already written.
+    pub(super) fn next(&mut self, imported: u64) -> Result<Option<Line>, Failure> {
+        self.parse_next().map_err(|reason| self.invalid(&reason, imported))
+    }
+
+    /// Checks that the line that was read last may appear here.
+    pub(super) fn check_order(&self, order: &mut Order, line: &Line, imported: u64) -> Result<(), Failure> {
+        order.take(line, self.formed.lines.number).map_err(|reason| self.invalid(&reason, imported))
+    }
+
+    /// The number of bytes read, after conversion to JSON Lines.
+    pub(super) fn offset(&self) -> u64 {
+        self.formed.lines.offset
+    }
+
+    /// The line that was read last, after conversion to JSON Lines.
+    pub(super) fn last(&self) -> &[u8] {
+        self.formed.lines.last()
+    }
+
+    /// Prints the warnings for the lines read so far.
+    pub(super) fn print_warnings(&self) {
+        self.formed.warnings.print(&self.name, &ADVICE);
+    }
+
+    fn parse_next(&mut self) -> Result<Option<Line>, String> {
+        let Formed { lines, is_table, warnings } = &mut self.formed;
+        let Some(text) = lines.next().map_err(|error| error.to_string())? else { return Ok(None) };
+        let object = object(text)?;
+        let (key, value) = match parse_object(&object)? {
+            Line::Pair(key, value) => (key, value),
+            line @ (Line::Header(_) | Line::End(_)) => return Ok(Some(line)),
+        };
+        ignored_fields(&object).for_each(|name| warnings.ignore_column(name));
+        if *is_table && self.columns.spaces == Spaces::Auto {
+            warnings.check_key(&key, lines.number);
+        }
+        Ok(Some(Line::Pair(prefixed(&self.columns.key_prefix, key)?, value)))
+    }
+
+    fn invalid(&self, reason: &str, imported: u64) -> Failure {
+        let done = match imported {
+            0 => "nothing was imported".to_owned(),
+            keys => format!("{keys} keys before it were imported"),
+        };
+        Failure::Refused(format!("{}, {}: {reason}; {done}", self.name, self.formed.lines.position()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::data::{Arguments, Command};
+
+    const PAYMENTS: [&str; 3] = [
+        "id,payer,payee,value,currency\np1,ann,bob,12.50,EUR\n",
+        r#"{"id":"p1","payer":"ann","payee":"bob","value":12.50,"currency":"EUR"}"#,
+        r#"[{"id":"p1","payer":"ann","payee":"bob","value":12.50,"currency":"EUR"}]"#,
+    ];
+
+    /// The pairs as `key=value`, and the warnings.
+    fn import(file: &str, flags: &str) -> Result<(Vec<String>, String), String> {
+        let words = ["kritaclient", "import", "f"].into_iter().chain(flags.split_whitespace());
+        let Command::Import { columns, .. } = Arguments::parse_from(words).command else { panic!("{flags}") };
+        let mut source = Source::open(file.as_bytes(), &columns, "f").unwrap();
+        let mut pairs = Vec::new();
+        while let Some(line) = source.next(0).map_err(|failure| failure.message().unwrap())? {
+            if let Line::Pair(key, value) = line {
+                pairs.push(String::from_utf8([&key[..], b"=", &value].concat()).unwrap());
+            }
+        }
+        Ok((pairs, source.formed.warnings.messages("f", &ADVICE).join("\n")))
+    }
+
+    #[test]
+    fn columns_beside_one_named_value_are_reported() {
+        for file in PAYMENTS {
+            let (pairs, warnings) = import(file, "--key-column id").unwrap();
+            assert_eq!(pairs, ["p1=12.50"]);
+            assert!(warnings.contains(": payer, payee, currency;"), "{file}: {warnings}");
+            assert!(warnings.contains("--whole-row"), "{warnings}");
+        }
+    }
+
+    #[test]
+    fn every_ignored_column_is_reported() {
+        for (file, flags, ignored) in [
+            ("key,value,ttl\na,1,\nb,2,60\n", "", "ttl"),
+            ("key,value,\na,1,x\n", "", "(unnamed)"),
+            ("key,Value,value\na,1,2\n", "", "Value"),
+            ("id,value,version\na,1,2\n", "--key-column id", "version"),
+            ("key,name,age\na,Ann,30\n", "--value-column name", "age"),
+            (r#"{"key":"a","value":"1","ttl":60}"#, "", "ttl"),
+            (r#"[{"key":"a","value":"1"},{"key":"b","value":"1","version":"2.1"}]"#, "", "version"),
+        ] {
+            let (_, warnings) = import(file, flags).unwrap();
+            assert!(warnings.contains(&format!("not imported: {ignored};")), "{file}: {warnings}");
+        }
+    }
+
+    #[test]
+    fn complete_imports_have_no_warnings() {
+        for (file, flags) in [
+            ("key,value,version\na,1,7\n", ""),
+            ("key,value,note\na,1,\n", ""),
+            ("key,value,value_base64\na,1,MQ==\n", ""),
+            ("id,name\na,Ann\n", "--key-column id"),
+            (r#"{"key":" a","value":"1","version":7}"#, ""),
+        ] {
+            assert_eq!(import(file, flags).unwrap().1, "", "{file}");
+        }
+    }
+
+    #[test]
+    fn whole_row_stores_every_column() {
+        let table = r#"{"currency":"EUR","id":"p1","payee":"bob","payer":"ann","value":"12.50"}"#;
+        for (file, value) in PAYMENTS.into_iter().zip([table, PAYMENTS[1], PAYMENTS[1]]) {
+            let imported = import(file, "--key-column id --whole-row");
+            assert_eq!(imported, Ok((vec![format!("p1={value}")], String::new())));
+        }
+        let object = r#"{"key":"a","value":"1","n":2}"#;
+        assert_eq!(import(object, "--whole-row").unwrap().0, [format!("a={object}")]);
+    }
+
+    #[test]
+    fn key_prefix_applies_to_every_format() {
+        let export =
+            "{\"krita_export\":1}\n{\"key\":\"a\",\"value\":\"1\"}\n{\"krita_export_end\":true,\"keys\":1}";
+        for file in [export, "key,value\na,1", r#"[{"key_base64":"YQ==","value":"1"}]"#] {
+            assert_eq!(import(file, "--key-prefix p/").unwrap().0, ["p/a=1"], "{file}");
+        }
+    }
+
+    #[test]
+    fn keys_are_validated_with_and_without_their_prefix() {
+        let long = import(&format!("key,value\n{},1", "k".repeat(4_095)), "--key-prefix p/").unwrap_err();
+        assert!(long.contains("line 2: the key with --key-prefix has 4097 bytes"), "{long}");
+        assert!(import("key,value\n,1", "--key-prefix p/").unwrap_err().contains("the key is empty"));
+    }
+
+    #[test]
+    fn spaces_after_separators_are_removed_if_the_header_has_them() {
+        let (pairs, warnings) = import("value, key\n1, a\n2, \" b, c\"\n", "").unwrap();
+        assert_eq!(pairs, ["a=1", " b, c=2"]);
+        assert!(warnings.contains("--spaces keep"), "{warnings}");
+        let kept = import("value, key\n1, a\n", "--spaces keep");
+        assert_eq!(kept, Ok((vec![" a=1".to_owned()], String::new())));
+    }
+
+    #[test]
+    fn spaces_in_keys_are_reported_if_the_header_has_none() {
+        let table = "value,key\n1,a\n2, b\n";
+        let (pairs, warnings) = import(table, "--key-prefix p/").unwrap();
+        assert_eq!(pairs, ["p/a=1", "p/ b=2"]);
+        assert!(
+            warnings.contains("line 3: the key \" b\"") && warnings.contains("--spaces trim"),
+            "{warnings}"
+        );
+        assert_eq!(
+            import(table, "--spaces trim"),
+            Ok((vec!["a=1".to_owned(), "b=2".to_owned()], String::new()))
+        );
+    }
+
+    #[test]
+    fn errors_name_the_line_and_the_cause() {
+        let pair = r#"{"key":"a","value":"1"}"#;
+        for (file, expected) in [
+            (
+                "Report\n\nkey;value\na;1\n".to_owned(),
+                "line 1: the header row has no column \"key\", only Report",
+            ),
+            ("\n\nid,name\n1,x\n".to_owned(), "line 3: the header row has no column \"key\""),
+            ("sep=;\nkey;key\n".to_owned(), "line 2: two columns"),
+            (format!("[{pair},{pair},{{}}]"), "line 1, element 3: "),
+            (format!("[\r{pair},\r{{}}]"), "line 3: "),
+            (format!("[{pair}]\n\nx"), "line 3: "),
+            (
+                format!("{pair}\n{pair}\n{{x}}"),
+                "line 3: invalid JSON: key must be a string at byte 2 of the object;",
+            ),
+            (format!("{pair}\n{{\"key\":"), "line 2: invalid JSON: the object does not end on this line"),
+            (r#"{"key_base64":1,"value":""}"#.to_owned(), "line 1: \"key_base64\" must be a string"),
+        ] {
+            let error = import(&file, "").unwrap_err();
+            assert!(error.starts_with(&format!("f, {expected}")), "{file:?}: {error}");
+        }
+    }
+}

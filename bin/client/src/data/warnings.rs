@@ -1,0 +1,125 @@
+//! Collects what `import` and `batch` must report about a file that they accept: ignored columns, and spaces that were
+//! removed from fields or left in keys.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use crate::note;
+use crate::output::shown;
+
+/// The most ignored columns that are listed by name. JSON objects can have any number of different fields.
+const NAMES_MAX: usize = 20;
+
+/// The warnings for one file. Clones share them, so that each stage of the reader can add its own.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Warnings(Rc<RefCell<Collected>>);
+
+#[derive(Default, Debug)]
+struct Collected {
+    /// In order of first appearance.
+    ignored: Vec<String>,
+    has_more_ignored: bool,
+    is_trimmed: bool,
+    padded_keys: u64,
+    /// The line and the text of the first key that starts or ends with whitespace.
+    first_padded: Option<(u64, String)>,
+}
+
+impl Warnings {
+    /// Records that a column has data that is not stored.
+    pub(super) fn ignore_column(&self, name: &str) {
+        let mut collected = self.0.borrow_mut();
+        if collected.ignored.iter().any(|known| known == name) {
+            return;
+        }
+        if collected.ignored.len() < NAMES_MAX {
+            collected.ignored.push(name.to_owned());
+        } else {
+            collected.has_more_ignored = true;
+        }
+    }
+
+    /// Records that spaces are removed although the user did not ask for it.
+    pub(super) fn trim_spaces(&self) {
+        self.0.borrow_mut().is_trimmed = true;
+    }
+
+    /// Records a key from a table if it starts or ends with whitespace.
+    pub(super) fn check_key(&self, key: &[u8], line: u64) {
+        if std::str::from_utf8(key).is_ok_and(|key| key.trim() != key) {
+            let mut collected = self.0.borrow_mut();
+            collected.padded_keys += 1;
+            collected.first_padded.get_or_insert_with(|| (line, shown(key).into_owned()));
+        }
+    }
+
+    /// Prints the warnings to stderr.
+    pub(super) fn print(&self, file: &str, advice: &Advice) {
+        self.messages(file, advice).iter().for_each(note::say);
+    }
+
+    pub(super) fn messages(&self, file: &str, advice: &Advice) -> Vec<String> {
+        let collected = self.0.borrow();
+        let mut messages = Vec::new();
+        if !collected.ignored.is_empty() {
+            let more = if collected.has_more_ignored { " and more" } else { "" };
+            messages.push(format!(
+                "warning: {file}: these columns are not imported: {}{more}; to store each row as a JSON object \
+                 with all columns, use --whole-row",
+                listed(collected.ignored.iter().map(String::as_str))
+            ));
+        }
+        if collected.is_trimmed {
+            messages.push(format!(
+                "note: {file}: the header row has a space after each separator, so spaces around all fields are \
+                 removed; to keep them, {}",
+                advice.keep
+            ));
+        }
+        if let Some((line, key)) = &collected.first_padded {
+            messages.push(format!(
+                "warning: {file}, line {line}: the key \"{key}\" starts or ends with whitespace ({} in total); if \
+                 that is not intended, {}",
+                collected.padded_keys, advice.trim
+            ));
+        }
+        messages
+    }
+}
+
+/// How the user of a command keeps or removes spaces.
+pub(super) struct Advice {
+    pub(super) keep: &'static str,
+    pub(super) trim: &'static str,
+}
+
+/// Formats column names for a message.
+pub(super) fn listed<'n>(names: impl Iterator<Item = &'n str>) -> String {
+    let names = names.map(|name| if name.is_empty() { "(unnamed)".into() } else { shown(name.as_bytes()) });
+    names.collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ADVICE: Advice = Advice { keep: "keep", trim: "trim" };
+
+    #[test]
+    fn the_list_of_ignored_columns_is_bounded() {
+        let warnings = Warnings::default();
+        (0..1_000).for_each(|number| warnings.ignore_column(&format!("c{}", number / 2)));
+        let message = &warnings.messages("f", &ADVICE)[0];
+        assert!(message.contains(": c0, c1, c2,") && message.contains("c19 and more;"), "{message}");
+    }
+
+    #[test]
+    fn padded_keys_are_counted_and_the_first_is_shown() {
+        let warnings = Warnings::default();
+        for (line, key) in (2..).zip(["a b", " b", "c\t", "\u{a0}d"]) {
+            warnings.check_key(key.as_bytes(), line);
+        }
+        let message = &warnings.messages("f", &ADVICE)[0];
+        assert!(message.contains("line 3: the key \" b\"") && message.contains("(3 in total)"), "{message}");
+    }
+}
