@@ -443,9 +443,8 @@ fn in_every_format(world: &World, program: &str, rows: &[Row<'_>]) {
 
 /// Looks whether these are all commands that there are, by the man pages.
 fn no_command_is_left_out(world: &World, program: &str, rows: &[&[Row<'_>]], others: &[&str]) {
-    let manual = world.file("manual");
-    run(&mut bare(program, &["manual", &manual]), &[]).expect(OK);
-    let pages = fs::read_dir(&manual).expect("the manual was written");
+    run(&mut bare(program, &["manual", &world.file("manual")]), &[]).expect(OK);
+    let pages = fs::read_dir(world.file("manual")).expect("the manual was written");
     let names = pages.map(|page| page.expect("it can be listed").file_name().to_string_lossy().into_owned());
     let names: BTreeSet<String> = names
         .filter_map(|name| Some(name.strip_prefix(&format!("{program}-"))?.strip_suffix(".1")?.to_owned()))
@@ -464,7 +463,7 @@ fn every_client_command_has_every_format(world: &World) {
     let (export, manual) = (world.file("format.jsonl"), world.file("pages"));
     world.client(&["export", &export, "--prefix", "fruit-"]).expect(OK);
     let batch = b"{\"op\":\"get\",\"key\":\"fruit-1\"}\n{\"op\":\"get\",\"key\":\"absent\"}\n";
-    let rows: [Row<'_>; 12] = [
+    let rows: [Row<'_>; 13] = [
         ("put", vec!["put", "format", "v"], b"", OK),
         ("get", vec!["get", "format"], b"", OK),
         ("delete", vec!["delete", "format-gone"], b"", OK),
@@ -475,6 +474,7 @@ fn every_client_command_has_every_format(world: &World) {
         ("import", vec!["import", &export], b"", OK),
         ("health-check", vec!["health-check", "--all"], b"", OK),
         ("shell", vec!["shell"], b"get fruit-1\n", OK),
+        ("proto", vec!["proto", "proto"], b"", OK),
         ("completions", vec!["completions", "bash"], b"", OK),
         ("manual", vec!["manual", &manual], b"", OK),
     ];

@@ -206,6 +206,18 @@ Examples:
   kritaclient shell
   printf 'put a 1\\nget a\\n' | kritaclient shell")]
     Shell,
+    /// Write the published .proto files to a directory, to generate a gRPC client from them.
+    #[command(after_help = "\
+A gRPC client needs krita/v1/service.proto and krita/v1/data.proto. Existing files of the same name are overwritten.
+
+Examples:
+  kritaclient proto proto
+  python3 -m grpc_tools.protoc -I proto --python_out=. --grpc_python_out=. krita/v1/data.proto krita/v1/service.proto")]
+    Proto {
+        /// The output directory; created if it does not exist.
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
     /// Print completions for a shell.
     #[command(after_help = "\
 Examples:
@@ -244,6 +256,7 @@ impl Command {
             | Self::Export { .. }
             | Self::HealthCheck { .. }
             | Self::Shell
+            | Self::Proto { .. }
             | Self::Completions { .. }
             | Self::Manual { .. } => false,
         }

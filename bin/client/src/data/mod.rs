@@ -14,6 +14,7 @@ mod made;
 mod order;
 mod part;
 mod place;
+mod proto;
 mod rows;
 mod shell;
 pub(crate) mod source;
@@ -44,6 +45,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
     match &arguments.command {
         Command::Completions { shell } => documents::completions(Arguments::command(), *shell, print),
         Command::Manual { directory } => documents::manual(Arguments::command(), directory, print),
+        Command::Proto { directory } => proto::write(directory, print),
         Command::Shell => shell::run(&arguments.connection.target()?, print),
         command => execute(command, &arguments.connection.target()?, print),
     }
@@ -76,7 +78,7 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
             import::run(file, columns, *again, target, print)
         }
         Command::HealthCheck { all } => health::check(target, *all, print),
-        Command::Shell | Command::Completions { .. } | Command::Manual { .. } => {
+        Command::Shell | Command::Proto { .. } | Command::Completions { .. } | Command::Manual { .. } => {
             Err(Failure::Usage("this cannot be typed in the shell; Ctrl-D leaves it".to_owned()))
         }
     }
