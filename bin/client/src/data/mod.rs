@@ -7,6 +7,7 @@ mod delete;
 mod elements;
 mod export;
 pub(crate) mod forms;
+mod formula;
 mod import;
 mod keys;
 mod lines;

@@ -7,10 +7,8 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::rc::Rc;
 
 use super::decode::{NOT_UTF8, Text};
+use super::formula::unguarded;
 use super::spaces::{Spaces, Trimmed};
-
-/// Letters with which spreadsheets take a text for a formula. A text that begins so is written behind an apostrophe.
-const FORMULA: [char; 6] = ['=', '+', '-', '@', '\t', '\r'];
 
 /// The first row of a table that `export --csv` writes: only there are apostrophes ours.
 pub(super) const OWN_NAMES: [&str; 3] = ["key", "value", "version"];
@@ -79,14 +77,14 @@ pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io
     let columns = names.clone();
     // A spreadsheet may have added columns without names.
     let is_own = names.iter().filter(|name| !name.is_empty()).eq(OWN_NAMES);
-    let text_of: fn(&str) -> &str = if is_own { unguarded } else { |text| text };
+    let text_of: fn(&str) -> String = if is_own { unguarded } else { str::to_owned };
     let rows = records.map(move |(line, row)| (line, row.and_then(|row| named(&columns, &row, text_of))));
     let is_blank = |row: &Row| row.iter().all(|(_, text)| text.is_empty());
     let rows = Box::new(rows.filter(move |(_, row)| !row.as_ref().is_ok_and(is_blank)));
     Ok(Table { names, line, is_trimmed, rows })
 }
 
-fn named(names: &[String], row: &csv::StringRecord, text_of: fn(&str) -> &str) -> io::Result<Row> {
+fn named(names: &[String], row: &csv::StringRecord, text_of: fn(&str) -> String) -> io::Result<Row> {
     // Programs of DOS and Windows put a Ctrl-Z behind the last line.
     let is_blank = row.len() == 1 && row[0].trim_end_matches('\u{1a}').trim().is_empty();
     if row.len() != names.len() && !is_blank {
@@ -100,7 +98,7 @@ fn named(names: &[String], row: &csv::StringRecord, text_of: fn(&str) -> &str) -
             "the row has {fields} fields, but the header row has {columns}: {advice}"
         )));
     }
-    let fields = names.iter().cloned().zip(row.iter().map(|text| text_of(text).to_owned()));
+    let fields = names.iter().cloned().zip(row.iter().map(text_of));
     let is_nothing = |(name, text): &(String, String)| is_blank || (name.is_empty() && text.is_empty());
     Ok(fields.filter(|field| !is_nothing(field)).collect())
 }
@@ -241,24 +239,6 @@ impl<R: BufRead> Read for Watched<R> {
     }
 }
 
-/// A text for a table, in which it must not become a formula. Negative numbers stay numbers.
-pub(super) fn guarded(text: &str) -> String {
-    let digits =
-        text.strip_prefix('-').filter(|rest| rest.starts_with(|letter: char| letter.is_ascii_digit()));
-    let is_number = digits.is_some_and(|digits| digits.parse::<f64>().is_ok_and(f64::is_finite));
-    let is_guarded = text.starts_with('\'') && unguarded(text) != text;
-    let needs_guard = is_guarded || (text.starts_with(FORMULA) && !is_number);
-    if needs_guard { format!("'{text}") } else { text.to_owned() }
-}
-
-/// What [`guarded`] was given.
-fn unguarded(text: &str) -> &str {
-    match text.strip_prefix('\'') {
-        Some(rest) if rest.starts_with(FORMULA) || rest.starts_with('\'') => rest,
-        Some(_) | None => text,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -342,26 +322,5 @@ mod tests {
         assert_eq!(only_row("key,value,version,,\n'-a,'''',7,,\n"), "key=-a value=''' version=7");
         assert_eq!(only_row("key,value,note\n'-a,'''',''\n"), "key='-a value='''' note=''");
         assert_eq!(only_row("key,value\n'-',''\n"), "key='-' value=''");
-    }
-
-    #[test]
-    fn text_stays_text_in_a_table() {
-        for (text, shown) in [
-            ("=1+1", "'=1+1"),
-            ("-5", "-5"),
-            ("-5.25", "-5.25"),
-            ("-5a", "'-5a"),
-            ("--5", "'--5"),
-            ("-inf", "'-inf"),
-            ("+49123", "'+49123"),
-            ("@x", "'@x"),
-            ("'=x", "''=x"),
-            ("'tis", "'tis"),
-            ("''", "'''"),
-            ("plain", "plain"),
-        ] {
-            assert_eq!(guarded(text), shown);
-            assert_eq!(unguarded(shown), text);
-        }
     }
 }

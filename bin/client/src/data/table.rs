@@ -7,10 +7,11 @@ use std::path::Path;
 use bytes::Bytes;
 use serde_json::json;
 
+use super::formula::{guarded_key, guarded_value};
 use super::keys::{Moment, Patient};
 use super::part;
 use super::place::Place;
-use super::rows::{OWN_NAMES, guarded};
+use super::rows::OWN_NAMES;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::output::Printer;
@@ -84,7 +85,7 @@ fn write_table(mut out: impl Write, prefix: &Bytes, moment: Moment, target: &Tar
                 String::from_utf8_lossy(&item.key)
             )));
         };
-        let row = [guarded(key), guarded(value), item.version.to_string()];
+        let row = [guarded_key(key), guarded_value(value), item.version.to_string()];
         table.write_record(&row).map_err(io::Error::from)?;
         keys += 1;
     }
