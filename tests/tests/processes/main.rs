@@ -36,6 +36,7 @@ mod manual;
 mod metrics;
 mod network;
 mod package;
+mod partial_results;
 mod python;
 mod released;
 mod released_output;

@@ -141,7 +141,7 @@ pub(super) fn destroy(
     let own = &map.cluster_name;
     let what = format!("{} members of {own} end and erase all that they hold", map.members.len());
     match name {
-        _ if dry_run => {}
+        None if dry_run => {}
         Some(name) if name == own => {}
         Some(name) => return Err(Failure::Refused(format!("this cluster is called {own}, not {name}"))),
         None => confirm::confirm_by_name(&what, own)?,

@@ -237,11 +237,14 @@ pub(super) fn settings(target: &Target, print: &mut Printer<'_>) -> Result<(), F
 /// Fails as the cluster does where a setting may not have this value. Of an even number of voters one is of no use.
 fn check_value(row: &SettingRow, value: u64) -> Result<(), Error> {
     let SettingRow { name, least, most, .. } = *row;
-    let is_odd_enough = name != "meta_voters" || value % 2 == 1;
-    if (least..=most).contains(&value) && is_odd_enough {
+    let message = if !(least..=most).contains(&value) {
+        format!("{name} must be between {least} and {most}, not {value}")
+    } else if name == "meta_voters" && value.is_multiple_of(2) {
+        format!("{name} must be an odd number, not {value}")
+    } else {
         return Ok(());
-    }
-    Err(Error::new(ErrorCode::InvalidArgument, format!("{name} is {least} to {most}, not {value}")))
+    };
+    Err(Error::new(ErrorCode::InvalidArgument, message))
 }
 
 /// Sets one of them.
@@ -311,7 +314,7 @@ mod tests {
             assert!(matches!(error, Error::InvalidRequest(_)), "{error}");
         }
         let message = outcome("meta_voters", 4).map_err(|error| error.to_string());
-        assert_eq!(message, Err("INVALID_ARGUMENT: meta_voters is 1 to 7, not 4".to_owned()));
+        assert_eq!(message, Err("INVALID_ARGUMENT: meta_voters must be an odd number, not 4".to_owned()));
     }
 
     #[test]

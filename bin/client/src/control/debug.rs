@@ -85,6 +85,7 @@ struct Lister<'o, 'w> {
     which: Which,
     /// Whether the records that come belong to a batch that is listed.
     listing: bool,
+    has_listed: bool,
 }
 
 impl Lister<'_, '_> {
@@ -92,6 +93,7 @@ impl Lister<'_, '_> {
         match item {
             SegmentItem::Batch(batch) => {
                 self.listing = self.which == Which::All || self.which == Which::One(batch.sequence);
+                self.has_listed |= self.listing;
                 if self.listing { self.batch(batch) } else { Ok(()) }
             }
             SegmentItem::Record(record, _) if self.listing => self.record(record),
@@ -112,7 +114,7 @@ fn log(files: &FileArguments, records: bool, print: &mut Printer<'_>) -> Result<
     let mut damaged = false;
     for path in logs(&files.path)? {
         let which = if records { Which::All } else { Which::None };
-        let mut lister = Lister { print: &mut *print, which, listing: false };
+        let mut lister = Lister { print: &mut *print, which, listing: false, has_listed: false };
         let report = inspect_log(&Folder(path.clone()), files.nonce, &mut |item| lister.show(item))?;
         if report.context.is_none() && !report.findings.damaged() {
             let what =
@@ -156,8 +158,11 @@ fn segment(files: &FileArguments, which: Which, print: &mut Printer<'_>) -> Resu
     let context = context(files)?;
     let (_, name) = place(&files.path);
     let file = OpenFile::open(&files.path)?;
-    let mut lister = Lister { print: &mut *print, which, listing: false };
+    let mut lister = Lister { print: &mut *print, which, listing: false, has_listed: false };
     let report = inspect_segment(&file, &name, context, &mut |item| lister.show(item))?;
+    if let (Which::One(sequence), false) = (which, lister.has_listed) {
+        warn(&format!("{name} has no intact batch {sequence}; list its batches with --records"));
+    }
     print.item(
         |out| {
             text::segment(out, &report.summary)?;

@@ -17,6 +17,7 @@ use super::RecoverArguments;
 use super::survey::Survey;
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::note;
 use crate::output::Printer;
 
 /// How long a node may take to hear who is lost, and a shard to lead itself.
@@ -46,6 +47,12 @@ pub(super) fn recover(
 ) -> Result<(), Failure> {
     let (client, done) = (target.client()?, arguments.accept_data_loss);
     let mut status = client.cluster_status()?;
+    if let Some(shard) = arguments.shard.filter(|shard| *shard as usize > status.shards.len()) {
+        let last = status.shards.len();
+        return Err(Failure::Refused(format!(
+            "shard {shard} does not exist: shards are numbered 0 to {last}"
+        )));
+    }
     let known = client.read_cluster(true);
     if let Err(error @ Error::Denied(_)) = known {
         return Err(error.into());
@@ -69,7 +76,14 @@ pub(super) fn recover(
         }
     }
     let wanted = |shard: u32| arguments.shard.is_none_or(|only| only == shard);
-    let stuck: Vec<u32> = without_majority(&status, &lost).filter(|shard| wanted(*shard)).collect();
+    let (stuck, skipped): (Vec<u32>, Vec<u32>) =
+        without_majority(&status, &lost).partition(|shard| wanted(*shard));
+    if !skipped.is_empty() {
+        note::say(format_args!(
+            "warning: {} other shards have no majority without these nodes; omit the shard number to recover them too",
+            skipped.len()
+        ));
+    }
     if !stuck.is_empty() && !is_meta_stuck {
         refuse_who_answers(&Survey::take(client)?, &lost)?;
     }
@@ -81,8 +95,10 @@ pub(super) fn recover(
     }
     match told {
         Told { shards: 0, .. } => {
-            let all_is_well =
-                "nothing is to be recovered: the nodes that are left are a majority of each shard";
+            let all_is_well = match skipped.is_empty() {
+                true => "nothing is to be recovered: the nodes that are left are a majority of each shard",
+                false => "nothing is to be recovered: the nodes that are left are a majority of this shard",
+            };
             print.result(
                 |out| writeln!(out, "{all_is_well}"),
                 || json!({ "done": false, "reason": all_is_well }),

@@ -68,6 +68,13 @@ pub(super) fn run(
         return Err(Failure::Refused(format!("{} has no operation", file.display())));
     }
     drop(keys);
+    if way == Way::ByShard && !(checks.is_empty() && ranges.is_empty()) {
+        let reason = "a check requires --atomic, because it must hold across all shards; nothing was applied";
+        return Err(Failure::Refused(reason.to_owned()));
+    }
+    if way == Way::ByShard && operations.is_empty() {
+        note::say("note: the batch has no operations; nothing was applied");
+    }
     if dry_run {
         let writes = operations.iter().filter(|operation| operation.is_write()).count();
         let gets = operations.len() - writes;
@@ -81,10 +88,6 @@ pub(super) fn run(
         return Ok(());
     }
     match way {
-        Way::ByShard if !checks.is_empty() || !ranges.is_empty() => {
-            let reason = "a check is only for --atomic, since it must hold for all shards; nothing was done";
-            return Err(Failure::Refused(reason.to_owned()));
-        }
         Way::ByShard => {}
         Way::Together if operations.iter().all(Operation::is_write) => {
             let (changed, checked) = (operations.len(), checks.len() + ranges.len());

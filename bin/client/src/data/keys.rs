@@ -28,6 +28,11 @@ pub(super) fn list(
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
     let mut options = options(range)?;
+    if is_empty_range(&options) {
+        note::say(
+            "note: the range is empty: the start must be before the end, and both must be within the prefix",
+        );
+    }
     options.keys_only = what == What::Keys;
     let mut scan = Patient::new(target.client()?, options);
     for item in scan.by_ref() {
@@ -54,10 +59,14 @@ fn options(range: &RangeArguments) -> Result<ScanOptions, Failure> {
     }
     options.limit = range.limit;
     options.consistency = range.consistency.consistency();
-    if !options.end.is_empty() && options.start >= options.end {
+    if is_empty_range(&options) {
         options.limit = Some(0);
     }
     Ok(options)
+}
+
+fn is_empty_range(options: &ScanOptions) -> bool {
+    !options.end.is_empty() && options.start >= options.end
 }
 
 /// The next key that there can be.
