@@ -12,7 +12,7 @@ pub fn can_ask() -> bool {
 /// The refusal where nobody can be asked.
 pub fn nobody_to_ask(what: &str) -> Failure {
     Failure::Usage(format!(
-        "{what}: confirm with --yes, or look first with --dry-run (there is no terminal to ask on)"
+        "{what}: cannot ask for confirmation without a terminal; confirm with --yes, or preview with --dry-run"
     ))
 }
 
@@ -22,15 +22,19 @@ pub fn nobody_to_ask(what: &str) -> Failure {
 /// Another name was typed, or there is nobody to ask.
 pub fn confirm_by_name(what: &str, name: &str) -> Result<(), Failure> {
     if !can_ask() {
-        let reason = format!("{what}: there is no terminal to ask on; name it with --name");
+        let reason = format!("{what}: cannot ask for confirmation without a terminal; confirm with --name");
         return Err(Failure::Usage(reason));
     }
     let mut stderr = io::stderr();
-    write!(stderr, "{what}. Type its name to go on: ")?;
+    write!(stderr, "{what}. Type its name to confirm: ")?;
     stderr.flush()?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer)?;
-    if answer.trim() == name { Ok(()) } else { Err(Failure::Refused("nothing was changed".to_owned())) }
+    if answer.trim() == name {
+        Ok(())
+    } else {
+        Err(Failure::Refused("cancelled; nothing was changed".to_owned()))
+    }
 }
 
 /// Asks whether `what` shall be done.
@@ -48,6 +52,6 @@ pub fn confirm(what: &str) -> Result<(), Failure> {
     io::stdin().lock().read_line(&mut answer)?;
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(Failure::Refused("nothing was changed".to_owned())),
+        _ => Err(Failure::Refused("cancelled; nothing was changed".to_owned())),
     }
 }

@@ -18,41 +18,42 @@ use crate::profile;
 
 /// Where flags that were not typed come from, for the end of a command's help.
 pub const PROFILE_HELP: &str = "\
-What is not typed comes from the environment (KRITA_*), then from the profile: the folder that --profile names, else \
-the current one if `init` was run in it, else what the demo left in it (.krita-demo): its admin.token, certs/ca.crt, \
-and krita.yaml for the cluster's name and nodes. So the commands work as they stand where `init` or the demo was run.
---profile takes a folder, a name for ~/.config/krita/profiles/NAME, or demo.";
+Connection options come from flags, then from KRITA_* environment variables, then from a profile. A profile is a \
+directory with admin.token, certs/ca.crt and krita.yaml, which gives the cluster name and the nodes. The default \
+profile is the current directory if `kritad init` was run there, else the demo's directory in it (.krita-demo). \
+In either place, no connection options are needed.";
 
 /// How to reach the cluster. Allowed before and after the command.
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Connection")]
 pub struct ConnectionArguments {
-    /// A folder that `init` or the demo laid out, or its name.
-    #[arg(long, global = true, env = "KRITA_PROFILE", value_name = "FOLDER|NAME")]
+    /// Use this profile: a directory that `kritad init` or the demo created, a name in ~/.config/krita/profiles, or
+    /// `demo`.
+    #[arg(long, global = true, env = "KRITA_PROFILE", value_name = "DIR|NAME")]
     pub profile: Option<String>,
-    /// Any node of the cluster, as a name or an address, also with its port [default: the profile's nodes, else
+    /// Connect to this node: a host name or IP address, optionally with :PORT [default: the profile's nodes, else
     /// localhost].
     #[arg(long, global = true, env = "KRITA_HOST", value_parser = trimmed)]
     pub host: Option<String>,
-    /// The node's port [default: the profile's, else 8080].
+    /// Connect to this port [default: from the profile, else 8080].
     #[arg(long, global = true, env = "KRITA_PORT", value_parser = PortParser)]
     pub port: Option<u16>,
-    /// The cluster's name; guards against talking to the wrong one [default: the profile's, else mycluster].
+    /// Fail unless the cluster has this name [default: from the profile, else mycluster].
     #[arg(long, global = true, env = "KRITA_CLUSTER_NAME", value_name = "NAME", value_parser = trimmed)]
     pub cluster_name: Option<String>,
-    /// Opaque; prefer the environment or a profile, where other users cannot see it.
+    /// Authenticate with this token. Prefer KRITA_TOKEN or a profile: other users can see command lines.
     #[arg(long, global = true, env = "KRITA_TOKEN", hide_env_values = true, value_parser = trimmed)]
     pub token: Option<String>,
-    /// A folder that holds ca.crt.
-    #[arg(long, global = true, env = "KRITA_TLS_CERT_PATH", value_name = "FOLDER")]
+    /// Trust the CA certificate (ca.crt) in this directory.
+    #[arg(long, global = true, env = "KRITA_TLS_CERT_PATH", value_name = "DIR")]
     pub tls_cert_path: Option<PathBuf>,
-    /// Plain text instead of TLS: anybody on the path reads and changes everything, the token included.
+    /// Connect without TLS. Anyone on the network path can read and modify the traffic, including the token.
     #[arg(long, global = true, conflicts_with = "tls_cert_path")]
     pub insecure: bool,
-    /// How long a call may take, retries included: seconds, or with a unit as in 500ms, 10s, 2m.
+    /// Limit the time per request, including retries: seconds, or a duration such as 500ms, 10s or 2m.
     #[arg(long, global = true, default_value = "10s", value_parser = parse_timeout)]
     pub timeout: Duration,
-    /// Tell on standard error where the time of each put, get and delete went, node by node.
+    /// Print a per-node latency breakdown of each put, get and delete to stderr.
     #[arg(long, global = true)]
     pub trace: bool,
 }
@@ -75,7 +76,7 @@ impl TypedValueParser for PortParser {
     fn parse_ref(&self, command: &Command, argument: Option<&Arg>, text: &OsStr) -> Result<u16, clap::Error> {
         let wanted = |text: &str| match text.trim().parse() {
             Ok(port @ 1..) => Ok(port),
-            Ok(0) | Err(_) => Err("want a number from 1 to 65535"),
+            Ok(0) | Err(_) => Err("the port must be a number from 1 to 65535"),
         };
         wanted.parse_ref(command, argument, text)
     }
@@ -113,7 +114,7 @@ fn host_and_port(text: &str) -> Result<(String, Option<u16>), Failure> {
             Ok((host.to_owned(), Some(port)))
         }
         Some(_) | None => Err(Failure::Usage(format!(
-            "the host is \"{text}\": want a name or an address, with its port if you like, as in localhost:8080"
+            "invalid host \"{text}\": it must be a name or IP address with an optional port, such as localhost:8080"
         ))),
     }
 }
@@ -121,16 +122,16 @@ fn host_and_port(text: &str) -> Result<(String, Option<u16>), Failure> {
 fn parse_timeout(text: &str) -> Result<Duration, String> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| "want a number, as in 10s".to_owned())?;
+    let number: u64 = number.parse().map_err(|_| "the timeout must be a duration such as 10s".to_owned())?;
     let milliseconds = match unit {
         "ms" => Some(number),
         "" | "s" => number.checked_mul(1_000),
         "m" => number.checked_mul(60_000),
-        other => return Err(format!("unknown unit {other:?}; want ms, s or m")),
+        other => return Err(format!("unknown unit {other:?}: use ms, s or m")),
     };
     match milliseconds {
         Some(milliseconds @ 1..=600_000) => Ok(Duration::from_millis(milliseconds)),
-        Some(_) | None => Err("want 1ms to 10m".to_owned()),
+        Some(_) | None => Err("the timeout must be between 1ms and 10m".to_owned()),
     }
 }
 
@@ -177,7 +178,7 @@ impl ConnectionArguments {
         match (port_of_host, self.port) {
             (Some(port), Some(WRONG_PORT)) => Ok((host, Some(port))),
             (None, Some(WRONG_PORT)) => Err(Failure::Usage(format!(
-                "KRITA_PORT is \"{}\": want a number from 1 to 65535",
+                "KRITA_PORT is \"{}\": it must be a number from 1 to 65535",
                 variable("KRITA_PORT").unwrap_or_default().escape_debug()
             ))),
             (None, port) | (port, None) => Ok((host, port)),
@@ -189,7 +190,7 @@ impl ConnectionArguments {
                 Ok((host, Some(of_host)))
             }
             (Some(of_host), Some(port)) => Err(Failure::Usage(format!(
-                "the host has port {of_host}, and --port is {port}: name one of them"
+                "--host has port {of_host}, but --port is {port}: specify only one"
             ))),
         }
     }
@@ -204,8 +205,8 @@ impl ConnectionArguments {
             && self.port.is_none()
         {
             note::say(format_args!(
-                "note: KRITA_PORT is {link}, which comes from Kubernetes or Docker for a service that is called krita: \
-                 it is ignored, and --port wins over it; enableServiceLinks: false in the pod leaves it out"
+                "note: ignoring KRITA_PORT={link}, which comes from Kubernetes or Docker for a service named krita; \
+                 use --port, or set enableServiceLinks: false in the pod"
             ));
         }
         Ok(Target { known: self.known(Path::new(""))?, is_traced: self.trace, client: OnceCell::new() })
@@ -237,8 +238,9 @@ impl Target {
     pub fn options(&self) -> Result<Options, Failure> {
         if !self.known.insecure && self.known.certificates.is_none() {
             return Err(Failure::Refused(
-                "no certificates: run this where `init` or the demo was run, name such a folder with --profile, or \
-                 the folder of ca.crt with --tls-cert-path (KRITA_TLS_CERT_PATH), or choose --insecure"
+                "no TLS certificates found: run this command where `kritad init` or the demo was run, or pass that \
+                 directory with --profile, or the directory of ca.crt with --tls-cert-path (KRITA_TLS_CERT_PATH); \
+                 for a node without TLS, use --insecure"
                     .to_owned(),
             ));
         }
@@ -338,7 +340,7 @@ mod tests {
         let words = |port: Option<u16>| ConnectionArguments { port, ..parse("") };
         let variable = |_: &str| Some("many".to_owned());
         let error = words(Some(WRONG_PORT)).host_and_port(variable).unwrap_err().message().unwrap();
-        assert_eq!(error, "KRITA_PORT is \"many\": want a number from 1 to 65535");
+        assert_eq!(error, "KRITA_PORT is \"many\": it must be a number from 1 to 65535");
         let argument = Arg::new("port");
         let parse = |text: &str, source| {
             PortParser.parse_ref_(&Command::new("test"), Some(&argument), OsStr::new(text), source)

@@ -36,7 +36,7 @@ pub fn manual(mut command: Command, folder: &Path, print: &mut Printer<'_>) -> R
     command = command.disable_help_subcommand(true);
     command.build();
     let failed = |error: std::io::Error| {
-        Failure::Refused(format!("cannot write man pages into {}: {error}", folder.display()))
+        Failure::Refused(format!("cannot write man pages to {}: {error}", folder.display()))
     };
     std::fs::create_dir_all(folder).map_err(failed)?;
     for path in pages(&command, folder).map_err(failed)? {

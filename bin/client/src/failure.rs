@@ -9,6 +9,21 @@ use kritaclient::Error;
 use crate::note;
 use crate::output::Style;
 
+/// The exit codes of `kritaclient` and `kritactl`, for the end of their help.
+pub const EXIT_CODES: &str = "\
+Results go to stdout, messages to stderr. Exit codes:
+   0  success
+   1  failure, such as a failed condition, an unreadable file or a rejected request
+   2  invalid usage
+   3  key not found
+   4  authentication failed or permission denied
+   5  unavailable, overloaded, out of disk space or timed out; a single write was
+      not applied, and a bulk command reports how much it completed
+   6  unknown outcome: the write or change may have been applied
+  10  unhealthy; also: a node is not safe to stop, some replicas could not be
+      compared, doctor found a problem, or a certificate has expired or soon will
+  11  data is corrupt or replicas differ; the output says what and where";
+
 /// Why a command did not do what it was told. The exit codes of errors stand in the table of error codes.
 #[derive(Debug)]
 pub enum Failure {
@@ -94,7 +109,7 @@ impl Failure {
             Self::Krita(error) => Some(format!("{error}; {}", error.advice())),
             Self::Interrupted { error, done } => Some(format!("{error}; {done}")),
             Self::OfLine { number, failure } => {
-                let reason = failure.message().unwrap_or_else(|| "it has failed".to_owned());
+                let reason = failure.message().unwrap_or_else(|| "the command failed".to_owned());
                 Some(format!("line {number}: {reason}"))
             }
             Self::Absent => Some("the key is absent".to_owned()),

@@ -174,7 +174,11 @@ pub fn health_text(out: &mut dyn Write, member: &MemberHealth, style: Style) -> 
             status.problems.iter().try_for_each(|problem| writeln!(out, "    {problem}"))
         }
         Err(error) if is_refusal(error) => {
-            writeln!(out, "{name}  {address}  {}  it refuses to say", style.doubtful("unknown"))?;
+            writeln!(
+                out,
+                "{name}  {address}  {}  the status request was rejected",
+                style.doubtful("unknown")
+            )?;
             writeln!(out, "    {error}")
         }
         Err(error) => {

@@ -13,7 +13,7 @@ impl Progress {
     pub fn of_bytes(what: &'static str, total: u64) -> Self {
         Self::new(
             ProgressBar::new(total),
-            "{msg}  {bar:30}  {bytes} of {total_bytes}  {bytes_per_sec}  {eta} to go",
+            "{msg}  {bar:30}  {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left",
             what,
         )
     }

@@ -570,7 +570,7 @@ fn every_control_command_has_every_format(world: &World) {
         // Once made, it is so already.
         ("role-create", vec!["role", "create", "reader", "--read", "a"], b"", OK),
         // A node that serves already is called back for nothing.
-        ("node-call-back", vec!["node", "call-back", "node3"], b"", OK),
+        ("node-recommission", vec!["node", "recommission", "node3"], b"", OK),
     ];
     // Behind all that asks how the cluster is: from here on leaderships move.
     let moving: [Row<'_>; 3] = [
@@ -616,12 +616,12 @@ fn changes_that_cannot_be_are_refused(world: &World) {
     for (arguments, code, word) in [
         (&["node", "drain", "node3"][..], USAGE, "--yes"),
         (&["node", "decommission", "node3"], USAGE, "--yes"),
-        (&["node", "drain", "nobody", "--yes"], FAILED, "there are node1, node2, node3"),
-        (&["node", "drain", "nobody", "--dry-run"], FAILED, "no member is called nobody"),
+        (&["node", "drain", "nobody", "--yes"], FAILED, "the nodes are node1, node2, node3"),
+        (&["node", "drain", "nobody", "--dry-run"], FAILED, "unknown node nobody"),
         (&["node", "decommission", "node3", "--dry-run"], FAILED, "cannot hold 3 replicas"),
-        (&["node", "retire", "node3", "--yes"], FAILED, "node3 answers"),
-        (&["node", "call-back", "9"], FAILED, "no member is called 9"),
-        (&["job", "show", "99"], FAILED, "there is no job 99"),
+        (&["node", "retire", "node3", "--yes"], FAILED, "node3: it is still running"),
+        (&["node", "call-back", "9"], FAILED, "unknown node 9"),
+        (&["job", "show", "99"], FAILED, "job 99 not found"),
         (&["job", "cancel", "99"], FAILED, "no job 99"),
         (&["shard", "transfer-leader", "99999", "--to", "node1"], FAILED, "no such shard"),
         (&["shard", "move", "1", "--from", "node1", "--to", "node1"], FAILED, "who gives a replica"),

@@ -214,7 +214,7 @@ fn the_files_of_a_real_node_are_sound_once_it_has_stopped() {
     let data = cluster.data_directory(1).to_owned();
     let folder = data.parent().expect("it lies in the node's folder").to_owned();
     let answer = kritactl(&folder, "debug log data").expect(1);
-    assert!(answer.stderr.contains("running node uses it"), "{}", answer.stderr);
+    assert!(answer.stderr.contains("is in use by a running node"), "{}", answer.stderr);
     cluster.kill(1);
     kritactl(&folder, "debug log data").expect(0);
     cluster.start_node(1);

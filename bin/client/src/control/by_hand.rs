@@ -66,7 +66,9 @@ fn await_service(client: &Client, nodes: &[String]) -> Result<(), Failure> {
                 Err(error) => error.to_string(),
             };
             if began.elapsed() > SERVES_WITHIN {
-                return Err(Failure::Refused(format!("{node} does not serve yet: {state}")));
+                return Err(Failure::Refused(format!(
+                    "timed out waiting for {node} to start serving: {state}"
+                )));
             }
             std::thread::sleep(LOOK_INTERVAL);
         }
@@ -99,9 +101,11 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Fai
                     writeln!(out, "members: {}", listed.join(", "))?;
                     writeln!(out, "feature version {feature}; {jobs} jobs under way")?;
                 }
-                Err(error) => {
-                    writeln!(out, "members: {}; shard 0 does not answer: {error}", map.members.len())?
-                }
+                Err(error) => writeln!(
+                    out,
+                    "members: {}; shard 0 (cluster metadata) is unavailable: {error}",
+                    map.members.len()
+                )?,
             }
             writeln!(out, "shards: {shards}, {without_leader} without a leader; map of epoch {}", map.epoch)?;
             writeln!(out, "{thin} shards with too few copies")
@@ -139,11 +143,16 @@ pub(super) fn destroy(
     let client = target.client()?;
     let map = client.cluster_status()?;
     let own = &map.cluster_name;
-    let what = format!("{} members of {own} end and erase all that they hold", map.members.len());
+    let what =
+        format!("this shuts down all {} nodes of cluster {own} and erases their data", map.members.len());
     match name {
         None if dry_run => {}
         Some(name) if name == own => {}
-        Some(name) => return Err(Failure::Refused(format!("this cluster is called {own}, not {name}"))),
+        Some(name) => {
+            return Err(Failure::Refused(format!(
+                "this cluster is named {own}, not {name}; nothing was changed"
+            )));
+        }
         None => confirm::confirm_by_name(&what, own)?,
     }
     let erase = v1::NodeErase { cluster_name: own.clone(), cluster_id: map.cluster_id.clone() };
@@ -154,7 +163,7 @@ pub(super) fn destroy(
         let told = match &outcome {
             Ok(()) if dry_run => "would erase itself".to_owned(),
             Ok(()) => "erases itself".to_owned(),
-            Err(error) => format!("was not told: {error}"),
+            Err(error) => format!("did not confirm the erase request: {error}"),
         };
         print.item(
             |out| writeln!(out, "{} at {address} {told}", member.node_id),

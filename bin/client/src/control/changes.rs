@@ -59,7 +59,7 @@ fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, Failure> {
     find_member(state, named).map(|member| member.node_number).ok_or_else(|| {
         let names: Vec<String> =
             state.members.iter().map(|member| member_name(state, member.node_number)).collect();
-        Failure::Refused(format!("no member is called {named}; there are {}", names.join(", ")))
+        Failure::Refused(format!("unknown node {named}; the nodes are {}", names.join(", ")))
     })
 }
 
@@ -111,14 +111,14 @@ pub(super) fn retire(
     let survey = Survey::take(client)?;
     if survey.answers(number) {
         return Err(Failure::Refused(format!(
-            "{name} answers: a node that runs is removed by kritactl node decommission {name}"
+            "cannot retire {name}: it is still running; remove it with `kritactl node decommission {name}`"
         )));
     }
     let lost = survey.lost_without(number);
     if !lost.is_empty() && !accept_data_loss {
         return Err(Failure::Refused(format!(
-            "without {name} {} would have no majority for ever: bring another of their nodes back, or go on with what \
-             is left by kritactl shard recover",
+            "cannot retire {name}: {} would permanently lose quorum; bring back another of their nodes, or recover \
+             from the surviving replicas with `kritactl shard recover`",
             listed(&lost)
         )));
     }
@@ -131,8 +131,7 @@ pub(super) fn retire(
         return Ok(());
     }
     if !arguments.yes {
-        let what =
-            format!("retire {name} (number {number}) and never hear it again; it held {replicas} replicas");
+        let what = format!("permanently remove {name} (number {number}), which held {replicas} replicas");
         confirm::confirm(&what)?;
     }
     begun(client, Change::Retire(number), &format!("retire {name}"), print)
@@ -192,7 +191,7 @@ pub(super) fn begun(
             (false, _) => writeln!(out, "{what}: it is so already"),
             (true, 0) => writeln!(out, "{what}: done"),
             (true, job) => {
-                writeln!(out, "{what}: job {job} has begun; kritactl job show {job} tells how it goes")
+                writeln!(out, "{what}: job {job} has begun; follow it with `kritactl job show {job}`")
             }
         },
         || json!({ "changed": reply.changed, "job": (reply.job != 0).then_some(reply.job) }),
@@ -257,7 +256,10 @@ pub(super) fn set(
 ) -> Result<(), Failure> {
     let Some(row) = SettingRow::named(name) else {
         let names: Vec<&str> = SETTINGS.iter().map(|row| row.name).collect();
-        return Err(Failure::Refused(format!("there is no setting {name}; there are {}", names.join(", "))));
+        return Err(Failure::Refused(format!(
+            "unknown setting {name}; the settings are {}",
+            names.join(", ")
+        )));
     };
     let client = target.client()?;
     if dry_run {
@@ -293,7 +295,7 @@ mod tests {
     fn who_is_not_there_is_told_who_is() {
         assert_eq!(number_of(&state(), "b").expect("there"), 2);
         let told = number_of(&state(), "c").expect_err("nobody").message().expect("a reason");
-        assert!(told.contains("no member is called c; there are a, b"), "{told}");
+        assert!(told.contains("unknown node c; the nodes are a, b"), "{told}");
     }
 
     #[test]

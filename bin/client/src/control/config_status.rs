@@ -29,7 +29,7 @@ fn config(member: &MemberHealth) -> Option<&v1::ConfigStatus> {
 fn text(member: &MemberHealth) -> String {
     let Some(config) = config(member) else {
         let error = member.status.as_ref().err().map(ToString::to_string);
-        return error.unwrap_or_else(|| "does not say: it runs an older version".to_owned());
+        return error.unwrap_or_else(|| "unknown: the node runs an older version".to_owned());
     };
     let state = match (config.refused.as_str(), config.waiting.as_slice()) {
         ("", []) => "as its files say".to_owned(),

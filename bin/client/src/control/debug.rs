@@ -46,7 +46,7 @@ pub fn run(command: &Debug, print: &mut Printer<'_>) -> Result<(), Failure> {
     }
     if !files.force && lock::is_in_use(&files.path)? {
         warn(
-            "a node was started meanwhile: what looks like damage may be its writes; stop it and look again",
+            "a node started during the inspection, so its writes may be reported as corruption; stop it and try again",
         );
     }
     Err(Failure::Damaged)
@@ -63,11 +63,11 @@ fn refuse_if_in_use(files: &FileArguments) -> Result<(), Failure> {
     }
     if !files.force {
         return Err(Failure::Refused(format!(
-            "{}: a running node uses it; stop the node, or look all the same with --force",
+            "{} is in use by a running node: stop the node, or inspect it anyway with --force",
             path.display()
         )));
     }
-    warn("a running node uses these files: what it writes meanwhile may look like damage");
+    warn("these files are in use by a running node: concurrent writes may be reported as corruption");
     Ok(())
 }
 
@@ -117,8 +117,10 @@ fn log(files: &FileArguments, records: bool, print: &mut Printer<'_>) -> Result<
         let mut lister = Lister { print: &mut *print, which, listing: false, has_listed: false };
         let report = inspect_log(&Folder(path.clone()), files.nonce, &mut |item| lister.show(item))?;
         if report.context.is_none() && !report.findings.damaged() {
-            let what =
-                format!("{}: no log: name a folder such as log-000, or a data directory", path.display());
+            let what = format!(
+                "{}: no log found; specify a log directory such as log-000, or a data directory",
+                path.display()
+            );
             return Err(Failure::Refused(what));
         }
         damaged |= report.findings.damaged();
@@ -148,7 +150,7 @@ fn context(files: &FileArguments) -> Result<LogContext, Failure> {
         (Some(nonce), Some(identity)) => Ok(LogContext { nonce, ..identity.context() }),
         (Some(nonce), None) => Ok(LogContext::with_nonce(nonce)),
         (None, None) => Err(Failure::Refused(format!(
-            "{}: no manifest beside it tells the seed of its checksums: name it by --nonce",
+            "{}: cannot find the checksum seed: the directory has no readable manifest; pass the seed with --nonce",
             files.path.display()
         ))),
     }

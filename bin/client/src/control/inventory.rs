@@ -194,7 +194,7 @@ pub(super) fn shard(target: &Target, shard: u32, print: &mut Printer<'_>) -> Res
     let place = status.shards.iter().find(|place| place.shard == shard).map(|place| place.nodes.clone());
     let Some(nodes) = place.or_else(|| (shard == 0).then(all)) else {
         return Err(Failure::Refused(format!(
-            "there is no shard {shard}; they are numbered 1 to {}, and 0 holds the cluster's own state",
+            "shard {shard} does not exist: data shards are numbered 1 to {}, and shard 0 holds the cluster metadata",
             status.shards.len()
         )));
     };

@@ -29,9 +29,7 @@ fn what(state: &v1::MetaSnapshot, job: &v1::MetaJob) -> (String, Value) {
         JobAim::Decommission(node) => {
             (format!("decommission {node}"), json!({ "kind": "decommission", "node": node }))
         }
-        JobAim::Unknown => {
-            ("something that this version does not know".to_owned(), json!({ "kind": "unknown" }))
-        }
+        JobAim::Unknown => ("unknown job type (upgrade kritactl)".to_owned(), json!({ "kind": "unknown" })),
     }
 }
 
@@ -79,7 +77,9 @@ pub(super) fn list(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
 pub(super) fn show(target: &Target, number: u64, print: &mut Printer<'_>) -> Result<(), Failure> {
     let state = target.client()?.read_cluster(true)?;
     let Some(job) = state.jobs.iter().find(|job| job.job == number) else {
-        return Err(Failure::Refused(format!("there is no job {number}, or it ended long ago")));
+        return Err(Failure::Refused(format!(
+            "job {number} not found: it does not exist, or finished too long ago to be listed"
+        )));
     };
     let style = print.style();
     print.result(|out| text(out, &state, job, style), || value(&state, job))?;

@@ -30,19 +30,8 @@ use clap_complete::Shell;
 
 use crate::connection::{ConnectionArguments, PROFILE_HELP};
 use crate::documents;
-use crate::failure::Failure;
+use crate::failure::{EXIT_CODES, Failure};
 use crate::output::{Output, Printer};
-
-const EXIT_CODES: &str = "\
-Results go to stdout, messages to stderr. Exit codes:
-   0  done; nothing is wrong
-   1  failed: a file cannot be read, a node refused
-   2  wrong usage
-   4  not authenticated, or denied
-   5  unavailable, or timed out
-   6  the outcome is unknown: it may have been done
-  10  unhealthy, a node must not stop now, not all replicas could be compared, or doctor found what must be mended
-  11  damage was found, or replicas differ; what and where is printed";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -63,14 +52,14 @@ Examples:
   kritactl debug segment data/log-000/segment-3 --batch 812
   kritactl debug run data/log-000/run-5-17 --keys -o json";
 
-/// Tells how a Krita cluster is, and what is in the files of a stopped node.
+/// Monitor and administer a Krita cluster, and inspect the files of a stopped node.
 #[derive(Parser, Debug)]
 #[command(name = "kritactl", version, after_help = format!("{EXAMPLES}\n\n{PROFILE_HELP}\n\n{EXIT_CODES}"))]
 pub struct Arguments {
     /// How to reach the cluster.
     #[command(flatten)]
     pub connection: ConnectionArguments,
-    /// How results are printed.
+    /// Set the output format.
     #[arg(short, long, global = true, value_enum, default_value_t = Output::Text)]
     pub output: Output,
     /// What to do.
@@ -81,97 +70,100 @@ pub struct Arguments {
 /// What to do.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Say how every member of the cluster is, and what its disk holds.
+    /// Show the health and storage status of every node.
     #[command(after_help = "Examples:\n  kritactl status\n  kritactl status -o json")]
     Status,
-    /// Check this machine and the way to each peer: what would keep a node from starting, or from being heard.
+    /// Check this machine and its connections to peers for problems that would stop a node from starting or joining.
     #[command(after_help = "\
-Looks at: the kernel, io_uring, locked memory, open files, the disk of data_directory, certificates and their expiry,
-the token, the clock beside the peers', and for each peer its name, its port and a hello with the token.
-The limits are those of this process: run it as the node runs (as its user; under systemd, see systemctl show), and
-with the --data-directory that kritad gets: the systemd unit names one.
-Exit code 10 if something must be mended.
+Checks the kernel, io_uring, the locked-memory and open-file limits, the data directory's disk, the certificates and \
+their expiry, the token, and clock skew. For each peer, it checks name resolution, the port, and a handshake with the \
+token. Exits with 10 if a problem must be fixed.
+
+The limits are those of this process, so run it as the node's user (under systemd, compare with `systemctl show`). \
+Pass the same --data-directory as kritad gets; the systemd unit sets one.
 
 Examples:
   kritactl doctor
   kritactl doctor --config krita.yaml -o table
   kritactl doctor --config /etc/krita/krita.yaml --data-directory /var/lib/krita/data")]
     Doctor {
-        /// The node's configuration [default: krita.yaml of the profile or the current folder].
+        /// Read this node configuration [default: krita.yaml in the profile or the current directory].
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
-        /// Where the node keeps its data [default: data_directory of the configuration].
+        /// Check this data directory [default: data_directory in the configuration].
         #[arg(long, value_name = "PATH", env = "KRITA_DATA_DIRECTORY")]
         data_directory: Option<PathBuf>,
     },
-    /// Look at members, and empty them.
+    /// List, add, drain and remove nodes.
     #[command(subcommand)]
     Node(Node),
-    /// Look at shards, and move them.
+    /// List, move and recover shards.
     #[command(subcommand)]
     Shard(Shard),
-    /// Look at what the cluster is changing, and stop it.
+    /// List and cancel background jobs, such as replica moves and drains.
     #[command(subcommand)]
     Job(Job),
-    /// Change the cluster as a whole.
+    /// Create, configure, rebalance and destroy the cluster.
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Look at what nodes go by.
+    /// Validate a configuration file, or show whether nodes have loaded theirs.
     #[command(subcommand)]
     Config(Config),
-    /// Make certificates, show what they are, and renew them.
+    /// Create, inspect and renew TLS certificates.
     #[command(subcommand)]
     Cert(cert::Cert),
-    /// Say what tokens may do.
+    /// Manage roles: named sets of permissions for tokens.
     #[command(subcommand)]
     Role(access::Role),
-    /// Let programs and people in, each with a token of its own.
+    /// Manage access tokens for applications and users.
     #[command(subcommand)]
     Token(access::Token),
-    /// Copy the whole cluster into files as of one moment, and put it back.
+    /// Create, verify and restore consistent backups of the cluster.
     #[command(subcommand)]
     Backup(backup::Backup),
-    /// Compare the replicas of each shard with each other. Shards that are equal are counted, others shown.
+    /// Check that the replicas of each shard hold the same data, and list the shards where they differ.
     #[command(after_help = "Examples:\n  kritactl verify\n  kritactl verify --shard 5 -o json")]
     Verify {
-        /// Only this shard.
+        /// Check only this shard.
         #[arg(long)]
         shard: Option<u32>,
     },
-    /// List the last requests that took long, of all members: when, what, and for a write where its time went.
+    /// List recent slow requests on all nodes, with a latency breakdown for writes.
     #[command(after_help = "Examples:\n  kritactl slow\n  kritactl slow -o json")]
+    #[command(visible_alias = "slow-requests")]
     Slow,
-    /// List the keys that are asked for most, of all members, with their shards.
+    /// List the most requested keys on all nodes, with their shards.
     #[command(after_help = "Examples:\n  kritactl top\n  watch kritactl top")]
+    #[command(visible_alias = "hot-keys")]
     Top,
-    /// Have the named node read and check everything that it stores, beginning now; damage is mended from peers.
+    /// Start a scrub on the node at --host: it verifies all stored data and repairs corruption from other replicas.
     #[command(after_help = "Examples:\n  kritactl scrub --host node2\n  kritactl scrub --all")]
     Scrub {
-        /// Every member.
+        /// Scrub every node.
         #[arg(long)]
         all: bool,
-        /// Say which nodes would, and let none begin.
+        /// List the nodes that would be scrubbed; start nothing.
         #[arg(long)]
         dry_run: bool,
     },
     /// Free the disk space of deleted and overwritten keys now, and show the space before and after.
     Compact(compact::CompactArguments),
-    /// Look into files, with every checksum verified and nothing written. The node must be stopped.
+    /// Inspect the data files of a stopped node and verify their checksums. Nothing is modified.
     #[command(subcommand)]
     Debug(Debug),
-    /// Print completions for a shell.
+    /// Print a shell completion script.
     #[command(after_help = "\
 Examples:
   source <(kritactl completions bash)
   kritactl completions zsh > ~/.zfunc/_kritactl")]
     Completions {
-        /// For which shell.
+        /// The shell to generate the script for.
         shell: Shell,
     },
-    /// Write man pages into a folder, one for each command.
+    /// Write one man page per command to a directory.
     #[command(after_help = "Examples:\n  kritactl manual /usr/local/share/man/man1")]
     Manual {
-        /// The folder; made if it is not there.
+        /// The output directory; created if it does not exist.
         directory: PathBuf,
     },
 }
@@ -179,48 +171,47 @@ Examples:
 /// What of the members.
 #[derive(Subcommand, Debug)]
 pub enum Node {
-    /// List the members, one a line.
+    /// List the nodes of the cluster.
     List,
-    /// Say how the named node is, and with whom it talks.
+    /// Show the health and peer connections of the node at --host.
     Status,
-    /// Say whether a node may go down now: whether every shard keeps a majority without it.
+    /// Check whether a node can be stopped safely, that is, whether every shard keeps a quorum without it.
     #[command(after_help = "\
-Exit code 0 if it may, 10 if a shard would stop.
+Exits with 0 if it is safe, and with 10 if a shard would become unavailable.
 
 Examples:
   kritactl node may-stop node3
   until kritactl node may-stop node3; do sleep 5; done && ssh node3 sudo reboot")]
     MayStop {
-        /// Its node_id or its number.
+        /// The node's name (node_id) or number.
         node: String,
     },
-    /// Have a node give its leaderships and replicas to others. It stays a member.
+    /// Move all leaders and replicas off a node. The node stays in the cluster.
     #[command(
         after_help = "Examples:\n  kritactl node drain node3 --dry-run\n  kritactl node drain node3 --yes"
     )]
     Drain(NodeArguments),
-    /// Have a node give its leaderships and replicas to others, and remove it then. Its data directory is of no use
-    /// afterwards.
+    /// Drain a node, then remove it from the cluster. Its data directory cannot be reused.
     #[command(after_help = "Examples:\n  kritactl node decommission node3 --yes")]
     Decommission(NodeArguments),
-    /// Have a node that drains, or is being decommissioned, take its share again.
-    #[command(after_help = "Examples:\n  kritactl node call-back node3")]
-    CallBack {
-        /// Its node_id or its number.
+    /// Return a drained or decommissioning node to service, so that it holds replicas again.
+    #[command(visible_alias = "call-back", after_help = "Examples:\n  kritactl node recommission node3")]
+    Recommission {
+        /// The node's name (node_id) or number.
         node: String,
     },
-    /// Have the named node, which is fresh and waits for this, join the cluster of a member.
+    /// Add the node at --host to an existing cluster. The node must be new and have `wait_for_order` set.
     #[command(after_help = "Examples:\n  kritactl --host node4 node join node1.example:8080")]
     Join {
-        /// A member, as host:port. Several may be named: one that answers is enough.
+        /// Addresses of nodes in the cluster; at least one must be reachable.
         #[arg(required = true, value_name = "HOST:PORT")]
         members: Vec<String>,
     },
-    /// Say that the data directory of a node that is down is gone for ever. Nobody hears that node any more, and what
-    /// it held is made anew from the other replicas at once.
+    /// Remove a dead node whose data is permanently lost. The cluster rejects the node from then on, and immediately
+    /// rebuilds its replicas from the remaining ones.
     #[command(after_help = "\
-Refused for a node that answers, and where shards would be left without a majority for ever: bring another of their
-nodes back, or see kritactl shard recover.
+Fails if the node is still reachable, or if a shard would permanently lose its quorum. In that case, bring back \
+another node of that shard, or see `kritactl shard recover`.
 
 Examples:
   kritactl node retire node3 --yes")]
@@ -233,7 +224,7 @@ pub struct RetireArguments {
     /// Which node, and how surely.
     #[command(flatten)]
     pub node: NodeArguments,
-    /// Do it although shards are left without a majority.
+    /// Retire the node even if shards lose their quorum.
     #[arg(long)]
     pub accept_data_loss: bool,
 }
@@ -241,39 +232,39 @@ pub struct RetireArguments {
 /// What of the shards.
 #[derive(Subcommand, Debug)]
 pub enum Shard {
-    /// List the shards with their leaders and replicas, as the named node knows them.
+    /// List the shards with their leaders and replicas, as seen by the node at --host.
     List,
-    /// Show the replicas of one shard as each of their nodes tells them.
+    /// Show the Raft state of each replica of a shard.
     Show {
-        /// Which shard.
+        /// The shard number.
         shard: u32,
     },
-    /// Move a replica of a shard from one node to another. Ends once the job has begun.
+    /// Start a job that moves a replica of a shard to another node. Does not wait for the job to finish.
     #[command(after_help = "Examples:\n  kritactl shard move 5 --from node1 --to node4")]
     Move {
-        /// Which shard.
+        /// The shard number.
         shard: u32,
-        /// The node that gives its replica up; left out: one more replica.
+        /// Remove the replica from this node. Omit it to add a replica.
         #[arg(long, value_name = "NODE", required_unless_present = "to")]
         from: Option<String>,
-        /// The node that takes a replica; left out: one replica less.
+        /// Place the replica on this node. Omit it to remove a replica.
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
     },
-    /// Have the replica on a node lead a shard, now and as long as it is well.
+    /// Transfer a shard's leadership to a node, which keeps it as long as it is healthy.
     #[command(after_help = "Examples:\n  kritactl shard transfer-leader 5 --to node2")]
     TransferLeader {
-        /// Which shard.
+        /// The shard number.
         shard: u32,
-        /// The node.
+        /// Make this node the leader.
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// Go on with one replica of each shard that has lost its majority for ever. What only the lost nodes had is lost,
-    /// though it may have been acknowledged.
+    /// Recover shards that have permanently lost their quorum, each from one surviving replica. Acknowledged writes
+    /// that reached only the lost nodes are lost.
     #[command(after_help = "\
-Look first whether a lost node, or only its disk, can be brought back: then nothing is lost. Without
---accept-data-loss this only tells what would be done. The lost nodes must never run again with the data that they had.
+First try to bring back a lost node or its disk: that loses no data. Without --accept-data-loss, this command only \
+shows what it would do. After a recovery, never start the lost nodes with their old data.
 
 Examples:
   kritactl shard recover --lost node2 --lost node3 --dry-run
@@ -284,15 +275,15 @@ Examples:
 /// What is lost, and whether that is known.
 #[derive(Args, Debug)]
 pub struct RecoverArguments {
-    /// Only this shard [default: every shard without a majority].
+    /// The shard to recover [default: every shard without a quorum].
     pub shard: Option<u32>,
-    /// A node that is gone for ever, by its node_id or number. Name each of them.
+    /// Treat this node (node_id or number) as permanently lost. Repeat for each lost node.
     #[arg(long, value_name = "NODE", required = true)]
     pub lost: Vec<String>,
-    /// Do it.
+    /// Perform the recovery, even though acknowledged writes may be lost.
     #[arg(long)]
     pub accept_data_loss: bool,
-    /// Say what would be done, and do nothing.
+    /// Show what would be done; change nothing.
     #[arg(long, conflicts_with = "accept_data_loss")]
     pub dry_run: bool,
 }
@@ -300,12 +291,12 @@ pub struct RecoverArguments {
 /// Which node, and how surely.
 #[derive(Args, Debug)]
 pub struct NodeArguments {
-    /// Its node_id or its number.
+    /// The node's name (node_id) or number.
     pub node: String,
-    /// Do not ask.
+    /// Skip the confirmation prompt.
     #[arg(long)]
     pub yes: bool,
-    /// Say what would be done, and do nothing.
+    /// Show what would be done; change nothing.
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -313,17 +304,17 @@ pub struct NodeArguments {
 /// What of the jobs.
 #[derive(Subcommand, Debug)]
 pub enum Job {
-    /// List the jobs under way, and the last that ended.
+    /// List running and recently finished jobs.
     List,
-    /// Show one job.
+    /// Show the state and progress of a job.
     Show {
-        /// Its number.
+        /// The job number.
         job: u64,
     },
-    /// Stop a job. What it has begun is undone, or finished where it is too late for that.
+    /// Cancel a job. Its current step is rolled back, or completed if it is too far along.
     #[command(after_help = "Examples:\n  kritactl job cancel 12")]
     Cancel {
-        /// Its number.
+        /// The job number.
         job: u64,
     },
 }
@@ -331,43 +322,43 @@ pub enum Job {
 /// What of the cluster.
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
-    /// Plan, and begin what is planned, also where the setting balance says not to.
+    /// Start rebalancing the cluster now, even if the setting `balance` is off.
     #[command(after_help = "Examples:\n  kritactl cluster rebalance --dry-run\n  kritactl cluster rebalance")]
     Rebalance {
-        /// Only tell what would be begun.
+        /// Show the planned steps; start nothing.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Tell of the cluster as a whole: members, shards, what is under way.
+    /// Show a summary of the cluster: nodes, shards and running jobs.
     Status,
-    /// Have fresh nodes that wait for this form a cluster. All nodes form one by themselves unless `wait_for_order` is
-    /// set in their configuration.
+    /// Form a cluster from new nodes that have `wait_for_order` set. Without that setting, nodes form a cluster
+    /// automatically.
     #[command(after_help = "Examples:\n  kritactl cluster create node1:8080 node2:8080 node3:8080")]
     Create {
-        /// Every node, as host:port, by which the others reach it.
+        /// The addresses of all nodes, as the other nodes reach them.
         #[arg(required = true, value_name = "HOST:PORT")]
         nodes: Vec<String>,
     },
-    /// Have every member end and erase its data directory. Nothing of the cluster's data is left.
+    /// Shut down every node and erase its data directory. This permanently deletes all data.
     #[command(after_help = "Examples:\n  kritactl cluster destroy --name mycluster")]
     Destroy {
-        /// The cluster's name; asked for on a terminal.
+        /// Confirm with the cluster's name instead of at a prompt.
         #[arg(long)]
         name: Option<String>,
-        /// Say which members would, and let none.
+        /// List the nodes that would be erased; change nothing.
         #[arg(long)]
         dry_run: bool,
     },
-    /// List the cluster's settings, with their bounds.
+    /// List the cluster settings with their values, allowed ranges and defaults.
     Settings,
-    /// Set one of the cluster's settings. It counts at once, on every node.
+    /// Change a cluster setting. It takes effect immediately on every node.
     #[command(after_help = "Examples:\n  kritactl cluster set replace_after_ms 600000")]
     Set {
-        /// Which setting.
+        /// The name of the setting.
         name: String,
-        /// Its new value.
+        /// The new value.
         value: u64,
-        /// Say what would change, and change nothing.
+        /// Show the current and the new value; change nothing.
         #[arg(long)]
         dry_run: bool,
     },
@@ -376,21 +367,22 @@ pub enum ClusterCommand {
 /// What of the nodes' configuration.
 #[derive(Subcommand, Debug)]
 pub enum Config {
-    /// Say everything that is wrong with a configuration file: line, column, key, and what was meant.
+    /// Validate a configuration file, and report each error with its line, column, key and a suggested fix.
     #[command(after_help = "\
-Judged by the kritad beside this command, or the one on PATH. Exit code 1 if a node would not start with it.
+Runs the kritad that is in the same directory as kritactl, or else the one on PATH. Exits with 1 if a node would not \
+start with this file.
 
 Examples:
   kritactl config check krita.yaml
   kritactl config check /etc/krita/krita.yaml -o json")]
     Check {
-        /// The file.
+        /// The configuration file.
         #[arg(default_value = "krita.yaml")]
         file: PathBuf,
     },
-    /// Say whether each node goes by its files as they are now, and what waits for a restart.
+    /// Show whether each node has loaded its current configuration, and which changes need a restart.
     #[command(after_help = "\
-Exit code 10 if a node has refused a changed file.
+Exits with 10 if a node has rejected a changed file.
 
 Examples:
   kritactl config status")]
@@ -401,48 +393,48 @@ Examples:
 #[derive(Subcommand, Debug)]
 #[command(after_help = EXIT_CODES)]
 pub enum Debug {
-    /// A log's whole directory, as recovery would read it, or each log of a data directory.
+    /// Inspect a log directory as crash recovery would read it, or every log in a data directory.
     Log {
         /// The directory.
         #[command(flatten)]
         files: FileArguments,
-        /// List every batch and record as well.
+        /// List every batch and record.
         #[arg(long)]
         records: bool,
     },
-    /// One segment: batches and their records.
+    /// Inspect a log segment: its batches and their records.
     Segment {
         /// The file.
         #[command(flatten)]
         files: FileArguments,
-        /// List every batch and record as well.
+        /// List every batch and record.
         #[arg(long)]
         records: bool,
-        /// List this batch and its records as well.
+        /// List the batch with this sequence number, and its records.
         #[arg(long, value_name = "SEQUENCE", conflicts_with = "records")]
         batch: Option<u64>,
     },
-    /// One run: keys and where their values lie.
+    /// Inspect a sorted run: its keys and the locations of their values.
     Run {
         /// The file.
         #[command(flatten)]
         files: FileArguments,
-        /// List every key as well.
+        /// List every key.
         #[arg(long)]
         keys: bool,
     },
-    /// The part of a checkpoint that has a file of its own.
+    /// Inspect a checkpoint file.
     Checkpoint {
         /// The file.
         #[command(flatten)]
         files: FileArguments,
     },
-    /// A manifest: which shards the log has, and what they refer to.
+    /// Inspect a manifest: the shards in a log and the files that they reference.
     Manifest {
         /// The file.
         #[command(flatten)]
         files: FileArguments,
-        /// List every frame as well.
+        /// List every frame.
         #[arg(long)]
         frames: bool,
     },
@@ -451,12 +443,12 @@ pub enum Debug {
 /// Which files, and how they are read.
 #[derive(Args, Debug)]
 pub struct FileArguments {
-    /// The file or directory.
+    /// The file or directory to inspect.
     pub path: PathBuf,
-    /// The seed of the log's checksums, decimal or as 0x..., if the manifest that holds it is lost.
+    /// Use this checksum seed (decimal or 0x...). Needed only if the manifest, which stores it, is lost.
     #[arg(long, value_parser = parse_nonce)]
     pub nonce: Option<u64>,
-    /// Look although a node uses the files: what it writes meanwhile may look like damage.
+    /// Inspect the files even if a node is using them. Concurrent writes may be reported as corruption.
     #[arg(long)]
     pub force: bool,
 }
@@ -466,7 +458,7 @@ fn parse_nonce(text: &str) -> Result<u64, String> {
         Some(digits) => u64::from_str_radix(digits, 16),
         None => text.parse(),
     };
-    number.map_err(|_| "want a number, as in 0x1f or 31".to_owned())
+    number.map_err(|_| "the nonce must be a number, such as 0x1f or 31".to_owned())
 }
 
 /// Does what was typed.
@@ -489,7 +481,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
         }
         Command::Node(Node::Retire(node)) => changes::retire(&target()?, node, print),
         Command::Shard(Shard::Recover(arguments)) => recover::recover(&target()?, arguments, print),
-        Command::Node(Node::CallBack { node }) => changes::call_back(&target()?, node, print),
+        Command::Node(Node::Recommission { node }) => changes::call_back(&target()?, node, print),
         Command::Shard(Shard::Move { shard, from, to }) => {
             changes::move_replica(&target()?, *shard, from.as_deref(), to.as_deref(), print)
         }
@@ -584,6 +576,7 @@ mod tests {
             "node drain node3 --yes",
             "node decommission 3 --dry-run",
             "node call-back node3",
+            "node recommission node3",
             "node may-stop node3",
             "node retire node3 --yes",
             "node retire node3 --yes --accept-data-loss",

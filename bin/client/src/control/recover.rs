@@ -107,7 +107,11 @@ pub(super) fn recover(
         }
         Told { gone: 0, .. } => {
             print.end_list()?;
-            let nothing = || Failure::Refused("nothing was done: say --accept-data-loss".to_owned());
+            let nothing = || {
+                Failure::Refused(
+                    "nothing was changed: to perform the recovery, pass --accept-data-loss".to_owned(),
+                )
+            };
             if done || arguments.dry_run { Ok(()) } else { Err(nothing()) }
         }
         Told { .. } => {
@@ -137,7 +141,7 @@ fn go_on(
     let Some(best) = best(left) else {
         told.gone += 1;
         print.item(
-            |out| writeln!(out, "shard {shard}: no replica is left that could go on"),
+            |out| writeln!(out, "shard {shard}: no replica is left to recover from"),
             || json!({ "shard": shard, "node_id": null, "last_index": 0, "done": false }),
         )?;
         return Ok(());
@@ -149,10 +153,7 @@ fn go_on(
     print.item(
         |out| {
             let node = &best.node;
-            writeln!(
-                out,
-                "shard {shard} {verb} from {node}: entries behind {last} are lost, if there were any"
-            )
+            writeln!(out, "shard {shard} {verb} from {node}: any log entries after {last} are lost")
         },
         || json!({ "shard": shard, "node_id": best.node, "last_index": last, "done": done }),
     )?;
@@ -180,7 +181,7 @@ fn numbers(
         if number.is_none() && retired.is_empty() {
             let names: Vec<&str> = status.members.iter().map(|member| member.node_id.as_str()).collect();
             return Err(Failure::Refused(format!(
-                "no member is called {name}; there are {}: name others by number",
+                "unknown node {name}; the nodes are {}; specify any other node by its number",
                 names.join(", ")
             )));
         }
@@ -194,7 +195,7 @@ fn refuse_who_answers(survey: &Survey, lost: &BTreeSet<u32>) -> Result<(), Failu
     let answering = lost.iter().find(|number| survey.answers(**number)).map(|number| survey.name_of(*number));
     answering.map_or(Ok(()), |name| {
         Err(Failure::Refused(format!(
-            "{name} answers, so nothing of it is lost: leave it out, or stop it for ever first"
+            "{name} is still running, so its data is not lost: omit it from --lost, or stop it permanently first"
         )))
     })
 }
@@ -211,12 +212,12 @@ fn what_is_left(
         let node = client.member_status(member, &status.cluster_id).map_err(|error| {
             let name = &member.node_id;
             Failure::Refused(format!(
-                "{name} does not say what it has ({error}): start it, or name it as lost"
+                "cannot get the replica state of {name} ({error}): start the node, or add it to --lost"
             ))
         })?;
         if !has_opened_all(&node) {
             let name = &member.node_id;
-            return Err(Failure::Refused(format!("{name} has not opened all that it has yet: ask again")));
+            return Err(Failure::Refused(format!("{name} is still opening its replicas: try again shortly")));
         }
         for replica in node.shards {
             let left = Left { node: member.node_id.clone(), address: member.address.clone(), replica };

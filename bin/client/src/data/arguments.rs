@@ -9,20 +9,8 @@ use kritaclient::{Condition, Consistency};
 
 use super::forms::Columns;
 use crate::connection::{ConnectionArguments, PROFILE_HELP};
-use crate::failure::Failure;
+use crate::failure::{EXIT_CODES, Failure};
 use crate::output::{Output, base64_decoded};
-
-const EXIT_CODES: &str = "\
-Data goes to stdout, messages to stderr. Exit codes:
-   0  done
-   1  failed
-   2  wrong usage
-   3  the key is absent
-   4  not authenticated, or denied
-   5  unavailable, overloaded, without room for new values, or timed out: a single write was
-      not applied; a command of many says how much it did
-   6  the outcome of the write is unknown
-  10  unhealthy";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -33,8 +21,8 @@ Examples:
   kritaclient export backup.jsonl && kritaclient --profile other import backup.jsonl
   kritaclient shell";
 
-/// Reads, writes and lists keys of a Krita cluster, and says how it is. Any node may be named: the client finds the
-/// leaders by itself.
+/// Read, write and list the keys of a Krita cluster, and check its health. Connect to any node: the client finds each
+/// shard's leader automatically.
 #[derive(Parser, Debug)]
 #[command(
     name = "kritaclient",
@@ -45,7 +33,7 @@ pub struct Arguments {
     /// How to reach the cluster.
     #[command(flatten)]
     pub connection: ConnectionArguments,
-    /// How results are printed.
+    /// Set the output format.
     #[arg(short, long, global = true, value_enum, default_value_t = Output::Text)]
     pub output: Output,
     /// What to do.
@@ -56,7 +44,7 @@ pub struct Arguments {
 /// What to do.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Set a key's value.
+    /// Set the value of a key.
     #[command(after_help = "\
 Examples:
   kritaclient put hello world
@@ -65,115 +53,122 @@ Examples:
   kritaclient put lock mine --if-absent
   kritaclient put counter 8 --if-version 41")]
     Put(PutArguments),
-    /// Print a key's value.
+    /// Print the value of a key.
     #[command(after_help = "\
 Examples:
   kritaclient get hello
   kritaclient get photo -o raw > photo.jpg
-  kritaclient get counter -o json        (with its version, for --if-version)")]
+  kritaclient get counter -o json        # includes the version, for --if-version")]
     Get(GetArguments),
-    /// Remove a key, or with --prefix all keys that begin alike.
+    /// Delete a key, or all keys with a prefix.
     #[command(after_help = "\
+Deleting by prefix is not atomic. If it is interrupted, run the same command again to delete the remaining keys.
+
 Examples:
   kritaclient delete hello
   kritaclient delete counter --if-version 41
   kritaclient delete --prefix session: --dry-run
-  kritaclient delete --prefix session: --yes
-
-Interrupted, --prefix has removed some keys and not others; the same command goes on where it stopped.")]
+  kritaclient delete --prefix session: --yes")]
     Delete(DeleteArguments),
-    /// Print all keys, or those that begin with a prefix, in order.
+    /// List keys in sorted order: all of them, or those with a prefix.
     #[command(after_help = "\
 Examples:
   kritaclient list-keys
   kritaclient list-keys user: --limit 10
-  kritaclient list-keys --start-after user:0010 --limit 10     (the next ten)
+  kritaclient list-keys --start-after user:0010 --limit 10     # the next ten keys
   kritaclient list-keys -o raw | xargs -0 -n1 echo")]
     ListKeys(RangeArguments),
-    /// Print keys with their values, in order.
+    /// List keys and their values in sorted order.
     #[command(after_help = "\
 Examples:
   kritaclient scan capital: -o table
   kritaclient scan --start user:0100 --end user:0200 -o json")]
     Scan(RangeArguments),
-    /// Do many operations in one round trip for each shard; those on one shard all or none.
+    /// Run many operations with one round trip per shard. Atomic per shard, or across all shards with --atomic.
     #[command(after_help = "\
-The operations are JSON objects, one a line, from a file or stdin; a put or delete may come with a condition,
-and each key once:
+Write one JSON object per line. A JSON array also works, as does a CSV or TSV table with these column names. Each key \
+may appear only once. A put or delete may have a condition:
   {\"op\":\"put\",\"key\":\"a\",\"value\":\"1\"}
   {\"op\":\"put\",\"key\":\"b\",\"value_base64\":\"/w==\",\"if_absent\":true}
   {\"op\":\"delete\",\"key\":\"c\",\"if_version\":7}
   {\"op\":\"get\",\"key\":\"d\"}
-With --atomic all of them are applied, over all shards and at one moment, or none is. Gets are not for that, but a key
-may have to be as it was: {\"op\":\"check\",\"key\":\"e\",\"if_version\":7}
-and so may a range, as a page of REST's scan tells it: {\"check_range\":{...}}
-A JSON list of them will do, and a table (CSV, TSV) whose first row has these names.
-One result for each operation, in order. The exit code is that of the first that failed.
+
+With --atomic, the batch is one transaction. It cannot contain gets, but it can check that a key is unchanged, or a \
+range that a REST scan returned:
+  {\"op\":\"check\",\"key\":\"e\",\"if_version\":7}
+  {\"check_range\":{...}}
+
+Without --atomic, one result is printed per operation, in order, and the first failed operation sets the exit code.
 
 Examples:
   kritaclient batch changes.jsonl
   kritaclient batch --atomic transfer.jsonl
   echo '{\"op\":\"get\",\"key\":\"hello\"}' | kritaclient batch -o json")]
     Batch {
-        /// The file; `-` is stdin.
+        /// The input file, or `-` for stdin.
         #[arg(default_value = "-")]
         file: PathBuf,
-        /// Apply all operations at one moment, over all shards, or none.
+        /// Apply all operations atomically across all shards, as one transaction.
         #[arg(long)]
         atomic: bool,
-        /// Check the operations and count them, and change nothing.
+        /// Validate and count the operations; change nothing.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Write keys and values to a file, one JSON object a line: binary-safe, for `import`.
+    /// Export keys and values to a JSON Lines or CSV file that `import` can read.
     #[command(after_help = "\
-Keys and values that are not UTF-8 are base64, as key_base64 and value_base64. The first line says what the file is, the
-last one how many keys it has. All of it is as of one moment, which the cluster can hold for up to five minutes; writes
-go on meanwhile. If it cannot, a note says that moments differ; `kritactl backup` copies any amount as of one.
-It is written to FILE.part and gets its name when it is complete; an interrupted one goes on with --resume, then as of a
-later moment from there on.
+The first line of a JSON Lines export is a header, and the last line holds the key count. Keys and values that are not \
+UTF-8 are written as key_base64 and value_base64.
+
+The export reads from one consistent snapshot while writes continue. A snapshot lasts at most five minutes. If it \
+expires, the export continues without it and prints a note; use `kritactl backup` for a consistent copy of any size.
+
+Data is written to FILE.part, which is renamed to FILE when complete. Continue an interrupted export with --resume; \
+the remaining keys then come from a newer snapshot.
 
 Examples:
   kritaclient export backup.jsonl
   kritaclient export - --prefix user: | gzip > users.jsonl.gz
   kritaclient export backup.jsonl --resume")]
     Export {
-        /// The file; `-` is stdout.
+        /// The output file, or `-` for stdout.
         file: PathBuf,
-        /// Only keys that begin with this.
+        /// Export only keys with this prefix.
         #[arg(long, default_value = "", hide_default_value = true)]
         prefix: String,
-        /// A table for spreadsheets, with a row for each key; for keys and values that are text. Have the spreadsheet
-        /// import all columns as text: if it just opens the file, it takes 00042 for 42 and 1/2 for a date, and saves
-        /// that.
+        /// Write CSV with one row per key. Keys and values must be UTF-8. Text that looks like a formula is escaped
+        /// with an apostrophe. In a spreadsheet, import all columns as text, or 00042 becomes 42 and 1/2 a date.
         #[arg(long, conflicts_with = "resume")]
         csv: bool,
-        /// Write each shard as of a moment of its own, or of several: the whole is of no one moment, and takes as long
-        /// as it takes.
-        #[arg(long)]
+        /// Read each shard separately, without a cluster-wide snapshot. The export has no time limit, but is not
+        /// consistent across shards.
+        #[arg(long = "no-snapshot", visible_alias = "by-shard")]
         by_shard: bool,
         /// What becomes of an earlier attempt.
         #[command(flatten)]
         again: AgainArguments,
     },
-    /// Put the keys and values of a file: an export, lines or a list of JSON, or a table (CSV, TSV).
+    /// Import keys and values from an export, JSON Lines, a JSON array, or a CSV or TSV table.
     #[command(after_help = "\
-A file is checked whole before anything is put: each line, and that none is missing; but stdin is put as it is read.
-What is there under the same keys is replaced. How far it is stands in FILE.import-state, from which an interrupted
-import goes on with --resume.
-A table's first row has the names of its columns. Without a column \"value\" or \"value_base64\" each row is put as a
-JSON object. No two rows may have the same key, unless --last-wins says which of them counts; of lines and lists the
-last always does. Text is taken as UTF-8 or UTF-16, with any line ends.
+A file is validated completely before any key is written; stdin is written as it is read. Existing keys are \
+overwritten. Progress is saved in FILE.import-state, so that --resume can continue an interrupted import.
+
+The first row of a table must hold the column names. If there is a column \"value\" or \"value_base64\", only that \
+column is stored, and a warning lists the other columns. Otherwise, or with --whole-row, each row is stored as a JSON \
+object.
+
+A table with duplicate keys is rejected unless you pass --last-wins. In JSON input, the last value of a key always \
+wins. The file may be UTF-8 or UTF-16, with any line endings.
 
 Examples:
   kritaclient import backup.jsonl --dry-run
   kritaclient import backup.jsonl
-  kritaclient import customers.csv --key-column id
+  kritaclient import customers.csv --key-column id --whole-row --key-prefix customer/
   zcat users.jsonl.gz | kritaclient import -")]
     Import {
-        /// The file; `-` is stdin.
+        /// The input file, or `-` for stdin.
         file: PathBuf,
-        /// Check and count, and change nothing.
+        /// Validate the input and count its keys; change nothing.
         #[arg(long)]
         dry_run: bool,
         /// Where keys and values are.
@@ -183,24 +178,25 @@ Examples:
         #[command(flatten)]
         again: AgainArguments,
     },
-    /// Say how the named node is, or with --all every member of the cluster.
+    /// Show the health of one node, or of all nodes with --all.
     #[command(after_help = "\
-A node that is not reached is in the list, as unreachable (exit code 10). A refused token says nothing of health: it is
-an error of its own (exit code 4).
+A node that does not respond is listed as unreachable (exit code 10). A rejected token is an authentication error \
+(exit code 4), not a health problem.
 
 Examples:
   kritaclient health-check
   kritaclient health-check --all -o table")]
     HealthCheck {
-        /// Ask every member.
+        /// Check every node in the cluster.
         #[arg(long)]
         all: bool,
     },
-    /// Type commands at a prompt, with history; or run them from stdin.
+    /// Start an interactive shell with history, or run commands from stdin.
     #[command(after_help = "\
-At the prompt all commands of kritaclient work, without its name; `help` lists them, Ctrl-D ends. Commands from a pipe
-are run until one fails, whose exit code is that of the shell, or until nobody reads what they print (exit code 1). They
-take values and files by name, since stdin has the commands.
+Type commands without the program name. `help` lists them, and Ctrl-D exits.
+
+Commands from a pipe run until one fails; the shell then exits with that command's exit code. If stdout is closed \
+before all commands have run, it exits with 1. Piped commands cannot read stdin, so pass values as arguments or files.
 
 Examples:
   kritaclient shell
@@ -218,19 +214,19 @@ Examples:
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },
-    /// Print completions for a shell.
+    /// Print a shell completion script.
     #[command(after_help = "\
 Examples:
   source <(kritaclient completions bash)
   kritaclient completions zsh > ~/.zfunc/_kritaclient")]
     Completions {
-        /// For which shell.
+        /// The shell to generate the script for.
         shell: Shell,
     },
-    /// Write man pages into a folder, one for each command.
+    /// Write one man page per command to a directory.
     #[command(after_help = "Examples:\n  kritaclient manual /usr/local/share/man/man1")]
     Manual {
-        /// The folder; made if it is not there.
+        /// The output directory; created if it does not exist.
         directory: PathBuf,
     },
 }
@@ -268,22 +264,22 @@ impl Command {
 pub struct PutArguments {
     /// The key.
     pub key: String,
-    /// The value; `-` reads it from stdin, byte by byte as it is.
+    /// The value, or `-` to read raw bytes from stdin.
     #[arg(allow_hyphen_values = true, required_unless_present = "file")]
     pub value: Option<String>,
-    /// Read the value from a file, byte by byte as it is.
+    /// Read the value from a file, as raw bytes.
     #[arg(long, value_name = "FILE", conflicts_with = "value")]
     pub file: Option<PathBuf>,
-    /// The key is base64 (RFC 4648), as it is printed where it is not UTF-8.
+    /// Decode the key from base64 (RFC 4648), for keys that are not UTF-8.
     #[arg(long)]
     pub base64: bool,
-    /// Only if the key is absent.
+    /// Write only if the key does not exist.
     #[arg(long, conflicts_with_all = ["if_version", "if_value"])]
     pub if_absent: bool,
     /// When the put is applied.
     #[command(flatten)]
     pub condition: ConditionArguments,
-    /// Say what would be done, and change nothing.
+    /// Show what would be done; change nothing.
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -293,13 +289,13 @@ pub struct PutArguments {
 pub struct GetArguments {
     /// The key.
     pub key: String,
-    /// The key is base64 (RFC 4648).
+    /// Decode the key from base64 (RFC 4648).
     #[arg(long)]
     pub base64: bool,
-    /// Fail (exit code 1) if the key's version is another.
+    /// Fail with exit code 1 unless the key has this version.
     #[arg(long, value_name = "VERSION")]
     pub if_version: Option<u64>,
-    /// How fresh the answer must be.
+    /// Set the read consistency level.
     #[arg(long, value_enum, default_value_t = Freshness::Linearizable)]
     pub consistency: Freshness,
 }
@@ -307,11 +303,11 @@ pub struct GetArguments {
 /// How fresh a read must be.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Freshness {
-    /// It sees every write that ended before it began.
+    /// See every write that completed before the read started.
     Linearizable,
-    /// The same; if no leader is reached in time, what any replica has.
+    /// Like linearizable, but fall back to a possibly stale replica if no leader responds in time.
     Available,
-    /// What the replica that is asked has: it may be behind, and says where it is.
+    /// Read from any replica; the result may be stale and is marked as such.
     Any,
 }
 
@@ -332,19 +328,19 @@ pub struct DeleteArguments {
     /// The key.
     #[arg(required_unless_present = "prefix")]
     pub key: Option<String>,
-    /// Remove all keys that begin with this, over all shards, after asking; "" is every key.
+    /// Delete all keys with this prefix, after confirmation; "" matches every key.
     #[arg(long, conflicts_with_all = ["key", "if_version", "if_value"])]
     pub prefix: Option<String>,
-    /// The key or prefix is base64 (RFC 4648).
+    /// Decode the key or prefix from base64 (RFC 4648).
     #[arg(long)]
     pub base64: bool,
     /// When the delete is applied.
     #[command(flatten)]
     pub condition: ConditionArguments,
-    /// Do not ask.
+    /// Skip the confirmation prompt.
     #[arg(long, short)]
     pub yes: bool,
-    /// Say what would be done, and change nothing.
+    /// Show what would be done; change nothing.
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -352,25 +348,25 @@ pub struct DeleteArguments {
 /// Which keys.
 #[derive(Args, Debug)]
 pub struct RangeArguments {
-    /// What the keys begin with.
+    /// The key prefix [default: all keys].
     #[arg(default_value = "", hide_default_value = true)]
     pub prefix: String,
-    /// The first key, inclusive.
+    /// Start at this key (inclusive).
     #[arg(long, value_name = "KEY", conflicts_with = "start_after")]
     pub start: Option<String>,
-    /// The key before the first: to go on behind the last one of an earlier list.
+    /// Start after this key. To get the next page, pass the last key of the previous one.
     #[arg(long, value_name = "KEY")]
     pub start_after: Option<String>,
-    /// The end, exclusive.
+    /// Stop before this key (exclusive).
     #[arg(long, value_name = "KEY")]
     pub end: Option<String>,
-    /// At most this many.
+    /// Print at most this many keys.
     #[arg(long, value_name = "NUMBER")]
     pub limit: Option<u64>,
-    /// The prefix and keys are base64 (RFC 4648).
+    /// Decode the prefix and the range bounds from base64 (RFC 4648).
     #[arg(long)]
     pub base64: bool,
-    /// How fresh what is read must be.
+    /// Set the read consistency level.
     #[arg(long, value_enum, default_value_t = Freshness::Linearizable)]
     pub consistency: Freshness,
 }
@@ -378,10 +374,10 @@ pub struct RangeArguments {
 /// What becomes of an earlier attempt.
 #[derive(Args, Debug, Clone, Copy, Default)]
 pub struct AgainArguments {
-    /// Go on where an earlier attempt was interrupted.
+    /// Continue an interrupted run.
     #[arg(long)]
     pub resume: bool,
-    /// Begin anew, and forget an earlier attempt.
+    /// Discard an interrupted run and start over. An export also overwrites an existing file.
     #[arg(long, conflicts_with = "resume")]
     pub restart: bool,
 }
@@ -389,10 +385,10 @@ pub struct AgainArguments {
 /// When a write is applied.
 #[derive(Args, Debug, Default)]
 pub struct ConditionArguments {
-    /// Only if the key's version is this; 0 = only if the key is absent.
+    /// Apply only if the key has this version; 0 means that the key must not exist.
     #[arg(long, value_name = "VERSION", conflicts_with = "if_value")]
     pub if_version: Option<u64>,
-    /// Only if the key has this value.
+    /// Apply only if the key has this value.
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub if_value: Option<String>,
 }

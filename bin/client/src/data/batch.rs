@@ -61,11 +61,14 @@ pub(super) fn run(
     warnings.iter().for_each(note::say);
     let mut keys = BTreeSet::new();
     if let Some(twice) = operations.iter().map(Operation::key).find(|key| !keys.insert(*key)) {
-        let reason = format!("{} comes twice: a batch holds no key twice; nothing was done", shown(twice));
+        let reason = format!(
+            "duplicate key {}: a key may appear only once in a batch; nothing was applied",
+            shown(twice)
+        );
         return Err(Failure::Refused(reason));
     }
     if way == Way::Together && operations.is_empty() && checks.is_empty() && ranges.is_empty() {
-        return Err(Failure::Refused(format!("{} has no operation", file.display())));
+        return Err(Failure::Refused(format!("{} has no operations", file.display())));
     }
     drop(keys);
     if way == Way::ByShard && !(checks.is_empty() && ranges.is_empty()) {
@@ -130,23 +133,20 @@ fn named(error: Error, operations: &[Operation], checks: &[(Bytes, u64)]) -> Err
     let changed: BTreeSet<&Bytes> = operations.iter().map(Operation::key).collect();
     let left: BTreeSet<&Bytes> = checks.iter().map(|(key, _)| key).collect();
     let mut keys = operations.iter().map(Operation::key).chain(left.difference(&changed).copied());
-    let what = keys
-        .nth(operation)
-        .map_or_else(|| "a range that was scanned".to_owned(), |key| shown(key).into_owned());
+    let what = keys.nth(operation).map_or_else(|| "checked range".to_owned(), |key| shown(key).into_owned());
     detail.message = format!("{what}: {}", detail.message);
     Error::ConditionFailed { current_version, operation, detail }
 }
 
-const NO_GETS: &str =
-    "--atomic takes no gets: read the keys first, and check their versions; nothing was done";
+const NO_GETS: &str = "an atomic batch cannot contain gets: read the keys first, then check their versions; nothing was applied";
 
 pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
     let from = as_lines(from, Wanted::Operations);
-    let from = from.map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was done")))?;
+    let from = from.map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was applied")))?;
     let Formed { mut lines, is_table, warnings } = from;
     let mut asked = Asked::default();
     let refused = |position: String, reason: &str| {
-        Failure::Refused(format!("{name}, {position}: {reason}; nothing was done"))
+        Failure::Refused(format!("{name}, {position}: {reason}; nothing was applied"))
     };
     loop {
         let line = match lines.next() {
@@ -169,7 +169,7 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
             || lines.offset > BYTES_MAX
         {
             let reason = format!(
-                "more than {OPERATIONS_MAX} operations or {} MiB in one batch; for loading, use import",
+                "a batch is limited to {OPERATIONS_MAX} operations and {} MiB; use import to load more",
                 BYTES_MAX >> 20
             );
             return Err(refused(lines.position(), &reason));
@@ -215,7 +215,7 @@ fn check_once(object: &str) -> Result<(), String> {
     let fields = fields(object)?;
     let mut names = BTreeSet::new();
     if let Some((twice, _)) = fields.iter().find(|(name, _)| !names.insert(name)) {
-        return Err(format!("\"{twice}\" is there twice"));
+        return Err(format!("the field \"{twice}\" appears twice"));
     }
     match &fields[..] {
         [(_, inner)] if inner.starts_with('{') => check_once(inner),
@@ -230,9 +230,9 @@ fn parse(line: &[u8]) -> Result<Line, String> {
         return range(&object).map(Line::CheckRange);
     }
     if let Some(unknown) = object.keys().find(|field| !FIELDS.contains(&field.as_str())) {
-        return Err(format!("\"{unknown}\" is unknown; there are {}", FIELDS.join(", ")));
+        return Err(format!("unknown field \"{unknown}\" (valid fields: {})", FIELDS.join(", ")));
     }
-    let key = bytes_of(&object, "key")?.ok_or("no \"key\" or \"key_base64\"")?;
+    let key = bytes_of(&object, "key")?.ok_or("missing field \"key\" or \"key_base64\"")?;
     let value = bytes_of(&object, "value")?;
     let condition = condition(&object)?;
     match (object.get("op").and_then(Value::as_str), value) {
@@ -248,7 +248,7 @@ fn parse(line: &[u8]) -> Result<Line, String> {
         },
         (Some("get"), None) => Err("a get takes no condition".to_owned()),
         (Some(op @ ("delete" | "get" | "check")), Some(_)) => Err(format!("a {op} takes no value")),
-        (Some(_) | None, _) => Err("\"op\" is put, delete, get, check or check_range".to_owned()),
+        (Some(_) | None, _) => Err("\"op\" must be put, delete, get, check or check_range".to_owned()),
     }
 }
 
@@ -256,7 +256,7 @@ fn parse(line: &[u8]) -> Result<Line, String> {
 fn range(object: &Map<String, Value>) -> Result<ScannedRange, String> {
     const FIELDS: [&str; 7] = ["op", "start", "start_base64", "end", "end_base64", "keys", "digest"];
     if let Some(unknown) = object.keys().find(|field| !FIELDS.contains(&field.as_str())) {
-        return Err(format!("\"{unknown}\" is unknown; there are {}", FIELDS.join(", ")));
+        return Err(format!("unknown field \"{unknown}\" (valid fields: {})", FIELDS.join(", ")));
     }
     // REST tells an absent bound as null.
     let given: Map<String, Value> = object
@@ -268,10 +268,10 @@ fn range(object: &Map<String, Value>) -> Result<ScannedRange, String> {
     Ok(ScannedRange {
         start: bytes_of(&given, "start")?.unwrap_or_default(),
         end: bytes_of(&given, "end")?.unwrap_or_default(),
-        keys: given.get("keys").and_then(Value::as_u64).ok_or("\"keys\" is a number")?,
+        keys: given.get("keys").and_then(Value::as_u64).ok_or("\"keys\" must be a number")?,
         digest: digest
             .and_then(|digest| u64::from_str_radix(digest, 16).ok())
-            .ok_or("\"digest\" is that of a scan: 16 hexadecimal digits")?,
+            .ok_or("\"digest\" must be the 16 hexadecimal digits that the scan returned")?,
     })
 }
 
@@ -279,18 +279,18 @@ fn condition(object: &Map<String, Value>) -> Result<Condition, String> {
     let absent = match object.get("if_absent") {
         None | Some(Value::Bool(false)) => false,
         Some(Value::Bool(true)) => true,
-        Some(_) => return Err("\"if_absent\" is true or false".to_owned()),
+        Some(_) => return Err("\"if_absent\" must be true or false".to_owned()),
     };
     let version = match object.get("if_version") {
         None => None,
-        Some(version) => Some(version.as_u64().ok_or("\"if_version\" is a number")?),
+        Some(version) => Some(version.as_u64().ok_or("\"if_version\" must be a number")?),
     };
     match (absent, version, bytes_of(object, "if_value")?) {
         (false, None, None) => Ok(Condition::None),
         (true, None, None) => Ok(Condition::IfVersion(0)),
         (false, Some(version), None) => Ok(Condition::IfVersion(version)),
         (false, None, Some(value)) => Ok(Condition::IfValue(value)),
-        (_, _, _) => Err("more than one condition".to_owned()),
+        (_, _, _) => Err("an operation cannot have more than one condition".to_owned()),
     }
 }
 
@@ -408,7 +408,7 @@ mod tests {
             (r#"{"op":"delete","key":"a","value":""}"#, "no value"),
             (r#"{"op":"delete","key":"a","if_version":-1}"#, "a number"),
             (r#"{"op":"delete","key":"a","if_version":1,"if_value":"b"}"#, "more than one"),
-            (r#"{"op":"delete"}"#, "no \"key\""),
+            (r#"{"op":"delete"}"#, "missing field \"key\""),
             (r#"{"op":"put","key":"a","value":"1","value":"2"}"#, "twice"),
             (r#"{"put":{"key":"a","value":"1","if_version":1,"if_version":2}}"#, "twice"),
         ] {

@@ -7,8 +7,8 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 const HEAD_BYTES: u64 = 64 * 1024;
 
 /// What is said of a text that is none.
-pub(super) const NOT_UTF8: &str = "this is not UTF-8 but probably Windows-1252 (\"ANSI\"): save it as UTF-8, or \
-                                   change it with iconv -f WINDOWS-1252 -t UTF-8";
+pub(super) const NOT_UTF8: &str = "invalid UTF-8, probably Windows-1252 (\"ANSI\"): save the file as UTF-8, or \
+                                   convert it with iconv -f WINDOWS-1252 -t UTF-8";
 
 /// What files begin with that are packed, and what unpacks them.
 const PACKED: [(&[u8], &str, &str); 4] = [
@@ -76,15 +76,15 @@ fn peek<'r>(mut from: Box<dyn BufRead + 'r>) -> io::Result<(Vec<u8>, Box<dyn Buf
 fn refuse_what_is_no_text(head: &[u8]) -> io::Result<()> {
     if let Some((_, name, tool)) = PACKED.iter().find(|(begin, ..)| head.starts_with(begin)) {
         return Err(io::Error::other(format!(
-            "it is compressed with {name}: unpack it first, or pipe it in with {tool}"
+            "the input is compressed with {name}: decompress it first, or pipe it through {tool}"
         )));
     }
     let reason = match head {
         [b'P', b'K', 3, 4, ..] => {
-            "it is a workbook (.xlsx, .ods) or a ZIP archive: save the sheet as CSV (UTF-8)"
+            "the input is a workbook (.xlsx, .ods) or a ZIP archive: save the sheet as CSV (UTF-8)"
         }
-        [0xd0, 0xcf, 0x11, 0xe0, ..] => "it is a workbook (.xls): save the sheet as CSV (UTF-8)",
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => "it is UTF-32: save it as UTF-8",
+        [0xd0, 0xcf, 0x11, 0xe0, ..] => "the input is a workbook (.xls): save the sheet as CSV (UTF-8)",
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => "the input is UTF-32: save it as UTF-8",
         _ => return Ok(()),
     };
     Err(io::Error::other(reason))
@@ -125,7 +125,7 @@ impl<R: Read> Read for Wide<R> {
         // Two bytes become three at most.
         let want = out.len() / 3 * 2;
         if want < 4 {
-            return Err(io::Error::other("a character has no room"));
+            return Err(io::Error::other("the buffer is too small for one character"));
         }
         (&mut self.from).take((want - self.rest.len()) as u64).read_to_end(&mut self.rest)?;
         let is_end = self.rest.len() < want;
@@ -140,9 +140,10 @@ impl<R: Read> Read for Wide<R> {
         }
         self.rest.drain(..units.len() * 2);
         if is_end && !self.rest.is_empty() {
-            return Err(io::Error::other("the text is UTF-16 and ends within a character"));
+            return Err(io::Error::other("the UTF-16 input ends in the middle of a character"));
         }
-        let text = String::from_utf16(&units).map_err(|_| io::Error::other("the text is no valid UTF-16"))?;
+        let text =
+            String::from_utf16(&units).map_err(|_| io::Error::other("the input is not valid UTF-16"))?;
         out[..text.len()].copy_from_slice(text.as_bytes());
         Ok(text.len())
     }
@@ -201,13 +202,13 @@ pub(super) mod tests {
     #[test]
     fn what_is_no_text_is_named() {
         for (bytes, reason) in [
-            (&b"\x1f\x8b\x08"[..], "gzip: unpack it first, or pipe it in with zcat"),
+            (&b"\x1f\x8b\x08"[..], "gzip: decompress it first, or pipe it through zcat"),
             (b"\x28\xb5\x2f\xfd", "zstd"),
             (b"PK\x03\x04", "save the sheet as CSV"),
             (b"\xd0\xcf\x11\xe0", ".xls)"),
             (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
-            (b"\xff\xfea\0b", "ends within a character"),
-            (b"\xff\xfe\0\xd8a\0", "no valid UTF-16"),
+            (b"\xff\xfea\0b", "in the middle of a character"),
+            (b"\xff\xfe\0\xd8a\0", "not valid UTF-16"),
         ] {
             let error = read(bytes).expect_err("refused");
             assert!(error.contains(reason), "{error}");

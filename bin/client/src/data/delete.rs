@@ -27,8 +27,8 @@ pub(super) fn prefix(
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
     let which = match prefix.is_empty() {
-        true => "EVERY key of the cluster".to_owned(),
-        false => format!("all keys that begin with \"{}\"", shown(prefix)),
+        true => "EVERY key in the cluster".to_owned(),
+        false => format!("all keys with prefix \"{}\"", shown(prefix)),
     };
     if !delete.dry_run && !delete.yes && !can_ask() {
         return Err(nobody_to_ask(&format!("this deletes {which}")));
@@ -41,7 +41,7 @@ pub(super) fn prefix(
     let mut total = None;
     if !delete.yes {
         let keys = count(client, prefix)?;
-        confirm(&format!("delete {which}, {keys} at this moment"))?;
+        confirm(&format!("delete {which} (currently {keys})"))?;
         total = Some(keys);
     }
     let keys = remove(client, prefix, total)?;
@@ -104,6 +104,6 @@ fn remove_piece(client: &Client, piece: &mut Vec<Bytes>, removed: &mut u64) -> R
 }
 
 fn interrupted(removed: u64, error: Error) -> Failure {
-    let done = format!("{removed} keys are deleted; the same command goes on with the rest");
+    let done = format!("{removed} keys were deleted; run the same command again to delete the rest");
     Failure::Interrupted { error, done }
 }

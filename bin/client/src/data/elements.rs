@@ -28,7 +28,7 @@ impl<R: BufRead> Elements<R> {
             let byte = byte?;
             if is_quoted && matches!(byte, b'\n' | b'\r') {
                 *begin = self.line;
-                return Err(io::Error::other("a string holds a line end: write it as \\n"));
+                return Err(io::Error::other("a JSON string contains a line break: escape it as \\n"));
             }
             self.line += u64::from(byte == b'\n');
             if !self.has_begun {
@@ -58,10 +58,10 @@ impl<R: BufRead> Elements<R> {
                 *begin = self.line;
             }
             if element.len() as u64 > LINE_BYTES_MAX {
-                return Err(io::Error::other("an element of the list is longer than any value can be"));
+                return Err(io::Error::other("an array element exceeds the maximum value size"));
             }
         }
-        Err(io::Error::other("the list is cut off: its last ] is missing"))
+        Err(io::Error::other("the JSON array is truncated: the closing ] is missing"))
     }
 
     fn nothing_follows(&mut self, begin: &mut u64) -> io::Result<()> {
@@ -70,7 +70,7 @@ impl<R: BufRead> Elements<R> {
             self.line += u64::from(byte == b'\n');
             if !byte.is_ascii_whitespace() {
                 *begin = self.line;
-                return Err(io::Error::other("there is more behind the end of the list"));
+                return Err(io::Error::other("unexpected data after the end of the JSON array"));
             }
         }
         Ok(())
@@ -98,7 +98,7 @@ impl<R: BufRead> Iterator for Elements<R> {
 /// It is no JSON object.
 pub(super) fn fields(object: &str) -> Result<Vec<(String, &str)>, String> {
     lines::object(object.as_bytes())?;
-    let failed = |error: serde_json::Error| format!("not JSON: {error}");
+    let failed = |error: serde_json::Error| format!("invalid JSON: {error}");
     // It is sound, so that only the marks between the parts are left to be skipped.
     let next = |rest: &'_ str, mark: char| {
         rest.trim_start().strip_prefix(mark).map_or(0, |it| rest.len() - it.len())
@@ -141,14 +141,14 @@ mod tests {
         assert_eq!(elements(list), found.map(|(line, text)| (line, Ok(text.to_owned()))));
         assert_eq!(elements("[]"), []);
         assert_eq!(elements(" [ \n ] "), []);
-        for (list, reason) in [("[1", "cut off"), ("[1][2]", "more behind"), ("[1,", "cut off")] {
+        for (list, reason) in [("[1", "truncated"), ("[1][2]", "unexpected data"), ("[1,", "truncated")] {
             let found = elements(list);
             let error = found.last().unwrap().1.clone().unwrap_err();
             assert!(error.contains(reason), "{list}: {found:?}");
         }
         for end in ["\n", "\r", "\r\n", "\\\n"] {
             let found = elements(&format!("[{{\n\"a\": \"b{end}c\"}}, 3]"));
-            let error = Err("a string holds a line end: write it as \\n".to_owned());
+            let error = Err("a JSON string contains a line break: escape it as \\n".to_owned());
             assert_eq!(found, [(2, error)], "no other text is made of it");
         }
     }

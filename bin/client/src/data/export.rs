@@ -44,7 +44,9 @@ pub(super) fn run(
 ) -> Result<(), Failure> {
     let is_stdout = file == Path::new("-");
     if is_stdout && again.resume {
-        return Err(Failure::Usage("--resume needs a file: what stdout has had cannot be read".to_owned()));
+        return Err(Failure::Usage(
+            "--resume needs a file: an export to stdout cannot be resumed".to_owned(),
+        ));
     }
     let prefix = Bytes::from(prefix.to_owned());
     let (cluster_name, cluster_id) = (target.options()?.cluster_name, Some(cluster_of(target)?));
@@ -64,7 +66,7 @@ pub(super) fn run(
     };
     if moment == Moment::OneIfHeld && done.keys > 0 {
         note::say(format_args!(
-            "note: the first {} keys are as of an earlier moment than the rest",
+            "note: the first {} keys come from an older snapshot than the rest",
             done.keys
         ));
     }
@@ -87,7 +89,7 @@ pub(super) fn run(
             continue;
         }
         let done =
-            format!("{} keys are in {}; the same command with --resume goes on", done.keys, part.display());
+            format!("{} keys were written to {}; rerun with --resume to continue", done.keys, part.display());
         return Err(Failure::Interrupted { error, done });
     }
     drop(progress);
@@ -135,15 +137,17 @@ fn refuse_surprises(
     let (name, part_name) = (file.display(), place.part.display());
     match (again.restart, again.resume, place.is_taken(), has_begun) {
         (true, _, _, _) | (false, false, false, false) | (false, true, _, true) => Ok(()),
-        (false, true, true, false) => Err(Failure::Refused(format!("{name} is complete already"))),
+        (false, true, true, false) => {
+            Err(Failure::Refused(format!("cannot resume: {name} is already complete")))
+        }
         (false, true, false, false) => {
-            Err(Failure::Refused(format!("there is no {part_name} to go on with; leave --resume out")))
+            Err(Failure::Refused(format!("cannot resume: {part_name} does not exist; omit --resume")))
         }
         (false, false, _, true) => Err(Failure::Refused(format!(
-            "{part_name} is there from an interrupted export: go on with --resume, or begin anew with --restart"
+            "an interrupted export left {part_name}: continue with --resume, or start over with --restart"
         ))),
         (false, false, true, false) => Err(Failure::Refused(format!(
-            "{name} is there already: choose another name, or replace it with --restart"
+            "{name} already exists: choose another name, or overwrite it with --restart"
         ))),
     }
 }
@@ -211,7 +215,7 @@ impl Done {
                 }
                 Ok(Line::Header(found)) if is_first => {
                     return Err(Failure::Refused(format!(
-                        "it is an export of another cluster or prefix ({}); begin anew with --restart",
+                        "it is an export of another cluster or prefix ({}); start over with --restart",
                         found.line()
                     )));
                 }
@@ -230,12 +234,13 @@ impl Done {
 
 /// The file of an interrupted export, cut behind its last whole line.
 fn resumed(mut file: File, part: &Path, header: &Header) -> Result<(File, Done), Failure> {
-    let named = |error: io::Error| Failure::Refused(format!("cannot go on with {}: {error}", part.display()));
+    let named =
+        |error: io::Error| Failure::Refused(format!("cannot resume from {}: {error}", part.display()));
     let done = match Done::of(BufReader::new(&file), header) {
         Ok(done) => done,
         Err(Failure::Io(error)) => return Err(named(error)),
         Err(Failure::Refused(reason)) => {
-            return Err(Failure::Refused(format!("cannot go on with {}: {reason}", part.display())));
+            return Err(Failure::Refused(format!("cannot resume from {}: {reason}", part.display())));
         }
         Err(other) => return Err(other),
     };

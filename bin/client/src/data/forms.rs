@@ -182,7 +182,7 @@ fn bytes_of(row: &Row, name: &str) -> Result<Option<Vec<u8>>, String> {
     let bytes = base64_decoded(encoded).map_err(|reason| format!("\"{encoded_name}\" is {reason}"))?;
     match text.filter(|text| !text.is_empty()) {
         Some(text) if text.as_bytes() != bytes => {
-            Err(format!("\"{name}\" and \"{encoded_name}\" say different things"))
+            Err(format!("\"{name}\" and \"{encoded_name}\" are both set but differ: clear one of them"))
         }
         Some(_) | None => Ok(Some(bytes)),
     }
@@ -191,8 +191,8 @@ fn bytes_of(row: &Row, name: &str) -> Result<Option<Vec<u8>>, String> {
 /// A row as a JSON object, which has one field without a name at most.
 fn as_object(row: &Row) -> Result<String, String> {
     if row.iter().filter(|(name, text)| name.is_empty() && !text.is_empty()).count() > 1 {
-        let reason = "there is text in several columns that have no name: name them in the first row, or say with \
-                      --value-column which one is the value";
+        let reason = "several unnamed columns contain data: name them in the header row, or select the value \
+                      with --value-column";
         return Err(reason.to_owned());
     }
     let fields = row.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str())));
@@ -436,7 +436,7 @@ mod tests {
         assert_eq!(pairs(br#"{"id":"a","value":null}"#, "id", "value"), expected(&[("a", "null")]));
         let error = pairs(br#"[{"id":null,"name":"A"}]"#, "id", "").unwrap_err();
         assert!(error.contains("\"id\" is null"), "{error}");
-        for (row, reason) in [("a,1,Mg==", "say different things"), ("a,,x", "not base64")] {
+        for (row, reason) in [("a,1,Mg==", "both set but differ"), ("a,,x", "not base64")] {
             let error = pairs(format!("key,value,value_base64\n{row}\n").as_bytes(), "", "").unwrap_err();
             assert!(error.starts_with("line 2: ") && error.contains(reason), "{error}");
         }
@@ -447,7 +447,7 @@ mod tests {
         assert_eq!(pairs(b"id,,\n7,x,\n", "id", ""), expected(&[("7", r#"{"":"x","id":"7"}"#)]));
         let notes = b"id,,\n6,,y\n7,x,y\n";
         let error = pairs(notes, "id", "").expect_err("one of two texts would be lost");
-        assert!(error.starts_with("line 3: there is text in several columns that have no name"), "{error}");
+        assert!(error.starts_with("line 3: several unnamed columns"), "{error}");
         assert_eq!(pairs(notes, "id", "id"), expected(&[("6", "6"), ("7", "7")]), "nobody asks for them");
     }
 
@@ -468,12 +468,12 @@ mod tests {
             ),
             (b"key,value\n\n1\n", "line 3: the row has 1 fields"),
             (b"acct:9,5\n", "no column \"key\", only acct:9, 5"),
-            (b"op,key,value\ndelete,a,\n", "line 2: \"op\": an import puts keys"),
-            (b"key,value,if_version\na,1,7\n", "`kritaclient batch` does operations"),
-            (b"key,value\nM\xfcller,x\n", "line 2: this is not UTF-8 but probably Windows-1252"),
-            (list, "line 2: this is not UTF-8 but probably Windows-1252"),
-            (b"{\"key\":\"M\xfcller\"}", "line 1: this is not UTF-8 but probably Windows-1252"),
-            (b"[{\"key\":\"a\",\"value\":\"b\"}", "cut off"),
+            (b"op,key,value\ndelete,a,\n", "line 2: import does not support \"op\""),
+            (b"key,value,if_version\na,1,7\n", "use `kritaclient batch`"),
+            (b"key,value\nM\xfcller,x\n", "line 2: invalid UTF-8, probably Windows-1252"),
+            (list, "line 2: invalid UTF-8, probably Windows-1252"),
+            (b"{\"key\":\"M\xfcller\"}", "line 1: invalid UTF-8, probably Windows-1252"),
+            (b"[{\"key\":\"a\",\"value\":\"b\"}", "truncated"),
             (b"\x1f\x8b\x08", "zcat"),
             (b"PK\x03\x04", "save the sheet as CSV"),
         ] {

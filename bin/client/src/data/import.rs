@@ -57,7 +57,7 @@ pub(super) fn run(
 ) -> Result<(), Failure> {
     if file == Path::new("-") {
         if again.resume {
-            return Err(Failure::Usage("--resume needs a file: stdin cannot be read again".to_owned()));
+            return Err(Failure::Usage("--resume needs a file: stdin cannot be read twice".to_owned()));
         }
         let mut import = Import::new(target.client()?);
         let mut source = Source::open(io::stdin().lock(), columns, "stdin")?;
@@ -98,7 +98,7 @@ pub(super) fn run(
     import.put_file(&mut source, state, &state_file, &name)?;
     if import.keys != found.pairs {
         return Err(Failure::Refused(format!(
-            "{} keys were put, but {name} has {}: it was changed meanwhile; begin anew with --restart",
+            "{name} changed during the import: {} keys were written, but it had {}; start over with --restart",
             import.keys, found.pairs
         )));
     }
@@ -113,7 +113,7 @@ fn check_that_it_is_there(client: &Client, begun: &State, name: &str) -> Result<
         // Who may only write cannot look.
         Ok(Some(_)) | Err(Error::Denied(_)) => Ok(()),
         Ok(None) => Err(Failure::Refused(format!(
-            "the key {} was imported from {name} before, and is gone: begin anew with --restart",
+            "cannot resume: the key {} was imported from {name} but has since been deleted; start over with --restart",
             shown(last)
         ))),
         Err(error) => Err(error.into()),
@@ -122,7 +122,7 @@ fn check_that_it_is_there(client: &Client, begun: &State, name: &str) -> Result<
 
 fn changed(name: &str) -> Failure {
     Failure::Refused(format!(
-        "{name}, the flags or the cluster are others than when the import began: begin anew with --restart"
+        "cannot resume: {name}, the flags or the cluster changed since the import started; start over with --restart"
     ))
 }
 
@@ -130,9 +130,9 @@ fn report(print: &mut Printer<'_>, file: &Path, found: &Order, dry_run: bool) ->
     let (name, keys) = (file.display().to_string(), found.keys());
     match found.keys_again() {
         0 => {}
-        1 => note::say(format_args!("note: one key comes more than once in {name}: its last value counts")),
+        1 => note::say(format_args!("note: one key appears more than once in {name}; its last value wins")),
         again => note::say(format_args!(
-            "note: {again} keys come more than once in {name}: the last value of each counts"
+            "note: {again} keys appear more than once in {name}; the last value of each wins"
         )),
     }
     let verb = if dry_run { "would import" } else { "imported" };
@@ -147,10 +147,10 @@ fn length(file: &Path) -> Result<u64, Failure> {
     match open(file)?.metadata() {
         Ok(found) if found.is_file() => Ok(found.len()),
         Ok(found) if found.is_dir() => {
-            Err(Failure::Refused(format!("{} is a folder: name a file in it", file.display())))
+            Err(Failure::Refused(format!("{} is a directory: specify a file", file.display())))
         }
         Ok(_) => Err(Failure::Refused(format!(
-            "{} is no regular file; pipe it in: import - < {0}",
+            "{} is not a regular file: read it from stdin with `import - < {0}`",
             file.display()
         ))),
         Err(error) => Err(Failure::Refused(format!("cannot read {}: {error}", file.display()))),
@@ -163,12 +163,12 @@ fn begun(state_file: &Path, again: AgainArguments) -> Result<Option<State>, Fail
     match (again.resume, again.restart, state_file.exists()) {
         (true, _, true) => State::read(state_file).map(Some),
         (true, _, false) => {
-            Err(Failure::Refused(format!("there is no {name} to go on from; leave --resume out")))
+            Err(Failure::Refused(format!("cannot resume: {name} does not exist; omit --resume")))
         }
         (false, true, _) => remove(state_file).map(|()| None),
         (false, false, false) => Ok(None),
         (false, false, true) => Err(Failure::Refused(format!(
-            "{name} is there from an interrupted import: go on with --resume, or begin anew with --restart"
+            "an interrupted import left {name}: continue with --resume, or start over with --restart"
         ))),
     }
 }
@@ -181,8 +181,8 @@ pub(super) fn cluster_of(target: &Target) -> Result<String, Failure> {
 /// Warns before a file is gone on with that an earlier release has begun, which did not note the cluster's id.
 pub(super) fn say_that_a_name_decides(begun: &Path) {
     note::say(format_args!(
-        "note: {} is of an earlier release and has no id of its cluster: if this is another one of the same name, \
-         stop, and begin anew with --restart",
+        "note: {} was written by an older release and has no cluster ID; if this is a different cluster with the \
+         same name, stop now and start over with --restart",
         begun.display()
     ));
 }
@@ -276,7 +276,7 @@ impl<'c> Import<'c> {
             let nothing = if state.keys == 0 { "nothing" } else { "nothing more" };
             unwritable(
                 error,
-                format!("{nothing} was imported. From stdin it goes without: import - < {name}"),
+                format!("{nothing} was imported. To import without a state file, run `import - < {name}`"),
             )
         })?;
         let progress = Progress::of_bytes("importing", state.bytes);
@@ -284,7 +284,7 @@ impl<'c> Import<'c> {
             let Done { offset, keys, digest, last_key } = done;
             progress.at(offset);
             state = State { offset, keys, digest: Some(digest), last_key: Some(last_key), ..state.clone() };
-            let then = || format!("{keys} keys are imported; the same command with --resume goes on");
+            let then = || format!("{keys} keys were imported; rerun with --resume to continue");
             state.write(state_file).map_err(|error| unwritable(error, then()))
         });
         if put.is_err() && self.keys == 0 {
@@ -326,16 +326,16 @@ impl<'c> Import<'c> {
         if is_whole {
             return Ok(());
         }
-        Err(Failure::Refused(format!("{name} is cut off; {} keys that it had were imported", self.keys)))
+        Err(Failure::Refused(format!("{name} is truncated; the {} keys in it were imported", self.keys)))
     }
 
     fn put_piece(&mut self) -> Result<(), Failure> {
         let piece = std::mem::take(&mut self.piece);
         if let Err(error) = pieces::put(self.client, piece.pairs.into_iter().collect()) {
             let done = match self.keys {
-                0 => "of the first keys some may be there: begin again".to_owned(),
+                0 => "some keys may have been written; run the import again".to_owned(),
                 keys => format!(
-                    "{keys} keys are imported; the same command with --resume goes on (from a pipe: all again)"
+                    "{keys} keys were imported; rerun with --resume to continue (from stdin, start over)"
                 ),
             };
             return Err(Failure::Interrupted { error, done });
@@ -372,17 +372,16 @@ impl State {
 
     fn read(path: &Path) -> Result<Self, Failure> {
         let unreadable = |reason: String| {
-            Failure::Refused(format!(
-                "{} cannot be read ({reason}); begin anew with --restart",
-                path.display()
-            ))
+            Failure::Refused(format!("cannot read {}: {reason}; start over with --restart", path.display()))
         };
         let text = fs::read_to_string(path).map_err(|error| unreadable(error.to_string()))?;
         let value: Value = serde_json::from_str(&text).map_err(|error| unreadable(error.to_string()))?;
-        let number = |name: &str| value[name].as_u64().ok_or_else(|| unreadable(format!("no {name}")));
+        let number = |name: &str| {
+            value[name].as_u64().ok_or_else(|| unreadable(format!("the field {name} is missing")))
+        };
         let text = |name: &str| value[name].as_str().map(str::to_owned);
         if value.get("cluster_id").is_some_and(Value::is_null) {
-            return Err(unreadable("it does not say of which cluster it is".to_owned()));
+            return Err(unreadable("it has no cluster ID".to_owned()));
         }
         Ok(Self {
             cluster_name: text("cluster_name").unwrap_or_default(),
@@ -454,11 +453,11 @@ mod tests {
         assert_eq!(check_lines(&whole), Ok((2, 0)));
         assert_eq!(check_lines(&whole[1..3]), Ok((2, 0)), "a list from elsewhere needs no ends");
         for (lines, reason) in [
-            (whole[..3].to_vec(), "cut off"),
-            (vec![header.clone(), pair("a"), end_line(2)], "line 3: the export had 2 keys, the file has 1"),
-            ([&whole[..], &[pair("c")]].concat(), "line 5: there is more"),
-            (vec![pair("a"), header.clone()], "in the middle"),
-            (vec![header, "{\"key\":\"a\"}".to_owned()], "line 2: no \"value\""),
+            (whole[..3].to_vec(), "truncated"),
+            (vec![header.clone(), pair("a"), end_line(2)], "line 3: the export's end marker counts 2 keys"),
+            ([&whole[..], &[pair("c")]].concat(), "line 5: unexpected data"),
+            (vec![pair("a"), header.clone()], "unexpected export header"),
+            (vec![header, "{\"key\":\"a\"}".to_owned()], "line 2: missing field \"value\""),
         ] {
             let error = check_lines(&lines).unwrap_err();
             assert!(error.contains(reason) && error.contains("nothing was imported"), "{error}");
@@ -470,7 +469,7 @@ mod tests {
         let column = Columns { key_column: Some("country".to_owned()), ..Columns::default() };
         let table = "id,country\n1,DE\n2,FR\n3,DE\n4,DE\n5,FR\n6,IT\n";
         let error = check_text(table, &column).expect_err("two rows would be lost");
-        assert!(error.starts_with("f, line 4: the key \"DE\" is on line 2 already"), "{error}");
+        assert!(error.starts_with("f, line 4: duplicate key \"DE\" (first on line 2)"), "{error}");
         assert!(error.contains("--last-wins") && error.ends_with("nothing was imported"), "{error}");
         assert_eq!(check_text(table, &Columns { last_wins: true, ..column.clone() }), Ok((3, 2)));
         for text in

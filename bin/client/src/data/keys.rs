@@ -87,7 +87,7 @@ pub(super) enum Moment {
 
 fn say_that_moments_differ(error: &Error) {
     note::say(format_args!(
-        "note: not all keys are as of one moment ({error}); for that there is kritactl backup"
+        "note: the keys do not all come from one snapshot ({error}); for a consistent copy, use `kritactl backup`"
     ));
 }
 
@@ -167,11 +167,13 @@ impl<'c> Patient<'c> {
         let stale = versions.values().filter(|version| version.is_stale).count();
         if newer > 0 || self.was_broken_off {
             note::say(
-                "note: some shards were seen as of one moment up to some key, and of a later one from there on",
+                "note: the scan continued on newer data for some shards, so later keys may reflect more recent writes",
             );
         }
         if stale > 0 {
-            note::say(format_args!("note: no quorum confirmed what {stale} shards gave"));
+            note::say(format_args!(
+                "note: results from {stale} shards may be stale: no quorum confirmed them"
+            ));
         }
     }
 

@@ -99,7 +99,9 @@ pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
 pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> {
     if let Some(format) = object.get("krita_export") {
         if format.as_u64() != Some(FORMAT) {
-            return Err(format!("an export of format {format}; this command knows {FORMAT}"));
+            return Err(format!(
+                "export format {format} is not supported: this version reads format {FORMAT}"
+            ));
         }
         let text = |name: &str| object.get(name).and_then(Value::as_str).map(str::to_owned);
         return Ok(Line::Header(Header {
@@ -110,7 +112,7 @@ pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> 
     }
     if object.contains_key("krita_export_end") {
         let keys = object.get("keys").and_then(Value::as_u64);
-        return keys.map(Line::End).ok_or_else(|| "the last line lacks the number of keys".to_owned());
+        return keys.map(Line::End).ok_or_else(|| "the export's end marker has no key count".to_owned());
     }
     // A get with a value is what `batch -o json` says of one.
     let is_result = object.get("op").is_some_and(|op| op == "get")
@@ -124,10 +126,12 @@ pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> 
     }
     let field = |name: &str| match object.get(name) {
         Some(other) if !other.is_string() => {
-            Err(format!("\"{name}\" is no string; --{name}-column {name} takes it as it stands"))
+            Err(format!("\"{name}\" must be a string; to store its JSON text, pass --{name}-column {name}"))
         }
         _ => bytes_of(object, name)?.ok_or_else(|| {
-            format!("no \"{name}\" or \"{name}_base64\"; --{name}-column takes a field of another name")
+            format!(
+                "missing field \"{name}\" or \"{name}_base64\"; select another field with --{name}-column"
+            )
         }),
     };
     let (key, value) = (field("key")?, field("value")?);
@@ -179,7 +183,7 @@ pub(super) fn is_of_a_batch(name: &str, value: Option<&str>) -> bool {
 
 pub(super) fn of_a_batch(name: &str) -> String {
     format!(
-        "\"{name}\": an import puts keys, whatever else is said of them; `kritaclient batch` does operations"
+        "import does not support \"{name}\": it only writes keys unconditionally; use `kritaclient batch`"
     )
 }
 
@@ -191,7 +195,7 @@ pub(super) fn object(line: &[u8]) -> Result<Map<String, Value>, String> {
     let line = std::str::from_utf8(line).map_err(|_| NOT_UTF8.to_owned())?;
     match serde_json::from_str(line) {
         Ok(Value::Object(object)) => Ok(object),
-        Ok(_) => Err("no JSON object".to_owned()),
+        Ok(_) => Err("expected a JSON object".to_owned()),
         Err(error) if error.is_eof() => Err(INCOMPLETE.to_owned()),
         Err(error) => {
             // The parser sees one line at a time, so its line number would contradict the caller's.
@@ -215,7 +219,7 @@ pub(super) fn bytes_of(object: &Map<String, Value>, name: &str) -> Result<Option
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(reason) => Err(format!("\"{encoded_name}\" is {reason}")),
         },
-        (Some(_), Some(_)) => Err(format!("both \"{name}\" and \"{encoded_name}\"")),
+        (Some(_), Some(_)) => Err(format!("both \"{name}\" and \"{encoded_name}\" are set: remove one")),
         (Some(_), None) => Err(format!("\"{name}\" must be a string")),
         (None, Some(_)) => Err(format!("\"{encoded_name}\" must be a string")),
     }
@@ -270,7 +274,10 @@ impl<R: BufRead> Lines<R> {
             let length = read? as u64;
             self.offset += length;
             if length == LINE_BYTES_MAX && !self.line.ends_with(b"\n") {
-                return Err(io::Error::other(format!("longer than {} MiB", LINE_BYTES_MAX >> 20)));
+                return Err(io::Error::other(format!(
+                    "the line is longer than {} MiB",
+                    LINE_BYTES_MAX >> 20
+                )));
             }
             if !self.line.iter().all(u8::is_ascii_whitespace) {
                 return Ok(Some(&self.line));
@@ -307,10 +314,10 @@ mod tests {
     fn what_is_wrong_is_said() {
         for (line, reason) in [
             ("", "invalid JSON"),
-            ("[]", "no JSON object"),
-            ("{\"key\":\"a\"}", "no \"value\""),
-            ("{\"value\":\"a\"}", "no \"key\""),
-            ("{\"key\":1,\"value\":\"a\"}", "\"key\" is no string; --key-column key"),
+            ("[]", "expected a JSON object"),
+            ("{\"key\":\"a\"}", "missing field \"value\""),
+            ("{\"value\":\"a\"}", "missing field \"key\""),
+            ("{\"key\":1,\"value\":\"a\"}", "pass --key-column key"),
             ("{\"key\":\"a\",\"key_base64\":\"\",\"value\":\"a\"}", "both"),
             ("{\"key_base64\":\"x\",\"value\":\"a\"}", "not base64"),
             ("{\"key\":\"\",\"value\":\"a\"}", "the key is empty"),
@@ -318,7 +325,7 @@ mod tests {
             ("{\"krita_export\":2}", "format 2"),
             ("{\"op\":\"delete\",\"key\":\"a\",\"value\":\"\"}", "kritaclient batch"),
             ("{\"key\":\"a\",\"value\":\"\",\"if_version\":1}", "kritaclient batch"),
-            ("{\"krita_export_end\":true}", "lacks the number"),
+            ("{\"krita_export_end\":true}", "no key count"),
         ] {
             let error = parse(line.as_bytes()).unwrap_err();
             assert!(error.contains(reason), "{line}: {error}");

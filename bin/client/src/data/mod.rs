@@ -80,7 +80,9 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
         }
         Command::HealthCheck { all } => health::check(target, *all, print),
         Command::Shell | Command::Proto { .. } | Command::Completions { .. } | Command::Manual { .. } => {
-            Err(Failure::Usage("this cannot be typed in the shell; Ctrl-D leaves it".to_owned()))
+            Err(Failure::Usage(
+                "this command is not available in the shell; exit with Ctrl-D and run it directly".to_owned(),
+            ))
         }
     }
 }
@@ -91,7 +93,7 @@ fn get(wanted: &GetArguments, target: &Target, print: &mut Printer<'_>) -> Resul
     let Read { entry, stale_at } = target.client()?.read_with(key, options)?;
     if let Some(applied_index) = stale_at {
         note::say(format_args!(
-            "note: no quorum confirmed this; it is as of log entry {applied_index} of the key's shard"
+            "note: this result may be stale: no quorum confirmed it (the replica is at log index {applied_index})"
         ));
     }
     let version = entry.as_ref().map_or(0, |entry| entry.version);

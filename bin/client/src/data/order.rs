@@ -46,7 +46,7 @@ impl Order {
     /// It cannot stand there.
     pub(super) fn take(&mut self, line: &Line, number: u64) -> Result<(), String> {
         if self.has_end {
-            return Err("there is more behind the last line of the export".to_owned());
+            return Err("unexpected data after the export's end marker".to_owned());
         }
         match line {
             Line::Pair(key, _) => {
@@ -54,8 +54,8 @@ impl Order {
                 let before = self.seen.as_mut().and_then(|seen| seen.add(key, number));
                 if let Some(before) = before.filter(|_| self.refuses_again) {
                     return Err(format!(
-                        "the key \"{}\" is on line {before} already: name a column in which no text comes twice \
-                         with --key-column, or take the last row of each key with --last-wins",
+                        "duplicate key \"{}\" (first on line {before}): select a unique column with --key-column, or \
+                         keep the last row of each key with --last-wins",
                         shown(key)
                     ));
                 }
@@ -69,9 +69,14 @@ impl Order {
                 // An export has each key once.
                 self.seen = None;
             }
-            Line::Header(_) => return Err("the first line of an export in the middle of another".to_owned()),
+            Line::Header(_) => {
+                return Err("unexpected export header: import each export separately".to_owned());
+            }
             Line::End(keys) if *keys != self.pairs => {
-                return Err(format!("the export had {keys} keys, the file has {}", self.pairs));
+                return Err(format!(
+                    "the export's end marker counts {keys} keys, but the file has {}",
+                    self.pairs
+                ));
             }
             Line::End(_) => self.has_end = true,
         }
@@ -84,7 +89,7 @@ impl Order {
     /// It may not.
     pub(super) fn end(&self) -> Result<(), String> {
         if self.has_header && !self.has_end {
-            return Err("the export's last line is missing: the file is cut off".to_owned());
+            return Err("the file is truncated: the export's end marker is missing".to_owned());
         }
         Ok(())
     }
@@ -144,6 +149,6 @@ mod tests {
         assert_eq!(take(false, &["a", "b", "a"]), Ok((2, 1)));
         assert_eq!(take(false, &["a", "b", "a", "c", "a"]), Ok((5, 0)), "lines are counted");
         assert_eq!(take(true, &["a", "b", "c", "d"]), Ok((4, 0)));
-        assert!(take(true, &["a", "b", "c", "a"]).is_err_and(|error| error.contains("on line 1 already")));
+        assert!(take(true, &["a", "b", "c", "a"]).is_err_and(|error| error.contains("first on line 1")));
     }
 }

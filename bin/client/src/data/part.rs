@@ -83,7 +83,7 @@ fn alone(file: File, part: &Path) -> Result<File, Failure> {
         Err(TryLockError::Error(error)) => {
             let part = part.display();
             note::say(format_args!(
-                "note: {part} cannot be locked ({error}): begin no other export to it meanwhile"
+                "note: cannot lock {part} ({error}); do not start another export to this file until this one ends"
             ));
         }
     }
@@ -106,7 +106,7 @@ fn is_still(part: &Path, _file: &File) -> bool {
 fn taken(part: &Path) -> Failure {
     let part = part.display();
     Failure::Refused(format!(
-        "another export is writing {part}: wait until it has ended, or choose another name; nothing was changed"
+        "another export is writing {part}: wait for it to finish, or choose another name; nothing was changed"
     ))
 }
 

@@ -28,14 +28,14 @@ impl Place {
         let refused = |reason: &str| Err(Failure::Refused(format!("{} {reason}", typed.display())));
         let named = |error| Failure::Refused(format!("cannot write {}: {error}", typed.display()));
         let (file, replaced) = match fs::metadata(typed) {
-            Ok(found) if found.is_dir() => return refused("is a folder: name a file in it"),
+            Ok(found) if found.is_dir() => return refused("is a directory: specify a file"),
             Ok(found) if !found.is_file() => {
-                return refused("is no regular file: into a pipe or a device it goes with export - > FILE");
+                return refused("is not a regular file: write to a pipe or device with `export - > FILE`");
             }
             Ok(found) => (typed.canonicalize().map_err(named)?, Some(found)),
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(named(error)),
             Err(_) if typed.is_symlink() => {
-                return refused("is a link that leads nowhere: remove it, or choose another name");
+                return refused("is a broken symbolic link: remove it, or choose another name");
             }
             Err(_) => (typed.to_owned(), None),
         };
@@ -107,8 +107,8 @@ mod tests {
         let (real, link) = (folder.join("real/all"), folder.join("all"));
         symlink(&real, &link).unwrap();
         let refused = |path: &Path| Place::of(path).err().and_then(|failure| failure.message()).unwrap();
-        assert!(refused(&link).contains("leads nowhere"));
-        assert!(refused(&folder).contains("is a folder"));
+        assert!(refused(&link).contains("broken symbolic link"));
+        assert!(refused(&folder).contains("is a directory"));
         assert!(refused(Path::new("/dev/null")).contains("export - >"));
 
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;

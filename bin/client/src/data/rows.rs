@@ -106,7 +106,7 @@ fn named(names: &[String], row: &csv::StringRecord, text_of: fn(&str) -> String)
 fn check_names(names: &[String]) -> io::Result<()> {
     let twice = names.iter().enumerate().find(|(at, name)| !name.is_empty() && names[..*at].contains(name));
     match twice {
-        Some((_, name)) => Err(io::Error::other(format!("two columns are called \"{name}\": rename one"))),
+        Some((_, name)) => Err(io::Error::other(format!("two columns are named \"{name}\": rename one"))),
         None => Ok(()),
     }
 }
@@ -131,7 +131,7 @@ fn of_table(error: csv::Error) -> io::Error {
     match error.into_kind() {
         csv::ErrorKind::Io(error) => error,
         csv::ErrorKind::Utf8 { .. } => io::Error::other(NOT_UTF8),
-        other => io::Error::other(format!("the table cannot be read: {other:?}")),
+        other => io::Error::other(format!("cannot parse the table: {other:?}")),
     }
 }
 
@@ -291,7 +291,7 @@ mod tests {
         for (table, reason) in [
             ("a,b\n1,2\n3,\"x\n4,5\n6,7\n", "the quote that opens on line 3 is never closed"),
             ("a,b\n \n1\n", "line 3: the row has 1 fields"),
-            ("a, a\n1,2\n", "two columns are called \"a\""),
+            ("a, a\n1,2\n", "two columns are named \"a\""),
             ("a,b\n1,2\n3,\"{\\\"sum\\\":12}\"\n", "line 3: text follows a closing quote"),
             ("a,b\n1,\"x\" \n", "line 2: a space follows a closing quote"),
             ("a,\"b\\\"c\"\n1,2\n", "line 1: text follows a closing quote"),

@@ -28,10 +28,10 @@ const HISTORY_MAX: usize = 10_000;
     name = "kritaclient",
     no_binary_name = true,
     disable_version_flag = true,
-    help_template = "{subcommands}\n\n{options}\n\nhelp COMMAND tells more; exit or Ctrl-D ends.\n"
+    help_template = "{subcommands}\n\n{options}\n\nType help COMMAND for details, and exit or Ctrl-D to quit.\n"
 )]
 struct Line {
-    /// How results are printed.
+    /// Set the output format.
     #[arg(short, long, global = true, value_enum)]
     output: Option<Output>,
     #[command(subcommand)]
@@ -42,7 +42,7 @@ struct Line {
 enum LineCommand {
     #[command(flatten)]
     Data(Command),
-    /// Leave the shell.
+    /// Exit the shell.
     #[command(alias = "quit")]
     Exit,
 }
@@ -65,10 +65,10 @@ pub(super) fn run(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
     let mut is_heard = true;
     for (number, line) in (1_u64..).zip(lines.split(b'\n')) {
         let line = String::from_utf8(line.map_err(refused)?)
-            .map_err(|_| Failure::Refused(format!("line {number}: {NOT_UTF8}; it is not run")))?;
+            .map_err(|_| Failure::Refused(format!("line {number}: {NOT_UTF8}; the line was not run")))?;
         if !is_heard && does_something(&line) {
             return Err(Failure::Refused(format!(
-                "nobody reads the output any more: line {number} and those behind it were not run"
+                "stdout was closed: line {number} and all later lines were not run"
             )));
         }
         let ended = match one(&line, target, output, print) {
@@ -92,7 +92,7 @@ fn does_something(line: &str) -> bool {
 }
 
 fn at_a_prompt(target: &Target, output: Output, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let unusable = |error: ReadlineError| Failure::Refused(format!("the terminal cannot be used: {error}"));
+    let unusable = |error: ReadlineError| Failure::Refused(format!("cannot use the terminal: {error}"));
     let config = Config::builder()
         .max_history_size(HISTORY_MAX)
         .map_err(unusable)?
@@ -129,7 +129,7 @@ fn at_a_prompt(target: &Target, output: Output, print: &mut Printer<'_>) -> Resu
     if let Some(file) = &history
         && let Err(error) = editor.save_history(file)
     {
-        return Err(Failure::Refused(format!("cannot keep the history in {}: {error}", file.display())));
+        return Err(Failure::Refused(format!("cannot save the history to {}: {error}", file.display())));
     }
     Ok(())
 }
@@ -139,7 +139,7 @@ fn one(line: &str, target: &Target, output: Output, print: &mut Printer<'_>) -> 
     if line.is_empty() || line.starts_with('#') {
         return Ok(Next::More);
     }
-    let words = shlex::split(line).ok_or_else(|| Failure::Usage("a quote is not closed".to_owned()))?;
+    let words = shlex::split(line).ok_or_else(|| Failure::Usage("missing closing quote".to_owned()))?;
     let line = match Line::try_parse_from(words) {
         Ok(line) => line,
         Err(error) if !error.use_stderr() => {
@@ -152,10 +152,10 @@ fn one(line: &str, target: &Target, output: Output, print: &mut Printer<'_>) -> 
         && command.reads_stdin()
     {
         if !io::stdin().is_terminal() {
-            let reason = "this reads stdin, which has the commands: name a file (put KEY --file FILE)";
+            let reason = "stdin is already used for commands: specify a file (put KEY --file FILE)";
             return Err(Failure::Usage(reason.to_owned()));
         }
-        note::say("note: this takes what is typed now; Ctrl-D on a line of its own ends it");
+        note::say("note: reading from the terminal; press Ctrl-D on an empty line to finish");
     }
     print.set_output(line.output.unwrap_or(output));
     let result = match line.command {

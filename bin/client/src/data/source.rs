@@ -92,7 +92,7 @@ impl<'r> Source<'r> {
     fn invalid(&self, reason: &str, imported: u64) -> Failure {
         let done = match imported {
             0 => "nothing was imported".to_owned(),
-            keys => format!("{keys} keys before it were imported"),
+            keys => format!("{keys} keys from earlier lines were imported"),
         };
         Failure::Refused(format!("{}, {}: {reason}; {done}", self.name, self.formed.lines.position()))
     }

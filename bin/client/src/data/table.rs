@@ -37,7 +37,7 @@ pub(super) fn export(
     let place = Place::of(file)?;
     if place.is_taken() && !replaces {
         return Err(Failure::Refused(format!(
-            "{name} is there already: choose another name, or replace it with --restart"
+            "{name} already exists: choose another name, or overwrite it with --restart"
         )));
     }
     let part = &place.part;
@@ -45,7 +45,7 @@ pub(super) fn export(
     let begun = part::begun(part)?;
     if !replaces && begun.as_ref().is_some_and(can_go_on) {
         return Err(Failure::Refused(format!(
-            "{} is there from an interrupted export: go on with --resume and without --csv, or begin anew with \
+            "an interrupted export left {}: continue with --resume and without --csv, or start over with \
              --restart",
             part.display()
         )));
@@ -81,7 +81,7 @@ fn write_table(mut out: impl Write, prefix: &Bytes, moment: Moment, target: &Tar
         let item = item?;
         let (Ok(key), Ok(value)) = (std::str::from_utf8(&item.key), std::str::from_utf8(&item.value)) else {
             return Err(Failure::Refused(format!(
-                "the key {:?} or its value is no text, which a table cannot hold: leave --csv out",
+                "cannot export key {:?} as CSV: the key or its value is not UTF-8; omit --csv",
                 String::from_utf8_lossy(&item.key)
             )));
         };

@@ -28,7 +28,7 @@ pub(super) fn put(put: &PutArguments, target: &Target, print: &mut Printer<'_>) 
         return would(&what, key, &options.condition, target, print);
     }
     if let Some(value) = put.value.as_deref().filter(|value| looks_like_a_flag(value)) {
-        note::say(format_args!("note: {value} is taken as the value, not as a flag"));
+        note::say(format_args!("note: {value} is treated as the value, not as a flag"));
     }
     let client = target.client()?;
     let written = match client.put_with(key, value, options) {
@@ -110,7 +110,7 @@ impl<'c> Settled<'c> {
 }
 
 fn not_applied() -> Error {
-    let message = "the write was not answered in time; it was not applied, and never will be";
+    let message = "the write timed out; it was not applied and never will be";
     Error::new(ErrorCode::DeadlineExceeded, message)
 }
 
@@ -125,7 +125,7 @@ fn would(
     let current = target.client()?.get(key)?;
     let version = current.as_ref().map_or(0, |entry| entry.version);
     if !holds(condition, current.as_ref()) {
-        let message = format!("would not {what}: the condition does not hold, the key has version {version}");
+        let message = format!("would not {what}: the condition fails (the key has version {version})");
         return Err(condition_failed(message, version));
     }
     Ok(print::would(print, what, version)?)

@@ -19,15 +19,15 @@ use table::Table;
 /// How results are printed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Output {
-    /// For people: one line per result.
+    /// Human-readable text, one line per result.
     Text,
-    /// Columns with headings.
+    /// Aligned columns with headings.
     Table,
-    /// One JSON value per line; bytes that are not UTF-8 are base64, under a name that ends in _base64.
+    /// One JSON value per line; data that is not UTF-8 is base64-encoded in a field ending in _base64.
     Json,
-    /// One YAML value, or a list; bytes as in JSON.
+    /// A YAML value or list, with the same fields as JSON.
     Yaml,
-    /// Nothing added: values byte by byte, listed keys with a zero byte behind each, other fields with tabs between.
+    /// No formatting: values as raw bytes, listed keys NUL-terminated, other fields tab-separated.
     Raw,
 }
 

@@ -30,7 +30,7 @@ fn rows_with_one_key_are_not_lost(world: &World) {
     fs::write(&file, table).expect("it is writable");
     let import = ["import", &file, "--key-column", "country"];
     let refused = world.client(&import).expect(FAILED);
-    assert!(refused.stderr.contains("line 4: the key \"twice/DE\" is on line 2 already"), "{refused:?}");
+    assert!(refused.stderr.contains("line 4: duplicate key \"twice/DE\" (first on line 2)"), "{refused:?}");
     let piped = ["import", "-", "--key-column", "country"];
     world.client_with_input(&piped, table.as_bytes()).expect(FAILED);
     assert_eq!(world.count("twice/"), 0);
@@ -41,7 +41,7 @@ fn rows_with_one_key_are_not_lost(world: &World) {
         "{\"key\":\"twice/FR\",\"value\":\"1\"}\n".to_owned() + "{\"key\":\"twice/FR\",\"value\":\"2\"}\n";
     let noted = world.client_with_input(&["import", "-", "-o", "json"], lines.as_bytes()).expect(OK);
     assert_eq!(json_of(&noted)["keys"], 1);
-    assert!(noted.stderr.contains("one key comes more than once"), "{noted:?}");
+    assert!(noted.stderr.contains("one key appears more than once"), "{noted:?}");
     assert_eq!(world.client(&["get", "twice/FR"]).expect(OK).text(), "2");
 }
 
@@ -94,13 +94,13 @@ fn nothing_goes_on_in_another_cluster(world: &World) {
     fs::write(&state_file, state.to_string()).expect("it is writable");
     let import = ["import", &file, "--resume", "--token", token.trim()];
     let refused = world.client(&import).expect(FAILED);
-    assert!(refused.stderr.contains("the cluster are others"), "{refused:?}");
+    assert!(refused.stderr.contains("the cluster changed"), "{refused:?}");
     assert_eq!(world.count("moved/"), 0);
     // The release before knew clusters by their names.
     state.as_object_mut().expect("it is an object").remove("cluster_id");
     fs::write(&state_file, state.to_string()).expect("it is writable");
     let gone_on = world.client(&import).expect(OK);
-    assert!(gone_on.stderr.contains("has no id of its cluster"), "{gone_on:?}");
+    assert!(gone_on.stderr.contains("has no cluster ID"), "{gone_on:?}");
     assert_eq!(world.count("moved/"), 1, "the first was put before");
 }
 
@@ -118,7 +118,7 @@ fn two_exports_do_not_write_one_file(world: &World) {
     drop(running);
     fs::write(&part, "{").expect("it is writable");
     let refused = world.client(&["export", &file, "--csv"]).expect(FAILED);
-    assert!(refused.stderr.contains("go on with --resume and without --csv"), "{refused:?}");
+    assert!(refused.stderr.contains("continue with --resume and without --csv"), "{refused:?}");
     world.client(&["export", &file, "--prefix", "fruit-", "--restart"]).expect(OK);
 }
 
@@ -135,7 +135,7 @@ fn an_export_replaces_a_file_and_nothing_else(world: &World) {
         let mode = fs::metadata(&file).expect("it is there").permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "nobody else may read it");
         let refused = world.client(&[&["export", &device][..], how].concat()).expect(FAILED);
-        assert!(refused.stderr.contains("no regular file: "), "{refused:?}");
+        assert!(refused.stderr.contains("not a regular file: "), "{refused:?}");
     }
 }
 
@@ -143,7 +143,10 @@ fn a_script_in_the_shell_does_not_wait_for_itself(world: &World) {
     for line in ["put itself -", "put itself --file /dev/stdin", "batch", "import -"] {
         let script = format!("get fruit-1\n{line}\nput itself x\n");
         let refused = world.client_with_input(&["shell"], script.as_bytes()).expect(USAGE);
-        assert!(refused.stderr.contains("line 2") && refused.stderr.contains("name a file"), "{refused:?}");
+        assert!(
+            refused.stderr.contains("line 2") && refused.stderr.contains("specify a file"),
+            "{refused:?}"
+        );
     }
     assert_eq!(world.count("itself"), 0);
 }
@@ -177,7 +180,7 @@ fn what_was_not_run_is_said_where_nobody_reads(world: &World) {
     let (code, said) =
         unheard(world, "shell", "put unheard/1 x\n\n# more\nput unheard/2 x\nput unheard/3 x\n");
     assert_eq!((code, world.count("unheard/")), (Some(FAILED), 1), "{said}");
-    assert!(said.contains("line 4 and those behind it were not run"), "{said}");
+    assert!(said.contains("line 4 and all later lines were not run"), "{said}");
     // Whoever has read enough of a command that was run has read enough.
     assert_eq!(unheard(world, "shell", "put unheard/1 x\n\nexit\n"), (Some(OK), String::new()));
 
