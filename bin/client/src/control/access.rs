@@ -97,6 +97,7 @@ pub enum Token {
         name: String,
         /// How long the old secret stays valid, such as 30m or 2h.
         #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
+        #[arg(visible_alias = "grace-period")]
         keep: Duration,
     },
     /// Delete a token. All nodes reject it within seconds.

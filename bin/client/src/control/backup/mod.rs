@@ -109,6 +109,7 @@ Examples:
         backup: PathBuf,
         /// Merge the backup's keys into existing data, overwriting keys of the same name. Restores keys only.
         #[arg(long)]
+        #[arg(visible_alias = "merge")]
         mix: bool,
         /// Repeat an interrupted restore: like --mix, but also restore roles, tokens and settings.
         #[arg(long, conflicts_with = "mix")]

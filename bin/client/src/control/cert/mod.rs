@@ -40,6 +40,7 @@ Replace a CA in three steps. Each step must reach all nodes and clients before y
 Examples:
   kritactl cert authority
   kritactl cert authority --add --dry-run")]
+    #[command(visible_alias = "ca")]
     Authority(AuthorityArguments),
     /// Create a node certificate and key: node.crt and node.key, with a copy of ca.crt.
     #[command(after_help = "\
