@@ -43,6 +43,7 @@ mod released_output;
 mod released_strings;
 mod reload;
 mod rest;
+mod rest_strict;
 mod restores;
 mod rights;
 mod rolling_upgrade;

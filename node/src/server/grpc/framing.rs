@@ -1,7 +1,7 @@
 //! gRPC over HTTP/2 as its project specifies it (https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md): a
 //! message is a flag, a length of four bytes in network order, and the message; a deadline is a header.
 
-use std::io::Read as _;
+use std::io::Read;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -46,6 +46,19 @@ impl Encoding {
                 Err(Status::unimplemented(format!("messages in {encoding:?} are not read here")))
             }
         }
+    }
+}
+
+/// Rejects a content type such as `application/grpc+json`, whose messages would be misread as protobuf.
+pub(super) fn require_protobuf(headers: &HeaderMap) -> Result<(), Status> {
+    let content_type = headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    let content_type = String::from_utf8_lossy(content_type);
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    match media_type.split_once('+') {
+        None | Some((_, "proto" | "protobuf")) => Ok(()),
+        Some(_) => Err(Status::unimplemented(format!(
+            "content type {media_type:?} is not supported: send protobuf messages as {CONTENT_TYPE}"
+        ))),
     }
 }
 
@@ -182,7 +195,7 @@ async fn decompressed<R: Runtime>(
     bytes_max: usize,
     memory: &MemoryBudget,
 ) -> Result<Bytes, Status> {
-    let mut reader = flate2::read::GzDecoder::new(message);
+    let mut reader = gzip_reader(message);
     let mut whole = Vec::new();
     let mut reservation = memory.empty(Lane::SmallRequests);
     loop {
@@ -210,6 +223,12 @@ async fn decompressed<R: Runtime>(
         }
         runtime.pause().await;
     }
+}
+
+/// Reads every member of a gzip stream (RFC 1952, section 2.2). A message that ends after the first member may still
+/// decode, without its last fields, such as the condition of a put.
+fn gzip_reader(message: &[u8]) -> impl Read {
+    flate2::read::MultiGzDecoder::new(message)
 }
 
 fn body_failure(error: BodyError) -> Status {
@@ -279,6 +298,30 @@ mod tests {
             assert_eq!(read(bad), Err(3), "{bad}");
         }
         assert!(matches!(timeout(&HeaderMap::new()), Ok(None)));
+    }
+
+    #[test]
+    fn only_protobuf_messages_are_accepted() {
+        let check = |text: &'static str| {
+            let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static(text))]);
+            require_protobuf(&headers).map_err(|status| status.code())
+        };
+        for good in ["application/grpc", "application/grpc+proto", "application/grpc+proto; charset=utf-8"] {
+            assert_eq!(check(good), Ok(()), "{good}");
+        }
+        assert_eq!(check("application/grpc+json"), Err(12));
+    }
+
+    #[test]
+    fn every_gzip_member_is_read() {
+        let mut message = Vec::new();
+        for part in ["value, ", "condition"] {
+            let mut member = flate2::read::GzEncoder::new(part.as_bytes(), flate2::Compression::fast());
+            member.read_to_end(&mut message).unwrap();
+        }
+        let mut text = String::new();
+        gzip_reader(&message).read_to_string(&mut text).unwrap();
+        assert_eq!(text, "value, condition");
     }
 
     #[test]

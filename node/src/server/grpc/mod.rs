@@ -103,6 +103,7 @@ pub(crate) async fn serve<R: Runtime>(
         return response;
     }
     let outcome = async {
+        framing::require_protobuf(&head.headers)?;
         let encoding = Encoding::of(&head.headers)?;
         let deadline = framing::timeout(&head.headers)?.map(|timeout| core.runtime.now() + timeout);
         let (path, origin) = (head.uri.path().to_owned(), origin(&head.extensions));

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::changes::{absent, ask, carry_out, parse, state};
+use super::object::Object;
 use super::refusal::Refusal;
 use super::{Call, answer};
 use crate::core::Core;
@@ -32,7 +33,7 @@ struct GrantBody {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RoleBody {
-    grants: Vec<GrantBody>,
+    grants: Vec<Object<GrantBody>>,
 }
 
 /// A new token.
@@ -42,7 +43,7 @@ struct TokenBody {
     #[serde(default)]
     roles: Vec<String>,
     #[serde(default)]
-    grants: Vec<GrantBody>,
+    grants: Vec<Object<GrantBody>>,
     #[serde(default)]
     lifetime_ms: u64,
 }
@@ -91,8 +92,8 @@ impl RoleBody {
     }
 }
 
-fn into_wire(grants: Vec<GrantBody>) -> Result<Vec<v1::MetaGrant>, Refusal> {
-    grants.into_iter().map(GrantBody::into_wire).collect()
+fn into_wire(grants: Vec<Object<GrantBody>>) -> Result<Vec<v1::MetaGrant>, Refusal> {
+    grants.into_iter().map(|Object(grant)| grant.into_wire()).collect()
 }
 
 fn grants_json(grants: &[v1::MetaGrant]) -> Value {

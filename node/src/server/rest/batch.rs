@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use krita_net::http::{Done, IncomingBody, OutgoingBody, Response, StatusCode, header};
+use krita_net::http::{Done, IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX};
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -40,11 +40,6 @@ pub(crate) async fn batch<R: Runtime>(
     let consistency = call.query.consistency()? as i32;
     let body: BatchBody = forms::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, "")?;
     let atomic = body.atomic;
-    let has_condition =
-        [header::IF_MATCH, header::IF_NONE_MATCH].iter().any(|name| call.headers.contains_key(name));
-    if atomic && has_condition {
-        return Err(Refusal::invalid("a batch has many keys: the conditions stand beside them in the body"));
-    }
     let operations = check(body)?;
     let asked: Vec<Asked> =
         operations.iter().map(asked).map(|asked| if atomic { asked.together() } else { asked }).collect();

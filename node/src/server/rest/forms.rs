@@ -11,6 +11,7 @@ use krita_proto::v1;
 use serde::de::{self, DeserializeOwned, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::object::Object;
 use super::refusal::Refusal;
 
 /// A value longer than this has no text beside its base64, since escapes can make text six times as long.
@@ -256,11 +257,11 @@ impl<'de> Visitor<'de> for OperationVisitor {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OperationBody, A::Error> {
         let first: Option<String> = map.next_key()?;
         let operation = match first.as_deref() {
-            Some("put") => OperationBody::Put(map.next_value()?),
-            Some("delete") => OperationBody::Delete(map.next_value()?),
-            Some("get") => OperationBody::Get(map.next_value()?),
-            Some("check") => OperationBody::Check(map.next_value()?),
-            Some("check_range") => OperationBody::CheckRange(map.next_value()?),
+            Some("put") => OperationBody::Put(next_object(&mut map)?),
+            Some("delete") => OperationBody::Delete(next_object(&mut map)?),
+            Some("get") => OperationBody::Get(next_object(&mut map)?),
+            Some("check") => OperationBody::Check(next_object(&mut map)?),
+            Some("check_range") => OperationBody::CheckRange(next_object(&mut map)?),
             Some(field) => {
                 let mut fields = serde_json::Map::new();
                 fields.insert(field.to_owned(), map.next_value()?);
@@ -281,6 +282,10 @@ impl<'de> Visitor<'de> for OperationVisitor {
             ))),
         }
     }
+}
+
+fn next_object<'de, A: MapAccess<'de>, T: Deserialize<'de>>(map: &mut A) -> Result<T, A::Error> {
+    map.next_value().map(|Object(fields)| fields)
 }
 
 const NO_OPERATION: &str =
@@ -380,9 +385,9 @@ fn bytes_of(name: &str, text: Option<String>, base64: Option<String>) -> Result<
     }
 }
 
-/// Parses a body; the error names line and column.
+/// Parses a body, which must be a JSON object; the error names line and column.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8], advice: impl fmt::Display) -> Result<T, Refusal> {
-    serde_json::from_slice(body).map_err(|error| {
+    serde_json::from_slice(body).map(|Object(fields)| fields).map_err(|error| {
         Refusal::invalid(format!("the body is not the JSON that is wanted: {error}{advice}"))
     })
 }
@@ -416,6 +421,7 @@ mod tests {
         assert_eq!(condition, Some(v1::condition::Condition::IfVersion(0)));
         for bad in [
             "{}",
+            r#"["alice", null, null, null]"#,
             r#"{"value": "a", "value_base64": "YQ=="}"#,
             r#"{"value_base64": "YQ"}"#,
             r#"{"value_base64": "A-_="}"#,
@@ -442,6 +448,7 @@ mod tests {
         assert_eq!(read(nested).unwrap(), read(flat).unwrap());
         for wrong in [
             r#"{"operations": [{}]}"#,
+            r#"{"operations": [{"get": ["a", null]}]}"#,
             r#"{"operations": [{"op": "put", "key": "a", "valeu": "1"}]}"#,
             r#"{"operations": [{"op": "get", "key": "a", "if_version": 1}]}"#,
             r#"{"operations": [{"op": "put", "key": "a", "value": "1", "if_version": null}]}"#,

@@ -126,9 +126,6 @@ pub(crate) async fn delete<R: Runtime>(
     core: &Rc<Core<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    if call.headers.contains_key(header::IF_NONE_MATCH) {
-        return Err(Refusal::invalid("a delete takes If-Match alone"));
-    }
     let request = v1::Delete {
         key: call.key()?,
         condition: conditions::write_condition(call.headers)?,

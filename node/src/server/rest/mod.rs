@@ -5,6 +5,7 @@
 //! exactly-once are decided where they are for everyone. What this face adds is form:
 //!
 //! - `query`, `conditions`: what stands in the target and in the headers. `forms`: data as JSON.
+//! - `object`, `unused`: reject requests that would be misread or partly ignored.
 //! - `kv`, `batch`, `scan`: data. `management`, `changes`, `health`, `metrics`: the cluster. `access`: who may do what.
 //! - `answer`, `refusal`: what goes out. `openapi`: the table as a document.
 
@@ -46,11 +47,13 @@ mod kv;
 mod management;
 mod management_routes;
 mod metrics;
+mod object;
 mod openapi;
 mod query;
 mod refusal;
 mod routes;
 mod scan;
+mod unused;
 
 /// A request that has been let in, and whose query is well formed.
 pub(crate) struct Call<'a> {
@@ -207,6 +210,8 @@ async fn answer_request<R: Runtime>(
         conditions::require_no_coding(headers)?;
     }
     let query = Query::parse(uri.query(), operation)?;
+    unused::reject_headers(headers, operation)?;
+    unused::reject_body(body, operation).await?;
     let call = Call { headers, query, path_text, caller, may_monitor };
     match operation.endpoint {
         Endpoint::GetKey => kv::get(core, &call).await,

@@ -1,0 +1,104 @@
+//! Rejects the parts of a request that its operation would not use.
+//!
+//! A client that sends a condition, a request id or a body relies on it. Ignoring it would turn a conditional delete
+//! into an unconditional one, or a dry run into a real one. The route table says what each operation uses; `query`
+//! applies the same rule to query parameters.
+
+use krita_net::http::{HeaderMap, IncomingBody};
+
+use super::kv::collect;
+use super::refusal::Refusal;
+use super::routes::{Access, Endpoint, Location, Operation};
+
+/// Headers that decide whether, or how often, a write is applied.
+const WRITE_HEADERS: [&str; 3] = ["If-Match", "If-None-Match", "Krita-Request-Id"];
+
+/// Longest body that is read to see whether it is a placeholder.
+const PLACEHOLDER_BYTES_MAX: usize = 64;
+
+/// Rejects write headers that the operation does not support. Reads may ignore them: HTTP caches add conditions.
+pub(crate) fn reject_headers(headers: &HeaderMap, operation: &Operation) -> Result<(), Refusal> {
+    if matches!(operation.method, "GET" | "HEAD") {
+        return Ok(());
+    }
+    let is_supported = |name: &str| {
+        let mut parameters = operation.parameters.iter();
+        parameters.any(|parameter| parameter.location == Location::Header && parameter.name == name)
+    };
+    let unsupported =
+        WRITE_HEADERS.into_iter().find(|name| headers.contains_key(*name) && !is_supported(name));
+    // An operation that takes a request id rejects Idempotency-Key itself, and names the alternative.
+    let has_idempotency_key = headers.contains_key("idempotency-key") && !is_supported("Krita-Request-Id");
+    let Some(name) = unsupported.or(has_idempotency_key.then_some("Idempotency-Key")) else { return Ok(()) };
+    let advice = match operation.endpoint == Endpoint::Batch {
+        true => "put if_version, if_value or if_absent on each operation in the body",
+        false => "remove it",
+    };
+    Err(Refusal::invalid(format!("this endpoint does not support the {name} header: {advice}")))
+}
+
+/// Rejects a body on an operation that takes none. Health probes and the OpenAPI document are exempt.
+pub(crate) async fn reject_body(
+    body: &mut Option<IncomingBody>,
+    operation: &Operation,
+) -> Result<(), Refusal> {
+    if !operation.body.is_empty() || operation.access == Access::Open {
+        return Ok(());
+    }
+    let Some(unread) = body.as_ref().filter(|body| !body.is_end()) else { return Ok(()) };
+    let is_long = unread.announced_length().is_some_and(|length| length > PLACEHOLDER_BYTES_MAX as u64);
+    if !is_long && is_placeholder(&collect(body, PLACEHOLDER_BYTES_MAX).await?) {
+        return Ok(());
+    }
+    Err(Refusal::invalid(
+        "this endpoint takes no request body: pass options as query parameters or headers (see /v1/openapi.json)",
+    ))
+}
+
+/// Whether the body is what HTTP libraries send when they have nothing to send.
+fn is_placeholder(body: &[u8]) -> bool {
+    let text: Vec<u8> = body.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
+    matches!(&text[..], b"" | b"{}" | b"null" | b"\"\"")
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_net::http::{HeaderName, HeaderValue};
+
+    use super::*;
+    use crate::server::rest::routes::operation_of;
+
+    fn is_accepted(endpoint: Endpoint, header: &'static str) -> bool {
+        let headers =
+            HeaderMap::from_iter([(HeaderName::from_static(header), HeaderValue::from_static("*"))]);
+        reject_headers(&headers, operation_of(endpoint)).is_ok()
+    }
+
+    #[test]
+    fn writes_reject_headers_that_they_would_ignore() {
+        assert!(!is_accepted(Endpoint::Batch, "if-match"));
+        assert!(!is_accepted(Endpoint::DeleteKey, "if-none-match"));
+        assert!(!is_accepted(Endpoint::PutSetting, "if-match"));
+        assert!(!is_accepted(Endpoint::RotateToken, "krita-request-id"));
+        assert!(!is_accepted(Endpoint::RotateToken, "idempotency-key"));
+    }
+
+    #[test]
+    fn supported_headers_and_reads_pass() {
+        assert!(is_accepted(Endpoint::PutKey, "if-none-match"));
+        assert!(is_accepted(Endpoint::DeleteKey, "if-match"));
+        assert!(is_accepted(Endpoint::Batch, "krita-request-id"));
+        assert!(is_accepted(Endpoint::Settle, "krita-request-id"));
+        assert!(is_accepted(Endpoint::Scan, "if-none-match"));
+    }
+
+    #[test]
+    fn only_a_body_without_content_is_a_placeholder() {
+        for body in ["", "\r\n", "{}", "{ }\n", "null", "\"\""] {
+            assert!(is_placeholder(body.as_bytes()), "{body}");
+        }
+        for body in [r#"{"dry_run":true}"#, "dry_run=true", "0"] {
+            assert!(!is_placeholder(body.as_bytes()), "{body}");
+        }
+    }
+}
