@@ -363,7 +363,9 @@ impl Frame {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
     /// The length field is smaller than a header.
-    #[error("a frame of {length} bytes cannot hold its header; is this Krita's native protocol?")]
+    #[error(
+        "a frame of {length} bytes is shorter than its header; is the other side using Krita's native protocol?"
+    )]
     TooShort {
         /// The length field.
         length: u32,
@@ -409,7 +411,7 @@ pub enum FrameError {
         correlation: u64,
     },
     /// The frame is complete, but its body is not the message of its kind.
-    #[error("the body of a {kind} frame does not decode: {source}")]
+    #[error("cannot decode the body of a {kind} frame: {source}")]
     Undecodable {
         /// The frame's kind.
         kind: FrameKind,

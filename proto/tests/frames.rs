@@ -157,7 +157,7 @@ fn each_fault_has_its_error() {
             assert_eq!(reader.next_frame().unwrap().unwrap().kind, FrameKind::Get);
         }
     };
-    check(&|bytes| bytes[0] = 11, "cannot hold its header");
+    check(&|bytes| bytes[0] = 11, "is shorter than its header");
     check(&|bytes| bytes[2] = 2, "exceeds the limit of 65536");
     check(&|bytes| bytes[7] = 1, "reserved");
     check(&|bytes| bytes[4] = 99, "kind 99");

@@ -217,11 +217,13 @@ impl fmt::Display for ConfigError {
                 formatter.write_str("heartbeat_interval must be at most half of election_timeout")
             }
             ConfigError::LeaseTooLong => {
-                formatter.write_str("lease must be shorter than election_timeout less clock_drift_max")
+                formatter.write_str("lease must be shorter than election_timeout minus clock_drift_max")
             }
-            ConfigError::LeaseWithoutCheckQuorum => formatter.write_str("a lease needs check_quorum"),
-            ConfigError::Configuration => formatter
-                .write_str("a group needs voters, not too many, and none of them may be a learner too"),
+            ConfigError::LeaseWithoutCheckQuorum => formatter.write_str("a lease requires check_quorum"),
+            ConfigError::Configuration => formatter.write_str(
+                "a group must have at least one voter, stay within the member limit, and have no replica \
+                            that is both voter and learner",
+            ),
             ConfigError::Restored { problem } => {
                 write!(formatter, "restored state is inconsistent: {problem}")
             }

@@ -621,7 +621,7 @@ fn validate_restored(restored: &Restored) -> Result<(), ConfigError> {
     let mut set_by = restored.applied;
     for membership in behind {
         if membership.set_by.index <= set_by || membership.set_by.index > restored.last {
-            return problem("later memberships must be in the order of the log");
+            return problem("later memberships must be in log order");
         }
         set_by = membership.set_by.index;
     }
@@ -637,7 +637,7 @@ fn validate_restored(restored: &Restored) -> Result<(), ConfigError> {
     let mut before = (start.index, start.term);
     for run in &restored.terms {
         if run.first <= before.0 || run.term < before.1 || run.first > restored.last {
-            return problem("the terms must ascend along the log");
+            return problem("the terms must increase along the log");
         }
         before = (run.first, run.term);
     }

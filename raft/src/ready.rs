@@ -202,8 +202,8 @@ impl fmt::Display for ProposeError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ProposeError::NotLeader { leader } => not_leader(formatter, *leader),
-            ProposeError::TooMuchPending => formatter.write_str("too many proposals are not committed yet"),
-            ProposeError::Transferring => formatter.write_str("leadership is being handed over"),
+            ProposeError::TooMuchPending => formatter.write_str("too many uncommitted proposals"),
+            ProposeError::Transferring => formatter.write_str("leadership is being transferred"),
         }
     }
 }
@@ -212,7 +212,7 @@ impl fmt::Display for ReadError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ReadError::NotLeader { leader } => not_leader(formatter, *leader),
-            ReadError::TooMuchPending => formatter.write_str("too many reads are not answered yet"),
+            ReadError::TooMuchPending => formatter.write_str("too many pending reads"),
         }
     }
 }
@@ -221,11 +221,11 @@ impl fmt::Display for TransferError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             TransferError::NotLeader { leader } => not_leader(formatter, *leader),
-            TransferError::NotAnotherVoter => formatter.write_str("the target is not another voter"),
-            TransferError::InProgress => formatter.write_str("another transfer is under way"),
-            TransferError::Suspect => {
-                formatter.write_str("the target may have forgotten what it acknowledged")
+            TransferError::NotAnotherVoter => {
+                formatter.write_str("the target must be a voter other than the leader")
             }
+            TransferError::InProgress => formatter.write_str("another leadership transfer is in progress"),
+            TransferError::Suspect => formatter.write_str("the target may have lost acknowledged entries"),
         }
     }
 }
@@ -233,17 +233,17 @@ impl fmt::Display for TransferError {
 impl fmt::Display for CampaignError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            CampaignError::AlreadyLeader => "it leads already",
-            CampaignError::NotVoter => "it is not a voter",
-            CampaignError::Promised => "it has heard from a leader, or has started, too recently",
-            CampaignError::Suspect => "it may have forgotten what it acknowledged",
+            CampaignError::AlreadyLeader => "the replica is already the leader",
+            CampaignError::NotVoter => "the replica is not a voter",
+            CampaignError::Promised => "the replica started or received a message from a leader too recently",
+            CampaignError::Suspect => "the replica may have lost acknowledged entries",
         })
     }
 }
 
 fn not_leader(formatter: &mut fmt::Formatter<'_>, leader: Option<ReplicaId>) -> fmt::Result {
     match leader {
-        Some(leader) => write!(formatter, "not the leader; replica {leader} is"),
+        Some(leader) => write!(formatter, "not the leader; the leader is replica {leader}"),
         None => formatter.write_str("not the leader, and no leader is known"),
     }
 }

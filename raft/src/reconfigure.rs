@@ -314,18 +314,20 @@ impl fmt::Display for ConfigurationError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ConfigurationError::NotLeader { leader: Some(leader) } => {
-                write!(formatter, "not the leader; replica {leader} is")
+                write!(formatter, "not the leader; the leader is replica {leader}")
             }
             ConfigurationError::NotLeader { leader: None } => {
                 formatter.write_str("not the leader, and no leader is known")
             }
-            ConfigurationError::Transferring => formatter.write_str("leadership is being handed over"),
+            ConfigurationError::Transferring => formatter.write_str("leadership is being transferred"),
             ConfigurationError::TermNotCommitted => {
                 formatter.write_str("the leader has not committed an entry of its own term yet")
             }
-            ConfigurationError::InProgress => formatter.write_str("the last change is not over yet"),
+            ConfigurationError::InProgress => {
+                formatter.write_str("the previous membership change is still in progress")
+            }
             ConfigurationError::Stale { set_by } => {
-                write!(formatter, "the configuration has been changed since, by entry {}", set_by.index)
+                write!(formatter, "the configuration has since been changed by log entry {}", set_by.index)
             }
             ConfigurationError::Mismatch { replica } => {
                 write!(formatter, "replica {replica} does not have the role that the change expects")
@@ -333,14 +335,14 @@ impl fmt::Display for ConfigurationError {
             ConfigurationError::Nothing => formatter.write_str("nothing would change"),
             ConfigurationError::NoVoterLeft => formatter.write_str("no voter would be left"),
             ConfigurationError::NoQuorum => {
-                formatter.write_str("the voters that can be reached and trusted would not be a quorum")
+                formatter.write_str("the reachable, healthy voters would not form a quorum")
             }
             ConfigurationError::TooManyMembers => formatter.write_str("there would be too many members"),
             ConfigurationError::NotCaughtUp { replica } => {
-                write!(formatter, "replica {replica} does not follow closely enough yet")
+                write!(formatter, "replica {replica} has not caught up yet")
             }
             ConfigurationError::Suspect { replica } => {
-                write!(formatter, "replica {replica} may have forgotten what it acknowledged")
+                write!(formatter, "replica {replica} may have lost acknowledged entries")
             }
         }
     }

@@ -194,8 +194,8 @@ pub struct SuspectStatus {
 impl fmt::Display for Suspicion {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Suspicion::Forgetful => "it may have forgotten what it acknowledged",
-            Suspicion::NeedsSnapshot => "its state is damaged",
+            Suspicion::Forgetful => "it may have lost acknowledged entries",
+            Suspicion::NeedsSnapshot => "its state is corrupt",
         })
     }
 }

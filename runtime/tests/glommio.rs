@@ -574,7 +574,10 @@ fn preflight_passes_here_and_says_what_is_missing_elsewhere() {
     let text = refused("ulimit -l 64");
     assert!(text.contains("refused") && text.contains("64 KiB") && text.contains("LimitMEMLOCK"), "{text}");
     let text = refused("ulimit -n 200");
-    assert!(text.contains("refused") && text.contains("200 files") && text.contains("LimitNOFILE"), "{text}");
+    assert!(
+        text.contains("refused") && text.contains("limit is 200") && text.contains("LimitNOFILE"),
+        "{text}"
+    );
     let text = refused("ulimit -Sn 300");
     assert!(text.contains("passed"), "a soft limit is raised: {text}");
 }

@@ -253,7 +253,10 @@ mod tests {
         }
         let (folder, arguments) = folder("old", b"cluster_name: M\xfcller\n");
         let error = load_config(&arguments).unwrap_err().0;
-        assert!(error.contains("krita.yaml:1:16: not UTF-8") && error.contains("Windows-1252"), "{error}");
+        assert!(
+            error.contains("krita.yaml:1:16: the file is not UTF-8") && error.contains("Windows-1252"),
+            "{error}"
+        );
         fs::remove_dir_all(folder).unwrap();
     }
 

@@ -126,7 +126,7 @@ impl fmt::Debug for TokenDigest {
 
 /// The text is not 64 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a token digest is 64 hexadecimal digits")]
+#[error("a token digest must be 64 hexadecimal digits")]
 pub struct InvalidDigest;
 
 #[cfg(test)]

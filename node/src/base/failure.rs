@@ -63,7 +63,7 @@ impl Failure {
 
     /// The deadline passed before anything was proposed or read.
     pub(crate) fn deadline() -> Self {
-        Self::new(ErrorCode::DeadlineExceeded, "the deadline passed; nothing was applied")
+        Self::new(ErrorCode::DeadlineExceeded, "deadline exceeded; nothing was applied")
     }
 
     /// Nothing was applied, and an election may be all that is in the way.

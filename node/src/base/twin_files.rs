@@ -31,7 +31,10 @@ impl<T> Twins<T> {
     /// The disk failed, or is full.
     pub(crate) async fn mend<R: Disk>(self, runtime: &R) -> io::Result<T> {
         if let Some(worn) = &self.worn {
-            tracing::warn!(path = %worn.display(), "missing, old or damaged: written again from its twin");
+            tracing::warn!(
+                path = %worn.display(),
+                "file was missing, outdated or corrupt; restored it from its second copy"
+            );
             runtime.replace_small_file(worn, &self.content).await?;
         }
         Ok(self.value)

@@ -39,7 +39,12 @@ impl<R: Runtime> Core<R> {
         let path = self.input.config.data_directory.join(FILE);
         match self.runtime.replace_small_file(&path, &file).await {
             Ok(()) => noted.written = others,
-            Err(error) => tracing::warn!(%error, "the next start may not know who the other members are"),
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    "cannot save the member list; this node may not find the other members after a restart"
+                )
+            }
         }
     }
 

@@ -18,7 +18,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state of a waiting node.
 const WAITING: &str =
-    "waiting to be told which cluster to form or join: kritactl cluster create, kritactl node join";
+    "waiting for a command to create or join a cluster: run kritactl cluster create or kritactl node join";
 
 impl<R: Runtime> Core<R> {
     /// Core 0 only: starts to wait for an order.
@@ -42,7 +42,7 @@ impl<R: Runtime> Core<R> {
         match order.order {
             Some(Order::Create(peers)) => self.begin_by_order(peers.addresses, Vec::new()),
             Some(Order::Join(members)) if members.addresses.is_empty() => {
-                Err(Failure::invalid("the order names no member to join at"))
+                Err(Failure::invalid("a join command must name at least one cluster member"))
             }
             Some(Order::Join(members)) => self.begin_by_order(Vec::new(), members.addresses),
             Some(Order::Erase(erase)) => {
@@ -50,14 +50,16 @@ impl<R: Runtime> Core<R> {
                 let guard = self.serving.borrow();
                 let cluster = guard.as_ref().ok_or_else(|| self.not_serving())?.cluster.clone();
                 if erase.cluster_name != *own || erase.cluster_id != cluster.record.cluster_id.to_bytes() {
-                    return Err(Failure::invalid(format!("this node is of another cluster, \"{own}\"")));
+                    return Err(Failure::invalid(format!(
+                        "this node belongs to a different cluster, \"{own}\""
+                    )));
                 }
-                tracing::warn!("an operator has this node end and erase its data directory");
+                tracing::warn!("shutting down and erasing the data directory, as requested by an operator");
                 self.input.stop.stop_and_erase();
                 Ok(())
             }
             Some(Order::Compact(_)) => unreachable!("the core that receives a compaction serves it"),
-            None => Err(Failure::invalid("the order is empty or not known to this node")),
+            None => Err(Failure::invalid("the admin command is empty or not supported by this node")),
         }
     }
 
@@ -70,11 +72,11 @@ impl<R: Runtime> Core<R> {
         if !self.first.waits_for_order.get() {
             let state = self.forming_status.borrow().0.clone();
             let another = match self.first.ordered.borrow().is_some() && self.serving.borrow().is_none() {
-                true => "; it follows an earlier order: restart it to give another",
+                true => "; it is carrying out an earlier command: restart it to send a different one",
                 false => "",
             };
             return Err(Failure::invalid(format!(
-                "the node does not wait for this; its state: {state}{another}"
+                "the node is not waiting for a create or join command; its state: {state}{another}"
             )));
         }
         let begun = self.begin_with(None, order.0.clone(), order.1.clone());

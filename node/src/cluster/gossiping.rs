@@ -73,7 +73,7 @@ impl<R: Runtime> Core<R> {
             seed: self.runtime.random_u64(),
         };
         let mut gossip = Gossip::new(now, Options::default(), start)
-            .map_err(|what| NodeFailure(format!("this node cannot gossip: {what}")))?;
+            .map_err(|what| NodeFailure(format!("cannot start gossip: {what}")))?;
         let seeds = seeds(config, cluster);
         gossip.join(seeds.clone());
         *self.gossiping.running.borrow_mut() = Some(Running {
@@ -117,13 +117,13 @@ impl<R: Runtime> Core<R> {
         }
         let message = match frame.decode::<v1::Gossip>().map(Message::from_wire) {
             Ok(Ok(message)) => message,
-            Ok(Err(unfit)) => return tracing::warn!(%from, %unfit, "gossip refused"),
-            Err(error) => return tracing::warn!(%from, %error, "gossip does not decode"),
+            Ok(Err(unfit)) => return tracing::warn!(%from, %unfit, "rejected a gossip message"),
+            Err(error) => return tracing::warn!(%from, %error, "cannot decode a gossip message"),
         };
         let now = self.runtime.now();
         let taken = self.with_gossip(|running| running.gossip.step(now, GossipUuid(from.0), message));
         if let Some(Err(refusal)) = taken {
-            tracing::debug!(%from, %refusal, "gossip refused");
+            tracing::debug!(%from, %refusal, "rejected a gossip message");
         }
         self.after_gossip();
     }
@@ -156,26 +156,35 @@ impl<R: Runtime> Core<R> {
         };
         let mut is_news = true;
         match event {
-            Event::Joined { uuid, namesake: None } => tracing::info!(node = name(uuid), "gossip: found"),
-            Event::Joined { uuid, namesake: Some(other) } => {
-                tracing::warn!(node = name(uuid), %uuid, %other, "gossip: found under a name that another has");
+            Event::Joined { uuid, namesake: None } => {
+                tracing::info!(node = name(uuid), "gossip: discovered a node")
             }
-            Event::Suspected { uuid } => tracing::info!(node = name(uuid), "gossip: suspect"),
+            Event::Joined { uuid, namesake: Some(other) } => {
+                tracing::warn!(
+                    node = name(uuid),
+                    %uuid,
+                    %other,
+                    "gossip: discovered a node with the same node_id as another node"
+                );
+            }
+            Event::Suspected { uuid } => {
+                tracing::info!(node = name(uuid), "gossip: node is unresponsive (suspect)")
+            }
             Event::AliveAgain { uuid, before } => {
-                tracing::info!(node = name(uuid), ?before, "gossip: alive again");
+                tracing::info!(node = name(uuid), ?before, "gossip: node is alive again");
             }
             Event::Died { uuid } => {
-                tracing::warn!(node = name(uuid), "gossip: dead");
+                tracing::warn!(node = name(uuid), "gossip: node is dead");
                 self.drop_gossip_link(uuid);
             }
             Event::Left { uuid } => {
-                tracing::info!(node = name(uuid), "gossip: left");
+                tracing::info!(node = name(uuid), "gossip: node has left");
                 self.drop_gossip_link(uuid);
             }
             Event::Updated { profile, .. } => is_news = profile,
             Event::Contradicted { state } => {
                 is_news = false;
-                tracing::info!(?state, "gossip: contradicted what is said of this node");
+                tracing::info!(?state, "gossip: refuted an outdated or false report about this node");
             }
             Event::Forgotten { .. } | Event::ClusterFound { .. } | Event::Missed => {}
         }

@@ -61,16 +61,16 @@ pub(crate) struct Admitted {
 
 /// Checks what a node that wants to join says, apart from what the cluster's state decides.
 fn check_join(join: &v1::Join, hello: &v1::NodeIdentity, now_ms: u64) -> Result<(), String> {
-    let wire = join.join.clone().ok_or("the request names no node")?;
+    let wire = join.join.clone().ok_or("the join request does not describe a node")?;
     let checked = join_from_wire(wire).map_err(|error| error.to_string())?;
     if hello.node_uuid != checked.node.node_uuid.0[..] {
-        return Err("the request names another node than the hello".to_owned());
+        return Err("the join request names a different node than the connection handshake".to_owned());
     }
     let difference = join.wall_clock_ms.abs_diff(now_ms);
     if difference > CLOCK_DIFFERENCE_MAX_MS {
         return Err(format!(
-            "its clock is {difference} ms from this member's, more than {CLOCK_DIFFERENCE_MAX_MS}: set it, and \
-             keep it right with chrony or systemd-timesyncd"
+            "the joining node's clock differs from this member's by {difference} ms (limit {CLOCK_DIFFERENCE_MAX_MS} \
+             ms): synchronize the clocks with chrony or systemd-timesyncd"
         ));
     }
     Ok(())
@@ -81,7 +81,7 @@ fn read_reply(reply: &v1::JoinReply, cluster_name: &str) -> Result<Admitted, Str
     if reply.node_number == 0 {
         return Err(reply.reason.clone());
     }
-    let record = reply.record.as_ref().ok_or("its answer holds no record")?;
+    let record = reply.record.as_ref().ok_or("its response has no cluster record")?;
     let record = ClusterRecord::try_from(record).map_err(|invalid| invalid.to_string())?;
     if record.cluster_name != cluster_name {
         return Err(format!("it belongs to cluster \"{}\"", record.cluster_name));
@@ -117,7 +117,7 @@ impl<R: Runtime> Core<R> {
                 }
             }
             if problems != last || rounds % LOG_EVERY == 0 {
-                tracing::warn!(?problems, "not admitted to the cluster yet");
+                tracing::warn!(?problems, "cannot join the cluster yet; retrying");
             }
             rounds += 1;
             let text = format!("joining: not admitted yet: {}", problems.join(", "));
@@ -132,7 +132,7 @@ impl<R: Runtime> Core<R> {
         let admitted = read_reply(&reply, &self.input.config.cluster_name)?;
         let namesake = admitted.joined.record.member_by_number(admitted.joined.number);
         match namesake.filter(|founder| founder.node_uuid != self.identity.node_uuid) {
-            Some(founder) => Err(format!("it gave the number of another node, {}", founder.node_id)),
+            Some(founder) => Err(format!("it assigned a node number that belongs to {}", founder.node_id)),
             None => Ok(admitted),
         }
     }
@@ -157,7 +157,7 @@ impl<R: Runtime> Core<R> {
         tracing::info!(
             cluster = joined.record.cluster_name,
             node_number = joined.number,
-            "admitted to the cluster"
+            "joined the cluster"
         );
         identity::store_joined(&self.runtime, &self.input.config.data_directory, joined)
             .await
@@ -227,7 +227,7 @@ impl<R: Runtime> Core<R> {
             let reply = self.request_join(&links, address).await;
             match reply.and_then(|reply| self.state_told(&reply)) {
                 Ok(state) => self.adopt_meta_state(&state),
-                Err(problem) => tracing::debug!(address, problem, "who belongs to the cluster is not learnt"),
+                Err(problem) => tracing::debug!(address, problem, "cannot fetch the cluster membership"),
             }
         }
         links.stop();
@@ -238,7 +238,7 @@ impl<R: Runtime> Core<R> {
         let own = self.serving.borrow().as_ref().map(|serving| serving.cluster.record.cluster_id.to_bytes());
         let told = reply.record.as_ref().map(|record| record.cluster_id.clone());
         if own.is_none() || own != told || reply.state.is_empty() {
-            return Err(format!("it tells no state of this cluster: {}", reply.reason));
+            return Err(format!("it returned no metadata for this cluster: {}", reply.reason));
         }
         MetaState::decode(&reply.state).map(Arc::new).map_err(|error| error.to_string())
     }
@@ -251,7 +251,7 @@ impl<R: Runtime> Core<R> {
         }
         tracing::info!(
             applied = state.applied_index(),
-            "this replica of shard 0 did not know who belongs to the cluster"
+            "the local replica of shard 0 had outdated cluster membership; using a newer copy"
         );
         for core in (1..self.mesh.cores()).map(CoreId) {
             self.send_to_core(core, CoreMessage::Meta(state.clone()));
@@ -279,7 +279,8 @@ impl<R: Runtime> Core<R> {
             return responder.message(&admission(&cluster, number));
         }
         if is_same && uuid.is_some_and(|uuid| cluster.state.has_left(uuid)) {
-            let reason = "its data directory was removed from the cluster, or retired".to_owned();
+            let reason =
+                "the joining node's data directory was removed from the cluster or retired".to_owned();
             return responder.message(&v1::JoinReply { reason, ..told(&cluster) });
         }
         if let Err(reason) = check_join(&join, hello, self.runtime.wall_clock().0) {
@@ -305,9 +306,9 @@ impl<R: Runtime> Core<R> {
         };
         let number = self.ask(&Caller::Node, &change).await?.node_number;
         if number == 0 {
-            return Err(Failure::unavailable("the meta group has given the node no number"));
+            return Err(Failure::unavailable("shard 0 did not assign a node number"));
         }
-        tracing::info!(number, "a node is a member");
+        tracing::info!(number, "admitted a node to the cluster");
         let until = self.runtime.now() + FOLLOW_TIMEOUT;
         let cluster = loop {
             let cluster = self.serving.borrow().as_ref().map(|serving| serving.cluster.clone());
@@ -338,7 +339,7 @@ fn told(cluster: &Cluster) -> v1::JoinReply {
 }
 
 fn refuse(name: &str, reason: String) -> v1::JoinReply {
-    tracing::warn!(node = name, reason, "a node that wants to join is refused");
+    tracing::warn!(node = name, reason, "rejected a join request");
     v1::JoinReply { reason, ..Default::default() }
 }
 

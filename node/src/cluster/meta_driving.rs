@@ -173,17 +173,22 @@ impl<R: Runtime> Core<R> {
             }
             let is_done = match next {
                 Next::Wait(waiting) => {
-                    tracing::debug!(job = number.0, ?waiting, "a job waits");
+                    tracing::debug!(job = number.0, ?waiting, "job is waiting");
                     false
                 }
                 Next::Propose(command) => self.try_command(&command).await,
                 Next::Order(order) => match self.order_shard(&order, ORDER_TIMEOUT).await {
                     Ok((_, outcome, reason)) => {
-                        tracing::info!(job = number.0, ?order, ?outcome, reason, "ordered");
+                        tracing::info!(job = number.0, ?order, ?outcome, reason, "sent a shard command");
                         outcome == OrderOutcome::Done
                     }
                     Err(failure) => {
-                        tracing::debug!(job = number.0, ?order, reason = failure.message, "not ordered");
+                        tracing::debug!(
+                            job = number.0,
+                            ?order,
+                            reason = failure.message,
+                            "shard command failed"
+                        );
                         false
                     }
                 },
@@ -268,7 +273,7 @@ impl<R: Runtime> Core<R> {
     /// Balances the cluster now, for an admin, whatever the settings say.
     pub(crate) async fn rebalance(&self, dry_run: bool) -> Result<v1::ClusterChangeReply, Failure> {
         let (_, state) =
-            self.led_meta_state().ok_or_else(|| Failure::unavailable("the meta group has another leader"))?;
+            self.led_meta_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
         let mut health = self.health(&state, self.started_at);
         self.spare_hanging(&mut health);
         let mut balanced = (*state).clone();
@@ -324,10 +329,10 @@ fn step_text(step: &Step) -> String {
             format!("shard {}{}{enters}: {:?}", start.shard, leaves.unwrap_or_default(), start.reason)
         }
         Step::PreferLeader { shard, replica, .. } => {
-            format!("shard {shard} is to be led by node {}", node_of(*replica))
+            format!("transfer leadership of shard {shard} to node {}", node_of(*replica))
         }
-        Step::Activate { number, .. } => format!("node {number} takes its share"),
-        Step::Remove { number, .. } => format!("node {number} is removed"),
+        Step::Activate { number, .. } => format!("activate node {number}"),
+        Step::Remove { number, .. } => format!("remove node {number}"),
     }
 }
 
@@ -337,26 +342,28 @@ fn tell_findings(findings: &[Finding]) {
     let is_serious =
         |finding: &Finding| matches!(finding, Finding::WithoutQuorum { .. } | Finding::NoRoom { .. });
     match findings {
-        [] => tracing::info!("nothing keeps shards from having their replicas where they belong any more"),
+        [] => tracing::info!("all replica placement problems are resolved"),
         findings if findings.iter().any(is_serious) => {
-            tracing::warn!("shards lack what they should have: {text}");
+            tracing::warn!("shards are unavailable or under-replicated: {text}");
         }
-        _ => tracing::info!("the placement cannot be better: {text}"),
+        _ => tracing::info!("replica placement cannot be improved: {text}"),
     }
 }
 
 fn finding_text(finding: &Finding) -> String {
     match finding {
         Finding::WithoutQuorum { shards, first } => {
-            format!("{shards} shards have no live majority, shard {first} among them")
+            format!("{shards} shards have no quorum, including shard {first}")
         }
         Finding::NoRoom { shards, first } => {
-            format!("no node can take a replica of {shards} shards, shard {first} among them")
+            format!("no node can take a new replica for {shards} shards, including shard {first}")
         }
         Finding::TooFewNodes { nodes, wanted } => {
-            format!("{nodes} nodes hold data, {wanted} replicas of each shard are wanted")
+            format!("only {nodes} nodes hold data, but each shard should have {wanted} replicas")
         }
-        Finding::Uneven { nodes } => format!("no single move evens out {nodes} nodes"),
+        Finding::Uneven { nodes } => {
+            format!("{nodes} nodes are unbalanced, and no single move would improve that")
+        }
     }
 }
 

@@ -80,15 +80,15 @@ impl<R: Runtime> Core<R> {
     pub(crate) async fn try_command(&self, command: &Command) -> bool {
         match self.propose_meta(command).await {
             Ok(Ok(effect)) => {
-                tracing::info!(?command, ?effect, "the cluster's state changes");
+                tracing::info!(?command, ?effect, "cluster metadata changed");
                 effect != Effect::Unchanged
             }
             Ok(Err(refusal)) => {
-                tracing::debug!(?command, %refusal, "refused");
+                tracing::debug!(?command, %refusal, "rejected a metadata change");
                 false
             }
             Err(failure) => {
-                tracing::debug!(?command, reason = failure.message, "not proposed");
+                tracing::debug!(?command, reason = failure.message, "cannot propose a metadata change");
                 false
             }
         }
@@ -102,8 +102,11 @@ impl<R: Runtime> Core<R> {
         let now = self.runtime.now();
         let proposed = self
             .with_replica(META_SHARD.0, |replica| replica.propose_meta(now, command, now + PROPOSE_TIMEOUT));
-        let outcome = proposed.ok_or_else(|| Failure::not_ready("the meta group is not open here"))?;
-        outcome.await.unwrap_or_else(|_| Err(Failure::unknown_outcome("the meta group closed")))
+        let outcome = proposed
+            .ok_or_else(|| Failure::not_ready("shard 0 (cluster metadata) is not open on this node"))?;
+        outcome.await.unwrap_or_else(|_| {
+            Err(Failure::unknown_outcome("shard 0 (cluster metadata) was closed on this node"))
+        })
     }
 
     /// The health of all members, as far as this node can tell. Gossip says who is down, since it asks others before

@@ -66,7 +66,8 @@ impl<R: Runtime> Core<R> {
             return responder.fail(&failure);
         }
         let Some((state, served_by)) = self.meta_here() else {
-            return responder.fail(&Failure::not_ready("the meta group is not open here"));
+            return responder
+                .fail(&Failure::not_ready("shard 0 (cluster metadata) is not open on this node"));
         };
         let mut message = state.to_message();
         if read.without_shards {
@@ -91,7 +92,7 @@ impl<R: Runtime> Core<R> {
         }
         let reply = v1::ClusterReadReply { state: Some(message), served_by: Some(served_by) };
         if reply.encoded_len() > VALUE_BYTES_MAX {
-            let message = "the cluster's state is too large for one answer: ask for it without the shards";
+            let message = "the cluster metadata is too large for one response: request it without the shards";
             return responder.fail(&Failure::new(ErrorCode::ResourceExhausted, message));
         }
         responder.message(&reply);
@@ -122,7 +123,7 @@ impl<R: Runtime> Core<R> {
     /// Nodes join one after the other: what one takes with it, the next must know.
     async fn admit_one(&self, change: &MetaChange) -> Result<v1::ClusterChangeReply, Failure> {
         if self.first.is_admitting.replace(true) {
-            return Err(Failure::unavailable("another node is being admitted: ask again"));
+            return Err(Failure::unavailable("another node is joining the cluster: retry"));
         }
         let confirmed = self.barrier(META_SHARD.0, self.runtime.now() + ADMIT_WITHIN).await;
         let admitted = match confirmed {
@@ -150,13 +151,13 @@ impl<R: Runtime> Core<R> {
         &self,
         change: &MetaChange,
     ) -> Result<v1::ClusterChangeReply, Failure> {
-        let mut last = Failure::unavailable("the meta group changes too fast: ask again");
+        let mut last = Failure::unavailable("the cluster metadata changed concurrently too often: retry");
         let feature_until = self.runtime.now() + FEATURE_WITHIN;
         let (mut attempts, mut is_confirmed) = (0, false);
         while attempts < ATTEMPTS_MAX {
             let (_, state) = self
                 .led_meta_state()
-                .ok_or_else(|| Failure::unavailable("the meta group has another leader"))?;
+                .ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
             // Who means another cluster is told that.
             if let MetaChange::Join(join) = change
                 && join.cluster_name == state.cluster_name()
@@ -212,7 +213,10 @@ impl<R: Runtime> Core<R> {
                 timeout_ms: DESCRIBE_TIMEOUT.as_millis() as u32,
             };
             if let Err(failure) = self.ask(&Caller::Node, &change).await {
-                tracing::debug!(reason = failure.message, "the cluster does not know this node as it is yet");
+                tracing::debug!(
+                    reason = failure.message,
+                    "cannot update this node's entry in the cluster metadata yet"
+                );
             }
         }
     }
@@ -256,8 +260,8 @@ fn refuse_twin(state: &MetaState, node: &NodeDescription, view: &View) -> Result
     match state.members().find(is_twin) {
         None => Ok(()),
         Some(twin) => Err(Failure::invalid(format!(
-            "member {} is called \"{}\" at {}, too, and answers: give this node a name and an address of its own. \
-             If it is that member and has lost its data, it is admitted within seconds",
+            "member {} is also named \"{}\" at {} and is still responding: give this node a unique node_id and \
+             address. If this node is that member and has lost its data, it will be admitted within seconds",
             twin.number, node.node_id, node.address
         ))),
     }
@@ -284,9 +288,9 @@ fn refuse_loss(state: &MetaState, node: &NodeDescription) -> Result<(), Failure>
     }
     let lost: Vec<String> = loss.nodes.iter().map(|number| format!("--lost {number}")).collect();
     Err(Failure::invalid(format!(
-        "{} comes with an empty data directory, and without the old one {} of the shards would have no majority for \
-         ever. If its disk is only not mounted, mount it and start the node again; if it is gone, kritactl shard \
-         recover {} goes on with what is left",
+        "{} has an empty data directory, and without its old data {} shards would permanently lose their quorum. If \
+         the disk is just not mounted, mount it and restart the node; if the disk is lost, run kritactl shard recover \
+         {} to continue with the remaining replicas",
         node.node_id,
         loss.shards.len(),
         lost.join(" "),

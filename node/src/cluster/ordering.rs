@@ -41,7 +41,8 @@ impl<R: Runtime> Core<R> {
         limit: Duration,
     ) -> Result<(ShardView, OrderOutcome, String), Failure> {
         let answer = self.ask(&Caller::Node, &to_wire(shard, order, limit)).await?;
-        let unknown = || Failure::unavailable("the shard's leader says what this version does not know");
+        let unknown =
+            || Failure::unavailable("the shard leader sent a response that this version does not understand");
         let view = view_of(&answer).ok_or_else(unknown)?;
         Ok((view, answer.outcome(), answer.reason))
     }

@@ -42,18 +42,21 @@ impl<R: Runtime> Replica<R> {
             return Ok(membership.set_by.index);
         }
         if membership.configuration.voters.is_empty() {
-            let reason = "the replica is new and has nothing of the group";
+            let reason = "cannot recover from a new replica that has no data yet";
             return Err(Failure::invalid(format!("shard {}: {reason}", self.shard)));
         }
         let is_left = |id: ReplicaId| !recovery.is_lost(state, node_of(id));
         if membership.configuration.is_quorum(is_left) {
-            let reason = "the replicas on nodes that are not retired are a quorum: start these nodes";
+            let reason = "recovery is not needed, because the replicas on nodes that are not retired form a quorum: \
+                          start those nodes";
             return Err(Failure::invalid(format!("shard {}: {reason}", self.shard)));
         }
         let last = self.raft.status().last;
         if last != recovery.last_index {
             let (shard, seen) = (self.shard, recovery.last_index);
-            let reason = format!("the log of shard {shard} ends at {last}, not {seen}: look again");
+            let reason = format!(
+                "the log of shard {shard} now ends at index {last}, not {seen}: inspect the replicas again"
+            );
             return Err(Failure::invalid(reason));
         }
         // In a silent group a leader has not noticed that it is alone.
@@ -88,14 +91,14 @@ impl<R: Runtime> Core<R> {
         recovery: &Recovery,
         deadline: Instant,
     ) -> Result<v1::ShardView, Failure> {
-        let gone = || Failure::unavailable("the shard is not open here any more");
+        let gone = || Failure::unavailable("the shard is no longer open on this node");
         let state = self.serving.borrow().as_ref().ok_or_else(gone)?.cluster.state.clone();
         // Gossip finds no witness for a death where nobody is left, and so takes its time.
         let now = self.runtime.now();
         let is_heard =
             |node: &&NodeNumber| self.peers.heard_at(node.0).is_some_and(|at| now < at + DOWN_AFTER);
         if let Some(up) = recovery.lost_nodes.iter().find(is_heard) {
-            return Err(Failure::invalid(format!("node {up} is up: it is not lost")));
+            return Err(Failure::invalid(format!("cannot declare node {up} lost: it is still up")));
         }
         let began = self.with_replica(shard, |replica| replica.recover_alone(now, recovery, &state));
         let index = began.ok_or_else(gone)??;
@@ -104,7 +107,7 @@ impl<R: Runtime> Core<R> {
             replica = recovery.replica.0,
             last_index = recovery.last_index.0,
             lost_nodes = ?recovery.lost_nodes,
-            "an operator accepts the loss of data: this replica is its whole group now"
+            "forced recovery with possible data loss: this replica is now the only member of its Raft group"
         );
         let view = loop {
             let look = |replica: &mut Replica<R>| {
@@ -114,7 +117,9 @@ impl<R: Runtime> Core<R> {
             match self.with_replica(shard, look).ok_or_else(gone)? {
                 Some(view) => break view,
                 None if self.runtime.now() >= deadline => {
-                    return Err(Failure::unavailable("it has begun, and does not lead yet"));
+                    return Err(Failure::unavailable(
+                        "recovery has started, but the replica is not the leader yet",
+                    ));
                 }
                 None => self.runtime.sleep(PAUSE).await,
             }
@@ -127,8 +132,9 @@ impl<R: Runtime> Core<R> {
 
     /// Shard 0 leads again, and nobody has said yet who is down.
     async fn retire_lost(&self, number: NodeNumber) -> Result<(), Failure> {
-        let led =
-            self.led_meta_state().ok_or_else(|| Failure::unavailable("another leads the meta group"))?;
+        let led = self
+            .led_meta_state()
+            .ok_or_else(|| Failure::unavailable("another node is the leader of shard 0"))?;
         if let Some(member) = led.1.member(number).filter(|member| !member.is_down()) {
             let down_since_ms = self.clock_ms().max(1);
             let expected = member.version;

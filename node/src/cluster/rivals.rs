@@ -50,10 +50,10 @@ impl<R: Runtime> Core<R> {
         let rival = others.iter().zip(&replies).find(|(_, reply)| is_rival(record, reply.as_ref()));
         rival.map_or(Ok(()), |(peer, _)| {
             Err(NodeFailure(format!(
-                "this data directory is a cluster \"{}\" of this node alone, but peers names {peer}, which belongs to \
-                 another cluster of that name: both were started without the other. Keep the one whose data counts; \
-                 empty data_directory of the others, and they join it. To go on with two clusters, take {peer} out of \
-                 peers",
+                "this data directory holds a single-node cluster \"{}\", but peers lists {peer}, which belongs to a \
+                 different cluster with the same name: the two were started separately. Keep the cluster whose data \
+                 you need, and empty data_directory on the other nodes so that they join it. To run two clusters, \
+                 remove {peer} from peers",
                 record.cluster_name
             )))
         })
@@ -66,7 +66,7 @@ impl<R: Runtime> Core<R> {
         if self.first.doubtful_until.get().is_some() {
             let noted = self.runtime.replace_small_file(&path, format!("{now_ms}\n").as_bytes()).await;
             if let Err(error) = noted {
-                tracing::warn!(%error, "the next start cannot tell when this cluster was formed");
+                tracing::warn!(%error, "cannot save the cluster's creation time for the next start");
             }
             return;
         }
@@ -128,7 +128,10 @@ impl<R: Runtime> Core<R> {
         );
         let path = self.input.config.data_directory.join(REMOVED_FILE);
         if let Err(error) = self.runtime.replace_small_file(&path, text.as_bytes()).await {
-            tracing::error!(%error, "this cannot be noted for the next start");
+            tracing::error!(
+                %error,
+                "cannot record that this node formed a duplicate cluster; it will not know this after a restart"
+            );
         }
         self.fail(text);
     }

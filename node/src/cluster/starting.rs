@@ -125,7 +125,10 @@ impl<R: Runtime> Core<R> {
             None => return Ok(()),
             Some(Start::Formed(record)) => {
                 let own = record.member_by_uuid(self.identity.node_uuid).ok_or_else(|| {
-                    NodeFailure("this data directory is no member of the cluster that it names".to_owned())
+                    NodeFailure(
+                        "this data directory is not a member of the cluster in its own cluster record"
+                            .to_owned(),
+                    )
                 })?;
                 let number = own.number;
                 self.refuse_rivals(&record).await?;
@@ -174,7 +177,10 @@ impl<R: Runtime> Core<R> {
             if !formed.is_empty() {
                 self.first.is_joining.set(true);
                 links.stop();
-                tracing::info!(members = ?formed, "the cluster is formed without this data directory: joining it");
+                tracing::info!(
+                    members = ?formed,
+                    "the cluster was formed without this data directory; joining it as a new member"
+                );
                 return Ok(self.join(&formed).await?.map(Start::Joined));
             }
             let status = self.with_forming(|forming| forming.status());
@@ -286,12 +292,13 @@ impl<R: Runtime> Core<R> {
     /// Another node proposes or fixes the cluster's record.
     pub(crate) fn answer_form(self: &Rc<Self>, from: v1::NodeIdentity, form: v1::Form, responder: Responder) {
         if self.first.forming.borrow().is_none() {
-            return responder.fail(&Failure::not_ready("the node is starting, or does not form its cluster"));
+            return responder
+                .fail(&Failure::not_ready("the node is starting, or is not forming a new cluster"));
         }
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "answer-form", async move {
             if core.first.is_joining.get() {
-                let reason = "joins a cluster that is formed".to_owned();
+                let reason = "is joining an existing cluster".to_owned();
                 return responder.message(&v1::FormReply { accepted: false, reason });
             }
             let answer = core.with_forming(|forming| forming.on_form(&from, &form));

@@ -22,7 +22,10 @@ impl<R: Runtime> Core<R> {
                 let change = Some(Change::TokenUsed(token.to_string()));
                 let change = v1::ClusterChange { change, ..Default::default() };
                 if let Err(failure) = self.ask(&Caller::Node, &change).await {
-                    tracing::debug!(reason = failure.message, "that a token is used is told at its next use");
+                    tracing::debug!(
+                        reason = failure.message,
+                        "cannot record a token's last use; retrying at its next use"
+                    );
                 }
             }
         }

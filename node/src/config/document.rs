@@ -14,12 +14,14 @@ pub fn text_of(bytes: &[u8]) -> Result<String, String> {
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
         let text = String::from_utf16(&units).ok().filter(|_| bytes.len().is_multiple_of(2));
-        text.ok_or_else(|| "1:1: it is damaged UTF-16: save it again, as UTF-8".to_owned())
+        text.ok_or_else(|| "1:1: the file is not valid UTF-16: save it as UTF-8".to_owned())
     };
     let text = match bytes {
-        [0x1f, 0x8b, ..] => return Err("1:1: it is compressed with gzip: unpack it".to_owned()),
+        [0x1f, 0x8b, ..] => return Err("1:1: the file is compressed with gzip: decompress it".to_owned()),
         [b'P', b'K', 3, 4, ..] => {
-            return Err("1:1: it is a ZIP archive or an office document: save it as plain text".to_owned());
+            return Err(
+                "1:1: the file is a ZIP archive or an office document: save it as plain text".to_owned()
+            );
         }
         [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes)?,
@@ -31,7 +33,7 @@ pub fn text_of(bytes: &[u8]) -> Result<String, String> {
                 let sound = String::from_utf8_lossy(&bytes[..error.valid_up_to()]);
                 let line = sound.rsplit('\n').next().unwrap_or_default();
                 format!(
-                    "{}:{}: not UTF-8 but probably Windows-1252 (\"ANSI\"): save it as UTF-8",
+                    "{}:{}: the file is not UTF-8, probably Windows-1252 (\"ANSI\"): save it as UTF-8",
                     sound.matches('\n').count() + 1,
                     line.chars().count() + 1
                 )
@@ -75,7 +77,7 @@ impl<'de> Visitor<'de> for Top {
     type Value = Vec<(Value, Value)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("keys with values")
+        f.write_str("a mapping of keys to values")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
@@ -141,10 +143,10 @@ mod tests {
         }
         assert_eq!(text_of(b""), Ok(String::new()));
         for (bytes, reason) in [
-            (&b"port: 1\nzone: Z\xfcrich\n"[..], "2:8: not UTF-8 but probably Windows-1252"),
+            (&b"port: 1\nzone: Z\xfcrich\n"[..], "2:8: the file is not UTF-8, probably Windows-1252"),
             (b"\x1f\x8b\x08", "gzip"),
             (b"PK\x03\x04", "plain text"),
-            (b"\xff\xfea", "damaged UTF-16"),
+            (b"\xff\xfea", "not valid UTF-16"),
         ] {
             let error = text_of(bytes).expect_err(reason);
             assert!(error.contains(reason), "{error}");

@@ -102,112 +102,122 @@ const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
 #[rustfmt::skip]
 pub const KEYS: [Key; 43] = [
     key("cluster_name", Kind::Name, None,
-        "The cluster's name; a node or client of another cluster is refused."),
+        "Name of the cluster. Nodes and clients that use a different name are rejected."),
     key("node_id", Kind::Name, None,
-        "This node's name, unique in the cluster; fixed once its data directory is made."),
+        "Name of this node, unique in the cluster. It cannot change after the data directory is created."),
     key("peers", Kind::Addresses, Some(""),
-        "All nodes that form the cluster, this one included, the same list on each; empty: this node alone. As a \
-         variable or flag: separated by commas."),
+        "Addresses of all nodes that form a new cluster, including this one. Use the same list on every node. Empty: a \
+         single-node cluster. In a variable or flag, separate the addresses with commas."),
     key("join", Kind::Addresses, Some(""),
-        "Members of a cluster that this node is to become a member of, one is enough; peers stays empty. Of no meaning \
-         once the node is one."),
+        "Addresses of members of an existing cluster to join; one is enough. Leave peers empty. Ignored once the node \
+         has joined."),
     key("data_directory", Kind::Path, None,
-        "Where everything durable lives; one directory for each node."),
+        "Directory for all persistent data. Each node needs its own."),
     key("port", integer(1, 65_535, "port"), Some("8080"),
-        "The one port, for clients and nodes alike."),
+        "Port for both client and node-to-node traffic."),
     key("bind_address", Kind::IpOrAuto, Some("auto"),
-        "The address to listen on. auto: that of advertised_address, so that a node known as 127.0.0.1 cannot be \
-         reached from elsewhere; every address, of IPv4 and IPv6, if that is a host name. 0.0.0.0 is every one of \
-         IPv4, \"::\" every one of IPv6."),
+        "IP address to listen on. auto: the IP address in advertised_address (so a node advertised as 127.0.0.1 is \
+         reachable only locally), or all IPv4 and IPv6 addresses if advertised_address is a host name. 0.0.0.0 means \
+         all IPv4 addresses, \"::\" all IPv6 addresses."),
     key("advertised_address", Kind::AddressOrAuto, Some("auto"),
-        "The address by which others reach this node, one of peers. auto: the only one of peers that has this port; \
-         without peers, bind_address or 127.0.0.1. Must be given to join members on other machines."),
+        "Address at which clients and other nodes reach this node. If peers is set, it must be one of them. auto: the \
+         only entry in peers with this node's port; without peers, bind_address or 127.0.0.1. Required to join a \
+         cluster on other machines."),
     optional(key("zone", Kind::Name, None,
-        "Where this node stands, such as a rack or a data centre: replicas of a shard are spread over zones.")),
+        "Failure domain of this node, such as a rack or a data centre. The replicas of a shard are spread across \
+         zones.")),
     key("capacity", integer(1, 1 << 20, "parts"), Some("100"),
-        "What this node takes of the data, in proportion to the other nodes' capacity."),
+        "Placement weight: the node stores data in proportion to its capacity relative to the other nodes."),
     key("tls_cert_path", Kind::Path, Some("certs"),
-        "The folder with ca.crt, node.crt and node.key."),
+        "Directory that contains ca.crt, node.crt and node.key."),
     optional(key("token", Kind::Secret, None,
-        "The admin token itself; better keep only its digest, in token_sha256. Where both are set they must be of the \
-         same token.")),
+        "Admin token in plain text. Prefer token_sha256, which stores only its digest. If both are set, they must \
+         match.")),
     optional(key("token_sha256", Kind::Digest, None,
-        "SHA-256 of the admin token, in hexadecimal digits; what init writes.")),
+        "SHA-256 digest of the admin token, in hexadecimal. init writes this key.")),
     key("insecure", Kind::Boolean, Some("false"),
-        "Plain text instead of TLS, and no token needed unless one is set; for trials on one machine."),
+        "Disable TLS, and require no token unless one is configured. Use it only for testing on one machine."),
     key("cores", Kind::IntegerOrAuto { min: 1, max: 1024, unit: "cores" }, Some("auto"),
-        "Cores to use; auto: as many as the process may run on."),
+        "Number of CPU cores to use. auto: all cores available to the process."),
     key("shards", integer(1, 4096, "shards"), Some("64"),
-        "Shards of a cluster that is being formed; the same on each node. Later changes have no effect."),
+        "Number of shards in a new cluster. It must be the same on every node. Changes have no effect after the \
+         cluster is formed."),
     key("replication_factor", integer(1, 7, "replicas"), Some("3"),
-        "Replicas of each shard in a cluster that is being formed, at most one for each node; the same on each \
-         node. Later changes have no effect."),
+        "Number of replicas per shard in a new cluster, at most one per node. It must be the same on every node. \
+         Changes have no effect after the cluster is formed."),
     key("election_timeout_ms", integer(100, 60_000, "milliseconds"), Some("750"),
-        "A follower that hears no leader for this long, up to twice as long, seeks election."),
+        "Raft election timeout. A follower starts an election after a random time between this value and twice this \
+         value without a message from the leader."),
     key("heartbeat_interval_ms", integer(10, 10_000, "milliseconds"), Some("100"),
-        "How often a leader speaks when it has nothing to say; at most half of election_timeout_ms."),
+        "Interval between Raft heartbeats. It must be at most half of election_timeout_ms."),
     key("leader_lease", Kind::Boolean, Some("true"),
-        "Leaders answer reads alone while a quorum has lately heard them; false: each read confirms the quorum."),
+        "Let a leader serve reads locally while it holds a lease from a quorum. false: every read is confirmed with a \
+         quorum."),
     key("leader_lease_ms", Kind::IntegerOrAuto { min: 1, max: 60_000, unit: "milliseconds" }, Some("auto"),
-        "How long such a confirmation lasts; below election_timeout_ms less max_clock_drift_percent. auto: less \
-         twice the drift."),
+        "Duration of a leader lease. It must be less than election_timeout_ms reduced by max_clock_drift_percent. \
+         auto: election_timeout_ms reduced by twice that percentage."),
     key("max_clock_drift_percent", integer(1, 40, "percent"), Some("10"),
-        "By how much the clocks of two nodes may run apart; leases depend on it."),
+        "Maximum difference between the clock rates of two nodes. Leader leases are safe only within this bound."),
     key("wait_for_order", Kind::Boolean, Some("false"),
-        "A fresh node forms and joins nothing by itself, but waits for `kritactl cluster create` or `kritactl node join`; \
-         peers and join are ignored then."),
+        "Do not form or join a cluster automatically: a new node waits for `kritactl cluster create` or `kritactl node \
+         join`, and ignores peers and join."),
     key("feature_version_max", Kind::IntegerOrAuto {
             min: FEATURE_MIN as u64, max: FEATURE_MAX as u64, unit: "feature version",
         }, Some("auto"),
-        "The newest feature version that this node takes part in; auto: the newest that it knows. The cluster rises to \
-         what all nodes take part in, and never back: set it before an upgrade that you may want to take back."),
+        "Highest feature version that this node enables. auto: the highest that it supports. The cluster moves to the \
+         highest version that all nodes enable and never goes back, so set this before an upgrade that you may want to \
+         roll back."),
     key("segment_bytes", Kind::Bytes { min: 4 * MIB, max: GIB }, Some("64MiB"),
-        "Size of one segment of the log, a multiple of 1 MiB; each core keeps some ready."),
+        "Size of one log segment file, a multiple of 1 MiB. Each core preallocates a few segments."),
     key("disk_reserve_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
-        "What the file system of data_directory keeps free: with less, new values are refused until space is made by \
-         deletes, which may use it, or a larger disk. auto: 256 MiB, or a segment for each core if that is more; with \
-         less than that, deletes may make no room on a full disk."),
+        "Free space to reserve on the file system of data_directory. Below it, puts are rejected until you delete keys \
+         (deletes may use the reserve) or enlarge the disk. auto: 256 MiB, or one segment per core if that is more. \
+         With a smaller reserve, deletes may be unable to free space on a full disk."),
     key("memtable_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
-        "Memory for what was written of late, before it goes into sorted runs, over all cores; auto: a sixteenth of \
-         the machine's, at least 16 MiB and at most 2 GiB."),
+        "Memory for memtables, which hold recent writes until they are flushed to sorted runs. Total for all cores. \
+         auto: 1/16 of the machine's memory, at least 16 MiB and at most 2 GiB."),
     key("block_cache_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
-        "Memory for blocks of runs kept at hand, over all cores; auto: an eighth of the machine's, at least 16 MiB."),
+        "Memory for caching blocks of sorted runs. Total for all cores. auto: 1/8 of the machine's memory, at least 16 \
+         MiB."),
     key("filter_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
-        "Memory for the filters that tell absent keys without a read, over all cores; auto: a sixteenth of the \
-         machine's, at least 16 MiB. A key takes about 10 bits."),
+        "Memory for the filters that avoid disk reads for missing keys, about 10 bits per key. Total for all cores. \
+         auto: 1/16 of the machine's memory, at least 16 MiB."),
     key("value_cache_bytes", Kind::BytesOrAuto { min: 0, max: 1024 * GIB }, Some("auto"),
-        "Memory for values kept at hand, over all cores; auto: an eighth of the machine's, at least 16 MiB."),
+        "Memory for caching values. Total for all cores. auto: 1/8 of the machine's memory, at least 16 MiB."),
     key("checkpoint_after_bytes", Kind::Bytes { min: MIB, max: 1024 * GIB }, Some("256MiB"),
-        "A core makes checkpoints once its log has grown by this much; more: fewer checkpoints, longer recovery."),
+        "Log growth after which a core writes checkpoints. A larger value means fewer checkpoints and longer crash \
+         recovery."),
     key("scrub_bytes_per_second", Kind::Bytes { min: 0, max: 1024 * GIB }, Some("8MiB"),
-        "How fast a node reads and checks everything that it stores, over all cores, to find damage while it can be \
-         mended; 0: only when told to."),
+        "Rate of the background scrub, which reads and verifies all stored data to find corruption while it can still \
+         be repaired. Total for all cores. 0: scrub only on request."),
     key("request_timeout_ms", integer(10, TIMEOUT_MS_MAX as u64, "milliseconds"), Some("5000"),
-        "How long a request that names no time-out may take."),
+        "Timeout for requests that do not specify one."),
     key("connections_max", integer(16, 1_000_000, "connections"), Some("10000"),
-        "Most connections of clients at one time, over all cores; further ones are closed at once. Nodes are let in \
-         all the same."),
+        "Maximum number of client connections, total for all cores. Further connections are closed immediately. \
+         Connections from other nodes are exempt."),
     key("connections_per_address_max", integer(0, 1_000_000, "connections"), Some("0"),
-        "Most connections of one client address at one time; further ones hear that they are too many. Nodes are let in \
-         all the same. 0: no limit, which clients behind one proxy or NAT may need."),
-    key("handshakes_per_address_max", integer(0, 1_000_000, "each second"), Some("0"),
-        "Connections that one address may begin each second; further ones are closed at once. Other nodes count, \
-         too, and each of their cores connects to each core here: allow more than the product of the two. 0: no limit."),
+        "Maximum number of connections from one client IP address. Further connections get an error. Connections from \
+         other nodes are exempt. 0: no limit, which clients behind a proxy or NAT may need."),
+    key("handshakes_per_address_max", integer(0, 1_000_000, "per second"), Some("0"),
+        "Maximum number of new connections per second from one IP address. Further connections are closed immediately. \
+         This also applies to other nodes, which connect from each of their cores to each core of this node, so allow \
+         more than the product of the two core counts. 0: no limit."),
     optional(key("log_file", Kind::Path, None,
-        "Where log lines go; unset: standard error.")),
+        "File to write the log to. Unset: standard error.")),
     key("log_level", Kind::LogLevel, Some("info"),
-        "What to log, in the form of RUST_LOG, which takes precedence; also by target, as in info,krita_node=debug."),
+        "Log level in RUST_LOG syntax, optionally per target, as in info,krita_node=debug. RUST_LOG takes precedence."),
     key("log_format", Kind::OneOf(&["text", "json"]), Some("text"),
-        "text: lines for people; json: each a JSON object, for programs that collect logs."),
+        "Log format. text: human-readable lines. json: one JSON object per line, for log collectors."),
     optional(key("audit_file", Kind::Path, None,
-        "Where the audit log goes: a line of JSON for each refusal and each administrative act; unset: nowhere.")),
+        "File to write the audit log to: one line of JSON for each denied request and each administrative action. \
+         Unset: no audit log.")),
     key("audit_writes", Kind::Boolean, Some("false"),
-        "The audit log also has every write, with its keys but without values."),
+        "Also record every write in the audit log, with its keys but without values."),
     key("audit_file_bytes", Kind::Bytes { min: 64 * 1024, max: 1024 * GIB }, Some("64MiB"),
-        "An audit log that would get longer goes on in a new file; the one before becomes audit_file with .1 behind its \
-         name, that one .2, and so on."),
+        "Size at which the audit log is rotated. The current file is renamed with the suffix .1, the previous .1 \
+         becomes .2, and so on."),
     key("audit_files", integer(1, 1000, "files"), Some("10"),
-        "Files of the audit log that are kept, the one being written included; older ones are removed."),
+        "Number of audit log files to keep, including the current one. Older files are deleted."),
 ];
 
 impl Key {
@@ -220,16 +230,16 @@ impl Key {
     pub fn form(&self) -> String {
         match self.kind {
             Kind::Name => {
-                format!("name: letters, digits, \".\", \"_\" and \"-\", at most {NAME_BYTES_MAX}")
+                format!("name of at most {NAME_BYTES_MAX} letters, digits, \".\", \"_\" and \"-\"")
             }
             Kind::LogLevel => "off, error, warn, info, debug or trace".to_owned(),
             Kind::OneOf(words) => words.join(" or "),
-            Kind::Secret => "secret text".to_owned(),
+            Kind::Secret => "secret string".to_owned(),
             Kind::Digest => "64 hexadecimal digits".to_owned(),
             Kind::Path => "path".to_owned(),
             Kind::AddressOrAuto => "auto, or host:port".to_owned(),
             Kind::IpOrAuto => "auto, or an IP address".to_owned(),
-            Kind::Addresses => format!("list of host:port, at most {MEMBERS_MAX}"),
+            Kind::Addresses => format!("list of at most {MEMBERS_MAX} host:port addresses"),
             Kind::Boolean => "true or false".to_owned(),
             Kind::Integer { min, max, unit } => format!("{min} to {max} ({unit})"),
             Kind::IntegerOrAuto { min, max, unit } => format!("auto, or {min} to {max} ({unit})"),
@@ -242,7 +252,7 @@ impl Key {
 
     /// The same behind "give", for somebody who gave something else.
     pub(super) fn wanted(&self) -> String {
-        let units = "in bytes, or with KiB, MiB or GiB";
+        let units = "in bytes or with the unit KiB, MiB or GiB";
         match self.kind {
             Kind::Name | Kind::Secret | Kind::Path | Kind::Addresses => format!("a {}", self.form()),
             Kind::Bytes { min, max } => format!("{} to {}, {units}", show_bytes(min), show_bytes(max)),
@@ -279,7 +289,7 @@ impl Key {
             Kind::Addresses => {
                 let list = split_addresses(text);
                 if let Some(other) = list.iter().find(|address| !is_address(address)) {
-                    return Err(format!("host:port for each, which {other} is not"));
+                    return Err(format!("host:port for each address, but found {other}"));
                 }
                 list.len() <= MEMBERS_MAX
             }

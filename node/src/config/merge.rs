@@ -55,7 +55,7 @@ pub(super) fn merge(sources: Sources<'_>) -> Result<Merged, Vec<String>> {
     }
     let mut merger = Merger { values, ..Merger::default() };
     for (name, text) in sources.fallbacks {
-        merger.give_by_name(name, text, &format!("{name} as found"));
+        merger.give_by_name(name, text, &format!("{name} from admin.token"));
     }
     if let Some((path, text)) = sources.file {
         merger.give_file(path, text, folder.as_deref())?;
@@ -64,7 +64,7 @@ pub(super) fn merge(sources: Sources<'_>) -> Result<Merged, Vec<String>> {
     for (flag, text) in sources.flags {
         let name = flag.trim_start_matches('-').replace('-', "_");
         if let Some((key, error)) = merger.wrong_variables.remove_entry(name.as_str()) {
-            merger.warnings.push(format!("{error}; it is ignored, as --{} is given", key.replace('_', "-")));
+            merger.warnings.push(format!("{error}; ignored because --{} is set", key.replace('_', "-")));
         }
         merger.give_by_name(&name, text, &format!("--{}", name.replace('_', "-")));
     }
@@ -86,16 +86,18 @@ impl Merger {
         let shown = path.display();
         if text.len() > FILE_BYTES_MAX {
             return Err(vec![format!(
-                "{shown} is larger than {FILE_BYTES_MAX} bytes: it is no configuration file"
+                "{shown} is too large for a configuration file: the limit is {FILE_BYTES_MAX} bytes"
             )]);
         }
         let found = entries(text).map_err(|error| {
             let (place, reason) = explained(text, &error);
             let place = place.map_or(String::new(), |(line, column)| format!(":{line}:{column}"));
-            vec![format!("{shown}{place}: not valid YAML: {reason}")]
+            vec![format!("{shown}{place}: invalid YAML: {reason}")]
         })?;
         let Some(found) = found else {
-            return Err(vec![format!("{shown}:1:1: keys with values are wanted, such as port: 8080")]);
+            return Err(vec![format!(
+                "{shown}:1:1: the file must consist of key: value lines, such as port: 8080"
+            )]);
         };
         let mut seen = BTreeMap::new();
         for (number, (name, value)) in found.iter().enumerate() {
@@ -104,11 +106,12 @@ impl Merger {
                 None => shown.to_string(),
             };
             let Value::String(name) = name else {
-                self.errors.push(format!("{at}: a key must be a text, such as port"));
+                self.errors.push(format!("{at}: a key must be a string, such as port"));
                 continue;
             };
             if let Some(first) = seen.insert(name, at.clone()) {
-                self.errors.push(format!("{at}: {name} is there already, at {first}: remove one"));
+                self.errors
+                    .push(format!("{at}: duplicate key {name}, first set at {first}: remove one of them"));
                 continue;
             }
             let Some(key) = Key::by_name(name) else {
@@ -121,7 +124,7 @@ impl Merger {
                     self.give(key, &text, &at, folder).unwrap_or_else(|error| self.errors.push(error))
                 }
                 Err(wanted) => {
-                    self.errors.push(format!("{at}: {name} has the wrong form: give {wanted}"));
+                    self.errors.push(format!("{at}: {name} has the wrong type: expected {wanted}"));
                     self.spoil(key);
                 }
             }
@@ -147,15 +150,16 @@ impl Merger {
                     Err(error) => drop(self.wrong_variables.insert(key.name, error)),
                 },
                 // Other programs may have variables of this prefix, so this is no error.
-                None => self
-                    .warnings
-                    .push(format!("{variable} is no key of Krita's and is ignored{}", hint(name))),
+                None => self.warnings.push(format!(
+                    "ignoring {variable}, which is not a Krita configuration key{}",
+                    hint(name)
+                )),
             }
         }
         if !links.is_empty() {
             self.warnings.push(format!(
-                "ignored, as Kubernetes and Docker set it for a service that is called krita: {}; \
-                 enableServiceLinks: false in the pod leaves it out",
+                "ignoring variables that Kubernetes or Docker set for a service named krita: {}; set \
+                 enableServiceLinks: false in the pod spec to remove them",
                 links.join(", ")
             ));
         }
@@ -181,11 +185,11 @@ impl Merger {
             }
             Err(wanted) => {
                 let shown = match key.kind {
-                    Kind::Secret | Kind::Digest => "of the wrong form".to_owned(),
+                    Kind::Secret | Kind::Digest => "malformed".to_owned(),
                     _ => format!("\"{}\"", text.escape_debug()),
                 };
                 self.spoil(key);
-                Err(format!("{at}: {} is {shown}: give {wanted}", key.name))
+                Err(format!("{at}: {} is {shown}: expected {wanted}", key.name))
             }
         }
     }
@@ -227,7 +231,7 @@ fn is_service_link(name: &str, text: &str) -> bool {
 fn hint(name: &str) -> String {
     match nearest(name) {
         Some(near) => format!("; did you mean {near}?"),
-        None => "; docs/configuration.md lists all".to_owned(),
+        None => "; see docs/configuration.md for all keys".to_owned(),
     }
 }
 
@@ -237,15 +241,15 @@ fn keys_within(value: &Value) -> Option<String> {
     let known: Vec<&str> = names.filter(|name| Key::by_name(name).is_some()).collect();
     match known[..] {
         [] => None,
-        [one] => Some(format!("; {one} stands by itself, at the beginning of a line")),
-        _ => Some(format!("; {} stand by themselves, each at the beginning of a line", known.join(" and "))),
+        [one] => Some(format!("; {one} must be a top-level key, without indentation")),
+        _ => Some(format!("; {} must be top-level keys, without indentation", known.join(" and "))),
     }
 }
 
 /// A YAML value as the text that a variable would hold; the error is what is wanted.
 fn text_of(key: &Key, value: &Value) -> Result<String, String> {
-    let quoted = |taken_for| format!("it in quotes, since YAML takes it for {taken_for}");
-    let lines = || "a list whose lines read: - address: \"host:port\"".to_owned();
+    let quoted = |taken_for| format!("a string; quote the value, because YAML reads it as {taken_for}");
+    let lines = || "a list with items of the form - address: \"host:port\"".to_owned();
     match (key.kind, value) {
         (Kind::Addresses, Value::Sequence(items)) => {
             let texts: Option<Vec<&str>> = items.iter().map(address_of).collect();
@@ -264,7 +268,7 @@ fn text_of(key: &Key, value: &Value) -> Result<String, String> {
             }
         }
         (Kind::Name | Kind::Secret | Kind::Digest | Kind::LogLevel | Kind::Path, Value::Bool(_)) => {
-            Err(quoted("true or false"))
+            Err(quoted("a boolean"))
         }
         (_, Value::Number(number)) => Ok(number.to_string()),
         (_, Value::Bool(boolean)) => Ok(boolean.to_string()),

@@ -320,7 +320,7 @@ fn assemble(values: &Values<'_>, wrong: &mut Wrong<'_>, warnings: &mut Vec<Strin
     if !segment_bytes.is_multiple_of(1024 * 1024) {
         wrong.between(
             &["segment_bytes"],
-            format!("segment_bytes is {segment_bytes}: give a multiple of 1 MiB"),
+            format!("segment_bytes is {segment_bytes}: expected a multiple of 1 MiB"),
         );
     }
     if insecure {
@@ -379,7 +379,7 @@ fn audit(values: &Values<'_>, wrong: &mut Wrong<'_>) -> Audit {
     let file = |name| values.optional(name).map(|_| values.path(name));
     let audit_file = file("audit_file");
     if audit_file.is_some() && audit_file == file("log_file") {
-        wrong.between(&["audit_file", "log_file"], "audit_file is log_file: give it a file of its own");
+        wrong.between(&["audit_file", "log_file"], "audit_file and log_file must be different files");
     }
     Audit {
         file: audit_file,
@@ -393,11 +393,11 @@ fn check_join(join: &[String], peers: &[String], own: &str, wrong: &mut Wrong<'_
     if !join.is_empty() && !peers.is_empty() {
         wrong.between(
             &["join", "peers"],
-            "join and peers are both given: a node joins a cluster that is there, or forms one with its peers",
+            "join and peers cannot both be set: use join to join an existing cluster, or peers to form a new one",
         );
     }
     if join.iter().any(|address| address == own) {
-        let text = format!("join names {own}, this node itself: name members of the cluster");
+        let text = format!("join lists {own}, which is this node: list existing members of the cluster");
         wrong.between(&["join"], text);
     }
 }
@@ -417,12 +417,18 @@ fn check_reach(values: &Values<'_>, join: &[String], peers: &[String], own: &str
     let peer = || peers.iter().find(|peer| is_elsewhere(peer)).map(|peer| ("peers", peer));
     let Some((key, other)) = member.or_else(peer) else { return };
     let advice = match key {
-        "join" => format!("set advertised_address to this machine's name or address there, with :{port}"),
-        _ => format!("write this machine's name or address there in place of {own}, on each node"),
+        "join" => format!(
+            "set advertised_address to a host name or IP address at which it can reach this machine, followed by \
+             :{port}"
+        ),
+        _ => format!(
+            "on every node, replace {own} in peers with a host name or IP address at which the others can reach this \
+             machine"
+        ),
     };
     let text = format!(
-        "{key} names {other}, from where this node cannot be reached as {host}: {advice}; if {other} is on this \
-         machine, too, set advertised_address to {own}"
+        "{key} lists {other}, which cannot reach this node at {host}: {advice}; if {other} is also on this machine, \
+         set advertised_address to {own}"
     );
     wrong.between(&[key, "advertised_address", "bind_address"], text);
 }
@@ -436,15 +442,15 @@ fn advertised(values: &Values<'_>, peers: &[String], port: u16, wrong: &mut Wron
     let listed = peers.join(", ");
     for (position, peer) in peers.iter().enumerate() {
         if peers[..position].contains(peer) {
-            wrong.between(&["peers"], format!("peers names {peer} twice: name each node once"));
+            wrong.between(&["peers"], format!("peers lists {peer} twice: list each node once"));
         }
     }
     if let Some(address) = values.optional("advertised_address") {
         if !peers.is_empty() && !peers.iter().any(|peer| peer == address) {
-            let advice = "write it as it stands there, or add it";
+            let advice = "spell it exactly as in peers, or add it to peers";
             wrong.between(
                 &["advertised_address", "peers"],
-                format!("advertised_address {address} is not one of peers ({listed}): {advice}"),
+                format!("advertised_address {address} is not in peers ({listed}): {advice}"),
             );
         }
         return address.to_owned();
@@ -459,18 +465,18 @@ fn advertised(values: &Values<'_>, peers: &[String], port: u16, wrong: &mut Wron
     match (candidates.next(), candidates.next()) {
         (Some(only), None) => only.clone(),
         (Some(_), Some(_)) => {
-            let advice = "set advertised_address to the one that is this node";
+            let advice = "set advertised_address to this node's entry";
             wrong.between(
                 &["peers", "port", "advertised_address"],
-                format!("several of peers ({listed}) have port {port}: {advice}"),
+                format!("several entries in peers ({listed}) have port {port}: {advice}"),
             );
             String::new()
         }
         (None, _) => {
-            let advice = "set advertised_address to the one that is this node, or correct port";
+            let advice = "set advertised_address to this node's entry, or correct port";
             wrong.between(
                 &["peers", "port", "advertised_address"],
-                format!("none of peers ({listed}) has port {port}: {advice}"),
+                format!("no entry in peers ({listed}) has port {port}: {advice}"),
             );
             String::new()
         }
@@ -500,8 +506,8 @@ fn check_election(values: &Values<'_>, wrong: &mut Wrong<'_>) {
     let percent = values.number("max_clock_drift_percent");
     if heartbeat_ms * 2 > election_ms {
         let text = format!(
-            "heartbeat_interval_ms is {heartbeat_ms}, more than half of election_timeout_ms ({election_ms}): a single \
-             lost heartbeat would start an election; lower it or raise election_timeout_ms"
+            "heartbeat_interval_ms is {heartbeat_ms}, but must be at most half of election_timeout_ms ({election_ms}), \
+             or one lost heartbeat could start an election: lower it or raise election_timeout_ms"
         );
         wrong.between(&["heartbeat_interval_ms", "election_timeout_ms"], text);
     }
@@ -511,8 +517,8 @@ fn check_election(values: &Values<'_>, wrong: &mut Wrong<'_>) {
         && lease_ms * 100 + election_ms * percent >= election_ms * 100
     {
         let text = format!(
-            "leader_lease_ms is {lease_ms}, not below election_timeout_ms ({election_ms}) less {percent} % of clock \
-             drift ({}): two leaders could answer reads at one time; lower it, or set it to auto",
+            "leader_lease_ms is {lease_ms}, but must be less than election_timeout_ms ({election_ms}) minus {percent} \
+             % clock drift ({}), or two leaders could serve reads at the same time: lower it, or set it to auto",
             election_ms * (100 - percent) / 100,
         );
         wrong.between(&["leader_lease_ms", "election_timeout_ms", "max_clock_drift_percent"], text);
@@ -524,21 +530,21 @@ fn token(values: &Values<'_>, insecure: bool, wrong: &mut Wrong<'_>) -> Option<T
     let of_hex = values.optional("token_sha256").and_then(|hex| TokenDigest::from_hex(hex).ok());
     match (of_token, of_hex) {
         (_, Some(digest)) if digest == TokenDigest::of("") => {
-            let text = "token_sha256 is the digest of no text at all: admin.token was empty, or not there, when it was \
-                        made. Make a token, as docs/security.md says, and give its digest";
+            let text = "token_sha256 is the digest of an empty string: admin.token was empty or missing when the \
+                        digest was computed. Create a token as described in docs/security.md and set its digest";
             wrong.between(&["token_sha256"], text);
             None
         }
         (Some(token), Some(digest)) if token != digest => {
-            let text = "token and token_sha256 belong to different tokens: give only one of them";
+            let text = "token and token_sha256 do not match: set only one of them";
             wrong.between(&["token", "token_sha256"], text);
             None
         }
         (None, None) if !insecure => {
             wrong.between(
                 &["token", "token_sha256", "insecure"],
-                "no token: put admin.token beside the file (`init` does), or set KRITA_TOKEN or token_sha256; \
-                 insecure: true does without, for trials on one machine",
+                "no token is configured: put admin.token next to the configuration file (`init` does this), or set \
+                 KRITA_TOKEN or token_sha256; for testing on one machine, insecure: true needs no token",
             );
             None
         }
@@ -547,14 +553,14 @@ fn token(values: &Values<'_>, insecure: bool, wrong: &mut Wrong<'_>) -> Option<T
 }
 
 fn insecure_text(values: &Values<'_>, bind_address: SocketAddr) -> String {
-    let whom = if bind_address.ip().is_loopback() { "on this machine" } else { "who reaches this port" };
+    let whom = if bind_address.ip().is_loopback() { "on this machine" } else { "who can reach this port" };
     let token = values.optional("token").or(values.optional("token_sha256"));
     let may = if token.is_some() {
         "can read the traffic, tokens included"
     } else {
-        "may read and change all data"
+        "can read and change all data"
     };
-    format!("insecure: true: no TLS; everyone {whom} {may}")
+    format!("insecure: true: TLS is disabled; anyone {whom} {may}")
 }
 
 #[cfg(test)]

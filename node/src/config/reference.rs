@@ -8,11 +8,11 @@ use super::running::RUNNING;
 const HEAD: &str = "\
 # Configuration
 
-<!-- Made from node/src/config/keys.rs; KRITA_BLESS=1 cargo test -p krita-node configuration_reference makes it. -->
+<!-- Generated from node/src/config/keys.rs by KRITA_BLESS=1 cargo test -p krita-node configuration_reference. -->
 
-A node reads `krita.yaml`, then variables, then flags; the later wins over the earlier. Each key below is a line of
-`krita.yaml` (`port: 8080`), a variable (`KRITA_PORT=8080`) and a flag of `kritad`: `--set port=8080`, or `--port 8080`
-for those that `kritad --help` lists.
+A node reads `krita.yaml`, then environment variables, then command-line flags; each overrides the ones before it.
+Every key below can be set in `krita.yaml` (`port: 8080`), as a variable (`KRITA_PORT=8080`) or as a flag of `kritad`
+(`--set port=8080`, or `--port 8080` for the keys that `kritad --help` lists).
 
 ```yaml
 cluster_name: \"mycluster\"
@@ -25,19 +25,20 @@ data_directory: \"/var/lib/krita\"
 port: 8080
 ```
 
-- A file that does not parse, an unknown key or a value out of bounds is an error that says where and what to do; the
-  node does not start. `kritactl config check krita.yaml` says all of it before.
-- A flag wins over a variable that is wrong. A variable that is empty counts as not set, as do those that Kubernetes and
-  Docker set for a service called krita (`KRITA_PORT=tcp://10.0.0.1:8080`). But an empty `KRITA_LOG_FILE` or
-  `KRITA_ZONE` takes back what the file says.
-- A relative path counts from the folder of `krita.yaml` if it stands there or is a default, else from the working
-  directory.
-- Sizes are in bytes, or with KiB, MiB or GiB.
-- A running node takes up what is marked *running* within seconds of a change, or on SIGHUP; so it does with
-  certificates whose files have changed. The rest waits for the next start; `kritactl config status` lists it. A changed
-  file that is not valid is refused whole, and the node goes on as it is.
+- A syntax error, an unknown key or an out-of-range value prevents the node from starting. The error gives the location
+  and the fix. Run `kritactl config check krita.yaml` to see all errors in advance.
+- An invalid variable is ignored if a flag sets the same key.
+- An empty variable is treated as unset, and so are the variables that Kubernetes and Docker set for a service named
+  krita (`KRITA_PORT=tcp://10.0.0.1:8080`). As an exception, an empty `KRITA_LOG_FILE` or `KRITA_ZONE` clears the value
+  from the file.
+- A relative path in `krita.yaml`, or a default path, is relative to the directory of `krita.yaml`. A relative path in a
+  variable or flag is relative to the working directory.
+- Sizes are in bytes, or have the unit KiB, MiB or GiB.
+- A running node reloads the keys marked *running*, and changed certificate files, within seconds of a change or on
+  SIGHUP. Other keys take effect after a restart; `kritactl config status` lists the pending ones. If the changed file
+  is invalid, the node rejects all of it and keeps its current configuration.
 
-| key | values | default | meaning |
+| key | values | default | description |
 |---|---|---|---|
 ";
 
@@ -57,6 +58,6 @@ fn default_of(key: &Key) -> String {
         Some("") => "empty".to_owned(),
         Some(default) => format!("`{default}`"),
         None if key.optional => "unset".to_owned(),
-        None => "must be given".to_owned(),
+        None => "required".to_owned(),
     }
 }

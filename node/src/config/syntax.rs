@@ -8,25 +8,37 @@ type Place = (usize, usize);
 /// What the parser says, whether the mistake is where something began rather than where it gave up, and what that
 /// means.
 const MEANINGS: [(&str, bool, &str); 11] = [
-    ("did not find expected ',' or", true, "what begins here lacks a comma or its closing bracket"),
-    ("found unexpected end of stream", true, "the quotation mark here is not closed"),
-    ("found unexpected document indicator", true, "the quotation mark here is not closed"),
-    ("found unknown escape character", false, "a backslash means more in double quotes: use single ones"),
-    ("could not find expected ':'", true, "a key wants a colon and a space behind it, as in port: 8080"),
+    (
+        "did not find expected ',' or",
+        true,
+        "the list or mapping that starts here is missing a comma or its closing bracket",
+    ),
+    ("found unexpected end of stream", true, "the quote that starts here is not closed"),
+    ("found unexpected document indicator", true, "the quote that starts here is not closed"),
+    (
+        "found unknown escape character",
+        false,
+        "a backslash starts an escape sequence in double quotes: use single quotes",
+    ),
+    ("could not find expected ':'", true, "a key must be followed by a colon and a space, as in port: 8080"),
     (
         "mapping values are not allowed",
         false,
-        "no key can stand here: begin it in the column of the others, or put a text that has a colon into quotes",
+        "unexpected key: indent it like the other keys, or quote a value that contains a colon",
     ),
-    ("did not find expected key", false, "a key is wanted here, in the column of the others"),
+    ("did not find expected key", false, "expected a key, indented like the other keys"),
     (
         "did not find expected '-'",
         false,
-        "a further item is wanted here, with a - in the column of the others",
+        "expected a list item that starts with -, indented like the other items",
     ),
-    ("character that cannot start any token", false, "a text that begins like this wants quotes"),
-    ("control characters are not allowed", false, "it has characters that no text has: write it anew"),
-    ("unknown anchor", false, "a text that begins with * wants quotes"),
+    (
+        "character that cannot start any token",
+        false,
+        "a value that starts with this character must be quoted",
+    ),
+    ("control characters are not allowed", false, "control characters are not allowed: remove them"),
+    ("unknown anchor", false, "a value that starts with * must be quoted"),
 ];
 
 /// The place of the mistake, if there is one, and what it is.
@@ -36,7 +48,7 @@ pub(super) fn explained(text: &str, error: &Error) -> (Option<Place>, String) {
     if let Some((line, _)) = place
         && let Some(column) = tab_in_margin(text, line)
     {
-        return (Some((line, column)), "a tab stands here: YAML wants spaces in front of a line".to_owned());
+        return (Some((line, column)), "tabs are not allowed for indentation: use spaces".to_owned());
     }
     if said.contains("more than one document") {
         let last = |begins: &dyn Fn(&str) -> bool| {
@@ -44,12 +56,12 @@ pub(super) fn explained(text: &str, error: &Error) -> (Option<Place>, String) {
             lines.last().map(|(line, _)| (line, 1))
         };
         if let Some(mark) = last(&|line| line.starts_with("---")) {
-            let reason = "a second document begins here, and only one is read: remove this line";
+            let reason = "a second YAML document starts here, but only one is allowed: remove this line";
             return (Some(mark), reason.to_owned());
         }
         // The first lines are indented, and end where one is not.
         let outermost = last(&|line| !line.is_empty() && !line.starts_with([' ', '#']));
-        return (outermost, "not all keys begin in one column, as this one does".to_owned());
+        return (outermost, "inconsistent indentation: indent all top-level keys like this one".to_owned());
     }
     match MEANINGS.iter().find(|(part, ..)| said.contains(part)) {
         Some((_, true, meaning)) => (began(&said).or(place), (*meaning).to_owned()),
@@ -79,15 +91,15 @@ mod tests {
     #[test]
     fn a_mistake_is_named_where_it_is() {
         for (text, place, part) in [
-            ("a: 1\nb:\n \t- c\n", (3, 2), "a tab"),
+            ("a: 1\nb:\n \t- c\n", (3, 2), "tabs"),
             ("a: [1, 2\nb: 3\n", (1, 4), "closing bracket"),
             ("a: \"b\nc: 3\n", (1, 4), "not closed"),
             ("a: 1\nb:2\nc: 3\n", (2, 1), "a colon and a space"),
-            ("a: 1\n b: 2\n", (2, 3), "in the column of the others"),
-            ("  a: 1\nb: 2\n", (2, 1), "begin in one column"),
-            ("a: \"C:\\krita\"\n", (1, 7), "single ones"),
-            ("a: 1\n---\nb: 2\n", (2, 1), "a second document"),
-            ("a: @b\n", (1, 4), "wants quotes"),
+            ("a: 1\n b: 2\n", (2, 3), "like the other keys"),
+            ("  a: 1\nb: 2\n", (2, 1), "inconsistent indentation"),
+            ("a: \"C:\\krita\"\n", (1, 7), "single quotes"),
+            ("a: 1\n---\nb: 2\n", (2, 1), "a second YAML document"),
+            ("a: @b\n", (1, 4), "must be quoted"),
         ] {
             let error = super::super::document::entries(text).unwrap_err();
             let (found, said) = explained(text, &error);

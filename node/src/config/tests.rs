@@ -149,10 +149,10 @@ fn variables_that_nobody_typed_are_not_set() {
 fn a_flag_wins_over_a_variable_that_is_wrong() {
     let environment = [("KRITA_PORT", "many"), ("KRITA_TOKEN", "krita_x\n")];
     let error = load_with(EXAMPLE, &environment, &[]).expect_err("no port").to_string();
-    assert_eq!(error, "KRITA_PORT: port is \"many\": give 1 to 65535 (port)");
+    assert_eq!(error, "KRITA_PORT: port is \"many\": expected 1 to 65535 (port)");
     let loaded = load_with(EXAMPLE, &environment, &[("port", "8082")]).expect("the flag counts");
     assert_eq!((loaded.config.port, loaded.config.token_digest), (8082, Some(TokenDigest::of("krita_x"))));
-    assert!(loaded.warnings[0].contains("it is ignored, as --port is given"), "{:?}", loaded.warnings);
+    assert!(loaded.warnings[0].contains("ignored because --port is set"), "{:?}", loaded.warnings);
 }
 
 #[test]
@@ -161,8 +161,8 @@ fn levels_of_the_log_have_their_usual_names() {
     assert_eq!(accepted("log_level: info,krita_node=DEBUG").log_level, "info,krita_node=debug");
     assert_eq!(accepted("").log_format, LogFormat::Text);
     assert_eq!(accepted("log_format: json").log_format, LogFormat::Json);
-    refused("log_format: xml", &["krita.yaml:9:1: log_format is \"xml\": give text or json"]);
-    refused("log_level: inof", &["krita.yaml:9:1: log_level is \"inof\": give off, error, warn"]);
+    refused("log_format: xml", &["krita.yaml:9:1: log_format is \"xml\": expected text or json"]);
+    refused("log_level: inof", &["krita.yaml:9:1: log_level is \"inof\": expected off, error, warn"]);
 }
 
 #[test]
@@ -172,38 +172,38 @@ fn everything_that_is_wrong_is_said_at_once_with_its_place() {
     let error = load_with(text, &[], &[]).expect_err("six mistakes").to_string();
     let wanted = "\
 /etc/krita/krita.yaml:3:1: unknown key node-id; did you mean node_id?
-/etc/krita/krita.yaml:5:1: port is \"80800\": give 1 to 65535 (port)
-/etc/krita/krita.yaml:9:1: shards is there already, at /etc/krita/krita.yaml:6:1: remove one
+/etc/krita/krita.yaml:5:1: port is \"80800\": expected 1 to 65535 (port)
+/etc/krita/krita.yaml:9:1: duplicate key shards, first set at /etc/krita/krita.yaml:6:1: remove one of them
 node_id is missing: set it in /etc/krita/krita.yaml or as KRITA_NODE_ID; `init` writes a complete file
-/etc/krita/krita.yaml:7:1: heartbeat_interval_ms is 700, more than half of election_timeout_ms (750): a single lost \
-heartbeat would start an election; lower it or raise election_timeout_ms
-/etc/krita/krita.yaml:8:1: segment_bytes is 4194305: give a multiple of 1 MiB";
+/etc/krita/krita.yaml:7:1: heartbeat_interval_ms is 700, but must be at most half of election_timeout_ms (750), or \
+one lost heartbeat could start an election: lower it or raise election_timeout_ms
+/etc/krita/krita.yaml:8:1: segment_bytes is 4194305: expected a multiple of 1 MiB";
     assert_eq!(error, wanted);
 }
 
 #[test]
 fn mistakes_are_named_with_their_place_and_a_remedy() {
-    refused("shards: [", &["/etc/krita/krita.yaml:1", "not valid YAML"]);
-    refused("port: 8081", &["krita.yaml:9:1: port is there already, at /etc/krita/krita.yaml:8:1"]);
+    refused("shards: [", &["/etc/krita/krita.yaml:1", "invalid YAML"]);
+    refused("port: 8081", &["krita.yaml:9:1: duplicate key port, first set at /etc/krita/krita.yaml:8:1"]);
     refused("prot: 1", &["/etc/krita/krita.yaml:9:1", "unknown key prot", "did you mean port?"]);
     refused("replication-factor: 1", &["did you mean replication_factor?"]);
     refused("entirely_strange: 1", &["docs/configuration.md"]);
-    refused("shards: 0", &["krita.yaml:9:1: shards is \"0\": give 1 to 4096 (shards)"]);
-    refused("replication_factor: 8", &["give 1 to 7 (replicas)"]);
+    refused("shards: 0", &["krita.yaml:9:1: shards is \"0\": expected 1 to 4096 (shards)"]);
+    refused("replication_factor: 8", &["expected 1 to 7 (replicas)"]);
     refused("cores: -1", &["auto, or 1 to 1024 (cores)"]);
-    refused("segment_bytes: 3 MiB", &["4 MiB to 1 GiB, in bytes, or with KiB"]);
+    refused("segment_bytes: 3 MiB", &["4 MiB to 1 GiB, in bytes or with the unit KiB"]);
     refused("segment_bytes: 4194305", &["a multiple of 1 MiB"]);
     refused("bind_address: localhost", &["an IP address"]);
-    refused("advertised_address: \"127.0.0.1:9\"", &["is not one of peers"]);
+    refused("advertised_address: \"127.0.0.1:9\"", &["is not in peers"]);
     refused("leader_lease: yes please", &["true or false"]);
-    refused("log_level: [info]", &["log_level has the wrong form"]);
-    refused("heartbeat_interval_ms: 501", &["more than half of election_timeout_ms (750)"]);
-    refused("leader_lease_ms: 900", &["below election_timeout_ms (750) less 10 % of clock drift (675)"]);
-    refused("token: \"a\"\ntoken_sha256: \"12\"", &["token_sha256 is of the wrong form"]);
+    refused("log_level: [info]", &["log_level has the wrong type"]);
+    refused("heartbeat_interval_ms: 501", &["at most half of election_timeout_ms (750)"]);
+    refused("leader_lease_ms: 900", &["election_timeout_ms (750) minus 10 % clock drift (675)"]);
+    refused("token: \"a\"\ntoken_sha256: \"12\"", &["token_sha256 is malformed"]);
     let digest = TokenDigest::of("b").to_hex();
-    refused(&format!("token_sha256: \"{digest}\""), &["different tokens"]);
+    refused(&format!("token_sha256: \"{digest}\""), &["do not match"]);
     let digest = TokenDigest::of("").to_hex();
-    refused(&format!("token_sha256: \"{digest}\""), &["digest of no text", "docs/security.md"]);
+    refused(&format!("token_sha256: \"{digest}\""), &["digest of an empty string", "docs/security.md"]);
     let several = load_with("port: 0\nshards: 0\n", &[], &[]).expect_err("six mistakes");
     assert_eq!(several.0.len(), 6, "{several}");
     let no_token = load_with(EXAMPLE, &[], &[]).expect_err("no token").to_string();
@@ -219,7 +219,7 @@ fn doubt_about_which_peer_one_is_is_an_error() {
     assert!(with(same_port).expect_err("two").to_string().contains("set advertised_address"));
     let chosen = with(&format!("{same_port}advertised_address: b:8080")).expect("valid");
     assert_eq!(chosen.advertised_address, "b:8080");
-    assert!(with("peers: [\"a:1\"]").expect_err("none").to_string().contains("none of peers"));
+    assert!(with("peers: [\"a:1\"]").expect_err("none").to_string().contains("no entry in peers"));
     assert!(with("peers: [\"a:8080\", \"a:8080\"]").expect_err("twice").to_string().contains("twice"));
     assert!(with("peers: [\"a\"]").is_err());
     assert_eq!(with("peers:").expect("valid").advertised_address, "127.0.0.1:8080");
@@ -239,7 +239,9 @@ fn a_node_with_members_on_other_machines_needs_an_address_that_they_can_reach() 
     let with = |lines: &str| load_with(&format!("{base}{lines}"), &[], &[]).map(|loaded| loaded.config);
     let join = |members: &str, more: &str| with(&format!("join: {members}\n{more}"));
     let text = join(r#"["other.example:8080"]"#, "").expect_err("nobody there reaches 127.0.0.1").to_string();
-    for part in ["krita.yaml:6:1: join names other.example:8080", "set advertised_address", "with :8081"] {
+    for part in
+        ["krita.yaml:6:1: join lists other.example:8080", "set advertised_address", "followed by :8081"]
+    {
         assert!(text.contains(part), "{text}");
     }
     assert!(join(r#"["192.0.2.1:8080"]"#, "bind_address: 0.0.0.0").is_err());
@@ -281,7 +283,7 @@ fn a_node_that_is_known_by_a_name_listens_on_both_families() {
 fn insecure_needs_neither_certificates_nor_token_and_says_so() {
     let loaded = load_with(&format!("{EXAMPLE}insecure: true"), &[], &[]).expect("valid");
     assert_eq!((loaded.config.tls_cert_path, loaded.config.token_digest), (None, None));
-    assert!(loaded.warnings[0].contains("may read and change all data"), "{:?}", loaded.warnings);
+    assert!(loaded.warnings[0].contains("can read and change all data"), "{:?}", loaded.warnings);
     assert!(load_with(&format!("{EXAMPLE}insecure: maybe"), &[], &[]).is_err());
 }
 

@@ -108,7 +108,7 @@ impl Callers {
         } else if self.access.borrow().find(&digest, now_ms).is_some() {
             Ok(Caller::Holder(digest))
         } else if self.known.borrow().is_none() {
-            Err(Failure::not_ready("this node does not know the cluster's tokens yet"))
+            Err(Failure::not_ready("this node has not loaded the cluster's tokens yet"))
         } else {
             refused(UNKNOWN)
         }
@@ -368,7 +368,7 @@ fn narrow(request: &mut ShardRequest, permissions: &Permissions) -> Result<(), F
         check_everywhere(permissions, Rights::MONITOR)?;
     }
     let read = v1::ClusterRead::decode(request.body.clone())
-        .map_err(|error| Failure::invalid(format!("the request does not decode: {error}")))?;
+        .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
     if read.with_digests {
         check_everywhere(permissions, Rights::ADMINISTER)?;
     }

@@ -195,7 +195,7 @@ impl<R: Runtime> Core<R> {
             None => None,
             Some(set) => Some(
                 TlsConfig::from_pem(&set.ca, &set.certificate, &set.key)
-                    .map_err(|error| NodeFailure(format!("the certificates cannot be used: {error}")))?,
+                    .map_err(|error| NodeFailure(format!("cannot use the certificates: {error}")))?,
             ),
         };
         let memory = MemoryBudget::new(input.config.in_flight_bytes(mesh.cores()));
@@ -272,7 +272,7 @@ impl<R: Runtime> Core<R> {
 
     fn note_failure(&self, reason: String) {
         if self.failure.borrow().is_none() {
-            tracing::error!(reason, "this node gives up");
+            tracing::error!(reason, "fatal error, shutting down");
             *self.failure.borrow_mut() = Some(NodeFailure(reason));
         }
     }
@@ -313,7 +313,7 @@ impl<R: Runtime> Core<R> {
 
     /// Why a request cannot be served yet.
     pub(crate) fn not_serving(&self) -> Failure {
-        Failure::not_ready(format!("this node does not serve yet: {}", self.forming_status.borrow().0))
+        Failure::not_ready(format!("this node is not ready: {}", self.forming_status.borrow().0))
     }
 
     /// Notes that a replica may have output, for `emit`.
@@ -410,7 +410,7 @@ impl Tickets {
     /// Returns a number for the request. `None`: too many are open; the request was refused.
     pub(crate) fn issue(&mut self, responder: Responder) -> Option<u64> {
         if self.open.len() >= TICKETS_MAX {
-            responder.fail(&Failure::overloaded("too many requests wait for other cores"));
+            responder.fail(&Failure::overloaded("too many requests are waiting for other cores"));
             return None;
         }
         self.next += 1;

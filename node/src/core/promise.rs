@@ -98,7 +98,10 @@ impl<R: Runtime> Core<R> {
     pub(crate) async fn forget_earlier_promises(&self) {
         self.runtime.sleep(self.running.promised()).await;
         if self.promises.forget_earlier(&self.runtime, self.data_directory()).await.is_err() {
-            tracing::warn!("the next start keeps an old promise for longer than it must");
+            tracing::warn!(
+                "cannot clear the previous election timeout on disk; after the next restart this node may wait longer \
+                 than necessary before it votes"
+            );
         }
     }
 
@@ -107,7 +110,7 @@ impl<R: Runtime> Core<R> {
     }
 
     fn cannot_promise(&self, error: &io::Error) -> NodeFailure {
-        NodeFailure(format!("{} cannot be written: {error}", path(self.data_directory()).display()))
+        NodeFailure(format!("cannot write {}: {error}", path(self.data_directory()).display()))
     }
 }
 

@@ -37,7 +37,7 @@ impl<R: Runtime> Core<R> {
         let mut guard = self.serving.borrow_mut();
         for replica in guard.as_mut().map(|serving| serving.replicas.values_mut()).into_iter().flatten() {
             if let Err(error) = replica.raft.set_timing(now, timing) {
-                tracing::error!(shard = replica.shard, %error, "the times of the configuration cannot be used");
+                tracing::error!(shard = replica.shard, %error, "cannot apply the configured Raft timeouts");
             }
             self.touch(replica);
         }

@@ -296,7 +296,7 @@ impl Forming {
     pub fn status(&self) -> FormingStatus {
         if let Some(record) = self.formed() {
             let text =
-                format!("cluster \"{}\" is formed of {} nodes", record.cluster_name, record.members.len());
+                format!("cluster \"{}\" is formed with {} nodes", record.cluster_name, record.members.len());
             return FormingStatus { text, problems: Vec::new() };
         }
         if let Some(problem) = self.own_loss() {
@@ -374,11 +374,11 @@ impl Forming {
     /// Whether to accept a record: what to persist first, if anything, or why not.
     fn judge(&self, from: &v1::NodeIdentity, form: &v1::Form) -> Result<Option<ClusterState>, String> {
         if self.pending.is_some() {
-            return Err("busy storing a record: ask again".to_owned());
+            return Err("is busy storing a cluster record: retry".to_owned());
         }
-        let record = form.record.as_ref().ok_or("no record given")?;
+        let record = form.record.as_ref().ok_or("the proposal has no cluster record")?;
         let record = ClusterRecord::try_from(record).map_err(|invalid| invalid.to_string())?;
-        let proposer = record.members.first().ok_or("no members given")?;
+        let proposer = record.members.first().ok_or("the proposed cluster record has no members")?;
         if from.node_uuid != proposer.node_uuid.0[..] || from.advertised_address != proposer.address {
             return Err(format!("only {} may propose this record", proposer.address));
         }
@@ -388,9 +388,9 @@ impl Forming {
             }
             Some(state) if form.commit && !state.formed => Ok(Some(ClusterState { record, formed: true })),
             Some(_) => Ok(None),
-            None if form.commit => Err("has never accepted this record: its data directory is not the one \
-                                        that did"
-                .to_owned()),
+            None if form.commit => {
+                Err("has never accepted this cluster record: its data directory has been replaced".to_owned())
+            }
             None => {
                 self.judge_new(&record)?;
                 Ok(Some(ClusterState { record, formed: false }))
@@ -402,10 +402,10 @@ impl Forming {
     fn judge_new(&self, record: &ClusterRecord) -> Result<(), String> {
         let options = &self.options;
         if record.cluster_name != options.cluster_name {
-            return Err(format!("belongs to cluster \"{}\" by its configuration", options.cluster_name));
+            return Err(format!("is configured for cluster \"{}\"", options.cluster_name));
         }
         if record.members.iter().map(|member| &member.address).ne(&self.peers) {
-            return Err(format!("names other initial peers: {}", self.peers.join(", ")));
+            return Err(format!("is configured with different initial peers: {}", self.peers.join(", ")));
         }
         if record.shard_count != options.shard_count || record.replication_factor != self.replication_factor()
         {
@@ -423,17 +423,20 @@ impl Forming {
                         (&node.node_id, node.node_uuid)
                     }
                     Some(Seen::Node(_)) => {
-                        return Err(format!("sees {} hold another record", member.address));
+                        return Err(format!(
+                            "reports that {} holds a different cluster record",
+                            member.address
+                        ));
                     }
                     Some(Seen::Silent(reason)) => {
-                        return Err(format!("cannot see {}: {reason}", member.address));
+                        return Err(format!("cannot reach {}: {reason}", member.address));
                     }
-                    None => return Err(format!("has not seen {} yet", member.address)),
+                    None => return Err(format!("has not reached {} yet", member.address)),
                 }
             };
             if member.node_uuid != node_uuid || &member.node_id != node_id {
                 return Err(format!(
-                    "sees {} as \"{node_id}\" {node_uuid}, not as \"{}\" {}",
+                    "identifies {} as \"{node_id}\" {node_uuid}, not as \"{}\" {}",
                     member.address, member.node_id, member.node_uuid
                 ));
             }
@@ -442,21 +445,21 @@ impl Forming {
     }
 
     fn read_identity(&self, address: &str, reply: &v1::IdentifyReply) -> Result<SeenNode, String> {
-        let node = reply.node.as_ref().ok_or("its answer does not say who it is")?;
-        let node_uuid = NodeUuid::from_bytes(&node.node_uuid).ok_or("its answer holds no uuid")?;
+        let node = reply.node.as_ref().ok_or("its response does not identify the node")?;
+        let node_uuid = NodeUuid::from_bytes(&node.node_uuid).ok_or("its response has no node UUID")?;
         if node_uuid == self.identity.node_uuid {
-            return Err("leads back to this node, or to a copy of its data directory".to_owned());
+            return Err("is this node itself, or a node with a copy of its data directory".to_owned());
         }
         if node.advertised_address != address {
             return Err(format!(
-                "answers as {}: let its advertised_address and the peer list name it alike",
+                "advertises itself as {}: its advertised_address must match its entry in peers",
                 node.advertised_address
             ));
         }
         let record = reply.record.as_ref().map(ClusterRecord::try_from).transpose();
-        let record = record.map_err(|invalid| format!("its answer holds an invalid {invalid}"))?;
+        let record = record.map_err(|invalid| format!("its response has an invalid {invalid}"))?;
         if reply.initial_peers.len() > MEMBERS_MAX {
-            return Err("its answer names too many peers".to_owned());
+            return Err("its response lists too many peers".to_owned());
         }
         Ok(SeenNode {
             node_id: node.node_id.clone(),
@@ -481,15 +484,14 @@ impl Forming {
                     return Some(lost_directory(&recorded.node_id));
                 }
                 let other = held.as_ref().filter(|held| **held != own.record)?;
-                Some(format!("holds the record of another cluster id, {}", other.cluster_id))
+                Some(format!("holds the record of a different cluster id, {}", other.cluster_id))
             }
             (None, Some(held)) => Some(format!(
-                "already holds the record of cluster \"{}\" ({}), which waits for its other members or is \
-                 formed",
+                "already holds the record of cluster \"{}\" ({}), which is formed or is waiting for its other members",
                 held.cluster_name, held.cluster_id
             )),
             (None, None) if node.initial_peers != self.peers => {
-                Some(format!("names other initial peers: {}", node.initial_peers.join(", ")))
+                Some(format!("is configured with different initial peers: {}", node.initial_peers.join(", ")))
             }
             (None, None) => self.twin_of(address, node),
         }
@@ -498,7 +500,10 @@ impl Forming {
     /// Two peers with one name or one uuid cannot be told apart later.
     fn twin_of(&self, address: &str, node: &SeenNode) -> Option<String> {
         if node.node_id == self.identity.node_id {
-            return Some(format!("has this node's node_id \"{}\": give each node its own", node.node_id));
+            return Some(format!(
+                "has the same node_id as this node, \"{}\": each node needs its own",
+                node.node_id
+            ));
         }
         self.seen.iter().find_map(|(other, seen)| match seen {
             Seen::Node(twin) if other != address => {
@@ -509,7 +514,7 @@ impl Forming {
                 } else {
                     return None;
                 };
-                Some(format!("has the same {one} as {other}: give each node its own"))
+                Some(format!("has the same {one} as {other}: each node needs its own"))
             }
             Seen::Node(_) | Seen::Silent(_) => None,
         })
@@ -543,8 +548,8 @@ pub fn waiting_for_quorum(reachable: usize, total: usize, problems: &[String]) -
 
 fn lost_directory(node_id: &str) -> String {
     format!(
-        "{node_id} lost its data directory: its uuid is not the recorded one, so it never votes in its place; once the \
-         cluster is formed it joins as a new member"
+        "{node_id} lost its data directory: its UUID differs from the recorded one, so it cannot vote as the old \
+         member; it will join as a new member once the cluster is formed"
     )
 }
 
@@ -556,18 +561,14 @@ fn sorted_peers(options: &FormingOptions) -> Result<Vec<String>, FormingError> {
     }
     peers.sort_unstable();
     if let Some(pair) = peers.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(FormingError(format!("peers names {} twice", pair[0])));
+        return Err(FormingError(format!("peers lists {} twice", pair[0])));
     }
     if peers.len() > MEMBERS_MAX {
-        return Err(FormingError(format!(
-            "peers names {} nodes; at most {MEMBERS_MAX} are possible",
-            peers.len()
-        )));
+        return Err(FormingError(format!("peers lists {} nodes; the limit is {MEMBERS_MAX}", peers.len())));
     }
     if !peers.contains(own) {
         return Err(FormingError(format!(
-            "this node's advertised_address {own} is not among peers ({}): set advertised_address to the entry \
-             that is this node",
+            "this node's advertised_address {own} is not in peers ({}): set advertised_address to this node's entry",
             peers.join(", ")
         )));
     }
@@ -590,8 +591,8 @@ fn check_stored(
     }
     if record.member_by_uuid(identity.node_uuid).is_none() {
         return Err(FormingError(format!(
-            "the data directory's cluster record does not name its own uuid {}: its files were mixed with \
-             another node's; restore them from one copy",
+            "the cluster record in the data directory does not list the directory's own UUID {}: files from different \
+             nodes were mixed; restore them all from one copy",
             identity.node_uuid
         )));
     }
@@ -599,8 +600,8 @@ fn check_stored(
     if !state.formed && addresses().ne(peers) {
         let addresses: Vec<_> = addresses().map(String::as_str).collect();
         return Err(FormingError(format!(
-            "the cluster is half formed with the peers {}, but peers names {}: name those again, or empty the \
-             data directories of all of them (they hold no data yet) and start anew",
+            "the cluster is partly formed with the peers {}, but peers lists {}: restore the original list, or empty \
+             the data directories of all these nodes (they hold no data yet) and start again",
             addresses.join(", "),
             peers.join(", ")
         )));
@@ -612,9 +613,9 @@ fn check_stored(
         && (record.shard_count, record.replication_factor) != (options.shard_count, factor)
     {
         return Err(FormingError(format!(
-            "the cluster is half formed with {} shards and replication factor {}, but this node is configured with {} \
-             and {factor}: set those again on all nodes, or empty the data directories of all of them (they hold no \
-             data yet) and start anew",
+            "the cluster is partly formed with {} shards and replication factor {}, but this node is configured with \
+             {} and {factor}: restore the original values on all nodes, or empty all their data directories (they hold \
+             no data yet) and start again",
             record.shard_count, record.replication_factor, options.shard_count
         )));
     }

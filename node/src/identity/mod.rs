@@ -243,7 +243,7 @@ impl TryFrom<&v1::ClusterRecord> for ClusterRecord {
                 return Err(InvalidRecord("members are not numbered from 1"));
             }
             let node_uuid =
-                NodeUuid::from_bytes(&member.node_uuid).ok_or(InvalidRecord("node uuid is not 16 bytes"))?;
+                NodeUuid::from_bytes(&member.node_uuid).ok_or(InvalidRecord("node UUID is not 16 bytes"))?;
             let (node_id, address) = (member.node_id.clone(), member.address.clone());
             members.push(Member { number, node_id, node_uuid, address });
         }
@@ -253,7 +253,7 @@ impl TryFrom<&v1::ClusterRecord> for ClusterRecord {
         let mut uuids: Vec<_> = members.iter().map(|member| member.node_uuid).collect();
         uuids.sort_unstable();
         if uuids.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(InvalidRecord("two members have one uuid"));
+            return Err(InvalidRecord("two members have the same UUID"));
         }
         if message.shard_count == 0 || message.shard_count > krita_proto::routing::SHARDS_MAX {
             return Err(InvalidRecord("number of shards out of range"));
@@ -311,11 +311,12 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// The file is not one of Krita's.
-    #[error("{} is not a file of Krita's: name another data_directory, or move the file away", .0.display())]
+    #[error("{} is not a Krita file: choose another data_directory, or move the file away", .0.display())]
     Foreign(PathBuf),
     /// A newer version of Krita wrote it.
     #[error(
-        "{} has format {format}; this version knows {FORMAT_CLOCK_VERSIONS}: run the version that wrote it, or a newer one",
+        "{} has format {format}, but this version supports format {FORMAT_CLOCK_VERSIONS}: run the version that wrote it, or \
+         a newer one",
         path.display()
     )]
     Newer {
@@ -326,7 +327,7 @@ pub enum IdentityError {
     },
     /// The file's bytes are not those that were written.
     #[error(
-        "{} is damaged ({reason}): restore it from a copy; a new one would make this node a stranger to its cluster",
+        "{} is corrupt ({reason}): restore it from a copy; with a new file, the cluster would not recognize this node",
         path.display()
     )]
     Corrupt {
@@ -337,7 +338,7 @@ pub enum IdentityError {
     },
     /// The directory belongs to another node.
     #[error(
-        "{} was made for node_id \"{recorded}\", but node_id is \"{configured}\": correct node_id or data_directory",
+        "{} was created for node_id \"{recorded}\", but node_id is \"{configured}\": correct node_id or data_directory",
         path.display()
     )]
     OtherNode {
@@ -350,8 +351,8 @@ pub enum IdentityError {
     },
     /// Not a fresh directory, but without identity.
     #[error(
-        "{} holds \"{found}\" but no identity file: it is not a fresh data directory; restore its identity file or \
-         name an empty directory",
+        "{} contains \"{found}\" but no identity file, so it is not a new data directory: restore its identity file, \
+         or choose an empty directory",
         directory.display()
     )]
     NotFresh {
@@ -515,8 +516,8 @@ fn encode_identity(identity: &Identity) -> Vec<u8> {
 }
 
 pub(crate) fn decode_identity(body: &[u8]) -> Result<Identity, &'static str> {
-    let (uuid, node_id) = body.split_first_chunk::<16>().ok_or("it ends within the uuid")?;
-    let node_id = std::str::from_utf8(node_id).map_err(|_| "the node id is not text")?;
+    let (uuid, node_id) = body.split_first_chunk::<16>().ok_or("the node UUID is truncated")?;
+    let node_id = std::str::from_utf8(node_id).map_err(|_| "the node id is not UTF-8")?;
     Ok(Identity { node_id: node_id.to_owned(), node_uuid: NodeUuid(*uuid) })
 }
 
@@ -542,16 +543,16 @@ pub(crate) fn decode_cluster(body: &[u8]) -> Result<Origin, &'static str> {
         [JOINED, one, two, three, four, record @ ..] => {
             let (number, record) = (u32::from_le_bytes([*one, *two, *three, *four]), decode_record(record)?);
             if record.member_by_number(number).is_some() || number == 0 {
-                return Err("the number of a node that joined is that of a founder");
+                return Err("the node number of a joined node is zero or belongs to a founding member");
             }
             Ok(Origin::Joined(Joined { number, record }))
         }
-        _ => Err("it says neither that the cluster is formed nor that it was joined"),
+        _ => Err("it records neither a formed nor a joined cluster"),
     }
 }
 
 fn decode_record(record: &[u8]) -> Result<ClusterRecord, &'static str> {
-    let message = v1::ClusterRecord::decode(record).map_err(|_| "the record is not a ClusterRecord")?;
+    let message = v1::ClusterRecord::decode(record).map_err(|_| "cannot decode the cluster record")?;
     ClusterRecord::try_from(&message).map_err(|invalid| invalid.0)
 }
 
@@ -600,7 +601,7 @@ fn seal_as(format: u32, magic: &[u8; 8], body: &[u8]) -> Vec<u8> {
 
 fn unseal<'a>(path: &Path, magic: &[u8; 8], content: &'a [u8]) -> Result<&'a [u8], IdentityError> {
     let Some((header, body)) = content.split_first_chunk::<HEADER_BYTES>() else {
-        return Err(corrupt(path, "it ends within the header"));
+        return Err(corrupt(path, "the header is truncated"));
     };
     if header[..8] != magic[..] {
         return Err(IdentityError::Foreign(path.to_owned()));
@@ -612,7 +613,7 @@ fn unseal<'a>(path: &Path, magic: &[u8; 8], content: &'a [u8]) -> Result<&'a [u8
         return Err(IdentityError::Newer { path: path.to_owned(), format });
     }
     if field(12) as usize != body.len() {
-        return Err(corrupt(path, "its length is not the recorded one"));
+        return Err(corrupt(path, "its length does not match its header"));
     }
     if field(16) != checksum(&header[..16], body) {
         return Err(corrupt(path, "its checksum does not match"));

@@ -144,7 +144,7 @@ fn an_identity_is_made_once() {
     let shown = made.node_uuid.to_string();
     assert_eq!((shown.len(), &shown[14..15]), (36, "4"), "{shown}");
     let error = load(&disk, "node2").expect_err("another's").to_string();
-    assert!(error.contains("/data/identity was made for node_id \"node1\""), "{error}");
+    assert!(error.contains("/data/identity was created for node_id \"node1\""), "{error}");
 }
 
 #[test]

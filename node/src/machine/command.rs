@@ -237,7 +237,7 @@ impl Operation {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// A newer version of Krita wrote this.
-    #[error("command format {0} is unknown to this version, which knows {FORMAT_CLOCKED}")]
+    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_CLOCKED}")]
     UnknownFormat(u8),
     /// A newer version of Krita wrote this.
     #[error("command kind {0} is unknown to this version")]
@@ -259,28 +259,28 @@ pub enum CommandError {
         condition: u8,
     },
     /// A newer version of Krita wrote this.
-    #[error("step {0} of a transaction is unknown to this version")]
+    #[error("transaction step {0} is unknown to this version")]
     UnknownStep(u8),
     /// More shards, transactions or ranges than one step may name.
-    #[error("a step names too many shards, transactions or ranges: {0}")]
+    #[error("a transaction step has too many shards, transactions or ranges: {0}")]
     StepCount(usize),
     /// A step carries a version that no shard can have issued.
     #[error("version {0} in a transaction step is out of range")]
     StepVersion(u64),
     /// The bytes end within a field.
-    #[error("command ends early, in its {0}")]
+    #[error("the command is truncated in its {0}")]
     Truncated(&'static str),
     /// Bytes follow the last operation.
-    #[error("{0} bytes follow the command's last operation")]
+    #[error("{0} unexpected bytes after the command's last operation")]
     TrailingBytes(usize),
     /// A field that must be zero is not.
     #[error("operation {0} has a version without a condition")]
     StrayVersion(usize),
     /// No operation, or too many.
-    #[error("a command holds 1 to {OPERATIONS_MAX} operations, not {0}")]
+    #[error("a command must have 1 to {OPERATIONS_MAX} operations, not {0}")]
     OperationCount(usize),
     /// An empty or an oversize key.
-    #[error("operation {operation} has a key of {length} bytes; a key has 1 to {KEY_BYTES_MAX}")]
+    #[error("operation {operation} has a key of {length} bytes; a key must be 1 to {KEY_BYTES_MAX} bytes")]
     KeyLength {
         /// Which operation, from 0.
         operation: usize,
@@ -288,7 +288,9 @@ pub enum CommandError {
         length: usize,
     },
     /// An oversize value.
-    #[error("operation {operation} has a value of {length} bytes; a value has at most {VALUE_BYTES_MAX}")]
+    #[error(
+        "operation {operation} has a value of {length} bytes; a value must be at most {VALUE_BYTES_MAX} bytes"
+    )]
     ValueLength {
         /// Which operation, from 0.
         operation: usize,
@@ -296,16 +298,16 @@ pub enum CommandError {
         length: usize,
     },
     /// The whole command is too large for one entry.
-    #[error("the write takes {0} bytes; one write takes at most {ENTRY_BYTES_MAX}")]
+    #[error("the write is {0} bytes; a write must be at most {ENTRY_BYTES_MAX} bytes")]
     EntryLength(usize),
     /// The same key twice.
-    #[error("operation {operation} names a key that an earlier operation of the same write names")]
+    #[error("operation {operation} has the same key as an earlier operation in this write")]
     KeyTwice {
         /// The later of the two operations, from 0.
         operation: usize,
     },
     /// A value is not what entered the cluster.
-    #[error("operation {operation} carries a value that does not match its checksum")]
+    #[error("operation {operation} has a value that does not match its checksum")]
     Checksum {
         /// Which operation, from 0.
         operation: usize,

@@ -415,7 +415,7 @@ impl Machine {
             (FORMAT_WITH_CLOCK, rest) => Transactions::decode(rest, CommitVersions::Included)?,
             (FORMAT_WITH_TRANSACTIONS, rest) => Transactions::decode(rest, CommitVersions::Omitted)?,
             (_, []) => Transactions::default(),
-            (_, _) => return Err(MachineError("bytes follow its end")),
+            (_, _) => return Err(MachineError("unexpected trailing bytes")),
         };
         Ok(Self { applied_index, log_time_ms, state_hash, clock, sessions, transactions })
     }

@@ -374,7 +374,7 @@ impl Sessions {
         for _ in 0..count {
             let id = take_u64(bytes)?;
             if id <= id_before {
-                return Err(MachineError("session ids do not rise from 1"));
+                return Err(MachineError("session ids are not positive and increasing"));
             }
             id_before = id;
             let session = Session::decode(bytes)?;
@@ -384,7 +384,7 @@ impl Sessions {
             let bytes_of_results = session.results.values().map(Remembered::encoded_bytes);
             sessions.result_bytes += bytes_of_results.sum::<usize>();
             if sessions.result_bytes > RESULT_BYTES_MAX {
-                return Err(MachineError("too many remembered outcomes"));
+                return Err(MachineError("too many stored session results"));
             }
             sessions.by_use.insert((session.last_used_ms, id));
             sessions.by_id.insert(id, session);
@@ -423,11 +423,11 @@ impl Session {
         for _ in 0..take_u32(bytes)? {
             let sequence = take_u64(bytes)?;
             if sequence < lowest || sequence - watermark >= SEQUENCE_WINDOW {
-                return Err(MachineError("remembered sequences do not rise within the window"));
+                return Err(MachineError("stored sequence numbers are not increasing within the window"));
             }
             lowest = sequence.saturating_add(1);
             if results.insert(sequence, Remembered::decode(bytes)?).is_some() {
-                return Err(MachineError("a sequence is remembered twice"));
+                return Err(MachineError("a sequence number is stored twice"));
             }
         }
         Ok(Self { last_used_ms, listed_ms: last_used_ms, watermark, results })
@@ -481,7 +481,7 @@ impl Remembered {
         }
         let digest = take_u32(bytes)?;
         if digest == 0 {
-            return Err(MachineError("a remembered outcome has an empty digest"));
+            return Err(MachineError("a stored session result has an empty digest"));
         }
         Ok(Self { digest, ended: Ended::decode(kind - HAS_DIGEST, bytes)? })
     }
@@ -531,13 +531,14 @@ impl Ended {
                 let count = usize::from(u16::from_le_bytes(take(bytes)?));
                 // None: a transaction was decided here that changed other shards alone.
                 if count > OPERATIONS_MAX {
-                    return Err(MachineError("a remembered outcome has an impossible number of operations"));
+                    return Err(MachineError("a stored session result has too many operations"));
                 }
-                let (flags, rest) =
-                    bytes.split_at_checked(count).ok_or(MachineError("it ends within an outcome"))?;
+                let (flags, rest) = bytes
+                    .split_at_checked(count)
+                    .ok_or(MachineError("a stored session result is truncated"))?;
                 *bytes = rest;
                 if flags.iter().any(|flag| flag & !(FLAG_EXISTED | FLAG_CHANGED) != 0) {
-                    return Err(MachineError("a remembered outcome has an unknown flag"));
+                    return Err(MachineError("a stored session result has an unknown flag"));
                 }
                 let flags = match flags {
                     [flag] => Flags::One([*flag]),
@@ -549,14 +550,14 @@ impl Ended {
                 operation: u16::from_le_bytes(take(bytes)?),
                 current_version: take_u64(bytes)?,
             }),
-            _ => Err(MachineError("a remembered outcome has an unknown kind")),
+            _ => Err(MachineError("a stored session result has an unknown kind")),
         }
     }
 }
 
 /// Takes the first bytes off `bytes`.
 pub(crate) fn take<const LENGTH: usize>(bytes: &mut &[u8]) -> Result<[u8; LENGTH], MachineError> {
-    let (first, rest) = bytes.split_first_chunk::<LENGTH>().ok_or(MachineError("it ends early"))?;
+    let (first, rest) = bytes.split_first_chunk::<LENGTH>().ok_or(MachineError("the data is truncated"))?;
     *bytes = rest;
     Ok(*first)
 }

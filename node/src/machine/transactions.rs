@@ -443,7 +443,7 @@ impl Transactions {
     pub(super) fn decode(bytes: &[u8], versions: CommitVersions) -> Result<Self, MachineError> {
         let payload = Bytes::copy_from_slice(bytes);
         let mut reader = Reader::new(&payload);
-        let damaged = |_| MachineError("its transactions are damaged");
+        let damaged = |_| MachineError("the transaction table is corrupt");
         let mut transactions = Self::default();
         for _ in 0..reader.u32("number").map_err(damaged)? {
             let length = reader.u32("length").map_err(damaged)? as usize;
@@ -454,12 +454,12 @@ impl Transactions {
                     (step, transaction, &[][..])
                 }
                 Some(step @ Step::PrepareRanges { transaction, ranges }) => (step, transaction, &ranges[..]),
-                _ => return Err(MachineError("what it has prepared is something else")),
+                _ => return Err(MachineError("a prepared transaction holds a step that is not a prepare")),
             };
             let is_free = transactions.locked(command.operations()).is_none()
                 && transactions.holder_within(ranges).is_none();
             if !is_free || !transactions.prepare(*transaction, step, command.operations()) {
-                return Err(MachineError("its transactions contradict each other"));
+                return Err(MachineError("prepared transactions hold conflicting locks"));
             }
         }
         for _ in 0..reader.u32("number").map_err(damaged)? {
@@ -473,7 +473,7 @@ impl Transactions {
             };
             let is_known = transactions.is_decided(&transaction);
             if is_known || others.is_empty() || count > SHARDS_MAX || !transactions.can_decide(&others) {
-                return Err(MachineError("a decision is impossible"));
+                return Err(MachineError("a commit decision is invalid"));
             }
             transactions.decide(transaction, &others, version);
         }
@@ -482,7 +482,7 @@ impl Transactions {
         }
         match reader.is_at_end() && transactions.over.len() <= OVER_MAX {
             true => Ok(transactions),
-            false => Err(MachineError("bytes follow its end")),
+            false => Err(MachineError("unexpected trailing bytes")),
         }
     }
 }

@@ -47,7 +47,7 @@ impl MetaState {
         let follows = self.map.shards[META_SHARD.0 as usize].replica_on(node).is_some();
         let member = self.members.get_mut(&node).ok_or(Refusal::UnknownMember(node))?;
         if member.state == MemberState::Retired {
-            return Err(Refusal::Job { job, why: "the node's data directory is gone" });
+            return Err(Refusal::Job { job, why: "the node has been retired" });
         }
         member.state = if follows { MemberState::Active } else { MemberState::Joining };
         member.version = at;
@@ -67,7 +67,9 @@ impl MetaState {
     ) -> Outcome {
         let job = self.expect_running(number, expected)?;
         if failure.len() > FAILURE_BYTES_MAX || (state == JobState::Failed) == failure.is_empty() {
-            return Err(Refusal::Invalid("a job that failed says why, in at most 256 bytes; no other does"));
+            return Err(Refusal::Invalid(
+                "a failed job must have a reason of at most 256 bytes, and other jobs must have none",
+            ));
         }
         if let Some(why) = self.cannot_end(job, state) {
             return Err(Refusal::Job { job: number, why });
@@ -91,10 +93,11 @@ impl MetaState {
     /// Why a job cannot end so; `None`: it can.
     fn cannot_end(&self, job: &Job, state: JobState) -> Option<&'static str> {
         match (job.kind, state) {
-            (_, JobState::Running | JobState::Cancelling) => Some("this is no end"),
+            (_, JobState::Running | JobState::Cancelling) => Some("the requested state is not a final state"),
             (JobKind::Change(change), JobState::Done) => {
                 let shard = &self.map.shards[change.shard.0 as usize];
-                (!change.is_reached(&shard.replicas)).then_some("its aim is not reached")
+                (!change.is_reached(&shard.replicas))
+                    .then_some("the shard has not reached the target configuration")
             }
             (JobKind::Change(change), JobState::Cancelled | JobState::Failed) => {
                 if job.state != JobState::Cancelling {
@@ -108,11 +111,13 @@ impl MetaState {
             }
             (JobKind::Drain(node), JobState::Done) => {
                 let (held, of_meta) = self.map.held_by(node);
-                (held > of_meta).then_some("the node is not empty")
+                (held > of_meta).then_some("the node still holds replicas")
             }
-            (JobKind::Decommission(_), JobState::Done) => Some("it ends when the node is removed"),
+            (JobKind::Decommission(_), JobState::Done) => {
+                Some("a decommission finishes only when the node is removed")
+            }
             (JobKind::Drain(_) | JobKind::Decommission(_), JobState::Cancelled | JobState::Failed) => {
-                Some("a node is called back by cancelling the job")
+                Some("cancel the job to return the node to service")
             }
         }
     }
@@ -155,17 +160,19 @@ const ENDS_WITHOUT_ORDER_SINCE: u32 = 5;
 /// configuration that the planner will change again.
 fn not_undone(change: &Change, shard: &Shard) -> Option<&'static str> {
     if change.enters_new && shard.configuration_index <= change.base_index {
-        return Some("an order for it may be on its way: the configuration has not changed since");
+        return Some(
+            "a membership change may still be in flight: the shard's configuration has not changed since the job began",
+        );
     }
     if shard.is_joint() {
-        return Some("the configuration is joint");
+        return Some("the shard is in a joint configuration");
     }
     let entered = change.enters.and_then(|id| shard.replica(id)).map(|replica| replica.role);
     match entered {
         None => None,
         Some(Role::Learner) if !change.enters_new => None,
         Some(Role::Learner | Role::Voter | Role::Incoming | Role::Outgoing) => {
-            Some("the replica that enters is there")
+            Some("the new replica is still in the Raft group")
         }
     }
 }

@@ -32,7 +32,7 @@ impl MetaState {
             return Err(Refusal::Full("members"));
         }
         if self.nodes_numbered >= NODE_NUMBER_MAX {
-            return Err(Refusal::Full("node numbers, of which none is given twice"));
+            return Err(Refusal::Full("node numbers, which are never reused"));
         }
         if let Some(old) = retired {
             self.retire(at, old);
@@ -103,6 +103,7 @@ impl MetaState {
         member.version = at;
         // A node that is to be emptied in order cannot be any more; a removal goes on.
         self.end_node_jobs(at, number, |kind| match kind {
+            // The reason is replicated state: every release must write the same text.
             JobKind::Drain(_) => Some((JobState::Failed, "its data directory is gone")),
             JobKind::Decommission(_) | JobKind::Change(_) => None,
         });
@@ -176,7 +177,7 @@ impl MetaState {
                 if self.map.shards[META_SHARD.0 as usize].replica_on(number).is_none() {
                     return Err(Refusal::Configuration {
                         shard: META_SHARD,
-                        what: "a member that is active follows the meta group",
+                        what: "an active member must have a replica of shard 0",
                     });
                 }
                 None
@@ -240,7 +241,7 @@ impl MetaState {
         };
         let mut running = self.jobs.values().filter(|job| !job.state.has_ended());
         if let Some(job) = running.find(|job| takes_one(&job.kind)) {
-            return Err(Refusal::Job { job: job.number, why: "it gives a replica to the node" });
+            return Err(Refusal::Job { job: job.number, why: "it is moving a replica to the node" });
         }
         self.end_node_jobs(at, number, |kind| match kind {
             JobKind::Decommission(_) => Some((JobState::Done, "")),

@@ -40,35 +40,37 @@ impl MetaState {
     fn change(&self, shard: &Shard, start: &StartChange) -> Result<Change, Refusal> {
         let refused = |what| Err(Refusal::Configuration { shard: start.shard, what });
         if shard.is_joint() {
-            return refused("a change is under way in its own configuration");
+            return refused("a membership change is already in progress");
         }
         let is_meta = start.shard == META_SHARD;
         if !is_meta && (start.enters_as_learner || start.leaves_to_learner) {
-            return refused("only the meta group keeps learners");
+            return refused("only shard 0 can have permanent learners");
         }
         let enters = match start.enters {
-            Enters::Nobody if start.enters_as_learner => return refused("nobody enters"),
+            Enters::Nobody if start.enters_as_learner => {
+                return refused("the change adds no replica that could stay a learner");
+            }
             Enters::Nobody => None,
             Enters::NewOn(node) => Some(self.new_replica(shard, start.shard, node)?),
             Enters::Existing(id) => {
                 let is_learner = shard.replica(id).is_some_and(|replica| replica.role == Role::Learner);
                 if !is_learner || start.enters_as_learner {
-                    return refused("what is to be promoted is no learner");
+                    return refused("the replica to promote is not a learner");
                 }
                 self.check_receiver(start.shard, node_of(id))?;
                 Some(id)
             }
         };
         match start.leaves.map(|id| shard.replica(id)) {
-            None if enters.is_none() => return refused("nobody enters and nobody leaves"),
+            None if enters.is_none() => return refused("the change neither adds nor removes a replica"),
             None => {}
-            Some(None) => return refused("what is to leave is not there"),
+            Some(None) => return refused("the replica to remove does not exist"),
             Some(Some(leaving)) => {
                 if enters == Some(leaving.id) {
-                    return refused("a replica enters and leaves at once");
+                    return refused("the change adds and removes the same replica");
                 }
                 if start.leaves_to_learner && leaving.role == Role::Learner {
-                    return refused("what is to be demoted is a learner already");
+                    return refused("the replica to demote is already a learner");
                 }
             }
         }
@@ -93,13 +95,13 @@ impl MetaState {
         self.check_receiver(number, node)?;
         let refused = |what| Err(Refusal::Configuration { shard: number, what });
         if shard.replica_on(node).is_some() {
-            return refused("the node has a replica of the shard already");
+            return refused("the node already has a replica of the shard");
         }
         if number != META_SHARD && shard.replicas.len() + 1 > REPLICAS_MAX {
             return refused("too many replicas");
         }
         if shard.generation_given >= GENERATION_MAX {
-            return Err(Refusal::Full("generations of a shard's replicas"));
+            return Err(Refusal::Full("replica generations for this shard"));
         }
         Ok(replica_id(number, node, shard.generation_given + 1))
     }
@@ -113,7 +115,10 @@ impl MetaState {
             MemberState::Decommissioning | MemberState::Retired => false,
         };
         if !may {
-            return Err(Refusal::Configuration { shard, what: "the node takes no replicas in its state" });
+            return Err(Refusal::Configuration {
+                shard,
+                what: "the node cannot take replicas in its current state",
+            });
         }
         if member.is_down() {
             return Err(Refusal::Configuration { shard, what: "the node is down" });
@@ -162,7 +167,7 @@ impl MetaState {
             }
             let generation = generation_of(id);
             if generation <= shard.generation_seen || generation > shard.generation_given {
-                let what = "it names a replica that was never made, or is gone";
+                let what = "the configuration names a replica that was never created or has been removed";
                 return Err(Refusal::Configuration { shard: number, what });
             }
             let node = node_of(id);
@@ -209,7 +214,7 @@ impl MetaState {
     ) -> Outcome {
         let shard = self.expect_shard(number, expected)?;
         if !shard.replica(replica).is_some_and(|replica| replica.role.votes_next()) {
-            return Err(Refusal::Configuration { shard: number, what: "who should lead does not vote" });
+            return Err(Refusal::Configuration { shard: number, what: "the new leader must be a voter" });
         }
         if shard.preferred_leader == replica {
             return Ok(Effect::Unchanged);

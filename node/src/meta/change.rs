@@ -62,7 +62,8 @@ impl MetaChange {
     /// Checks what came over the wire.
     pub(crate) fn from_wire(wire: v1::ClusterChange) -> Result<Self, Failure> {
         let node = |number: u32| (number != 0).then_some(NodeNumber(number));
-        let unknown = |_| Failure::invalid("the node is described in a way that this version does not know");
+        let unknown = |_| Failure::invalid("the node description is not supported by this version");
+        // Released clients compare this message: do not reword it.
         match wire.change.ok_or_else(|| Failure::invalid("the change is empty or not known to this node"))? {
             Wire::Setting(set) => {
                 let setting = Setting::from_number(set.setting)
@@ -72,7 +73,9 @@ impl MetaChange {
             Wire::Move(of) => {
                 let (from, to) = (node(of.from_node), node(of.to_node));
                 if from == to {
-                    return Err(Failure::invalid("a move names who gives a replica, who takes one, or both"));
+                    return Err(Failure::invalid(
+                        "a move must name a source node, a target node, or two different nodes",
+                    ));
                 }
                 Ok(Self::Move { shard: ShardNumber(of.shard), from, to })
             }
@@ -81,7 +84,7 @@ impl MetaChange {
             Wire::CallBack(number) => Ok(Self::Member(NodeNumber(number), MemberState::Active)),
             Wire::Retire(number) => Ok(Self::Member(NodeNumber(number), MemberState::Retired)),
             Wire::Trial(trial) => {
-                match trial.change.ok_or_else(|| Failure::invalid("nothing is to be tried"))? {
+                match trial.change.ok_or_else(|| Failure::invalid("the dry run names no change"))? {
                     Trial::Drain(number) => Ok(Self::Trial(NodeNumber(number), MemberState::Draining)),
                     Trial::Decommission(number) => {
                         Ok(Self::Trial(NodeNumber(number), MemberState::Decommissioning))
@@ -136,7 +139,8 @@ impl MetaChange {
 
     /// The command by which this state becomes as wished; `None`: it is. `now_ms` is log time.
     pub(crate) fn command(&self, state: &MetaState, now_ms: u64) -> Result<Option<Command>, Failure> {
-        let no_member = |number: &NodeNumber| Failure::invalid(format!("no member has the number {number}"));
+        let no_member =
+            |number: &NodeNumber| Failure::invalid(format!("there is no member with node number {number}"));
         match self {
             Self::Setting(setting, value) => Ok(Some(Command::SetSetting {
                 setting: *setting,
@@ -170,7 +174,7 @@ impl MetaChange {
             }
             Self::Cancel(number) => {
                 let job = state.job(*number).filter(|job| !job.state.has_ended());
-                let job = job.ok_or_else(|| Failure::invalid(format!("no job {number} is under way")))?;
+                let job = job.ok_or_else(|| Failure::invalid(format!("job {number} is not running")))?;
                 Ok(Some(Command::CancelJob { job: *number, expected: job.version }))
             }
             Self::Lead(number, node) => {
@@ -187,7 +191,8 @@ impl MetaChange {
             Self::Describe(node) => {
                 let mut members = state.members();
                 let member = members.find(|member| member.node.node_uuid == node.node_uuid);
-                let member = member.ok_or_else(|| Failure::invalid("the node is no member"))?;
+                let member =
+                    member.ok_or_else(|| Failure::invalid("the node is not a member of the cluster"))?;
                 let command = Command::UpdateMember {
                     number: member.number,
                     expected: member.version,
@@ -224,7 +229,7 @@ fn move_command(
         Some(to) => match shard.replica_on(to) {
             None => Enters::NewOn(to),
             Some(replica) if replica.role.votes_next() => {
-                return Err(Failure::invalid(format!("node {to} has a replica of shard {number}")));
+                return Err(Failure::invalid(format!("node {to} already has a replica of shard {number}")));
             }
             Some(replica) => Enters::Existing(replica.id),
         },

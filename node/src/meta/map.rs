@@ -139,7 +139,7 @@ pub(crate) fn configuration_fault(shard: ShardNumber, replicas: &[Replica]) -> O
         return Some("replicas are not sorted by distinct ids");
     }
     if replicas.iter().any(|replica| shard_of(replica.id) != shard || replica.node().0 == 0) {
-        return Some("a replica is not of this shard");
+        return Some("a replica belongs to a different shard");
     }
     let mut nodes: Vec<NodeNumber> = replicas.iter().map(Replica::node).collect();
     nodes.sort_unstable();
@@ -149,7 +149,7 @@ pub(crate) fn configuration_fault(shard: ShardNumber, replicas: &[Replica]) -> O
     let has_next = replicas.iter().any(|replica| replica.role.votes_next());
     let had_before = replicas.iter().any(|replica| replica.role.voted_before());
     if !has_next || !had_before {
-        return Some("nobody votes");
+        return Some("the shard has no voters");
     }
     None
 }
@@ -179,7 +179,7 @@ impl ShardMap {
             .collect();
         ring.sort_unstable();
         if ring[0].0 != 0 || ring.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-            return Err("the arcs do not partition the ring");
+            return Err("the shards' hash ranges do not partition the ring");
         }
         for (number, shard) in (0..).map(ShardNumber).zip(&shards) {
             check_shard(number, shard)?;
@@ -235,14 +235,14 @@ fn check_shard(number: ShardNumber, shard: &Shard) -> Result<(), &'static str> {
         return Err(fault);
     }
     if shard.generation_given > GENERATION_MAX || shard.generation_seen > shard.generation_given {
-        return Err("a shard's generations are out of order");
+        return Err("a shard's replica generations are inconsistent");
     }
     if shard.replicas.iter().any(|replica| generation_of(replica.id) > shard.generation_seen) {
-        return Err("a replica's generation was never seen");
+        return Err("a replica's generation is higher than any recorded");
     }
     let leads = shard.replica(shard.preferred_leader);
     if !leads.is_some_and(|replica| replica.role.votes_next()) {
-        return Err("the preferred leader does not vote");
+        return Err("the preferred leader is not a voter");
     }
     Ok(())
 }
@@ -314,14 +314,14 @@ mod tests {
         let fault = |replicas: &[Replica]| configuration_fault(ShardNumber(1), replicas);
         assert_eq!(fault(&[replica(1, 0, Role::Voter), replica(2, 0, Role::Learner)]), None);
         assert_eq!(fault(&[replica(1, 0, Role::Outgoing), replica(2, 0, Role::Incoming)]), None);
-        assert_eq!(fault(&[replica(1, 0, Role::Learner)]), Some("nobody votes"));
-        assert_eq!(fault(&[replica(1, 0, Role::Incoming)]), Some("nobody votes"));
-        assert_eq!(fault(&[]), Some("nobody votes"));
+        assert_eq!(fault(&[replica(1, 0, Role::Learner)]), Some("the shard has no voters"));
+        assert_eq!(fault(&[replica(1, 0, Role::Incoming)]), Some("the shard has no voters"));
+        assert_eq!(fault(&[]), Some("the shard has no voters"));
         let twice = [replica(1, 0, Role::Voter), replica(1, 1, Role::Voter)];
         assert_eq!(fault(&twice), Some("two replicas on one node"));
         assert_eq!(
             configuration_fault(ShardNumber(2), &[replica(1, 0, Role::Voter)]),
-            Some("a replica is not of this shard")
+            Some("a replica belongs to a different shard")
         );
     }
 }

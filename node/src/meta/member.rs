@@ -127,22 +127,22 @@ pub struct Tombstone {
 pub(crate) fn check_description(node: &NodeDescription) -> Result<(), Refusal> {
     let invalid = |what| Err(Refusal::Invalid(what));
     if node.node_id.is_empty() || node.node_id.len() > NAME_BYTES_MAX {
-        return invalid("a node id has 1 to 128 bytes");
+        return invalid("a node id must be 1 to 128 bytes");
     }
     if node.address.is_empty() || node.address.len() > ADDRESS_BYTES_MAX {
-        return invalid("an address has 1 to 262 bytes");
+        return invalid("an address must be 1 to 262 bytes");
     }
     if node.zone.len() > NAME_BYTES_MAX {
-        return invalid("a zone has at most 128 bytes");
+        return invalid("a zone must be at most 128 bytes");
     }
     if node.weight == 0 || node.weight > WEIGHT_MAX {
-        return invalid("a weight is 1 to 1048576");
+        return invalid("a node's capacity must be 1 to 1048576");
     }
     if node.cores == 0 || node.cores > u32::from(u16::MAX) {
-        return invalid("a node has 1 to 65535 cores");
+        return invalid("a node must have 1 to 65535 cores");
     }
     if node.feature_min == 0 || node.feature_min > node.feature_max {
-        return invalid("feature versions count from 1, the lowest first");
+        return invalid("the lowest feature version must be at least 1 and at most the highest");
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ impl Order {
             && node_of(ReplicaId(number)).0 != 0
         {
             true => Ok(ReplicaId(number)),
-            false => Err(Failure::invalid(format!("{number} is no replica id of shard {}", wire.shard))),
+            false => Err(Failure::invalid(format!("{number} is not a replica id of shard {}", wire.shard))),
         };
         let optional = |number: u64| if number == 0 { Ok(None) } else { id(number).map(Some) };
         let action = match &wire.action {
@@ -36,14 +36,20 @@ impl Order {
             Some(Action::Swap(swap)) => {
                 let (promote, demote) = (optional(swap.promote)?, optional(swap.demote)?);
                 if promote == demote {
-                    return Err(Failure::invalid("a swap names a learner, a voter, or one of each"));
+                    return Err(Failure::invalid(
+                        "a swap must name a learner to promote, a voter to demote, or one of each",
+                    ));
                 }
                 ShardAction::Swap { promote, demote }
             }
             Some(Action::RemoveLearner(number)) => ShardAction::RemoveLearner(id(*number)?),
             Some(Action::TransferLeader(number)) => ShardAction::TransferLeader(id(*number)?),
-            Some(Action::Recover(_)) => return Err(Failure::invalid("a recovery is no order to a leader")),
-            None => return Err(Failure::invalid("the order is empty or not known to this node")),
+            Some(Action::Recover(_)) => {
+                return Err(Failure::invalid(
+                    "a recovery must be sent to the surviving replica, not to a leader",
+                ));
+            }
+            None => return Err(Failure::invalid("the shard command is empty or not supported by this node")),
         };
         Ok(Self::Act { configuration_index: wire.configuration_index, action })
     }

@@ -21,10 +21,10 @@ impl Recovery {
     pub(crate) fn from_wire(shard: u32, wire: &v1::ShardRecovery) -> Result<Self, Failure> {
         let replica = ReplicaId(wire.replica_id);
         if shard_of(replica) != ShardNumber(shard) || node_of(replica).0 == 0 {
-            return Err(Failure::invalid(format!("{replica} is no replica id of shard {shard}")));
+            return Err(Failure::invalid(format!("{replica} is not a replica id of shard {shard}")));
         }
         if shard != META_SHARD.0 && !wire.lost_nodes.is_empty() {
-            return Err(Failure::invalid("who is lost is said to shard 0: retire the node"));
+            return Err(Failure::invalid("lost nodes must be reported to shard 0: retire the node"));
         }
         let lost_nodes = wire.lost_nodes.iter().copied().map(NodeNumber).collect();
         Ok(Self { replica, last_index: Index(wire.last_index), lost_nodes })

@@ -42,7 +42,7 @@ pub enum Effect {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
     /// The object changed since the sender looked: look again.
-    #[error("it has changed meanwhile: its version is {current}, not {expected}")]
+    #[error("the object was changed concurrently: its version is {current}, not {expected}")]
     Version {
         /// What the sender expected.
         expected: Version,
@@ -50,7 +50,10 @@ pub enum Refusal {
         current: Version,
     },
     /// The cluster does not take part in the feature yet.
-    #[error("this needs feature version {needed}; the cluster is at {active} until every node knows more")]
+    #[error(
+        "this requires feature version {needed}, but the cluster is at {active}: upgrade every node and check \
+         feature_version_max"
+    )]
     Feature {
         /// What the command needs.
         needed: u32,
@@ -64,10 +67,10 @@ pub enum Refusal {
     #[error("{0}")]
     Unreadable(CommandError),
     /// As many as there may be.
-    #[error("there are as many as there may be: {0}")]
+    #[error("the cluster has reached its limit of {0}")]
     Full(&'static str),
     /// The node means another cluster.
-    #[error("the node means cluster \"{wanted}\", this is \"{own}\"")]
+    #[error("the node is configured for cluster \"{wanted}\", but this is cluster \"{own}\"")]
     WrongClusterName {
         /// What the node wants to join.
         wanted: String,
@@ -75,10 +78,10 @@ pub enum Refusal {
         own: String,
     },
     /// The node belongs to a cluster of the same name that is not this one.
-    #[error("the node belongs to another cluster of this name: its cluster id differs")]
+    #[error("the node belongs to a different cluster with the same name: its cluster id differs")]
     WrongClusterId,
     /// Another member has this name.
-    #[error("node {holder} is called \"{node_id}\" already, and has not been seen to be down")]
+    #[error("node {holder} is already named \"{node_id}\" and is not known to be down")]
     DuplicateNodeId {
         /// The name.
         node_id: String,
@@ -86,7 +89,7 @@ pub enum Refusal {
         holder: NodeNumber,
     },
     /// Another member is at this address.
-    #[error("node {holder} is at {address} already")]
+    #[error("node {holder} already has the address {address}")]
     AddressInUse {
         /// The address.
         address: String,
@@ -95,7 +98,8 @@ pub enum Refusal {
     },
     /// The data directory belongs to a member of another name or was removed.
     #[error(
-        "this data directory was node {0} of this cluster and is not admitted again: give the node an empty one"
+        "this data directory belonged to node {0}, which was removed or retired and cannot rejoin: start the node with \
+         an empty data directory"
     )]
     DirectoryRemoved(NodeNumber),
     /// A data directory does not change its name.
@@ -107,7 +111,7 @@ pub enum Refusal {
         node_id: String,
     },
     /// The software is too old or too new for the cluster.
-    #[error("the node takes part in feature versions {lowest} to {highest}; the cluster is at {active}")]
+    #[error("the node supports feature versions {lowest} to {highest}, but the cluster is at {active}")]
     VersionOutOfBounds {
         /// The node's lowest.
         lowest: u32,
@@ -120,7 +124,7 @@ pub enum Refusal {
     #[error("there is no node {0}")]
     UnknownMember(NodeNumber),
     /// A member that is up has its data directory.
-    #[error("node {0} is up: only a node that has been seen to be down can have lost its data directory")]
+    #[error("cannot retire node {0}: it is up, and only a node that is known to be down can be retired")]
     NotDown(NodeNumber),
     /// The state cannot follow the state that is.
     #[error("node {number} is {from:?} and cannot become {to:?}")]
@@ -141,7 +145,7 @@ pub enum Refusal {
         replicas: u64,
     },
     /// Too few nodes would be left to hold all replicas.
-    #[error("{left} active nodes would be left, which cannot hold {needed} replicas of each shard")]
+    #[error("only {left} active nodes would remain, but each shard needs {needed} replicas")]
     TooFewLeft {
         /// Active members without this one.
         left: u64,
@@ -149,7 +153,7 @@ pub enum Refusal {
         needed: u64,
     },
     /// No setting has this number, or not this value.
-    #[error("{} is {} to {}, not {value}", .setting.name(), .setting.bounds().0, .setting.bounds().2)]
+    #[error("{} must be {} to {}, not {value}", .setting.name(), .setting.bounds().0, .setting.bounds().2)]
     SettingValue {
         /// Which.
         setting: Setting,
@@ -160,7 +164,7 @@ pub enum Refusal {
     #[error("there is no shard {0}")]
     UnknownShard(ShardNumber),
     /// One change at a time.
-    #[error("job {0} changes this shard already")]
+    #[error("job {0} is already changing this shard")]
     ShardBusy(JobNumber),
     /// The change does not fit the shard's configuration.
     #[error("shard {shard}: {what}")]
@@ -171,7 +175,7 @@ pub enum Refusal {
         what: &'static str,
     },
     /// Too few live voters before or after the change.
-    #[error("shard {shard} would have {live} live voters where {quorum} are needed")]
+    #[error("shard {shard} would have {live} live voters, but needs {quorum} for a quorum")]
     QuorumAtRisk {
         /// Which shard.
         shard: ShardNumber,
@@ -181,7 +185,7 @@ pub enum Refusal {
         quorum: u64,
     },
     /// The map knows a newer configuration of the shard.
-    #[error("shard {shard} is known as of {known} already")]
+    #[error("shard {shard} already has a newer configuration, from log index {known}")]
     Stale {
         /// Which shard.
         shard: ShardNumber,
@@ -192,7 +196,7 @@ pub enum Refusal {
     #[error("there is no job {0}")]
     UnknownJob(JobNumber),
     /// The job cannot end like this now.
-    #[error("job {job} cannot do this now: {why}")]
+    #[error("job {job} does not allow this now: {why}")]
     Job {
         /// Which job.
         job: JobNumber,
@@ -200,9 +204,9 @@ pub enum Refusal {
         why: &'static str,
     },
     /// No role or token has this name.
-    #[error("there is no {0} of this name")]
+    #[error("there is no {0} with this name")]
     UnknownName(&'static str),
     /// A token refers to the role.
-    #[error("token \"{0}\" has this role")]
+    #[error("the role is still assigned to token \"{0}\"")]
     RoleInUse(String),
 }

@@ -108,8 +108,9 @@ impl MetaMachine {
     /// # Errors
     /// Anything else.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
-        let (header, state) =
-            bytes.split_first_chunk::<MACHINE_HEADER_BYTES>().ok_or(SnapshotError("it is too short"))?;
+        let (header, state) = bytes
+            .split_first_chunk::<MACHINE_HEADER_BYTES>()
+            .ok_or(SnapshotError("the data is truncated"))?;
         let [format, hash @ ..] = *header;
         if format != MACHINE_FORMAT {
             return Err(SnapshotError("its format is unknown to this version"));
@@ -136,10 +137,10 @@ pub(crate) fn entry_of(command: &Command) -> Bytes {
 pub(crate) fn command_bytes(payload: &[u8]) -> Result<&[u8], CommandError> {
     let (header, command) = payload
         .split_first_chunk::<ENTRY_HEADER_BYTES>()
-        .ok_or(CommandError::Unknown("an entry is too short"))?;
+        .ok_or(CommandError::Unknown("the log entry is truncated"))?;
     let [magic, format, checksum @ ..] = *header;
     if magic != ENTRY_MAGIC || format != ENTRY_FORMAT {
-        return Err(CommandError::Unknown("an entry has an unknown format"));
+        return Err(CommandError::Unknown("the log entry has an unknown format"));
     }
     if u32::from_le_bytes(checksum) != crc32fast::hash(command) {
         return Err(CommandError::Unknown("its checksum does not match"));

@@ -32,14 +32,16 @@ const FORMAT: u32 = 1;
 
 /// Why bytes are no state.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("meta snapshot: {0}")]
+#[error("cluster metadata snapshot: {0}")]
 pub struct SnapshotError(pub &'static str);
 
 impl From<CommandError> for SnapshotError {
     fn from(error: CommandError) -> Self {
         match error {
             CommandError::Unknown(what) => Self(what),
-            CommandError::Newer(_) | CommandError::Length(_) => Self("it is from another version"),
+            CommandError::Newer(_) | CommandError::Length(_) => {
+                Self("it was written by an incompatible version")
+            }
         }
     }
 }
@@ -63,9 +65,10 @@ impl MetaState {
     /// Anything else, a state that breaks an invariant included.
     pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
         if bytes.len() > META_BYTES_MAX {
-            return Err(SnapshotError("it is too long"));
+            return Err(SnapshotError("it is too large"));
         }
-        let message = v1::MetaSnapshot::decode(bytes).map_err(|_| SnapshotError("it is no MetaSnapshot"))?;
+        let message = v1::MetaSnapshot::decode(bytes)
+            .map_err(|_| SnapshotError("cannot decode it as a MetaSnapshot"))?;
         if message.format != FORMAT || message.feature > FEATURE_MAX {
             return Err(SnapshotError("its format or feature version is unknown to this version"));
         }
@@ -74,7 +77,7 @@ impl MetaState {
             return Err(SnapshotError(fault));
         }
         if state.encode() != bytes {
-            return Err(SnapshotError("it holds more than this version knows"));
+            return Err(SnapshotError("it has fields that are unknown to this version"));
         }
         Ok(state)
     }
@@ -159,7 +162,8 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
     }
     Ok(MetaState {
         cluster_name: m.cluster_name,
-        cluster_id: ClusterId::from_bytes(&m.cluster_id).ok_or(SnapshotError("a cluster id has 16 bytes"))?,
+        cluster_id: ClusterId::from_bytes(&m.cluster_id)
+            .ok_or(SnapshotError("the cluster id is not 16 bytes"))?,
         applied_index: m.applied_index,
         feature: m.feature,
         feature_version: Version(m.feature_version),
@@ -210,7 +214,7 @@ fn tombstone_to_wire(tombstone: &Tombstone) -> v1::MetaTombstone {
 
 fn tombstone_from_wire(m: v1::MetaTombstone) -> Result<(NodeNumber, Tombstone), SnapshotError> {
     let number = NodeNumber(m.node_number);
-    let node_uuid = NodeUuid::from_bytes(&m.node_uuid).ok_or(SnapshotError("a uuid has 16 bytes"))?;
+    let node_uuid = NodeUuid::from_bytes(&m.node_uuid).ok_or(SnapshotError("a node UUID is not 16 bytes"))?;
     Ok((number, Tombstone { number, node_id: m.node_id, node_uuid, removed_at: Version(m.removed_at) }))
 }
 
@@ -232,16 +236,16 @@ fn shard_to_wire(shard: &Shard) -> v1::MetaShard {
 
 fn shard_from_wire(number: ShardNumber, m: v1::MetaShard) -> Result<Shard, SnapshotError> {
     if m.replica_ids.len() != m.roles.len() {
-        return Err(SnapshotError("a shard's replicas and roles differ in number"));
+        return Err(SnapshotError("a shard has different numbers of replicas and roles"));
     }
     let mut replicas = Vec::with_capacity(m.replica_ids.len());
     for (id, role) in m.replica_ids.iter().zip(&m.roles) {
-        let role = Role::from_number(*role).ok_or(SnapshotError("a role is unknown"))?;
+        let role = Role::from_number(*role).ok_or(SnapshotError("a replica's role is unknown"))?;
         replicas.push(Replica { id: ReplicaId(*id), role });
     }
     let leader = m.replica_ids.get(m.preferred_leader as usize);
     if number.0 == 0 && m.arc_start != 0 {
-        return Err(SnapshotError("the meta group has no arc"));
+        return Err(SnapshotError("shard 0 must not have a hash range"));
     }
     Ok(Shard {
         version: Version(m.version),
@@ -249,7 +253,9 @@ fn shard_from_wire(number: ShardNumber, m: v1::MetaShard) -> Result<Shard, Snaps
         arc_start: m.arc_start,
         generation_given: m.generation_given,
         generation_seen: m.generation_seen,
-        preferred_leader: ReplicaId(*leader.ok_or(SnapshotError("a shard's leader is no replica of it"))?),
+        preferred_leader: ReplicaId(
+            *leader.ok_or(SnapshotError("a shard's preferred leader is not one of its replicas"))?,
+        ),
         replicas,
         job: (m.job != 0).then_some(JobNumber(m.job)),
     })
@@ -289,7 +295,7 @@ fn job_from_wire(m: v1::MetaJob) -> Result<(JobNumber, Job), SnapshotError> {
             enters_as_learner: change.enters_as_learner,
             leaves: replica_or_none_from_wire(change.leaves),
             leaves_to_learner: change.leaves_to_learner,
-            reason: Reason::from_number(change.reason).ok_or(SnapshotError("a reason is unknown"))?,
+            reason: Reason::from_number(change.reason).ok_or(SnapshotError("a job's reason is unknown"))?,
             base_index: change.base_index,
         }),
         WireKind::Drain(node) => JobKind::Drain(NodeNumber(node)),

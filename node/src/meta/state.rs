@@ -177,7 +177,7 @@ impl MetaState {
     fn raise_feature(&mut self, at: Version, to: u32, expected: Version) -> Outcome {
         check_version(expected, self.feature_version)?;
         if to < self.feature {
-            return Err(Refusal::Invalid("the feature version never goes back"));
+            return Err(Refusal::Invalid("the feature version cannot be lowered"));
         }
         if to == self.feature {
             return Ok(Effect::Unchanged);
@@ -308,7 +308,7 @@ impl MetaState {
             self.members.keys().chain(self.tombstones.keys()).copied().collect();
         let distinct = numbers.len() == self.members.len() + self.tombstones.len();
         if !distinct || numbers.last().is_some_and(|last| last.0 > self.nodes_numbered) {
-            return Some("node numbers are not distinct or above the last one given");
+            return Some("node numbers are duplicated or higher than the last one assigned");
         }
         let alive = || self.members.values().filter(|member| member.state != MemberState::Retired);
         let uuids: BTreeSet<NodeUuid> = self.members.values().map(|member| member.node.node_uuid).collect();
@@ -316,7 +316,7 @@ impl MetaState {
         let addresses: BTreeSet<&str> = alive().map(|member| member.node.address.as_str()).collect();
         if uuids.len() != self.members.len() || uuids.iter().any(|uuid| self.removed_uuids.contains_key(uuid))
         {
-            return Some("a data directory is a member twice, or again");
+            return Some("a data directory belongs to two members, or to a member and a removed node");
         }
         if names.len() != alive().count() || addresses.len() != alive().count() {
             return Some("two members share a name or an address");
@@ -324,7 +324,7 @@ impl MetaState {
         if alive()
             .any(|member| self.feature < member.node.feature_min || self.feature > member.node.feature_max)
         {
-            return Some("a member does not take part in the feature version");
+            return Some("a member does not support the cluster's feature version");
         }
         if self
             .map
@@ -333,7 +333,7 @@ impl MetaState {
             .flat_map(|shard| &shard.replicas)
             .any(|replica| self.member(replica.node()).is_none())
         {
-            return Some("the map names who is no member");
+            return Some("the shard map refers to a node that is not a member");
         }
         if self
             .tokens
@@ -353,21 +353,21 @@ impl MetaState {
                 JobKind::Change(change) => {
                     changed += 1;
                     if self.map.shard(change.shard).and_then(|shard| shard.job) != Some(job.number) {
-                        return Some("a shard does not know the job that changes it");
+                        return Some("a job changes a shard that does not refer to the job");
                     }
                 }
                 JobKind::Drain(node) | JobKind::Decommission(node) => {
                     if self.member(node).is_none() {
-                        return Some("a job empties who is no member");
+                        return Some("a drain job refers to a node that is not a member");
                     }
                 }
             }
         }
         if self.map.shards.iter().filter(|shard| shard.job.is_some()).count() != changed {
-            return Some("a shard names a job that does not run");
+            return Some("a shard refers to a job that is not running");
         }
         let numbered = |number: &JobNumber| number.0 <= self.jobs_numbered;
-        (!self.jobs.keys().all(numbered)).then_some("a job is above the last number given")
+        (!self.jobs.keys().all(numbered)).then_some("a job number is higher than the last one assigned")
     }
 }
 

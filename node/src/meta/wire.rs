@@ -30,13 +30,15 @@ const _: () = assert!(META_REPLICAS_MAX * 13 + 1024 < COMMAND_BYTES_MAX);
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// A newer version of Krita wrote this.
-    #[error("the command needs feature version {0}, this version of Krita knows {FEATURE_MAX}")]
+    #[error(
+        "the command requires feature version {0}, but this version of Krita supports up to {FEATURE_MAX}"
+    )]
     Newer(u32),
     /// More bytes than a command takes.
-    #[error("the command takes {0} bytes; one takes at most {COMMAND_BYTES_MAX}")]
+    #[error("the command is {0} bytes; a command must be at most {COMMAND_BYTES_MAX} bytes")]
     Length(usize),
     /// No protobuf message, or fields, kinds or numbers that this version does not know.
-    #[error("the command is damaged or from another version: {0}")]
+    #[error("the command is corrupt or from an incompatible version: {0}")]
     Unknown(&'static str),
 }
 
@@ -56,13 +58,14 @@ impl Command {
         if bytes.len() > COMMAND_BYTES_MAX {
             return Err(CommandError::Length(bytes.len()));
         }
-        let message = v1::MetaCommand::decode(bytes).map_err(|_| Unknown("it is no MetaCommand"))?;
+        let message =
+            v1::MetaCommand::decode(bytes).map_err(|_| Unknown("cannot decode it as a MetaCommand"))?;
         if message.feature > FEATURE_MAX {
             return Err(CommandError::Newer(message.feature));
         }
-        let command = from_wire(message.command.ok_or(Unknown("its kind is not known"))?)?;
+        let command = from_wire(message.command.ok_or(Unknown("unknown command kind"))?)?;
         if command.encode() != bytes {
-            return Err(Unknown("it holds more than this version knows"));
+            return Err(Unknown("it has fields that are unknown to this version"));
         }
         Ok(command)
     }
@@ -183,7 +186,7 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
         Wire::SetMemberState(m) => Command::SetMemberState {
             number: number(m.node_number),
             expected: version(m.expected),
-            to: MemberState::from_number(m.state).ok_or(Unknown("a member's state"))?,
+            to: MemberState::from_number(m.state).ok_or(Unknown("unknown member state"))?,
         },
         Wire::ReportDown(m) => Command::ReportDown {
             number: number(m.node_number),
@@ -194,7 +197,7 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
             Command::RemoveMember { number: number(m.node_number), expected: version(m.expected) }
         }
         Wire::SetSetting(m) => Command::SetSetting {
-            setting: Setting::from_number(m.setting).ok_or(Unknown("a setting"))?,
+            setting: Setting::from_number(m.setting).ok_or(Unknown("unknown setting"))?,
             value: m.value,
             expected: version(m.expected),
         },
@@ -217,7 +220,7 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
         Wire::FinishJob(m) => Command::FinishJob {
             job: job(m.job),
             expected: version(m.expected),
-            state: JobState::from_number(m.state).ok_or(Unknown("a job's state"))?,
+            state: JobState::from_number(m.state).ok_or(Unknown("unknown job state"))?,
             failure: m.failure,
         },
         Wire::PutRole(m) => Command::PutRole {
@@ -277,7 +280,7 @@ fn start_from_wire(m: v1::MetaStartChange) -> Result<StartChange, CommandError> 
         enters_as_learner: m.enters_as_learner,
         leaves: replica_or_none_from_wire(m.leaves),
         leaves_to_learner: m.leaves_to_learner,
-        reason: Reason::from_number(m.reason).ok_or(Unknown("a reason"))?,
+        reason: Reason::from_number(m.reason).ok_or(Unknown("unknown job reason"))?,
     })
 }
 
@@ -298,15 +301,15 @@ pub(crate) fn node_to_wire(node: &NodeDescription) -> v1::MetaNode {
 pub(crate) fn join_from_wire(join: v1::MetaJoin) -> Result<Join, CommandError> {
     match from_wire(Wire::Join(join))? {
         Command::Join(join) => Ok(join),
-        _ => Err(Unknown("it is no join")),
+        _ => Err(Unknown("it is not a join command")),
     }
 }
 
 pub(crate) fn node_from_wire(node: Option<v1::MetaNode>) -> Result<NodeDescription, CommandError> {
-    let node = node.ok_or(Unknown("no node is described"))?;
+    let node = node.ok_or(Unknown("the node description is missing"))?;
     Ok(NodeDescription {
         node_id: node.node_id,
-        node_uuid: NodeUuid::from_bytes(&node.node_uuid).ok_or(Unknown("a uuid has 16 bytes"))?,
+        node_uuid: NodeUuid::from_bytes(&node.node_uuid).ok_or(Unknown("a node UUID is not 16 bytes"))?,
         address: node.address,
         zone: node.zone,
         weight: node.weight,
@@ -319,7 +322,7 @@ pub(crate) fn node_from_wire(node: Option<v1::MetaNode>) -> Result<NodeDescripti
 fn cluster_id_from_wire(bytes: &[u8]) -> Result<Option<ClusterId>, CommandError> {
     match bytes {
         [] => Ok(None),
-        bytes => ClusterId::from_bytes(bytes).map(Some).ok_or(Unknown("a cluster id has 16 bytes")),
+        bytes => ClusterId::from_bytes(bytes).map(Some).ok_or(Unknown("the cluster id is not 16 bytes")),
     }
 }
 
@@ -329,7 +332,7 @@ fn replica_to_wire(replica: &Replica) -> v1::MetaReplica {
 
 fn replica_from_wire(replica: &v1::MetaReplica) -> Result<Replica, CommandError> {
     let role = u8::try_from(replica.role).ok().and_then(Role::from_number);
-    Ok(Replica { id: ReplicaId(replica.replica_id), role: role.ok_or(Unknown("a role"))? })
+    Ok(Replica { id: ReplicaId(replica.replica_id), role: role.ok_or(Unknown("unknown replica role"))? })
 }
 
 pub(crate) fn replica_or_none_to_wire(replica: Option<ReplicaId>) -> u64 {
@@ -387,5 +390,5 @@ pub(crate) fn terms_from_wire(token: v1::MetaToken) -> Result<TokenTerms, Comman
 }
 
 pub(crate) fn digest_from_wire(digest: &[u8]) -> Result<[u8; 32], CommandError> {
-    digest.try_into().map_err(|_| Unknown("a digest has 32 bytes"))
+    digest.try_into().map_err(|_| Unknown("a token digest is not 32 bytes"))
 }

@@ -14,10 +14,10 @@ fn advice(kind: ErrorKind) -> &'static str {
     match kind {
         // Behind NAT, as in most clouds, a machine does not have the address by which others know it.
         ErrorKind::AddrNotAvailable => {
-            "this machine has no such address: set bind_address to one that it has, or to 0.0.0.0 for all of them"
+            "this machine has no such address: set bind_address to one of its addresses, or to 0.0.0.0 for all of them"
         }
-        ErrorKind::PermissionDenied => "choose a port from 1024 on, which every user may take",
-        _ => "is another node running there?",
+        ErrorKind::PermissionDenied => "choose a port of 1024 or higher, which needs no privileges",
+        _ => "is another node already using this port?",
     }
 }
 
@@ -41,7 +41,7 @@ impl<R: Runtime> Core<R> {
                 }
                 // Many machines have no IPv6.
                 Err(error) if self.is_first() => {
-                    tracing::info!(%address, %error, "cannot be reached by IPv6")
+                    tracing::info!(%address, %error, "cannot listen on IPv6; continuing with IPv4 only")
                 }
                 Err(_) => {}
             }
@@ -65,7 +65,7 @@ impl<R: Runtime> Core<R> {
             CoreMessage::Identity(_) => {}
             CoreMessage::Connection { handoff, prefix } => match self.runtime.attach(handoff) {
                 Ok(stream) => self.admit(stream, prefix),
-                Err(error) => tracing::warn!(%error, "a connection was lost between cores"),
+                Err(error) => tracing::warn!(%error, "lost a connection while moving it to another core"),
             },
             CoreMessage::Request(request) => self.on_request_from_core(*request),
             CoreMessage::NodeRequest { from, ticket, request } => {

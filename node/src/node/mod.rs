@@ -68,7 +68,7 @@ pub async fn run_first_core<R: Runtime>(
 ) -> Result<(), NodeFailure> {
     for core in (1..mesh.cores()).map(CoreId) {
         if mesh.send(core, CoreMessage::Identity(identity.clone())).is_err() {
-            return Err(NodeFailure(format!("{core} does not start")));
+            return Err(NodeFailure(format!("cannot start {core}")));
         }
     }
     let core = Rc::new(Core::new(runtime, mesh, input, identity)?);
@@ -102,15 +102,14 @@ async fn run_other_core<R: Runtime>(
 pub async fn claim_directory<R: Runtime>(runtime: &R, input: &NodeInput) -> Result<Claimed, NodeFailure> {
     let directory = &input.config.data_directory;
     let bad = |what: String| NodeFailure(format!("data directory {}: {what}", directory.display()));
-    runtime
-        .create_directory(directory)
-        .await
-        .map_err(|error| bad(format!("cannot be made: {error}; choose another with KRITA_DATA_DIRECTORY")))?;
+    runtime.create_directory(directory).await.map_err(|error| {
+        bad(format!("cannot create it: {error}; choose another with KRITA_DATA_DIRECTORY"))
+    })?;
     // The directory itself must survive a power cut, or all that is in it goes with it.
     if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         match runtime.sync_directory(parent).await {
             Err(error) if !takes_no_flush(&error) => {
-                return Err(bad(format!("cannot be made durable: {error}")));
+                return Err(bad(format!("cannot sync its parent directory: {error}")));
             }
             Ok(()) | Err(_) => {}
         }
@@ -124,9 +123,10 @@ pub async fn claim_directory<R: Runtime>(runtime: &R, input: &NodeInput) -> Resu
     let locked = lock_directory(runtime, directory).await;
     locked.map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => {
-            bad("another kritad uses it; stop that one, or give this one its own data_directory".to_owned())
+            bad("another kritad is using it; stop that process, or give this node its own data_directory"
+                .to_owned())
         }
-        _ => bad(format!("cannot be locked: {error}")),
+        _ => bad(format!("cannot lock it: {error}")),
     })?;
     let identity = identity::load_or_create_identity(runtime, directory, &logs, node_id).await;
     identity.map(Claimed).map_err(|error| NodeFailure(error.to_string()))
@@ -145,8 +145,8 @@ async fn lock_directory<R: Runtime>(runtime: &R, directory: &Path) -> std::io::R
                     tracing::warn!(
                         directory = %directory.display(),
                         wait_max = ?LOCK_WAIT_MAX,
-                        "the data directory is locked by another process, or by one that was killed while its disk \
-                         was busy: waiting for it"
+                        "waiting for the data directory lock, which is held by another process or by a killed process \
+                         with disk I/O still pending"
                     );
                 }
                 runtime.sleep(LOCK_INTERVAL).await;

@@ -41,9 +41,7 @@ impl<R: Runtime> Core<R> {
             Reload::Accepted { config, certificates } => (config, certificates.as_ref()),
             Reload::Refused(reason) => {
                 if self.is_first() {
-                    tracing::error!(
-                        "the changed configuration is refused, and the one before stays: {reason}"
-                    );
+                    tracing::error!("rejected the changed configuration and kept the previous one: {reason}");
                 }
                 return self.running.refuse(reason);
             }
@@ -61,9 +59,9 @@ impl<R: Runtime> Core<R> {
             self.callers.replace_admin(self.running.config().token_digest);
         }
         if self.is_first() {
-            let certificates = if renewed.is_some() { "new" } else { "as before" };
+            let certificates = if renewed.is_some() { "new" } else { "unchanged" };
             let (taken, waiting) = (differences.taken.join(", "), differences.waiting.join(", "));
-            tracing::info!(taken, waiting_for_restart = waiting, certificates, "configuration read again");
+            tracing::info!(taken, waiting_for_restart = waiting, certificates, "configuration reloaded");
         }
     }
 
@@ -82,7 +80,7 @@ impl<R: Runtime> Core<R> {
     fn renew(&self, set: &Certificates) -> Result<(), String> {
         let Some(tls) = &self.tls else { return Ok(()) };
         let newer = TlsConfig::from_pem(&set.ca, &set.certificate, &set.key);
-        tls.replace(&newer.map_err(|error| format!("the certificates cannot be used: {error}"))?);
+        tls.replace(&newer.map_err(|error| format!("cannot use the certificates: {error}"))?);
         Ok(())
     }
 }

@@ -39,7 +39,11 @@ impl<R: Runtime> Core<R> {
                 let behind = memberships_behind(&store, &shard).await?;
                 let replica = self.restore(&cluster, &store, logs.len(), Opened { shard, is_new }, behind)?;
                 if let Some(doubt) = &replica.doubt {
-                    tracing::error!(shard = replica.shard, reason = doubt.reason, "this replica is suspect");
+                    tracing::error!(
+                        shard = replica.shard,
+                        reason = doubt.reason,
+                        "this replica is suspect (it may have lost data) and cannot vote until it is repaired"
+                    );
                     self.tell_lost(&replica);
                 }
                 replicas.insert(replica.shard, replica);

@@ -131,7 +131,12 @@ impl<R: Runtime> Replica<R> {
                     break;
                 }
                 Err(reason) => {
-                    tracing::error!(shard = self.shard, index = entry.index.0, reason, "the replica stops");
+                    tracing::error!(
+                        shard = self.shard,
+                        index = entry.index.0,
+                        reason,
+                        "stopping the replica: cannot apply a log entry"
+                    );
                     self.stop(reason);
                     return None;
                 }
@@ -156,7 +161,7 @@ impl<R: Runtime> Replica<R> {
         let index = krita_engine::Index(entry.index.0);
         let (number, payload) = (self.shard, &entry.payload.0);
         let unknown = |error: &dyn std::fmt::Display| {
-            format!("entry {} of shard {number} is not understood: {error}", entry.index)
+            format!("cannot decode log entry {} of shard {number}: {error}", entry.index)
         };
         let outcome = match (entry.kind, &mut self.machine) {
             (EntryKind::Command, ShardMachine::Keys(machine)) => {

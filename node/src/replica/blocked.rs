@@ -104,7 +104,8 @@ impl<R: Runtime> Replica<R> {
     pub(crate) fn block(&mut self, blocked: Blocked) {
         match self.blocked.len() < BLOCKED_MAX {
             true => self.blocked.push(blocked),
-            false => blocked.fail(Failure::overloaded("too many requests wait for keys of transactions")),
+            false => blocked
+                .fail(Failure::overloaded("too many requests are waiting for keys locked by transactions")),
         }
     }
 

@@ -57,11 +57,11 @@ pub(crate) fn forgetful_text(reason: &str) -> String {
 /// Describes the keys of a shard, for reports of lost data.
 pub(crate) fn key_range(shard: u32, shard_count: u32) -> String {
     if shard == META_SHARD.0 {
-        return "members, shard map, settings and jobs of the cluster".to_owned();
+        return "the cluster's members, shard map, settings and jobs".to_owned();
     }
     let bound = |shard: u32| (u128::from(shard) << 64).div_ceil(u128::from(shard_count.max(1)));
     let (first, end) = (bound(shard.saturating_sub(1)), bound(shard));
-    format!("keys whose XXH3-64 is {first:016x} to {:016x}", end.saturating_sub(1))
+    format!("keys with an XXH3-64 hash from {first:016x} to {:016x}", end.saturating_sub(1))
 }
 
 #[cfg(test)]
@@ -83,8 +83,8 @@ mod tests {
 
     #[test]
     fn the_range_of_a_shard_holds_the_hashes_of_its_keys() {
-        assert_eq!(key_range(1, 1), "keys whose XXH3-64 is 0000000000000000 to ffffffffffffffff");
-        assert_eq!(key_range(2, 4), "keys whose XXH3-64 is 4000000000000000 to 7fffffffffffffff");
-        assert_eq!(key_range(3, 3), "keys whose XXH3-64 is aaaaaaaaaaaaaaab to ffffffffffffffff");
+        assert_eq!(key_range(1, 1), "keys with an XXH3-64 hash from 0000000000000000 to ffffffffffffffff");
+        assert_eq!(key_range(2, 4), "keys with an XXH3-64 hash from 4000000000000000 to 7fffffffffffffff");
+        assert_eq!(key_range(3, 3), "keys with an XXH3-64 hash from aaaaaaaaaaaaaaab to ffffffffffffffff");
     }
 }

@@ -378,7 +378,7 @@ impl<R: Runtime> Replica<R> {
         }
         if self.confirmed.len() >= CONFIRMED_MAX {
             return read
-                .fail(Failure::overloaded("too many reads wait for what this shard still has to apply"));
+                .fail(Failure::overloaded("too many reads are waiting for this shard to apply its log"));
         }
         self.next_token += 1;
         match self.raft.read(raft_time(now), ReadToken(self.next_token)) {
@@ -387,7 +387,7 @@ impl<R: Runtime> Replica<R> {
             }
             Err(krita_raft::ReadError::NotLeader { .. }) => read.fail(self.not_leader()),
             Err(krita_raft::ReadError::TooMuchPending) => {
-                read.fail(Failure::overloaded("too many reads wait for this shard"));
+                read.fail(Failure::overloaded("too many reads are waiting for this shard"));
             }
         }
     }
@@ -412,14 +412,14 @@ impl<R: Runtime> Replica<R> {
     fn on_change(&mut self, now: Instant, change: RaftChange) {
         match change {
             RaftChange::BecameLeader { term } => {
-                tracing::debug!(shard = self.shard, term = term.0, "leads");
+                tracing::debug!(shard = self.shard, term = term.0, "became leader");
                 self.leader = Some(self.id);
                 self.log_time.leads(now);
                 self.has_just_won = true;
                 self.source.views.new_leader(self.shard);
             }
             RaftChange::LostLeadership { term } => {
-                tracing::debug!(shard = self.shard, term = term.0, "no longer leads");
+                tracing::debug!(shard = self.shard, term = term.0, "lost leadership");
                 if self.leader == Some(self.id) {
                     self.leader = None;
                     self.led_until = Some(now);
@@ -440,11 +440,15 @@ impl<R: Runtime> Replica<R> {
                     self.is_installing && leader.is_some() && leader != self.installs_from;
             }
             RaftChange::Membership { set_by } => {
-                tracing::info!(shard = self.shard, set_by = set_by.index.0, "goes by another configuration");
+                tracing::info!(shard = self.shard, set_by = set_by.index.0, "Raft group membership changed");
                 self.learn_others();
             }
             RaftChange::Whole { term } => {
-                tracing::info!(shard = self.shard, term = term.0, "this replica is whole again");
+                tracing::info!(
+                    shard = self.shard,
+                    term = term.0,
+                    "this replica is repaired and no longer suspect"
+                );
                 self.doubt = None;
                 self.is_doubt_new = true;
             }
@@ -470,7 +474,8 @@ impl<R: Runtime> Replica<R> {
 
     /// Refuses confirmed reads: another replica must answer them.
     pub(crate) fn fail_confirmed(&mut self) {
-        let failure = Failure::unavailable("this replica is suspect: ask again, another will lead");
+        let failure =
+            Failure::unavailable("this replica may have lost data and is giving up leadership: retry");
         for (_, read) in self.confirmed.drain(..) {
             read.fail(failure.clone());
         }
@@ -497,7 +502,10 @@ impl<R: Runtime> Replica<R> {
             }
             // Whoever waits may have gone away: nothing to tell then.
             (Some(Answer::Meta(outcome)), Waiter::Meta(sender)) => drop(sender.send(Ok(outcome))),
-            (_, waiter) => waiter.fail(Failure::new(ErrorCode::Internal, "the entry is of another kind")),
+            (_, waiter) => waiter.fail(Failure::new(
+                ErrorCode::Internal,
+                "the log entry does not match the request that was waiting for it",
+            )),
         }
     }
 
@@ -509,7 +517,8 @@ impl<R: Runtime> Replica<R> {
         match shape {
             AnswerShape::Single => {
                 let Some(result) = results.first() else {
-                    return responder.fail(&Failure::new(ErrorCode::Internal, "no result"));
+                    return responder
+                        .fail(&Failure::new(ErrorCode::Internal, "the write returned no result"));
                 };
                 let (version, existed, served_by) = (result.version, result.existed, Some(self.served_by));
                 responder.message(&v1::WriteReply { version, existed, served_by, trace: Vec::new() });
@@ -568,8 +577,9 @@ impl<R: Runtime> Replica<R> {
         } else {
             assert!(meta.position.index > self.applied, "a snapshot never takes a replica back");
         }
-        self.proposals
-            .give_up("a snapshot took the place of the entries that would tell the write's outcome");
+        self.proposals.give_up(
+            "the replica installed a snapshot in place of the log entries, so the write's outcome is unknown",
+        );
         self.source.machine_version.set(machine.version());
         self.machine = machine;
         self.applied = meta.position.index;

@@ -166,7 +166,7 @@ impl Proposals {
         if proposal.term == term {
             return Some(proposal);
         }
-        let message = "another leader's entry took the write's place; it was not applied";
+        let message = "a new leader replaced the write's log entry; it was not applied";
         proposal.waiter.fail(Failure::unavailable(message));
         None
     }

@@ -97,7 +97,7 @@ impl AsOf {
     pub(crate) fn check<R: Runtime>(self, source: &Source<R>) -> Result<(), Failure> {
         match self.is_reached_by(source.store.applied(source.shard)) {
             true => Ok(()),
-            false => Err(Failure::unavailable("this replica was damaged and is behind now: ask again")),
+            false => Err(Failure::unavailable("this replica is catching up after corruption: retry")),
         }
     }
 
@@ -202,7 +202,7 @@ pub(crate) fn serve_held<R: Runtime>(
         match page {
             Some(page) => responder.message(&v1::ScanReply { served_by: Some(served_by), ..page }),
             None if scan.of_moment => responder.fail(&moment_ended()),
-            None => responder.fail(&Failure::unavailable("what was held for the scan is gone: ask again")),
+            None => responder.fail(&Failure::unavailable("the scan's pinned view has been released: retry")),
         }
     });
 }
@@ -212,7 +212,7 @@ pub(crate) fn gets_failed(batch: BatchGets, failure: Failure) {
     // Any other error code would mean that the batch's writes were not applied.
     let failure = match batch.gets.len() < batch.results.len() {
         true => Failure::unknown_outcome(format!(
-            "the batch's writes were applied, but not its gets: {}",
+            "the batch's writes were applied, but its gets failed: {}",
             failure.message
         )),
         false => failure,
@@ -292,7 +292,9 @@ async fn values_of<R: Runtime>(
             source.store.get_many(source.shard, keys).await.map_err(|error| index_failure(&error))?;
         let bytes = slots.iter().flatten().map(|slot| slot.value_length() + FOUND_BYTES).sum::<u64>();
         if bytes > ENTRY_BYTES_MAX as u64 {
-            return Err(Failure::invalid("the values that the batch gets do not fit one answer: get fewer"));
+            return Err(Failure::invalid(
+                "the values read by the batch are too large for one response: get fewer keys",
+            ));
         }
         let is_large = bytes > READING_COUNTED;
         if let (true, false, Some(responder)) = (is_large, has_room, responder) {
@@ -304,7 +306,7 @@ async fn values_of<R: Runtime>(
             false => None,
         };
         if responder.is_some_and(|responder| !responder.is_wanted()) {
-            return Err(Failure::unavailable("nobody waits for the answer any more"));
+            return Err(Failure::unavailable("the client is no longer waiting for the response"));
         }
         let mut values = Vec::with_capacity(keys.len());
         for (key, slot) in keys.iter().zip(slots) {
@@ -325,7 +327,8 @@ async fn values_of<R: Runtime>(
         return Ok(values);
     }
     Err(Failure::overloaded(
-        "the keys change faster than they can be read, or a damaged value cannot be got from another replica now",
+        "the keys are changing faster than they can be read, or a corrupt value cannot be fetched from another replica \
+         right now",
     ))
 }
 
@@ -350,7 +353,7 @@ async fn mended_value<R: Runtime>(
 /// The right to hold so many bytes of values that are read.
 async fn share_of_reading<R: Runtime>(source: &Rc<Source<R>>, bytes: u64) -> Result<Share, Failure> {
     let share = timeout(&source.runtime, READING_WAIT_MAX, source.reading.take(bytes)).await;
-    share.map_err(|_| Failure::overloaded("too many large values are being read here"))
+    share.map_err(|_| Failure::overloaded("this node is reading too many large values at once"))
 }
 
 /// The right to read a page.
@@ -414,8 +417,8 @@ async fn read_page<R: Runtime>(
 
 /// Why a page of a moment is refused.
 pub(crate) fn moment_ended() -> Failure {
-    let message = "what was held for the snapshot is gone: its time was over, memory or disk space ran short, or a \
-                   node has stopped or given a shard away";
+    let message = "the snapshot is no longer available: it expired, memory or disk space ran low, a node stopped, or a \
+                   shard was moved";
     Failure::new(ErrorCode::SnapshotEnded, message)
 }
 
@@ -506,12 +509,12 @@ pub(crate) async fn content_of<R: Runtime>(
 fn index_failure(error: &ReadError) -> Failure {
     match error {
         ReadError::Corruption(corruption) => {
-            tracing::error!(%corruption, "corruption found in the index by a read");
-            Failure::unavailable("the index of this replica is damaged; another replica will lead")
+            tracing::error!(%corruption, "a read found corruption in the index");
+            Failure::unavailable("this replica's index is corrupt; another replica will take over")
         }
         ReadError::Io { .. } => {
-            tracing::error!(%error, "the index cannot be read");
-            Failure::unavailable("the index of this replica cannot be read; another replica will lead")
+            tracing::error!(%error, "cannot read the index");
+            Failure::unavailable("this replica cannot read its index; another replica will take over")
         }
         other => read_failure(other),
     }
@@ -521,14 +524,15 @@ fn index_failure(error: &ReadError) -> Failure {
 pub(crate) fn read_failure(error: &ReadError) -> Failure {
     match error {
         ReadError::Corruption(corruption) => {
-            tracing::error!(%corruption, "corruption found by a read");
+            tracing::error!(%corruption, "a read found corruption");
             Failure::new(
                 ErrorCode::Corruption,
-                "the value failed its checksum here, and no replica has another copy",
+                "the value failed its checksum, and no other replica has an intact copy",
             )
         }
         ReadError::Stale => Failure::overloaded(
-            "a value was replaced while it was read, or is damaged and cannot be got from another replica now",
+            "a value was overwritten while it was being read, or is corrupt and cannot be fetched from another replica \
+             right now",
         ),
         ReadError::Closed => Failure::not_ready("the node is stopping"),
         ReadError::Io { .. } | ReadError::UnknownShard(_) | ReadError::Compacted { .. } => {

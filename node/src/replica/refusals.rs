@@ -15,7 +15,8 @@ pub(crate) const SETTLED: u16 = u16::MAX;
 /// The answer to a write that comes after somebody was told that it never will be applied.
 pub(crate) fn was_settled() -> Failure {
     Failure::invalid(
-        "this write was settled before it came: it is not applied, and never will be; a new one needs a new id",
+        "this write was settled as not applied before it arrived, and will never be applied: send a new write with a \
+         new request id",
     )
 }
 
@@ -27,35 +28,38 @@ impl<R: Runtime> Replica<R> {
 
     pub(super) fn refusal(&self, outcome: &Outcome, shape: &AnswerShape) -> Failure {
         let failure = match outcome {
-            Outcome::Applied(_) => Failure::new(ErrorCode::Internal, "not a refusal"),
+            Outcome::Applied(_) => {
+                Failure::new(ErrorCode::Internal, "an applied write was reported as rejected")
+            }
             Outcome::ConditionFailed { operation: SETTLED, .. } => was_settled(),
             Outcome::ConditionFailed { operation, current_version } => Failure {
                 current_version: *current_version,
                 operation: shape.position(u32::from(*operation)),
                 ..Failure::new(
                     ErrorCode::ConditionFailed,
-                    format!("the key's version is {current_version}; nothing was applied"),
+                    format!("the key's current version is {current_version}; nothing was applied"),
                 )
             },
             Outcome::SessionUnknown => Failure::unknown_outcome(
-                "the shard does not know this session or has forgotten this request; it was not applied now",
+                "the shard does not know this session or no longer has this request's result; this attempt was not \
+                 applied",
             ),
             Outcome::SessionsFull => Failure::new(
                 ErrorCode::ResourceExhausted,
-                "the shard has as many client sessions as it can hold; nothing was applied",
+                "the shard has reached its limit of client sessions; nothing was applied",
             ),
             Outcome::SequenceOutOfWindow => {
-                Failure::invalid("too many requests of this session are unacknowledged; nothing was applied")
+                Failure::invalid("this session has too many unacknowledged requests; nothing was applied")
             }
             Outcome::OtherRequest => Failure::invalid(
-                "the request id is that of an earlier write, which was another one: each write needs its own; nothing \
-                 was applied now",
+                "the request id was already used for a different write: use a new id for each write; this write was \
+                 not applied",
             ),
             Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => {
-                Failure::overloaded("other transactions want the same keys; nothing was applied")
+                Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")
             }
             Outcome::Prepared { .. } | Outcome::Finished | Outcome::Settled(_) => {
-                Failure::new(ErrorCode::Internal, "the outcome of something else")
+                Failure::new(ErrorCode::Internal, "unexpected outcome for this kind of request")
             }
         };
         // With UNKNOWN_OUTCOME the log time tells the client that this attempt was not applied.
@@ -74,7 +78,7 @@ impl<R: Runtime> Replica<R> {
                         epoch: self.served_by.epoch,
                     }))
             }
-            None => Failure::unavailable(format!("no leader of shard {} is known", self.shard)),
+            None => Failure::unavailable(format!("shard {} has no known leader", self.shard)),
         }
     }
 
@@ -82,10 +86,10 @@ impl<R: Runtime> Replica<R> {
         match error {
             krita_raft::ProposeError::NotLeader { .. } => self.not_leader(),
             krita_raft::ProposeError::TooMuchPending => {
-                Failure::overloaded(format!("too many writes wait for shard {}", self.shard))
+                Failure::overloaded(format!("too many writes are waiting for shard {}", self.shard))
             }
             krita_raft::ProposeError::Transferring => {
-                Failure::unavailable("leadership of the shard is being handed over")
+                Failure::unavailable("leadership of the shard is being transferred")
             }
         }
     }

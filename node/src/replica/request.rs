@@ -272,7 +272,7 @@ impl ShardRequest {
             FrameKind::Batch => {
                 v1::Batch { consistency, ..v1::Batch::decode(body).map_err(malformed)? }.encode_to_vec()
             }
-            other => return Err(Failure::invalid(format!("{other} has no consistency"))),
+            other => return Err(Failure::invalid(format!("{other} requests have no consistency option"))),
         };
         (self.body, self.consistency) = (body.into(), wanted);
         Ok(self)
@@ -349,7 +349,7 @@ pub(super) type Decoded = Result<Checked, Failure>;
 /// A newer client may know others: they must not be taken for one of these.
 fn consistency(number: i32) -> Result<v1::Consistency, Failure> {
     v1::Consistency::try_from(number)
-        .map_err(|_| Failure::invalid(format!("consistency {number} is not known to this node")))
+        .map_err(|_| Failure::invalid(format!("consistency level {number} is not supported by this node")))
 }
 
 fn decode_put(body: &Bytes, shard_count: u32) -> Decoded {
@@ -386,7 +386,7 @@ fn decode_batch(body: &Bytes, shard_count: u32) -> Decoded {
     check_shard(batch.shard, shard_count)?;
     if batch.operations.is_empty() || batch.operations.len() > BATCH_OPERATIONS_MAX {
         return Err(Failure::invalid(format!(
-            "a batch holds 1 to {BATCH_OPERATIONS_MAX} operations, this one {}",
+            "a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {}",
             batch.operations.len()
         )));
     }
@@ -395,7 +395,10 @@ fn decode_batch(body: &Bytes, shard_count: u32) -> Decoded {
     for wire in batch.operations {
         let operation = batch_operation(wire)?;
         if shard_of(&operation.key, shard_count) != batch.shard {
-            return Err(Failure::invalid(format!("a key of the batch is not in shard {}", batch.shard)));
+            return Err(Failure::invalid(format!(
+                "a key in the batch does not belong to shard {}",
+                batch.shard
+            )));
         }
         entry_bytes += operation.key.len() + OPERATION_OVERHEAD_BYTES;
         if let Action::Put(value) = &operation.action {
@@ -405,14 +408,14 @@ fn decode_batch(body: &Bytes, shard_count: u32) -> Decoded {
     }
     if entry_bytes > ENTRY_BYTES_MAX {
         return Err(Failure::invalid(format!(
-            "a batch holds at most {ENTRY_BYTES_MAX} bytes, this one {entry_bytes}"
+            "a batch must be at most {ENTRY_BYTES_MAX} bytes, not {entry_bytes}"
         )));
     }
     check_distinct(&operations)?;
     let write = Write { operations, request_id: batch.request_id.unwrap_or_default(), is_batch: true };
     let consistency = consistency(batch.consistency)?;
     if consistency != v1::Consistency::Linearizable && write.changes_data() {
-        return Err(Failure::invalid("a batch that changes data is linearizable"));
+        return Err(Failure::invalid("a batch with writes must use linearizable consistency"));
     }
     let operation = ShardOperation::Write(write);
     Ok(Checked {
@@ -438,9 +441,13 @@ pub(super) fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failu
         }
         Some(Kind::Get(get)) => KeyOperation { key: get.key, action: Action::Get, condition: None },
         Some(Kind::Check(_) | Kind::CheckRange(_)) => {
-            return Err(Failure::invalid("a check is part of a transaction, not of a batch on one shard"));
+            return Err(Failure::invalid(
+                "checks are allowed only in a transaction, not in a single-shard batch",
+            ));
         }
-        None => return Err(Failure::invalid("an operation of the batch is empty or not known to this node")),
+        None => {
+            return Err(Failure::invalid("an operation in the batch is empty or not supported by this node"));
+        }
     };
     check_key(&operation.key)?;
     Ok(operation)
@@ -485,7 +492,7 @@ fn decode_moment(body: &Bytes, shard_count: u32) -> Decoded {
 
 pub(super) fn check_range(start: &[u8], end: &[u8]) -> Result<(), Failure> {
     match start.len() > KEY_BYTES_MAX + 1 || end.len() > KEY_BYTES_MAX + 1 {
-        true => Err(Failure::invalid("a bound of the scan is longer than a key can be")),
+        true => Err(Failure::invalid("a scan bound is longer than the maximum key length")),
         false => Ok(()),
     }
 }
@@ -502,7 +509,7 @@ fn decode_settle(body: &Bytes, shard_count: u32) -> Decoded {
     check_shard(shard, shard_count)?;
     let request_id = settle.request_id.unwrap_or_default();
     if request_id.session == 0 {
-        return Err(Failure::invalid("only a write that had a request id can be settled"));
+        return Err(Failure::invalid("only a write with a request id can be settled"));
     }
     let age = (settle.age_ms != 0).then(|| Duration::from_millis(settle.age_ms));
     let operation = ShardOperation::Settle(Settle { request_id, key: settle.key, age });
@@ -561,17 +568,14 @@ fn condition(wire: Option<v1::Condition>) -> Result<Option<Condition>, Failure> 
         }
         // A newer client may know others: they must not be ignored.
         Some(v1::Condition { condition: None }) => {
-            Err(Failure::invalid("the condition is empty or not known to this node"))
+            Err(Failure::invalid("the condition is empty or not supported by this node"))
         }
     }
 }
 
 pub(crate) fn check_key(key: &[u8]) -> Result<(), Failure> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
-        return Err(Failure::invalid(format!(
-            "a key has 1 to {KEY_BYTES_MAX} bytes, this one {}",
-            key.len()
-        )));
+        return Err(Failure::invalid(format!("a key must be 1 to {KEY_BYTES_MAX} bytes, not {}", key.len())));
     }
     Ok(())
 }
@@ -579,7 +583,7 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), Failure> {
 fn check_value(value: &[u8]) -> Result<(), Failure> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(Failure::invalid(format!(
-            "a value has at most {VALUE_BYTES_MAX} bytes, this one {}",
+            "a value must be at most {VALUE_BYTES_MAX} bytes, not {}",
             value.len()
         )));
     }
@@ -588,7 +592,9 @@ fn check_value(value: &[u8]) -> Result<(), Failure> {
 
 pub(super) fn check_shard(shard: u32, shard_count: u32) -> Result<(), Failure> {
     if shard == 0 || shard > shard_count {
-        return Err(Failure::invalid(format!("shards are numbered 1 to {shard_count}; there is no {shard}")));
+        return Err(Failure::invalid(format!(
+            "there is no shard {shard}: shards are numbered 1 to {shard_count}"
+        )));
     }
     Ok(())
 }
@@ -597,11 +603,11 @@ pub(super) fn check_distinct(operations: &[KeyOperation]) -> Result<(), Failure>
     let mut keys: Vec<&[u8]> = operations.iter().map(|operation| &operation.key[..]).collect();
     keys.sort_unstable();
     match keys.windows(2).any(|pair| pair[0] == pair[1]) {
-        true => Err(Failure::invalid("a batch holds no key twice")),
+        true => Err(Failure::invalid("a batch must not contain the same key twice")),
         false => Ok(()),
     }
 }
 
 pub(super) fn malformed(error: prost::DecodeError) -> Failure {
-    Failure::invalid(format!("the request does not decode: {error}"))
+    Failure::invalid(format!("cannot decode the request: {error}"))
 }

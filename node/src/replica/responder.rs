@@ -200,8 +200,10 @@ impl Drop for Responder {
     fn drop(&mut self) {
         if self.sink.is_some() {
             let failure = match self.changes_data {
-                true => Failure::unknown_outcome("the node gave the request up before its outcome was known"),
-                false => Failure::unavailable("the node gave the request up"),
+                true => {
+                    Failure::unknown_outcome("the node abandoned the request before its outcome was known")
+                }
+                false => Failure::unavailable("the node abandoned the request"),
             };
             let body = Bytes::from(failure.to_wire().encode_to_vec());
             self.answer(FrameKind::Error, body);

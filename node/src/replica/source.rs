@@ -96,7 +96,7 @@ impl<R: Runtime> Source<R> {
                 return Err(ReadError::Stale);
             }
         };
-        tracing::warn!(shard = self.shard.0, %error, "a damaged value was answered from a peer");
+        tracing::warn!(shard = self.shard.0, %error, "a local value is corrupt; served the read from another replica");
         let (source, key, slot, fetched) =
             (self.clone(), Bytes::copy_from_slice(key), slot.clone(), value.clone());
         self.runtime.spawn(TaskClass::Background, "repair", async move {
@@ -119,7 +119,7 @@ impl<R: Runtime> Source<R> {
                     return Fetched::Value(Bytes::copy_from_slice(&reply.value));
                 }
                 Ok(reply) => damaged += usize::from(reply.damaged),
-                Err(error) => tracing::debug!(node, %error, "a peer gives no value"),
+                Err(error) => tracing::debug!(node, %error, "cannot fetch a value from another replica"),
             }
         }
         if damaged == others.len() { Fetched::Nowhere } else { Fetched::NotNow }
@@ -132,11 +132,11 @@ impl<R: Runtime> Source<R> {
                 tracing::info!(
                     shard = self.shard.0,
                     key = shown(key),
-                    "a damaged value was mended from a peer"
+                    "repaired a corrupt value from another replica"
                 );
             }
             Ok(false) => {}
-            Err(error) => tracing::warn!(shard = self.shard.0, %error, "a value cannot be mended for now"),
+            Err(error) => tracing::warn!(shard = self.shard.0, %error, "cannot repair a corrupt value yet"),
         }
     }
 
@@ -147,13 +147,14 @@ impl<R: Runtime> Source<R> {
             return self.repair(key, slot, value).await;
         }
         let Index(version) = slot.version;
-        let what = format!("the value of key {} (log entry {version}) of {}", shown(key), self.shard);
+        let what = format!("the value of key {} (version {version}) in {}", shown(key), self.shard);
         if matches!(fetched, Fetched::Nowhere) {
-            tracing::error!(%corruption, "{what} is lost: no other node holds it");
+            tracing::error!(%corruption, "{what} is lost: no other node has an intact copy");
             // Who may only monitor reads that, and keys are not for them.
-            self.counters.lose(format!("a value of {} is lost, see the log: {corruption}", self.shard));
+            self.counters
+                .lose(format!("a value in {} is lost, see the node's log: {corruption}", self.shard));
         } else {
-            tracing::warn!(%corruption, "{what} is damaged, and no peer gives it now");
+            tracing::warn!(%corruption, "{what} is corrupt, and no other replica can provide it right now");
         }
     }
 }

@@ -73,7 +73,7 @@ pub(super) fn decode(body: &Bytes, shard_count: u32) -> Decoded {
     check_shard(message.shard, shard_count)?;
     let count = message.operations.len();
     if count == 0 || count > BATCH_OPERATIONS_MAX {
-        let message = format!("a transaction has 1 to {BATCH_OPERATIONS_MAX} operations, this one {count}");
+        let message = format!("a transaction must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
         return Err(Failure::invalid(message));
     }
     let (mut places, mut of_keys, mut ranges) =
@@ -91,21 +91,21 @@ pub(super) fn decode(body: &Bytes, shard_count: u32) -> Decoded {
     let operations = operations_of(of_keys)?;
     let gets = operations.iter().filter(|operation| matches!(operation.action, Action::Get)).count();
     if gets != 0 && gets != count {
-        let message =
-            "a transaction has gets alone or none: read the keys before it, and check their versions in it";
+        let message = "a transaction cannot mix gets with other operations: read the keys first, then check their \
+                       versions in the transaction";
         return Err(Failure::invalid(message));
     }
     let checks_nothing =
         |operation: &KeyOperation| matches!(operation.action, Action::Check) && operation.condition.is_none();
     if operations.iter().any(checks_nothing) {
-        return Err(Failure::invalid("a check without a condition checks nothing"));
+        return Err(Failure::invalid("a check must have a condition"));
     }
     let is_on = |operation: &KeyOperation| shard_of(&operation.key, shard_count) == message.shard;
     let bytes: usize = operations.iter().map(bytes_of).sum();
     if bytes > TRANSACTION_BYTES_MAX && !(ranges.is_empty() && operations.iter().all(is_on)) {
         return Err(Failure::invalid(format!(
-            "a transaction that has scanned, or is not all on the shard that decides, has at most \
-             {TRANSACTION_BYTES_MAX} bytes of keys and values, this one {bytes}"
+            "a transaction that checks a range or has keys outside its coordinator shard must have at most \
+             {TRANSACTION_BYTES_MAX} bytes of keys and values, not {bytes}"
         )));
     }
     let request = ClientRequest::new(&message.request_id.unwrap_or_default(), operations.iter());
@@ -119,7 +119,7 @@ pub(super) fn decode_step(body: &Bytes, shard_count: u32) -> Decoded {
     use v1::transaction_step::Step;
     let message = v1::TransactionStep::decode(body.clone()).map_err(malformed)?;
     check_shard(message.shard, shard_count)?;
-    let unknown = || Failure::invalid("the step is not known to this node");
+    let unknown = || Failure::invalid("the transaction step is not supported by this node");
     let id = message.transaction.ok_or_else(unknown)?;
     let transaction = TransactionId {
         deadline_ms: id.deadline_ms,
@@ -152,14 +152,14 @@ fn check_ranges(ranges: &[(usize, ScannedRange)]) -> Result<(), Failure> {
     if ranges.len() > TRANSACTION_RANGES_MAX {
         let count = ranges.len();
         return Err(Failure::invalid(format!(
-            "a transaction checks at most {TRANSACTION_RANGES_MAX} ranges, this one {count}: join those side by side"
+            "a transaction must check at most {TRANSACTION_RANGES_MAX} ranges, not {count}: merge adjacent ranges"
         )));
     }
     let keys = ranges.iter().fold(0_u64, |keys, (_, range)| keys.saturating_add(range.seen.keys));
     if keys > TRANSACTION_RANGE_KEYS_MAX as u64 {
         return Err(Failure::invalid(format!(
-            "the ranges of a transaction hold at most {TRANSACTION_RANGE_KEYS_MAX} keys, those of this one {keys}: a \
-             report reads a snapshot instead"
+            "the ranges of a transaction must contain at most {TRANSACTION_RANGE_KEYS_MAX} keys, not {keys}: use a \
+             snapshot for large reads"
         )));
     }
     Ok(())

@@ -163,7 +163,11 @@ impl<R: Runtime> Core<R> {
             log.holds.urgent |= ready.entries.is_empty();
         }
         if let Some(index) = ready.truncate_after {
-            tracing::info!(shard = replica.shard, after = index.0, "entries of another leader are replaced");
+            tracing::info!(
+                shard = replica.shard,
+                after = index.0,
+                "truncating uncommitted log entries from a previous leader"
+            );
             log.batch.truncate_after(shard, krita_engine::Index(index.0));
         }
         let is_ample = self.peers.own_room().headroom == Headroom::Ample;
@@ -251,14 +255,14 @@ impl<R: Runtime> Core<R> {
                 written => return written,
             };
             if attempt % ROOM_LOG_EVERY == 0 {
-                tracing::warn!(reason = refused, "the log cannot be written for now");
+                tracing::warn!(reason = refused, "cannot write to the log; retrying");
             }
             self.runtime.sleep(ROOM_RETRY).await;
             if self.is_ending() {
                 break;
             }
         }
-        Err(LogError::DiskFull("the node ended before there was room".to_owned()))
+        Err(LogError::DiskFull("the node shut down before disk space became available".to_owned()))
     }
 
     /// Whether the next batch of a log has what must not wait for room.
@@ -354,7 +358,7 @@ impl<R: Runtime> Core<R> {
                     // A snapshot is replacing what the store holds, or has already: nothing is missing any more.
                     Err(error) if !replica.hold_output && replica.applied.next() == from => {
                         if !core.on_index_error(replica, &error) {
-                            replica.stop(format!("the index of shard {shard} cannot be read: {error}"));
+                            replica.stop(format!("cannot read the index of shard {shard}: {error}"));
                         }
                     }
                     Ok(_) | Err(_) => {}
@@ -381,7 +385,7 @@ impl<R: Runtime> Core<R> {
                         tracing::error!(
                             shard,
                             reason,
-                            "a follower needs a damaged part of the log: a snapshot instead"
+                            "a follower needs a corrupt part of the log; sending a snapshot instead"
                         );
                         let checkpoint = replica.store.checkpoint_meta(replica.engine_shard());
                         if checkpoint.is_some_and(|meta| meta.applied.0 >= load.through.0) {
@@ -415,7 +419,7 @@ impl<R: Runtime> Core<R> {
         if let Some(meta) = meta.flatten()
             && let Err(error) = store.checkpoint(engine_shard, meta).await
         {
-            tracing::warn!(shard, %error, "the damaged part of the log is still needed");
+            tracing::warn!(shard, %error, "cannot write a checkpoint, so the corrupt part of the log is still needed");
             self.runtime.sleep(READ_RETRY).await;
         }
     }
@@ -467,7 +471,7 @@ enum LoadError {
 /// What the machine refuses to read, for want of memory for instance, is asked for again as soon as this returns.
 async fn rest_if_refused<R: Runtime>(runtime: &R, error: &ReadError) {
     if matches!(error, ReadError::Io { .. }) && error.clone().damage().is_err() {
-        tracing::warn!(%error, "a read was refused and is tried again");
+        tracing::warn!(%error, "a disk read failed temporarily; retrying");
         runtime.sleep(READ_RETRY).await;
     }
 }
@@ -498,8 +502,9 @@ fn puts_something(entry: &Entry<Payload>) -> bool {
 }
 
 fn raft_entry(record: krita_engine::EntryRecord) -> Result<Entry<Payload>, String> {
-    let kind = wire::kind_of(u32::from(record.kind))
-        .ok_or_else(|| format!("entry {} has kind {}, unknown to this version", record.index, record.kind))?;
+    let kind = wire::kind_of(u32::from(record.kind)).ok_or_else(|| {
+        format!("log entry {} has kind {}, which is unknown to this version", record.index, record.kind)
+    })?;
     Ok(Entry {
         term: Term(record.term.0),
         index: Index(record.index.0),

@@ -79,7 +79,7 @@ impl<R: Runtime> Core<R> {
             return;
         }
         if let Some(older) = serving.replicas.get_mut(message.shard) {
-            return self.retire(older, "its node has a newer replica of the shard");
+            return self.retire(older, "this node has a newer replica of the shard");
         }
         let mut changing = self.changing.borrow_mut();
         if changing.len() < CHANGING_MAX && changing.insert(message.shard) {
@@ -90,7 +90,7 @@ impl<R: Runtime> Core<R> {
                         shard = shard_of(to).0,
                         replica = to.0,
                         reason,
-                        "a new replica cannot be opened"
+                        "cannot open a new replica"
                     );
                     core.runtime.sleep(RETRY).await;
                 }
@@ -115,11 +115,13 @@ impl<R: Runtime> Core<R> {
         if !store.shards().contains(&engine_shard) {
             store.create_shards(vec![new.clone()]).await.map_err(|error| error.to_string())?;
         }
-        self.note_replica(Note { replica: id, is_removed: false }).await.ok_or("the node ends")?;
+        self.note_replica(Note { replica: id, is_removed: false })
+            .await
+            .ok_or("the node is shutting down")?;
         let opened = Opened { shard: recovered_fresh(&new), is_new: true };
         let replica =
             self.restore(&cluster, &store, position, opened, Vec::new()).map_err(|failure| failure.0)?;
-        tracing::info!(shard, replica = id.0, "opened a new replica, empty");
+        tracing::info!(shard, replica = id.0, "created a new, empty replica");
         if let Some(serving) = self.serving.borrow_mut().as_mut() {
             serving.replicas.insert(shard, replica);
         }
@@ -149,7 +151,7 @@ impl<R: Runtime> Core<R> {
             };
             match notes.store(&self.runtime, &self.input.config, log).await {
                 Ok(()) => return Some(()),
-                Err(error) => tracing::warn!(log, %error, "which replicas are here cannot be noted for now"),
+                Err(error) => tracing::warn!(log, %error, "cannot save the list of local replicas; retrying"),
             }
             self.runtime.sleep(RETRY).await;
         }
@@ -159,7 +161,7 @@ impl<R: Runtime> Core<R> {
     /// Looks whether a replica has applied its own removal.
     pub(crate) fn watch_belonging(self: &Rc<Self>, replica: &mut Replica<R>) {
         if replica.has_been_removed() {
-            self.retire(replica, "it was removed from its group");
+            self.retire(replica, "it was removed from its Raft group");
         }
     }
 
@@ -172,12 +174,12 @@ impl<R: Runtime> Core<R> {
         // Its place is taken until the data is gone; one that is being opened is not here yet.
         self.changing.borrow_mut().insert(shard);
         replica.belonging.is_leaving = true;
-        tracing::info!(shard, replica = replica.id.0, reason, "this replica goes");
+        tracing::info!(shard, replica = replica.id.0, reason, "removing this replica");
         let (core, id) = (self.clone(), replica.id);
         self.runtime.spawn(TaskClass::Foreground, "drop-replica", async move {
             if core.drop_replica(shard, id).await.is_some() {
                 core.changing.borrow_mut().remove(&shard);
-                tracing::info!(shard, replica = id.0, "a replica that was removed is gone");
+                tracing::info!(shard, replica = id.0, "deleted the removed replica");
             }
         });
     }
@@ -203,7 +205,7 @@ impl<R: Runtime> Core<R> {
             let mut guard = self.serving.borrow_mut();
             let serving = guard.as_mut()?;
             let mut replica = serving.replicas.remove(shard)?;
-            replica.fail_all(&Failure::unavailable("the replica was removed from its group"));
+            replica.fail_all(&Failure::unavailable("the replica was removed from its Raft group"));
             self.views.release_shard(shard);
             serving.departed.insert(shard, replica.source.others.borrow().clone());
             replica.store.clone()
@@ -211,7 +213,9 @@ impl<R: Runtime> Core<R> {
         loop {
             match store.remove_shard(krita_engine::ShardId(shard)).await {
                 Ok(()) | Err(LogError::UnknownShard(_)) => return Some(()),
-                Err(error) => tracing::warn!(shard, %error, "a removed replica's data stays for now"),
+                Err(error) => {
+                    tracing::warn!(shard, %error, "cannot delete the data of a removed replica yet")
+                }
             }
             if self.is_ending() || store.poisoned().is_some() {
                 return None;
@@ -294,7 +298,7 @@ impl<R: Runtime> Core<R> {
                 || membership.set_by.index.0 <= removed.as_of_index;
             let is_heard = now < replica.belonging.heard_at + UNHEARD_FOR;
             if replica.id.0 == removed.replica_id && is_newer && !is_heard && !replica.is_leader() {
-                self.retire(replica, "it was removed from its group while it did not listen");
+                self.retire(replica, "it was removed from its Raft group while it was unreachable");
             }
         });
     }

@@ -43,7 +43,7 @@ impl<R: Runtime> Core<R> {
         if feature > known {
             drop(guard);
             return self.fail(format!(
-                "the cluster is at feature version {feature}, this node takes part in {known} at most: run a newer \
+                "the cluster is at feature version {feature}, but this node supports at most {known}: run a newer \
                  version, or raise feature_version_max"
             ));
         }

@@ -94,23 +94,29 @@ fn objection(
         ShardAction::AddLearner(id) => {
             let node = node_of(id);
             if !is_node(node) {
-                return Some((OrderOutcome::NodeUnknown, format!("node {node} is no member of the cluster")));
+                return Some((
+                    OrderOutcome::NodeUnknown,
+                    format!("node {node} is not a member of the cluster"),
+                ));
             }
             let members = configuration.members();
             if let Some(other) = members.iter().find(|member| node_of(**member) == node) {
-                let reason = format!("node {node} has replica {other} already");
+                let reason = format!("node {node} already has replica {other}");
                 return Some((OrderOutcome::Mismatch, reason));
             }
             let newest = members.iter().map(|member| generation_of(*member)).max().unwrap_or(0);
             (generation_of(id) <= newest).then(|| {
-                let reason = format!("a new replica needs a generation above {newest}: ids never come back");
+                let reason = format!(
+                    "a new replica must have a generation above {newest}: replica ids are never reused"
+                );
                 (OrderOutcome::Mismatch, reason)
             })
         }
         ShardAction::RemoveLearner(id) => {
             let role = role_in(configuration, id);
-            (role != Some(Role::Learner))
-                .then(|| (OrderOutcome::Mismatch, format!("replica {id} is no learner of this group")))
+            (role != Some(Role::Learner)).then(|| {
+                (OrderOutcome::Mismatch, format!("replica {id} is not a learner in this Raft group"))
+            })
         }
         ShardAction::Swap { .. } | ShardAction::TransferLeader(_) => None,
     }
@@ -185,7 +191,7 @@ impl<R: Runtime> Replica<R> {
             Progress::Changing(_) | Progress::Transferring | Progress::Waiting => {}
         }
         if is_settled && applied.set_by.index.0 != configuration_index {
-            let reason = format!("the configuration is that of entry {}", applied.set_by.index);
+            let reason = format!("the current configuration is from log entry {}", applied.set_by.index);
             return Step::Over(OrderOutcome::Stale, reason);
         }
         if let Some((outcome, reason)) =
@@ -206,7 +212,12 @@ impl<R: Runtime> Replica<R> {
         let Some(change) = change_of(action) else { return self.start_transfer(now, action, progress) };
         match self.raft.propose_configuration(raft_time(now), &change, applied.set_by) {
             Ok((_, index)) => {
-                tracing::info!(shard = self.shard, index = index.0, ?action, "changes its members");
+                tracing::info!(
+                    shard = self.shard,
+                    index = index.0,
+                    ?action,
+                    "changing Raft group membership"
+                );
                 *progress = Progress::Changing(index);
                 Step::Wait(OrderOutcome::InProgress, "the change is not committed yet".to_owned())
             }
@@ -227,16 +238,16 @@ impl<R: Runtime> Replica<R> {
             self.raft.wake(raft_time(now));
             return Step::Wait(
                 OrderOutcome::NotCaughtUp,
-                format!("replica {to} lacks entries that it needs to lead"),
+                format!("replica {to} has not caught up enough to become the leader"),
             );
         }
         match self.raft.transfer_leadership(raft_time(now), to) {
             Ok(()) if *progress == Progress::Waiting => {
-                tracing::info!(shard = self.shard, to = to.0, "leadership goes where it was ordered to");
+                tracing::info!(shard = self.shard, to = to.0, "transferring leadership as requested");
                 *progress = Progress::Transferring;
-                wait("leadership is being handed over")
+                wait("leadership is being transferred")
             }
-            Ok(()) | Err(TransferError::InProgress) => wait("leadership is being handed over"),
+            Ok(()) | Err(TransferError::InProgress) => wait("leadership is being transferred"),
             Err(TransferError::NotLeader { .. }) => Step::NotLeader(self.not_leader()),
             Err(error @ TransferError::NotAnotherVoter) => {
                 Step::Over(OrderOutcome::Mismatch, format!("replica {to}: {error}"))
@@ -294,7 +305,7 @@ impl<R: Runtime> Core<R> {
         responder: Responder,
     ) {
         if self.orders_waiting.get() >= WAITING_MAX {
-            return responder.fail(&Failure::overloaded("too many orders to shards wait on this core"));
+            return responder.fail(&Failure::overloaded("too many shard commands are waiting on this core"));
         }
         self.orders_waiting.set(self.orders_waiting.get() + 1);
         let answer = self.follow_order(shard, order, deadline).await;
@@ -311,7 +322,7 @@ impl<R: Runtime> Core<R> {
         order: Order,
         deadline: Instant,
     ) -> Result<v1::ShardView, Failure> {
-        let gone = || Failure::unavailable("the shard is not open here any more");
+        let gone = || Failure::unavailable("the shard is no longer open on this node");
         let Order::Act { configuration_index, action } = order else {
             let now = raft_time(self.runtime.now());
             let view = self.with_replica(shard, |replica| {

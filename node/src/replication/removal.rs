@@ -68,7 +68,10 @@ impl<R: Runtime> Core<R> {
             self.runtime.spawn(TaskClass::Foreground, "note-removal", async move {
                 let path = core.input.config.data_directory.join(REMOVED_FILE);
                 if let Err(error) = core.runtime.replace_small_file(&path, text.as_bytes()).await {
-                    tracing::error!(%error, "that this node was removed cannot be noted: do not start it again");
+                    tracing::error!(
+                        %error,
+                        "cannot record that this node was removed from the cluster: do not start it again"
+                    );
                 }
             });
         }
@@ -80,7 +83,7 @@ impl<R: Runtime> Core<R> {
         let text = match self.runtime.read_small_file(&path, TEXT_BYTES_MAX).await {
             Ok(text) => String::from_utf8_lossy(&text).into_owned(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(error) => return Err(NodeFailure(format!("{} cannot be read: {error}", path.display()))),
+            Err(error) => return Err(NodeFailure(format!("cannot read {}: {error}", path.display()))),
         };
         tracing::error!("{text}");
         self.publish_forming(text, Vec::new());

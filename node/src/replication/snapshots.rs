@@ -83,7 +83,7 @@ impl<R: Runtime> Core<R> {
                 match &sent {
                     Ok(source) => replica.raft.snapshot_sent(now, to, Index(source.meta().applied.0)),
                     Err(reason) => {
-                        tracing::info!(shard, to = to.0, reason, "snapshot not sent");
+                        tracing::info!(shard, to = to.0, reason, "cannot send a snapshot");
                         replica.raft.snapshot_failed(now, to);
                     }
                 }
@@ -134,7 +134,7 @@ impl<R: Runtime> Core<R> {
             (replica.id, replica.raft.status().term, checkpoint_meta(replica), is_new)
         });
         let Some((from, term, fresh, is_new)) = about else {
-            return Err("the shard is not open here any more".to_owned());
+            return Err("the shard is no longer open on this node".to_owned());
         };
         let node = node_of(to).0;
         let engine_shard = krita_engine::ShardId(shard);
@@ -179,7 +179,7 @@ impl<R: Runtime> Core<R> {
         let mut items_total = 0;
         for sequence in 0.. {
             if !self.still_counts(sending) {
-                return Err("another one has taken its place".to_owned());
+                return Err("a newer snapshot transfer replaced it".to_owned());
             }
             let part = next_part(&mut machine);
             let items = match part.is_empty() {
@@ -232,7 +232,7 @@ impl<R: Runtime> Core<R> {
             if !is_lost || self.runtime.now() >= until || self.is_ending() {
                 return Err(error.to_string());
             }
-            tracing::debug!(shard, node, sequence = chunk.sequence, %error, "a chunk is sent again");
+            tracing::debug!(shard, node, sequence = chunk.sequence, %error, "resending a snapshot chunk");
             self.runtime.sleep(RESUME_PAUSE).await;
         }
     }
@@ -250,9 +250,9 @@ impl<R: Runtime> Core<R> {
 
     async fn begin_incoming(&self, begin: v1::SnapshotBegin) -> Result<v1::SnapshotReply, Failure> {
         let membership = Membership::decode(&begin.configuration)
-            .ok_or_else(|| Failure::invalid("the snapshot's membership does not decode"))?;
+            .ok_or_else(|| Failure::invalid("cannot decode the snapshot's membership"))?;
         let machine = MachineParts::begin(begin.shard, &begin.machine, begin.machine_bytes)
-            .ok_or_else(|| Failure::invalid("the snapshot's state machine is too long"))?;
+            .ok_or_else(|| Failure::invalid("the snapshot's state machine is too large"))?;
         if machine.is_whole() {
             // Before anything is begun for it.
             ShardMachine::decode(begin.shard, &machine.bytes).map_err(no_machine)?;
@@ -261,7 +261,9 @@ impl<R: Runtime> Core<R> {
         let meta = SnapshotMeta { position, membership };
         self.abandon_incoming(|incoming| incoming.shard() == begin.shard);
         if self.incoming.borrow().len() >= INCOMING_MAX {
-            return Err(Failure::overloaded("as many snapshots as this core can take are on their way in"));
+            return Err(Failure::overloaded(
+                "this core is already receiving the maximum number of snapshots",
+            ));
         }
         let now = raft_time(self.runtime.now());
         let taken = self.with_replica(begin.shard, |replica| {
@@ -286,7 +288,7 @@ impl<R: Runtime> Core<R> {
         let (store, generation) = match taken.flatten() {
             Some(Ok(taken)) => taken,
             Some(Err(reply)) => return Ok(reply),
-            None => return Err(Failure::unavailable("the replica does not take this snapshot")),
+            None => return Err(Failure::unavailable("the replica rejected the snapshot")),
         };
         let installer = store
             .snapshot_installer(krita_engine::ShardId(begin.shard), krita_engine::ReplicaId(begin.to))
@@ -356,7 +358,7 @@ impl<R: Runtime> Core<R> {
     }
 
     async fn take_chunk(&self, chunk: v1::SnapshotChunk) -> Result<v1::SnapshotReply, Failure> {
-        let unknown = || Failure::invalid("there is no such snapshot on its way in");
+        let unknown = || Failure::invalid("no such snapshot is being received");
         let mut installer = {
             let mut incoming = self.incoming.borrow_mut();
             let incoming = incoming.get_mut(&chunk.snapshot).ok_or_else(unknown)?;
@@ -366,12 +368,13 @@ impl<R: Runtime> Core<R> {
             incoming.next_sequence += 1;
             incoming.items += chunk.items.len() as u64;
             if incoming.machine.add(&chunk.machine).is_none() {
-                return Err(Failure::invalid(
-                    "the snapshot's state machine is longer than it was said to be",
-                ));
+                return Err(Failure::invalid("the snapshot's state machine is larger than announced"));
             }
             incoming.touched_at = self.runtime.now();
-            incoming.installer.take().ok_or_else(|| Failure::invalid("one chunk at a time"))?
+            incoming
+                .installer
+                .take()
+                .ok_or_else(|| Failure::invalid("the previous snapshot chunk is still being processed"))?
         };
         let items: Vec<SnapshotItem> = chunk.items.into_iter().map(item_from_wire).collect();
         if !items.is_empty() {
@@ -398,7 +401,7 @@ impl<R: Runtime> Core<R> {
         let Incoming { shard, meta, mut checkpoint, machine, next_sequence, items, .. } = incoming;
         if items != items_total {
             self.give_up_install(shard);
-            return Err(Failure::invalid(format!("{items} items arrived of {items_total}")));
+            return Err(Failure::invalid(format!("received {items} of {items_total} snapshot items")));
         }
         // Bytes that are missing do not decode either.
         checkpoint.machine = machine.bytes.freeze();
@@ -415,7 +418,7 @@ impl<R: Runtime> Core<R> {
             replica.hold_output = true;
             replica.flushed.clone()
         });
-        let Some(flushed) = flushed else { return Err(Failure::not_ready("the shard closed")) };
+        let Some(flushed) = flushed else { return Err(Failure::not_ready("the shard was closed")) };
         self.wait_until_flushed(shard, &flushed).await;
         let hard_state = self.look_at(shard, |replica| {
             let status = replica.raft.status();
@@ -428,7 +431,7 @@ impl<R: Runtime> Core<R> {
                 }),
             }
         });
-        let Some(hard_state) = hard_state else { return Err(Failure::not_ready("the shard closed")) };
+        let Some(hard_state) = hard_state else { return Err(Failure::not_ready("the shard was closed")) };
         let finished = installer.finish(checkpoint, hard_state).await;
         let now = raft_time(self.runtime.now());
         self.with_replica(shard, |replica| {
@@ -489,7 +492,7 @@ impl<R: Runtime> Core<R> {
 }
 
 fn no_machine(error: ShardMachineError) -> Failure {
-    Failure::invalid(format!("the snapshot's state machine does not decode: {error}"))
+    Failure::invalid(format!("cannot decode the snapshot's state machine: {error}"))
 }
 
 fn item_to_wire(item: SnapshotItem) -> v1::SnapshotItem {

@@ -70,7 +70,7 @@ impl<R: Runtime> Core<R> {
                 shard = replica.shard,
                 node_number,
                 error,
-                "entries dropped: damaged on their way"
+                "dropped log entries that were corrupted in transit"
             );
             return;
         }
@@ -90,7 +90,8 @@ impl<R: Runtime> Core<R> {
                 node = node_number,
                 theirs_ms = election_timeout.as_millis(),
                 own_ms = own.as_millis(),
-                "another node has another election_timeout_ms; leases go by the shortest, elections by each node's own"
+                "another node has a different election_timeout_ms; leases use the shortest value, and elections use \
+                 each node's own"
             );
         }
         self.retime();

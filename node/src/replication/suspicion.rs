@@ -76,8 +76,8 @@ impl<R: Runtime> Core<R> {
         }
         let status = replica.raft.status();
         Some(format!(
-            "shard {} has no other replica: lost are {}, log entries {} to {} ({}); restore the data directory from \
-             a backup, or remove it to begin anew",
+            "shard {} has no other replica to repair from, so data is lost: {}, log entries {} to {} ({}); restore the \
+             data directory from a backup, or delete it to start empty",
             replica.shard,
             key_range(replica.shard, replica.shard_count),
             status.first,
@@ -91,7 +91,10 @@ impl<R: Runtime> Core<R> {
         let doubt = replica.doubt.as_ref()?;
         self.lost(replica).or_else(|| {
             let remedy = if doubt.is_quarantined { "a snapshot" } else { "its leader" };
-            Some(format!("shard {} is suspect and waits for {remedy}: {}", replica.shard, doubt.reason))
+            Some(format!(
+                "shard {} is suspect and is waiting for repair from {remedy}: {}",
+                replica.shard, doubt.reason
+            ))
         })
     }
 
@@ -122,7 +125,7 @@ impl<R: Runtime> Core<R> {
             None => store.clear_suspect(engine_shard).await,
         };
         if let Err(error) = recorded {
-            tracing::warn!(shard, %error, "a suspicion cannot be noted for now");
+            tracing::warn!(shard, %error, "cannot save the replica's suspect state yet");
             self.runtime.sleep(RECORD_RETRY).await;
             // Where the log is lost to this process, the node ends.
             return store.poisoned().is_some();

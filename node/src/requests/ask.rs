@@ -70,7 +70,8 @@ struct Noting<'a, R: Runtime> {
 impl<R: Runtime> Drop for Noting<'_, R> {
     fn drop(&mut self) {
         if !self.is_answered {
-            let failure = Failure::unknown_outcome("the caller left before the answer");
+            let failure =
+                Failure::unknown_outcome("the client disconnected or cancelled before the response");
             self.core.audit_outcome(self.caller, self.kind, &self.body, Some(&failure));
         }
     }
@@ -259,7 +260,7 @@ impl<R: Runtime> Core<R> {
             None => receiver.await,
         };
         // A responder that is dropped answers by itself, so the channel is never closed without an answer.
-        answer.map_err(|_| Failure::unavailable("the node gave the request up"))
+        answer.map_err(|_| Failure::unavailable("the node abandoned the request"))
     }
 
     async fn ask_once(self: &Rc<Self>, asked: &Asked, left: Duration) -> Result<Bytes, Failure> {
@@ -307,22 +308,20 @@ impl<R: Runtime> Core<R> {
                 Err(error) => responder.fail(&Failure::invalid(error.to_string())),
             },
             FrameKind::Scrub => self.answer_node_request(NodeRequest::Scrub, responder),
-            other => {
-                responder.fail(&Failure::invalid(format!("{other} is no request that clients may make")))
-            }
+            other => responder.fail(&Failure::invalid(format!("clients cannot send {other} requests"))),
         }
     }
 }
 
 fn decode_answer<M: FrameMessage>(body: Bytes) -> Result<M, Failure> {
     M::decode(body).map_err(|error| {
-        Failure::new(ErrorCode::Internal, format!("the node's own answer does not decode: {error}"))
+        Failure::new(ErrorCode::Internal, format!("cannot decode the node's own response: {error}"))
     })
 }
 
 pub(crate) fn decode_failure(body: &Bytes) -> Failure {
     match v1::Error::decode(body.clone()) {
         Ok(error) => Failure::from_wire(error),
-        Err(error) => Failure::new(ErrorCode::Internal, format!("an error that does not decode: {error}")),
+        Err(error) => Failure::new(ErrorCode::Internal, format!("cannot decode an error response: {error}")),
     }
 }

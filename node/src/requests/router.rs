@@ -189,7 +189,7 @@ impl<R: Runtime> Core<R> {
                 self.runtime.spawn(TaskClass::Foreground, "transaction-step", take);
             }
             ShardOperation::Recover(_) => {
-                responder.fail(&Failure::invalid("the shard has a leader: nothing is to be recovered"));
+                responder.fail(&Failure::invalid("the shard has a leader and does not need recovery"));
             }
             ShardOperation::Get { .. } | ShardOperation::Scan(_) | ShardOperation::Write(_) => {
                 unreachable!("they are served at once")
@@ -212,7 +212,7 @@ impl<R: Runtime> Core<R> {
             && let Some(responder) = self.tickets.borrow_mut().redeem(ticket)
         {
             // The message came back: nothing has seen it.
-            responder.fail(&Failure::overloaded(format!("{to} has too much to do")));
+            responder.fail(&Failure::overloaded(format!("{to} is overloaded")));
         }
     }
 
@@ -265,7 +265,7 @@ impl<R: Runtime> Core<R> {
     async fn forward_along(&self, nodes: Vec<u32>, request: ShardRequest, responder: Responder) {
         let mut wanted = nodes.first().copied();
         let mut others = nodes.into_iter().skip(1);
-        let mut failure = Failure::unavailable("no node with a replica of the shard can be reached");
+        let mut failure = Failure::unavailable("cannot reach any node with a replica of the shard");
         let deadline = self.runtime.now() + limit(&request);
         for _ in 0..HOPS_MAX {
             let Some(node) = wanted.take().or_else(|| others.next()) else { break };
@@ -274,7 +274,7 @@ impl<R: Runtime> Core<R> {
             {
                 Ok(frame) => match refusal_hint(&frame) {
                     Some(hint) => {
-                        failure = Failure::unavailable(format!("node {node} does not lead the shard"));
+                        failure = Failure::unavailable(format!("node {node} is not the leader of the shard"));
                         wanted = hint.filter(|hint| *hint != node);
                     }
                     None => return responder.body(frame.kind, frame.body),
@@ -348,7 +348,7 @@ fn refusal_hint(frame: &Frame) -> Option<Option<u32>> {
 }
 
 fn no_answer_any_more(node: u32, changes_data: bool) -> Failure {
-    let message = format!("node {node} has not answered, and does not lead the shard any more");
+    let message = format!("node {node} lost leadership of the shard before it responded");
     if changes_data { Failure::unknown_outcome(message) } else { Failure::unavailable(message) }
 }
 
@@ -359,7 +359,7 @@ fn forward_failure(node: u32, error: &RequestError, changes_data: bool) -> Failu
         RequestError::Refused(_) => false,
     };
     match may_be_done && changes_data {
-        true => Failure::unknown_outcome(format!("the answer of node {node} did not arrive: {error}")),
-        false => Failure::unavailable(format!("node {node} cannot be reached: {error}")),
+        true => Failure::unknown_outcome(format!("no response from node {node}: {error}")),
+        false => Failure::unavailable(format!("cannot reach node {node}: {error}")),
     }
 }

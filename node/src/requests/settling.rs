@@ -43,7 +43,7 @@ impl<R: Runtime> Core<R> {
         responder: Responder,
     ) {
         if self.stamp().feature < TRANSACTIONS_SINCE {
-            let message = "not all nodes know how to settle a write yet: the cluster is being upgraded";
+            let message = "cannot settle writes until every node supports it: the cluster is being upgraded";
             return responder.fail(&Failure::not_ready(message));
         }
         let began = self.runtime.now();
@@ -71,7 +71,7 @@ impl<R: Runtime> Core<R> {
                 });
             (replica.served_by, may_begin || knows_session || !is_remembered, replica.refusal_of(&outcome))
         }) else {
-            return responder.fail(&Failure::unavailable("the shard has left this core"));
+            return responder.fail(&Failure::unavailable("the shard is no longer on this core"));
         };
         let answer = |applied, version| v1::SettleReply { applied, version, served_by: Some(served_by) };
         match &outcome {

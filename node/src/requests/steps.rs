@@ -60,7 +60,7 @@ impl<R: Runtime> Core<R> {
         let shard_count = shard_count.ok_or_else(|| self.not_serving())?;
         let request =
             ShardRequest::decode(FrameKind::TransactionStep, &body, false, shard_count, STEP_TIMEOUT);
-        let request = request.ok_or_else(|| Failure::invalid("no step"))??;
+        let request = request.ok_or_else(|| Failure::invalid("the request is not a transaction step"))??;
         let (kind, body) = self.answer_to(request).await?;
         if kind != v1::TransactionStepReply::KIND {
             return Err(decode_failure(&body));
@@ -170,11 +170,11 @@ impl<R: Runtime> Core<R> {
         refused: &Outcome,
     ) -> Result<v1::TransactionStepReply, Failure> {
         let failure = self.look_at(shard, |replica| replica.refusal_of(refused));
-        let failure = failure.unwrap_or_else(|| Failure::unavailable("the shard has left this core"));
+        let failure = failure.unwrap_or_else(|| Failure::unavailable("the shard is no longer on this core"));
         match refused {
             // The failure tells this shard's log time, by which the next attempt can go.
             Outcome::Over if failure.log_time_ms > transaction.deadline_ms => {
-                let message = "the time of its log is past the transaction's deadline".to_owned();
+                let message = "the shard's log time is past the transaction's deadline".to_owned();
                 Err(Failure { message, ..failure })
             }
             Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => Ok(conflict()),
@@ -194,7 +194,7 @@ impl<R: Runtime> Core<R> {
         self.barrier(shard, deadline).await?;
         let prepared =
             self.look_at_transactions(shard, |transactions| transactions.prepared_of(&transaction));
-        let prepared = prepared.ok_or_else(|| Failure::unavailable("the shard has left this core"))?;
+        let prepared = prepared.ok_or_else(|| Failure::unavailable("the shard is no longer on this core"))?;
         let operations = match (prepared, decision.commits()) {
             (None, true) => return Ok(()),
             (Some(operations), true) => operations,
@@ -232,7 +232,7 @@ impl<R: Runtime> Core<R> {
         match self.propose_step(shard, ClientRequest::default(), Vec::new(), step, deadline).await? {
             Outcome::Settled(Decision::Commit { version }) => Ok(reply(TransactionState::Committed, version)),
             Outcome::Settled(Decision::Abort) => Ok(reply(TransactionState::GivenUp, 0)),
-            _ => Err(Failure::overloaded("too many transactions are under way")),
+            _ => Err(Failure::overloaded("too many transactions are in progress")),
         }
     }
 
@@ -273,8 +273,8 @@ impl<R: Runtime> Core<R> {
         let stamp = self.stamp();
         let outcome: Option<oneshot::Receiver<_>> = self
             .with_replica(shard, |replica| replica.propose_step(stamp, request, operations, step, deadline));
-        let outcome = outcome.ok_or_else(|| Failure::unavailable("the shard has left this core"))?;
-        outcome.await.unwrap_or_else(|_| Err(Failure::unknown_outcome("the shard closed")))
+        let outcome = outcome.ok_or_else(|| Failure::unavailable("the shard is no longer on this core"))?;
+        outcome.await.unwrap_or_else(|_| Err(Failure::unknown_outcome("the shard was closed")))
     }
 
     /// Refuses new values for a full disk, as those of plain writes are refused.

@@ -103,12 +103,13 @@ impl<R: Runtime> Core<R> {
         responder: Responder,
     ) {
         if self.stamp().feature < TRANSACTIONS_SINCE {
-            let message =
-                "not all nodes know transactions yet: the cluster is being upgraded, or has just begun";
+            let message = "transactions are not available until every node supports them: the cluster is being \
+                           upgraded or has just started";
             return responder.fail(&Failure::not_ready(message));
         }
         if self.stamp().feature < RANGES_SINCE && !transaction.ranges.is_empty() {
-            let message = "not all nodes know ranges yet: the cluster is being upgraded, or has just begun";
+            let message = "range checks are not available until every node supports them: the cluster is being \
+                           upgraded or has just started";
             return responder.fail(&Failure::not_ready(message));
         }
         let times = Times::new(self.clock_ms());
@@ -174,7 +175,7 @@ impl<R: Runtime> Core<R> {
         let Some((remembered, shard_count)) =
             self.look_at(shard, |replica| (replica.remembered(request), replica.shard_count))
         else {
-            return Attempt::Failed(Failure::unavailable("the shard has left this core"));
+            return Attempt::Failed(Failure::unavailable("the shard is no longer on this core"));
         };
         let mut parts = parts_of(&transaction.operations, shard_count);
         let home = parts.remove(&shard).unwrap_or_default();
@@ -246,7 +247,7 @@ impl<R: Runtime> Core<R> {
         deadline: Instant,
     ) -> Attempt {
         let Some(shard_count) = self.look_at(shard, |replica| replica.shard_count) else {
-            return Attempt::Failed(Failure::unavailable("the shard has left this core"));
+            return Attempt::Failed(Failure::unavailable("the shard is no longer on this core"));
         };
         let kept = transaction.operations.iter().map(|(place, operation)| {
             (*place, KeyOperation { action: Action::Check, condition: None, key: operation.key.clone() })
@@ -268,7 +269,7 @@ impl<R: Runtime> Core<R> {
                 Err(failure) if failure.code == ErrorCode::InvalidArgument => Attempt::Failed(failure),
                 Err(failure) => Attempt::Again(failure),
             },
-            Prepared::Refused { .. } => Attempt::Failed(Failure::invalid("gets have no conditions")),
+            Prepared::Refused { .. } => Attempt::Failed(Failure::invalid("a get cannot have a condition")),
             Prepared::Not(attempt) => attempt,
         };
         self.tell_others(id, shards, Decision::Abort);
@@ -299,7 +300,7 @@ impl<R: Runtime> Core<R> {
         for (part, answer) in parts.values().zip(join_all(asked).await) {
             let answer = answer?;
             if answer.stale {
-                return Err(Failure::unavailable("no quorum confirms what a shard has"));
+                return Err(Failure::unavailable("no quorum confirmed the read on one of the shards"));
             }
             for ((place, _), result) in part.iter().zip(answer.results) {
                 bytes += result.encoded_len();
@@ -307,7 +308,7 @@ impl<R: Runtime> Core<R> {
             }
         }
         match bytes > ENTRY_BYTES_MAX {
-            true => Err(Failure::invalid("the values do not fit one answer: get fewer")),
+            true => Err(Failure::invalid("the values are too large for one response: get fewer keys")),
             false => Ok(found.into_values().collect()),
         }
     }
@@ -367,7 +368,8 @@ impl<R: Runtime> Core<R> {
             }
             refused => {
                 let failure = self.look_at(shard, |replica| replica.refusal_of(refused));
-                let failure = failure.unwrap_or_else(|| Failure::unavailable("the shard has left this core"));
+                let failure =
+                    failure.unwrap_or_else(|| Failure::unavailable("the shard is no longer on this core"));
                 match refused {
                     Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => Attempt::Again(failure),
                     _ => Attempt::Failed(failure),
@@ -404,7 +406,7 @@ impl<R: Runtime> Core<R> {
                     }
                 }
                 Ok(_) => {
-                    let message = "other transactions want the same keys; nothing was applied";
+                    let message = "conflict with other transactions on the same keys; nothing was applied";
                     prepared = Prepared::Not(Attempt::Again(Failure::overloaded(message)));
                 }
                 Err(failure) if failure.code == ErrorCode::ConditionFailed => {
@@ -419,7 +421,8 @@ impl<R: Runtime> Core<R> {
                 }
                 Err(failure) => {
                     told_ms = told_ms.max(failure.log_time_ms);
-                    let message = format!("a shard of the transaction does not answer: {}", failure.message);
+                    let message =
+                        format!("a participant shard of the transaction failed: {}", failure.message);
                     prepared = Prepared::Not(Attempt::Again(Failure::unavailable(message)));
                 }
             }
@@ -478,13 +481,13 @@ fn first<A, B>((first, _): (A, B)) -> A {
 }
 
 fn condition_failed(current_version: u64) -> Failure {
-    let message = format!("the key's version is {current_version}; nothing was applied");
+    let message = format!("the key's current version is {current_version}; nothing was applied");
     Failure { current_version, ..Failure::new(ErrorCode::ConditionFailed, message) }
 }
 
 pub(super) fn too_many_shards() -> Failure {
     Failure::invalid(format!(
-        "a transaction changes keys of at most {SHARDS_MAX} shards beside the one that decides"
+        "a transaction must involve at most {SHARDS_MAX} shards besides its coordinator shard"
     ))
 }
 

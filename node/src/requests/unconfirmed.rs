@@ -142,7 +142,7 @@ impl<R: Runtime> Core<R> {
         let now = self.runtime.now();
         if self.fell_back_at.get().is_none_or(|last| now.since(last) >= LOG_INTERVAL) {
             self.fell_back_at.set(Some(now));
-            tracing::warn!(shard, reason = failure.message, "a read is answered without a quorum");
+            tracing::warn!(shard, reason = failure.message, "serving a possibly stale read without a quorum");
         }
     }
 }
@@ -154,10 +154,10 @@ impl<R: Runtime> Replica<R> {
             return Some(Failure::unavailable(reason.clone()));
         }
         if self.applied.0 == 0 {
-            return Some(Failure::unavailable("this replica has no data yet: ask another one"));
+            return Some(Failure::unavailable("this replica has no data yet: try another node"));
         }
         let is_whole = !self.is_quarantined() && !self.hold_output && !self.belonging.is_leaving;
-        (!is_whole).then(|| Failure::unavailable("this replica is being healed: ask another one"))
+        (!is_whole).then(|| Failure::unavailable("this replica is being repaired: try another node"))
     }
 
     /// Answers a page of a scan from what is held for it: what was confirmed once stays so.

@@ -104,7 +104,7 @@ impl<R: Runtime> Core<R> {
     ) -> Result<(), Failure> {
         let source = self
             .look_at(shard, |replica| replica.source.clone())
-            .ok_or_else(|| Failure::not_ready("the shard is not open here"))?;
+            .ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
         for (position, operation) in write.operations.iter_mut().enumerate() {
             let Some(Condition::Value(wanted)) = &operation.condition else { continue };
             self.not_kept(shard, &operation.key, deadline).await?;
@@ -119,7 +119,7 @@ impl<R: Runtime> Core<R> {
                     operation: u32::try_from(position).unwrap_or(u32::MAX),
                     ..Failure::new(
                         ErrorCode::ConditionFailed,
-                        "the key does not have the wanted value; nothing was applied",
+                        "the key does not have the expected value; nothing was applied",
                     )
                 });
             }
@@ -145,7 +145,7 @@ impl<R: Runtime> Core<R> {
         let now = self.runtime.now();
         let read = PendingRead { read: Read::Barrier(sender), deadline };
         self.with_replica(shard, |replica| replica.read(now, read))
-            .ok_or_else(|| Failure::not_ready("the shard is not open here"))?;
-        receiver.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard closed")))
+            .ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
+        receiver.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed")))
     }
 }

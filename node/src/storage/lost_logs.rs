@@ -279,9 +279,13 @@ mod tests {
         assert_eq!(["run-3-17", "checkpoint-12-5", "segment-2"].map(is_judged), [true; 3]);
         assert!(!is_judged("manifest-1"));
         let NodeFailure(text) = irreplaceable(0, "/data/log-000/run-3-17 cannot be read: bad", 3, 4);
-        for part in
-            ["/data/log-000/run-3-17", "Only shard 3", "keys whose", "move the file away", "all other shards"]
-        {
+        for part in [
+            "/data/log-000/run-3-17",
+            "Only shard 3",
+            "keys with an",
+            "move the file away",
+            "all other shards",
+        ] {
             assert!(text.contains(part), "{text}");
         }
     }

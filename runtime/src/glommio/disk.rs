@@ -76,7 +76,7 @@ impl File for GlommioFile {
             if written == length {
                 Ok(())
             } else {
-                let message = format!("short write at {position}: {written} of {length} bytes");
+                let message = format!("short write at offset {position}: {written} of {length} bytes");
                 Err(io::Error::new(io::ErrorKind::WriteZero, message))
             }
         })
@@ -101,7 +101,7 @@ impl File for GlommioFile {
 async fn to_the_end<T: 'static>(operation: impl Future<Output = io::Result<T>> + 'static) -> io::Result<T> {
     match ::glommio::spawn_local(operation).detach().await {
         Some(result) => result,
-        None => Err(io::Error::other("the core ended during a file operation")),
+        None => Err(io::Error::other("the core shut down during a file operation")),
     }
 }
 

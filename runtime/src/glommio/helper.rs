@@ -47,7 +47,7 @@ impl Helper {
             }
         });
         self.jobs.try_send(job).map_err(|_| io::Error::other("too many blocking calls are waiting"))?;
-        receiver.await.map_err(|_| io::Error::other("a blocking call ended without an answer"))?
+        receiver.await.map_err(|_| io::Error::other("a blocking call ended without a result"))?
     }
 }
 

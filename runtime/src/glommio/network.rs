@@ -90,14 +90,14 @@ impl Listener for GlommioListener {
                 Ok((stream, peer)) => match prepare(&stream) {
                     Ok(()) => return Ok(GlommioStream::new(stream, Some(peer))),
                     // The peer has left already.
-                    Err(error) => tracing::debug!(%peer, %error, "an accepted connection failed at once"),
+                    Err(error) => tracing::debug!(%peer, %error, "an accepted connection failed immediately"),
                 },
                 Err(error) => match error.kind() {
                     io::ErrorKind::WouldBlock => self.listener.readable().await?,
                     io::ErrorKind::Interrupted | io::ErrorKind::ConnectionAborted => {}
                     _ if out_of_descriptors(&error) => {
                         // The connection stays in the backlog, so waiting for readiness would spin.
-                        tracing::warn!(%error, "cannot accept: raise the limit of open files (LimitNOFILE)");
+                        tracing::warn!(%error, "cannot accept connections: raise the open file limit (LimitNOFILE)");
                         self.runtime.sleep(ACCEPT_RETRY).await;
                     }
                     _ => return Err(error),
@@ -149,7 +149,7 @@ impl Stream for GlommioStream {
         // SAFETY: the stream owns the descriptor, and outlives this borrow of it.
         let socket = unsafe { BorrowedFd::borrow_raw(self.stream.as_raw_fd()) };
         if let Err(error) = SockRef::from(&socket).set_tcp_user_timeout(Some(longest)) {
-            tracing::debug!(%error, "a slow reader will be cut off early");
+            tracing::debug!(%error, "cannot extend the TCP timeout; a slow client may be disconnected early");
         }
     }
 }
@@ -238,7 +238,7 @@ impl Network for GlommioRuntime {
 }
 
 fn too_slow(address: impl fmt::Display, limit: Duration) -> io::Error {
-    let message = format!("connecting to {address} took longer than {limit:?}");
+    let message = format!("connecting to {address} timed out after {limit:?}");
     io::Error::new(io::ErrorKind::TimedOut, message)
 }
 
@@ -252,7 +252,10 @@ async fn connect(clock: &impl Clock, address: &str, deadline: Instant) -> io::Re
         }
     };
     if addresses.is_empty() {
-        return Err(io::Error::new(io::ErrorKind::NotFound, format!("{address} has no address")));
+        return Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            format!("{address} does not resolve to an IP address"),
+        ));
     }
     first_of(clock, &addresses, deadline, connect_to).await
 }

@@ -101,20 +101,20 @@ impl fmt::Display for PreflightError {
             Self::Kernel { release } => {
                 write!(
                     f,
-                    "Linux {release} is too old: its io_uring lacks what Krita needs. Take 5.15 or newer, or a \
-                     distribution's kernel that has the same, such as that of RHEL 9"
+                    "Linux {release} is too old: it lacks io_uring features that Krita needs. Use Linux 5.15 or newer, \
+                     or a kernel with these features backported, such as that of RHEL 9"
                 )
             }
             Self::UringDisabled { value } => write!(
                 f,
-                "io_uring is switched off (kernel.io_uring_disabled = {value}). Fix: \
-                 sysctl -w kernel.io_uring_disabled=0, and the same line in /etc/sysctl.d/ to keep it"
+                "io_uring is disabled (kernel.io_uring_disabled = {value}). Fix: run sysctl -w \
+                 kernel.io_uring_disabled=0, and add the setting to /etc/sysctl.d/ to make it permanent"
             ),
             Self::UringRefused { source } => write!(
                 f,
-                "io_uring is refused ({source}). In a container the seccomp profile does that. Fix: allow \
-                 io_uring_setup, io_uring_enter and io_uring_register in the profile, or run with \
-                 --security-opt seccomp=unconfined (Docker, Podman) or seccompProfile: Unconfined (Kubernetes)"
+                "cannot use io_uring ({source}). In a container, the seccomp profile usually blocks it. Fix: allow \
+                 io_uring_setup, io_uring_enter and io_uring_register in the profile, or run with --security-opt \
+                 seccomp=unconfined (Docker, Podman) or seccompProfile: Unconfined (Kubernetes)"
             ),
             Self::Memlock { limit, needed } => write!(
                 f,
@@ -124,8 +124,8 @@ impl fmt::Display for PreflightError {
             ),
             Self::OpenFiles { limit } => write!(
                 f,
-                "only {limit} files may be open, at least {FILES_MIN} are needed. Fix: LimitNOFILE=1048576 in \
-                 the systemd unit, --ulimit nofile=1048576 (Docker, Podman), or ulimit -n"
+                "the open file limit is {limit}, but must be at least {FILES_MIN}. Fix: LimitNOFILE=1048576 in the \
+                 systemd unit, --ulimit nofile=1048576 (Docker, Podman), or ulimit -n"
             ),
             Self::System { action, source } => write!(f, "cannot {action}: {source}"),
         }
@@ -152,10 +152,10 @@ pub fn preflight(options: &NodeOptions) -> Result<Preflight, PreflightError> {
     // SAFETY: it changes what modes new files get, and cannot fail.
     unsafe { libc::umask(0o077) };
     let kernel =
-        fs::read_to_string("/proc/sys/kernel/osrelease").map_err(system("read the kernel's version"))?;
+        fs::read_to_string("/proc/sys/kernel/osrelease").map_err(system("read the kernel version"))?;
     let kernel = kernel.trim().to_owned();
     let memlock = raise_limit(libc::RLIMIT_MEMLOCK).map_err(system("raise the limit of locked memory"))?;
-    let open_files = raise_limit(libc::RLIMIT_NOFILE).map_err(system("raise the limit of open files"))?;
+    let open_files = raise_limit(libc::RLIMIT_NOFILE).map_err(system("raise the open file limit"))?;
     if open_files < FILES_MIN {
         return Err(PreflightError::OpenFiles { limit: open_files });
     }

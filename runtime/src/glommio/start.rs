@@ -90,7 +90,7 @@ pub struct JoinError {
 
 impl fmt::Display for JoinError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ended in a panic: {}", self.core, self.message)
+        write!(f, "{} panicked: {}", self.core, self.message)
     }
 }
 
@@ -201,7 +201,7 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
         Ok(()) => End::MainReturned,
         Err(panic) => {
             let message = message_of(panic.as_ref());
-            tracing::error!(%core, message, "a task panicked, which ends its core");
+            tracing::error!(%core, message, "a task panicked; stopping its core");
             End::Panicked(message)
         }
     }

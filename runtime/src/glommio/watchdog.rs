@@ -185,7 +185,7 @@ impl Watched {
         } else {
             if self.warned {
                 let duration = Duration::from_micros(self.beat.stall_longest_us.load(Ordering::Relaxed));
-                tracing::warn!(core = %self.beat.core, longest = ?duration, "a stalled core continues");
+                tracing::warn!(core = %self.beat.core, longest = ?duration, "a stalled core has resumed");
                 self.warned = false;
             }
             self.asked_at = now;
@@ -216,7 +216,7 @@ impl Watched {
                 core = %self.beat.core,
                 duration = ?waiting,
                 task = self.beat.current_name(),
-                "a core does not answer"
+                "a core is stalled"
             );
         }
     }

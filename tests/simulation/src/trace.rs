@@ -73,14 +73,16 @@ impl Heard {
 impl Counts {
     fn take(&mut self, fields: &Fields) {
         match fields.message.as_str() {
-            "leads" => *self.leads.entry((fields.shard, fields.term)).or_default() += 1,
+            "became leader" => *self.leads.entry((fields.shard, fields.term)).or_default() += 1,
             "installed a snapshot" => self.snapshots_installed += 1,
-            "entries of another leader are replaced" => self.conflicts += 1,
+            "truncating uncommitted log entries from a previous leader" => self.conflicts += 1,
             "more cores than logs: handing shards to new logs" => self.handoffs += 1,
-            "corruption found by a read" => self.corruptions += 1,
-            "opened a new replica, empty" => *self.opened.entry(fields.replica).or_default() += 1,
-            "a replica that was removed is gone" => self.dropped += 1,
-            "this replica goes" => self.told_removed += u64::from(fields.reason.contains("did not listen")),
+            "a read found corruption" => self.corruptions += 1,
+            "created a new, empty replica" => *self.opened.entry(fields.replica).or_default() += 1,
+            "deleted the removed replica" => self.dropped += 1,
+            "removing this replica" => {
+                self.told_removed += u64::from(fields.reason.contains("was unreachable"))
+            }
             _ => {}
         }
     }

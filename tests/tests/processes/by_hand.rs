@@ -17,7 +17,7 @@ fn nodes_wait_form_join_and_go_when_they_are_told_to() {
     let addresses: Vec<String> = cluster.numbers().map(|node| cluster.address(node)).collect();
     let waiting = wait_until("all three wait", LIMIT, || {
         let is_waiting =
-            |node| cluster.control(node, &["node", "status"]).text().contains("waiting to be told");
+            |node| cluster.control(node, &["node", "status"]).text().contains("waiting for a command");
         cluster.numbers().all(is_waiting).then_some(())
     });
     waiting.unwrap_or_else(|error| panic!("{error}"));
@@ -30,7 +30,7 @@ fn nodes_wait_form_join_and_go_when_they_are_told_to() {
     cluster.client(2, &["put", "key", "value"]).expect(0);
     // Once is enough.
     let again = cluster.control(1, &create);
-    assert!(again.code != Some(0) && again.stderr.contains("does not wait"), "{again:?}");
+    assert!(again.code != Some(0) && again.stderr.contains("is not waiting"), "{again:?}");
 
     let newcomer = cluster.add_node();
     let joined = wait_until("the fourth is told to join", LIMIT, || {

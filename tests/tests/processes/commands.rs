@@ -312,7 +312,7 @@ fn exit_codes_follow_the_table(world: &World) {
         (
             &["get", "fruit-1", "--host", "127.0.0.1", "--port", &nobody, "--timeout", "1s"],
             UNAVAILABLE,
-            "try again",
+            "retry",
         ),
         (&["get", "fruit-1", "--profile", "nowhere"], USAGE, "nowhere"),
         (&["get", "not base64", "--base64"], USAGE, "base64"),
@@ -604,7 +604,7 @@ fn jobs_are_listed_and_cancelled_in_every_format(world: &World) {
         let cancelled = world.ctl(&["job", "cancel", &number.to_string(), "-o", format]).expect(OK);
         is_in_format("job-cancel", format, &cancelled);
         let again = world.ctl(&["job", "cancel", &number.to_string(), "-o", format]).expect(FAILED);
-        assert!(again.stderr.contains("no job"), "{again:?}");
+        assert!(again.stderr.contains("is not running"), "{again:?}");
     }
     let jobs = listed("json");
     let jobs: Vec<Value> = jobs.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
@@ -618,13 +618,13 @@ fn changes_that_cannot_be_are_refused(world: &World) {
         (&["node", "decommission", "node3"], USAGE, "--yes"),
         (&["node", "drain", "nobody", "--yes"], FAILED, "the nodes are node1, node2, node3"),
         (&["node", "drain", "nobody", "--dry-run"], FAILED, "unknown node nobody"),
-        (&["node", "decommission", "node3", "--dry-run"], FAILED, "cannot hold 3 replicas"),
+        (&["node", "decommission", "node3", "--dry-run"], FAILED, "needs 3 replicas"),
         (&["node", "retire", "node3", "--yes"], FAILED, "node3: it is still running"),
         (&["node", "call-back", "9"], FAILED, "unknown node 9"),
         (&["job", "show", "99"], FAILED, "job 99 not found"),
-        (&["job", "cancel", "99"], FAILED, "no job 99"),
+        (&["job", "cancel", "99"], FAILED, "job 99 is not running"),
         (&["shard", "transfer-leader", "99999", "--to", "node1"], FAILED, "no such shard"),
-        (&["shard", "move", "1", "--from", "node1", "--to", "node1"], FAILED, "who gives a replica"),
+        (&["shard", "move", "1", "--from", "node1", "--to", "node1"], FAILED, "two different nodes"),
         (&["shard", "move", "1", "--from", "node1", "--to", "node2"], FAILED, "has a replica of shard 1"),
     ] {
         let answer = world.ctl(arguments).expect(code);

@@ -74,7 +74,7 @@ fn what_is_not_this_nodes_directory_is_refused_and_left_alone() {
     identity[25] ^= 1;
     fs::write(garbled.join("identity"), &identity).unwrap();
     let said = refused(&mut cluster, &garbled);
-    assert!(said.contains("identity is damaged"), "{said}");
+    assert!(said.contains("identity is corrupt"), "{said}");
 
     // Its own directory still serves.
     cluster.start_node(1);
@@ -90,7 +90,7 @@ fn a_directory_in_use_is_refused() {
     let lock = fs::File::open(directory.join("lock")).unwrap();
     lock.lock().unwrap();
     let said = refused(&mut cluster, &directory);
-    assert!(said.contains("another kritad uses it"), "{said}");
+    assert!(said.contains("another kritad is using it"), "{said}");
     lock.unlock().unwrap();
     cluster.start_node(1);
     cluster.await_health(Duration::from_secs(30));
@@ -112,6 +112,6 @@ fn a_start_that_is_refused_leaves_the_pid_file_alone() {
     lock.lock().unwrap();
     fs::write(here.join("pid"), "4711\n").unwrap();
     let refused = run(command("kritad").args(["--pid-file", "pid"]), b"").expect(1);
-    assert!(refused.stderr.contains("another kritad uses it"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("another kritad is using it"), "{}", refused.stderr);
     assert_eq!(fs::read_to_string(here.join("pid")).unwrap(), "4711\n");
 }

@@ -201,7 +201,7 @@ fn an_atomic_batch_is_one_by_whatever_key(nodes: &[Rest]) {
     assert!(!settle("any/c", &id(2)));
     let late = pay(keys, &id(2));
     let message = assert_error(&late, 400, "INVALID_ARGUMENT")["message"].to_string();
-    assert!(message.contains("settled before it came"), "{message}");
+    assert!(message.contains("settled as not applied"), "{message}");
     assert_eq!(nodes[0].get("/v1/kv/any/a").expect(200).body, b"newer");
 }
 

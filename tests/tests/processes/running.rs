@@ -145,7 +145,7 @@ fn each_key_that_is_marked_counts_at_once() {
     forgotten.unwrap_or_else(|error| panic!("{error}: {}", world.log("kritad.log")));
     let told = wait_until("the log tells", COUNTS_WITHIN, || {
         let log = world.log("other.log");
-        log.lines().find(|line| line.contains("configuration read again")).map(str::to_owned)
+        log.lines().find(|line| line.contains("configuration reloaded")).map(str::to_owned)
     });
     let told = told.unwrap_or_else(|error| panic!("{error}: {}", world.log("other.log")));
     for (key, _) in CHANGED {

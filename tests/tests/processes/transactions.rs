@@ -147,7 +147,7 @@ fn every_door_has_them() {
     cluster.client_with_input(1, &["batch", "--atomic"], get.as_bytes()).expect(1);
     let lines = "{\"op\":\"check\",\"key\":\"door/blue\",\"if_version\":1}\n".to_owned() + lines;
     let refused = cluster.client_with_input(1, &["batch", "--atomic"], lines.as_bytes()).expect(1);
-    assert!(refused.stderr.contains("door/blue: the key's version is"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("door/blue: the key's current version is"), "{}", refused.stderr);
 
     errors_rest_on_what_was_so(&Client::connect(cluster.client_options()).expect("it serves"));
 }

@@ -69,11 +69,11 @@ class RequestError(NotApplied, ValueError):
 
 
 class InvalidArgument(RequestError):
-    """Correct the request; docs/protocol.md states the limits."""
+    """Correct the request; docs/protocol.md lists the limits."""
 
     code = 1
     name = "INVALID_ARGUMENT"
-    advice = "correct the request; docs/protocol.md states the limits"
+    advice = "correct the request; docs/protocol.md lists the limits"
     retryable = False
     exit_code = 1
 
@@ -97,21 +97,21 @@ class AccessError(NotApplied):
 
 
 class Unauthenticated(AccessError):
-    """Give a valid token by --token or KRITA_TOKEN."""
+    """Pass a valid token with --token or KRITA_TOKEN."""
 
     code = 3
     name = "UNAUTHENTICATED"
-    advice = "give a valid token by --token or KRITA_TOKEN"
+    advice = "pass a valid token with --token or KRITA_TOKEN"
     retryable = False
     exit_code = 4
 
 
 class PermissionDenied(AccessError):
-    """Ask for a role that grants this."""
+    """Use a token that has the required permission."""
 
     code = 4
     name = "PERMISSION_DENIED"
-    advice = "ask for a role that grants this"
+    advice = "use a token that has the required permission"
     retryable = False
     exit_code = 4
 
@@ -121,61 +121,61 @@ class UnavailableError(NotApplied):
 
 
 class NotLeader(UnavailableError):
-    """Ask the node that the hint names."""
+    """Send the request to the leader named in the hint."""
 
     code = 6
     name = "NOT_LEADER"
-    advice = "ask the node that the hint names"
+    advice = "send the request to the leader named in the hint"
     retryable = True
     exit_code = 5
 
 
 class Unavailable(UnavailableError):
-    """Try again; see kritaclient health-check --all."""
+    """Retry; check the cluster with kritaclient health-check --all."""
 
     code = 7
     name = "UNAVAILABLE"
-    advice = "try again; see kritaclient health-check --all"
+    advice = "retry; check the cluster with kritaclient health-check --all"
     retryable = True
     exit_code = 5
 
 
 class Overloaded(UnavailableError):
-    """Slow down and try again after the given time."""
+    """Reduce the load and retry after the suggested delay."""
 
     code = 8
     name = "OVERLOADED"
-    advice = "slow down and try again after the given time"
+    advice = "reduce the load and retry after the suggested delay"
     retryable = True
     exit_code = 5
 
 
 class ResourceExhausted(UnavailableError):
-    """Make room, then try again."""
+    """Free disk space or use fewer sessions, then retry."""
 
     code = 9
     name = "RESOURCE_EXHAUSTED"
-    advice = "make room, then try again"
+    advice = "free disk space or use fewer sessions, then retry"
     retryable = True
     exit_code = 5
 
 
 class DeadlineExceeded(UnavailableError):
-    """Try again, or with a longer deadline."""
+    """Retry, with a longer timeout if needed."""
 
     code = 10
     name = "DEADLINE_EXCEEDED"
-    advice = "try again, or with a longer deadline"
+    advice = "retry, with a longer timeout if needed"
     retryable = True
     exit_code = 5
 
 
 class NotReady(UnavailableError):
-    """Wait until the node serves."""
+    """Retry when the node is ready."""
 
     code = 13
     name = "NOT_READY"
-    advice = "wait until the node serves"
+    advice = "retry when the node is ready"
     retryable = True
     exit_code = 5
 
@@ -185,31 +185,31 @@ class FailedError(NotApplied):
 
 
 class Corruption(FailedError):
-    """Try another replica; see the node's log."""
+    """Retry on another node; check the node's log."""
 
     code = 12
     name = "CORRUPTION"
-    advice = "try another replica; see the node's log"
+    advice = "retry on another node; check the node's log"
     retryable = True
     exit_code = 1
 
 
 class Internal(FailedError):
-    """Report it with the node's log."""
+    """Report this as a bug and include the node's log."""
 
     code = 14
     name = "INTERNAL"
-    advice = "report it with the node's log"
+    advice = "report this as a bug and include the node's log"
     retryable = False
     exit_code = 1
 
 
 class ConditionFailed(NotApplied):
-    """Read the key again and decide anew."""
+    """Read the key again, then retry if the write still applies."""
 
     code = 5
     name = "CONDITION_FAILED"
-    advice = "read the key again and decide anew"
+    advice = "read the key again, then retry if the write still applies"
     retryable = False
     exit_code = 1
 
@@ -229,11 +229,11 @@ class ConditionFailed(NotApplied):
 
 
 class OutcomeUnknown(KritaError):
-    """Settle it to learn whether it was applied: until then it may still be."""
+    """The write may have been applied or may still be: settle it to find out."""
 
     code = 11
     name = "UNKNOWN_OUTCOME"
-    advice = "settle it to learn whether it was applied: until then it may still be"
+    advice = "the write may have been applied or may still be: settle it to find out"
     retryable = False
     exit_code = 6
 
@@ -256,11 +256,11 @@ class OutcomeUnknown(KritaError):
 
 
 class SnapshotEnded(NotApplied):
-    """Begin a new snapshot."""
+    """Open a new snapshot and read again."""
 
     code = 15
     name = "SNAPSHOT_ENDED"
-    advice = "begin a new snapshot"
+    advice = "open a new snapshot and read again"
     retryable = False
     exit_code = 1
 

@@ -10,7 +10,7 @@ const KIND_FIXED32: u32 = 5;
 
 /// Bytes that are no message of the kind that was expected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a message does not decode")]
+#[error("cannot decode the message")]
 pub(crate) struct Malformed;
 
 /// What a field holds.

@@ -321,7 +321,7 @@ fn a_half_formed_cluster_keeps_to_its_shards() {
     };
     let refused = start(0, false).expect_err("the others would refuse it for ever");
     assert!(
-        refused.contains("half formed with 6 shards") && refused.contains("configured with 64"),
+        refused.contains("partly formed with 6 shards") && refused.contains("configured with 64"),
         "{refused}"
     );
     assert_eq!((start(0, true), start(1, false)), (Ok(()), Ok(())));
@@ -384,7 +384,7 @@ fn only_the_expected_proposer_and_only_what_was_seen_is_accepted() {
     };
     assert!(refused(&second, &form(&state.record, false)).contains("only 10.0.0.1:8080"));
     assert!(refused(&first, &form(&state.record, true)).contains("never accepted"));
-    assert!(refused(&first, &v1::Form::default()).contains("no record"));
+    assert!(refused(&first, &v1::Form::default()).contains("no cluster record"));
     let altered = |alter: &dyn Fn(&mut ClusterRecord)| {
         let mut record = state.record.clone();
         alter(&mut record);
@@ -394,9 +394,9 @@ fn only_the_expected_proposer_and_only_what_was_seen_is_accepted() {
         (altered(&|record| record.cluster_name = "other".into()), "cluster \"test\""),
         (altered(&|record| record.shard_count = 65), "64 shards"),
         (altered(&|record| record.replication_factor = 1), "replication factor"),
-        (altered(&|record| record.members[2].node_uuid = NodeUuid([7; 16])), "sees 10.0.0.3:8080"),
-        (altered(&|record| record.members[1].node_uuid = NodeUuid([7; 16])), "sees 10.0.0.2:8080"),
-        (altered(&|record| drop(record.members.remove(2))), "other initial peers"),
+        (altered(&|record| record.members[2].node_uuid = NodeUuid([7; 16])), "identifies 10.0.0.3:8080"),
+        (altered(&|record| record.members[1].node_uuid = NodeUuid([7; 16])), "identifies 10.0.0.2:8080"),
+        (altered(&|record| drop(record.members.remove(2))), "different initial peers"),
     ] {
         let refusal = refused(&first, &form(&record, false));
         let shrunk = record.members.len() < 3 && refusal.contains("replication factor");

@@ -86,8 +86,8 @@ impl TransactionId {
         Ok(Self {
             deadline_ms: reader.u64("transaction's deadline")?,
             number: reader.u64("transaction's number")?,
-            home: reader.u32("transaction's shard")?,
-            began_ms: reader.u64("transaction's beginning")?,
+            home: reader.u32("transaction's coordinator shard")?,
+            began_ms: reader.u64("transaction's start time")?,
         })
     }
 }

@@ -3,6 +3,7 @@
 mod jobs;
 mod members;
 mod properties;
+mod released_strings;
 mod world;
 
 use crate::identity::{ClusterId, ClusterRecord, Member as RecordMember, NodeUuid};

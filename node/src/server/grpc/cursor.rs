@@ -41,7 +41,7 @@ impl Mark {
 pub(super) fn range(scan: &v1::KeyScan, new_id: u64) -> Result<(ScanRange, Mark), Failure> {
     for bound in [&scan.start, &scan.end, &scan.prefix] {
         if bound.len() > KEY_BYTES_MAX + 1 {
-            return Err(Failure::invalid("a bound of the scan is longer than a key can be"));
+            return Err(Failure::invalid("a scan bound is longer than the maximum key length"));
         }
     }
     let mark = Mark::of(scan);
@@ -60,14 +60,14 @@ pub(super) fn range(scan: &v1::KeyScan, new_id: u64) -> Result<(ScanRange, Mark)
         name = ScanName { id: scan_id, is_resumed: true, ..name };
     }
     let consistency = v1::Consistency::try_from(scan.consistency)
-        .map_err(|_| Failure::invalid("the consistency is not known to this node"))?;
+        .map_err(|_| Failure::invalid("the consistency level is not supported by this node"))?;
     let (keys_only, timeout_ms) = (scan.keys_only, scan.timeout_ms);
     let limit = usize::try_from(scan.limit).unwrap_or(usize::MAX);
     Ok((ScanRange { start, end, keys_only, timeout_ms, consistency, scan: name, limit }, mark))
 }
 
 fn parse(cursor: &[u8], mark: Mark) -> Result<(u64, &[u8]), Failure> {
-    let invalid = || Failure::invalid("the cursor is none that a scan has given");
+    let invalid = || Failure::invalid("invalid cursor: pass a cursor exactly as a scan returned it");
     let rest = cursor.strip_prefix(&[VERSION]).ok_or_else(invalid)?;
     let (theirs, rest) = rest.split_first_chunk::<4>().ok_or_else(invalid)?;
     let (scan_id, last) = rest.split_first_chunk::<8>().ok_or_else(invalid)?;
@@ -75,7 +75,9 @@ fn parse(cursor: &[u8], mark: Mark) -> Result<(u64, &[u8]), Failure> {
         return Err(invalid());
     }
     if *theirs != mark.0 {
-        return Err(Failure::invalid("the cursor belongs to another range: repeat the scan that gave it"));
+        return Err(Failure::invalid(
+            "the cursor belongs to a different range: use the start, end and prefix of the scan that returned it",
+        ));
     }
     Ok((u64::from_le_bytes(*scan_id), last))
 }

@@ -42,9 +42,9 @@ impl Encoding {
             None => Ok(Self::Identity),
             Some(encoding) if encoding == "identity" => Ok(Self::Identity),
             Some(encoding) if encoding == "gzip" => Ok(Self::Gzip),
-            Some(encoding) => {
-                Err(Status::unimplemented(format!("messages in {encoding:?} are not read here")))
-            }
+            Some(encoding) => Err(Status::unimplemented(format!(
+                "grpc-encoding {encoding:?} is not supported: use gzip or identity"
+            ))),
         }
     }
 }
@@ -65,7 +65,8 @@ pub(super) fn require_protobuf(headers: &HeaderMap) -> Result<(), Status> {
 /// The caller's patience: `grpc-timeout`, up to eight digits and a unit.
 pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
-    let invalid = || Failure::invalid("grpc-timeout is up to eight digits and one of H, M, S, m, u, n");
+    let invalid =
+        || Failure::invalid("grpc-timeout must be 1 to 8 digits followed by one of H, M, S, m, u, n");
     let text = value.to_str().map_err(|_| invalid())?;
     let (digits, unit) = text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(invalid)?;
     let are_digits = (1..=8).contains(&digits.len()) && digits.bytes().all(|digit| digit.is_ascii_digit());
@@ -112,7 +113,7 @@ impl Messages {
             match self.body.chunk().await.map_err(body_failure)? {
                 Some(chunk) => self.received.extend_from_slice(&chunk),
                 None if self.received.is_empty() => return Ok(None),
-                None => return Err(Failure::invalid("the last message is cut short").into()),
+                None => return Err(Failure::invalid("the last message is truncated").into()),
             }
         }
     }
@@ -129,7 +130,7 @@ pub(super) async fn only_message<R: Runtime>(
         body.collect_prefixed(PREFIX_BYTES + bytes_max, length_of).await.map_err(body_failure)?;
     let prefix = Prefix::of(&received, bytes_max)?;
     let prefix = prefix.filter(|prefix| received.len() == PREFIX_BYTES + prefix.length);
-    let prefix = prefix.ok_or_else(|| Failure::invalid("the call takes one message, and one only"))?;
+    let prefix = prefix.ok_or_else(|| Failure::invalid("this method takes exactly one message"))?;
     received.advance(PREFIX_BYTES);
     prefix.read(&call.core.runtime, call.encoding, received, bytes_max, &call.core.memory).await
 }
@@ -141,8 +142,7 @@ pub(super) async fn only<R: Runtime, M: Message + Default>(
     bytes_max: usize,
 ) -> Result<M, Status> {
     let message = only_message(call, body, bytes_max).await?;
-    M::decode(message)
-        .map_err(|error| Failure::invalid(format!("the request does not decode: {error}")).into())
+    M::decode(message).map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")).into())
 }
 
 /// What stands before a message.
@@ -158,12 +158,12 @@ impl Prefix {
         let Some((prefix, _)) = received.split_first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
         let [flag, length @ ..] = *prefix;
         if flag > 1 {
-            let message = "a message begins with 0, or with 1 if it is compressed";
+            let message = "the compressed flag of a message must be 0 or 1";
             return Err(Failure::invalid(message).into());
         }
         let length = u32::from_be_bytes(length) as usize;
         if length > bytes_max {
-            let message = format!("a message has at most {bytes_max} bytes, this one {length}");
+            let message = format!("a message must be at most {bytes_max} bytes, not {length}");
             return Err(Failure::invalid(message).into());
         }
         Ok(Some(Self { is_compressed: flag == 1, length }))
@@ -182,7 +182,8 @@ impl Prefix {
             (false, _) => Ok(message),
             (true, Encoding::Gzip) => decompressed(runtime, &message, bytes_max, memory).await,
             (true, Encoding::Identity) => {
-                Err(Failure::invalid("a message is compressed, and grpc-encoding does not say how").into())
+                Err(Failure::invalid("a message is compressed, but grpc-encoding names no compression")
+                    .into())
             }
         }
     }
@@ -201,9 +202,9 @@ async fn decompressed<R: Runtime>(
     loop {
         let before = whole.len();
         let slice = (&mut reader).take(SLICE_BYTES as u64).read_to_end(&mut whole);
-        slice.map_err(|error| Failure::invalid(format!("a compressed message cannot be read: {error}")))?;
+        slice.map_err(|error| Failure::invalid(format!("cannot decompress the message: {error}")))?;
         if whole.len() > bytes_max {
-            let message = format!("a message has at most {bytes_max} bytes, also before it is compressed");
+            let message = format!("a message must be at most {bytes_max} bytes after decompression");
             return Err(Failure::invalid(message).into());
         }
         if whole.len() > reservation.bytes() {

@@ -131,7 +131,7 @@ async fn answer<R: Runtime>(
         "/grpc.health.v1.Health/Watch" => health::watch(call, body).await,
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
         | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" => reflection::answer(call, body),
-        other => Err(Status::unimplemented(format!("this node has no method {other:?}"))),
+        other => Err(Status::unimplemented(format!("unknown method {other:?}"))),
     }
 }
 

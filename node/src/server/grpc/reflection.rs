@@ -52,7 +52,7 @@ async fn answer_all<R: Runtime>(runtime: &R, mut messages: Messages, mut sender:
         let request = match ServerReflectionRequest::decode(request) {
             Ok(request) => request,
             Err(error) => {
-                let failure = Failure::invalid(format!("the request does not decode: {error}"));
+                let failure = Failure::invalid(format!("cannot decode the request: {error}"));
                 return sender.finish(Some(Status::from(failure).trailers()));
             }
         };
@@ -60,7 +60,7 @@ async fn answer_all<R: Runtime>(runtime: &R, mut messages: Messages, mut sender:
             return;
         }
     }
-    let failure = Failure::overloaded("ask on by another call");
+    let failure = Failure::overloaded("too many reflection requests on this stream: open a new one");
     sender.finish(Some(Status::from(failure).trailers()));
 }
 
@@ -76,8 +76,12 @@ struct Files(Vec<File>);
 
 impl Files {
     fn read() -> Result<Self, Failure> {
-        let broken =
-            |error| Failure::new(krita_proto::error::ErrorCode::Internal, format!("descriptors: {error}"));
+        let broken = |error| {
+            Failure::new(
+                krita_proto::error::ErrorCode::Internal,
+                format!("cannot load the service descriptors: {error}"),
+            )
+        };
         let set = FileSet::decode(GRPC_DESCRIPTORS).map_err(broken)?;
         let read = |encoded: Bytes| {
             let descriptor = FileDescriptor::decode(encoded.clone())?;
@@ -96,7 +100,7 @@ impl Files {
             Some(Asked::FileContainingExtension(_) | Asked::AllExtensionNumbersOfType(_)) | None => None,
         };
         let answer = found.unwrap_or_else(|| {
-            let status = Status::not_found("there is no such name");
+            let status = Status::not_found("file or symbol not found");
             Answer::ErrorResponse(ErrorResponse {
                 error_code: i32::from(status.code()),
                 error_message: status.message().to_owned(),

@@ -60,22 +60,25 @@ impl GrantBody {
     fn into_wire(self) -> Result<v1::MetaGrant, Refusal> {
         let key_prefix = match (self.prefix, self.prefix_base64) {
             (Some(_), Some(_)) => {
-                return Err(Refusal::invalid("a grant has one prefix, as text or as base64"));
+                return Err(Refusal::invalid("a grant cannot have both prefix and prefix_base64"));
             }
             (Some(text), None) => Bytes::from(text),
             (None, Some(base64)) => {
                 let bytes = STANDARD.decode(base64);
-                bytes.map_err(|_| Refusal::invalid("prefix_base64 is no base64"))?.into()
+                bytes.map_err(|_| Refusal::invalid("prefix_base64 is not valid base64"))?.into()
             }
             (None, None) => Bytes::new(),
         };
         if self.rights.is_empty() {
-            return Err(Refusal::invalid("a grant names at least one right"));
+            return Err(Refusal::invalid("a grant must list at least one permission in rights"));
         }
         let mut rights = 0;
         for name in &self.rights {
             let unknown = || {
-                format!("{name:?} is no right: there are {}", admin::RIGHTS.map(|right| right.0).join(", "))
+                format!(
+                    "unknown permission {name:?}: expected one of {}",
+                    admin::RIGHTS.map(|right| right.0).join(", ")
+                )
             };
             rights |= admin::right_named(name).ok_or_else(|| Refusal::invalid(unknown()))?;
         }
@@ -87,7 +90,7 @@ impl RoleBody {
     fn into_wire(self) -> Result<Vec<v1::MetaGrant>, Refusal> {
         match self.grants.len() {
             1..=GRANTS_MAX => into_wire(self.grants),
-            _ => Err(Refusal::invalid("a role has 1 to 64 grants")),
+            _ => Err(Refusal::invalid("a role must have 1 to 64 grants")),
         }
     }
 }
@@ -127,7 +130,7 @@ async fn find_roles<R: Runtime>(
     let state = state(core, call).await?;
     let is_there = |name: &&String| state.roles.iter().any(|role| role.name == **name);
     match names.iter().find(|name| !is_there(name)) {
-        Some(name) => Err(absent(format!("there is no role called {name:?}"))),
+        Some(name) => Err(absent(format!("there is no role named {name:?}"))),
         None => Ok(()),
     }
 }
@@ -135,7 +138,7 @@ async fn find_roles<R: Runtime>(
 async fn find_token<R: Runtime>(core: &Rc<Core<R>>, call: &Call<'_>, name: &str) -> Result<(), Refusal> {
     match state(core, call).await?.tokens.iter().any(|token| token.name == name) {
         true => Ok(()),
-        false => Err(absent(format!("there is no token called {name:?}"))),
+        false => Err(absent(format!("there is no token named {name:?}"))),
     }
 }
 
@@ -202,7 +205,7 @@ pub(crate) async fn create_token<R: Runtime>(
     let name = call.named()?;
     let TokenBody { roles, grants, lifetime_ms } = parse(call, body).await?;
     if roles.len() > TOKEN_ROLES_MAX || grants.len() > TOKEN_GRANTS_MAX {
-        return Err(Refusal::invalid("a token has at most 16 roles, and 8 grants of its own"));
+        return Err(Refusal::invalid("a token must have at most 16 roles and 8 direct grants"));
     }
     let grants = into_wire(grants)?;
     find_roles(core, call, &roles).await?;

@@ -18,19 +18,19 @@ const ROLE: Parameter = Parameter {
     location: Location::Path,
     is_required: true,
     kind: Kind::Text { least: 1, most: 128 },
-    description: "The role's name.",
+    description: "Name of the role.",
 };
 const TOKEN: Parameter = Parameter {
     name: "token",
     location: Location::Path,
     is_required: true,
     kind: Kind::Text { least: 1, most: 128 },
-    description: "The token's name, which is no secret.",
+    description: "Name of the token, not its secret.",
 };
 
 const SECRET: &[Answer] = &[Answer {
     status: 200,
-    description: "The secret. It is told this once, and kept nowhere.",
+    description: "The token's secret. It is returned only once and is not stored.",
     forms: &[("application/json", "Secret")],
     has_etag: false,
 }];
@@ -38,8 +38,8 @@ const SECRET: &[Answer] = &[Answer {
 const GET_ROLES: Operation = Operation {
     endpoint: Endpoint::GetRoles,
     id: "getRoles",
-    summary: "The roles, with what they grant",
-    description: "Those that the caller may manage.",
+    summary: "List roles and their grants",
+    description: "Returns the roles that the caller is allowed to manage.",
     answers: &[Answer {
         status: 200,
         description: "The roles.",
@@ -52,8 +52,8 @@ const GET_ROLES: Operation = Operation {
 const CREATE_ROLE: Operation = Operation {
     endpoint: Endpoint::CreateRole,
     id: "createRole",
-    summary: "Make a role",
-    description: "A token that has it may do what it grants.",
+    summary: "Create a role",
+    description: "Tokens with this role get the permissions that it grants.",
     parameters: &[ROLE],
     body: &[("application/json", "RoleBody")],
     answers: CHANGED,
@@ -64,8 +64,8 @@ const DELETE_ROLE: Operation = Operation {
     endpoint: Endpoint::DeleteRole,
     method: "DELETE",
     id: "deleteRole",
-    summary: "Remove a role",
-    description: "Refused while a token has it.",
+    summary: "Delete a role",
+    description: "Fails while any token has the role.",
     body: &[],
     ..CREATE_ROLE
 };
@@ -73,24 +73,25 @@ const DELETE_ROLE: Operation = Operation {
 const GRANT: Operation = Operation {
     endpoint: Endpoint::GrantToRole,
     id: "grantToRole",
-    summary: "Have a role grant more",
-    description: "It counts within seconds, for every token that has the role.",
+    summary: "Grant permissions to a role",
+    description: "Takes effect within seconds for every token that has the role.",
     ..CREATE_ROLE
 };
 
 const REVOKE: Operation = Operation {
     endpoint: Endpoint::RevokeFromRole,
     id: "revokeFromRole",
-    summary: "Have a role grant less",
-    description: "It counts within seconds, for every token that has the role.",
+    summary: "Revoke permissions from a role",
+    description: "Takes effect within seconds for every token that has the role.",
     ..CREATE_ROLE
 };
 
 const GET_TOKENS: Operation = Operation {
     endpoint: Endpoint::GetTokens,
     id: "getTokens",
-    summary: "The tokens, without their secrets",
-    description: "Those that the caller may manage. When one was last used is known to the hour.",
+    summary: "List tokens",
+    description: "Returns the tokens that the caller is allowed to manage, without their secrets. last_used_ms is \
+                  accurate to one hour.",
     answers: &[Answer {
         status: 200,
         description: "The tokens.",
@@ -103,8 +104,8 @@ const GET_TOKENS: Operation = Operation {
 const CREATE_TOKEN: Operation = Operation {
     endpoint: Endpoint::CreateToken,
     id: "createToken",
-    summary: "Make a token",
-    description: "It may do what its roles grant, and its own grants.",
+    summary: "Create a token",
+    description: "The token gets the permissions of its roles and of its direct grants.",
     parameters: &[TOKEN],
     body: &[("application/json", "TokenBody")],
     answers: SECRET,
@@ -114,8 +115,8 @@ const CREATE_TOKEN: Operation = Operation {
 const ROTATE_TOKEN: Operation = Operation {
     endpoint: Endpoint::RotateToken,
     id: "rotateToken",
-    summary: "Give a token a new secret",
-    description: "The one before stays good for keep_ms, so that programs can take up the new one.",
+    summary: "Rotate a token's secret",
+    description: "The previous secret stays valid for keep_ms, so that applications can switch to the new one.",
     body: &[("application/json", "RotationBody")],
     ..CREATE_TOKEN
 };
@@ -124,8 +125,8 @@ const REVOKE_TOKEN: Operation = Operation {
     endpoint: Endpoint::RevokeToken,
     method: "DELETE",
     id: "revokeToken",
-    summary: "Remove a token",
-    description: "Nobody gets in with it any more, on any node, within seconds; that holds for open connections, too.",
+    summary: "Revoke a token",
+    description: "Every node rejects the token within seconds, also on open connections.",
     body: &[],
     answers: CHANGED,
     ..CREATE_TOKEN

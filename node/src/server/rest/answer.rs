@@ -27,7 +27,7 @@ pub(crate) fn serialized<T: Serialize>(
     form: &T,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let mut text = serde_json::to_vec(form).map_err(|error| {
-        Failure::new(ErrorCode::Internal, format!("the answer cannot be written as JSON: {error}"))
+        Failure::new(ErrorCode::Internal, format!("cannot encode the response as JSON: {error}"))
     })?;
     text.push(b'\n');
     Ok(bytes(status, JSON, Bytes::from(text)))

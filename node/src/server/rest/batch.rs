@@ -73,7 +73,7 @@ fn asked(operation: &v1::Operation) -> Asked {
 fn check(body: BatchBody) -> Result<Vec<v1::Operation>, Refusal> {
     let count = body.operations.len();
     if count == 0 || count > BATCH_OPERATIONS_MAX {
-        let message = format!("a batch holds 1 to {BATCH_OPERATIONS_MAX} operations, this one {count}");
+        let message = format!("a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
         return Err(Refusal::invalid(message));
     }
     let mut operations = Vec::with_capacity(count);
@@ -85,10 +85,10 @@ fn check(body: BatchBody) -> Result<Vec<v1::Operation>, Refusal> {
         operations.push(operation);
         let Some(key) = key else { continue };
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
-            return Err(at(&format!("a key has 1 to {KEY_BYTES_MAX} bytes, this one {}", key.len())));
+            return Err(at(&format!("a key must be 1 to {KEY_BYTES_MAX} bytes, not {}", key.len())));
         }
         if !keys.insert(key) {
-            return Err(at("a batch holds no key twice"));
+            return Err(at("a batch must not contain the same key twice"));
         }
     }
     Ok(operations)
@@ -136,7 +136,7 @@ fn write(asked: &[Asked], outcomes: &[v1::KeyOutcome]) -> Result<Response<Outgoi
             }
             // The shard answered fewer operations than it was asked: whether they were done is not known.
             (_, None) => {
-                let failure = Failure::unknown_outcome("this operation was not answered");
+                let failure = Failure::unknown_outcome("the shard returned no result for this operation");
                 ResultForm::Failed { shard, error: Refusal::from(failure).to_json() }
             }
         });
@@ -161,9 +161,9 @@ mod tests {
         let message = |text: &str| parse(text).unwrap_err().failure.message;
         assert!(message(r#"{"operations": []}"#).contains("1 to 10000"));
         let twice = r#"{"operations": [{"get": {"key": "a"}}, {"delete": {"key_base64": "YQ=="}}]}"#;
-        assert!(message(twice).starts_with("operation 1: a batch holds no key twice"));
+        assert!(message(twice).starts_with("operation 1: a batch must not contain the same key twice"));
         let empty = r#"{"operations": [{"get": {"key": ""}}]}"#;
-        assert!(message(empty).starts_with("operation 0: a key has 1"));
+        assert!(message(empty).starts_with("operation 0: a key must be 1"));
         assert!(parse(r#"{"operations": [{"get": {"key": "a"}, "put": {}}]}"#).is_err());
     }
 

@@ -67,8 +67,8 @@ pub(crate) async fn retire<R: Runtime>(
     let loss = known.map(|state| state.loss_with(NodeNumber(number), Member::is_down)).unwrap_or_default();
     if !loss.shards.is_empty() && !accepts_loss {
         return Err(Refusal::invalid(format!(
-            "without the node {} of the shards would have no majority for ever: bring another of their nodes back, or \
-             say accept_data_loss=true",
+            "cannot retire the node: {} shards would permanently lose their quorum; bring back another of their nodes, \
+             or pass accept_data_loss=true",
             loss.shards.len()
         )));
     }
@@ -186,7 +186,9 @@ pub(crate) async fn state<R: Runtime>(
 ) -> Result<v1::MetaSnapshot, Refusal> {
     let read = v1::ClusterRead { without_shards: true, ..Default::default() };
     let reply = core.ask_retrying(&call.caller, &read).await?;
-    reply.state.ok_or_else(|| Failure::unavailable("the cluster's state came without its contents").into())
+    reply
+        .state
+        .ok_or_else(|| Failure::unavailable("the response from shard 0 has no cluster metadata").into())
 }
 
 pub(crate) async fn ask<R: Runtime>(
@@ -216,12 +218,14 @@ pub(crate) fn absent(message: String) -> Refusal {
 }
 
 fn no_job(number: u64) -> Refusal {
-    absent(format!("there is no job {number}, or it ended long ago"))
+    absent(format!("there is no job {number}, or it finished too long ago to be listed"))
 }
 
 fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, Refusal> {
     let member = find_member(state, named).map(|member| member.node_number);
-    member.ok_or_else(|| absent(format!("no member is called {named:?}; /v1/cluster has all of them")))
+    member.ok_or_else(|| {
+        absent(format!("there is no member named {named:?}; GET /v1/cluster lists all members"))
+    })
 }
 
 fn job_json(state: &v1::MetaSnapshot, job: &v1::MetaJob) -> Value {

@@ -18,14 +18,14 @@ pub(crate) fn write_condition(headers: &HeaderMap) -> Result<Option<v1::Conditio
         (Some(tag), Some("*")) => version_of_tag(tag).map(|_| u64::MAX)?,
         (Some("*"), None) => {
             return Err(Refusal::invalid(
-                "If-Match: * is not offered: name the version that the key must have",
+                "If-Match: * is not supported on writes: pass the version that the key must have",
             ));
         }
         (Some(tag), None) => version_of_tag(tag)?,
         (None, Some("*")) => 0,
         (_, Some(_)) => {
             return Err(Refusal::invalid(
-                "a write takes If-None-Match: * alone, which wants the key to be absent",
+                "on a write, If-None-Match must be *, which requires that the key does not exist",
             ));
         }
     };
@@ -78,7 +78,7 @@ impl Tags {
         let mut versions = Vec::new();
         for line in lines {
             read_tags(line, comparison, &mut versions).ok_or_else(|| {
-                Refusal::invalid(format!("the header {name} is * or a list of entity tags, each in quotes"))
+                Refusal::invalid(format!("the {name} header must be * or a list of quoted entity tags"))
             })?;
         }
         Ok(Some(Self::Versions(versions)))
@@ -145,7 +145,9 @@ fn version_of_tag(tag: &str) -> Result<u64, Refusal> {
     let digits = tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     let version = digits.and_then(number).filter(|version| *version > 0);
     version.ok_or_else(|| {
-        Refusal::invalid(format!("{tag} is no entity tag of Krita: a version in quotes, as ETag gave it"))
+        Refusal::invalid(format!(
+            "invalid entity tag {tag}: pass one version in double quotes, as returned in ETag"
+        ))
     })
 }
 
@@ -154,9 +156,10 @@ fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, Ref
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() {
-        return Err(Refusal::invalid(format!("the header {name} is given twice")));
+        return Err(Refusal::invalid(format!("the {name} header must not be repeated")));
     }
-    let text = value.to_str().map_err(|_| Refusal::invalid(format!("the header {name} is not text")))?;
+    let text =
+        value.to_str().map_err(|_| Refusal::invalid(format!("the {name} header must be ASCII text")))?;
     Ok(Some(text.trim()))
 }
 
@@ -166,8 +169,8 @@ fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, Ref
 pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, Refusal> {
     if headers.contains_key("idempotency-key") {
         // Whoever sends one relies on it.
-        let message = "Idempotency-Key is not offered, since a key alone cannot tell a late retry from a new \
-                       request: use Krita-Request-Id, see docs/protocol.md";
+        let message = "Idempotency-Key is not supported, because a key alone cannot distinguish a late retry from a \
+                       new request: use Krita-Request-Id, see docs/protocol.md";
         return Err(Refusal::invalid(message));
     }
     let Some(text) = single(headers, REQUEST_ID_HEADER)? else { return Ok(None) };
@@ -176,7 +179,7 @@ pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, R
     for field in text.split(',') {
         let (name, value) = field.trim().split_once('=').unwrap_or((field.trim(), ""));
         if given.contains(&name) {
-            return Err(Refusal::invalid(format!("Krita-Request-Id names {name} twice")));
+            return Err(Refusal::invalid(format!("Krita-Request-Id has the field {name} twice")));
         }
         given.push(name);
         let number = match name {
@@ -184,15 +187,17 @@ pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, R
             "sequence" => number(value).map(|sequence| id.sequence = sequence),
             "lowest_unacknowledged" => number(value).map(|lowest| id.lowest_unacknowledged = lowest),
             "register_until_ms" => number(value).map(|until| id.register_until_ms = until),
-            _ => return Err(Refusal::invalid(format!("Krita-Request-Id knows no field {name:?}"))),
+            _ => return Err(Refusal::invalid(format!("Krita-Request-Id has an unknown field {name:?}"))),
         };
         if number.is_none() {
-            return Err(Refusal::invalid(format!("Krita-Request-Id: {name} is no number: {value:?}")));
+            return Err(Refusal::invalid(format!(
+                "Krita-Request-Id: {name} must be a number, not {value:?}"
+            )));
         }
     }
     if id.session == 0 || id.sequence == 0 || id.lowest_unacknowledged == 0 {
         return Err(Refusal::invalid(
-            "Krita-Request-Id needs a session and a sequence, and none of its numbers but register_until_ms is 0",
+            "Krita-Request-Id must have a session and a sequence, and only register_until_ms may be 0",
         ));
     }
     Ok(Some(id))
@@ -227,7 +232,7 @@ pub(crate) fn negotiate(headers: &HeaderMap, offered: &[&'static str]) -> Result
         }
     }
     best.map(|(_, form)| form).ok_or_else(|| {
-        let message = format!("this answer comes as {}", offered.join(" or "));
+        let message = format!("the Accept header must allow {}", offered.join(" or "));
         Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message)
     })
 }

@@ -109,7 +109,7 @@ impl<T> Stated<T> {
         match self {
             Self::As(stated) => Ok(Some(stated)),
             Self::Null if is_atomic => Err(Refusal::invalid(
-                "a condition of an atomic batch is not null: leave it out if there is none",
+                "a condition in an atomic batch must not be null: omit the field for an unconditional operation",
             )),
             Self::Null | Self::Absent => Ok(None),
         }
@@ -191,8 +191,9 @@ impl CheckedRange {
             start: bound("start", self.start, self.start_base64)?,
             end: bound("end", self.end, self.end_base64)?,
             keys: self.keys,
-            digest: digest
-                .ok_or_else(|| Refusal::invalid("digest is that of a scan: 16 hexadecimal digits"))?,
+            digest: digest.ok_or_else(|| {
+                Refusal::invalid("digest must be the 16 hexadecimal digits that the scan returned")
+            })?,
         })
     }
 }
@@ -251,7 +252,7 @@ impl<'de> Visitor<'de> for OperationVisitor {
     type Value = OperationBody;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an operation")
+        f.write_str("an operation as a JSON object")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OperationBody, A::Error> {
@@ -278,7 +279,8 @@ impl<'de> Visitor<'de> for OperationVisitor {
         match map.next_key::<String>()? {
             None => Ok(operation),
             Some(second) => Err(de::Error::custom(format!(
-                "`{second}` stands beside an operation: each has an object of its own"
+                "unexpected field `{second}` next to an operation: put each operation in its own object, with its \
+                 fields inside it"
             ))),
         }
     }
@@ -288,8 +290,8 @@ fn next_object<'de, A: MapAccess<'de>, T: Deserialize<'de>>(map: &mut A) -> Resu
     map.next_value().map(|Object(fields)| fields)
 }
 
-const NO_OPERATION: &str =
-    "no operation: put, delete, get, check or check_range, or op with one of these names";
+const NO_OPERATION: &str = "an operation must have one of the fields put, delete, get, check or check_range, or an op \
+                            field with one of these names";
 
 fn named_by_op(mut fields: serde_json::Map<String, serde_json::Value>) -> Result<OperationBody, String> {
     let op = fields.remove("op");
@@ -361,10 +363,10 @@ fn condition(
         (stated.0.given(is_atomic)?, stated.1.given(is_atomic)?, stated.2.given(is_atomic)?);
     let has_value = value.is_some() || value_base64.is_some();
     if is_absent && (has_value || version.is_some()) {
-        return Err(Refusal::invalid("if_absent and other conditions exclude each other"));
+        return Err(Refusal::invalid("if_absent cannot be combined with other conditions"));
     }
     let condition = match version.or(is_absent.then_some(0)) {
-        Some(_) if has_value => return Err(Refusal::invalid("if_version and if_value exclude each other")),
+        Some(_) if has_value => return Err(Refusal::invalid("if_version cannot be combined with if_value")),
         Some(version) => Kind::IfVersion(version),
         None if has_value => Kind::IfValue(bytes_of("if_value", value, value_base64)?),
         None => return Ok(None),
@@ -379,17 +381,17 @@ fn bytes_of(name: &str, text: Option<String>, base64: Option<String>) -> Result<
         (None, Some(base64)) => STANDARD
             .decode(base64)
             .map(Bytes::from)
-            .map_err(|error| Refusal::invalid(format!("{name}_base64 is not base64: {error}"))),
-        (Some(_), Some(_)) => Err(Refusal::invalid(format!("{name} and {name}_base64 exclude each other"))),
-        (None, None) => Err(Refusal::invalid(format!("{name} or {name}_base64 is missing"))),
+            .map_err(|error| Refusal::invalid(format!("{name}_base64 is not valid base64: {error}"))),
+        (Some(_), Some(_)) => Err(Refusal::invalid(format!("{name} cannot be combined with {name}_base64"))),
+        (None, None) => Err(Refusal::invalid(format!("either {name} or {name}_base64 is required"))),
     }
 }
 
 /// Parses a body, which must be a JSON object; the error names line and column.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8], advice: impl fmt::Display) -> Result<T, Refusal> {
-    serde_json::from_slice(body).map(|Object(fields)| fields).map_err(|error| {
-        Refusal::invalid(format!("the body is not the JSON that is wanted: {error}{advice}"))
-    })
+    serde_json::from_slice(body)
+        .map(|Object(fields)| fields)
+        .map_err(|error| Refusal::invalid(format!("invalid JSON body: {error}{advice}")))
 }
 
 #[cfg(test)]

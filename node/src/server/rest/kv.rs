@@ -45,7 +45,7 @@ pub(crate) async fn get<R: Runtime>(
     let mut response = match conditions.judge(found_version) {
         ReadVerdict::Failed => {
             let failure =
-                Failure::new(ErrorCode::ConditionFailed, "the key does not have the wanted version");
+                Failure::new(ErrorCode::ConditionFailed, "the key does not have the expected version");
             return Err(Failure { current_version: found_version, ..failure }.into());
         }
         _ if !found => return Err(Refusal::absent_key(stale.then_some(applied_index))),
@@ -64,7 +64,10 @@ pub(crate) async fn get<R: Runtime>(
 
 fn json_item(key: &[u8], value: &[u8], version: u64) -> Result<Response<OutgoingBody>, Refusal> {
     if value.len() > JSON_VALUE_BYTES_MAX {
-        let message = format!("a value of {} bytes comes as {BYTES} only", value.len());
+        let message = format!(
+            "a value of {} bytes is too large for JSON: request it with Accept: {BYTES}",
+            value.len()
+        );
         return Err(Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message));
     }
     answer::serialized(StatusCode::OK, &Item::new(key, Some(value), version))
@@ -75,11 +78,13 @@ pub(crate) async fn settle<R: Runtime>(
     core: &Rc<Core<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let key =
-        call.query.key("key")?.ok_or_else(|| Refusal::invalid("name the key that was written: ?key="))?;
+    let key = call.query.key("key")?.ok_or_else(|| {
+        Refusal::invalid("the key query parameter is required: pass the key that was written")
+    })?;
     let request_id = conditions::request_id(call.headers)?;
-    let request_id =
-        Some(request_id.ok_or_else(|| Refusal::invalid("name the write by its Krita-Request-Id"))?);
+    let request_id = Some(request_id.ok_or_else(|| {
+        Refusal::invalid("the Krita-Request-Id header is required: pass the id of the write")
+    })?);
     let atomic = call.query.text("atomic")?.is_some().then(|| call.query.switch("atomic")).transpose()?;
     let request = v1::Settle { shard: 0, key, request_id, age_ms: 0, timeout_ms: call.query.timeout_ms()? };
     let settled = settling::settle(core, &call.caller, request, atomic, None).await?;
@@ -96,7 +101,9 @@ pub(crate) async fn put<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Refusal> {
     if call.headers.contains_key(header::CONTENT_RANGE) {
         // Taken for the whole value, the rest of an upload that goes on would replace it (RFC 9110, 14.5).
-        return Err(Refusal::invalid("a value is put whole: Content-Range is not understood"));
+        return Err(Refusal::invalid(
+            "Content-Range is not supported: send the complete value in one request",
+        ));
     }
     let condition = conditions::write_condition(call.headers)?;
     let request_id = conditions::request_id(call.headers)?;
@@ -105,11 +112,13 @@ pub(crate) async fn put<R: Runtime>(
     let (value, condition) = match conditions::is_json(call.headers) {
         false => (collect(body, VALUE_BYTES_MAX).await?, condition),
         true => {
-            let advice = "; a value that is JSON itself is put as application/octet-stream";
+            let advice = "; to store a JSON document as the value, send it with Content-Type: application/octet-stream";
             let parsed: PutBody = forms::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, advice)?;
             let (value, stated) = parsed.into_parts()?;
             if condition.is_some() && stated.is_some() {
-                return Err(Refusal::invalid("the condition stands in the headers and in the body"));
+                return Err(Refusal::invalid(
+                    "the condition must be in either the headers or the body, not both",
+                ));
             }
             (value, condition.or(stated))
         }
@@ -142,11 +151,11 @@ pub(crate) async fn collect(body: &mut Option<IncomingBody>, bytes_max: usize) -
     let announced = body.as_ref().and_then(IncomingBody::announced_length);
     if announced.is_some_and(|length| length > bytes_max as u64) {
         // It stays where it is, for the connection to get rid of it.
-        let message = format!("the body has more than {bytes_max} bytes");
+        let message = format!("the body must be at most {bytes_max} bytes");
         return Err(Refusal::with_status(StatusCode::PAYLOAD_TOO_LARGE, message));
     }
     let body =
-        body.take().ok_or_else(|| Failure::new(ErrorCode::Internal, "the body has been read before"))?;
+        body.take().ok_or_else(|| Failure::new(ErrorCode::Internal, "the body has already been read"))?;
     body.collect(bytes_max).await.map_err(|error| match &error {
         BodyError::TooLarge(_) => Refusal::with_status(
             StatusCode::PAYLOAD_TOO_LARGE,
@@ -163,7 +172,7 @@ pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), Refusal> {
     match conditions::is_json(headers) {
         true => Ok(()),
         false => {
-            let message = format!("the body must be {JSON}, and Content-Type must say so");
+            let message = format!("the body must be JSON, with Content-Type: {JSON}");
             Err(Refusal::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message))
         }
     }

@@ -233,7 +233,7 @@ pub(crate) async fn own_state<R: Runtime>(core: &Rc<Core<R>>) -> MemberState {
 }
 
 fn no_answer() -> String {
-    format!("no answer within {} ms", MEMBER_TIMEOUT.as_millis())
+    format!("no response within {} ms", MEMBER_TIMEOUT.as_millis())
 }
 
 fn hexadecimal(bytes: &[u8]) -> String {

@@ -37,27 +37,28 @@ pub(super) const NODE: Parameter = Parameter {
     location: Location::Path,
     is_required: true,
     kind: Kind::Text { least: 1, most: 128 },
-    description: "The node's node_id, or its number.",
+    description: "The node's node_id or node number.",
 };
 const SHARD: Parameter = Parameter {
     name: "shard",
     location: Location::Path,
     is_required: true,
     kind: Kind::Number { least: 0, most: 65_536 },
-    description: "The shard's number.",
+    description: "Shard number.",
 };
 const JOB: Parameter = Parameter {
     name: "job",
     location: Location::Path,
     is_required: true,
     kind: Kind::Number { least: 1, most: u32::MAX },
-    description: "The job's number.",
+    description: "Job number.",
 };
 
 /// What was asked for is so, or a job that makes it so has begun.
 pub(super) const CHANGED: &[Answer] = &[Answer {
     status: 200,
-    description: "It is so now, or the job that makes it so has begun; changed is false if it was so already.",
+    description: "The change was made, or a job was started to make it. changed is false if there was nothing to \
+                  change.",
     forms: &[("application/json", "Change")],
     has_etag: false,
 }];
@@ -66,8 +67,8 @@ pub(super) const CLUSTER: Operation = Operation {
     endpoint: Endpoint::Cluster,
     method: "GET",
     id: "cluster",
-    summary: "The cluster and its members",
-    description: "As this node knows it.",
+    summary: "Show the cluster and its members",
+    description: "Returns this node's view of the cluster.",
     access: Access::Token,
     parameters: &[],
     body: &[],
@@ -83,11 +84,11 @@ pub(super) const CLUSTER: Operation = Operation {
 const NODES: Operation = Operation {
     endpoint: Endpoint::Nodes,
     id: "nodes",
-    summary: "The state of every node",
-    description: "Asked of each; one that does not answer within 1.5 s is shown as unreachable.",
+    summary: "Show the status of every node",
+    description: "Queries every member. A member that does not respond within 1.5 s is shown as unreachable.",
     answers: &[Answer {
         status: 200,
-        description: "Every member.",
+        description: "The status of every member.",
         forms: &[("application/json", "Nodes")],
         has_etag: false,
     }],
@@ -98,11 +99,11 @@ const NODES: Operation = Operation {
 const SHARDS: Operation = Operation {
     endpoint: Endpoint::Shards,
     id: "shards",
-    summary: "Where each shard is",
-    description: "Its replicas, and its leader as far as this node knows.",
+    summary: "List shards and their placement",
+    description: "Returns the nodes that hold each shard's replicas, and its leader if this node knows it.",
     answers: &[Answer {
         status: 200,
-        description: "Every shard.",
+        description: "All shards.",
         forms: &[("application/json", "Shards")],
         has_etag: false,
     }],
@@ -113,8 +114,9 @@ pub(super) const DRAIN: Operation = Operation {
     endpoint: Endpoint::Drain,
     method: "POST",
     id: "drainNode",
-    summary: "Empty a node",
-    description: "It gives its leaderships at once and its replicas in order to others, and stays a member.",
+    summary: "Drain a node",
+    description: "Transfers the node's leaderships immediately, then moves its replicas to other nodes. The node stays \
+                  a member.",
     access: Access::Token,
     parameters: &[NODE],
     body: &[],
@@ -125,25 +127,26 @@ pub(super) const DRAIN: Operation = Operation {
 const DECOMMISSION: Operation = Operation {
     endpoint: Endpoint::Decommission,
     id: "decommissionNode",
-    summary: "Empty a node and remove it",
-    description: "It is removed from the cluster once it is empty; its data directory is of no use then.",
+    summary: "Decommission a node",
+    description: "Drains the node, then removes it from the cluster. Its data directory cannot be used again.",
     ..DRAIN
 };
 
 const CALL_BACK: Operation = Operation {
     endpoint: Endpoint::CallBack,
     id: "callNodeBack",
-    summary: "Have a node take its share again",
-    description: "Ends a drain or a decommission, as long as the node is a member.",
+    summary: "Recommission a node",
+    description: "Cancels a drain or a decommission so that the node takes replicas again. The node must still be a \
+                  member.",
     ..DRAIN
 };
 
 const RETIRE: Operation = Operation {
     endpoint: Endpoint::Retire,
     id: "retireNode",
-    summary: "Say that a node's data is gone for ever",
-    description: "Of a node that is down: nobody hears it any more, and what it held is made anew elsewhere. Refused \
-                  where a shard would be left without a majority.",
+    summary: "Retire a node whose data is permanently lost",
+    description: "The node must be down. The cluster rejects it from then on and rebuilds its replicas on other nodes. \
+                  Fails if a shard would lose its quorum.",
     parameters: &[
         NODE,
         Parameter {
@@ -151,7 +154,7 @@ const RETIRE: Operation = Operation {
             location: Location::Query,
             is_required: false,
             kind: Kind::Switch,
-            description: "Also where a shard is left without a majority.",
+            description: "Retire the node even if a shard loses its quorum.",
         },
     ],
     ..DRAIN
@@ -161,7 +164,8 @@ const MOVE: Operation = Operation {
     endpoint: Endpoint::MoveReplica,
     id: "moveReplica",
     summary: "Move a replica of a shard",
-    description: "From one node to another; to alone adds one, from alone removes one.",
+    description: "Moves a replica from one node to another. With only `to`, adds a replica; with only `from`, removes \
+                  one.",
     parameters: &[SHARD],
     body: &[("application/json", "MoveBody")],
     ..DRAIN
@@ -170,8 +174,8 @@ const MOVE: Operation = Operation {
 const TRANSFER_LEADER: Operation = Operation {
     endpoint: Endpoint::TransferLeader,
     id: "transferLeader",
-    summary: "Have a node's replica lead a shard",
-    description: "Now, and as long as it is well.",
+    summary: "Transfer leadership of a shard",
+    description: "Makes the replica on the given node the leader. It stays the preferred leader while it is healthy.",
     body: &[("application/json", "TransferLeaderBody")],
     ..MOVE
 };
@@ -179,14 +183,14 @@ const TRANSFER_LEADER: Operation = Operation {
 const REBALANCE: Operation = Operation {
     endpoint: Endpoint::Rebalance,
     id: "rebalance",
-    summary: "Even out replicas and leaderships",
-    description: "Plans, and begins what is planned, also where the setting balance is off.",
+    summary: "Rebalance replicas and leaders",
+    description: "Plans replica moves and leadership transfers and starts them, even if the balance setting is off.",
     parameters: &[Parameter {
         name: "dry_run",
         location: Location::Query,
         is_required: false,
         kind: Kind::Switch,
-        description: "Only tell what would be begun.",
+        description: "Return the plan without starting it.",
     }],
     answers: &[Answer {
         status: 200,
@@ -200,11 +204,11 @@ const REBALANCE: Operation = Operation {
 const GET_SETTINGS: Operation = Operation {
     endpoint: Endpoint::GetSettings,
     id: "getSettings",
-    summary: "The cluster's settings",
-    description: "Each with its value, its default and its bounds.",
+    summary: "List cluster settings",
+    description: "Returns the value, default, minimum (least) and maximum (most) of each setting.",
     answers: &[Answer {
         status: 200,
-        description: "All of them.",
+        description: "All settings.",
         forms: &[("application/json", "Settings")],
         has_etag: false,
     }],
@@ -225,14 +229,14 @@ const PUT_SETTING: Operation = Operation {
     endpoint: Endpoint::PutSetting,
     method: "PUT",
     id: "putSetting",
-    summary: "Set one of the cluster's settings",
-    description: "It counts at once, on every node.",
+    summary: "Change a cluster setting",
+    description: "Takes effect immediately on every node.",
     parameters: &[Parameter {
         name: "setting",
         location: Location::Path,
         is_required: true,
         kind: Kind::OneOf(&SETTING_NAMES),
-        description: "Which setting.",
+        description: "Name of the setting.",
     }],
     body: &[("application/json", "SettingBody")],
     ..DRAIN
@@ -241,8 +245,9 @@ const PUT_SETTING: Operation = Operation {
 const JOBS: Operation = Operation {
     endpoint: Endpoint::Jobs,
     id: "jobs",
-    summary: "What the cluster is changing",
-    description: "The jobs under way, and the last that ended.",
+    summary: "List jobs",
+    description: "Returns the running jobs (replica moves, drains and decommissions) and the most recently finished \
+                  ones.",
     answers: &[Answer {
         status: 200,
         description: "The jobs.",
@@ -255,8 +260,8 @@ const JOBS: Operation = Operation {
 const GET_JOB: Operation = Operation {
     endpoint: Endpoint::GetJob,
     id: "getJob",
-    summary: "How a job goes",
-    description: "What it does, its state, and how many of its steps are done.",
+    summary: "Show a job",
+    description: "Returns the job's kind, state and progress.",
     parameters: &[JOB],
     answers: &[Answer {
         status: 200,
@@ -272,8 +277,8 @@ const CANCEL_JOB: Operation = Operation {
     endpoint: Endpoint::CancelJob,
     method: "DELETE",
     id: "cancelJob",
-    summary: "Stop a job",
-    description: "What it has begun is undone, or finished where it is too late for that.",
+    summary: "Cancel a job",
+    description: "The change is rolled back, or completed if it is too late to roll it back.",
     parameters: &[JOB],
     ..DRAIN
 };

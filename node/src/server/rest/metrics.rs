@@ -20,7 +20,7 @@ pub(crate) async fn metrics<R: Runtime>(
         None => false,
         Some("shards") => true,
         Some(other) => {
-            return Err(Refusal::invalid(format!("detail is shards, or not given; not {other:?}")));
+            return Err(Refusal::invalid(format!("detail must be shards or omitted, not {other:?}")));
         }
     };
     let text = core.metrics_text(shards).await;

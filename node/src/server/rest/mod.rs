@@ -76,7 +76,7 @@ impl Call<'_> {
     /// The name in the path.
     pub(crate) fn named(&self) -> Result<String, Refusal> {
         let bytes = percent_decode(self.path_text, Plus::IsItself)?;
-        String::from_utf8(bytes).map_err(|_| Refusal::invalid("the name in the path is not UTF-8"))
+        String::from_utf8(bytes).map_err(|_| Refusal::invalid("the name in the path must be UTF-8"))
     }
 
     /// The number in the path.
@@ -84,7 +84,7 @@ impl Call<'_> {
         let named = self.named()?;
         let is_number = !named.is_empty() && named.bytes().all(|byte| byte.is_ascii_digit());
         let number = is_number.then(|| named.parse().ok()).flatten();
-        number.ok_or_else(|| Refusal::invalid(format!("the path wants a number, not {named:?}")))
+        number.ok_or_else(|| Refusal::invalid(format!("expected a number in the path, not {named:?}")))
     }
 }
 

@@ -28,7 +28,7 @@ pub(crate) fn document() -> Value {
         "info": {
             "title": "Krita",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "A replicated key-value store: what it offers over HTTP.",
+            "description": "REST API of Krita, a distributed key-value database with transactions.",
             "license": { "name": "MIT", "identifier": "MIT" },
         },
         "servers": [{ "url": "/" }],
@@ -114,7 +114,7 @@ fn answer_object(answer: &Answer) -> Value {
     }
     if answer.has_etag {
         let etag = json!({
-            "description": "The key's version, in quotes.",
+            "description": "The key's version, in double quotes.",
             "schema": { "type": "string", "pattern": "^\"[1-9][0-9]*\"$" },
         });
         object.insert("headers".to_owned(), json!({ "ETag": etag }));
@@ -124,23 +124,25 @@ fn answer_object(answer: &Answer) -> Value {
 
 fn error_object(status: u16, is_head: bool) -> Value {
     let description = match status {
-        400 => "The request is malformed or breaks a limit.",
-        401 => "The token is missing or unknown.",
-        403 => "The token does not allow this.",
-        404 => "The key is absent, or what else the path names.",
-        406 => "The answer does not come in the form that Accept asks for.",
-        408 => "The body did not come in time.",
-        412 => "The condition does not hold: current_version is what the key has. Nothing was applied.",
-        413 => "The body is too large.",
-        415 => "The body is of another type, or has a Content-Encoding.",
-        421 => "This is another cluster.",
-        429 => "The node has too much to do: come back after Retry-After. Nothing was applied.",
-        431 => "The target and the headers are too large; the answer has no body.",
-        503 => "No quorum, no leader, or the node does not serve yet. Nothing was applied.",
-        504 => "The time was over before anything was done. Nothing was applied.",
-        507 => "Out of room: disk or sessions. Nothing was applied.",
-        520 => "The write may or may not have been, or be, applied.",
-        _ => "A fault of the node.",
+        400 => "The request is malformed or exceeds a limit.",
+        401 => "The token is missing or invalid.",
+        403 => "The token lacks the required permission.",
+        404 => "The key or other resource in the path does not exist.",
+        406 => "The response is not available in a media type that the Accept header allows.",
+        408 => "The request body did not arrive in time.",
+        412 => "The condition failed; current_version is the key's current version. Nothing was applied.",
+        413 => "The request body is too large.",
+        415 => "The request body has an unsupported Content-Type or Content-Encoding.",
+        421 => "The request names a different cluster.",
+        429 => "The node is overloaded: retry after the time in Retry-After. Nothing was applied.",
+        431 => "The URL and headers are too large. The response has no body.",
+        503 => "The shard has no quorum or no leader, or the node is not ready. Nothing was applied.",
+        504 => "The deadline passed before the request was executed. Nothing was applied.",
+        507 => "The disk is full or the session limit is reached. Nothing was applied.",
+        520 => {
+            "The outcome is unknown: the write may have been applied, or may still be. Resolve it with POST /v1/settle."
+        }
+        _ => "Internal error or data corruption on the node.",
     };
     let mut object = Map::from_iter([("description".to_owned(), json!(description))]);
     // HTTP itself answers 431, before anything knows of REST.
@@ -176,9 +178,11 @@ fn object(properties: Value) -> Value {
 /// What was read, with what is said of it only where no quorum confirmed it.
 fn perhaps_stale(properties: Value) -> Value {
     let mut schema = object(properties);
-    schema["properties"]["stale"] = json!({ "const": true, "description": "No quorum confirmed it." });
+    schema["properties"]["stale"] =
+        json!({ "const": true, "description": "The read was not confirmed by a quorum and may be stale." });
     schema["properties"]["applied_index"] = json!({
-        "type": "integer", "minimum": 1, "description": "It takes the shard's log into account up to here.",
+        "type": "integer", "minimum": 1,
+        "description": "Index of the last entry in the shard's log that the read reflects.",
     });
     schema
 }
@@ -196,11 +200,17 @@ fn whole(least: u32, description: &str) -> Value {
 }
 
 fn version() -> Value {
-    whole(0, "The log index of the key's last change in its shard; 0 = absent.")
+    whole(
+        0,
+        "A number that grows with every write to the key and is never reused; 0 = the key does not exist.",
+    )
 }
 
 fn data_schemas() -> Map<String, Value> {
-    let text = json!({ "type": ["string", "null"], "description": "null if it is not UTF-8, or longer than 1 MiB." });
+    let text = json!({
+        "type": ["string", "null"],
+        "description": "The bytes as text; null if they are not UTF-8 or are longer than 1 MiB.",
+    });
     let item = json!({
         "type": "object",
         "required": ["key", "key_base64", "version"],
@@ -217,16 +227,19 @@ fn data_schemas() -> Map<String, Value> {
             "required": ["code", "name", "message", "action"],
             "additionalProperties": false,
             "properties": {
-                "code": whole(0, "Stable number; 0 = no error, the key is absent."),
-                "name": { "type": "string", "description": "Stable name." },
-                "message": { "type": "string", "description": "What happened, for people." },
-                "action": { "type": "string", "description": "What to do about it." },
+                "code": whole(0, "Stable error code; 0 = NOT_FOUND (the key does not exist)."),
+                "name": { "type": "string", "description": "Stable error name." },
+                "message": {
+                    "type": "string",
+                    "description": "Human-readable description. The wording may change between releases.",
+                },
+                "action": { "type": "string", "description": "Suggested next step." },
                 "retry_after_ms": { "type": "integer", "minimum": 1 },
-                "current_version": whole(0, "CONDITION_FAILED: the version that the key has; 0 = absent."),
-                "operation": whole(0, "CONDITION_FAILED: which operation, from 0."),
+                "current_version": whole(0, "CONDITION_FAILED: the key's current version; 0 = the key does not exist."),
+                "operation": whole(0, "CONDITION_FAILED: zero-based position of the operation that failed."),
                 "leader_node": { "type": "integer", "minimum": 1 },
-                "stale": { "type": "boolean", "description": "An absence that no quorum confirmed," },
-                "applied_index": whole(0, "and as of which entry of the shard's log it is."),
+                "stale": { "type": "boolean", "description": "NOT_FOUND: the read was not confirmed by a quorum." },
+                "applied_index": whole(0, "With stale: the log index that the read reflects."),
                 "log_time_ms": whole(1, "UNKNOWN_OUTCOME: this attempt was not applied; an earlier one may have been."),
             },
         },
@@ -237,17 +250,17 @@ fn data_schemas() -> Map<String, Value> {
             "items": { "type": "array", "items": { "$ref": "#/components/schemas/Item" } },
             "cursor": {
                 "type": ["string", "null"],
-                "description": "Where the next page begins; null at the end of the range.",
+                "description": "Pass this as the cursor parameter to get the next page; null at the end of the range.",
             },
             "versions": { "type": "array", "items": { "$ref": "#/components/schemas/ShardVersion" } },
             "check_range": { "$ref": "#/components/schemas/CheckedRange" },
         })),
         "CheckedRange": checked_range(),
         "ShardVersion": object(json!({
-            "shard": whole(1, "Items of this shard, here and in the pages behind,"),
-            "applied_index": whole(0, "are as of this entry of its log,"),
-            "newer": { "type": "boolean", "description": "and those of earlier pages perhaps as of an earlier one." },
-            "stale": { "type": "boolean", "description": "No quorum confirmed it." },
+            "shard": whole(1, "The shard whose items, in this page and later pages, this entry describes."),
+            "applied_index": whole(0, "Index of the last entry in the shard's log that the items reflect."),
+            "newer": { "type": "boolean", "description": "Earlier pages may show this shard at an earlier log index." },
+            "stale": { "type": "boolean", "description": "The read was not confirmed by a quorum and may be stale." },
         })),
         "PutBody": one_of_each(&[&["value", "value_base64"]], Conditions::OfKey),
     }))
@@ -260,7 +273,8 @@ fn checked_range() -> Value {
         json!({ "type": ["string", "null"], "contentEncoding": "base64", "pattern": BASE64_PATTERN });
     json!({
         "type": "object",
-        "description": "What a page has shown: pass it as `check_range` in an atomic batch that depends on it.",
+        "description": "The range that a scan page covered. Pass it as `check_range` in an atomic batch to require \
+                        that the range has not changed.",
         "additionalProperties": false,
         "required": ["keys", "digest"],
         "properties": {
@@ -361,7 +375,8 @@ fn batch_schemas() -> Map<String, Value> {
             "properties": {
                 "atomic": {
                     "type": "boolean",
-                    "description": "All is applied at one moment, over all shards, or nothing. Gets alone, or none.",
+                    "description": "Run the batch as one transaction across all shards: either every operation is \
+                        applied or none is. Gets cannot be mixed with other operations.",
                 },
                 "operations": {
                     "type": "array",
@@ -372,9 +387,9 @@ fn batch_schemas() -> Map<String, Value> {
             },
         },
         "Operation": {
-            "description": "Exactly one of them, as an object or by its name in `op`. No key comes twice in a batch. \
-                            Checks change nothing: what they say must hold for an atomic batch to be applied. There a \
-                            condition is not null.",
+            "description": "One operation, written as `{\"put\": {...}}` or as `{\"op\": \"put\", ...}`. A key must \
+                            not appear twice in a batch. A check changes nothing: the atomic batch is applied only if \
+                            its condition holds. In an atomic batch, a condition must not be null.",
             "oneOf": [
                 object(json!({ "put": one_of_each(&[key, value], Conditions::OfOperation) })),
                 object(json!({ "delete": one_of_each(&[key], Conditions::OfOperation) })),
@@ -389,21 +404,24 @@ fn batch_schemas() -> Map<String, Value> {
             ],
         },
         "Settled": object(json!({
-            "applied": { "type": "boolean", "description": "If not, it never will be." },
+            "applied": {
+                "type": "boolean",
+                "description": "Whether the write was applied. If false, it never will be.",
+            },
             "version": { "type": ["integer", "null"], "minimum": 0 },
         })),
         "BatchResults": object(json!({
-            "complete": { "type": "boolean", "description": "Everything was done." },
+            "complete": { "type": "boolean", "description": "Whether every operation succeeded." },
             "results": {
                 "type": "array",
-                "description": "One for each operation, in order.",
+                "description": "One result per operation, in request order.",
                 "items": { "$ref": "#/components/schemas/Result" },
             },
         })),
         "Result": {
             "anyOf": [
                 object(json!({ "shard": shard, "version": version() })),
-                object(json!({ "shard": whole(0, "0 = all, of a range.") })),
+                object(json!({ "shard": whole(0, "Shard of the key; 0 for a range check, which covers all shards.") })),
                 object(json!({ "shard": shard, "existed": { "type": "boolean" } })),
                 perhaps_stale(json!({ "shard": shard, "found": { "const": false }, "version": version() })),
                 perhaps_stale(json!({
@@ -462,8 +480,8 @@ fn cluster_schemas() -> Map<String, Value> {
                 "storage": { "type": ["object", "null"] },
                 "gossip": {
                     "type": ["object", "null"],
-                    "description": "What gossip has told the node that answers of this one; hints. Without a token, \
-                                    its state alone.",
+                    "description": "What the responding node has learned about this node through gossip; informational \
+                        only. Without a token, only the state is returned.",
                     "required": ["state", "for_ms"],
                     "properties": {
                         "state": { "enum": ["alive", "suspect", "dead", "left", "unknown"] },
@@ -484,7 +502,7 @@ fn cluster_schemas() -> Map<String, Value> {
                 "healthy": { "type": "boolean" },
                 "node_id": text, "state": text, "version": text, "uptime_ms": number,
                 "reason": { "type": "string", "description": "Why the node is not ready." },
-                "problems": { "type": "array", "items": text, "description": "Only for those who show a token." },
+                "problems": { "type": "array", "items": text, "description": "Requires a token." },
                 "checks": {
                     "type": "array",
                     "items": object(json!({ "name": text, "ok": { "type": "boolean" }, "detail": text })),
@@ -555,7 +573,7 @@ fn access_schemas() -> Map<String, Value> {
     members(json!({
         "Grant": {
             "type": "object",
-            "description": "Rights on the keys that begin with prefix; without one, on all keys.",
+            "description": "Permissions on the keys that start with prefix, or on all keys if there is no prefix.",
             "additionalProperties": false,
             "required": ["rights"],
             "properties": {

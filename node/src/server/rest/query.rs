@@ -36,7 +36,7 @@ impl KeyEncoding {
             Self::Base64Url => BASE64_URL
                 .decode(bytes)
                 .map(Bytes::from)
-                .map_err(|error| Refusal::invalid(format!("{what} is not base64url: {error}"))),
+                .map_err(|error| Refusal::invalid(format!("{what} is not valid base64url: {error}"))),
         }
     }
 }
@@ -54,18 +54,18 @@ impl Query {
         for pair in text.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = String::from_utf8(percent_decode(name, Plus::IsSpace)?)
-                .map_err(|_| Refusal::invalid("the name of a query parameter is not UTF-8"))?;
+                .map_err(|_| Refusal::invalid("the name of a query parameter must be UTF-8"))?;
             let known = operation.parameters.iter().filter(|parameter| parameter.location == Location::Query);
             if !known.clone().any(|parameter| parameter.name == name) {
                 let names: Vec<&str> = known.map(|parameter| parameter.name).collect();
                 let known = match names.is_empty() {
-                    true => "there are none here".to_owned(),
-                    false => format!("known here: {}", names.join(", ")),
+                    true => "this endpoint has no query parameters".to_owned(),
+                    false => format!("expected one of: {}", names.join(", ")),
                 };
                 return Err(Refusal::invalid(format!("unknown query parameter {name:?}; {known}")));
             }
             if parameters.iter().any(|(given, _)| *given == name) {
-                return Err(Refusal::invalid(format!("the query parameter {name} is given twice")));
+                return Err(Refusal::invalid(format!("the query parameter {name} must not be repeated")));
             }
             parameters.push((name, percent_decode(value, Plus::IsSpace)?));
         }
@@ -81,7 +81,7 @@ impl Query {
     pub(crate) fn text(&self, name: &str) -> Result<Option<&str>, Refusal> {
         let Some(bytes) = self.bytes(name) else { return Ok(None) };
         let text = std::str::from_utf8(bytes);
-        text.map(Some).map_err(|_| Refusal::invalid(format!("the query parameter {name} is not UTF-8")))
+        text.map(Some).map_err(|_| Refusal::invalid(format!("the query parameter {name} must be UTF-8")))
     }
 
     /// Whether a switch is on: `?name=true`; by itself (`?name`) it is on as well.
@@ -89,7 +89,7 @@ impl Query {
         match self.text(name)? {
             None | Some("false") => Ok(false),
             Some("true" | "") => Ok(true),
-            Some(other) => Err(Refusal::invalid(format!("{name} is true or false, not {other:?}"))),
+            Some(other) => Err(Refusal::invalid(format!("{name} must be true or false, not {other:?}"))),
         }
     }
 
@@ -101,7 +101,7 @@ impl Query {
         match number.filter(|number| (least..=most).contains(number)) {
             Some(number) => Ok(Some(number)),
             None => Err(Refusal::invalid(format!(
-                "{name} is a whole number from {least} to {most}, not {text:?}"
+                "{name} must be an integer from {least} to {most}, not {text:?}"
             ))),
         }
     }
@@ -117,7 +117,7 @@ impl Query {
             None | Some("plain") => Ok(KeyEncoding::Plain),
             Some("base64url") => Ok(KeyEncoding::Base64Url),
             Some(other) => {
-                Err(Refusal::invalid(format!("key_encoding is plain or base64url, not {other:?}")))
+                Err(Refusal::invalid(format!("key_encoding must be plain or base64url, not {other:?}")))
             }
         }
     }
@@ -134,9 +134,9 @@ impl Query {
             None | Some("linearizable") => Ok(v1::Consistency::Linearizable),
             Some("available") => Ok(v1::Consistency::Available),
             Some("any") => Ok(v1::Consistency::Any),
-            Some(other) => {
-                Err(Refusal::invalid(format!("consistency is linearizable, available or any, not {other:?}")))
-            }
+            Some(other) => Err(Refusal::invalid(format!(
+                "consistency must be linearizable, available or any, not {other:?}"
+            ))),
         }
     }
 }
@@ -159,7 +159,11 @@ pub(crate) fn percent_decode(text: &str, plus: Plus) -> Result<Vec<u8>, Refusal>
                 match (digit(), digit()) {
                     // Two hexadecimal digits fit a byte.
                     (Some(high), Some(low)) => (high << 4 | low) as u8,
-                    _ => return Err(Refusal::invalid("a % without two hexadecimal digits behind it")),
+                    _ => {
+                        return Err(Refusal::invalid(
+                            "invalid percent-encoding: % must be followed by two hexadecimal digits",
+                        ));
+                    }
                 }
             }
             b'+' if plus == Plus::IsSpace => b' ',
@@ -198,8 +202,8 @@ mod tests {
         assert_eq!(query.number("limit", 1, 100).unwrap(), Some(10));
         assert!(query.switch("keys_only").unwrap());
         assert_eq!(query.timeout_ms().unwrap(), 600_000);
-        assert!(message(parse("prefx=a")).contains("known here: prefix"));
-        assert!(message(parse("prefix=a&prefix=b")).contains("twice"));
+        assert!(message(parse("prefx=a")).contains("expected one of: prefix"));
+        assert!(message(parse("prefix=a&prefix=b")).contains("repeated"));
         for bad in
             ["limit=", "limit=0", "limit=101", "limit=-1", "limit=+1", "limit=99999999999", "limit=1%00"]
         {
@@ -215,7 +219,7 @@ mod tests {
         let query = parse("key_encoding=base64url&prefix=AP8&start=AP8%3D&end=A").unwrap();
         assert_eq!(query.key("prefix").unwrap().as_deref(), Some(&b"\x00\xff"[..]));
         assert_eq!(query.key("start").unwrap().as_deref(), Some(&b"\x00\xff"[..]));
-        assert!(message(query.key("end")).contains("end is not base64url"));
+        assert!(message(query.key("end")).contains("end is not valid base64url"));
         assert!(parse("key_encoding=hex").unwrap().key_encoding().is_err());
     }
 }

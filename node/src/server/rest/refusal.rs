@@ -44,21 +44,23 @@ impl Refusal {
 
     /// 405: the path knows other methods.
     pub(crate) fn method(allow: &'static str) -> Self {
-        let message = format!("this path takes {allow}");
+        let message = format!("method not allowed: this path supports {allow}");
         Self { instead: Some(allow), ..Self::with_status(StatusCode::METHOD_NOT_ALLOWED, message) }
     }
 
     /// 415: the body is compressed, or coded in another way.
     pub(crate) fn coding() -> Self {
-        let message = "no Content-Encoding is understood here: send the body itself, uncompressed";
+        let message = "Content-Encoding is not supported: send the body uncompressed";
         Self { instead: Some("identity"), ..Self::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message) }
     }
 
     /// 404: the key has no value; `stale_at`: as of this entry of its shard, which no quorum confirmed.
     pub(crate) fn absent_key(stale_at: Option<u64>) -> Self {
         let message = match stale_at {
-            None => "the key is absent".to_owned(),
-            Some(index) => format!("the key was absent as of log entry {index}, and no quorum confirmed it"),
+            None => "the key does not exist".to_owned(),
+            Some(index) => {
+                format!("the key did not exist at log index {index}; this read was not confirmed by a quorum")
+            }
         };
         Self {
             is_absent_key: true,
@@ -80,7 +82,7 @@ impl Refusal {
         let row = code.row();
         let mut error = Map::new();
         let (number, name, action) = match self.is_absent_key {
-            true => (0, NOT_FOUND, "nothing is wrong: put a value first, if there should be one"),
+            true => (0, NOT_FOUND, "check the key, or create it with a put"),
             false => (*code as u32, row.name, row.advice),
         };
         if self.stale_at > 0 {

@@ -141,54 +141,58 @@ const KEY: Parameter = Parameter {
     location: Location::Path,
     is_required: true,
     kind: Kind::Text { least: 1, most: KEY_TEXT_MAX },
-    description: "The key: 1 to 4,096 bytes, percent-encoded; all that follows /v1/kv/, slashes included.",
+    description: "The key: 1 to 4,096 bytes, percent-encoded. It is everything after /v1/kv/, including slashes.",
 };
 const KEY_ENCODING: Parameter = Parameter {
     name: "key_encoding",
     location: Location::Query,
     is_required: false,
     kind: Kind::OneOf(&["plain", "base64url"]),
-    description: "How keys stand in this target: plain (their own bytes, percent-encoded), or base64url (RFC 4648, \
-                  section 5, padding optional), which no proxy or library can change.",
+    description: "Encoding of keys in the URL: plain (the key's bytes, percent-encoded) or base64url (RFC 4648, \
+                  section 5, padding optional), which proxies and libraries do not alter.",
 };
 const CONSISTENCY: Parameter = Parameter {
     name: "consistency",
     location: Location::Query,
     is_required: false,
     kind: Kind::OneOf(&["linearizable", "available", "any"]),
-    description: "What the read may miss: nothing; nothing, unless no leader confirms it in time; or whatever the \
-                  replica that is asked has not applied yet. An answer that was not confirmed says so, with the log \
-                  entry up to which it is: krita-stale and krita-applied-index, or stale in a page's versions.",
+    description: "Read consistency. linearizable (default): sees every acknowledged write. available: linearizable, \
+                  but falls back to any if no leader confirms the read in time. any: reads one replica and may be \
+                  stale. An unconfirmed read is marked with the krita-stale and krita-applied-index headers, or with \
+                  stale and applied_index in the body.",
 };
 const TIMEOUT: Parameter = Parameter {
     name: "timeout_ms",
     location: Location::Query,
     is_required: false,
     kind: Kind::Number { least: 1, most: TIMEOUT_MS_MAX },
-    description: "How long the request may take, in milliseconds; without it, the node's own limit holds.",
+    description: "Request timeout in milliseconds. Default: the node's request_timeout_ms.",
 };
 const IF_MATCH: Parameter = Parameter {
     name: "If-Match",
     location: Location::Header,
     is_required: false,
     kind: Kind::Pattern(r#"^"[1-9][0-9]{0,17}"$"#, 3),
-    description: "The key must have this version, as ETag gave it; otherwise 412, with the version that it has.",
+    description: "Write only if the key has this version, as returned in ETag. Otherwise the response is 412, with the \
+                  current version.",
 };
 const IF_NONE_MATCH_PUT: Parameter = Parameter {
     name: "If-None-Match",
     location: Location::Header,
     is_required: false,
     kind: Kind::OneOf(&["*"]),
-    description: "*: the key must be absent; otherwise 412.",
+    description: "Pass * to write only if the key does not exist. Otherwise the response is 412.",
 };
 const IF_MATCH_GET: Parameter = Parameter {
     kind: Kind::Pattern(ENTITY_TAGS, 0),
-    description: "*, or entity tags: the key must have one of these versions, as ETag gave it; otherwise 412.",
+    description: "* or a list of entity tags, as returned in ETag. The response is 412 unless the key has one of these \
+                  versions.",
     ..IF_MATCH
 };
 const IF_NONE_MATCH_GET: Parameter = Parameter {
     kind: Kind::Pattern(ENTITY_TAGS, 0),
-    description: "*, or entity tags: if the key has one of these versions, the answer is 304 without a body.",
+    description: "* or a list of entity tags. The response is 304, without a body, if the key has one of these \
+                  versions.",
     ..IF_NONE_MATCH_PUT
 };
 /// A star, or a list whose places may be empty; its tags may be weak, and anybody's.
@@ -202,7 +206,7 @@ const REQUEST_ID: Parameter = Parameter {
          (, ?register_until_ms=[0-9]{1,20})?$",
         20,
     ),
-    description: "Makes a write that is sent again apply once: session=<hexadecimal>, sequence=<n>, \
+    description: "Request id that makes a retried write apply only once: session=<hexadecimal>, sequence=<n>, \
                   lowest_unacknowledged=<n>, register_until_ms=<log time>. See docs/protocol.md.",
 };
 const VERBOSE: Parameter = Parameter {
@@ -210,7 +214,7 @@ const VERBOSE: Parameter = Parameter {
     location: Location::Query,
     is_required: false,
     kind: Kind::Flag,
-    description: "Tell what was looked at.",
+    description: "Include the individual checks in the response.",
 };
 
 /// Statuses that any operation with a token can end with.
@@ -248,7 +252,8 @@ const GET_KEY: Operation = Operation {
     method: "GET",
     id: "getKey",
     summary: "Read a key",
-    description: "The value as bytes, or with its version and text as JSON (values up to 4 MiB), as Accept asks.",
+    description: "Returns the value as raw bytes or, with Accept: application/json, as JSON with its key and version \
+                  (values up to 4 MiB).",
     access: Access::Token,
     parameters: &[KEY, KEY_ENCODING, CONSISTENCY, TIMEOUT, IF_MATCH_GET, IF_NONE_MATCH_GET],
     body: &[],
@@ -259,7 +264,12 @@ const GET_KEY: Operation = Operation {
             forms: &[("application/octet-stream", "Bytes"), ("application/json", "Item")],
             has_etag: true,
         },
-        Answer { status: 304, description: "The caller has this version.", forms: &[], has_etag: true },
+        Answer {
+            status: 304,
+            description: "Not modified: the key's version matches If-None-Match.",
+            forms: &[],
+            has_etag: true,
+        },
     ],
     errors: KEY_ERRORS,
 };
@@ -267,11 +277,16 @@ const GET_KEY: Operation = Operation {
 const HEAD_KEY: Operation = Operation {
     method: "HEAD",
     id: "headKey",
-    summary: "Look whether a key is there",
-    description: "As GET, without the value.",
+    summary: "Check whether a key exists",
+    description: "Same as GET, without the value.",
     answers: &[
-        Answer { status: 200, description: "The key is there.", forms: &[], has_etag: true },
-        Answer { status: 304, description: "The caller has this version.", forms: &[], has_etag: true },
+        Answer { status: 200, description: "The key exists.", forms: &[], has_etag: true },
+        Answer {
+            status: 304,
+            description: "Not modified: the key's version matches If-None-Match.",
+            forms: &[],
+            has_etag: true,
+        },
     ],
     ..GET_KEY
 };
@@ -281,14 +296,15 @@ const PUT_KEY: Operation = Operation {
     method: "PUT",
     id: "putKey",
     summary: "Write a key",
-    description: "Sets the value: the body's bytes, or, with Content-Type application/json, what its value or \
-                  value_base64 says. Durable on a majority of the shard's replicas when it is answered.",
+    description: "Stores the request body as the value. With Content-Type: application/json, the body must be an \
+                  object whose value or value_base64 field is stored. The write is durable on a majority of the \
+                  shard's replicas before the response is sent.",
     access: Access::Token,
     parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, REQUEST_ID],
     body: &[("application/octet-stream", "Bytes"), ("application/json", "PutBody")],
     answers: &[Answer {
         status: 200,
-        description: "Written; this is its version.",
+        description: "The key was written; the response has its new version.",
         forms: &[("application/json", "Written")],
         has_etag: true,
     }],
@@ -299,13 +315,13 @@ const DELETE_KEY: Operation = Operation {
     endpoint: Endpoint::DeleteKey,
     method: "DELETE",
     id: "deleteKey",
-    summary: "Remove a key",
-    description: "An absent key stays absent: existed says which it was.",
+    summary: "Delete a key",
+    description: "Also succeeds if the key does not exist; existed reports whether it did.",
     parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, REQUEST_ID],
     body: &[],
     answers: &[Answer {
         status: 200,
-        description: "The key is absent now.",
+        description: "The key no longer exists.",
         forms: &[("application/json", "Deleted")],
         has_etag: false,
     }],
@@ -316,9 +332,10 @@ const SCAN: Operation = Operation {
     endpoint: Endpoint::Scan,
     method: "GET",
     id: "scan",
-    summary: "Read keys in order",
-    description: "Keys of all shards in the order of their bytes. As JSON a page of at most limit items, with the \
-                  cursor of the next; as application/x-ndjson a stream of items, whose last line is the end.",
+    summary: "Scan keys in order",
+    description: "Returns keys from all shards in byte order. application/json returns one page of at most limit \
+                  items, with a cursor for the next page. application/x-ndjson streams one item per line, followed by \
+                  an end line.",
     access: Access::Token,
     parameters: &[
         Parameter {
@@ -326,56 +343,56 @@ const SCAN: Operation = Operation {
             location: Location::Query,
             is_required: false,
             kind: Kind::Text { least: 0, most: KEY_TEXT_MAX },
-            description: "Only keys that begin with this.",
+            description: "Return only keys with this prefix.",
         },
         Parameter {
             name: "start",
             location: Location::Query,
             is_required: false,
             kind: Kind::Text { least: 0, most: KEY_TEXT_MAX },
-            description: "From this key on, inclusive.",
+            description: "First key of the range, inclusive.",
         },
         Parameter {
             name: "end",
             location: Location::Query,
             is_required: false,
             kind: Kind::Text { least: 0, most: KEY_TEXT_MAX },
-            description: "Up to this key, exclusive.",
+            description: "End of the range, exclusive.",
         },
         Parameter {
             name: "keys_only",
             location: Location::Query,
             is_required: false,
             kind: Kind::Switch,
-            description: "Leave the values out.",
+            description: "Return keys without their values.",
         },
         Parameter {
             name: "limit",
             location: Location::Query,
             is_required: false,
             kind: Kind::Number { least: 1, most: SCAN_ITEMS_MAX as u32 },
-            description: "Most items of the answer; a page of JSON has 1,000 otherwise, and ends earlier where its \
-                          values are large; a stream goes on to the end of the range.",
+            description: "Maximum number of items. Default: 1,000 for a JSON page, unlimited for a stream. A JSON page \
+                          ends earlier if its values are large.",
         },
         Parameter {
             name: "cursor",
             location: Location::Query,
             is_required: false,
             kind: Kind::Pattern(CURSOR_PATTERN, CURSOR_TEXT_MIN),
-            description: "Where the page before ended, as its answer said. The rest of the query must be the same.",
+            description: "The cursor from the previous page. The other query parameters must stay the same.",
         },
         KEY_ENCODING,
         CONSISTENCY,
         Parameter {
-            description: "How long each shard may take for its part of a page, in milliseconds; without it, the node's \
-                          own limit holds.",
+            description: "Timeout for each shard's part of a page, in milliseconds. Default: the node's \
+                          request_timeout_ms.",
             ..TIMEOUT
         },
     ],
     body: &[],
     answers: &[Answer {
         status: 200,
-        description: "A page, or a stream.",
+        description: "A page or a stream of items.",
         forms: &[("application/json", "Page"), ("application/x-ndjson", "Bytes")],
         has_etag: false,
     }],
@@ -386,22 +403,23 @@ const BATCH: Operation = Operation {
     endpoint: Endpoint::Batch,
     method: "POST",
     id: "batch",
-    summary: "Do many operations at once",
-    description: "Operations on one shard are atomic: all are applied, or none is; different shards are \
-                  independent of each other, unless the whole batch is atomic. Each operation has its own result.",
+    summary: "Run a batch or a transaction",
+    description: "Runs several operations and returns one result for each. With atomic: true, the batch is a \
+                  transaction across all shards. Otherwise only operations on the same shard are atomic, and each \
+                  shard succeeds or fails independently.",
     access: Access::Token,
     parameters: &[CONSISTENCY, TIMEOUT, REQUEST_ID],
     body: &[("application/json", "BatchBody")],
     answers: &[
         Answer {
             status: 200,
-            description: "All was done.",
+            description: "Every operation succeeded.",
             forms: &[("application/json", "BatchResults")],
             has_etag: false,
         },
         Answer {
             status: 207,
-            description: "Some was not done, or may not have been: see each result.",
+            description: "Some operations failed or have an unknown outcome: check each result.",
             forms: &[("application/json", "BatchResults")],
             has_etag: false,
         },
@@ -413,9 +431,8 @@ const SETTLE: Operation = Operation {
     endpoint: Endpoint::Settle,
     method: "POST",
     id: "settle",
-    summary: "Make final how a write ended",
-    description: "After a write with a Krita-Request-Id whose outcome is unknown, with the same id: whether it was \
-                  applied. If not, it never will be.",
+    summary: "Resolve a write with an unknown outcome",
+    description: "Reports whether the write with this Krita-Request-Id was applied. If it was not, it never will be.",
     access: Access::Token,
     parameters: &[
         Parameter {
@@ -423,23 +440,23 @@ const SETTLE: Operation = Operation {
             location: Location::Query,
             is_required: true,
             kind: Kind::Text { least: 1, most: KEY_TEXT_MAX },
-            description: "The key that was written; of an atomic batch any.",
+            description: "The key that was written. For an atomic batch, any of its keys.",
         },
         Parameter {
             name: "atomic",
             location: Location::Query,
             is_required: false,
             kind: Kind::Flag,
-            description: "Whether it was an atomic batch. Without it, the answer may be unknown.",
+            description: "Whether the write was an atomic batch. If omitted, the outcome may remain unknown.",
         },
         KEY_ENCODING,
         TIMEOUT,
-        Parameter { is_required: true, description: "The write's own.", ..REQUEST_ID },
+        Parameter { is_required: true, description: "The request id of the write.", ..REQUEST_ID },
     ],
     body: &[],
     answers: &[Answer {
         status: 200,
-        description: "It is final now.",
+        description: "The final outcome of the write.",
         forms: &[("application/json", "Settled")],
         has_etag: false,
     }],
@@ -450,8 +467,8 @@ const OPEN_API: Operation = Operation {
     endpoint: Endpoint::OpenApi,
     method: "GET",
     id: "openApi",
-    summary: "This document",
-    description: "OpenAPI 3.1.",
+    summary: "Get this OpenAPI document",
+    description: "Returns the description of the REST API in OpenAPI 3.1 format.",
     access: Access::Open,
     parameters: &[],
     body: &[],
@@ -467,16 +484,16 @@ const OPEN_API: Operation = Operation {
 const METRICS: Operation = Operation {
     endpoint: Endpoint::Metrics,
     id: "metrics",
-    summary: "What this node counts",
-    description: "In the text format of Prometheus, version 0.0.4, which takes the token as authorization credentials. \
-                  All cores together; a core that does not answer has no lines.",
+    summary: "Get this node's metrics",
+    description: "Returns metrics in the Prometheus text format, version 0.0.4. In Prometheus, set the token as \
+                  authorization credentials. The response covers all cores; a core that does not respond is omitted.",
     access: Access::Monitor,
     parameters: &[Parameter {
         name: "detail",
         location: Location::Query,
         is_required: false,
         kind: Kind::OneOf(&["shards"]),
-        description: "Also some lines for each shard on this node.",
+        description: "Also return metrics for each shard on this node.",
     }],
     answers: &[Answer {
         status: 200,
@@ -494,14 +511,14 @@ const LIVE: Operation = Operation {
     endpoint: Endpoint::Live,
     method: "GET",
     id: "live",
-    summary: "Whether this process works",
-    description: "Needs no quorum and no other node: for those who restart what hangs.",
+    summary: "Check liveness",
+    description: "Checks only this process and needs no quorum. Use it as a liveness probe.",
     access: Access::Open,
     parameters: &[VERBOSE],
     body: &[],
     answers: &[Answer {
         status: 200,
-        description: "It does.",
+        description: "The process is alive.",
         forms: &[("application/json", "Health")],
         has_etag: false,
     }],
@@ -512,13 +529,13 @@ const LIVE: Operation = Operation {
 const HEALTH_ANSWERS: &[Answer] = &[
     Answer {
         status: 200,
-        description: "It is well.",
+        description: "Healthy.",
         forms: &[("application/json", "Health")],
         has_etag: false,
     },
     Answer {
         status: 503,
-        description: "It is not.",
+        description: "Unhealthy.",
         forms: &[("application/json", "Health")],
         has_etag: false,
     },
@@ -527,7 +544,7 @@ const HEALTH_ANSWERS: &[Answer] = &[
 const READY: Operation = Operation {
     endpoint: Endpoint::Ready,
     id: "ready",
-    summary: "Whether this node serves",
+    summary: "Check readiness",
     description: "For load balancers. A node is ready once it has replayed its logs, accepts transactions and can \
                   serve most keys.",
     answers: HEALTH_ANSWERS,
@@ -537,17 +554,17 @@ const READY: Operation = Operation {
 const NODE_HEALTH: Operation = Operation {
     endpoint: Endpoint::NodeHealth,
     id: "healthcheck",
-    summary: "Whether this node is well",
-    description: "As readyz, with its state.",
+    summary: "Check this node's health",
+    description: "Checks whether this node is serving, and returns its state.",
     ..READY
 };
 
 const HEALTHZ: Operation = Operation {
     endpoint: Endpoint::ClusterHealth,
     id: "healthz",
-    summary: "Whether every member is well",
-    description: "Asked of each, within 2 s; one that does not answer is shown as unreachable. With verbose, also how \
-                  many shards have fewer copies than they should.",
+    summary: "Check the health of every member",
+    description: "Queries every member and responds within 2 s. A member that does not respond is shown as \
+                  unreachable. With verbose, also returns the number of under-replicated shards.",
     parameters: &[VERBOSE],
     ..READY
 };
@@ -575,7 +592,7 @@ pub(crate) fn find<'a>(path: &'a str, method: &str) -> Result<Matched<'a>, Refus
     let mut matches = routes().filter_map(|route| Some((route, path_text(route, path)?)));
     let Some((route, path_text)) = matches.next() else {
         let status = krita_net::http::StatusCode::NOT_FOUND;
-        return Err(Refusal::with_status(status, "there is no such path; /v1/openapi.json has all of them"));
+        return Err(Refusal::with_status(status, "unknown path; /v1/openapi.json lists all endpoints"));
     };
     let of_method = |wanted: &str| route.operations.iter().find(|operation| operation.method == wanted);
     // The server sends the head alone.

@@ -57,7 +57,7 @@ impl Range {
         for (name, key) in [("prefix", &prefix), ("start", &start), ("end", &end)] {
             // One more than a key: what follows the longest key begins with it and a zero byte.
             if key.as_ref().is_some_and(|key| key.len() > KEY_BYTES_MAX + 1) {
-                return Err(Refusal::invalid(format!("{name} is longer than a key can be")));
+                return Err(Refusal::invalid(format!("{name} is longer than the maximum key length")));
             }
         }
         let mut mark = crc32fast::Hasher::new();
@@ -88,7 +88,7 @@ impl Range {
     }
 
     fn continue_at(self, cursor: &str) -> Result<Self, Refusal> {
-        let invalid = || Refusal::invalid("the cursor is none that a scan has given");
+        let invalid = || Refusal::invalid("invalid cursor: pass a cursor exactly as a scan returned it");
         let bytes = BASE64_URL.decode(cursor).map_err(|_| invalid())?;
         let rest = bytes.strip_prefix(&[CURSOR_VERSION]).ok_or_else(invalid)?;
         let (mark, rest) = rest.split_first_chunk::<4>().ok_or_else(invalid)?;
@@ -98,7 +98,7 @@ impl Range {
         }
         if *mark != self.mark {
             return Err(Refusal::invalid(
-                "the cursor belongs to another range: repeat the query that gave it",
+                "the cursor belongs to a different range: use the prefix, start and end of the scan that returned it",
             ));
         }
         Ok(Self { start: behind(last), resumed: Some(u64::from_le_bytes(*scan_id)), ..self })
@@ -334,7 +334,7 @@ mod tests {
         let resumed = range(&format!("prefix=ab&cursor={cursor}")).unwrap();
         assert_eq!((&resumed.start[..], resumed.resumed), (&b"abc\0"[..], Some(7)));
         let elsewhere = range(&format!("prefix=ac&cursor={cursor}")).unwrap_err();
-        assert!(elsewhere.failure.message.contains("another range"));
+        assert!(elsewhere.failure.message.contains("different range"));
         assert!(range(&format!("start=ab&cursor={cursor}")).is_err());
         for bad in ["", "A", "AQ", "AQAAAAA", "%FF", "!", "AgAAAABh"] {
             assert!(range(&format!("prefix=ab&cursor={bad}")).is_err(), "{bad}");

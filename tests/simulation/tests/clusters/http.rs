@@ -185,7 +185,10 @@ fn a_request_id_that_comes_with_another_write_is_refused_at_each_door() {
         let version = |answer: &str| answer.split_once("\"version\":").map(|(_, rest)| rest.to_owned());
         assert_eq!(version(&put(2, "one").await), version(&first), "a retry has the first answer");
         let other = put(3, "two").await;
-        assert!(other.starts_with("HTTP/1.1 400 ") && other.contains("each write needs its own"), "{other}");
+        assert!(
+            other.starts_with("HTTP/1.1 400 ") && other.contains("use a new id for each write"),
+            "{other}"
+        );
         let request_id =
             Some(v1::RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, ..Default::default() });
         let put = |value: &str| v1::Put {

@@ -141,8 +141,9 @@ fn of_two_wiped_nodes_that_are_a_majority_one_waits_for_an_operator() {
     [3, 4].into_iter().for_each(|position| world.wipe_founder(position));
     world.run(Duration::from_secs(20));
     let states = [3, 4].map(|position| world.state_of_founder(position));
-    let waits =
-        |state: &String| state.contains("would have no majority") && state.contains("--lost 4 --lost 5");
+    let waits = |state: &String| {
+        state.contains("would permanently lose their quorum") && state.contains("--lost 4 --lost 5")
+    };
     assert_eq!(states.iter().filter(|state| waits(state)).count(), 1, "{states:?}");
 }
 
