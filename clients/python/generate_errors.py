@@ -59,7 +59,7 @@ from typing import Any, ClassVar
 class KritaError(Exception):
     """The base class of all Krita errors."""
 
-    #: The stable error number, as in docs/protocol.md. It is 0 for classes that group several errors.
+    #: The stable error number, as in docs/reference/error_codes.md. It is 0 for classes that group several errors.
     code: ClassVar[int] = 0
     #: The stable error name.
     name: ClassVar[str] = ""

@@ -1,5 +1,5 @@
 //! What all files share: names, common constants, checksums, and a reader that never panics on bytes from a disk.
-//! `docs/disk_format.md` has the tables; a test compares them with the code.
+//! `docs/internals/disk_format.md` has the tables; a test compares them with the code.
 
 use std::path::Path;
 

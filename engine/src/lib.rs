@@ -33,7 +33,7 @@
 //! A failed write is final. The log is poisoned, everything after it fails with [`LogError::Poisoned`], and the node
 //! stops. Damaged data is never returned and never cut off: [`Corruption`] says where it is.
 //!
-//! One store belongs to one core; nothing here is shared between cores. `docs/disk_format.md` describes every
+//! One store belongs to one core; nothing here is shared between cores. `docs/internals/disk_format.md` describes every
 //! byte, the rules of recovery and each crash.
 //!
 //! # Example

@@ -1,4 +1,4 @@
-//! Checks `docs/disk_format.md` against the code: constants, magic bytes, and the place of every field.
+//! Checks `docs/internals/disk_format.md` against the code: constants, magic bytes, and the place of every field.
 
 use crate::batch::{BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, seal_header};
 use crate::checkpoint::{CHECKPOINT_BLOCK_MAX, CHECKPOINT_HEADER_BYTES, CHECKPOINT_MAGIC};
@@ -14,7 +14,7 @@ use crate::segment::{SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, SegmentHeader};
 use crate::store::INLINE_BYTES_MAX;
 use crate::types::{Index, LogId, ReplicaId, SegmentId, ShardId, Term, VALUE_CHECKSUM_BYTES};
 
-const DOCUMENT: &str = include_str!("../../docs/disk_format.md");
+const DOCUMENT: &str = include_str!("../../docs/internals/disk_format.md");
 
 /// The rows (offset, length, field) of the table below a heading.
 fn table(heading: &str) -> Vec<(usize, usize, String)> {

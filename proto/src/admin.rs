@@ -20,7 +20,8 @@ pub struct SettingRow {
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// Every setting of the cluster, by number. All are whole numbers; `docs/architecture.md` says what they do.
+/// Every setting of the cluster, by number. All are whole numbers; `docs/reference/cluster_settings.md` says what they
+/// do.
 pub const SETTINGS: [SettingRow; 9] = [
     SettingRow { number: 1, name: "replication_factor", least: 1, default: 3, most: 7 },
     SettingRow { number: 2, name: "replace_after_ms", least: 1_000, default: 300_000, most: 30 * DAY_MS },

@@ -1,4 +1,4 @@
-//! The error codes of Krita: one enum, with a row for each code in `docs/protocol.md`.
+//! The error codes of Krita: one enum, with a row for each code in `docs/reference/error_codes.md`.
 //!
 //! A code's number never changes. The gRPC code, HTTP status and exit code are derived from it, so that every interface
 //! reports an error in the same way.
@@ -63,7 +63,7 @@ use ErrorCode as E;
 /// All error codes, in numeric order.
 #[rustfmt::skip]
 pub const ERRORS: [ErrorRow; 15] = [
-    row(E::InvalidArgument,   "INVALID_ARGUMENT",    3, 400, 1, false, "correct the request; docs/protocol.md lists the limits"),
+    row(E::InvalidArgument,   "INVALID_ARGUMENT",    3, 400, 1, false, "correct the request; docs/reference/limits.md lists the limits"),
     row(E::WrongCluster,      "WRONG_CLUSTER",       9, 421, 1, false, "check --cluster-name and the address"),
     row(E::Unauthenticated,   "UNAUTHENTICATED",    16, 401, 4, false, "pass a valid token with --token or KRITA_TOKEN"),
     row(E::PermissionDenied,  "PERMISSION_DENIED",   7, 403, 4, false, "use a token that has the required permission"),

@@ -72,7 +72,8 @@ const FIRST_KIND_BETWEEN_NODES: u8 = 64;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $number:literal, $role:ident;)*) => {
-        /// What a frame carries. The numbers are stable for ever; `docs/protocol.md` holds the same table.
+        /// What a frame carries. The numbers are stable for ever; `docs/internals/wire_protocol.md` holds the same
+        /// table.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[repr(u8)]
         pub enum FrameKind {

@@ -2,8 +2,8 @@
 //!
 //! Uses no other crate of ours, and does no I/O. Every byte that leaves or enters a node in the native protocol
 //! belongs to one of the messages in [`v1`] inside one frame (see [`frame`]). [`routing`] has what client and server
-//! must agree on to find a key. `docs/protocol.md` describes all three for readers. `cargo xtask proto` generates
-//! `generated/` again.
+//! must agree on to find a key. `docs/internals/wire_protocol.md` describes all three for readers. `cargo xtask proto`
+//! generates `generated/` again.
 
 pub mod admin;
 pub mod condition;

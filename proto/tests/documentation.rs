@@ -1,57 +1,83 @@
-//! Compares the tables and golden frames in `docs/protocol.md` with what the code does.
+//! Compares the manual's tables of frame kinds, errors, limits and cluster settings, and its example frames, with the
+//! code. `KRITA_BLESS=1` rewrites the table of errors.
 
+#![allow(clippy::disallowed_methods, reason = "this test reads and writes a page in the source tree")]
+
+use krita_proto::admin::SETTINGS;
 use krita_proto::error::ERRORS;
 use krita_proto::frame::{self, FrameKind, FrameReader, KindRole};
 use krita_proto::routing;
 use krita_proto::v1;
 
-const DOCUMENT: &str = include_str!("../../docs/protocol.md");
+const PROTOCOL: &str = include_str!("../../docs/internals/wire_protocol.md");
+const LIMITS: &str = include_str!("../../docs/reference/limits.md");
+const CLUSTER_SETTINGS: &str = include_str!("../../docs/reference/cluster_settings.md");
+const ERRORS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/error_codes.md");
 
-/// The rows of the table below a heading, cells trimmed.
-fn table(heading: &str) -> Vec<Vec<String>> {
-    let (_, section) = DOCUMENT.split_once(&format!("\n## {heading}\n")).expect("the heading is there");
+/// The lines of the table below a heading, without its header.
+fn rows<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
+    let (_, section) = page.split_once(&format!("\n## {heading}\n")).expect("the heading is there");
     let section = section.split("\n## ").next().unwrap();
-    let rows = section.lines().filter(|line| line.starts_with('|'));
+    section.lines().filter(|line| line.starts_with('|')).skip(2).collect()
+}
+
+/// The same rows, split into trimmed cells.
+fn table(page: &str, heading: &str) -> Vec<Vec<String>> {
     let cells = |row: &str| row.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect();
-    rows.skip(2).map(cells).collect()
+    rows(page, heading).into_iter().map(cells).collect()
 }
 
 #[test]
 fn the_kinds_are_those_of_the_code() {
-    let expected: Vec<Vec<String>> = FrameKind::ALL
-        .iter()
-        .map(|kind| {
-            let answer = match kind.role() {
-                KindRole::Request => kind.reply().unwrap().name(),
-                KindRole::Reply => "is an answer",
-                KindRole::OneWay => "none",
-            };
-            let from = if kind.is_between_nodes() { "nodes" } else { "all" };
-            [&(*kind as u8).to_string(), kind.name(), answer, from].map(str::to_owned).to_vec()
-        })
-        .collect();
-    let documented: Vec<_> = table("Kinds").into_iter().map(|row| row[..4].to_vec()).collect();
+    let label = |kind: FrameKind| format!("{} {}", kind as u8, kind.name());
+    let sender = |kind: FrameKind| if kind.is_between_nodes() { "nodes" } else { "all" };
+    let mut expected = Vec::new();
+    for &kind in FrameKind::ALL.iter() {
+        let reply = match kind.role() {
+            KindRole::Request => label(kind.reply().unwrap()),
+            KindRole::OneWay => "none".to_owned(),
+            KindRole::Reply if kind == FrameKind::Error => continue,
+            // A reply is listed in the row of its request.
+            KindRole::Reply => {
+                let request = FrameKind::ALL.iter().find(|request| request.reply() == Some(kind));
+                assert_eq!(request.copied().map(sender), Some(sender(kind)), "{kind}");
+                continue;
+            }
+        };
+        expected.push(vec![label(kind), reply, sender(kind).to_owned()]);
+    }
+    let documented: Vec<_> = table(PROTOCOL, "Kinds").into_iter().map(|row| row[..3].to_vec()).collect();
     assert_eq!(documented, expected);
+    assert!(PROTOCOL.contains(&format!("kind {}, `Error`", FrameKind::Error as u8)));
 }
 
 #[test]
 fn the_errors_are_those_of_the_code() {
-    let expected: Vec<Vec<String>> = ERRORS
+    let expected: Vec<String> = ERRORS
         .iter()
         .map(|row| {
-            let retryable = if row.retryable { "yes" } else { "no" };
-            vec![
-                (row.code as u32).to_string(),
-                row.name.to_owned(),
-                row.grpc.to_string(),
-                row.http.to_string(),
-                row.exit.to_string(),
-                retryable.to_owned(),
-                row.advice.to_owned(),
-            ]
+            let (code, retryable) = (row.code as u32, if row.retryable { "yes" } else { "no" });
+            let statuses = format!("{} | {} | {}", row.grpc, row.http, row.exit);
+            format!("| {code} | {} | {statuses} | {retryable} | {} |", row.name, row.advice)
         })
         .collect();
-    assert_eq!(table("Errors"), expected);
+    let mut page = std::fs::read_to_string(ERRORS_PATH).expect("the page is there");
+    if std::env::var_os("KRITA_BLESS").is_some() {
+        page = page.replace(&rows(&page, "Errors").join("\n"), &expected.join("\n"));
+        std::fs::write(ERRORS_PATH, &page).expect("the page is writable");
+    }
+    assert_eq!(rows(&page, "Errors"), expected, "KRITA_BLESS=1 rewrites the table");
+}
+
+#[test]
+fn the_cluster_settings_are_those_of_the_code() {
+    let expected: Vec<String> = SETTINGS
+        .iter()
+        .map(|row| format!("`{}` {} {} {} {}", row.name, row.number, row.default, row.least, row.most))
+        .collect();
+    let documented: Vec<String> =
+        table(CLUSTER_SETTINGS, "Settings").iter().map(|row| row[..5].join(" ").replace(',', "")).collect();
+    assert_eq!(documented, expected);
 }
 
 #[test]
@@ -74,7 +100,7 @@ fn the_limits_are_those_of_the_code() {
         ("HELLO_BODY_BYTES_MAX", frame::HELLO_BODY_BYTES_MAX),
     ];
     let documented: Vec<_> =
-        table("Limits").into_iter().map(|row| (row[0].clone(), row[1].replace(',', ""))).collect();
+        table(LIMITS, "Requests").into_iter().map(|row| (row[0].clone(), row[1].replace(',', ""))).collect();
     let expected: Vec<_> =
         expected.into_iter().map(|(name, value)| (name.to_owned(), value.to_string())).collect();
     assert_eq!(documented, expected);
@@ -82,7 +108,7 @@ fn the_limits_are_those_of_the_code() {
 
 /// The hex blocks of the document, in order.
 fn golden_frames() -> Vec<Vec<u8>> {
-    let blocks = DOCUMENT.split("```hex\n").skip(1).map(|block| block.split("```").next().unwrap());
+    let blocks = PROTOCOL.split("```hex\n").skip(1).map(|block| block.split("```").next().unwrap());
     blocks
         .map(|block| {
             let words = block.lines().flat_map(|line| line.split('#').next().unwrap().split_whitespace());

@@ -16,10 +16,13 @@ const NOT_CLUSTERS: &str = "not binary(processes)";
 const OF_ALL: [&str; 5] = ["Cargo.toml", "Cargo.lock", "clippy.toml", "rustfmt.toml", ".cargo/config.toml"];
 
 /// Documents that tests hold to the code, and where these tests are.
-const DOCUMENTS: [(&str, &str); 3] = [
-    ("docs/configuration.md", "krita-node"),
-    ("docs/disk_format.md", "krita-engine"),
-    ("docs/protocol.md", "krita-proto"),
+const DOCUMENTS: [(&str, &str); 6] = [
+    ("docs/reference/configuration.md", "krita-node"),
+    ("docs/internals/disk_format.md", "krita-engine"),
+    ("docs/internals/wire_protocol.md", "krita-proto"),
+    ("docs/reference/cluster_settings.md", "krita-proto"),
+    ("docs/reference/error_codes.md", "krita-proto"),
+    ("docs/reference/limits.md", "krita-proto"),
 ];
 
 /// The files that are not committed, or else those of the last commit, from the root of the project.

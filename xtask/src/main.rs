@@ -44,7 +44,7 @@ enum Command {
     Proto,
     /// Benchmark Krita, etcd, NATS and Redis in turn on this machine, and write a comparison table.
     Compare(compare::Options),
-    /// Measure how Krita scales with clients, value size, shards, data and nodes, and write charts to docs/.
+    /// Measure how Krita scales with clients, value size, shards, data and nodes, and write charts to docs/images/.
     Curves(curves::Options),
     /// Measure reads with and without concurrent compaction and replica moves.
     Background(background::Options),

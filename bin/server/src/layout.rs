@@ -149,7 +149,8 @@ impl NodeFile<'_> {
             )
         });
         format!(
-            "# Krita node settings; see docs/configuration.md. KRITA_* variables and flags override this file.\n\
+            "# Krita node settings; see docs/reference/configuration.md. \
+             KRITA_* variables and flags override this file.\n\
              cluster_name: \"{}\"\n\
              node_id: \"{}\"\n\
              {peers}\

@@ -130,15 +130,13 @@ def test_the_package_says_what_it_is() -> None:
     assert "# kritaclient" in page and all(link.startswith("https://") for link in links), links
 
 
-@pytest.mark.parametrize("block", range(1, 10))
+@pytest.mark.parametrize("block", range(1, 3))
 def test_the_examples_of_the_readme_run(block: int, prefix: str, tmp_path: Path) -> None:
     blocks = re.findall(r"```python\n(.*?)```", (PROJECT / "README.md").read_text(), re.DOTALL)
-    assert len(blocks) == 9, "the parameters of this test number the blocks"
+    assert len(blocks) == 2, "the parameters of this test number the blocks"
     # The first is the one of the front page; the cluster of this test has another port and name.
     text = blocks[block - 1]
     text = text.replace("host='localhost', port=8080, cluster_name='mycluster'", "")
-    # A machine that runs tests may be slower than the reader's.
-    text = text.replace("timeout=1.5", "timeout=20")
     ended = subprocess.run([sys.executable, "-c", text], capture_output=True, text=True, timeout=30, cwd=tmp_path)
     assert ended.returncode == 0, ended.stderr
     printed = re.findall(r"# prints (.*)", text)

@@ -1,4 +1,4 @@
-//! Token management. `docs/security.md` describes the permissions.
+//! Token management. `docs/operate/security.md` describes the permissions.
 
 use std::time::Duration;
 

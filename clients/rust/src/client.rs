@@ -327,14 +327,14 @@ impl Client {
     }
 
     /// Sends an admin command to a shard's leader: change the replica set, transfer leadership, or list the replicas.
-    /// See `docs/protocol.md`. Retrying a command is safe. Requires an admin token.
+    /// See `docs/internals/wire_protocol.md`. Retrying a command is safe. Requires an admin token.
     pub async fn order_shard(&self, order: v1::ShardOrder) -> Result<v1::ShardView> {
         self.cluster.order_shard(order).await
     }
 
     /// Recovers a shard that has permanently lost a majority of its replicas, using the replica on the node at
     /// `address`. Writes that only the lost replicas had are lost. Prefer `kritactl shard recover`; see `ShardRecovery`
-    /// in `docs/protocol.md`.
+    /// in `docs/internals/wire_protocol.md`.
     pub async fn recover_shard(
         &self,
         address: &str,
@@ -397,7 +397,7 @@ impl Client {
     }
 
     /// Tells the node at `address` to create a cluster, join one, or erase itself. See `NodeOrder` in
-    /// `docs/protocol.md`.
+    /// `docs/internals/wire_protocol.md`.
     pub async fn order_node(&self, address: &str, order: v1::node_order::Order) -> Result<()> {
         self.cluster.order_node(address, order, HEALTH_TIMEOUT).await
     }

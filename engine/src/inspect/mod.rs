@@ -5,7 +5,7 @@
 //! length with the engine's own codecs, and say what they found. Files may be larger than memory.
 //!
 //! Damage is a [`Finding`], never an error: errors come from the machine (a file that cannot be read). Whether an
-//! invalid batch is a torn tail or corruption is decided by recovery's rules (`docs/disk_format.md`).
+//! invalid batch is a torn tail or corruption is decided by recovery's rules (`docs/internals/disk_format.md`).
 //!
 //! ```
 //! use krita_engine::inspect::{LogContext, inspect_segment};

@@ -1,7 +1,7 @@
 //! The one table of all configuration keys: type, unit, bounds, default, and what each is for.
 //!
 //! `krita.yaml`, `KRITA_*` variables and flags all bring texts; [`Key::check`] judges every one of them by
-//! this table, and `docs/configuration.md` is made from it.
+//! this table, and `docs/reference/configuration.md` is made from it.
 
 use krita_proto::routing::{NAME_BYTES_MAX, TIMEOUT_MS_MAX};
 

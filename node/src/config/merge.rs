@@ -231,7 +231,7 @@ fn is_service_link(name: &str, text: &str) -> bool {
 fn hint(name: &str) -> String {
     match nearest(name) {
         Some(near) => format!("; did you mean {near}?"),
-        None => "; see docs/configuration.md for all keys".to_owned(),
+        None => "; see docs/reference/configuration.md for all keys".to_owned(),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Configuration: `krita.yaml`, then `KRITA_*` variables, then flags, the later over the earlier.
 //!
 //! Pure: the program reads the file and the environment and passes texts in. All keys stand in one table
-//! ([`KEYS`]), from which `docs/configuration.md` is made ([`reference`]). A configuration is taken whole or
+//! ([`KEYS`]), from which `docs/reference/configuration.md` is made ([`reference`]). A configuration is taken whole or
 //! refused whole, with everything that is wrong with it and what to do.
 
 mod document;
@@ -531,7 +531,7 @@ fn token(values: &Values<'_>, insecure: bool, wrong: &mut Wrong<'_>) -> Option<T
     match (of_token, of_hex) {
         (_, Some(digest)) if digest == TokenDigest::of("") => {
             let text = "token_sha256 is the digest of an empty string: admin.token was empty or missing when the \
-                        digest was computed. Create a token as described in docs/security.md and set its digest";
+                        digest was computed. Create a token as described in docs/operate/security.md and set its digest";
             wrong.between(&["token_sha256"], text);
             None
         }

@@ -1,4 +1,4 @@
-//! `docs/configuration.md`, made from the table of keys. A test compares the file with this text.
+//! `docs/reference/configuration.md`, made from the table of keys. A test compares the file with this text.
 
 use std::fmt::Write;
 
@@ -42,7 +42,7 @@ port: 8080
 |---|---|---|---|
 ";
 
-/// The text of `docs/configuration.md`.
+/// The text of `docs/reference/configuration.md`.
 pub fn reference() -> String {
     let mut text = HEAD.to_owned();
     for key in &KEYS {

@@ -2,7 +2,7 @@
 
 use super::Config;
 
-/// Keys that count at once. `docs/configuration.md` marks them.
+/// Keys that count at once. `docs/reference/configuration.md` marks them.
 pub const RUNNING: [&str; 22] = [
     "tls_cert_path",
     "token",

@@ -187,7 +187,7 @@ fn mistakes_are_named_with_their_place_and_a_remedy() {
     refused("port: 8081", &["krita.yaml:9:1: duplicate key port, first set at /etc/krita/krita.yaml:8:1"]);
     refused("prot: 1", &["/etc/krita/krita.yaml:9:1", "unknown key prot", "did you mean port?"]);
     refused("replication-factor: 1", &["did you mean replication_factor?"]);
-    refused("entirely_strange: 1", &["docs/configuration.md"]);
+    refused("entirely_strange: 1", &["docs/reference/configuration.md"]);
     refused("shards: 0", &["krita.yaml:9:1: shards is \"0\": expected 1 to 4096 (shards)"]);
     refused("replication_factor: 8", &["expected 1 to 7 (replicas)"]);
     refused("cores: -1", &["auto, or 1 to 1024 (cores)"]);
@@ -203,7 +203,10 @@ fn mistakes_are_named_with_their_place_and_a_remedy() {
     let digest = TokenDigest::of("b").to_hex();
     refused(&format!("token_sha256: \"{digest}\""), &["do not match"]);
     let digest = TokenDigest::of("").to_hex();
-    refused(&format!("token_sha256: \"{digest}\""), &["digest of an empty string", "docs/security.md"]);
+    refused(
+        &format!("token_sha256: \"{digest}\""),
+        &["digest of an empty string", "docs/operate/security.md"],
+    );
     let several = load_with("port: 0\nshards: 0\n", &[], &[]).expect_err("six mistakes");
     assert_eq!(several.0.len(), 6, "{several}");
     let no_token = load_with(EXAMPLE, &[], &[]).expect_err("no token").to_string();
@@ -359,7 +362,7 @@ fn a_lease_ends_before_the_shortest_promise_of_another_node() {
 #[test]
 #[allow(clippy::disallowed_methods, reason = "a test reads the documentation")]
 fn configuration_reference_is_that_of_the_table() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/configuration.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/configuration.md");
     if std::env::var_os("KRITA_BLESS").is_some() {
         std::fs::write(&path, reference()).expect("docs can be written");
     }

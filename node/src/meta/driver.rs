@@ -5,7 +5,7 @@
 //! new leader of the meta group goes on where the last one was; asking twice, or acting twice, does no harm:
 //!
 //! - Every order to a shard names the configuration that it changes, by its index: the shard's leader refuses it once
-//!   the configuration is another (`docs/architecture.md`, "The meta group").
+//!   the configuration is another (`docs/internals/membership.md`, "The meta group").
 //! - The map is brought up to date first: nothing is ordered on top of a configuration that it does not know.
 //!
 //! The way of a change: the new replica is added as a learner; catches up; is promoted, and the old one demoted, in

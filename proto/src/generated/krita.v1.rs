@@ -550,7 +550,7 @@ pub struct ServedBy {
 /// connection, which is then closed.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Error {
-    /// The stable error code; docs/protocol.md lists the codes.
+    /// The stable error code; docs/reference/error_codes.md lists the codes.
     #[prost(uint32, tag = "1")]
     pub code: u32,
     /// A human-readable description. The wording may change between releases.
@@ -1250,7 +1250,7 @@ impl OrderOutcome {
 /// One log entry of shard 0.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MetaCommand {
-    /// The feature version that introduced this kind of command; see docs/architecture.md.
+    /// The feature version that introduced this kind of command; see docs/internals/architecture.md.
     #[prost(uint32, tag = "1")]
     pub feature: u32,
     #[prost(
@@ -1374,7 +1374,7 @@ pub struct MetaRemoveMember {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaSetSetting {
-    /// The setting's stable number; docs/architecture.md lists them.
+    /// The setting's stable number; docs/reference/cluster_settings.md lists them.
     #[prost(uint32, tag = "1")]
     pub setting: u32,
     #[prost(uint64, tag = "2")]
@@ -1862,7 +1862,7 @@ pub mod cluster_change {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterSetting {
-    /// The setting's number; docs/architecture.md lists them.
+    /// The setting's number; docs/reference/cluster_settings.md lists them.
     #[prost(uint32, tag = "1")]
     pub setting: u32,
     #[prost(uint64, tag = "2")]
@@ -2626,7 +2626,7 @@ pub struct TransactionId {
     #[prost(uint64, tag = "4")]
     pub began_ms: u64,
 }
-/// One step of two-phase commit, executed by a shard's leader. docs/protocol.md describes the order of the steps.
+/// One step of two-phase commit, executed by a shard's leader. docs/internals/transactions.md describes the order of the steps.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactionStep {
     #[prost(uint32, tag = "1")]

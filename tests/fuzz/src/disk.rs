@@ -133,7 +133,7 @@ fn sum(file: &mut [u8], at: usize, from: usize, end: usize, seed: u64) {
     }
 }
 
-/// Makes all checksums of a file right; `docs/disk_format.md` has the tables.
+/// Makes all checksums of a file right; `docs/internals/disk_format.md` has the tables.
 fn seal(file: &mut [u8], nonce: u64) {
     let footer = file.len().saturating_sub(BLOCK);
     let salt = long(file, footer + 48);

@@ -1,5 +1,5 @@
-//! What people do to clusters, as `docs/operations.md` tells them to: they restart, move, drain, replace and remove
-//! nodes, lose disks and fill them, and set clocks wrong; with care, or one thing right after the other.
+//! What people do to clusters, as `docs/operate/cluster_changes.md` tells them to: they restart, move, drain, replace
+//! and remove nodes, lose disks and fill them, and set clocks wrong; with care, or one thing right after the other.
 //!
 //! Two things are demanded all the time. Every shard serves again soon after each step, since a majority of its
 //! replicas is left whatever is done here. And *green means green*: while all nodes say that all is well, an outside

@@ -92,16 +92,16 @@ pub(crate) fn document(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
+/// The fenced code blocks of a Markdown text, in order: the mark after the opening fence, and the code.
+pub(crate) fn fences(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    // Fences open and close in turn, so every second part is a block.
+    text.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').expect("a block has lines"))
+}
+
 /// The blocks of a text that have one of these marks, in order.
 pub(crate) fn blocks(text: &str, marks: &[&str]) -> Vec<String> {
-    let mut found = Vec::new();
-    // Fences open and close in turn: every second part is a block, which begins with its mark.
-    for block in text.split("```").skip(1).step_by(2) {
-        let (mark, inner) = block.split_once('\n').expect("a block has lines");
-        if marks.contains(&mark) {
-            found.push(inner.to_owned());
-        }
-    }
+    let found: Vec<String> =
+        fences(text).filter(|(mark, _)| marks.contains(mark)).map(|(_, code)| code.to_owned()).collect();
     assert!(!found.is_empty(), "no block is marked {marks:?}");
     found
 }

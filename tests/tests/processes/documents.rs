@@ -1,9 +1,10 @@
-//! The front page and the first steps, as a newcomer takes them: each `console` block is typed in order, as written, in
-//! an empty folder, and what the commands say is compared with what the document shows.
+//! Runs the examples of the README and the manual as a new user would: in order, as written, in an empty directory.
+//! The output of a `console` block is compared with the lines shown, and that of a `python` block with its `# prints`
+//! comments.
 //!
-//! Like the reader, the test has two terminals. A command that serves, `kritad` or `kritad demo`, runs in the first,
-//! where Ctrl-C has ended whatever served before; all others are typed in the second. Both stand in a network of
-//! their own, so that the documents' ports are free. What `cargo install` brings has been built already.
+//! Like the reader, the test has two terminals. A server (`kritad` or `kritad demo`) runs in the first, after Ctrl-C
+//! has stopped the previous one; all other commands run in the second. Both are in a private network namespace, so the
+//! documented ports are free. `cargo install` and `pip install` are stubs, because their packages are already built.
 
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 
@@ -16,8 +17,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use krita_tests::process::{end, wait_until};
+use krita_tests::python::with_package;
+use krita_tests::source::files;
 
-use crate::desk::{Desk, blocks, document};
+use crate::desk::{Desk, document, fences};
+use crate::grpc::python_packages;
 
 /// How long one command may take on a busy machine.
 const COMMAND_MAX: Duration = Duration::from_secs(120);
@@ -31,8 +35,9 @@ const VARYING: [&str; 4] = ["version ", "\"version\":", "leads ", "after "];
 /// Text that differs from run to run, as documents write it.
 const ANYTHING: &str = "...";
 
-const CARGO: &str = "#!/bin/bash
-[ \"$1\" = install ] || { echo \"no such command here: cargo $*\" >&2; exit 127; }
+/// Stands in for `cargo` and `pip`.
+const INSTALLER: &str = "#!/bin/bash
+[ \"$1\" = install ] || { echo \"unsupported command: $0 $*\" >&2; exit 127; }
 ";
 
 /// A network of its own, in which nothing but the desk's programs listens. It lasts as long as this process.
@@ -135,13 +140,18 @@ struct Step {
     shown: Vec<String>,
 }
 
-/// A prompt begins a command, and a backslash at its end goes on with it.
+/// Whether a command continues on the next line: it ends with a backslash, or inside single quotes.
+fn is_incomplete(command: &str) -> bool {
+    command.ends_with('\\') || command.matches('\'').count() % 2 == 1
+}
+
+/// Splits a `console` block into commands, each of which starts with a prompt.
 fn steps(block: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for line in block.lines() {
         match (line.strip_prefix("$ "), steps.last_mut()) {
             (Some(command), _) => steps.push(Step { command: command.to_owned(), shown: Vec::new() }),
-            (None, Some(step)) if step.shown.is_empty() && step.command.ends_with('\\') => {
+            (None, Some(step)) if step.shown.is_empty() && is_incomplete(&step.command) => {
                 step.command = format!("{}\n{line}", step.command);
             }
             (None, Some(step)) => step.shown.push(line.to_owned()),
@@ -236,59 +246,119 @@ fn take(step: &Step, desk: &Desk, first: &mut Option<Terminal>, second: &mut Ter
     said
 }
 
-/// Types what a document shows.
-fn follow(path: &str) {
-    let mut desk = Desk::new("document");
-    desk.tool("cargo", CARGO);
-    let _quiet = match Quiet::enter(&mut desk) {
-        Ok(quiet) => quiet,
-        Err(reason) => return println!("SKIP: {reason}"),
-    };
-    let mut first: Option<Terminal> = None;
-    let mut second = Terminal::open(&desk, "second", None);
-    for step in blocks(&document(path), &["console"]).iter().flat_map(|block| steps(block)) {
-        println!("$ {}", step.command);
-        let said = take(&step, &desk, &mut first, &mut second);
-        println!("{said}");
-        assert!(
-            says_what_is_shown(&step, &said),
-            "{path}: {}\nshows:\n{}\nbut it says:\n{said}",
-            step.command,
-            step.shown.join("\n")
-        );
+/// A user who follows the manual. The terminals are dropped before their network and directory.
+struct Reader {
+    first: Option<Terminal>,
+    second: Terminal,
+    _quiet: Quiet,
+    desk: Desk,
+}
+
+impl Reader {
+    /// `None` if this machine cannot create a network namespace; the reason is printed.
+    fn new() -> Option<Self> {
+        let mut desk = Desk::new("document");
+        desk.tool("cargo", INSTALLER);
+        desk.tool("pip", INSTALLER);
+        let quiet = Quiet::enter(&mut desk).inspect_err(|reason| println!("SKIP: {reason}")).ok()?;
+        Some(Self { first: None, second: Terminal::open(&desk, "second", None), _quiet: quiet, desk })
     }
-    if let Some(server) = &mut first {
-        server.press_control_c();
+
+    /// A reader whose `python3` has Krita's client, and the packages in `extra`.
+    fn with_python(extra: Option<PathBuf>) -> Option<Self> {
+        let (python, reader) = (with_package()?, Self::new()?);
+        let (python, extra) = (python.display(), extra.unwrap_or_default());
+        let script = format!("#!/bin/bash\nPYTHONPATH='{}' exec '{python}' \"$@\"\n", extra.display());
+        reader.desk.tool("python3", &script);
+        Some(reader)
+    }
+
+    /// Runs every `console` and `python` block of a page.
+    fn follow(&mut self, path: &str) {
+        for (mark, block) in fences(&document(path)) {
+            match mark {
+                "console" => self.run_commands(path, block),
+                "python" => self.run_python(path, block),
+                _ => {}
+            }
+        }
+    }
+
+    fn run_commands(&mut self, path: &str, block: &str) {
+        for step in steps(block) {
+            println!("$ {}", step.command);
+            let said = take(&step, &self.desk, &mut self.first, &mut self.second);
+            println!("{said}");
+            assert!(
+                says_what_is_shown(&step, &said),
+                "{path}: {}\nexpected:\n{}\nactual:\n{said}",
+                step.command,
+                step.shown.join("\n")
+            );
+        }
+    }
+
+    fn run_python(&mut self, path: &str, program: &str) {
+        let expected: Vec<&str> = program.lines().filter_map(|line| line.strip_prefix("# prints ")).collect();
+        assert!(!expected.is_empty(), "{path}: an example must show its output with `# prints`:\n{program}");
+        fs::write(self.desk.folder.path().join("desk/example.py"), program)
+            .expect("the directory is writable");
+        let said =
+            self.second.type_in("python3 example.py 2>example.err || { echo failed; cat example.err; }");
+        assert_eq!(said.lines().collect::<Vec<_>>(), expected, "{path}:\n{program}\n{said}");
+    }
+
+    /// Stops the server with Ctrl-C.
+    fn finish(mut self) {
+        self.first.as_mut().expect("every page needs a server").press_control_c();
     }
 }
 
 #[test]
-fn the_front_page_shows_what_happens() {
-    follow("README.md");
+fn the_readme_runs_as_shown() {
+    let Some(mut reader) = Reader::with_python(None) else { return };
+    reader.follow("README.md");
+    reader.finish();
 }
 
 #[test]
-fn the_first_steps_show_what_happens() {
-    follow("docs/first_steps.md");
+fn the_quick_start_runs_as_shown() {
+    let Some(mut reader) = Reader::new() else { return };
+    reader.follow("docs/start/quick_start.md");
+    reader.finish();
 }
 
 #[test]
-fn backups_are_made_as_shown() {
-    follow("docs/backups.md");
+fn the_develop_pages_run_as_shown() {
+    let Ok(grpc) = python_packages().inspect_err(|reason| println!("SKIP: {reason}")) else { return };
+    let Some(mut reader) = Reader::with_python(Some(grpc)) else { return };
+    reader.run_commands("the demo", "$ kritad demo\n...\nready\n...\n");
+    let pages: Vec<_> =
+        files(&[".md"]).into_iter().filter(|file| file.path.starts_with("docs/develop/")).collect();
+    assert!(pages.len() >= 11, "the Develop pages were not found");
+    for page in pages {
+        reader.follow(&page.path);
+    }
+    reader.finish();
 }
 
 #[test]
-fn the_front_page_shows_the_example_of_the_rust_client() {
-    // That one is compiled with the crate; Python's is held in the same way, and run, where its package is built.
-    let [front, page] = [("README.md", "rust"), ("clients/rust/README.md", "rust,no_run")]
-        .map(|(path, mark)| blocks(&document(path), &[mark]).remove(0));
-    assert_eq!(front, page);
+fn backup_and_restore_run_as_shown() {
+    let Some(mut reader) = Reader::new() else { return };
+    reader.follow("docs/operate/backup_and_restore.md");
+    reader.finish();
+}
+
+#[test]
+fn a_quoted_argument_can_span_lines() {
+    let step = &steps("$ a '{\n    b}'\nc\n")[0];
+    assert_eq!((step.command.as_str(), &step.shown[..]), ("a '{\n    b}'", &["c".to_owned()][..]));
 }
 
 #[test]
 fn only_what_differs_from_run_to_run_may_differ() {
     let step = |shown: &str| steps(&format!("$ x\n{shown}\n")).remove(0);
-    assert!(says_what_is_shown(&step("OK version 4"), "OK version 17\n"));
+    assert!(says_what_is_shown(&step("OK version 1798246914000000"), "OK version 17\n"));
     assert!(!says_what_is_shown(&step("loaded 1000 keys"), "loaded 999 keys\n"));
     assert!(says_what_is_shown(&step("{\"a\":1,...}"), "{\"a\":1,\"b\":2}"));
     assert!(!says_what_is_shown(&step("{\"a\":1,...}"), "{\"a\":2,\"b\":2}"));

@@ -58,7 +58,7 @@ fn made_once(name: &str, make: impl FnOnce(&Path) -> Result<(), String>) -> Resu
 }
 
 /// The folder of installed Python packages.
-fn python_packages() -> Result<PathBuf, String> {
+pub(crate) fn python_packages() -> Result<PathBuf, String> {
     made_once("python", |folder| {
         let mut pip = Command::new("python3");
         pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--target"]);

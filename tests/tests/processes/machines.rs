@@ -135,8 +135,8 @@ fn three_empty_machines_become_a_cluster() {
     };
     let unit = root().join("deploy/kritad.service");
     fs::copy(unit, desk.folder.path().join("desk/kritad.service")).unwrap();
-    let manual = document("docs/operations.md");
-    let section = manual.split("\n## ").find(|section| section.starts_with("A cluster on three machines\n"));
+    let manual = document("docs/operate/deployment.md");
+    let section = manual.split("\n## ").find(|section| section.starts_with("Three machines\n"));
     for block in blocks(section.expect("the manual tells of three machines"), &["sh", "sh empty-machines"]) {
         desk.type_in(&block);
     }

@@ -48,6 +48,7 @@ mod restores;
 mod rights;
 mod rolling_upgrade;
 mod running;
+mod rust_guide;
 mod service;
 mod snapshots;
 mod storage_faults;

@@ -1,5 +1,5 @@
-//! The manual's own commands, as written: each block of `docs/operations.md` that is marked `sh` is run, in order, by a
-//! person at a desk with machines elsewhere. A word behind `sh` says for which test a block is.
+//! Runs the `sh` blocks of the pages in `docs/operate`, in order and as written, from an operator's workstation. A word
+//! after `sh` selects the test that runs a block.
 //!
 //! The machines are folders here, on addresses of their own (127.0.0.1 and the next ones); `ssh`, `scp` and `systemctl`
 //! are stand-ins that copy there and start nodes there. Names of machines and ports are put into the text.
@@ -12,6 +12,18 @@ use std::process::Command;
 use krita_tests::process::free_ports;
 
 use crate::desk::{self, Desk};
+
+/// The pages whose blocks are run, in the order in which a cluster's life needs them.
+const PAGES: [&str; 8] = [
+    "sizing",
+    "deployment",
+    "monitoring",
+    "security",
+    "upgrades",
+    "troubleshooting",
+    "cluster_changes",
+    "disaster_recovery",
+];
 
 /// Takes `root@HOST` and a command line, and carries out there what concerns `kritad`.
 const SSH: &str = r#"#!/bin/bash
@@ -80,13 +92,14 @@ impl Drop for Office {
 
 /// The blocks of the manual that are marked so.
 fn blocks(mark: &str) -> Vec<String> {
-    desk::blocks(&desk::document("docs/operations.md"), &[mark])
+    let pages = PAGES.map(|page| desk::document(&format!("docs/operate/{page}.md")));
+    desk::blocks(&pages.concat(), &[mark])
 }
 
 #[test]
 fn the_commands_of_the_manual_do_what_it_says() {
     let office = Office::new("commands");
-    // A look at a cluster stands before the section that makes one.
+    // Blocks that only run `kritactl` come last, because some of them need a fourth node.
     let (making, looking): (Vec<_>, Vec<_>) =
         blocks("sh").into_iter().partition(|block| !block.starts_with("kritactl"));
     assert!(making.len() >= 4 && looking.len() >= 2, "{making:?} {looking:?}");
@@ -159,7 +172,7 @@ fn a_second_node_on_the_same_machine_joins() {
     );
 
     // The administrator's token is lost.
-    let block = &desk::blocks(&desk::document("docs/security.md"), &["sh lost-token"])[0];
+    let block = &blocks("sh lost-token")[0];
     let said = office.type_in(&format!("mv admin.token lost; {block}"));
     let digest = said.split_whitespace().next().expect("it prints the digest");
     office.type_in(&format!(

@@ -23,6 +23,8 @@ use krita_tests::source::{root, target};
 use kritaclient::blocking::Client;
 use kritaclient::{Condition, Entry, Error, WriteOptions};
 
+use crate::desk::{blocks, document};
+
 /// How long the package's own tests may take.
 const TESTS_MAX: Duration = Duration::from_secs(450);
 
@@ -111,17 +113,11 @@ impl Node {
     }
 }
 
-/// The first Python example of a document.
-fn snippet(document: &str) -> String {
-    let text = fs::read_to_string(root().join(document)).expect("the document is there");
-    let example = text.split("```python\n").nth(1).and_then(|rest| rest.split("```").next());
-    example.unwrap_or_else(|| panic!("{document} has no Python example")).to_owned()
-}
-
 #[test]
 fn the_example_of_the_front_page_runs_where_init_was_run() {
     let Some(python) = with_package() else { return };
-    let documents = ["README.md", "clients/python/README.md"].map(snippet);
+    let documents = [("docs/develop/python.md", "python init"), ("clients/python/README.md", "python")]
+        .map(|(path, mark)| blocks(&document(path), &[mark]).remove(0));
     assert_eq!(documents[0], documents[1], "the two documents show the same");
     assert!(documents[0].contains("KritaClient(host='localhost', port=8080, cluster_name='mycluster')"));
     // Word by word if its port is free on this machine; else only the port is another.

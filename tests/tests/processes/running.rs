@@ -1,4 +1,4 @@
-//! Every key that `docs/configuration.md` marks as *running*, changed in the file of a node that runs: all count, and
+//! Every key that `docs/reference/configuration.md` marks as *running*, changed in the file of a node that runs: all count, and
 //! nothing else is marked.
 
 #![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
@@ -47,7 +47,7 @@ const OTHER_FORM: &str = "token_sha256";
 
 /// Keys by the manual.
 fn marked() -> BTreeSet<String> {
-    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/configuration.md");
+    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/configuration.md");
     let manual = fs::read_to_string(manual).expect("the manual is there");
     let key = |line: &str| Some(line.strip_prefix("| `")?.split_once("` *running* |")?.0.to_owned());
     manual.lines().filter_map(key).collect()

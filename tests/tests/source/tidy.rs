@@ -187,28 +187,59 @@ fn links(text: &str) -> Vec<(usize, String)> {
     found
 }
 
+/// The anchors of a Markdown text's headings, as GitHub derives them; code blocks are left out.
+fn anchors(text: &str) -> Vec<String> {
+    let prose = text.split("```").step_by(2).flat_map(str::lines);
+    let headings = prose.filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#').trim());
+    let is_kept = |c: &char| c.is_alphanumeric() || ['-', '_'].contains(c);
+    headings
+        .map(|heading| heading.to_lowercase().replace(' ', "-").chars().filter(is_kept).collect())
+        .collect()
+}
+
 #[test]
 fn links_between_documents_resolve() {
     let mut findings = Vec::new();
     for file in files(&[".md"]) {
-        for (number, target) in links(&file.text) {
-            let outside =
-                ["http://", "https://", "mailto:", "#"].iter().any(|start| target.starts_with(start));
-            let target = target.split('#').next().expect("a split has a first part");
-            if outside || target.is_empty() {
+        for (number, link) in links(&file.text) {
+            if ["http://", "https://", "mailto:"].iter().any(|start| link.starts_with(start)) {
                 continue;
             }
+            let (target, anchor) = link.split_once('#').unwrap_or((&link, ""));
             let folder = Path::new(&file.path).parent().expect("a file stands in a folder");
             let there = match target.strip_prefix('/') {
                 Some(from_root) => root().join(from_root),
+                None if target.is_empty() => root().join(&file.path),
                 None => root().join(folder).join(target),
             };
+            let has_anchor = |text: String| anchors(&text).iter().any(|found| found == anchor);
             if !there.exists() {
                 findings.push(format!("{}:{number}: {target} does not exist: correct the link", file.path));
+            } else if !anchor.is_empty() && !std::fs::read_to_string(&there).is_ok_and(has_anchor) {
+                findings.push(format!("{}:{number}: {link} names no heading: correct the anchor", file.path));
             }
         }
     }
     assert_none(&findings);
+}
+
+#[test]
+fn the_index_lists_every_page_of_the_manual() {
+    let index = std::fs::read_to_string(root().join("docs/README.md")).expect("the index is there");
+    let listed: Vec<String> = links(&index).into_iter().map(|(_, target)| format!("docs/{target}")).collect();
+    let is_page = |path: &str| path.strip_prefix("docs/").is_some_and(|rest| rest.contains('/'));
+    let findings: Vec<String> = files(&[".md"])
+        .iter()
+        .filter(|file| is_page(&file.path) && !listed.contains(&file.path))
+        .map(|file| format!("{}: link to this page from docs/README.md", file.path))
+        .collect();
+    assert_none(&findings);
+}
+
+#[test]
+fn anchors_are_found() {
+    let text = "# One two\n```sh\n# a comment\n```\n### A node's `join_list`, re-read\n";
+    assert_eq!(anchors(text), ["one-two", "a-nodes-join_list-re-read"]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! `cargo xtask curves`: how Krita does as clients, values, shards, data and nodes grow. One curve changes one thing
-//! and leaves the rest as `USUAL` has it; each becomes a picture in `docs/`, and all of them one table, from which they
-//! can be drawn again.
+//! and leaves the rest as `USUAL` has it; each becomes a picture in `docs/images/`, and all of them one table, from
+//! which they can be drawn again.
 //!
 //! All nodes and the load share this machine, so the curves tell how cost grows, not what many machines would do.
 
@@ -45,7 +45,7 @@ pub(crate) struct Options {
     /// Draw charts from the results in this file; measure nothing.
     #[arg(long, value_name = "FILE", conflicts_with = "csv")]
     from: Option<PathBuf>,
-    /// The directory for the charts [default: docs/].
+    /// The directory for the charts [default: docs/images/].
     #[arg(long, value_name = "FOLDER")]
     pictures: Option<PathBuf>,
     #[command(flatten)]
@@ -73,7 +73,7 @@ fn read(file: &Path) -> Result<Vec<Row>, String> {
 
 /// Draws the chosen curves that have rows.
 fn draw(root: &Path, options: &Options, rows: &[Row]) -> Result<(), String> {
-    let folder = options.pictures.clone().unwrap_or_else(|| root.join("docs"));
+    let folder = options.pictures.clone().unwrap_or_else(|| root.join("docs/images"));
     for curve in chosen(options) {
         let rows: Vec<Row> = rows.iter().filter(|row| row.curve == curve).copied().collect();
         if rows.is_empty() {

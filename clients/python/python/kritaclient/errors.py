@@ -38,7 +38,7 @@ from typing import Any, ClassVar
 class KritaError(Exception):
     """The base class of all Krita errors."""
 
-    #: The stable error number, as in docs/protocol.md. It is 0 for classes that group several errors.
+    #: The stable error number, as in docs/reference/error_codes.md. It is 0 for classes that group several errors.
     code: ClassVar[int] = 0
     #: The stable error name.
     name: ClassVar[str] = ""
@@ -69,11 +69,11 @@ class RequestError(NotApplied, ValueError):
 
 
 class InvalidArgument(RequestError):
-    """Correct the request; docs/protocol.md lists the limits."""
+    """Correct the request; docs/reference/limits.md lists the limits."""
 
     code = 1
     name = "INVALID_ARGUMENT"
-    advice = "correct the request; docs/protocol.md lists the limits"
+    advice = "correct the request; docs/reference/limits.md lists the limits"
     retryable = False
     exit_code = 1
 

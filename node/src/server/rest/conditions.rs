@@ -170,7 +170,7 @@ pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, R
     if headers.contains_key("idempotency-key") {
         // Whoever sends one relies on it.
         let message = "Idempotency-Key is not supported, because a key alone cannot distinguish a late retry from a \
-                       new request: use Krita-Request-Id, see docs/protocol.md";
+                       new request: use Krita-Request-Id, see docs/develop/rest.md";
         return Err(Refusal::invalid(message));
     }
     let Some(text) = single(headers, REQUEST_ID_HEADER)? else { return Ok(None) };

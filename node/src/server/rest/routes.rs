@@ -207,7 +207,7 @@ const REQUEST_ID: Parameter = Parameter {
         20,
     ),
     description: "Request id that makes a retried write apply only once: session=<hexadecimal>, sequence=<n>, \
-                  lowest_unacknowledged=<n>, register_until_ms=<log time>. See docs/protocol.md.",
+                  lowest_unacknowledged=<n>, register_until_ms=<log time>. See docs/develop/rest.md.",
 };
 const VERBOSE: Parameter = Parameter {
     name: "verbose",

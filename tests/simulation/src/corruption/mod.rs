@@ -5,7 +5,7 @@
 //! at rest, before a start, or under the running node. Whatever the case, clients never read a wrong value and never
 //! miss an acknowledged one (their histories are judged), every shard goes on being served, and no other node minds.
 //! The [`Outcome`] says what the damaged node makes of it: it heals without a command, or refuses to run and names
-//! the file. `docs/corruption.md` is the table of outcomes.
+//! the file. `tests/golden/corruption.txt` is the table of outcomes.
 //!
 //! - `divergence`: a state that differs although no byte is damaged; `spot`: where the damage goes; `world`: the
 //!   cluster and what its clients know; [`table`]: the document.

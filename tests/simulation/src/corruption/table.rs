@@ -1,30 +1,18 @@
-//! `docs/corruption.md`: the outcomes of all cases, as a table for people.
+//! Renders the outcomes of all cases as the table in `tests/golden/corruption.txt`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use super::{Case, Damage, GAP_MAX, HEALS_WITHIN, Moment, Outcome, Place, Role};
 
-/// The document.
+/// The text of the golden file.
 pub fn render(outcomes: &BTreeMap<Case, Outcome>) -> String {
     let mut text = format!(
-        "# What damage to a disk comes to\n\
+        "The corruption matrix. Regenerate it with: KRITA_BLESS=1 cargo test -p krita-simulation corruption::\n\
          \n\
-         This page is made by a test, which holds it against what happens (`corruption` in `krita-simulation`;\n\
-         `KRITA_BLESS=1` makes it anew). In each case one node of three is damaged in one place, once before it is\n\
-         started and once while it runs and is restarted later. In all of them clients read no wrong value and \
-         miss no\n\
-         acknowledged one, and no shard is without service for {} s.\n\
-         \n\
-         - **heals**: within {} s all replicas are equal, and the node leads and serves from its own disk. Nobody did\n\
-         \x20 anything.\n\
-         - **heals, N restarts**: the same, but the process ended N times by itself and was started again.\n\
-         \n\
-         The small files that no peer could give back stand twice. Where both are damaged the node refuses to run and\n\
-         names them, since nobody may make up who it is: restore one of them, or replace the node.\n\
-         \n\
-         Where no other node holds a shard, nothing heals it: with a damaged manifest, index or checkpoint the node\n\
-         does not start, changes nothing, and says what to restore.\n\
+         Each case corrupts one location on one node of three, while the node is stopped or while it runs.\n\
+         Clients must read no wrong value and miss no acknowledged write, and no shard may be unavailable for {} s.\n\
+         \"heals\": within {} s and without intervention, all replicas are equal and the node serves from its own disk.\n\
          \n\
          | place | damage | leader, at rest | leader, running | follower, at rest | follower, running |\n\
          |---|---|---|---|---|---|\n",

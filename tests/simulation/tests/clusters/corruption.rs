@@ -1,5 +1,5 @@
 //! Every kind of damage in every kind of file, on a leader and on a follower, at rest and under a running node: what
-//! comes of it is asserted, and stands as a table in `docs/corruption.md`.
+//! comes of it is asserted, and stands as a table in `tests/golden/corruption.txt`.
 //!
 //! The ordinary suite runs a third of the cases, `KRITA_LONG=1` all of them. `KRITA_BLESS=1` writes the table;
 //! `KRITA_CASE=LiveValue/Flipped/Leader/Running` runs one case alone, with the nodes' logs on standard error
@@ -80,7 +80,7 @@ fn says(document: &str, found: &str) -> bool {
 
 /// The document is what was found, or becomes it.
 fn hold_equal(found: &str) {
-    let path = root().join("docs/corruption.md");
+    let path = root().join("tests/golden/corruption.txt");
     if environment("KRITA_BLESS").is_some() {
         std::fs::write(&path, found).expect("the document can be written");
     }
@@ -93,7 +93,7 @@ fn hold_equal(found: &str) {
         .collect();
     assert!(
         different.is_empty() && document.lines().count() == found.lines().count(),
-        "docs/corruption.md is not what happens; KRITA_BLESS=1 writes it:\n{}",
+        "tests/golden/corruption.txt is not what happens; KRITA_BLESS=1 writes it:\n{}",
         different.join("\n")
     );
 }

@@ -110,10 +110,10 @@ struct Subject {
     is_node: bool,
 }
 
-/// Where no configuration says otherwise: docs/configuration.md.
+/// Where no configuration says otherwise: docs/reference/configuration.md.
 const SEGMENT_BYTES: u64 = 64 << 20;
 
-/// What a node writes into its data directory once it belongs to a cluster: docs/disk_format.md.
+/// What a node writes into its data directory once it belongs to a cluster: docs/internals/disk_format.md.
 const CLUSTER_FILE: &str = "cluster";
 
 impl Subject {

@@ -1,0 +1,74 @@
+//! Runs the examples of `docs/develop/rust.md` on a real node, and checks that the page shows exactly this code.
+
+#![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
+
+use krita_tests::process::Cluster;
+use kritaclient::{Bytes, Condition, Error, Operation, Options, Result, ScanOptions, blocking::Client};
+
+use crate::desk::{blocks, document};
+
+async fn connect(node: &str, cluster: &str, ca: &str, token: &str) -> Result<kritaclient::Client> {
+    let options = Options::new(cluster, [node]).certificates(ca)?.token(token);
+    kritaclient::Client::connect(options).await
+}
+
+fn parse(value: Option<Bytes>) -> i64 {
+    value.map_or(0, |bytes| String::from_utf8_lossy(&bytes).parse().unwrap_or(0))
+}
+
+fn transfer(client: &Client, amount: i64) -> Result<()> {
+    client.transact(|t| {
+        let (ann, bob) = (parse(t.get("acct/ann")?), parse(t.get("acct/bob")?));
+        t.put("acct/ann", (ann - amount).to_string());
+        t.put("acct/bob", (bob + amount).to_string());
+        Ok(())
+    })
+}
+
+fn increment(client: &Client, key: &'static str) -> Result<i64> {
+    loop {
+        let entry = client.get(key)?;
+        let version = entry.as_ref().map_or(0, |entry| entry.version);
+        let number = parse(entry.map(|entry| entry.value)) + 1;
+        match client.put_with(key, number.to_string(), Condition::IfVersion(version).into()) {
+            Err(Error::ConditionFailed { .. }) => {} // Another client wrote first.
+            outcome => return outcome.map(|_| number),
+        }
+    }
+}
+
+fn restock(client: &Client) -> Result<i64> {
+    for outcome in client.batch(vec![Operation::put("fruit/fig", "3"), Operation::delete("fruit/pear")]) {
+        outcome?;
+    }
+    let items = client.scan(ScanOptions::prefix("fruit/").limit(100));
+    items.map(|item| Ok(parse(Some(item?.value)))).sum()
+}
+
+#[test]
+fn the_rust_examples_run() {
+    let cluster = Cluster::start(1);
+    let client = Client::connect(cluster.client_options()).unwrap();
+    transfer(&client, 5).unwrap();
+    assert_eq!(client.get("acct/bob").unwrap().unwrap().value, "5");
+    assert_eq!([increment(&client, "counter").unwrap(), increment(&client, "counter").unwrap()], [1, 2]);
+    assert_eq!(restock(&client).unwrap(), 3);
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (node, ca) = (format!("127.0.0.1:{}", cluster.port(1)), cluster.certificates().display().to_string());
+    let entry = runtime.block_on(async {
+        connect(&node, cluster.cluster_name(), &ca, cluster.token()).await?.get("counter").await
+    });
+    assert_eq!(entry.unwrap().unwrap().value, "2");
+}
+
+#[test]
+fn the_rust_guide_shows_the_tested_code() {
+    let examples = blocks(&document("docs/develop/rust.md"), &["rust"]);
+    let (first, others) = examples.split_first().expect("the page has examples");
+    // The crate's README is compiled as a doctest.
+    assert_eq!(*first, blocks(&document("clients/rust/README.md"), &["rust,no_run"])[0]);
+    for example in others {
+        assert!(include_str!("rust_guide.rs").contains(example), "this example is not tested:\n{example}");
+    }
+}
