@@ -1,5 +1,5 @@
-//! Every key that `docs/reference/configuration.md` marks as *running*, changed in the file of a node that runs: all count, and
-//! nothing else is marked.
+//! Every key that `docs/reference/configuration.md` marks as *running* is changed in a running node's file. Each
+//! change takes effect, and no other key is marked.
 
 #![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
 

@@ -12,7 +12,7 @@ pub fn render(outcomes: &BTreeMap<Case, Outcome>) -> String {
          \n\
          Each case corrupts one location on one node of three, while the node is stopped or while it runs.\n\
          Clients must read no wrong value and miss no acknowledged write, and no shard may be unavailable for {} s.\n\
-         \"heals\": within {} s and without intervention, all replicas are equal and the node serves from its own disk.\n\
+         \"heals\": within {} s and without intervention, all replicas are equal and the node serves from its disk.\n\
          \n\
          | place | damage | leader, at rest | leader, running | follower, at rest | follower, running |\n\
          |---|---|---|---|---|---|\n",
