@@ -239,6 +239,9 @@ fn storage_figures(statistics: &Statistics, sample: &mut CoreSample) {
         scrub_bytes,
         scrub_passes,
         damages,
+        tombstones: _,
+        tombstones_skipped: _,
+        entries_to_replay: _,
     } = *statistics;
     let in_use = segments.saturating_sub(segments_spare).saturating_sub(segments_evacuated);
     let block_indexes = run_memory_bytes.saturating_sub(filter_bytes);
