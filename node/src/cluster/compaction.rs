@@ -36,7 +36,8 @@ pub(crate) async fn on_node<R: Runtime>(
 ) -> Result<v1::CompactionStatus, Failure> {
     let mut total = v1::CompactionStatus::default();
     for id in (0..core.mesh.cores()).map(CoreId) {
-        let part = core.ask_core(id, NodeRequest::CoreCompact(request)).await;
+        let reply: Option<v1::NodeOrderReply> = core.ask_core(id, NodeRequest::CoreCompact(request)).await;
+        let part = reply.and_then(|reply| reply.compaction);
         let silent = || Failure::unavailable(format!("cannot compact: {id} is starting or does not respond"));
         add(&mut total, part.ok_or_else(silent)?);
     }
@@ -61,7 +62,7 @@ pub(super) fn on_core<R: Runtime>(core: &Rc<Core<R>>, request: &v1::NodeCompact,
         add(&mut total, log.compaction.borrow().status(usage));
     }
     drop(guard);
-    responder.message(&total);
+    responder.message(&v1::NodeOrderReply { compaction: Some(total) });
 }
 
 /// Compacts one log until no shard is waiting.

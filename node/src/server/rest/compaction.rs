@@ -34,7 +34,7 @@ pub(super) const START: Operation = Operation {
     method: "POST",
     id: "compactNode",
     summary: "Start a compaction of a node",
-    description: "Frees the disk space of deleted and overwritten keys on one node, in the background. Returns at once; \
+    description: "Frees the disk space of deleted and overwritten keys on a node, in the background. Returns at once; \
                   poll with GET. If a compaction is running, the shards are added to it. Requires the admin permission \
                   on all keys.",
     access: Access::Token,
