@@ -54,7 +54,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Checkpoints what the next start would have to replay, within a time limit. This comes before the leaderships are
-    /// transferred: the node still serves meanwhile, and its peers still receive the entries that the checkpoints cover.
+    /// transferred: the node serves meanwhile, so its peers still receive the entries that the checkpoints cover.
     async fn checkpoint_before_shutdown(self: &Rc<Self>) {
         let deadline = self.runtime.now() + CHECKPOINTS_MAX;
         let tick = async {

@@ -52,8 +52,8 @@ pub(crate) async fn before_shutdown<R: Runtime>(core: &Rc<Core<R>>) {
     join_all(stores.iter().map(of_log)).await;
 }
 
-/// After a restart, the entries that a checkpoint covers are gone. A replica that is down now would then need a snapshot
-/// of the whole shard instead of the entries that it has missed, which costs far more than replaying them here.
+/// After a restart, the entries that a checkpoint covers are gone. A replica that is down now would then need a
+/// snapshot of the whole shard instead of the entries that it has missed, which costs far more than replaying them.
 fn are_all_replicas_connected<R: Runtime>(core: &Core<R>, shard: ShardId) -> bool {
     let are_connected = core.look_at(shard.0, |replica| {
         let mut others = replica.raft.configuration().members().into_iter().filter(|id| *id != replica.id);
