@@ -140,7 +140,7 @@ impl<R: Runtime> Window<R> {
             match file.read_at(position as u64, want).await {
                 Ok(bytes) => all.extend_from_slice(&bytes),
                 Err(error) if self.unreadable_is_damage && is_unreadable(&error) => {
-                    tracing::error!(path = %self.path.display(), position, %error, "a block cannot be read");
+                    tracing::error!(path = %self.path.display(), position, %error, "cannot read a block");
                     all.resize(all.len() + want, 0);
                 }
                 Err(error) => return Err(OpenError::io(&self.path, error)),
@@ -196,8 +196,10 @@ impl<R: Runtime> Walker<'_, R> {
             || expected.sequence >= chain.sequence
             || expected.newest > chain.segment;
         if open {
-            let what =
-                format!("the log ends before batch {}, with {} the newest", sequence_max, expected.newest);
+            let what = format!(
+                "the log ends before batch {}; the newest segment should be {}",
+                sequence_max, expected.newest
+            );
             let corruption = self.damaged(
                 segments.get(&chain.segment),
                 chain.offset,
@@ -349,7 +351,7 @@ impl<R: Runtime> Walker<'_, R> {
                 decoded.ok_or_else(|| damaged(position, "an invalid record in a valid batch"))?;
             let here = (header.log, header.segment, header.offset as usize + position);
             if (record.log, record.segment, record.offset as usize) != here {
-                return Err(damaged(position, "a record that belongs to another place"));
+                return Err(damaged(position, "a record was written at the wrong position"));
             }
             position += record_bytes(payload.len());
             records.push((record, payload));
@@ -357,7 +359,7 @@ impl<R: Runtime> Walker<'_, R> {
         if position == batch.len() {
             Ok(records)
         } else {
-            Err(damaged(position, "bytes after the last record"))
+            Err(damaged(position, "unexpected bytes after the last record"))
         }
     }
 

@@ -134,7 +134,7 @@ pub(crate) async fn read<R: Runtime>(
     let file = match runtime.open(&path, OpenOptions::default()).await {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(damaged(0, "a checkpoint that the manifest names is missing"));
+            return Err(damaged(0, "a checkpoint file listed in the manifest is missing"));
         }
         Err(error) => return Err(failed(error)),
     };
@@ -150,12 +150,12 @@ pub(crate) async fn read<R: Runtime>(
             break;
         }
         if position > record.length {
-            return Err(damaged(position, "it is longer than the manifest says"));
+            return Err(damaged(position, "the file is longer than the manifest records"));
         }
     }
     let right = (position, root) == (record.length, record.root);
     let meta = decode_meta(&content).filter(|_| right);
-    meta.ok_or_else(|| damaged(0, "not the checkpoint that the manifest names"))
+    meta.ok_or_else(|| damaged(0, "the checkpoint file does not match the manifest"))
 }
 
 /// A block's checksum, kind and payload.

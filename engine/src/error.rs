@@ -122,10 +122,10 @@ pub enum OpenError {
     Corruption(#[from] Corruption),
     /// The manifest is damaged or missing, but there are segments: nobody can tell what the log holds. Nothing was
     /// changed on disk. Put the directory aside and start all its replicas anew, as suspects.
-    #[error("the manifest is lost: {0}")]
+    #[error("the manifest is missing or corrupt: {0}")]
     ManifestLost(Corruption),
     /// Checkpoints are damaged, and [`crate::Options::refuses_damaged_state`] is set. Nothing was changed on disk.
-    #[error("damaged checkpoints: {0:?}")]
+    #[error("corrupt checkpoints: {0:?}")]
     StateDamaged(Vec<DamagedState>),
     /// The directory holds something else: another log, or a format that this version does not know.
     #[error("{}: {what}", path.display())]
@@ -136,7 +136,7 @@ pub enum OpenError {
         what: String,
     },
     /// There is no room for a segment: nothing could be written, and not even compaction could free space.
-    #[error("{}: {available} bytes are free, and a log needs {needed} to open: make room", path.display())]
+    #[error("cannot open {}: {available} bytes are free, {needed} are needed; free some disk space", path.display())]
     NoRoom {
         /// The log's directory.
         path: PathBuf,
@@ -153,7 +153,7 @@ pub enum OpenError {
 impl OpenError {
     /// The message for a file of another version.
     pub(crate) fn other_version(version: u16) -> String {
-        format!("it is of format version {version}; {}", crate::format::what_is_read())
+        format!("the file has format version {version}; {}", crate::format::what_is_read())
     }
 
     pub(crate) fn io(path: &std::path::Path, source: io::Error) -> Self {
@@ -166,7 +166,7 @@ impl OpenError {
 pub enum LogError {
     /// A write failed, now or earlier. Whether the data is on disk is unknown, and no later write to this log can
     /// succeed: give up leadership and stop the node.
-    #[error("the log is poisoned: {0}")]
+    #[error("the log is unusable after a failed write: {0}")]
     Poisoned(String),
     /// No space for another segment or file. Some entries of this write may be durable (a prefix per shard: ask
     /// [`crate::Store::last_index`]); later writes may succeed.
@@ -221,7 +221,7 @@ pub enum ReadError {
     #[error("{0} is not in this log")]
     UnknownShard(ShardId),
     /// These entries are older than the checkpoint and gone: send a snapshot.
-    #[error("{shard} starts at {first}")]
+    #[error("the requested entries were compacted: the log of {shard} starts at {first}")]
     Compacted {
         /// The shard.
         shard: ShardId,

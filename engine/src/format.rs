@@ -18,7 +18,7 @@ pub(crate) fn is_readable(version: u16) -> bool {
 
 /// For messages about other versions.
 pub(crate) fn what_is_read() -> String {
-    format!("this version of Krita reads {FORMAT_VERSION} and {VALUES_VERSION}")
+    format!("this version of Krita reads formats {FORMAT_VERSION} and {VALUES_VERSION}")
 }
 
 /// Alignment of everything that is written, in bytes.

@@ -116,7 +116,7 @@ impl<R: Runtime> Inner<R> {
             Ok(corruption) => Some(corruption),
             Err(ReadError::Stale) => {
                 let place = slot.extents().first()?;
-                let what = format!("{shard}: a key points to {}, which is gone", place.segment);
+                let what = format!("{shard}: a key refers to {}, which no longer exists", place.segment);
                 Some(self.corruption(place.segment, place.offset, what))
             }
             Err(_) => None,
@@ -255,7 +255,9 @@ async fn repair<R: Runtime>(
         return Err(LogError::Refused("a key or value is too long".to_owned()));
     }
     if value_checksum(&key, &value) != slot.checksum {
-        return Err(LogError::Refused("it does not match the checksum in the index".to_owned()));
+        return Err(LogError::Refused(
+            "the replacement value does not match the checksum in the index".to_owned(),
+        ));
     }
     // What was moved within the log keeps its segment until a slot points there.
     let mut relocated = None;

@@ -213,8 +213,8 @@ impl<R: Runtime> Inner<R> {
 
     fn append_failed(&self, error: AppendError) -> LogError {
         match error {
-            AppendError::NotWritten(error) => io_error("writing the manifest", &error),
-            AppendError::Unknown(error) => self.poison(format!("writing the manifest: {error}")),
+            AppendError::NotWritten(error) => io_error("cannot write the manifest", &error),
+            AppendError::Unknown(error) => self.poison(format!("cannot write the manifest: {error}")),
         }
     }
 
@@ -258,7 +258,7 @@ impl<R: Runtime> Inner<R> {
     pub(crate) fn poison(&self, reason: String) -> LogError {
         let mut poison = self.poison.borrow_mut();
         if poison.is_none() {
-            tracing::error!(log = %self.options.log, reason, "the log is poisoned");
+            tracing::error!(log = %self.options.log, reason, "the log is unusable after a failed write");
         }
         let reason = poison.get_or_insert(reason).clone();
         drop(poison);
@@ -340,7 +340,7 @@ impl<R: Runtime> Inner<R> {
                 let path = task.checkpoint_identity(shard, number).path(&task.options.directory);
                 // A file that stays is removed when the store is next opened.
                 if let Err(error) = task.runtime.remove_file(&path).await {
-                    tracing::warn!(path = %path.display(), %error, "an old checkpoint stays until the next start");
+                    tracing::warn!(path = %path.display(), %error, "cannot delete an old checkpoint file for now");
                 }
             });
             inner.maintenance_wake.notify();
@@ -396,7 +396,7 @@ impl<R: Runtime> Inner<R> {
                 let _ = self.runtime.remove_file(&Segments::<R>::path(directory, file)).await;
                 Err(match is_full(&error) {
                     true => LogError::DiskFull(error.to_string()),
-                    false => LogError::Io(format!("creating a segment: {error}")),
+                    false => LogError::Io(format!("cannot create a segment: {error}")),
                 })
             }
         }
@@ -466,7 +466,7 @@ pub(crate) async fn maintain<R: Runtime>(inner: Rc<Inner<R>>) {
                 }
                 Err(error) => {
                     if !was_short {
-                        tracing::warn!(log = %inner.options.log, %error, "no spare segment could be created");
+                        tracing::warn!(log = %inner.options.log, %error, "cannot preallocate a segment");
                     }
                     is_short = true;
                 }

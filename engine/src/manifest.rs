@@ -232,7 +232,11 @@ impl<R: Runtime> Manifest<R> {
                 None => {}
             }
         }
-        if made_more { Err(lost(directory, 0, "there are files of a log but no manifest")) } else { Ok(None) }
+        if made_more {
+            Err(lost(directory, 0, "the directory has log files but no manifest"))
+        } else {
+            Ok(None)
+        }
     }
 
     /// Removes manifest files other than the current one.
@@ -263,7 +267,7 @@ impl<R: Runtime> Manifest<R> {
             buffer.copy_from_slice(&image);
             if let Some(Mending { offset, bytes }) = mending {
                 let log = self.identity.log;
-                tracing::error!(%log, offset, "the manifest's last frame was damaged and is restored from its copy");
+                tracing::error!(%log, offset, "the manifest's last frame was corrupt; restoring it from its copy");
                 buffer[offset..offset + bytes.len()].copy_from_slice(&bytes);
             }
             // A crash may have torn the copy alone.
@@ -281,7 +285,7 @@ impl<R: Runtime> Manifest<R> {
         if is_new {
             return Err(loses_writes());
         }
-        tracing::error!(path = %path.display(), "the manifest does not keep what is written, and gets a new file");
+        tracing::error!(path = %path.display(), "a write to the manifest was lost; switching to a new manifest file");
         Ok(self.appender().await.roll(runtime, next, Vec::new()).await?)
     }
 
@@ -380,7 +384,7 @@ impl<R: Runtime> Appender<'_, R> {
         {
             return Ok(true);
         }
-        tracing::error!(path = %path.display(), "the manifest was damaged and is written again from memory");
+        tracing::error!(path = %path.display(), "the manifest was corrupt; rewriting it from memory");
         self.roll(runtime, next, Vec::new()).await?;
         Ok(false)
     }
@@ -435,7 +439,7 @@ async fn takes_next<F: File>(file: &F, path: &Path, next: &FrameHeader) -> bool 
 }
 
 fn loses_writes() -> io::Error {
-    io::Error::other("the disk loses writes: the manifest is not what was written")
+    io::Error::other("the disk loses writes: the manifest differs from what was written")
 }
 
 /// Length of a file whose first frame takes this many bytes, padding included.
@@ -508,7 +512,7 @@ async fn with_descriptor<R: Runtime, T>(runtime: &R, work: impl AsyncFn() -> io:
     for _ in 0..DESCRIPTOR_ATTEMPTS {
         match work().await {
             Err(error) if lacks_descriptors(&error) => {
-                tracing::warn!(%error, "the manifest's next file waits for a descriptor");
+                tracing::warn!(%error, "cannot create the next manifest file: too many open files; retrying");
                 runtime.sleep(DESCRIPTOR_RETRY).await;
             }
             done => return done,

@@ -139,7 +139,11 @@ fn judge(image: &Bytes, path: &Path, number: u64) -> Result<Option<Found>, OpenE
     while let Some(frame) = next.take() {
         for change in frame.changes {
             if !contents.apply(change) {
-                return Err(lost(path, offset, "a frame changes something that does not exist"));
+                return Err(lost(
+                    path,
+                    offset,
+                    "a manifest frame refers to a shard or segment that does not exist",
+                ));
             }
         }
         last = offset;

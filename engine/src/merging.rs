@@ -43,7 +43,7 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
             continue;
         };
         if let Err(error) = merge(&inner, shard, range).await {
-            tracing::warn!(log = %inner.options.log, %shard, %error, "runs could not be merged");
+            tracing::warn!(log = %inner.options.log, %shard, %error, "cannot merge sorted runs");
             failed.push((shard, error));
         }
     }
@@ -119,7 +119,7 @@ async fn merge<R: Runtime>(
                 runs.iter().for_each(|run| run.note_damage(&damage));
             }
         }
-        write_error("merging runs", error)
+        write_error("cannot write the merged run", error)
     })?;
     if oldest {
         let bytes = |run: &Rc<Run<R>>| run.segments().values().sum::<u64>();

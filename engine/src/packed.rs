@@ -160,7 +160,7 @@ impl<R: Runtime> Inner<R> {
             Err(error) => Err(error),
         };
         async move {
-            let ended = || LogError::Poisoned("the core has ended".to_owned());
+            let ended = || LogError::Poisoned("the node is shutting down".to_owned());
             submitted?.await.unwrap_or_else(|_| Err(ended()))?;
             let (payload, pin) = placed.borrow_mut().take().ok_or_else(ended)?;
             let slots = items.into_iter().zip(checksums).map(|(item, checksum)| {

@@ -214,7 +214,7 @@ pub(crate) async fn write_meta<R: Runtime>(
         Err(error) => {
             // If this fails, the next opening removes it.
             let _ = inner.runtime.remove_file(&identity.path(directory)).await;
-            Err(io_error("writing a checkpoint", &error))
+            Err(io_error("cannot write a checkpoint", &error))
         }
     }
 }
@@ -227,7 +227,7 @@ pub(crate) async fn run<R: Runtime>(inner: &Rc<Inner<R>>, started: Started) -> R
     let mut new_runs = Vec::new();
     for memtable in &started.memtables {
         let made = new_run(inner, shard, RunInput::Memtable(memtable), &below).await;
-        let made = made.map_err(|error| write_error("writing a checkpoint", error))?;
+        let made = made.map_err(|error| write_error("cannot write a checkpoint", error))?;
         below.extend(made.run().cloned());
         new_runs.push(made);
     }

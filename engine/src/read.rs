@@ -89,7 +89,7 @@ impl<R: Runtime> Inner<R> {
             return Ok(Bytes::copy_from_slice(value));
         }
         // What came from a disk was checked there, so this is memory.
-        let what = format!("{shard}: the value beside a key at {} fails its checksum", slot.version);
+        let what = format!("{shard}: the inline value of a key at {} fails its checksum", slot.version);
         let file = self.options.directory.clone();
         Err(Corruption { file, offset: 0, what, sequences: None }.into())
     }
@@ -146,7 +146,7 @@ pub(crate) async fn value<R: Runtime>(
             return Ok(value);
         }
         Lookup::Damaged => {
-            tracing::error!(%shard, "a value had changed in memory, and is read from the disk");
+            tracing::error!(%shard, "a cached value is corrupt in memory; reading it from disk");
             inner.statistics.borrow_mut().cache_misses += 1;
         }
         Lookup::Miss => inner.statistics.borrow_mut().cache_misses += 1,
@@ -320,7 +320,7 @@ async fn read_wanted<R: Runtime>(
                 segment: piece.extent.segment,
             };
             if record::decode(&record, inner.nonce()).is_none_or(|(header, _)| header != expected) {
-                let what = format!("{shard}: the record of entry {} is damaged", wanted.index);
+                let what = format!("{shard}: the record of entry {} is corrupt", wanted.index);
                 let corruption = inner.corruption(expected.segment, expected.offset, what);
                 inner.report_entry(shard, wanted.index, &corruption);
                 return Err(corruption.into());

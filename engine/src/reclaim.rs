@@ -176,7 +176,7 @@ impl<R: Runtime> Inner<R> {
             too_much.filter_map(|(number, floor)| Some((number, floor.snapshot_of?))).collect()
         };
         for (number, shard) in given_up {
-            tracing::info!(log = %self.options.log, %shard, "sending a snapshot takes too long to keep the log for it");
+            tracing::info!(log = %self.options.log, %shard, "no longer retaining the log for a slow snapshot");
             if let Some(state) = self.shards.borrow_mut().get_mut(&shard) {
                 state.release(number, self.options.entries_kept);
             }

@@ -75,7 +75,8 @@ pub(crate) async fn recover<R: Runtime>(runtime: &R, options: &Options) -> Resul
         }
     };
     if manifest.identity.log != options.log {
-        let what = format!("it holds {}, not {}", manifest.identity.log, options.log);
+        let what =
+            format!("the directory contains {}, but {} was expected", manifest.identity.log, options.log);
         return Err(OpenError::Mismatch { path: directory.clone(), what });
     }
     let run_caches = RunCaches::new(options.block_cache_bytes, options.filter_bytes);
@@ -100,14 +101,14 @@ async fn refuse_foreign<R: Runtime>(runtime: &R, directory: &Path) -> Result<(),
         })
     };
     if let Some(orphan) = names.iter().find(is_of_a_log) {
-        let what = format!("there is {} but no manifest", orphan.display());
+        let what = format!("{} exists, but the manifest is missing", orphan.display());
         let file = directory.join(format!("{MANIFEST_PREFIX}1"));
         return Err(OpenError::ManifestLost(Corruption { file, offset: 0, what, sequences: None }));
     }
     match names.into_iter().find(|name| !harmless(name)) {
         Some(name) => {
             let name = name.file_name().unwrap_or(name.as_os_str()).to_string_lossy().into_owned();
-            let what = format!("it contains {name} but no manifest of a log; choose an empty directory");
+            let what = format!("the directory contains {name} but no log manifest; use an empty directory");
             Err(OpenError::Mismatch { path: directory.to_owned(), what })
         }
         None => Ok(()),
@@ -246,7 +247,7 @@ impl<R: Runtime> Recovery<'_, R> {
                 Some((segment, header))
                     if !self.manifest.is_gone(segment) && !found.used.contains_key(&segment) =>
                 {
-                    tracing::error!(log = %self.options.log, file = file.number, %segment, "damaged segment header");
+                    tracing::error!(log = %self.options.log, file = file.number, %segment, "corrupt segment header");
                     found.headers.extend(header.map(|header| (file.clone(), header)));
                     if !is_whole(length) {
                         found.short.push(file.clone());
@@ -349,12 +350,13 @@ impl<R: Runtime> Recovery<'_, R> {
             |what: String| Corruption { file: directory.clone(), offset: 0, what, sequences: None };
         let meta = meta.and_then(|meta| {
             let right = (meta.applied, meta.term, meta.generation) == known;
-            let what = || corruption(format!("the checkpoint of {} is not the published one", record.shard));
+            let what =
+                || corruption(format!("the checkpoint of {} does not match the manifest", record.shard));
             if right { Ok(meta) } else { Err(what()) }
         });
         let mut damaged = record.damaged.then(|| {
             let since = record.suspect.as_deref().unwrap_or_default();
-            corruption(format!("{} was found damaged: {since}", record.shard))
+            corruption(format!("{} was marked as corrupt earlier: {since}", record.shard))
         });
         let (runs, meta) = match (runs, meta) {
             (Ok(runs), Ok(meta)) => (runs, meta),

@@ -92,7 +92,7 @@ impl<R: Runtime> Replaying<R> {
             return Ok(());
         }
         if header.replica != self.record.replica {
-            return Err("a record of another replica");
+            return Err("a record belongs to another replica");
         }
         match header.kind {
             RecordKind::Relocated => {}
@@ -128,12 +128,12 @@ impl<R: Runtime> Replaying<R> {
             self.partial = Some(Partial { header: *header, extents, written, first: place });
         } else {
             let Some(partial) = self.partial.as_mut() else {
-                return if self.is_lossy { Ok(()) } else { Err("a piece without its first") };
+                return if self.is_lossy { Ok(()) } else { Err("an entry's first chunk is missing") };
             };
             let begun = &partial.header;
             let same = (begun.index, begun.term, begun.total) == (header.index, header.term, header.total);
             if !same || header.piece_offset != partial.written {
-                return Err("a piece of another entry");
+                return Err("a chunk belongs to another entry");
             }
             partial.extents.push(extent);
             partial.written += header.length;

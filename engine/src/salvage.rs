@@ -169,7 +169,7 @@ pub(crate) fn judge<R: Runtime>(replaying: Replaying<R>) -> Judged<R> {
         is_changed = true;
     }
     if let Some(reason) = reason {
-        tracing::error!(shard = %record.shard, reason, "this replica may have forgotten what it acknowledged");
+        tracing::error!(shard = %record.shard, reason, "this replica may have lost acknowledged writes");
         let end = reason.floor_char_boundary(REASON_BYTES_MAX);
         shard.suspect.get_or_insert_with(|| reason[..end].to_owned());
     }

@@ -147,7 +147,7 @@ impl<R: Runtime> Pass<R> {
                 .get(&shard)
                 .is_some_and(|state| state.index.runs().iter().any(|present| Rc::ptr_eq(present, &run)));
             if !is_named && is_current {
-                let what = "the file of a run in use was removed".to_owned();
+                let what = "the file of a run in use was deleted".to_owned();
                 return Err(Corruption { file: path, offset: 0, what, sequences: None }.into());
             }
         }
@@ -181,10 +181,10 @@ impl<R: Runtime> Pass<R> {
                 Ok(true) => {}
                 Ok(false) => inner.statistics.borrow_mut().damages += 1,
                 Err(AppendError::NotWritten(error)) => {
-                    tracing::warn!(log = %inner.options.log, %error, "a damaged manifest stays for now");
+                    tracing::warn!(log = %inner.options.log, %error, "cannot repair the corrupt manifest yet");
                 }
                 Err(AppendError::Unknown(error)) => {
-                    drop(inner.poison(format!("writing the manifest: {error}")));
+                    drop(inner.poison(format!("cannot write the manifest: {error}")));
                 }
             }
         };
@@ -323,7 +323,7 @@ impl<R: Runtime> Pass<R> {
 
     fn doubt(&mut self, segment: SegmentId, from: u32, to: u32, batches: Option<(u64, u64)>) {
         if let Some((first, last)) = batches {
-            tracing::error!(log = %self.inner.options.log, %segment, from, to, first, last, "damaged batches");
+            tracing::error!(log = %self.inner.options.log, %segment, from, to, first, last, "corrupt batches");
         }
         let is_full = self.stretches.len() >= STRETCHES_MAX;
         match self.stretches.last_mut() {
@@ -337,12 +337,12 @@ impl<R: Runtime> Pass<R> {
         let (log, file, segment) = (self.inner.options.log, reading.file.number, reading.segment);
         let (first_sequence, previous) = (first.header.sequence, first.header.previous);
         let header = SegmentHeader { log, file, segment, first_sequence, previous };
-        tracing::error!(%log, %segment, file, "a segment header was damaged and is written again");
+        tracing::error!(%log, %segment, file, "a segment header was corrupt; rewriting it");
         self.inner.statistics.borrow_mut().damages += 1;
         let (task, file) = (self.inner.clone(), reading.file.clone());
         let write = async move {
             if let Err(error) = write_header(&file, &header, task.nonce()).await {
-                tracing::warn!(%segment, %error, "the segment header could not be written again and stays damaged");
+                tracing::warn!(%segment, %error, "cannot rewrite a corrupt segment header");
             }
         };
         detached(&self.inner.runtime, TaskClass::Background, "segment mending", write).await;
@@ -387,7 +387,7 @@ impl<R: Runtime> Pass<R> {
         let passes = self.stretches.iter().find_map(|stretch| {
             let (first, last) = stretch.batches?;
             let needed = last >= tail.replay.sequence && last >= tail.settled.before;
-            let what = || format!("batches {first} to {last} are damaged");
+            let what = || format!("batches {first} to {last} are corrupt");
             let corruption = || self.inner.corruption(stretch.segment, stretch.from, what());
             needed.then(|| Corruption { sequences: Some((first, last)), ..corruption() })
         });

@@ -266,13 +266,13 @@ impl<R: Runtime> Staged<R> {
     fn check(&mut self, items: &[SnapshotItem]) -> Result<(), LogError> {
         for item in items {
             if self.last_key.as_ref().is_some_and(|last| *last >= item.key) {
-                return Err(LogError::Refused("its keys are not in order".to_owned()));
+                return Err(LogError::Refused("the snapshot's keys are not in order".to_owned()));
             }
             if item.key.len() > KEY_BYTES_MAX || item.value.len() > PAYLOAD_BYTES_MAX {
                 return Err(LogError::Refused("a key or value is too long".to_owned()));
             }
             if value_checksum(&item.key, &item.value) != item.checksum {
-                return Err(LogError::Refused(format!("a value of {} is damaged", self.shard)));
+                return Err(LogError::Refused(format!("a value of {} is corrupt", self.shard)));
             }
             // Copy the key: the original may keep the whole frame alive in which it came.
             self.last_key = Some(Bytes::copy_from_slice(&item.key));
@@ -318,7 +318,7 @@ impl<R: Runtime> Staged<R> {
                 Some((_, slot)) => slot.clone(),
                 None => Slot { version, checksum, held: Held::Here(value[..].into()) },
             };
-            self.add_slot(&key, slot).await.map_err(|error| io_error("writing a run", &error))?;
+            self.add_slot(&key, slot).await.map_err(|error| io_error("cannot write a run", &error))?;
         }
         Ok(())
     }
@@ -402,7 +402,7 @@ impl<R: Runtime> Installer<R> {
         let replica = self.replica;
         let add = async move { staged.add(replica, items).await.map(|()| staged) };
         let added = detached(&self.inner.runtime, TaskClass::Background, "snapshot items", add).await;
-        let ended = || Err(LogError::Poisoned("the core has ended".to_owned()));
+        let ended = || Err(LogError::Poisoned("the node is shutting down".to_owned()));
         self.staged = Some(added.unwrap_or_else(ended)?);
         Ok(())
     }
@@ -410,14 +410,14 @@ impl<R: Runtime> Installer<R> {
     async fn submit(&self, works: Vec<(ShardId, ReplicaId, Work)>) -> Result<(), LogError> {
         let done = self.inner.log.borrow_mut().submit(works, Room::Ordinary);
         self.inner.log_wake.notify();
-        done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the core has ended".to_owned())))
+        done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the node is shutting down".to_owned())))
     }
 
     /// Adds entries after the snapshot, in order from `meta.applied + 1`: for a shard that moves here from another
     /// log of this node and is not in this store yet.
     pub async fn entries(&mut self, entries: Vec<EntryRecord>) -> Result<(), LogError> {
         if self.inner.shards.borrow().contains_key(&self.shard) {
-            return Err(LogError::Refused(format!("{} is here already", self.shard)));
+            return Err(LogError::Refused(format!("{} already exists in this log", self.shard)));
         }
         if self.floor.is_none() {
             let floor = self.inner.take_number();
@@ -447,7 +447,7 @@ impl<R: Runtime> Installer<R> {
         let finish = async move { finish(&self, staged, meta, hard_state).await };
         detached(&runtime, TaskClass::Background, "snapshot installation", finish)
             .await
-            .unwrap_or_else(|| Err(LogError::Poisoned("the core has ended".to_owned())))
+            .unwrap_or_else(|| Err(LogError::Poisoned("the node is shutting down".to_owned())))
     }
 }
 
@@ -466,7 +466,7 @@ impl<R: Runtime> Drop for Installer<R> {
 }
 
 fn broken() -> LogError {
-    LogError::Refused("an earlier part of it could not be added".to_owned())
+    LogError::Refused("an earlier chunk of the snapshot failed".to_owned())
 }
 
 async fn finish<R: Runtime>(
@@ -476,7 +476,7 @@ async fn finish<R: Runtime>(
     hard_state: HardState,
 ) -> Result<(), LogError> {
     let (inner, shard) = (&installer.inner, installer.shard);
-    staged.close_run().await.map_err(|error| io_error("writing a run", &error))?;
+    staged.close_run().await.map_err(|error| io_error("cannot write a run", &error))?;
     let present = inner.shards.borrow().contains_key(&shard);
     let _pass = if present {
         close_shard(inner, shard).await?.1
@@ -501,14 +501,14 @@ fn check<R: Runtime>(
             || hard_state.term < state.hard_state.term)
     {
         return Err(LogError::Refused(format!(
-            "{} is at {} of {}, the snapshot at {} of {}",
+            "the snapshot is out of date: {} is at {} in {}, the snapshot at {} in {}",
             installer.shard, state.applied, state.hard_state.term, meta.applied, hard_state.term
         )));
     }
     let mut next = meta.applied.next();
     for (index, _) in installer.entries.borrow().iter() {
         if *index != next {
-            return Err(LogError::Refused("its entries leave a gap".to_owned()));
+            return Err(LogError::Refused("the snapshot's log entries have a gap".to_owned()));
         }
         next = next.next();
     }

@@ -42,8 +42,9 @@ pub async fn open<R: Runtime>(
     let task = (runtime.clone(), options.clone());
     let recovering = async move { recovery::recover(&task.0, &task.1).await };
     let recovered = detached(&runtime, TaskClass::Foreground, "recovery", recovering).await;
-    let recovered = recovered
-        .unwrap_or_else(|| Err(OpenError::Options("the core ended while the log was opened".to_owned())))?;
+    let recovered = recovered.unwrap_or_else(|| {
+        Err(OpenError::Options("the node shut down while the log was being opened".to_owned()))
+    })?;
     let options = fitted(options, recovered.manifest.identity.segment_bytes);
     let mut shards = std::collections::BTreeMap::new();
     let mut files = Vec::new();
@@ -97,19 +98,19 @@ fn check_options(options: &Options) -> Result<(), OpenError> {
     let block = crate::format::BLOCK;
     let wrong = |what: &str| Err(OpenError::Options(what.to_owned()));
     if !options.segment_bytes.is_multiple_of(block) || !options.batch_bytes_max.is_multiple_of(block) {
-        return wrong("segment_bytes and batch_bytes_max are multiples of 4096");
+        return wrong("segment_bytes and batch_bytes_max must be multiples of 4096");
     }
     if (options.piece_bytes as usize) < PIECE_BYTES_MIN {
-        return wrong("piece_bytes is at least 16384");
+        return wrong("piece_bytes must be at least 16384");
     }
     if u64::from(options.batch_bytes_max) < 2 * u64::from(options.piece_bytes) + u64::from(block) {
-        return wrong("batch_bytes_max is at least twice piece_bytes and 4096");
+        return wrong("batch_bytes_max must be at least 2 * piece_bytes + 4096");
     }
     if u64::from(options.segment_bytes) < u64::from(options.batch_bytes_max) + u64::from(SEGMENT_BODY) {
-        return wrong("segment_bytes is at least batch_bytes_max and 4096");
+        return wrong("segment_bytes must be at least batch_bytes_max + 4096");
     }
     if options.beside_bytes > BESIDE_BYTES_MAX {
-        return wrong("beside_bytes is at most 4096");
+        return wrong("beside_bytes must be at most 4096");
     }
     Ok(())
 }
@@ -235,7 +236,7 @@ impl<R: Runtime> Store<R> {
         let works = line_up(inner, batch)?;
         let done = inner.log.borrow_mut().submit(works, room);
         inner.log_wake.notify();
-        done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the core has ended".to_owned())))
+        done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the node is shutting down".to_owned())))
     }
 
     /// Durable entries `from..=through` in order: at least one, then as many as fit into `bytes_max` bytes of
@@ -517,7 +518,7 @@ impl<R: Runtime> Store<R> {
     where
         F: Future<Output = Result<(), LogError>> + 'static,
     {
-        let ended = || Err(LogError::Poisoned("the core has ended".to_owned()));
+        let ended = || Err(LogError::Poisoned("the node is shutting down".to_owned()));
         detached(&self.inner.runtime, class, name, future).await.unwrap_or_else(ended)
     }
 }
@@ -575,7 +576,7 @@ pub(crate) async fn drain<R: Runtime>(
     inner.check_poison()?;
     let done = inner.log.borrow_mut().submit(vec![(shard, replica, Work::Barrier)], Room::Reserve);
     inner.log_wake.notify();
-    done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the core has ended".to_owned())))
+    done.await.unwrap_or_else(|_| Err(LogError::Poisoned("the node is shutting down".to_owned())))
 }
 
 /// Refuses new writes to a shard and waits for the old ones.
@@ -617,7 +618,7 @@ async fn create_shards<R: Runtime>(inner: &Rc<Inner<R>>, shards: Vec<NewShard>) 
     for new in &shards {
         passes.push(inner.gate(new.shard).enter().await);
         if inner.shards.borrow().contains_key(&new.shard) {
-            return Err(LogError::Refused(format!("{} is here already", new.shard)));
+            return Err(LogError::Refused(format!("{} already exists in this log", new.shard)));
         }
         // An abandoned installation may still have writes on their way to the disk.
         drain(inner, new.shard, new.replica).await?;

@@ -290,7 +290,7 @@ async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, alive: (u
                 inner.evacuated(segment, copied_bytes);
                 return;
             }
-            let why = format!("{} values are damaged", damages.len());
+            let why = format!("{} values are corrupt", damages.len());
             damages.into_iter().for_each(|damage| inner.report(damage));
             (AFTER_DAMAGE, why)
         }
@@ -304,7 +304,7 @@ async fn evacuate<R: Runtime>(inner: &Rc<Inner<R>>, victim: Candidate, alive: (u
             (left_alone, error.to_string())
         }
     };
-    tracing::warn!(log = %inner.options.log, %segment, why, "a segment could not be emptied for reuse");
+    tracing::warn!(log = %inner.options.log, %segment, why, "cannot garbage-collect a segment; will retry");
     inner.compaction.borrow_mut().not_before.insert(segment, inner.runtime.now() + left_alone);
 }
 
@@ -327,7 +327,7 @@ async fn trim<R: Runtime>(inner: &Rc<Inner<R>>, before: Sizes) {
         drop(file);
         // A file that stays is a spare again when the log is next opened.
         if let Err(error) = inner.runtime.remove_file(&path).await {
-            tracing::warn!(path = %path.display(), %error, "a segment file that is not needed could not be removed");
+            tracing::warn!(path = %path.display(), %error, "cannot delete an unused segment file");
             return;
         }
     }

@@ -93,12 +93,12 @@ pub fn inspect_checkpoint(
         }
     }
     if position != report.length {
-        let what = format!("{} bytes after the last block", report.length - position);
+        let what = format!("{} unexpected bytes after the last block", report.length - position);
         report.findings.damage(name, position, what);
     }
     report.meta = decode_meta(&content);
     if report.meta.is_none() {
-        report.findings.damage(name, 0, "its content does not parse");
+        report.findings.damage(name, 0, "cannot parse the checkpoint's content");
     }
     Ok(report)
 }
@@ -130,7 +130,7 @@ fn block<'a>(
         Some((sum, magic, version, kind, length, (log, shard, number, stands_at)))
     };
     let Some((sum, magic, version, kind, length, identity)) = header() else {
-        return Err("the file is cut short".to_owned());
+        return Err("the file is truncated".to_owned());
     };
     let end = CHECKPOINT_HEADER_BYTES.saturating_add(length);
     let whole = bytes.get(8..end).is_some_and(|covered| checksum(nonce, covered) == sum);
@@ -138,7 +138,7 @@ fn block<'a>(
         return Err("not a checkpoint block".to_owned());
     }
     if version != FORMAT_VERSION {
-        let doubt = if whole { "" } else { ", or damaged" };
+        let doubt = if whole { "" } else { ", or corrupt" };
         return Err(format!("format version {version}{doubt}; this version of Krita reads {FORMAT_VERSION}"));
     }
     if !whole {
@@ -146,7 +146,9 @@ fn block<'a>(
     }
     if identity != (report.log, report.shard, report.number, position) {
         let (log, shard, number, stands_at) = identity;
-        return Err(format!("the block of {log}, {shard}, file {number}, byte {stands_at}, is here"));
+        return Err(format!(
+            "a misplaced block: it belongs to {log}, {shard}, file {number}, byte {stands_at}"
+        ));
     }
     let known = [BlockKind::Meta, BlockKind::End].iter().any(|known| u32::from(known.code()) == kind);
     match bytes.get(CHECKPOINT_HEADER_BYTES..end).filter(|_| known) {

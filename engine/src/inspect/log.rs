@@ -125,8 +125,8 @@ fn find_manifest(
     }
     if damaged.is_none() && !names.iter().any(|name| is_manifest(name)) {
         match names.iter().find(|name| is_of_a_log(name)) {
-            Some(name) => findings.damage(name, 0, "there are files of a log but no manifest"),
-            None => findings.notice("", 0, "no file of a log"),
+            Some(name) => findings.damage(name, 0, "the directory has log files but no manifest"),
+            None => findings.notice("", 0, "the directory has no log files"),
         }
     }
     Ok(damaged)
@@ -186,8 +186,9 @@ impl LogReport {
         if let Some(newest) = newest
             && let Some(what) = &newest.torn
         {
-            let what =
-                format!("{what}: torn, or damaged before anything proved it durable; recovery cuts it off");
+            let what = format!(
+                "{what}: a torn write, or corruption in a batch not known to be durable; recovery truncates it"
+            );
             let sequences = Some((newest.next_sequence, newest.next_sequence));
             findings.note(Severity::Notice, &newest.file, newest.end, what, sequences);
         }
@@ -233,7 +234,7 @@ impl LogReport {
             let end = self.chain.map_or(0, |chain| chain.last_sequence);
             if shard.hard_state_sequence > end {
                 let what = format!(
-                    "the log ends with batch {end}, but {} knows that batch {} was durable",
+                    "the log ends with batch {end}, but the manifest of {} records batch {} as durable",
                     shard.shard, shard.hard_state_sequence
                 );
                 let sequences = Some((end.saturating_add(1), shard.hard_state_sequence));
@@ -248,7 +249,7 @@ impl LogReport {
                 if life > expected && expected > oldest {
                     let last = SegmentId(life.0 - 1);
                     let what = format!(
-                        "{expected} to {last} are missing, but the log goes on up to {}",
+                        "{expected} to {last} are missing, but the log continues up to {}",
                         chain.newest
                     );
                     findings.damage(name, 0, what);
@@ -276,7 +277,7 @@ impl LogReport {
                 })?;
                 let told = (run.length, run.root, run.items);
                 if !found.findings.damaged() && (found.length, found.root, found.items) != told {
-                    findings.damage(&run.file, 0, "not the run that the manifest names");
+                    findings.damage(&run.file, 0, "the run file does not match the manifest");
                 }
                 findings.append(std::mem::take(&mut found.findings));
                 self.runs.push(found);
@@ -291,7 +292,7 @@ impl LogReport {
             let right = (found.length, found.root) == (*length, *root)
                 && meta == Some((shard.applied, shard.term, shard.generation));
             if !found.findings.damaged() && !right {
-                findings.damage(name, 0, "not the checkpoint that the manifest names");
+                findings.damage(name, 0, "the checkpoint file does not match the manifest");
             }
             findings.append(std::mem::take(&mut found.findings));
             self.checkpoints.push(found);
@@ -310,9 +311,9 @@ impl LogReport {
         for name in names {
             let may_be_orphan = name.starts_with(RUN_PREFIX) || name.starts_with(CHECKPOINT_PREFIX);
             if !is_of_a_log(name) {
-                self.findings.notice(name, 0, "not a file of a log");
+                self.findings.notice(name, 0, "not a log file");
             } else if may_be_orphan && self.manifest.is_some() && !named.contains(name.as_str()) {
-                self.findings.notice(name, 0, "nothing refers to it; the next start removes it");
+                self.findings.notice(name, 0, "an unreferenced file; the next start deletes it");
             }
         }
     }
@@ -356,7 +357,7 @@ impl Lost<'_> {
         for (segment, (count, first)) in by_life {
             let first = first.escape_ascii();
             let what = format!(
-                "{count} keys of {shard} have values in {segment} where there is no batch, the first is \"{first}\""
+                "{count} keys of {shard} refer to parts of {segment} that hold no batch; the first is \"{first}\""
             );
             findings.damage(file, 0, what);
         }
@@ -388,14 +389,14 @@ fn open_named<'d>(
 fn check_succession(before: &SegmentSummary, after: &SegmentSummary, findings: &mut Findings) {
     let name = &before.file;
     if before.segment == after.segment {
-        findings.damage(&after.file, 0, format!("{} is in {name} as well", after.segment));
+        findings.damage(&after.file, 0, format!("{} is also stored in {name}", after.segment));
         return;
     }
     let torn = before.torn.clone();
     if before.segment.0.checked_add(1) != Some(after.segment.0) {
         // The segments between them were reused, so nothing can tell any more where this one ended.
         if let Some(what) = torn {
-            let what = format!("{what}: torn or damaged; the next segment is gone");
+            let what = format!("{what}: torn or corrupt; the next segment no longer exists");
             findings.notice(name, before.end, what);
         }
         return;
@@ -405,7 +406,7 @@ fn check_succession(before: &SegmentSummary, after: &SegmentSummary, findings: &
         let last = after.first_sequence.saturating_sub(1);
         let what = match last >= before.next_sequence {
             true => format!("{what}, followed by {}", after.segment),
-            false => format!("the header of {} names another batch before it", after.segment),
+            false => format!("the header of {} does not match the preceding batch", after.segment),
         };
         let sequences = Some((before.next_sequence, last.max(before.next_sequence)));
         findings.note(Severity::Damage, name, before.end, what, sequences);

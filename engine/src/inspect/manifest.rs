@@ -273,7 +273,7 @@ impl FrameScan<'_> {
             self.take(&frame, visit)?;
             for change in frame.changes {
                 if !contents.apply(change) {
-                    let what = "a frame changes something that does not exist";
+                    let what = "a manifest frame refers to a shard or segment that does not exist";
                     self.report.findings.damage(&self.report.file, u64::from(frame.header.offset), what);
                 }
             }
@@ -311,7 +311,7 @@ impl FrameScan<'_> {
             if let Some(frame) = copy.filter(|frame| offset + padded(frame.length) as u64 == place) {
                 let sequence = frame.header.sequence;
                 let what = format!(
-                    "frame {sequence} is torn or damaged; its copy at byte {place} is intact and is used"
+                    "frame {sequence} is torn or corrupt; its copy at byte {place} is intact and is used"
                 );
                 self.report.findings.notice(&self.report.file, offset, what);
                 return Ok(Some(frame));
@@ -349,7 +349,7 @@ impl FrameScan<'_> {
         let padding = self.window.get(offset + frame.length as u64, whole - frame.length)?;
         if let Some(position) = padding.iter().position(|byte| *byte != 0) {
             let at = offset + (frame.length + position) as u64;
-            let what = "a byte of padding is not zero; nothing reads it";
+            let what = "a padding byte is not zero; this is harmless";
             self.report.findings.notice(&self.report.file, at, what);
         }
         self.report.frames += 1;
@@ -395,7 +395,7 @@ impl FrameScan<'_> {
             None => match why {
                 Some((true, why)) => self.report.findings.damage(&self.report.file, 0, why),
                 Some((false, _)) | None => {
-                    let what = "no valid frame: the file was still being created, or is damaged";
+                    let what = "no valid frame: the file was still being created, or is corrupt";
                     self.report.findings.notice(&self.report.file, 0, what);
                 }
             },
@@ -414,7 +414,7 @@ impl FrameScan<'_> {
             match is_damage {
                 true => self.report.findings.damage(&self.report.file, end, why),
                 false => {
-                    self.report.findings.notice(&self.report.file, end, format!("{why}: torn or damaged"))
+                    self.report.findings.notice(&self.report.file, end, format!("{why}: torn or corrupt"))
                 }
             }
         }
@@ -442,9 +442,9 @@ impl FrameScan<'_> {
             (true, Some(FRAME_MAGIC), Some(version)) if !is_readable(version) => {
                 (true, format!("format version {version}; {}", what_is_read()))
             }
-            (true, ..) => (true, "a frame that does not follow, or whose changes do not parse".to_owned()),
+            (true, ..) => (true, "a frame is out of sequence or cannot be parsed".to_owned()),
             (false, Some(FRAME_MAGIC), Some(version)) if !is_readable(version) => {
-                (false, format!("the frame has format version {version} or is damaged"))
+                (false, format!("the frame has format version {version} or is corrupt"))
             }
             (false, ..) => (false, format!("an invalid frame where frame {sequence} should be")),
         }))

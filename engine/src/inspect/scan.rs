@@ -80,15 +80,15 @@ impl Scan<'_, '_, '_> {
         let place = (header.log, header.segment, u64::from(header.offset));
         if place != (summary.log, summary.segment, offset) {
             let (log, segment) = (header.log, header.segment);
-            let what = format!("a batch of {log}, {segment}, byte {}, is here", header.offset);
+            let what = format!("a misplaced batch: it belongs to {log}, {segment}, byte {}", header.offset);
             return fault(Some(what));
         }
         if (header.sequence, header.previous) != (summary.next_sequence, summary.last_checksum) {
-            return fault(Some(format!("batch {} does not follow the one before", header.sequence)));
+            return fault(Some(format!("batch {} does not follow the previous batch", header.sequence)));
         }
         let end = offset + u64::from(header.length);
         if end > summary.length || header.length > BATCH_BYTES_MAX {
-            return fault(Some(format!("batch {} is longer than there is room", header.sequence)));
+            return fault(Some(format!("batch {} is too long for its segment", header.sequence)));
         }
         let bytes = self.window.get(offset, header.length as usize)?.to_vec();
         if !batch::body_matches(&checked, bytes.get(BATCH_HEADER_BYTES..).unwrap_or(&[]), self.context.nonce)
@@ -107,12 +107,13 @@ impl Scan<'_, '_, '_> {
                 Ok((_, payload)) => position += record_bytes(payload.len()),
                 Err(what) => {
                     let offset = self.summary.end + position as u64;
-                    let what = format!("batch {} is not whole: {what}", header.sequence);
+                    let what = format!("batch {} is not intact: {what}", header.sequence);
                     return Fault { offset, what: Some(what) };
                 }
             }
         }
-        let what = format!("batch {} is not whole, though each of its records is", header.sequence);
+        let what =
+            format!("batch {} fails its checksum, although each of its records is valid", header.sequence);
         Fault { offset: self.summary.end, what: Some(what) }
     }
 
@@ -130,7 +131,10 @@ impl Scan<'_, '_, '_> {
         let here = (header.log, header.segment, u64::from(header.offset) + position as u64);
         if (record.log, record.segment, u64::from(record.offset)) != here {
             let (segment, offset) = (record.segment, record.offset);
-            return Err(format!("a record of {}, {segment}, byte {offset}, is here", record.log));
+            return Err(format!(
+                "a misplaced record: it belongs to {}, {segment}, byte {offset}",
+                record.log
+            ));
         }
         Ok((record, payload))
     }
@@ -189,7 +193,7 @@ impl Scan<'_, '_, '_> {
         }
         if position != bytes.len() {
             let offset = u64::from(header.offset) + position as u64;
-            let what = "bytes after the last record of a batch";
+            let what = "unexpected bytes after the last record of a batch";
             self.findings.note(Severity::Damage, &self.summary.file, offset, what, sequences);
         }
         Ok(())
@@ -202,7 +206,7 @@ impl Scan<'_, '_, '_> {
             self.findings.note(Severity::Damage, &self.summary.file, offset, what, sequences);
         };
         let Some(items) = packed::unpack(&Bytes::copy_from_slice(payload), info.total) else {
-            return damage(start, "relocated values that do not parse".to_owned());
+            return damage(start, "cannot parse relocated values".to_owned());
         };
         for item in items {
             let region =
@@ -219,7 +223,7 @@ impl Scan<'_, '_, '_> {
         let offset = u64::from(info.offset) + u64::from(info.length);
         let padding = self.window.get(offset, info.padding as usize)?;
         if let Some(position) = padding.iter().position(|byte| *byte != 0) {
-            let what = "a byte of padding is not zero; nothing reads it";
+            let what = "a padding byte is not zero; this is harmless";
             self.findings.notice(&self.summary.file, offset + position as u64, what);
         }
         Ok(())
@@ -307,7 +311,7 @@ fn invalid_header(head: &[u8], sequence: u64) -> String {
     let mut reader = Reader::new(head.get(20..).unwrap_or(&[]));
     match reader.u16() {
         Some(version) if version != FORMAT_VERSION => {
-            format!("batch {sequence}: the header has format version {version} or is damaged")
+            format!("batch {sequence}: the header has format version {version} or is corrupt")
         }
         Some(_) | None => format!("batch {sequence}: an invalid header"),
     }

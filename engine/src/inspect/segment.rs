@@ -359,7 +359,7 @@ fn invalid_header(block: &[u8], name: &str, nonce: u64, findings: &mut Findings)
     let what = match (magic, version) {
         (Some(SEGMENT_MAGIC), Some(version)) if version != FORMAT_VERSION => {
             let whole = covered.is_some_and(|covered| Some(checksum(nonce, covered)) == sum);
-            let doubt = if whole { "" } else { " (or the header is damaged)" };
+            let doubt = if whole { "" } else { " (or the header is corrupt)" };
             format!("format version {version}; this version of Krita reads {FORMAT_VERSION}{doubt}")
         }
         (Some(SEGMENT_MAGIC), _) => {
@@ -384,17 +384,21 @@ fn check_block(
     let log = context.log.unwrap_or(header.log);
     let number = number_after(name.as_ref(), SEGMENT_PREFIX).unwrap_or(u64::from(header.file));
     if (header.log, u64::from(header.file)) != (log, number) {
-        findings.damage(name, 0, format!("the header of file {} of {} is here", header.file, header.log));
+        findings.damage(
+            name,
+            0,
+            format!("a misplaced header: it belongs to file {} of {}", header.file, header.log),
+        );
     }
     if let Some(segment_bytes) = context.segment_bytes
         && u64::from(segment_bytes) != summary.length
     {
-        let what = format!("it is {} bytes long, not {segment_bytes}", summary.length);
+        let what = format!("the file has {} bytes instead of {segment_bytes}", summary.length);
         findings.damage(name, summary.length.min(u64::from(segment_bytes)), what);
     }
     let rest = block.get(SEGMENT_HEADER_BYTES..).unwrap_or(&[]);
     if let Some(position) = rest.iter().position(|byte| *byte != 0) {
         let offset = (SEGMENT_HEADER_BYTES + position) as u64;
-        findings.notice(name, offset, "a byte after the header is not zero; nothing reads it");
+        findings.notice(name, offset, "a byte after the header is not zero; this is harmless");
     }
 }

@@ -141,10 +141,10 @@ fn without_footer(block: &[u8]) -> String {
     let mut reader = Reader::new(block.get(8..).unwrap_or(&[]));
     match (reader.u32(), reader.u16()) {
         (Some(super::RUN_MAGIC), Some(version)) if !is_readable(version) => {
-            format!("the footer has format version {version} or is damaged; {}", what_is_read())
+            format!("the footer has format version {version} or is corrupt; {}", what_is_read())
         }
-        (Some(super::RUN_MAGIC), Some(_)) => "the footer is damaged or belongs to another file".to_owned(),
-        _ => "there is no footer: the file is cut short or is not a run".to_owned(),
+        (Some(super::RUN_MAGIC), Some(_)) => "the footer is corrupt or belongs to another file".to_owned(),
+        _ => "there is no footer: the file is truncated or is not a run".to_owned(),
     }
 }
 
@@ -220,7 +220,7 @@ impl Walk<'_, '_> {
     fn take(&mut self, position: u64, block: &Checked<'_>) -> io::Result<()> {
         self.sums.root = fold(self.sums.root, block.sum);
         if block.content.kind != self.footer.kind_at(position) {
-            self.damage(position, "a block of another kind than belongs here");
+            self.damage(position, "a block has the wrong type for its position");
             return Ok(());
         }
         match block.content.kind {
@@ -245,13 +245,13 @@ impl Walk<'_, '_> {
                 Ok(Some(entry)) => entry,
                 Ok(None) => return Ok(()),
                 Err(Malformed) => {
-                    self.damage(position, "a block whose items do not parse");
+                    self.damage(position, "cannot parse the items of a block");
                     return Ok(());
                 }
             };
             let key = cursor.key();
             if self.sums.last_key.as_deref().is_some_and(|last| last >= key) {
-                self.damage(position, "keys that are not in ascending order");
+                self.damage(position, "keys are not in ascending order");
                 return Ok(());
             }
             let first =
@@ -281,14 +281,14 @@ impl Walk<'_, '_> {
         if !self.report.findings.damaged() {
             let position = self.footer.index_end();
             if (self.sums.items, self.sums.tombstones) != (self.footer.items, self.footer.tombstones) {
-                self.damage(position, "the footer gives another number of items than there are");
+                self.damage(position, "the item count in the footer does not match the data blocks");
             }
             if data_root != self.footer.data_root {
                 self.damage(position, "the footer does not match the data blocks");
             }
             let is_read = self.footer.segments_bytes <= SEGMENTS_BYTES_MAX;
             if is_read && decode_segments(&self.sums.table).as_ref() != Some(&segments) {
-                self.damage(self.footer.large_end(), "the table of segments does not match the items");
+                self.damage(self.footer.large_end(), "the segment table does not match the items");
             }
         }
         self.report.segments = segments;

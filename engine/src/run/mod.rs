@@ -259,13 +259,13 @@ impl<R: Runtime> Run<R> {
         let walk = source.walk(span, |position, block| {
             parts.root = fold(parts.root, block.sum);
             if block.content.kind != footer.kind_at(position) {
-                return Err("a block of another kind than belongs here");
+                return Err("a block has the wrong type for its position");
             }
             match (block.content.kind, &mut filter) {
                 (BlockKind::Segments, _) => parts.segments.extend_from_slice(block.content.payload),
                 (BlockKind::Index, _) => parts.index.extend_from_slice(block.content.payload),
                 (BlockKind::Filter, Some((filter, _))) => {
-                    filter.decode(block.content.payload).ok_or("a part of no filter")?;
+                    filter.decode(block.content.payload).ok_or("an invalid Bloom filter block")?;
                 }
                 (BlockKind::Filter | BlockKind::Large | BlockKind::Data | BlockKind::Footer, _) => {}
             }
@@ -273,16 +273,19 @@ impl<R: Runtime> Run<R> {
         });
         walk.await?;
         if fold(parts.root, footer_sum) != record.root {
-            return Err(source.damaged(footer.index_end(), "not the run that the manifest names"));
+            return Err(source.damaged(footer.index_end(), "the run file does not match the manifest"));
         }
         let malformed = |what| source.damaged(footer.large_end(), what);
-        let segments = decode_segments(&parts.segments).ok_or_else(|| malformed("no table of segments"))?;
-        let mut decoder = BlocksDecoder::new(parts.index).ok_or_else(|| malformed("no block index"))?;
+        let segments =
+            decode_segments(&parts.segments).ok_or_else(|| malformed("an invalid segment table"))?;
+        let mut decoder =
+            BlocksDecoder::new(parts.index).ok_or_else(|| malformed("an invalid block index"))?;
         while decoder.step(STEP_BLOCKS).ok_or_else(|| malformed("a malformed block index"))? {
             runtime.pause().await;
         }
-        let blocks =
-            decoder.finish(footer.data_bytes).ok_or_else(|| malformed("an unfitting block index"))?;
+        let blocks = decoder
+            .finish(footer.data_bytes)
+            .ok_or_else(|| malformed("the block index does not match the data blocks"))?;
         let opened = caches.opened.get();
         caches.opened.set(opened.wrapping_add(1));
         let caches = caches.clone();
@@ -355,7 +358,7 @@ impl<R: Runtime> Run<R> {
         if checked.content.kind == BlockKind::Data && checked.bytes.len() == length {
             Ok(())
         } else {
-            Err(self.source.damaged(position, "not the data block that the index names"))
+            Err(self.source.damaged(position, "a data block does not match the block index"))
         }
     }
 
@@ -365,7 +368,7 @@ impl<R: Runtime> Run<R> {
     }
 
     fn malformed(&self, block: u32) -> ReadError {
-        self.source.damaged(self.blocks.start(block).unwrap_or_default(), "a block whose items do not parse")
+        self.source.damaged(self.blocks.start(block).unwrap_or_default(), "cannot parse the items of a block")
     }
 
     /// Walks the run in key order from a bound.
@@ -456,7 +459,7 @@ impl<R: Runtime> Drop for Run<R> {
         self.source.runtime.spawn(TaskClass::Background, "run removal", async move {
             // A file that stays is removed when the store is next opened.
             if let Err(error) = runtime.remove_file(&path).await {
-                tracing::warn!(path = %path.display(), %error, "an old run stays until the next start");
+                tracing::warn!(path = %path.display(), %error, "cannot delete an old run file for now");
             }
         });
     }
@@ -467,7 +470,7 @@ pub(crate) async fn remove_failed<R: Runtime>(runtime: &R, directory: &Path, ide
     let path = identity.path(directory);
     match runtime.remove_file(&path).await {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(path = %path.display(), %error, "a run of no use stays until the next start");
+            tracing::warn!(path = %path.display(), %error, "cannot delete an unused run file for now");
         }
         Ok(()) | Err(_) => {}
     }
@@ -485,12 +488,13 @@ async fn read_footer<R: Runtime>(source: &Source<R>, record: &RunRecord) -> Resu
     let unit = BLOCK_SIZE as u64;
     let position = record.length.checked_sub(unit).filter(|position| position.is_multiple_of(unit));
     let position =
-        position.ok_or_else(|| source.damaged(0, "the manifest gives a length that no run can have"))?;
+        position.ok_or_else(|| source.damaged(0, "the manifest records an invalid length for the run"))?;
     let bytes = source.read(TaskClass::Background, position, BLOCK_SIZE).await?;
     let block = source.check(&bytes, position, source.identity.nonce)?;
     let footer = Footer::decode(block.content.payload, record.length)
         .filter(|footer| block.content.kind == BlockKind::Footer && footer.items == record.items);
-    let footer = footer.ok_or_else(|| source.damaged(position, "not the run that the manifest names"))?;
+    let footer =
+        footer.ok_or_else(|| source.damaged(position, "the run file does not match the manifest"))?;
     Ok((footer, block.sum))
 }
 

@@ -37,15 +37,14 @@ impl<R: Runtime> Source<R> {
         let file = match runtime.open(&path, OpenOptions::default()).await {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(corruption(&path, 0, "a run that the manifest names is missing"));
+                return Err(corruption(&path, 0, "a run file listed in the manifest is missing"));
             }
             Err(error) => return Err(ReadError::Io { file: path, what: error.to_string() }),
         };
         let source = Self { runtime: runtime.clone(), file, path, identity };
         let length = source.file.length().await.map_err(|error| source.failed(&error))?;
         if length != record.length {
-            let what =
-                format!("the run has {length} bytes, not the {} that the manifest says", record.length);
+            let what = format!("the run has {length} bytes, but the manifest records {}", record.length);
             return Err(source.damaged(length.min(record.length), &what));
         }
         Ok(source)

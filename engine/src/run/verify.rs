@@ -60,7 +60,7 @@ impl<R: Runtime> Run<R> {
         if fold(root, footer_sum) == self.record.root {
             Ok(())
         } else {
-            Err(self.source.damaged(end, "not the run that the manifest names"))
+            Err(self.source.damaged(end, "the run file does not match the manifest"))
         }
     }
 
@@ -68,19 +68,19 @@ impl<R: Runtime> Run<R> {
         sums.root = fold(sums.root, block.sum);
         let place = self.blocks.place(sums.blocks);
         if block.content.kind != BlockKind::Data || place != Some((position, block.bytes.len())) {
-            return Err("not the data block that the index names");
+            return Err("a data block does not match the block index");
         }
         let mut cursor = BlockCursor::new(Bytes::copy_from_slice(block.bytes));
-        while let Some(entry) = cursor.next().map_err(|Malformed| "a block whose items do not parse")? {
+        while let Some(entry) = cursor.next().map_err(|Malformed| "cannot parse the items of a block")? {
             let key = cursor.key();
             if sums.last_key.as_deref().is_some_and(|last| last >= key) {
-                return Err("keys that are not in ascending order");
+                return Err("keys are not in ascending order");
             }
             if self.blocks.find(key) != Some(sums.blocks) {
-                return Err("a key that the block index does not find");
+                return Err("a key is missing from the block index");
             }
             if self.filter.as_ref().is_some_and(|(filter, _)| !filter.may_hold(key)) {
-                return Err("a key that the filter rules out");
+                return Err("a key is missing from the Bloom filter");
             }
             let last = sums.last_key.get_or_insert_default();
             last.clear();
@@ -92,7 +92,7 @@ impl<R: Runtime> Run<R> {
                     if let Held::Here(value) = &slot.held
                         && value_checksum(key, value) != slot.checksum
                     {
-                        return Err("a value that does not match its checksum");
+                        return Err("a value does not match its checksum");
                     }
                     count_segments(&mut sums.segments, key, slot);
                 }

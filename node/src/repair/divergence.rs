@@ -137,12 +137,23 @@ impl<R: Runtime> Core<R> {
                 Verdict::Equal => {}
                 Verdict::Undecided => {
                     self.count_divergence();
-                    tracing::error!(shard, index, ?hashes, "replicas differ, and no majority agrees");
+                    tracing::error!(
+                        shard,
+                        index,
+                        ?hashes,
+                        "replicas have diverged, and no majority agrees on the state"
+                    );
                     return;
                 }
                 Verdict::Minority { hash, replicas } => {
                     self.count_divergence();
-                    tracing::error!(shard, index, ?hashes, ?replicas, "replicas differ from the majority");
+                    tracing::error!(
+                        shard,
+                        index,
+                        ?hashes,
+                        ?replicas,
+                        "replicas have diverged from the majority"
+                    );
                     return self.quarantine(shard, *index, hash, &replicas).await;
                 }
             }
@@ -165,7 +176,7 @@ impl<R: Runtime> Core<R> {
                 let request = v1::CompareHashes { hashes: Vec::new(), diverged: vec![point] };
                 if let Err(error) = self.peers.request(node, shard, &request, COMPARE_TIMEOUT).await {
                     // It will differ the next time, too.
-                    tracing::warn!(shard, node, %error, "a replica that differs was not told");
+                    tracing::warn!(shard, node, %error, "cannot notify a diverged replica");
                 }
             }
         }
@@ -177,7 +188,8 @@ impl<R: Runtime> Core<R> {
             |replica: &Replica<R>| replica.hashes.at(point.index).is_some_and(|own| own != point.state_hash);
         self.with_replica(point.shard, |replica| {
             if differs(replica) {
-                let reason = format!("its state differs from that of the majority at entry {}", point.index);
+                let reason =
+                    format!("the replica's state differs from the majority's at entry {}", point.index);
                 self.suspect_replica(replica, Suspicion::NeedsSnapshot, &reason);
             }
         });

@@ -39,11 +39,11 @@ fn path(config: &Config, core: CoreId) -> PathBuf {
 /// Why a log must have lost something, if it must: a peer remembers more of it than was found.
 fn objection(found: LogMark, remembered: LogMark, was_replaced: bool) -> Option<String> {
     if found.nonce != remembered.nonce {
-        return (!was_replaced).then(|| "its files are not those that were there".to_owned());
+        return (!was_replaced).then(|| "its files were replaced".to_owned());
     }
     (remembered.sequence > found.sequence).then(|| {
         format!(
-            "it ends at batch {}, but batch {} was said to be durable",
+            "it ends at batch {}, but batch {} was reported as durable",
             found.sequence, remembered.sequence
         )
     })
@@ -57,7 +57,7 @@ impl<R: Runtime> Core<R> {
         match LogMemory::decode(&file) {
             Some(memory) => self.peers.set_memory(memory),
             None => {
-                tracing::warn!(path = %path.display(), "what was remembered of the peers' logs is damaged")
+                tracing::warn!(path = %path.display(), "ignoring a corrupt file of peer log positions")
             }
         }
     }
@@ -73,7 +73,7 @@ impl<R: Runtime> Core<R> {
                 match self.runtime.replace_small_file(&path, &memory.encode()).await {
                     Ok(()) => kept = memory,
                     Err(error) => {
-                        tracing::warn!(path = %path.display(), %error, "memory of logs was not kept")
+                        tracing::warn!(path = %path.display(), %error, "cannot save the log positions of the peers")
                     }
                 }
             }
@@ -129,7 +129,7 @@ impl<R: Runtime> Core<R> {
             return;
         };
         let Some(what) = objection(log.found, remembered, log.was_replaced) else { return };
-        let reason = format!("log {} lost its end: {what}, node {from} remembers", mark.log);
+        let reason = format!("log {} has lost its latest writes, according to node {from}: {what}", mark.log);
         let of_this_log = serving.replicas.values_mut().filter(|replica| replica.log == position);
         // Several peers remember, and each says so at every connection; once in a life is enough, healed or not.
         for replica in of_this_log.filter(|replica| !replica.was_doubted) {

@@ -41,7 +41,7 @@ impl<R: Runtime> Core<R> {
                 self.suspect(shard.0, Suspicion::NeedsSnapshot, &corruption.to_string());
             }
             Damage::Log { shard, entries, corruption } => {
-                tracing::error!(%shard, ?entries, %corruption, "a part of the log is damaged");
+                tracing::error!(%shard, ?entries, %corruption, "a part of the log is corrupt");
                 let last = entries.map_or(Index(0), |(_, last)| last);
                 let meta = self.with_replica(shard.0, |replica| {
                     if last.0 > replica.applied.0 {
@@ -53,7 +53,7 @@ impl<R: Runtime> Core<R> {
                 let Some(meta) = meta.flatten() else { return };
                 // After that, a start does not read the damaged part.
                 if let Err(error) = store.checkpoint(shard, meta).await {
-                    tracing::warn!(%shard, %error, "the damaged part of the log is still needed");
+                    tracing::warn!(%shard, %error, "cannot checkpoint past the corrupt part of the log");
                 }
             }
         }
@@ -67,7 +67,7 @@ impl<R: Runtime> Core<R> {
             (!replica.is_quarantined()).then(|| replica.store.clone())
         });
         let Some(store) = store.flatten() else {
-            return responder.fail(&Failure::not_ready("the shard is not open here"));
+            return responder.fail(&Failure::not_ready("this node has no usable replica of the shard"));
         };
         self.runtime.spawn(TaskClass::Foreground, "fetch-value", async move {
             let mut reply = v1::FetchValueReply::default();

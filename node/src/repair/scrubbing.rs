@@ -40,8 +40,8 @@ impl<R: Runtime> Core<R> {
             let damages = store.scrub(pace).await;
             self.set_scrubbing(position, false);
             match damages.len() {
-                0 => tracing::info!(log = position, "scrubbed: all is well"),
-                damages => tracing::error!(log = position, damages, "scrubbing found damage"),
+                0 => tracing::info!(log = position, "scrub finished: no corruption found"),
+                damages => tracing::error!(log = position, damages, "scrub finished: corruption found"),
             }
         }
     }

@@ -184,7 +184,7 @@ impl<R: Runtime> Core<R> {
         if !store.keeps_values_beside_keys() && self.feature() >= VALUES_BESIDE_KEYS_SINCE {
             // It is tried again; a poisoned log ends the node by itself.
             if let Err(error) = store.keep_values_beside_keys().await {
-                tracing::warn!(%error, "a log stays in its old format for now");
+                tracing::warn!(%error, "cannot upgrade the format of a log; will retry");
             }
         }
         let mut due = BTreeSet::new();

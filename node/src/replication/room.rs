@@ -52,8 +52,8 @@ fn no_room(nodes: &BTreeMap<u32, Room>, reserve_bytes: u64) -> Failure {
     Failure::new(
         ErrorCode::ResourceExhausted,
         format!(
-            "no room for new values: {}, of which disk_reserve_bytes keeps {}; add disk space there or delete keys. \
-             Reads and deletes go on; nothing was applied",
+            "cannot write: the disk is full ({}, and disk_reserve_bytes reserves {}); add disk space or delete keys. \
+             Reads and deletes still work; nothing was applied",
             full.join(", "),
             mebibytes(reserve_bytes),
         ),
@@ -189,9 +189,11 @@ impl<R: Runtime> Core<R> {
                 %directory,
                 free_bytes,
                 reserve_bytes,
-                "the disk is full: new values are refused until space is made or keys are deleted"
+                "the disk is full: puts are rejected until you add disk space or delete keys"
             ),
-            false => tracing::info!(%directory, free_bytes, "the disk has room again"),
+            false => {
+                tracing::info!(%directory, free_bytes, "the disk has free space again: puts are accepted")
+            }
         }
     }
 
@@ -205,7 +207,11 @@ impl<R: Runtime> Core<R> {
             replica.balance_at = now + MOVE_RETRY;
             let Some(to) = self.best_with_room(replica) else { continue };
             if replica.raft.transfer_leadership(raft_time(now), to).is_ok() {
-                tracing::info!(shard = replica.shard, to = to.0, "leadership goes where there is room");
+                tracing::info!(
+                    shard = replica.shard,
+                    to = to.0,
+                    "the disk is full; transferring leadership to a node with free space"
+                );
                 self.touch(replica);
             }
         }

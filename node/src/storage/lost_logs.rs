@@ -45,8 +45,8 @@ pub(crate) async fn note<R: Runtime>(
         Ok(text) => Ok(Some(String::from_utf8_lossy(&text).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         // That it is there says enough: a node that waited for a bad sector to get better would never start again.
-        Err(error) if is_unreadable(&error) => Ok(Some(format!("the reason cannot be read: {error}"))),
-        Err(error) => Err(NodeFailure(format!("{} cannot be read: {error}", path.display()))),
+        Err(error) if is_unreadable(&error) => Ok(Some(format!("cannot read the recorded reason: {error}"))),
+        Err(error) => Err(NodeFailure(format!("cannot read {}: {error}", path.display()))),
     }
 }
 
@@ -62,7 +62,7 @@ pub(crate) async fn make_note<R: Runtime>(
     }
     let path = note_path(config, log);
     let written = runtime.replace_small_file(&path, reason.as_bytes()).await;
-    written.map_err(|error| NodeFailure(format!("{} cannot be written: {error}", path.display())))
+    written.map_err(|error| NodeFailure(format!("cannot write {}: {error}", path.display())))
 }
 
 /// Makes every shard of a log suspect, durably, and then takes the note back. The reasons come back with the shards.
@@ -87,7 +87,9 @@ pub(crate) async fn act_on_note<'a, R: Runtime>(
         runtime.remove_file(&note_path(config, log)).await?;
         runtime.sync_directory(&config.data_directory).await
     };
-    gone.await.map_err(|error: io::Error| NodeFailure(format!("the note about log {log} stays: {error}")))
+    gone.await.map_err(|error: io::Error| {
+        NodeFailure(format!("cannot delete the .suspect file of log {log}: {error}"))
+    })
 }
 
 /// Opens a log. One that is damaged beyond what its shards can bear is kept aside, and an empty one takes its place;
@@ -100,7 +102,7 @@ pub(crate) async fn open<R: Runtime>(
 ) -> Result<(Store<R>, Vec<RecoveredShard>, bool), NodeFailure> {
     let mut options = log_options(config, log, cluster.logs_total);
     options.refuses_damaged_state = true;
-    let failed = |error: &OpenError| NodeFailure(format!("log {log} cannot be opened: {error}"));
+    let failed = |error: &OpenError| NodeFailure(format!("cannot open log {log}: {error}"));
     let mut attempts = 0;
     let reason = loop {
         match krita_engine::open(runtime.clone(), options.clone()).await {
@@ -121,7 +123,7 @@ pub(crate) async fn open<R: Runtime>(
             }
             Err(OpenError::Io { path, source }) if is_unreadable(&source) => {
                 attempts += 1;
-                let reason = format!("{} cannot be read: {source}", path.display());
+                let reason = format!("cannot read {}: {source}", path.display());
                 if options.unreadable_is_damage {
                     break reason;
                 }
@@ -140,11 +142,12 @@ pub(crate) async fn open<R: Runtime>(
         }
     };
     refuse_if_alone(cluster, log, &reason)?;
-    tracing::error!(log, reason, "a log is damaged: its shards are filled anew by their leaders");
+    tracing::error!(log, reason, "a log is corrupt; its replicas will be rebuilt from their leaders");
     make_note(runtime, config, log, &reason).await?;
     let aside = set_aside(runtime, config, log).await;
-    let aside = aside.map_err(|error| NodeFailure(format!("log {log} cannot be kept aside: {error}")))?;
-    tracing::warn!(log, aside = %aside.display(), "the damaged files are kept; remove them once they are of no use");
+    let aside = aside
+        .map_err(|error| NodeFailure(format!("cannot move the corrupt files of log {log} aside: {error}")))?;
+    tracing::warn!(log, aside = %aside.display(), "moved the corrupt files aside; delete them when not needed");
     let (store, shards) =
         krita_engine::open(runtime.clone(), options).await.map_err(|error| failed(&error))?;
     Ok((store, shards, true))
@@ -176,8 +179,9 @@ pub(crate) fn refuse_if_alone(cluster: &Cluster, log: u16, reason: &str) -> Resu
     match alone.is_empty() {
         true => Ok(()),
         false => Err(NodeFailure(format!(
-            "log {log} is damaged: {reason}. As far as can be told here, no other node holds {}: then it is lost \
-             unless its files are restored from a backup. To go on without, remove the data directory and begin anew",
+            "log {log} is corrupt: {reason}. As far as this node knows, no other node has a replica of {}, so that \
+             data is lost unless you restore the files from a backup. To continue without it, delete the data \
+             directory and start again",
             alone.join(", ")
         ))),
     }
@@ -187,10 +191,10 @@ pub(crate) fn refuse_if_alone(cluster: &Cluster, log: u16, reason: &str) -> Resu
 /// that shard counts as lost.
 fn irreplaceable(log: u16, reason: &str, shard: u32, shard_count: u32) -> NodeFailure {
     NodeFailure(format!(
-        "log {log} cannot be opened: {reason}. Nothing was changed. Only shard {shard} needs that file ({}), but no \
-         other node holds it, as far as can be told here. Copy the file to a sound place on the disk under the same \
-         name, or restore it from a backup. To go on without that shard's data, move the file away: the node then \
-         starts with all other shards, and if others hold this one, they fill it anew",
+        "cannot open log {log}: {reason}. Nothing was changed. Only shard {shard} needs that file ({}), but as far as \
+         this node knows, no other node has a replica of it. Replace the file with a fresh copy of itself, so that it \
+         avoids bad sectors, or restore it from a backup. To continue without that shard's data, move the file away: \
+         the node then starts with all other shards, and rebuilds this one if another node has a replica",
         key_range(shard, shard_count)
     ))
 }
@@ -221,16 +225,14 @@ async fn free_name<R: Runtime>(runtime: &R, config: &Config, log: u16) -> io::Re
     let is_free =
         |name: &String| !taken.iter().any(|path| path.file_name() == Some(Path::new(name).as_os_str()));
     let name = (1..ASIDE_MAX).map(|number| format!("log-{log:03}.damaged-{number}")).find(is_free);
-    let name = name.ok_or_else(|| io::Error::other("too many folders of damaged files"))?;
+    let name =
+        name.ok_or_else(|| io::Error::other("too many log-*.damaged-* directories; delete the old ones"))?;
     Ok(config.data_directory.join(name))
 }
 
 /// The shards of a log that a start finds missing although they had been made: they begin anew, and suspect.
 pub(crate) fn missing_reason(log: u16, missing: &[u32]) -> String {
-    format!(
-        "log {log} held {} shards that are not there any more: its files were removed or replaced",
-        missing.len()
-    )
+    format!("{} shards are missing from log {log}: its files were deleted or replaced", missing.len())
 }
 
 #[cfg(test)]

@@ -98,7 +98,7 @@ impl<R: Runtime> Core<R> {
             } else {
                 // Left over from a handoff to another log, which owns it now. Or from a replica that was removed, or
                 // was being made and has not said a word.
-                tracing::info!(log, shard = number, "removing what belongs elsewhere, or to nobody");
+                tracing::info!(log, shard = number, "deleting a leftover replica that was moved or removed");
                 store.remove_shard(shard.shard).await.map_err(|error| failure(log, &error))?;
             }
         }
@@ -111,7 +111,7 @@ impl<R: Runtime> Core<R> {
             if is_marked && lacks_shards {
                 let reason = lost_logs::missing_reason(log, &missing);
                 lost_logs::refuse_if_alone(cluster, log, &reason)?;
-                tracing::error!(log, ?missing, "{reason}; their leaders fill them anew");
+                tracing::error!(log, ?missing, "{reason}; the replicas will be rebuilt from their leaders");
                 lost_logs::make_note(&self.runtime, config, log, &reason).await?;
             }
             self.create_shards(cluster, log, &store, missing, &mut mine).await?;
@@ -158,7 +158,7 @@ impl<R: Runtime> Core<R> {
     ) -> Result<Replica<R>, NodeFailure> {
         let Opened { shard: recovered, is_new } = opened;
         let shard = recovered.shard.0;
-        let bad = |what: &str| NodeFailure(format!("the checkpoint of shard {shard} holds no valid {what}"));
+        let bad = |what: &str| NodeFailure(format!("the checkpoint of shard {shard} has no valid {what}"));
         let doubt = recovered.suspect.as_deref();
         let doubt = doubt.map(|reason| Doubt::restored(reason, recovered.state_damaged));
         // A snapshot will replace the state, so it may be damaged.
@@ -198,7 +198,7 @@ impl<R: Runtime> Core<R> {
             suspect: doubt.as_ref().map(Doubt::suspicion),
         };
         let raft = Raft::new(config, restored, raft_time(self.runtime.now()))
-            .map_err(|error| NodeFailure(format!("shard {shard} cannot start: {error}")))?;
+            .map_err(|error| NodeFailure(format!("cannot start shard {shard}: {error}")))?;
         let machine_version = machine.version().into();
         Ok(Replica::new(ReplicaParts {
             shard,
@@ -247,12 +247,16 @@ pub(crate) async fn memberships_behind<R: Runtime>(
     let indexes = store.entries_of_kind(recovered.shard, kind);
     for index in indexes.into_iter().filter(|index| *index > recovered.checkpoint.applied) {
         let bad = |what: &str| {
-            NodeFailure(format!("entry {} of shard {} sets the members: {what}", index.0, recovered.shard.0))
+            NodeFailure(format!(
+                "cannot load the membership change in entry {} of shard {}: {what}",
+                index.0, recovered.shard.0
+            ))
         };
         let entries = store.read_entries(recovered.shard, index, index, 0).await;
         let entries = entries.map_err(|error| bad(&error.to_string()))?;
-        let entry = entries.first().ok_or_else(|| bad("it cannot be read"))?;
-        let configuration = Configuration::decode(&entry.payload).ok_or_else(|| bad("it does not decode"))?;
+        let entry = entries.first().ok_or_else(|| bad("the entry is missing"))?;
+        let configuration =
+            Configuration::decode(&entry.payload).ok_or_else(|| bad("the entry is malformed"))?;
         let set_by = Position { index: Index(index.0), term: Term(entry.term.0) };
         memberships.push(Membership { configuration, set_by });
     }

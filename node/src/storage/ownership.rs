@@ -150,21 +150,21 @@ impl Ownership {
     }
 
     pub(crate) fn decode(file: &[u8]) -> Result<Self, &'static str> {
-        let (header, logs) = file.split_first_chunk::<HEADER_BYTES>().ok_or("it is too short")?;
+        let (header, logs) = file.split_first_chunk::<HEADER_BYTES>().ok_or("the file is too short")?;
         if header[..8] != MAGIC {
-            return Err("it is not an ownership file");
+            return Err("not a shard ownership file");
         }
         if header[8..12] != FORMAT_VERSION.to_le_bytes() {
-            return Err("it has a format that this version does not know");
+            return Err("this version of Krita does not support the file's format");
         }
         if header[12..16] != crc32fast::hash(&file[16..]).to_le_bytes() {
-            return Err("its checksum does not match");
+            return Err("the file fails its checksum");
         }
         let generation = u64::from_le_bytes(header[16..24].try_into().expect("8 bytes"));
         let logs_total = u16::from_le_bytes([header[24], header[25]]);
         let shards = u32::from_le_bytes(header[26..30].try_into().expect("4 bytes")) as usize;
         if logs.len() != shards * 2 || logs_total == 0 {
-            return Err("its length does not fit its content");
+            return Err("the file's length does not match its content");
         }
         let shard_logs: Vec<Option<u16>> = logs
             .chunks_exact(2)
@@ -172,7 +172,7 @@ impl Ownership {
             .map(|log| (log != NO_LOG).then_some(log))
             .collect();
         if shard_logs.iter().flatten().any(|log| *log >= logs_total) {
-            return Err("it names a log that does not exist");
+            return Err("the file refers to a log that does not exist");
         }
         Ok(Self { generation, logs_total, shard_logs })
     }
@@ -191,7 +191,7 @@ pub(crate) async fn mark_created<R: Runtime>(runtime: &R, marker: &Path) -> Resu
     runtime
         .replace_small_file(marker, b"the shards of this log have been created\n")
         .await
-        .map_err(|error| NodeFailure(format!("{} cannot be written: {error}", marker.display())))
+        .map_err(|error| NodeFailure(format!("cannot write {}: {error}", marker.display())))
 }
 
 /// Reads or makes the ownership of this node, and moves shards so that every core has its share. Runs on core 0,
@@ -219,7 +219,7 @@ pub(crate) async fn prepare<R: Runtime>(
     };
     let mut held = ownership.shard_logs.iter().zip(has_replica).filter(|(_, is_held)| **is_held);
     if ownership.shard_logs.len() != has_replica.len() || held.any(|(log, _)| log.is_none()) {
-        return Err(bad(&"it does not name the shards that this node has"));
+        return Err(bad(&"the file does not match this node's shards"));
     }
     if ownership.fill(has_replica) {
         save(runtime, &path, &ownership).await?;
@@ -242,14 +242,14 @@ pub(crate) async fn refuse_orphan_logs<R: Runtime>(
     let directory = &config.data_directory;
     let names = runtime.list_directory(directory).await;
     let names =
-        names.map_err(|error| NodeFailure(format!("{} cannot be read: {error}", directory.display())))?;
+        names.map_err(|error| NodeFailure(format!("cannot read {}: {error}", directory.display())))?;
     let is_log = |name: &&std::path::PathBuf| {
         name.file_name().is_some_and(|name| name.to_string_lossy().starts_with("log-"))
     };
     match names.iter().find(is_log) {
         None => Ok(()),
         Some(log) => Err(NodeFailure(format!(
-            "{} holds {} but no file \"{missing}\", without which nobody knows whose that log is: restore the \
+            "{} contains {}, but the file \"{missing}\" that identifies the log's owner is missing: restore the \
              file, or replace the node",
             directory.display(),
             log.display()
@@ -260,7 +260,7 @@ pub(crate) async fn refuse_orphan_logs<R: Runtime>(
 async fn save<R: Runtime>(runtime: &R, path: &Path, ownership: &Ownership) -> Result<(), NodeFailure> {
     twin_files::replace(runtime, path, &ownership.encode())
         .await
-        .map_err(|error| NodeFailure(format!("{} cannot be written: {error}", path.display())))
+        .map_err(|error| NodeFailure(format!("cannot write {}: {error}", path.display())))
 }
 
 /// The file that says that the shards of a log have been created: a log without them has lost them since.
@@ -298,7 +298,7 @@ async fn hand_off<R: Runtime>(
         from = ownership.logs_total,
         to = logs_total,
         shards = handoffs.len(),
-        "more cores than logs: handing shards to new logs"
+        "the node has more cores than logs; moving shards to new logs"
     );
     let generation = ownership.generation + 1;
     let sources = open_sources(runtime, config, ownership, has_replica, logs_total).await?;
@@ -351,7 +351,7 @@ async fn open_sources<R: Runtime>(
                 let mut held = owned.map(|(shard, _)| shard).filter(|shard| has_replica[*shard as usize - 1]);
                 let missing = held.find(|shard| was_made && !is_there(*shard));
                 sources.push((store, shards));
-                damage = missing.map(|shard| format!("log {log} does not hold shard {shard}"));
+                damage = missing.map(|shard| format!("log {log} does not contain shard {shard}"));
             }
             Err(OpenError::Corruption(corruption) | OpenError::ManifestLost(corruption)) => {
                 damage = Some(corruption.to_string());
@@ -359,7 +359,7 @@ async fn open_sources<R: Runtime>(
             Err(error @ (OpenError::Io { .. } | OpenError::StateDamaged(_))) => {
                 damage = Some(error.to_string());
             }
-            Err(error) => return Err(NodeFailure(format!("log {log} cannot be opened: {error}"))),
+            Err(error) => return Err(NodeFailure(format!("cannot open log {log}: {error}"))),
         }
         if damage.is_some() {
             break;
@@ -372,7 +372,7 @@ async fn open_sources<R: Runtime>(
 
 /// Leaves every shard where it is.
 async fn postpone<R: Runtime>(stores: impl IntoIterator<Item = Store<R>>, why: &str) {
-    tracing::warn!(why, "shards stay in the logs where they are, and move at a later start");
+    tracing::warn!(why, "cannot move shards to new logs now; will retry at the next start");
     for store in stores {
         store.close().await;
     }
@@ -389,7 +389,7 @@ async fn copy_all<R: Runtime>(
     for log in growth.new_logs.clone() {
         let options = log_options(growth.config, log, growth.new_logs.end);
         let opened = krita_engine::open(runtime.clone(), options).await;
-        let (target, leftovers) = opened.map_err(|error| format!("log {log} cannot be opened: {error}"))?;
+        let (target, leftovers) = opened.map_err(|error| format!("cannot open log {log}: {error}"))?;
         let filled = fill_log(runtime, growth, sources, log, (&target, leftovers)).await;
         target.close().await;
         if filled? {
@@ -418,7 +418,7 @@ async fn check_room<R: Runtime>(
     let needed = copies + logs + config.disk_reserve_bytes;
     let free = runtime.available_bytes(&config.data_directory).await.map_err(|error| error.to_string())?;
     match free < needed {
-        true => Err(format!("{free} bytes are free, and {needed} are needed until the shards have moved")),
+        true => Err(format!("{free} bytes are free, but moving the shards temporarily needs {needed}")),
         false => Ok(()),
     }
 }
@@ -434,7 +434,7 @@ async fn fill_log<R: Runtime>(
     // What could not be removed as a file.
     for leftover in leftovers {
         let removed = target.remove_shard(leftover.shard).await;
-        removed.map_err(|error| format!("{} cannot be removed from log {to}: {error}", leftover.shard))?;
+        removed.map_err(|error| format!("cannot remove {} from log {to}: {error}", leftover.shard))?;
     }
     // Once one log has that format, no release is left that would not know it.
     if sources.iter().any(|(source, _)| source.keeps_values_beside_keys()) {
@@ -452,9 +452,7 @@ async fn fill_log<R: Runtime>(
         let noted = lost_logs::note(runtime, growth.config, *from).await.map_err(|NodeFailure(why)| why)?;
         let doubt = recovered.suspect.clone().or(noted.map(|reason| forgetful_text(&reason)));
         let copied = copy_shard(source, target, recovered, growth.generation, doubt).await;
-        copied.map_err(|error| {
-            format!("shard {shard} cannot be handed from log {from} to log {to}: {error}")
-        })?;
+        copied.map_err(|error| format!("cannot move shard {shard} from log {from} to log {to}: {error}"))?;
     }
     Ok(is_whole)
 }
@@ -482,7 +480,7 @@ async fn remove_copies<R: Runtime>(runtime: &R, config: &Config, logs_total: u16
             continue;
         }
         if let Err(error) = remove_copy(runtime, config, log, which).await {
-            tracing::warn!(log, %error, "the copy of a log that nobody owns stays for now");
+            tracing::warn!(log, %error, "cannot delete an unused copy of a log");
         }
     }
 }
@@ -492,7 +490,7 @@ async fn remove_copy<R: Runtime>(runtime: &R, config: &Config, log: u16, which: 
     let files = runtime.list_directory(&directory).await?;
     if exists(runtime, &marker).await {
         if which == Copies::Unfinished {
-            tracing::warn!(log, "no shard is said to be in this log, though it was made in full: it stays");
+            tracing::warn!(log, "no shard is assigned to this log, but the log is complete; keeping it");
             return Ok(());
         }
         // Before the rest, or a crash between would leave a log that seems to have lost its shards.

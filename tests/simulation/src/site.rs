@@ -287,7 +287,8 @@ impl Site {
         for machine in self.machines() {
             let own = &mut self.machines[machine];
             for failure in own.failures.take() {
-                let is_full = ["no storage space", "a log needs"].iter().any(|words| failure.contains(words));
+                let is_full =
+                    ["no storage space", "free some disk space"].iter().any(|words| failure.contains(words));
                 if !is_full {
                     return Some(format!("{} ended: {failure}", own.name));
                 }

@@ -76,7 +76,7 @@ impl Counts {
             "became leader" => *self.leads.entry((fields.shard, fields.term)).or_default() += 1,
             "installed a snapshot" => self.snapshots_installed += 1,
             "truncating uncommitted log entries from a previous leader" => self.conflicts += 1,
-            "more cores than logs: handing shards to new logs" => self.handoffs += 1,
+            "the node has more cores than logs; moving shards to new logs" => self.handoffs += 1,
             "a read found corruption" => self.corruptions += 1,
             "created a new, empty replica" => *self.opened.entry(fields.replica).or_default() += 1,
             "deleted the removed replica" => self.dropped += 1,
