@@ -97,19 +97,19 @@ pub struct AcceptError {
 #[derive(Debug, thiserror::Error)]
 pub enum AcceptFailure {
     /// The hello did not arrive in time.
-    #[error("no hello within the time limit")]
+    #[error("timed out waiting for the handshake")]
     Timeout,
     /// It closed before its hello was complete.
-    #[error("closed before its hello was complete")]
+    #[error("closed during the handshake")]
     Closed,
     /// The socket failed.
     #[error("reading failed: {0}")]
     Io(#[from] io::Error),
     /// The native protocol in plain text, on a port that requires TLS.
-    #[error("plain text on a port that requires TLS")]
+    #[error("unencrypted native protocol on a port that requires TLS; give the client the CA certificate")]
     PlainText,
     /// TLS, on a port that serves plain text.
-    #[error("TLS on a port that serves plain text")]
+    #[error("TLS on a port that has TLS disabled (insecure: true); connect without TLS")]
     Encrypted,
     /// HTTP in plain text, on a port that requires TLS.
     #[error(
@@ -123,19 +123,19 @@ pub enum AcceptFailure {
     )]
     TlsVersion,
     /// None of the protocols of this port.
-    #[error("the first bytes match no protocol of this port")]
+    #[error("unrecognized protocol: expected TLS, HTTP or the native protocol")]
     Garbage,
     /// The handshake failed: an untrusted certificate, no common cipher suite.
     #[error("TLS handshake failed: {0}")]
     Tls(io::Error),
     /// The first frame is not a valid hello.
-    #[error("no hello: {0}")]
+    #[error("invalid handshake: {0}")]
     Hello(#[source] ReceiveError),
     /// A version of the native protocol that is not served.
-    #[error("native protocol version {0} is not served")]
+    #[error("native protocol version {0} is not supported")]
     Version(u32),
     /// It claims to be a node but has not shown a node's certificate.
-    #[error("a node must show a node's certificate")]
+    #[error("a node must present a node certificate")]
     NotANode,
 }
 
@@ -493,7 +493,7 @@ async fn take_hello<R: NetRuntime>(
         Ok(frame) => frame,
         Err(AcceptFailure::Hello(ReceiveError::Closed)) => return Err(AcceptFailure::Closed),
         Err(failure) => {
-            connection.finish("no hello").await;
+            connection.finish("invalid handshake").await;
             return Err(failure);
         }
     };
@@ -503,7 +503,7 @@ async fn take_hello<R: NetRuntime>(
         Err(error) => return Err(refuse_hello(connection, error).await),
     };
     if hello.protocol_version != PROTOCOL_VERSION {
-        let message = format!("this node speaks version {PROTOCOL_VERSION} of the native protocol");
+        let message = format!("unsupported protocol version: this node supports version {PROTOCOL_VERSION}");
         connection.refuse(&refusal(ErrorCode::WrongCluster, message)).await;
         return Err(AcceptFailure::Version(hello.protocol_version));
     }

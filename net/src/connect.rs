@@ -36,22 +36,22 @@ pub struct ConnectOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// It took too long.
-    #[error("no answer in time")]
+    #[error("the connection attempt timed out")]
     Timeout,
     /// The address cannot be reached.
     #[error("cannot connect: {0}")]
     Io(io::Error),
     /// The TLS handshake failed: a foreign certificate, a server without TLS.
-    #[error("TLS: {0}")]
+    #[error("TLS handshake failed: {0}")]
     Tls(io::Error),
     /// The address has no host name that TLS could verify.
     #[error(transparent)]
     Name(#[from] TlsError),
     /// The connection ended before the hello was answered.
-    #[error("the hello was not answered: {0}")]
+    #[error("no reply to the handshake: {0}")]
     Receive(#[from] ReceiveError),
     /// The hello could not be sent.
-    #[error("the hello was not sent: {0}")]
+    #[error("cannot send the handshake: {0}")]
     Send(#[from] SendError),
     /// The other side answered with an error.
     #[error("refused: {}", .0.message)]

@@ -69,7 +69,7 @@ pub enum ReceiveError {
     #[error("closed by the other side in the middle of a frame")]
     Truncated,
     /// This side closed it, or could not write to it.
-    #[error("closed here: {0}")]
+    #[error("closed by this node: {0}")]
     Ended(Rc<str>),
     /// The stream failed.
     #[error("reading failed: {0}")]
@@ -79,13 +79,13 @@ pub enum ReceiveError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// A frame that only nodes may send came from somebody else.
-    #[error("a {0} frame, which only nodes may send")]
+    #[error("received a {0} frame from a client; only nodes may send it")]
     NotANode(FrameKind),
     /// Nothing was sent or received for the idle limit.
     #[error("idle for too long")]
     Idle,
     /// A frame began but was not complete in time.
-    #[error("a frame was not complete in time")]
+    #[error("timed out waiting for the rest of a frame")]
     FrameTimeout,
 }
 
@@ -351,7 +351,7 @@ impl<R: NetRuntime> FrameReceiver<R> {
                     self.answer(
                         frame.correlation,
                         ErrorCode::PermissionDenied,
-                        "this frame is for nodes only",
+                        "only nodes may send this frame type",
                     );
                     return Err(ReceiveError::NotANode(frame.kind));
                 }
@@ -437,7 +437,7 @@ impl<R: NetRuntime> FrameReceiver<R> {
 
 impl<R: NetRuntime> Drop for FrameReceiver<R> {
     fn drop(&mut self) {
-        self.sender.close("the receiver has ended");
+        self.sender.close("the connection is no longer read");
     }
 }
 

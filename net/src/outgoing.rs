@@ -360,9 +360,12 @@ impl<R: NetRuntime> Writer<R> {
                 return Poll::Ready(done);
             }
             let deadline = *deadline.get_or_insert_with(|| self.runtime.now() + self.stall_timeout);
-            self.alarm
-                .poll_passed(&self.runtime, deadline, context)
-                .map(|()| Err(io::Error::new(io::ErrorKind::TimedOut, "the other side accepts no bytes")))
+            self.alarm.poll_passed(&self.runtime, deadline, context).map(|()| {
+                Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "timed out because the other side is not reading",
+                ))
+            })
         })
         .await
     }

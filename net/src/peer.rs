@@ -105,16 +105,16 @@ pub enum RequestError {
     #[error("not sent: {0}")]
     NotSent(String),
     /// It was sent, but the connection was lost before the answer came: it may have been carried out.
-    #[error("no answer: {0}")]
+    #[error("no response: {0}")]
     Lost(String),
     /// It was sent, but the deadline passed before the answer came: it may have been carried out, or may still be.
-    #[error("no answer in time")]
+    #[error("timed out waiting for the response")]
     Timeout,
     /// The other side answered with an error.
     #[error("{}: {}", ErrorCode::from_number(.0.code), .0.message)]
     Refused(Box<v1::Error>),
     /// The answer does not match the request.
-    #[error("the answer does not match the request: {0}")]
+    #[error("the response does not match the request: {0}")]
     Answer(#[from] FrameError),
 }
 
@@ -242,7 +242,7 @@ impl<R: NetRuntime> PeerLink<R> {
     pub fn stop(&self) {
         self.inner.stopped.set(true);
         if let Some(sender) = &*self.inner.sender.borrow() {
-            sender.close("the link is stopped");
+            sender.close("the connection was shut down");
         }
         self.inner.changed.wake_all();
     }
@@ -254,12 +254,15 @@ impl<R: NetRuntime> PeerLink<R> {
     ) -> Result<Frame, RequestError> {
         let clock = &self.inner.runtime;
         let sent = timeout(clock, deadline.since(clock.now()), self.send_request(send)).await;
-        let (_awaited, answer) =
-            sent.unwrap_or_else(|_| Err(RequestError::NotSent("no connection or no room in time".into())))?;
+        let (_awaited, answer) = sent.unwrap_or_else(|_| {
+            Err(RequestError::NotSent(
+                "timed out waiting for a connection or for space in its send queue".into(),
+            ))
+        })?;
         let frame = timeout(clock, deadline.since(clock.now()), answer)
             .await
             .map_err(|_| RequestError::Timeout)?
-            .unwrap_or_else(|_| Err(RequestError::Lost("the link has ended".into())))?;
+            .unwrap_or_else(|_| Err(RequestError::Lost("the connection was closed".into())))?;
         if frame.kind == FrameKind::Error {
             return Err(RequestError::Refused(Box::new(frame.decode()?)));
         }
@@ -320,12 +323,12 @@ impl<R: NetRuntime> Inner<R> {
         poll_fn(|context| {
             if let Some(sender) = &*self.sender.borrow() {
                 if self.awaiting.borrow().len() >= self.options.requests_max {
-                    return Poll::Ready(Err("too many requests await an answer".to_owned()));
+                    return Poll::Ready(Err("too many requests are waiting for a response".to_owned()));
                 }
                 return Poll::Ready(Ok(sender.clone()));
             }
             if self.stopped.get() {
-                return Poll::Ready(Err("the link is stopped".to_owned()));
+                return Poll::Ready(Err("the connection was shut down".to_owned()));
             }
             let problem = self.state.borrow().problem.clone();
             if !problem.is_empty() {
@@ -350,7 +353,7 @@ impl<R: NetRuntime> Inner<R> {
             }
             pause = (pause * 2).min(self.options.pause_max);
         }
-        self.disconnected("the link is stopped");
+        self.disconnected("the connection was shut down");
     }
 
     /// Runs one connection from start to end, and returns what ended it.

@@ -149,16 +149,16 @@ pub struct Start {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
     /// The names of the clusters differ.
-    #[error("it belongs to cluster {0:?}")]
+    #[error("the sender belongs to cluster {0:?}")]
     OtherClusterName(Arc<str>),
     /// The clusters have the same name but were created at different times.
-    #[error("it belongs to another cluster of this name")]
+    #[error("the sender belongs to a different cluster with the same name")]
     OtherClusterId,
     /// The message claims another sender than the node on this connection.
-    #[error("the message claims to come from another node than its connection")]
+    #[error("the message names a different sender than its connection")]
     NotTheSender,
     /// It has this node's own uuid: a seed leads back here, or a copy of its data directory is used elsewhere.
-    #[error("it comes from this node's own uuid (boot {boot_id:016x})")]
+    #[error("the sender has the same UUID as this node (boot {boot_id:016x})")]
     Myself {
         /// The sender's boot id: this node's own, or that of a copy.
         boot_id: u64,

@@ -24,7 +24,7 @@ const GONE_MS_MAX: u64 = 400 * 24 * 3600 * 1000;
 
 /// A message that no node of this version sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("unfit gossip: {0}")]
+#[error("invalid gossip message: {0}")]
 pub struct Unfit(pub &'static str);
 
 impl Message {
@@ -43,14 +43,14 @@ impl Message {
     /// Converts a message from a frame.
     pub fn from_wire(message: v1::Gossip) -> Result<Self, Unfit> {
         if message.cluster_name.len() > CLUSTER_NAME_BYTES_MAX {
-            return Err(Unfit("the cluster's name is too long"));
+            return Err(Unfit("the cluster name is too long"));
         }
         if message.news.len() > RECORDS_MAX || message.vitals.len() > RECORDS_MAX {
-            return Err(Unfit("too many news"));
+            return Err(Unfit("too many updates"));
         }
-        let sender = Record::from_wire(message.sender.ok_or(Unfit("no sender"))?)?;
+        let sender = Record::from_wire(message.sender.ok_or(Unfit("the sender is missing"))?)?;
         if !matches!(sender.state, State::Alive | State::Left) {
-            return Err(Unfit("a sender that is neither alive nor leaving"));
+            return Err(Unfit("the sender is neither alive nor leaving"));
         }
         Ok(Self {
             cluster_name: message.cluster_name.into(),
@@ -173,20 +173,22 @@ impl Record {
             1 => State::Suspect,
             2 => State::Dead,
             3 => State::Left,
-            _ => return Err(Unfit("an unknown state")),
+            _ => return Err(Unfit("unknown member state")),
         };
         if record.accusers.len() > ACCUSERS_MAX {
-            return Err(Unfit("too many accusers"));
+            return Err(Unfit("too many nodes suspect one member"));
         }
         if record.gone_ms > GONE_MS_MAX {
-            return Err(Unfit("gone for too long"));
+            return Err(Unfit("a member's time since failure is out of range"));
         }
         Ok(Self {
             uuid: node(&record.node_uuid)?,
             incarnation: incarnation(record.incarnation)?,
             state,
-            profile: Arc::new(Profile::from_wire(record.profile.ok_or(Unfit("no profile"))?)?),
-            vitals: StampedVitals::from_wire(record.vitals.ok_or(Unfit("no vitals"))?)?,
+            profile: Arc::new(Profile::from_wire(
+                record.profile.ok_or(Unfit("a member's profile is missing"))?,
+            )?),
+            vitals: StampedVitals::from_wire(record.vitals.ok_or(Unfit("a member's status is missing"))?)?,
             accusers: record.accusers.iter().map(node).collect::<Result<_, _>>()?,
             gone_for: Duration::from_millis(record.gone_ms),
         })
@@ -256,7 +258,7 @@ impl StampedVitals {
                     0 => Health::Well,
                     1 => Health::Impaired,
                     2 => Health::Failing,
-                    _ => return Err(Unfit("an unknown health")),
+                    _ => return Err(Unfit("unknown health status")),
                 },
                 shard_map_epoch: vitals.shard_map_epoch,
                 settings_epoch: vitals.settings_epoch,
@@ -271,7 +273,7 @@ impl VitalsNews {
     }
 
     fn from_wire(news: v1::GossipVitalsNews) -> Result<Self, Unfit> {
-        let vitals = StampedVitals::from_wire(news.vitals.ok_or(Unfit("no vitals"))?)?;
+        let vitals = StampedVitals::from_wire(news.vitals.ok_or(Unfit("a member's status is missing"))?)?;
         Ok(Self { uuid: node(&news.node_uuid)?, vitals })
     }
 }
@@ -284,7 +286,7 @@ fn records(records: Vec<v1::GossipRecord>) -> Result<Vec<Record>, Unfit> {
 }
 
 fn incarnation(number: u64) -> Result<u64, Unfit> {
-    if number > INCARNATION_MAX { Err(Unfit("an incarnation is too high")) } else { Ok(number) }
+    if number > INCARNATION_MAX { Err(Unfit("an incarnation number is too high")) } else { Ok(number) }
 }
 
 fn bytes(uuid: NodeUuid) -> Bytes {

@@ -46,10 +46,10 @@ pub enum BodyError {
     #[error("cannot accept the request: the node's memory for requests in flight is full; retry later")]
     Overloaded,
     /// The other side stopped sending, or broke the rules of HTTP.
-    #[error("the body was cut off: {0}")]
+    #[error("the request body is incomplete: {0}")]
     Broken(#[from] hyper::Error),
     /// The other side gave the request up before the body's end.
-    #[error("the body was cut off: its stream was reset")]
+    #[error("the request body is incomplete: its stream was reset")]
     Reset,
 }
 
@@ -307,7 +307,7 @@ impl OutgoingBody {
 /// The body was abandoned while it was being sent. The stream is reset or the connection closed, so that nobody
 /// mistakes the part that was sent for the whole.
 #[derive(Debug, thiserror::Error)]
-#[error("the answer was abandoned before its end")]
+#[error("the response was aborted before it was complete")]
 pub struct GivenUp;
 
 impl http_body::Body for OutgoingBody {
@@ -434,7 +434,7 @@ impl Drop for Receiver {
 
 /// The other side has gone, so stop producing the body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("nobody reads the answer any more")]
+#[error("the client is no longer reading the response")]
 pub struct ReaderGone;
 
 /// Produces a body while it is being sent. If it is dropped without [`BodySender::finish`], the other side can see

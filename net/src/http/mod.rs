@@ -70,19 +70,19 @@ pub struct HttpConnection<R: NetRuntime> {
 #[derive(Debug, thiserror::Error)]
 pub enum HttpEnd {
     /// It broke the rules of HTTP, or the stream failed.
-    #[error("HTTP failed: {0}")]
+    #[error("HTTP protocol error: {0}")]
     Protocol(#[source] hyper::Error),
     /// The headers of a request were not complete in time.
-    #[error("headers were not complete in time")]
+    #[error("timed out waiting for the request headers")]
     SlowHeaders,
     /// It was idle for too long.
     #[error("idle for too long")]
     Idle,
     /// Nobody read the answers.
-    #[error("answers were not read in time")]
+    #[error("timed out waiting for the client to read its responses")]
     Stalled,
     /// Too many frames without any progress.
-    #[error("too many frames without any progress")]
+    #[error("too many HTTP/2 control frames without progress on any request")]
     Chatter,
     /// Too many requests were cancelled before they were answered.
     #[error("too many requests were cancelled before they were answered")]

@@ -132,7 +132,7 @@ fn a_link_comes_back_by_itself() {
         assert_eq!(link.state().connections, 3);
         link.stop();
         world.sleep(Duration::from_secs(5)).await;
-        assert_eq!(link.state().problem, "the link is stopped");
+        assert_eq!(link.state().problem, "the connection was shut down");
         let soon = world.now() + Duration::from_secs(1);
         assert!(matches!(link.request(&v1::Identify {}, soon).await, Err(RequestError::NotSent(_))));
     });

@@ -26,7 +26,7 @@ pub(super) fn hello(
 /// Whoever answers at a member's address must be that member, with the disk that the cluster knows.
 pub(super) fn check_reply(member: &Member, cluster_id: &Bytes, reply: &v1::HelloReply) -> Result<(), String> {
     let Some(node) = &reply.node else {
-        return Err("it does not say who it is".to_owned());
+        return Err("the node did not identify itself in the handshake".to_owned());
     };
     match NodeUuid::from_bytes(&node.node_uuid) {
         Some(uuid) if uuid == member.node_uuid => {}

@@ -226,7 +226,7 @@ impl<R: Runtime> Peers<R> {
         for (node, address) in
             moved_to.iter().filter(|(node, address)| state.moved_to.get(node) != Some(address))
         {
-            tracing::info!(node, address, "a member is found at another address");
+            tracing::info!(node, address, "a member has moved to a new address");
         }
         let gone = state.links_that_move(|state| state.moved_to = moved_to);
         drop(state);
@@ -569,7 +569,8 @@ impl<R: Runtime> Peers<R> {
         if bytes >= LONG_BYTES {
             self.make_way(peer);
         }
-        self.link(peer).ok_or_else(|| RequestError::NotSent(format!("node {node_number} is no member")))
+        self.link(peer)
+            .ok_or_else(|| RequestError::NotSent(format!("node {node_number} is not a cluster member")))
     }
 
     /// A member as it is reached now.

@@ -113,27 +113,27 @@ impl ReplicaNotes {
     }
 
     pub(crate) fn decode(file: &[u8]) -> Result<Self, &'static str> {
-        let (header, notes) = file.split_first_chunk::<HEADER_BYTES>().ok_or("it is too short")?;
+        let (header, notes) = file.split_first_chunk::<HEADER_BYTES>().ok_or("the file is too short")?;
         if header[..8] != MAGIC {
-            return Err("it is no file of replicas");
+            return Err("the file is not a replica list");
         }
         if header[8..12] != FORMAT_VERSION.to_le_bytes() {
-            return Err("it has a format that this version does not know");
+            return Err("the file's format is not supported by this version");
         }
         if header[12..16] != crc32fast::hash(&file[16..]).to_le_bytes() {
-            return Err("its checksum does not match");
+            return Err("the file's checksum does not match");
         }
         let count = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
         if notes.len() != count as usize * NOTE_BYTES {
-            return Err("its length does not fit its content");
+            return Err("the file's length does not match its header");
         }
         let mut decoded = Self::default();
         for note in notes.chunks_exact(NOTE_BYTES) {
-            let (id, state) = note.split_first_chunk::<8>().ok_or("it is too short")?;
+            let (id, state) = note.split_first_chunk::<8>().ok_or("the file is too short")?;
             let is_removed = match state {
                 [HELD] => false,
                 [REMOVED] => true,
-                _ => return Err("it holds a note that this version does not know"),
+                _ => return Err("the file has a replica state that this version does not support"),
             };
             decoded.note(Note { replica: ReplicaId(u64::from_le_bytes(*id)), is_removed });
         }

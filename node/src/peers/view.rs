@@ -148,7 +148,9 @@ impl View {
             unreached.filter(|(it, long)| *long >= UNREACHED_MIN && it.standing.down_since().is_none());
         long.map(|(it, long)| {
             let (name, address, seconds) = (&it.profile.node_id, &it.profile.address, long.as_secs());
-            format!("{name} at {address} answers others, but has not answered this node for {seconds} s")
+            format!(
+                "{name} at {address} is reachable from other nodes, but not from this node for {seconds} s"
+            )
         })
         .collect()
     }
@@ -220,7 +222,10 @@ mod tests {
         };
         assert!(view(up).problems(at(9)).is_empty());
         let problems = view(up).problems(at(11));
-        assert!(problems.len() == 1 && problems[0].contains("n2 at b:8080 answers others"), "{problems:?}");
+        assert!(
+            problems.len() == 1 && problems[0].contains("n2 at b:8080 is reachable from other nodes"),
+            "{problems:?}"
+        );
         assert!(view(Standing::Dead { since: at(8) }).problems(at(11)).is_empty());
     }
 }

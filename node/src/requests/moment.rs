@@ -67,8 +67,7 @@ impl<R: Runtime> Core<R> {
         responder: Responder,
     ) {
         if self.stamp().feature < FREEZING_SINCE {
-            let message =
-                "not all nodes know snapshots yet: the cluster is being upgraded, or has just begun";
+            let message = "snapshots are not enabled yet: the cluster is being upgraded or has just started";
             return responder.fail(&Failure::not_ready(message));
         }
         let mut times = Times::new(self.clock_ms());
@@ -154,10 +153,14 @@ impl<R: Runtime> Core<R> {
         for answer in join_all(asked).await {
             match answer {
                 Ok(TransactionState::Prepared) => {}
-                Ok(_) => frozen = Err(Failure::overloaded("too many snapshots are begun at a time")),
+                Ok(_) => {
+                    frozen =
+                        Err(Failure::overloaded("too many snapshots are being created at once; retry later"))
+                }
                 Err(failure) => {
                     told_ms = told_ms.max(failure.log_time_ms);
-                    let message = format!("a shard does not answer: {}", failure.message);
+                    let message =
+                        format!("cannot take a snapshot: a shard is not responding: {}", failure.message);
                     frozen = Err(Failure::unavailable(message));
                 }
             }
@@ -197,18 +200,18 @@ impl<R: Runtime> Core<R> {
                 false => Failure::unavailable(failure.message),
             })?;
             if page.stale {
-                return Err(Failure::unavailable("no quorum confirms what a shard has"));
+                return Err(Failure::unavailable("cannot take a snapshot: a shard has no quorum"));
             }
             held.0.push(page.applied_index);
             held.1.push(page.served_by.map_or(0, |served_by| served_by.node_number));
         }
         if self.runtime.now() >= deadline {
-            return Err(Failure::overloaded("holding all shards took too long"));
+            return Err(Failure::overloaded("cannot take a snapshot: timed out pinning all shards"));
         }
         let step = Step::Decide { transaction: *id, others: Vec::new(), above: 0 };
         match self.propose_step(id.home, ClientRequest::default(), Vec::new(), step, deadline).await {
             Ok(Outcome::Applied(_)) => Ok(held),
-            Ok(_) => Err(Failure::overloaded("holding all shards took too long")),
+            Ok(_) => Err(Failure::overloaded("cannot take a snapshot: timed out pinning all shards")),
             Err(failure) => Err(Failure::unavailable(failure.message)),
         }
     }
@@ -247,5 +250,5 @@ impl<R: Runtime> Core<R> {
 }
 
 fn left() -> Failure {
-    Failure::unavailable("the shard has left this core")
+    Failure::unavailable("the shard has moved; retry")
 }

@@ -48,7 +48,7 @@ impl<R: Runtime> Core<R> {
                 Err(self.refused(shard, request, &Part::new(), (place, 0), deadline).await)
             }
             Err(_) => {
-                let message = "others that change the same keys take too long; nothing was applied";
+                let message = "timed out waiting for conflicting transactions; nothing was applied";
                 Err(Attempt::Failed(Failure::overloaded(message)))
             }
         }
@@ -140,7 +140,7 @@ impl<R: Runtime> Core<R> {
         };
         // From here on nobody changes them but this transaction's end.
         let source = self.look_at(shard, |replica| replica.source.clone());
-        let source = source.ok_or_else(|| Failure::unavailable("the shard has left this core"))?;
+        let source = source.ok_or_else(|| Failure::unavailable("the shard has moved; retry"))?;
         let as_of = AsOf::now(&source);
         let mut contents = Vec::with_capacity(scanned.len());
         for ScannedRange { range, seen } in scanned {
@@ -205,7 +205,7 @@ pub(super) fn told(ranges: &[(usize, ScannedRange)], failure: Failure) -> Failur
     match is_of_range {
         true => {
             let message =
-                "keys of the range have changed since it was scanned; nothing was applied".to_owned();
+                "keys in the range have changed since it was scanned; nothing was applied".to_owned();
             Failure { message, ..failure }
         }
         false => failure,

@@ -174,23 +174,23 @@ fn check(operations: &[v1::Operation], atomic: bool) -> Result<(), Failure> {
     if operations.is_empty() || operations.len() > BATCH_OPERATIONS_MAX {
         let count = operations.len();
         return Err(Failure::invalid(format!(
-            "a batch holds 1 to {BATCH_OPERATIONS_MAX} operations, this one {count}"
+            "a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, but has {count}"
         )));
     }
     if operations.iter().any(|operation| operation.operation.is_none()) {
-        return Err(Failure::invalid("an operation of the batch is empty or not known to this node"));
+        return Err(Failure::invalid("an operation in the batch is empty or not supported by this node"));
     }
     let is_check = |operation: &v1::Operation| matches!(operation.operation, Some(Kind::Check(_)));
     if !atomic && operations.iter().any(is_check) {
-        return Err(Failure::invalid("a check guards the other operations: only an atomic batch has one"));
+        return Err(Failure::invalid("a check is only allowed in an atomic batch; set atomic to true"));
     }
     let mut keys: Vec<&Bytes> = operations.iter().filter_map(key).collect();
     if keys.len() < operations.len() && !atomic {
-        return Err(Failure::invalid("a range is over all shards: only an atomic batch checks it"));
+        return Err(Failure::invalid("a range check is only allowed in an atomic batch; set atomic to true"));
     }
     keys.sort_unstable();
     match keys.windows(2).any(|pair| pair[0] == pair[1]) {
-        true => Err(Failure::invalid("a batch holds no key twice")),
+        true => Err(Failure::invalid("a batch must not contain the same key twice")),
         false => Ok(()),
     }
 }
@@ -228,7 +228,7 @@ fn bounded(answer: v1::BatchReply, bytes: &mut usize) -> Vec<Outcome> {
         match *bytes > ENTRY_BYTES_MAX && !result.value.is_empty() {
             true => {
                 *bytes -= result.encoded_len();
-                let message = "the values of the batch do not fit one answer: get this key by itself";
+                let message = "the batch's values exceed the response size limit; get this key separately";
                 Outcome::Error(Failure::invalid(message).to_wire())
             }
             false => Outcome::Result(result),

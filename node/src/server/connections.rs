@@ -71,7 +71,7 @@ impl<R: Runtime> Core<R> {
             match listener.accept().await {
                 Ok(stream) => self.admit(stream, Bytes::new()),
                 Err(error) => {
-                    tracing::warn!(%error, "accepting a connection failed");
+                    tracing::warn!(%error, "cannot accept a connection");
                     self.runtime.sleep(Duration::from_millis(10)).await;
                 }
             }
@@ -201,7 +201,7 @@ impl<R: Runtime> Core<R> {
         match cluster_id {
             Some(ours) if !node.cluster_id.is_empty() && node.cluster_id != ours => Err(Failure::new(
                 ErrorCode::WrongCluster,
-                format!("node {} belongs to another cluster of this name", node.node_id),
+                format!("node {} belongs to a different cluster with the same name", node.node_id),
             )),
             _ => Ok(Admission::Node(node.clone())),
         }
@@ -346,7 +346,7 @@ impl<R: Runtime> Core<R> {
                 open(false).fail(&self.not_serving());
             }
             Some(Ok(request)) if session.node.is_none() && request.is_between_nodes() => {
-                let failure = Failure::new(ErrorCode::PermissionDenied, "only nodes ask for this");
+                let failure = Failure::new(ErrorCode::PermissionDenied, "only nodes may send this request");
                 self.audit_frame(session, frame.kind, &frame.body, &failure);
                 self.open_for(session, &frame, false).fail(&failure);
             }
@@ -356,7 +356,8 @@ impl<R: Runtime> Core<R> {
             }
             // Another node's connection is always read from: the groups' own messages come on it, too.
             Some(Ok(_)) if session.node.is_some() && session.in_flight.is_full() => {
-                let failure = Failure::overloaded("too many requests of this node wait for their answers");
+                let failure =
+                    Failure::overloaded("the forwarding node has too many requests in progress; retry later");
                 open(false).fail(&failure);
             }
             Some(Ok(mut request)) => {
@@ -404,7 +405,7 @@ impl<R: Runtime> Core<R> {
                     self.answer_node_request(NodeRequest::Form { from, form: Box::new(form) }, responder);
                 }
                 (Err(error), _) => responder.fail(&Failure::invalid(error.to_string())),
-                (Ok(_), None) => responder.fail(&Failure::invalid("only nodes form clusters")),
+                (Ok(_), None) => responder.fail(&Failure::invalid("only nodes may form a cluster")),
             },
             FrameKind::Join => match (frame.decode::<v1::Join>(), &session.node) {
                 (Ok(join), Some(node)) => {
@@ -412,7 +413,7 @@ impl<R: Runtime> Core<R> {
                     self.answer_node_request(NodeRequest::Join { from, join: Box::new(join) }, responder);
                 }
                 (Err(error), _) => responder.fail(&Failure::invalid(error.to_string())),
-                (Ok(_), None) => responder.fail(&Failure::invalid("only nodes become members")),
+                (Ok(_), None) => responder.fail(&Failure::invalid("only nodes may join a cluster")),
             },
             FrameKind::SnapshotBegin if self.member_number(session).is_some() => {
                 self.decode_and(frame, responder, Self::on_snapshot_begin);
@@ -439,9 +440,8 @@ impl<R: Runtime> Core<R> {
                 Ok(order) => self.answer_node_request(NodeRequest::Order(Box::new(order)), responder),
                 Err(error) => responder.fail(&Failure::invalid(error.to_string())),
             },
-            other => {
-                responder.fail(&Failure::invalid(format!("{other} is no request that this node answers you")))
-            }
+            other => responder
+                .fail(&Failure::invalid(format!("{other} is not a request that this connection may send"))),
         }
     }
 
@@ -488,11 +488,13 @@ impl<R: Runtime> Core<R> {
         let Some(node_number) = self.member_number(session) else { return };
         if session.node.as_ref().is_some_and(|node| node.is_early) {
             // Now that this core serves, the other side should learn where the shards are.
-            return session.sender.close("say hello again: this node serves now");
+            return session.sender.close("this node has finished starting; reconnect to get its shard map");
         }
         let (facts, messages) = match wire::read_burst(&frame.body) {
             Ok(burst) => burst,
-            Err(error) => return tracing::warn!(node_number, %error, "a burst was dropped"),
+            Err(error) => {
+                return tracing::warn!(node_number, %error, "dropped a malformed batch of Raft messages");
+            }
         };
         let core = u16::try_from(facts.from_core).unwrap_or(u16::MAX);
         let peer = PeerCore { node_number, core };
@@ -511,9 +513,9 @@ impl<R: Runtime> Core<R> {
 /// client for whom it asks.
 fn not_forwarded(request: &ShardRequest) -> Failure {
     match request.forwarded {
-        true => Failure::not_ready("the node that forwards this is no member, as far as is known here"),
+        true => Failure::not_ready("the forwarding node is not known as a cluster member yet; retry"),
         false => {
-            let reason = "a connection between nodes carries only what members of the cluster forward";
+            let reason = "a connection between nodes may only carry requests forwarded by a cluster member";
             Failure::new(ErrorCode::PermissionDenied, reason)
         }
     }

@@ -48,7 +48,7 @@ impl<R: Runtime> HttpService for Doors<R> {
     }
 
     fn overloaded(&self, content_type: Option<&HeaderValue>, is_done: bool) -> Response<OutgoingBody> {
-        let reason = "too many large answers wait to be taken";
+        let reason = "cannot send the response: the node's memory for responses in flight is full";
         let failure = match is_done {
             true => Failure::unknown_outcome(reason),
             false => Failure::overloaded(reason),

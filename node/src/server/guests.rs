@@ -156,7 +156,7 @@ impl<R: Runtime> Core<R> {
             tracing::warn!(
                 limit,
                 ?address,
-                "a client reached a limit; krita_client_limits_total counts them"
+                "a client reached a limit; see the metric krita_client_limits_total"
             );
         }
     }
@@ -164,5 +164,7 @@ impl<R: Runtime> Core<R> {
 
 /// What a client hears whose address has too many connections.
 pub(crate) fn too_many() -> Failure {
-    Failure::overloaded("this address has as many connections as it may (connections_per_address_max)")
+    Failure::overloaded(
+        "too many connections from this address; close some, or raise connections_per_address_max",
+    )
 }

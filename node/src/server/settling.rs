@@ -64,8 +64,8 @@ pub(crate) async fn settle<R: Runtime>(
         Ok(whole) if whole.applied => Ok(whole),
         Ok(_) => own,
         Err(failure) if is_unknown(&failure) && own.is_ok() => Err(Failure::unknown_outcome(
-            "as a write of this key alone it was not applied, and never will be; an atomic batch may have been \
-             applied and forgotten. Say atomic=false or atomic=true",
+            "cannot determine the outcome: a single-key write with this id was not applied and never will be, but an \
+             atomic batch may have been applied and its record expired. Pass atomic=false or atomic=true",
         )),
         Err(failure) => Err(failure),
     }

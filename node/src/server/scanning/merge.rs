@@ -44,7 +44,7 @@ pub(super) enum Merged {
 
 /// A page that cannot be the next one of its shard.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("shard {shard} sent a page that is not the one asked for: {reason}")]
+#[error("shard {shard} returned an unexpected scan page: {reason}")]
 pub(super) struct BadPage {
     shard: u32,
     reason: &'static str,
@@ -188,9 +188,11 @@ impl Merge {
     pub(super) fn page(&mut self, shard: u32, reply: v1::ScanReply) -> Result<(), BadPage> {
         let bad = |reason| Err(BadPage { shard, reason });
         let Some(cursor) = self.cursors.get_mut(&shard).filter(|cursor| cursor.is_fetching) else {
-            return bad("none was asked for");
+            return bad("no page was requested");
         };
-        let Some(start) = cursor.next_start.take() else { return bad("the shard had ended") };
+        let Some(start) = cursor.next_start.take() else {
+            return bad("the shard's last page was already received");
+        };
         let is_sorted = reply.items.windows(2).all(|pair| pair[0].key < pair[1].key);
         if !is_sorted || reply.items.first().is_some_and(|first| first.key < start) {
             return bad("its keys are out of order");

@@ -142,7 +142,9 @@ impl<R: Runtime> Scanner<R> {
     /// has too many scans.
     pub(crate) fn new(core: &Rc<Core<R>>, caller: Caller, range: ScanRange) -> Result<Self, Failure> {
         if range.start.len() > KEY_BYTES_MAX + 1 || range.end.len() > KEY_BYTES_MAX + 1 {
-            return Err(Failure::invalid("a bound of the scan is longer than a key can be"));
+            return Err(Failure::invalid(
+                "the start and end of a scan must not be longer than the maximum key size",
+            ));
         }
         let allowed = core.callers.allow_scan(&caller, &range.start, &range.end, core.clock_ms());
         let scan = || Deed { keys: vec![("scan", range.start.to_vec())], ..Deed::new("scan", "") };
@@ -217,7 +219,7 @@ impl<R: Runtime> Scanner<R> {
             let Some((shard, reply)) = self.fetching.next().await else {
                 return Err(Failure::new(
                     ErrorCode::Internal,
-                    "the scan waits for a page that nobody fetches",
+                    "the scan is waiting for a page that was never requested",
                 ));
             };
             self.memory = scan_memory(&self.core);
