@@ -29,9 +29,6 @@ pub struct Arguments {
     /// Choose the database and protocol to test.
     #[arg(long, value_enum, default_value_t = TargetName::Krita)]
     pub target: TargetName,
-    /// Connection settings for Krita.
-    #[command(flatten)]
-    pub connection: ConnectionArguments,
     /// Connect to these etcd, NATS or Redis nodes (comma-separated).
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     pub endpoints: Vec<String>,
@@ -100,6 +97,10 @@ pub struct Arguments {
     /// Do not print a progress line every second.
     #[arg(short, long)]
     pub quiet: bool,
+    // Last, because its help heading also applies to every field after it.
+    /// Connection settings for Krita.
+    #[command(flatten)]
+    pub connection: ConnectionArguments,
 }
 
 /// What is put under load.
