@@ -2,7 +2,7 @@
 //!
 //! Nothing here knows keys, shards or tokens: the node provides the service and decides who may do what. This part
 //! makes sure that everything is limited, whoever is at the other end: headers in size, number and time; bodies in
-//! size, time and the core's [memory budget](crate::memory); the streams of one connection; frames that cost the other side
+//! size, time and the core's memory budget; the streams of one connection; frames that cost the other side
 //! nothing (resets, pings, settings, continuations); and answers that nobody reads.
 //!
 //! `server` runs hyper, which implements the protocols; `stream` connects it with our streams; `monitor` enforces the

@@ -22,6 +22,10 @@ const SCANS_WITHOUT_MEMORY: usize = 4;
 /// How long a token counts as active after its last request.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
 
+/// How many times its own duration a lock operation pauses if the token has more queued. Unlocking runs after the
+/// response and costs as much again, so this leaves half of the time to other tokens.
+const BACKLOG_PAUSE_FACTOR: u32 = 3;
+
 /// The longest pause between two lock operations of one token.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -74,7 +78,7 @@ impl Drop for ScanSlot {
 /// of all shards, so a few clients that run them back to back can take most of a cluster's capacity.
 ///
 /// While another token is active, a core coordinates one such operation of a token at a time, and pauses after each
-/// for as long as it took.
+/// for as long as it took, or longer if the token has more queued.
 #[derive(Default)]
 pub(crate) struct LockShares {
     /// The last request on this core, and the last one of a different token.
@@ -127,8 +131,11 @@ impl LockShares {
     /// Ends an operation. Completes when the token's next one may begin.
     pub(crate) async fn release(&self, clock: &impl Clock, permit: LockPermit) {
         let now = clock.now();
-        if permit.turn.is_some() && self.has_competition(permit.tenant, now) {
-            clock.sleep(now.since(permit.began).min(PAUSE_MAX)).await;
+        if let Some(turn) = &permit.turn
+            && self.has_competition(permit.tenant, now)
+        {
+            let factor = if turn.is_contended() { BACKLOG_PAUSE_FACTOR } else { 1 };
+            clock.sleep((now.since(permit.began) * factor).min(PAUSE_MAX)).await;
         }
     }
 
@@ -229,16 +236,16 @@ mod tests {
     }
 
     #[test]
-    fn paced_token_pauses_for_as_long_as_it_held_locks() {
+    fn paced_token_with_a_backlog_pauses_between_operations() {
         simulate(async |runtime| {
             let (shares, took) = (LockShares::default(), Duration::from_millis(100));
             shares.record(tenant(2), runtime.now());
             let first = shares.acquire(&runtime, tenant(1), WAIT).await.unwrap();
             let began = first.began;
             runtime.sleep(took).await;
-            let ((), second) =
-                join(shares.release(&runtime, first), shares.acquire(&runtime, tenant(1), WAIT)).await;
-            assert!(second.unwrap().began.since(began) >= 2 * took);
+            let (second, ()) =
+                join(shares.acquire(&runtime, tenant(1), WAIT), shares.release(&runtime, first)).await;
+            assert!(second.unwrap().began.since(began) >= 4 * took);
         });
     }
 }
