@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use clap::Args;
 
-use crate::steps::{self, succeed, text_of};
+use crate::steps::{self, Steps, succeed, text_of};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -58,26 +58,43 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
     packed.is_ok()
 }
 
+/// Packages the debug programs and checks the Debian package with lintian. A step of `cargo xtask test --long`.
+pub(crate) fn lint(root: &Path, steps: &mut Steps) {
+    if Command::new("lintian").arg("--version").stdout(Stdio::null()).status().is_err() {
+        return steps.skipped(["the Debian package was not checked: install lintian".to_owned()]);
+    }
+    let check = || {
+        // Not in target/package, where it could be mistaken for a release.
+        let made = pack_into(root, &build(root, "dev")?, &steps::target(root).join("package-lint"))?;
+        let packages = made.iter().filter(|path| path.extension().is_some_and(|it| it == "deb"));
+        succeed(Command::new("lintian").args(["--allow-root", "--fail-on", "error,warning"]).args(packages))
+    };
+    steps.work("lintian", || check().inspect_err(|reason| eprintln!("{reason}")).is_ok());
+}
+
 fn pack(root: &Path, options: &Options) -> Result<Vec<PathBuf>, String> {
     let programs = match &options.programs {
         Some(folder) => folder.canonicalize().map_err(|error| format!("{}: {error}", folder.display()))?,
         None => build(root, &options.profile)?,
     };
-    let folder = steps::target(root).join("package");
+    pack_into(root, &programs, &steps::target(root).join("package"))
+}
+
+fn pack_into(root: &Path, programs: &Path, folder: &Path) -> Result<Vec<PathBuf>, String> {
     let name = format!("krita-{VERSION}-linux-{ARCH}");
     let release = folder.join(&name);
     make_anew(&release)?;
-    lay_out(root, &programs, &release)?;
+    lay_out(root, programs, &release)?;
 
     let mut names = vec![format!("{name}.tar.gz")];
     let mut tar = Command::new("tar");
     tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--file"]);
-    succeed(tar.args([&names[0], &name]).current_dir(&folder))?;
+    succeed(tar.args([&names[0], &name]).current_dir(folder))?;
     match Command::new("dpkg-shlibdeps").arg("--version").stdout(Stdio::null()).status() {
-        Ok(_) => names.push(debian(root, &release, &folder)?),
+        Ok(_) => names.push(debian(root, &release, folder)?),
         Err(_) => println!("skipped the Debian package: dpkg-dev is not installed"),
     }
-    let sums = text_of(Command::new("sha256sum").args(&names).current_dir(&folder))?;
+    let sums = text_of(Command::new("sha256sum").args(&names).current_dir(folder))?;
     write(&folder.join("SHA256SUMS"), &sums)?;
     names.push("SHA256SUMS".to_owned());
     Ok(names.iter().map(|name| folder.join(name)).collect())
@@ -132,6 +149,12 @@ fn debian(root: &Path, release: &Path, folder: &Path) -> Result<String, String> 
     fs::rename(manual.join("LICENSE"), manual.join("copyright"))
         .map_err(|error| format!("{}: {error}", manual.display()))?;
     copy(&source.join("kritad.default"), &tree.join("etc/default/kritad"))?;
+    copy(&source.join("lintian-overrides"), &tree.join("usr/share/lintian/overrides/kritad"))?;
+    let address = std::env::var("DEBEMAIL").unwrap_or_else(|_| "maintainers@krita.invalid".to_owned());
+    let maintainer = format!("The Krita maintainers <{address}>");
+    let changelog = changelog(&maintainer)?;
+    write(&manual.join("changelog"), &changelog)?;
+    succeed(Command::new("gzip").args(["--best", "--no-name"]).arg(manual.join("changelog")))?;
 
     for script in ["preinst", "postinst", "prerm", "postrm", "templates"] {
         copy(&source.join(script), &tree.join("DEBIAN").join(script))?;
@@ -142,16 +165,14 @@ fn debian(root: &Path, release: &Path, folder: &Path) -> Result<String, String> 
     write(&tree.join("DEBIAN/md5sums"), &text_of(Command::new("sh").args(["-c", sums]).current_dir(&tree))?)?;
     // The tools of dpkg-dev know the libraries that the programs need, and take the rest from these two files.
     copy(&source.join("control"), &work.join("debian/control"))?;
-    write(
-        &work.join("debian/changelog"),
-        &format!(
-            "kritad ({VERSION}) unstable; urgency=medium\n\n  * Release.\n\n \
-             -- The Krita maintainers <>  Thu, 01 Jan 1970 00:00:00 +0000\n"
-        ),
-    )?;
+    write(&work.join("debian/changelog"), &changelog)?;
     let programs = PROGRAMS.map(|name| format!("debian/kritad/usr/bin/{name}"));
     succeed(Command::new("dpkg-shlibdeps").args(programs).current_dir(&work))?;
-    succeed(Command::new("dpkg-gencontrol").arg("-Pdebian/kritad").current_dir(&work))?;
+    succeed(
+        Command::new("dpkg-gencontrol")
+            .args(["-Pdebian/kritad", &format!("-DMaintainer={maintainer}")])
+            .current_dir(&work),
+    )?;
 
     let mut build = Command::new("dpkg-deb");
     build.args(["--root-owner-group", "--build", "debian/kritad", ".."]).current_dir(&work);
@@ -161,6 +182,16 @@ fn debian(root: &Path, release: &Path, folder: &Path) -> Result<String, String> 
         name.and_then(|path| path.strip_prefix("../")).ok_or_else(|| format!("dpkg-deb says: {said}"))?;
     fs::remove_dir_all(&work).map_err(|error| format!("{}: {error}", work.display()))?;
     Ok(name.to_owned())
+}
+
+/// The Debian changelog, dated now or at `SOURCE_DATE_EPOCH`.
+fn changelog(maintainer: &str) -> Result<String, String> {
+    let time =
+        std::env::var("SOURCE_DATE_EPOCH").map_or_else(|_| "now".to_owned(), |time| format!("@{time}"));
+    let date = text_of(Command::new("date").args(["--utc", "--rfc-email", "--date", &time]))?;
+    Ok(format!(
+        "kritad ({VERSION}) unstable; urgency=medium\n\n  * Release {VERSION}.\n\n -- {maintainer}  {date}"
+    ))
 }
 
 /// Makes an empty folder; what was there goes.
