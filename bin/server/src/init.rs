@@ -81,7 +81,7 @@ pub fn run(arguments: &InitArguments) -> Result<(), Failure> {
             signals().map_err(|error| Failure::new(format!("cannot install the Ctrl-C handler: {error}")))?;
         load_examples(&cluster_name, &folders, &used_ports, &token, &signals)?;
     } else if !arguments.no_examples {
-        say("kept      the existing data; no example data was loaded");
+        say("kept      the existing data; skipping the example keys");
     }
     if unfinished.exists() && (loads || arguments.no_examples) {
         fs::remove_file(&unfinished)

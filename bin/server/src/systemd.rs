@@ -1,8 +1,8 @@
 //! Makes `systemctl start` and `systemctl reload` report the node's verdict on its configuration.
 //!
 //! Start uses `Type=notify` (`sd_notify(3)`). Reload cannot use `Type=notify-reload`: that needs systemd 253, and has
-//! no way to report a refusal. Instead `kritad reload PID` creates an empty file in the unit's `RuntimeDirectory`, sends
-//! SIGHUP, and waits for the node to write the result into that file.
+//! no way to report a refusal. Instead `kritad reload PID` creates an empty file in the unit's `RuntimeDirectory`,
+//! sends SIGHUP, and waits for the node to write the result into that file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
