@@ -15,6 +15,6 @@ fn main() -> ExitCode {
 
 #[cfg(not(target_os = "linux"))]
 fn main() -> ExitCode {
-    eprintln!("kritad: nodes run on Linux alone; kritaclient and kritactl reach them from here");
+    eprintln!("kritad: nodes require Linux; only kritaclient and kritactl run on this system");
     ExitCode::FAILURE
 }
