@@ -54,7 +54,7 @@ pub(super) fn run(
     let mut failed = None;
     for member in choose(&client.cluster_status()?, arguments)? {
         let outcome = match arguments.dry_run {
-            true => client.compaction_status(&member.address).map_err(Failure::from),
+            true => client.compaction_status(&member.address).map_err(failure_of),
             false => compact(client, &member.address, arguments.shard),
         };
         if let Err(denied @ Failure::Krita(Error::Denied(_))) = outcome {
@@ -100,7 +100,7 @@ fn choose(
 
 /// Compacts one node, and waits until it has finished.
 fn compact(client: &Client, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus, Failure> {
-    let mut status = client.start_compaction(address, shard)?;
+    let mut status = client.start_compaction(address, shard).map_err(failure_of)?;
     let progress = Progress::of_shards("compacting", status.shards_total.into());
     let mut failures = 0;
     while status.running {
@@ -117,6 +117,14 @@ fn compact(client: &Client, address: &str, shard: Option<u32>) -> Result<v1::Com
         return Err(Failure::Refused(reason.to_owned()));
     }
     Ok(status)
+}
+
+/// An older node finds the request invalid. The usual advice, to correct the request, would mislead.
+fn failure_of(error: Error) -> Failure {
+    match error {
+        Error::InvalidRequest(detail) => Failure::Refused(detail.message),
+        other => other.into(),
+    }
 }
 
 /// The result for one node.
@@ -225,6 +233,12 @@ mod tests {
             [chosen(Some("n4"), None), chosen(None, Some(2)), chosen(Some("n3"), Some(1))],
             [None, None, None]
         );
+    }
+
+    #[test]
+    fn an_older_node_is_reported_without_generic_advice() {
+        let error = Error::new(kritaclient::ErrorCode::InvalidArgument, "upgrade it");
+        assert_eq!(failure_of(error).message().as_deref(), Some("upgrade it"));
     }
 
     #[test]
