@@ -518,7 +518,7 @@ fn every_control_command_has_every_format(world: &World) {
     let backups = world.file("backups");
     let backup = json_of(&world.ctl(&["backup", "create", &backups, "-o", "json"]).expect(OK));
     let backup = backup["backup"].as_str().expect("its folder").to_owned();
-    let rows: [Row<'_>; 45] = [
+    let rows: [Row<'_>; 44] = [
         ("status", vec!["status"], b"", OK),
         ("doctor", vec!["doctor"], b"", OK),
         ("slow", vec!["slow"], b"", OK),
@@ -543,7 +543,6 @@ fn every_control_command_has_every_format(world: &World) {
         ("shard-move", vec!["shard", "move", "1", "--from", "node1", "--to", "node2"], b"", FAILED),
         ("verify", vec!["verify", "--shard", "1"], b"", OK),
         ("scrub", vec!["scrub", "--dry-run"], b"", OK),
-        ("compact", vec!["compact", "--dry-run"], b"", OK),
         ("debug-log", vec!["debug", "log", &log, "--force"], b"", OK),
         ("debug-segment", vec!["debug", "segment", &segment, "--force"], b"", OK),
         ("debug-manifest", vec!["debug", "manifest", &manifest, "--force"], b"", OK),
@@ -579,7 +578,7 @@ fn every_control_command_has_every_format(world: &World) {
         ("shard-transfer-leader", vec!["shard", "transfer-leader", "1", "--to", "node2"], b"", OK),
     ];
     // What only fresh nodes obey is tried in by_hand.rs, and each token is made once: see rights.rs.
-    let elsewhere = ["job-cancel", "cluster-create", "node-join", "token-create"];
+    let elsewhere = ["job-cancel", "cluster-create", "node-join", "token-create", "compact"];
     let elsewhere = [&elsewhere[..], &CERTIFICATES.map(|it| it.0)].concat();
     no_command_is_left_out(world, "kritactl", &[&rows, &moving], &elsewhere);
     in_every_format(world, "kritactl", &rows);
