@@ -50,13 +50,16 @@ macro_rules! metrics {
 
 #[rustfmt::skip]
 metrics! {
-    Requests, Counter, "krita_requests_total", ["operation", "door", "code"], "Data requests completed. code is OK or the error name. door is the front end: native, http (REST and gRPC) or peer (forwarded by another node).";
+    Requests, Counter, "krita_requests_total", ["operation", "door", "code"],
+        "Data requests completed. code is OK or the error name. \
+         door is the front end: native, http (REST and gRPC) or peer (forwarded by another node).";
     RequestTimes, Histogram, "krita_request_duration_seconds", ["operation"], "Request latency on this node, from arrival to response.";
     WriteStageTimes, Histogram, "krita_write_stage_duration_seconds", ["stage"], "Write latency by stage, measured on the shard's leader.";
     ReadStageTimes, Histogram, "krita_read_stage_duration_seconds", ["stage"], "Read latency by stage, measured on the shard's leader.";
     RequestsInFlight, Gauge, "krita_requests_in_flight", [], "Data requests in progress.";
     Connections, Gauge, "krita_connections", ["core"], "Open connections, including those between nodes.";
-    ConnectionsAccepted, Counter, "krita_connections_accepted_total", [], "Connections accepted. A connection that moves to another core is counted twice.";
+    ConnectionsAccepted, Counter, "krita_connections_accepted_total", [],
+        "Connections accepted. A connection that moves to another core is counted twice.";
     ConnectionsRefused, Counter, "krita_connections_refused_total", [], "Connections closed immediately because of a connection limit.";
     ClientLimits, Counter, "krita_client_limits_total", ["limit"], "Times a client was rejected or throttled, by the limit that it reached.";
     ConnectionsMax, Gauge, "krita_client_connections_max", [], "Client connections that the node admits: connections_max, or fewer if the open file limit is low.";
@@ -67,7 +70,8 @@ metrics! {
     InFlightRejected, Counter, "krita_in_flight_rejections_total", [], "Requests and responses rejected because the memory budget was full.";
     ScanViewsEvicted, Counter, "krita_scan_views_evicted_total", [], "Pinned views of scans and snapshots dropped early because there were too many or they used too much memory.";
     AuditDropped, Counter, "krita_audit_records_dropped_total", [], "Audit log records dropped.";
-    ConfigurationRefused, Gauge, "krita_configuration_refused", [], "1 while changed configuration or certificate files are invalid and the node keeps using the previous ones.";
+    ConfigurationRefused, Gauge, "krita_configuration_refused", [],
+        "1 while changed configuration or certificate files are invalid and the node keeps using the previous ones.";
     Shards, Gauge, "krita_shards", ["role"], "Replicas on this node, by Raft role.";
     ShardsWithoutLeader, Gauge, "krita_shards_without_leader", [], "Replicas on this node that have no known leader.";
     ShardsUnderReplicated, Gauge, "krita_shards_under_replicated", [], "Shards led by this node that have fewer up-to-date replicas than configured.";
@@ -76,7 +80,8 @@ metrics! {
     RaftTerms, Gauge, "krita_raft_terms", [], "Sum of the Raft terms of all replicas on this node. It increases with every election.";
     RaftUncommitted, Gauge, "krita_raft_uncommitted_entries", [], "Raft log entries that are not committed yet.";
     RaftUnapplied, Gauge, "krita_raft_unapplied_entries", [], "Raft log entries that are committed but not applied yet.";
-    ReadsFallenBack, Counter, "krita_reads_without_quorum_total", [], "Possibly stale reads served by a single replica because no leader confirmed them (read_fallback).";
+    ReadsFallenBack, Counter, "krita_reads_without_quorum_total", [],
+        "Possibly stale reads served by a single replica because no leader confirmed them (read_fallback).";
     ScanViews, Gauge, "krita_scan_views", [], "Shard views pinned by scans and snapshots.";
     RaftMessages, Counter, "krita_raft_messages_total", ["direction"], "Raft messages sent to and received from other nodes.";
     LogWrites, Counter, "krita_log_writes_total", [], "Batches written and flushed to the log.";
@@ -110,7 +115,8 @@ metrics! {
     DiskFull, Gauge, "krita_disk_full", [], "1 while puts are rejected because the disk is full.";
     PeerConnected, Gauge, "krita_peer_connected", ["peer"], "1 while this node is connected to the peer.";
     PeerConnections, Counter, "krita_peer_connections_total", ["peer"], "Connections opened to the peer, summed over all cores.";
-    PeerBurstsDropped, Counter, "krita_peer_bursts_dropped_total", ["peer"], "Batches of Raft messages dropped because the connection to the peer was down or its queue was full.";
+    PeerBurstsDropped, Counter, "krita_peer_bursts_dropped_total", ["peer"],
+        "Batches of Raft messages dropped because the connection to the peer was down or its queue was full.";
     CoreBusy, Counter, "krita_core_busy_seconds_total", ["core"], "Time the core's executor spent running tasks.";
     CoreTasks, Counter, "krita_core_task_polls_total", ["core"], "Task polls by the core's executor.";
     CoreStalls, Counter, "krita_core_stalls_total", ["core"], "Times the core did not respond to its watchdog in time.";
@@ -120,7 +126,8 @@ metrics! {
     Serving, Gauge, "krita_node_serving", [], "1 once this node has formed or joined a cluster and opened its logs.";
     BuildInfo, Gauge, "krita_build_info", ["version"], "Always 1. The label holds the node's software version.";
     NodeInfo, Gauge, "krita_node_info", ["cluster", "node"], "Always 1. The labels hold the cluster name and the node name.";
-    MemoryLimit, Gauge, "krita_memory_limit_bytes", [], "Memory available to this node at startup: the machine's total, or the cgroup limit if that is lower.";
+    MemoryLimit, Gauge, "krita_memory_limit_bytes", [],
+        "Memory available to this node at startup: the machine's total, or the cgroup limit if that is lower.";
     ProcessCpu, Counter, "process_cpu_seconds_total", [], "User and system CPU time of the process.";
     ProcessMemory, Gauge, "process_resident_memory_bytes", [], "Resident memory of the process.";
     ProcessVirtual, Gauge, "process_virtual_memory_bytes", [], "Virtual memory of the process.";
@@ -128,7 +135,8 @@ metrics! {
     ProcessFilesMax, Gauge, "process_max_fds", [], "Maximum number of open file descriptors.";
     ProcessStart, Gauge, "process_start_time_seconds", [], "Start time of the process, as a Unix timestamp.";
     ClockOffset, Gauge, "krita_clock_offset_seconds", [], "Offset of this node's wall clock from the cluster's median. Positive means ahead.";
-    CertificateExpiry, Gauge, "krita_certificate_expiry_timestamp_seconds", [], "Earliest expiry time in this node's certificate chain, as a Unix timestamp.";
+    CertificateExpiry, Gauge, "krita_certificate_expiry_timestamp_seconds", [],
+        "Earliest expiry time in this node's certificate chain, as a Unix timestamp.";
     LastBackup, Gauge, "krita_last_backup_timestamp_seconds", [], "Unix time at which the last backup of the cluster completed; 0 if none has.";
     ShardLeader, Gauge, "krita_shard_leader", ["shard"], "1 if this node leads the shard. Only with detail=shards.";
     ShardTerm, Gauge, "krita_shard_term", ["shard"], "Raft term of the shard's replica on this node. Only with detail=shards.";
