@@ -105,7 +105,8 @@ def test_committed_async_transaction_cannot_be_used(use: str) -> None:
 def test_single_key_is_not_a_collection(client: KritaClient, key: Any) -> None:  # noqa: ANN401
     with client.snapshot() as snapshot:
         calls: list[Body] = [client.get_many, client.get_together, client.put_many, client.batch, snapshot.get_many]
-        for call in [*calls, lambda keys: client.transact(lambda t: t.get_many(keys))]:
+        calls.append(lambda keys: client.transact(lambda t: t.get_many(keys)))
+        for call in calls:
             with pytest.raises(TypeError, match="must be a"):
                 call(key)
 
@@ -114,7 +115,8 @@ def test_single_key_is_not_a_collection_with_asyncio() -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client, client.snapshot() as snapshot:
             calls: list[Body] = [client.get_many, client.get_together, client.put_many, client.batch, snapshot.get_many]
-            for call in [*calls, lambda keys: client.transact(lambda t: t.get_many(keys))]:
+            calls.append(lambda keys: client.transact(lambda t: t.get_many(keys)))
+            for call in calls:
                 with pytest.raises(TypeError, match="must be a"):
                     await call("acct/ed")
 
