@@ -233,8 +233,8 @@ mod tests {
         arguments.check().unwrap();
         assert_eq!(parse("krita-bench put --distribution hot-shard").distribution(), Distribution::HotShard);
         for (line, reason) in [
-            ("krita-bench put --value-size 8", "values have"),
-            ("krita-bench put --key-size 5000", "keys have"),
+            ("krita-bench put --value-size 8", "values must be"),
+            ("krita-bench put --key-size 5000", "keys must be"),
             ("krita-bench ycsb-e --target redis --endpoints a:1", "no ordered scan"),
             ("krita-bench put --target etcd", "--endpoints"),
         ] {
