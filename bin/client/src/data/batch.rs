@@ -138,7 +138,8 @@ fn named(error: Error, operations: &[Operation], checks: &[(Bytes, u64)]) -> Err
     Error::ConditionFailed { current_version, operation, detail }
 }
 
-const NO_GETS: &str = "an atomic batch cannot contain gets: read the keys first, then check their versions; nothing was applied";
+const NO_GETS: &str =
+    "--atomic does not allow gets: read the keys first, then check their versions; nothing was applied";
 
 pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
     let from = as_lines(from, Wanted::Operations);
