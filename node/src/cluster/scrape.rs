@@ -108,7 +108,8 @@ impl<R: Runtime> Core<R> {
         if let Some(expiry) = self.running.certificate_expiry() {
             sample.add(Id::CertificateExpiry, &[], expiry);
         }
-        sample.add(Id::ConnectionsMax, &[], u64::from(self.clients_max()));
+        let clients_max = self.input.descriptors.clients_max(self.running.config().connections_max);
+        sample.add(Id::ConnectionsMax, &[], u64::from(clients_max));
         if let Some(limit) = self.input.descriptors.limit() {
             sample.add(Id::ProcessFilesMax, &[], limit);
         }

@@ -62,13 +62,13 @@ metrics! {
         "Connections accepted. A connection that moves to another core is counted twice.";
     ConnectionsRefused, Counter, "krita_connections_refused_total", [], "Connections closed immediately because of a connection limit.";
     ClientLimits, Counter, "krita_client_limits_total", ["limit"], "Times a client was rejected or throttled, by the limit that it reached.";
-    ConnectionsMax, Gauge, "krita_client_connections_max", [], "Client connections that the node admits: connections_max, or fewer if the open file limit is low.";
-    HandshakesFailed, Counter, "krita_handshakes_failed_total", ["cause"], "Connections rejected during the handshake, such as plain HTTP or an old TLS version on a TLS port.";
+    ConnectionsMax, Gauge, "krita_client_connections_max", [], "Client connection limit, from connections_max and the open file limit.";
+    HandshakesFailed, Counter, "krita_handshakes_failed_total", ["cause"], "Connections rejected during the handshake, by cause.";
     InFlightBytes, Gauge, "krita_in_flight_bytes", ["kind"], "Memory reserved for requests, responses, scan pages and replication traffic in flight.";
     InFlightLimit, Gauge, "krita_in_flight_limit_bytes", [], "Memory budget for requests and responses in flight, summed over all cores.";
     InFlightWaiting, Gauge, "krita_in_flight_waiting_requests", [], "Requests and responses that are waiting for memory.";
     InFlightRejected, Counter, "krita_in_flight_rejections_total", [], "Requests and responses rejected because the memory budget was full.";
-    ScanViewsEvicted, Counter, "krita_scan_views_evicted_total", [], "Pinned views of scans and snapshots dropped early because there were too many or they used too much memory.";
+    ScanViewsEvicted, Counter, "krita_scan_views_evicted_total", [], "Views of scans and snapshots evicted by the count or memory limit.";
     AuditDropped, Counter, "krita_audit_records_dropped_total", [], "Audit log records dropped.";
     ConfigurationRefused, Gauge, "krita_configuration_refused", [],
         "1 while changed configuration or certificate files are invalid and the node keeps using the previous ones.";

@@ -37,7 +37,7 @@ const DESCRIPTORS_PER_PEER_CORE: u64 = 4;
 
 impl<R: Runtime> Core<R> {
     /// How many client connections the node admits: `connections_max`, or fewer if file descriptors are short.
-    pub(crate) fn clients_max(&self) -> u32 {
+    fn client_limit(&self) -> u32 {
         self.input.descriptors.clients_max(self.running.config().connections_max)
     }
 
@@ -47,7 +47,7 @@ impl<R: Runtime> Core<R> {
         let (mut usage, mut has_warned) = (self.input.descriptors.of_core(), false);
         while !self.is_ending() {
             usage.report(self.descriptors_needed());
-            let (admitted, connections_max) = (self.clients_max(), self.running.config().connections_max);
+            let (admitted, connections_max) = (self.client_limit(), self.running.config().connections_max);
             if self.is_first() && admitted < connections_max && !std::mem::replace(&mut has_warned, true) {
                 tracing::info!(
                     limit,
@@ -86,13 +86,13 @@ impl<R: Runtime> Core<R> {
 
     /// Counts a connection until it is known whose it is. `None`: there are too many.
     pub(crate) fn receive_stranger(&self, address: Option<SocketAddr>) -> Option<Place> {
-        let most = self.clients_max().saturating_add(self.input.descriptors.handshakes_max());
+        let most = self.client_limit().saturating_add(self.input.descriptors.handshakes_max());
         self.unless_full(self.input.addresses.take_place(most), address)
     }
 
     /// Counts the same connection as a client's from now on. `None`: clients have as many as they may.
     pub(crate) fn receive_client(&self, place: Place, address: Option<SocketAddr>) -> Option<Place> {
-        self.unless_full(place.for_client(self.clients_max()), address)
+        self.unless_full(place.for_client(self.client_limit()), address)
     }
 
     fn unless_full(&self, place: Option<Place>, address: Option<SocketAddr>) -> Option<Place> {
