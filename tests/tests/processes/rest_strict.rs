@@ -72,7 +72,6 @@ fn unused_headers_are_rejected(node: &Rest) {
     for (request, header, body) in [
         ("POST /v1/batch", ("If-Match", "\"1\""), delete),
         ("DELETE /v1/tokens/app", ("If-Match", "\"1\""), ""),
-        ("POST /v1/tokens/app/rotate", ("Idempotency-Key", "abc"), "{}"),
     ] {
         assert_rejected(node, request, &[JSON, header], body, header.0);
     }

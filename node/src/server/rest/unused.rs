@@ -1,6 +1,6 @@
 //! Rejects the parts of a request that its operation would not use.
 //!
-//! A client that sends a condition, a request id or a body relies on it. Ignoring it would turn a conditional delete
+//! A client that sends a condition or a body relies on it. Ignoring it would turn a conditional delete
 //! into an unconditional one, or a dry run into a real one. The route table says what each operation uses; `query`
 //! applies the same rule to query parameters.
 
@@ -10,13 +10,14 @@ use super::kv::collect;
 use super::refusal::Refusal;
 use super::routes::{Access, Endpoint, Location, Operation};
 
-/// Headers that decide whether, or how often, a write is applied.
-const WRITE_HEADERS: [&str; 3] = ["If-Match", "If-None-Match", "Krita-Request-Id"];
+/// Headers that decide whether a write is applied. Request ids are not among them: programs and gateways attach one to
+/// every request, and repeating an admin command is safe.
+const CONDITION_HEADERS: [&str; 2] = ["If-Match", "If-None-Match"];
 
 /// Longest body that is read to see whether it is a placeholder.
 const PLACEHOLDER_BYTES_MAX: usize = 64;
 
-/// Rejects write headers that the operation does not support. Reads may ignore them: HTTP caches add conditions.
+/// Rejects conditions that the operation does not support. Reads may ignore them: HTTP caches add conditions.
 pub(crate) fn reject_headers(headers: &HeaderMap, operation: &Operation) -> Result<(), Refusal> {
     if matches!(operation.method, "GET" | "HEAD") {
         return Ok(());
@@ -26,10 +27,8 @@ pub(crate) fn reject_headers(headers: &HeaderMap, operation: &Operation) -> Resu
         parameters.any(|parameter| parameter.location == Location::Header && parameter.name == name)
     };
     let unsupported =
-        WRITE_HEADERS.into_iter().find(|name| headers.contains_key(*name) && !is_supported(name));
-    // An operation that takes a request id rejects Idempotency-Key itself, and names the alternative.
-    let has_idempotency_key = headers.contains_key("idempotency-key") && !is_supported("Krita-Request-Id");
-    let Some(name) = unsupported.or(has_idempotency_key.then_some("Idempotency-Key")) else { return Ok(()) };
+        CONDITION_HEADERS.into_iter().find(|name| headers.contains_key(*name) && !is_supported(name));
+    let Some(name) = unsupported else { return Ok(()) };
     let advice = match operation.endpoint == Endpoint::Batch {
         true => "put if_version, if_value or if_absent on each operation in the body",
         false => "remove it",
@@ -79,15 +78,14 @@ mod tests {
         assert!(!is_accepted(Endpoint::Batch, "if-match"));
         assert!(!is_accepted(Endpoint::DeleteKey, "if-none-match"));
         assert!(!is_accepted(Endpoint::PutSetting, "if-match"));
-        assert!(!is_accepted(Endpoint::RotateToken, "krita-request-id"));
-        assert!(!is_accepted(Endpoint::RotateToken, "idempotency-key"));
     }
 
     #[test]
     fn supported_headers_and_reads_pass() {
         assert!(is_accepted(Endpoint::PutKey, "if-none-match"));
         assert!(is_accepted(Endpoint::DeleteKey, "if-match"));
-        assert!(is_accepted(Endpoint::Batch, "krita-request-id"));
+        assert!(is_accepted(Endpoint::RotateToken, "krita-request-id"));
+        assert!(is_accepted(Endpoint::RotateToken, "idempotency-key"));
         assert!(is_accepted(Endpoint::Settle, "krita-request-id"));
         assert!(is_accepted(Endpoint::Scan, "if-none-match"));
     }
