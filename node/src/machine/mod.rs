@@ -20,7 +20,7 @@ use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::machine::command::{Action, Condition, Operation, RequestId, WriteCommand};
 use crate::machine::sessions::{Admission, Asked, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
 use crate::machine::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
-use crate::machine::versions::{VERSION_MAX, VersionClock};
+use crate::machine::versions::VersionClock;
 
 pub mod command;
 pub mod sessions;
@@ -404,9 +404,8 @@ impl Machine {
         let state_hash = take_u64(&mut rest)?;
         let clock = match format {
             FORMAT_WITH_CLOCK => match take_u64(&mut rest)? {
-                // A clock that was advanced to the highest version still counts on.
-                last if (1..=2 * VERSION_MAX).contains(&last) => VersionClock::at(last),
-                _ => return Err(MachineError("its version clock is out of range")),
+                0 => return Err(MachineError("its version clock has not started")),
+                last => VersionClock::at(last),
             },
             _ => VersionClock::default(),
         };

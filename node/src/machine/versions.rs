@@ -46,7 +46,7 @@ impl VersionClock {
     pub(super) fn tick(&mut self, index: u64, log_time_ms: u64) -> u64 {
         let time = log_time_ms.saturating_mul(VERSIONS_PER_MS).min(CLOCK_MAX);
         // Keys written before the clock started have log indexes as versions.
-        self.last = (self.last + 1).max(time).max(index);
+        self.last = self.last.saturating_add(1).max(time).max(index);
         self.last
     }
 

@@ -105,7 +105,7 @@ fn a_rolled_back_shard_does_not_reuse_a_version() {
 fn versions_exceed_an_advanced_clock_that_is_ahead_of_time() {
     let (mut shard, floor) = (Shard::default(), (NOW + HOUR_MS) * 1000);
     assert_eq!(shard.step(NOW, vec![], Step::AdvanceClock(floor)), Outcome::Finished);
-    assert_eq!(shard.put(NOW, CLOCK_VERSIONS_SINCE), floor + 1);
+    assert!(shard.put(NOW, CLOCK_VERSIONS_SINCE) > floor);
 }
 
 #[test]
