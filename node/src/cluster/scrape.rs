@@ -240,9 +240,9 @@ fn storage_figures(statistics: &Statistics, sample: &mut CoreSample) {
         scrub_bytes,
         scrub_passes,
         damages,
-        tombstones: _,
-        tombstones_skipped: _,
-        entries_to_replay: _,
+        tombstones,
+        tombstones_skipped,
+        entries_to_replay,
     } = *statistics;
     let in_use = segments.saturating_sub(segments_spare).saturating_sub(segments_evacuated);
     let block_indexes = run_memory_bytes.saturating_sub(filter_bytes);
@@ -257,6 +257,9 @@ fn storage_figures(statistics: &Statistics, sample: &mut CoreSample) {
         (Id::LogSegmentsRecycled, &[], segments_recycled),
         (Id::LogDead, &[], dead_bytes),
         (Id::Checkpoints, &[], checkpoints),
+        (Id::ReplayEntries, &[], entries_to_replay),
+        (Id::Tombstones, &[], tombstones),
+        (Id::TombstonesSkipped, &[], tombstones_skipped),
         (Id::ManifestFrames, &[], manifest_frames),
         (Id::IndexRuns, &[], runs),
         (Id::IndexRunBytes, &[], run_bytes),

@@ -93,6 +93,9 @@ metrics! {
     LogSegmentsRecycled, Counter, "krita_log_segments_recycled_total", [], "Log segments reused.";
     LogDead, Gauge, "krita_log_dead_bytes", [], "Lower bound of the log bytes that hold no live data.";
     Checkpoints, Counter, "krita_checkpoints_total", [], "Checkpoints completed.";
+    ReplayEntries, Gauge, "krita_replay_entries", [], "Log entries applied since the last checkpoints, which a restart would replay.";
+    Tombstones, Gauge, "krita_index_tombstones", [], "Tombstones in memtables and sorted runs.";
+    TombstonesSkipped, Counter, "krita_index_tombstones_skipped_total", [], "Tombstones that scans have skipped.";
     ManifestFrames, Counter, "krita_manifest_frames_total", [], "Frames appended to manifest files.";
     IndexRuns, Gauge, "krita_index_runs", [], "Sorted runs (SSTables) in the indexes.";
     IndexRunBytes, Gauge, "krita_index_run_bytes", [], "Size of the sorted runs on disk.";
