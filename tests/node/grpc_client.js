@@ -70,7 +70,7 @@ async function main() {
   for (const bytes of [17000000, 40000000]) {
     const { status, answer } = await putTooMuch(addresses[0], bytes);
     assert.strictEqual(status, 413);
-    assert.match(answer, /the body has more than/);
+    assert.match(answer, /the body must be at most/);
   }
   for (const address of addresses) {
     const client = new packages.krita.v1.Krita(address, credentials);

@@ -7,7 +7,8 @@ use clap_complete::Shell;
 
 const AFTER_HELP: &str = "\
 Without a command, kritad runs a node with krita.yaml from the current directory. KRITA_* environment variables
-override the file, and flags override both. docs/reference/configuration.md lists all settings. RUST_LOG sets the log level.";
+override the file, and flags override both. docs/reference/configuration.md lists all settings.
+RUST_LOG sets the log level.";
 
 /// Run a Krita node, or a local demo cluster.
 #[derive(Parser, Debug)]

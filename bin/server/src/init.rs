@@ -175,7 +175,8 @@ fn admin_token(here: &Path, folders: &[String]) -> Result<AdminToken, Failure> {
         if text.lines().any(|line| line.trim_start().starts_with("token")) {
             return Err(Failure::new(format!(
                 "{TOKEN_FILE} is missing, and {CONFIG_FILE} contains only the token's hash. Restore the file, or \
-                 create a new token as described in docs/operate/security.md under \"If the administrator's token is lost\""
+                 create a new token as described in docs/operate/security.md under \
+                 \"If the administrator's token is lost\""
             )));
         }
     }

@@ -468,6 +468,6 @@ fn unusable_certificate_files_name_the_file() {
     assert!(load("", &set.node_crt, &set.node_key).contains("ca.crt"));
     assert!(load(&set.ca_crt, "nonsense", &set.node_key).contains("node.crt"));
     assert!(load(&set.ca_crt, &set.node_crt, "").contains("node.key"));
-    assert!(load(&set.ca_crt, &set.node_crt, &other.node_key).contains("cannot be used"));
+    assert!(load(&set.ca_crt, &set.node_crt, &other.node_key).contains("does not match"));
     assert!(Arc::strong_count(&client_config(set.ca_crt.as_bytes()).unwrap()) == 1);
 }

@@ -531,7 +531,8 @@ fn token(values: &Values<'_>, insecure: bool, wrong: &mut Wrong<'_>) -> Option<T
     match (of_token, of_hex) {
         (_, Some(digest)) if digest == TokenDigest::of("") => {
             let text = "token_sha256 is the digest of an empty string: admin.token was empty or missing when the \
-                        digest was computed. Create a token as described in docs/operate/security.md and set its digest";
+                        digest was computed. Create a token as described in docs/operate/security.md \
+                        and set its digest";
             wrong.between(&["token_sha256"], text);
             None
         }

@@ -315,8 +315,8 @@ pub enum IdentityError {
     Foreign(PathBuf),
     /// A newer version of Krita wrote it.
     #[error(
-        "{} has format {format}, but this version supports format {FORMAT_CLOCK_VERSIONS}: run the version that wrote it, or \
-         a newer one",
+        "{} has format {format}, but this version supports formats up to {FORMAT_CLOCK_VERSIONS}: \
+         run the version that wrote it, or a newer one",
         path.display()
     )]
     Newer {

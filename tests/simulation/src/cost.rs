@@ -33,6 +33,9 @@ const VALUE_BYTES: usize = 100;
 /// Followers apply the last writes when they hear from their leader again: no longer than this after a stage.
 const REST: Duration = Duration::from_millis(300);
 
+/// A new cluster raises its feature version and upgrades its files once. That is not part of what an operation costs.
+const UPGRADED_WITHIN: Duration = Duration::from_secs(5);
+
 /// Forms a cluster, lets every client connect and write once, and then takes the stages one after the other.
 ///
 /// # Panics
@@ -74,6 +77,7 @@ pub fn run(stages: &[Stage]) {
     for stage in [alone, all].into_iter().chain(is_wanted.then_some(first)) {
         clients = run_stage(stage, &simulation, host, clients);
     }
+    simulation.run_for(UPGRADED_WITHIN);
     for stage in stages {
         simulation.run_for(REST);
         begin_or_end();

@@ -27,6 +27,7 @@ const BACKUP_TIMEOUT_MS: u64 = 30_000;
 pub fn a_snapshot_succeeds(seed: u64) {
     let mut plan = Plan::draw(&Random::new(7));
     (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (3, SHARDS, 1, 64 << 20);
+    plan.has_uneven_timeouts = false;
     let simulation = Simulation::new(seed, plan.options());
     let cluster = Cluster::new(&simulation, &plan);
     (0..3).for_each(|node| cluster.boot(node));

@@ -57,7 +57,8 @@ impl Observed {
                 }
             }
             // A replica that knows its state to be damaged says so, and serves and counts nothing until it has another.
-            let is_damaged = format!("shard {} is suspect and waits for a snapshot", shard.shard);
+            let is_damaged =
+                format!("shard {} is suspect and is waiting for repair from a snapshot", shard.shard);
             if status.problems.iter().any(|problem| problem.contains(&is_damaged)) {
                 continue;
             }

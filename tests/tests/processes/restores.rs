@@ -41,6 +41,23 @@ impl Source {
         (json["backup"].as_str().unwrap().to_owned(), created.stderr)
     }
 
+    /// Takes an administrator's backup and stops the cluster, since only one cluster runs at a time.
+    fn into_backup(self) -> Backup {
+        let (path, _) = self.back_up(self.cluster.token());
+        let Self { directory, app_token, stale_version, .. } = self;
+        Backup { path, _directory: directory, app_token, stale_version }
+    }
+}
+
+/// What is left of a [`Source`] that was lost.
+struct Backup {
+    path: String,
+    _directory: TestDirectory,
+    app_token: String,
+    stale_version: String,
+}
+
+impl Backup {
     fn app_reads(&self, cluster: &Cluster) -> Answer {
         run(
             &mut cluster.client_command(1, cluster.cluster_name(), &self.app_token, &["get", "app/balance"]),
@@ -63,8 +80,8 @@ fn token(cluster: &Cluster, arguments: &[&str]) -> String {
 
 #[test]
 fn an_admin_restores_roles_tokens_and_settings_but_no_version() {
-    let (source, target) = (Source::start(), empty_cluster());
-    let (backup, _) = source.back_up(source.cluster.token());
+    let source = Source::start().into_backup();
+    let (backup, target) = (source.path.clone(), empty_cluster());
     let manifest = std::fs::read_to_string(Path::new(&backup).join("manifest.json")).unwrap();
     assert!(!manifest.contains(&source.app_token), "a backup holds digests, not secrets");
     target.control(1, &["backup", "restore", &backup]).expect(OK);
@@ -78,8 +95,8 @@ fn an_admin_restores_roles_tokens_and_settings_but_no_version() {
 
 #[test]
 fn mix_and_other_tokens_restore_keys_only_and_resume_adds_the_rest() {
-    let (source, target) = (Source::start(), empty_cluster());
-    let (backup, _) = source.back_up(source.cluster.token());
+    let source = Source::start().into_backup();
+    let (backup, target) = (source.path.clone(), empty_cluster());
     let writer = token(&target, &["writer", "--read=", "--write="]);
     for (token, flags) in [(&*writer, &[][..]), (target.token(), &["--mix"])] {
         let restored = control(&target, token, &[&["backup", "restore", &backup], flags].concat()).expect(OK);

@@ -168,7 +168,7 @@ fn who_does_not_fit_is_refused_with_the_reason() {
     world.start("stranger", "elsewhere", "node9");
     world.run(Duration::from_secs(5));
     let state = world.state_of(&twin);
-    assert!(state.contains("not admitted yet") && state.contains("called \"node2\" already"), "{state}");
+    assert!(state.contains("not admitted yet") && state.contains("already named \"node2\""), "{state}");
     let founders = ["node1:8080", "node2:8080", "node3:8080"];
     let members = [(1, "node1"), (2, "node2"), (3, "node3")];
     world.await_members(&founders, &members).unwrap_or_else(|wrong| panic!("{wrong}"));

@@ -72,7 +72,8 @@ pub(super) fn create(
     let last = backups_in(folder)?.complete.into_iter().rfind(|path| is_named_by_moment(path));
     if let Some(last) = last.filter(|last| *last != complete) {
         note::say(format_args!(
-            "note: {} has a later timestamp than this backup, so a clock was wrong; the last name is not the newest backup",
+            "note: {} has a later timestamp than this backup, so a clock was wrong; \
+             the last name is not the newest backup",
             last.display()
         ));
     }
@@ -267,8 +268,8 @@ impl Copy {
         });
         if let shards @ 1.. = rolled_back.into_inner() {
             note::say(format_args!(
-                "warning: {shards} of {shard_count} shards have lost changes that the previous backup contains, as after \
-                 a disk rollback or `shard recover`; this backup holds their current data"
+                "warning: {shards} of {shard_count} shards have lost changes that the previous backup contains, \
+                 as after a disk rollback or `shard recover`; this backup holds their current data"
             ));
         }
         self.draft.manifest().keys = keys.into_inner();

@@ -48,8 +48,8 @@ fn too_old(feature: u32, holders: &[String]) -> Failure {
     let nodes = if holders.is_empty() { "every node".to_owned() } else { holders.join(", ") };
     Failure::Refused(format!(
         "cannot create a backup: snapshots require feature version {SNAPSHOTS_SINCE}, and the cluster is at {feature}; \
-         upgrade {nodes} and remove feature_version_max, or save the keys with `kritaclient scan -o json > keys.jsonl`, \
-         which is consistent per shard only"
+         upgrade {nodes} and remove feature_version_max, or save the keys with \
+         `kritaclient scan -o json > keys.jsonl`, which is consistent per shard only"
     ))
 }
 
