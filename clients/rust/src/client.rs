@@ -385,8 +385,9 @@ impl Client {
         self.cluster.scrub(address, HEALTH_TIMEOUT).await
     }
 
-    /// Starts a compaction of the node at `address`, or only of its replica of `shard`, and returns at once. Requires
-    /// the admin permission. Fails with [`Error::InvalidRequest`] if the node's version has no manual compaction.
+    /// Starts a compaction of the node at `address`, or only of its replica of `shard`, and returns immediately.
+    /// Requires the admin permission on all keys. Fails with [`Error::InvalidRequest`] if the node's version has no
+    /// manual compaction.
     pub async fn start_compaction(&self, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus> {
         self.cluster.compact(address, v1::NodeCompact { start: true, shard }, ADMIN_TIMEOUT).await
     }
@@ -396,7 +397,7 @@ impl Client {
         self.cluster.compact(address, v1::NodeCompact::default(), ADMIN_TIMEOUT).await
     }
 
-    /// Tells the node at `address` to create a cluster, join one, or erase itself. See `NodeOrder` in
+    /// Instructs the node at `address` to create a cluster, join one, or erase itself. See `NodeOrder` in
     /// `docs/internals/wire_protocol.md`.
     pub async fn order_node(&self, address: &str, order: v1::node_order::Order) -> Result<()> {
         self.cluster.order_node(address, order, HEALTH_TIMEOUT).await

@@ -106,11 +106,11 @@ impl Options {
         self
     }
 
-    /// Calls `tell` with a latency trace after each put, get, delete and per-shard batch request. The nodes report
-    /// their own timings, at little cost. `tell` runs on the caller's task and should not block.
+    /// Calls `callback` with a latency trace after each put, get, delete and per-shard batch request. The nodes report
+    /// their own timings, at little cost. `callback` runs on the caller's task and should not block.
     #[cfg(feature = "tokio")]
-    pub fn trace(mut self, tell: impl Fn(crate::Trace) + Send + Sync + 'static) -> Self {
-        self.tracer = Some(crate::trace::Tracer(std::sync::Arc::new(tell)));
+    pub fn trace(mut self, callback: impl Fn(crate::Trace) + Send + Sync + 'static) -> Self {
+        self.tracer = Some(crate::trace::Tracer(std::sync::Arc::new(callback)));
         self
     }
 

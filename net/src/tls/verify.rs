@@ -111,7 +111,7 @@ impl fmt::Display for Defect {
             Self::UnknownIssuer(issuer) => write!(
                 f,
                 "is not signed by a CA in {CA_CERTIFICATE_FILE}: the issuer \"{issuer}\" is unknown. Append any \
-                 intermediate CA certificates to it, and put the root CA in {CA_CERTIFICATE_FILE}"
+                 intermediate CA certificates to this file, and put the root CA in {CA_CERTIFICATE_FILE}"
             ),
             Self::BadSignature => write!(
                 f,

@@ -475,7 +475,7 @@ impl<R: Runtime> Replica<R> {
     /// Refuses confirmed reads: another replica must answer them.
     pub(crate) fn fail_confirmed(&mut self) {
         let failure =
-            Failure::unavailable("this replica may have lost data and is giving up leadership: retry");
+            Failure::unavailable("this replica may have lost data and is stepping down as leader: retry");
         for (_, read) in self.confirmed.drain(..) {
             read.fail(failure.clone());
         }

@@ -436,7 +436,7 @@ impl<R: Runtime> Core<R> {
                 Ok(v1::NodeOrder { order: Some(v1::node_order::Order::Compact(request)) }) => {
                     crate::cluster::compaction::answer(self, request, responder);
                 }
-                Ok(_) if is_node => responder.fail(&Failure::invalid("nodes forward only compactions")),
+                Ok(_) if is_node => responder.fail(&Failure::invalid("a node may forward only compactions")),
                 Ok(order) => self.answer_node_request(NodeRequest::Order(Box::new(order)), responder),
                 Err(error) => responder.fail(&Failure::invalid(error.to_string())),
             },

@@ -669,7 +669,7 @@ pub struct CompactionStatus {
     pub log_bytes_before: u64,
     #[prost(uint64, tag = "8")]
     pub log_bytes_after: u64,
-    /// What has failed; at most 8 messages for each log.
+    /// Error messages, at most 8 per log.
     #[prost(string, repeated, tag = "9")]
     pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }

@@ -20,9 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_FAILURES_MAX: u32 = 10;
 
 const HELP: &str = "\
-Nodes compact by themselves after deletes; this does it at once and completely. Nodes are compacted one after the
-other, and keep serving requests. A node needs free space for a copy of the sorted runs of its largest shard.
-If you interrupt the command, the current node continues in the background. Requires the admin permission.
+Nodes compact automatically after deletes; this command forces a full compaction now. It processes one node at a
+time, and the nodes continue to serve requests. A node needs free space for a copy of its largest shard's sorted runs.
+If you interrupt the command, the current node continues in the background. Requires the admin permission on all keys.
 
 Examples:
   kritactl compact

@@ -42,7 +42,7 @@ pub enum Request {
     ClusterChange(v1::ClusterChange),
     /// Changes or lists a shard's replicas. It is safe to retry.
     ShardOrder(v1::ShardOrder),
-    /// Tells a node to create a cluster, join one, or erase itself.
+    /// Instructs a node to create a cluster, join one, or erase itself.
     NodeOrder(v1::NodeOrder),
 }
 
@@ -241,7 +241,7 @@ pub enum Response {
 }
 
 impl Response {
-    /// The answer in a frame of kind `expected`, which is the reply to what was asked.
+    /// Decodes the response in a frame, which must be of kind `expected`.
     pub(crate) fn decode(expected: FrameKind, frame: &Frame) -> Result<Self, FrameError> {
         match expected {
             FrameKind::WriteReply => frame.decode().map(Self::Write),

@@ -34,9 +34,9 @@ pub(super) const START: Operation = Operation {
     method: "POST",
     id: "compactNode",
     summary: "Start a compaction of a node",
-    description: "Frees the disk space of deleted and overwritten keys on a node, in the background. Returns at once; \
-                  poll with GET. If a compaction is running, the shards are added to it. Requires the admin permission \
-                  on all keys.",
+    description: "Frees the disk space of deleted and overwritten keys on a node, in the background. Returns \
+                  immediately; poll with GET. If a compaction is running, the shards are added to it. Requires the \
+                  admin permission on all keys.",
     access: Access::Token,
     parameters: &[
         NODE,
@@ -81,7 +81,7 @@ pub(super) fn properties() -> Value {
         "run_bytes_after": number("Their size when it ended, or now while it is running."),
         "log_bytes_before": number("Size of the node's log segments when the compaction started."),
         "log_bytes_after": number("Their size when it ended, or now while it is running."),
-        "problems": { "type": "array", "items": { "type": "string" }, "description": "What has failed." },
+        "problems": { "type": "array", "items": { "type": "string" }, "description": "Error messages." },
     })
 }
 

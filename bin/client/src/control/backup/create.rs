@@ -73,7 +73,7 @@ pub(super) fn create(
     if let Some(last) = last.filter(|last| *last != complete) {
         note::say(format_args!(
             "note: {} has a later timestamp than this backup, so a clock was wrong; \
-             the last name is not the newest backup",
+             the newest backup is not the last one in name order",
             last.display()
         ));
     }
@@ -123,7 +123,7 @@ fn alone(folder: &Path) -> Result<File, Failure> {
         Err(TryLockError::Error(error)) => {
             let folder = folder.display();
             note::say(format_args!(
-                "note: cannot lock {folder} ({error}); do not start another backup to it meanwhile"
+                "note: cannot lock {folder} ({error}); do not start another backup to it until this one ends"
             ));
             Ok(file)
         }

@@ -65,7 +65,7 @@ pub(super) enum Inaccessible {
 impl Inaccessible {
     pub(super) fn reason(self) -> &'static str {
         match self {
-            Self::NotAdmin => "that requires a token with admin permission on all keys",
+            Self::NotAdmin => "the token lacks the admin permission on all keys",
             Self::OlderRelease => "the cluster runs an older release, which does not export tokens",
         }
     }
@@ -148,7 +148,7 @@ impl Metadata {
         }
         for (name, value) in &self.settings {
             let reason = match (SettingRow::named(name), present.settings.get(name)) {
-                (None, _) => "this release does not know it".to_owned(),
+                (None, _) => "this release has no such setting".to_owned(),
                 (Some(_), Some(other)) if other != value => {
                     format!("it has been set to {other} in this cluster")
                 }

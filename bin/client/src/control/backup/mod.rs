@@ -64,7 +64,7 @@ pub enum Backup {
     /// Back up a consistent snapshot of the cluster into a new subdirectory.
     #[command(after_help = "\
 If the directory already has a complete backup of this cluster, the new backup is incremental and depends on it. An
-interrupted backup is resumed. The cluster accepts writes meanwhile. With an admin token, the backup also contains
+interrupted backup is resumed. The cluster stays writable. With an admin token, the backup also contains
 roles, token digests and cluster settings. Backups are not encrypted.
 
 Examples:

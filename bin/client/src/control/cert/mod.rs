@@ -156,7 +156,7 @@ pub struct RenewArguments {
     /// Also generate new private keys.
     #[arg(long)]
     pub new_key: bool,
-    /// Validity period, such as 90d or 1y [default: the previous period; until the CA expires if it was so before].
+    /// Validity period, such as 90d or 1y [default: the previous period, or until the CA expires if none was set].
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub expires: Option<Duration>,
     /// How surely.
