@@ -122,9 +122,9 @@ impl<R: Runtime> Core<R> {
         let (name, address) = (&member.node_id, &member.advertised_address);
         let text = format!(
             "this node belongs to the cluster \"{cluster_name}\" of {name} at {address}, but was started with an empty \
-             data directory and a configuration that names none of the others, and so formed a cluster of its own. \
-             Erase this data directory, write {address} under join in place of peers, and start the node again: it \
-             joins the others. What was written to it meanwhile is in this data directory alone"
+             data directory and no peers, and so formed a separate cluster. Erase this data directory, replace peers \
+             with {address} under join, and restart the node. Writes that it accepted meanwhile exist only in this \
+             data directory"
         );
         let path = self.input.config.data_directory.join(REMOVED_FILE);
         if let Err(error) = self.runtime.replace_small_file(&path, text.as_bytes()).await {

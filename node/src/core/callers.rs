@@ -26,7 +26,7 @@ use crate::replica::request::{Action, Condition, KeyOperation, ShardOperation, S
 use crate::replica::transaction::ScannedRange;
 
 const MISSING: &str = "no token given";
-const UNKNOWN: &str = "the token is not known here";
+const UNKNOWN: &str = "the token is not recognized";
 
 /// Who asks.
 #[derive(Clone, Debug)]
@@ -341,8 +341,8 @@ fn check_everywhere(permissions: &Permissions, wanted: Rights) -> Result<(), Fai
         return Ok(());
     }
     let message = match wanted {
-        Rights::MONITOR => "this token may not see how the cluster is: it lacks the right to monitor",
-        _ => "this token may not do that: it lacks the right to administer all keys",
+        Rights::MONITOR => "this token may not view the cluster's status: it lacks the monitor permission",
+        _ => "this token may not run this command: it lacks the admin permission on all keys",
     };
     Err(Failure::new(ErrorCode::PermissionDenied, message))
 }

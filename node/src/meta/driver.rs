@@ -272,7 +272,7 @@ impl<IsLive: Fn(NodeNumber) -> bool> ChangeDriver<'_, IsLive> {
     fn give_up(&self) -> Next {
         match self.change.enters {
             Some(enters) if self.cannot_take(enters) => {
-                self.finish(JobState::Failed, "the node that was to take a replica cannot")
+                self.finish(JobState::Failed, "the target node cannot take the replica")
             }
             Some(_) | None => self.finish(JobState::Cancelled, ""),
         }

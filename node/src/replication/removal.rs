@@ -29,8 +29,8 @@ fn text_of(cluster: &Cluster) -> String {
         .take(MEMBERS_NAMED)
         .map(|member| format!("{} at {}", member.node_id, member.address));
     format!(
-        "removed: the cluster {} goes on without this node, with {}; this data directory is of no use any more: erase \
-         it to join again as a new node",
+        "removed: this node is no longer a member of the cluster {}, which has {}; erase this data directory to join \
+         again as a new node",
         cluster.record.cluster_name,
         others.collect::<Vec<_>>().join(", "),
     )

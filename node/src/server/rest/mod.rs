@@ -269,7 +269,7 @@ fn refuse_foreign_pages(asked: &Asked<'_>) -> Result<(), Failure> {
     match from.is_some() && from == host {
         true => Ok(()),
         false => {
-            let message = "a page of another site changes nothing here";
+            let message = "cross-site requests from a browser may not make changes";
             Err(Failure::new(ErrorCode::PermissionDenied, message))
         }
     }
