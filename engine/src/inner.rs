@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
 use crate::cache::ValueCache;
@@ -50,6 +51,8 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) merging_wake: Notify,
     /// Held during a merge: free space is only set aside for one at a time.
     pub(crate) merging: Rc<Gate>,
+    /// The chunk that the next inline values are copied into when they are read.
+    pub(crate) inline_copies: RefCell<BytesMut>,
     pub(crate) reclaiming: RefCell<Reclaiming>,
     pub(crate) compaction: RefCell<Compaction>,
     /// Who is reading an index, and since when.
@@ -130,6 +133,7 @@ impl<R: Runtime> Inner<R> {
             run_caches: parts.run_caches,
             merging_wake: Notify::new(),
             merging: Rc::new(Gate::default()),
+            inline_copies: RefCell::default(),
             reclaiming: RefCell::default(),
             compaction: RefCell::default(),
             epochs: parts.epochs,

@@ -25,6 +25,10 @@ const GAP_BYTES_MAX: u32 = 32 << 10;
 /// Most bytes in one read of several records.
 const RUN_BYTES_MAX: u32 = 1 << 20;
 
+/// Inline values that are read share chunks of this size, which saves two allocations for each get. A value pins its
+/// chunk until it is dropped, so the chunks are small.
+const INLINE_CHUNK_BYTES: usize = 4 << 10;
+
 impl<R: Runtime> Inner<R> {
     pub(crate) fn corruption(&self, segment: SegmentId, offset: u32, what: String) -> Corruption {
         let number = self.segments.borrow().used.get(&segment).map_or(u32::MAX, |file| file.number);
@@ -86,7 +90,12 @@ impl<R: Runtime> Inner<R> {
     /// A value that is beside its key, checked.
     fn value_here(&self, shard: ShardId, key: &[u8], slot: &Slot, value: &[u8]) -> Result<Bytes, ReadError> {
         if value_checksum(key, value) == slot.checksum {
-            return Ok(Bytes::copy_from_slice(value));
+            let mut chunk = self.inline_copies.borrow_mut();
+            if !chunk.try_reclaim(value.len()) {
+                *chunk = BytesMut::with_capacity(INLINE_CHUNK_BYTES.max(value.len()));
+            }
+            chunk.extend_from_slice(value);
+            return Ok(chunk.split().freeze());
         }
         // What came from a disk was checked there, so this is memory.
         let what = format!("{shard}: the inline value of a key at {} fails its checksum", slot.version);

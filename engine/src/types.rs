@@ -408,7 +408,7 @@ pub enum Held {
 /// What the index holds for a key. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Slot {
-    /// The index of the entry that last changed the key.
+    /// The version with which the key was last changed; see [`crate::Store::apply_at`].
     pub version: Index,
     /// The value's checksum ([`value_checksum`]). In the log it also stands in front of the value; but after a lost or
     /// misplaced write, an older value of the same key may lie there, whole and with a valid checksum of its own.

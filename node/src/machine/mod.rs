@@ -14,6 +14,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
+use smallvec::SmallVec;
 use twox_hash::XxHash3_64;
 
 use crate::machine::command::step::{Decision, Step, TransactionId};
@@ -69,7 +70,7 @@ pub struct Applied {
     /// The answer for the client.
     pub outcome: Outcome,
     /// What the index must take up; empty unless something was applied.
-    pub changes: Vec<Change>,
+    pub changes: SmallVec<[Change; 1]>,
     /// The version of all of `changes`.
     pub version: u64,
 }
@@ -114,7 +115,7 @@ pub enum Outcome {
 impl Outcome {
     /// An outcome that changes no key.
     fn alone(self) -> Applied {
-        Applied { outcome: self, changes: Vec::new(), version: 0 }
+        Applied { outcome: self, changes: SmallVec::new(), version: 0 }
     }
 }
 
@@ -181,7 +182,7 @@ impl Machine {
         match evaluate(self.version(), version, operations, versions) {
             Ok(results) => {
                 let ended = operations.iter().zip(&results);
-                let mut changes = Vec::with_capacity(operations.len());
+                let mut changes = SmallVec::with_capacity(operations.len());
                 changes.extend(ended.filter_map(|(operation, result)| change(operation, *result)));
                 self.mix_changes(operations, &results);
                 Applied { outcome: Outcome::Applied(results), changes, version }

@@ -14,6 +14,7 @@ use crate::peers::cluster::Cluster;
 
 /// What committed entries of a shard are applied to.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[allow(clippy::large_enum_variant, reason = "all shards but one have the large variant")]
 pub(crate) enum ShardMachine {
     /// A data shard's.
     Keys(Machine),
