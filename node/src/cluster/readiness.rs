@@ -172,6 +172,11 @@ impl<R: Runtime> Core<R> {
     fn is_cluster_initializing(&self, serving: &Serving<R>) -> bool {
         // The cluster's state cannot tell an unregistered member from one that is held back; gossip can.
         let view = self.gossiping.view();
+        // A member that is down cannot register, and the others serve everything but transactions without it.
+        let is_down = |node| view.standing(node).is_some_and(|standing| standing.down_since().is_some());
+        if self.feature() > FEATURE_MIN || serving.cluster.others().any(|member| is_down(member.node_uuid)) {
+            return false;
+        }
         let members = view.nodes().filter(|(node, _)| serving.cluster.number_of(*node).is_some());
         let supported = members.map(|(_, sighting)| sighting.profile.feature_version);
         is_initializing(self.feature(), supported.chain([self.input.config.feature_version_max]))
