@@ -19,11 +19,14 @@ use super::monitor::{Active, DynClock, Monitor};
 use super::stream::{HttpStream, RequestLine, SCRATCH_BYTES, Scratch};
 use super::{Done, HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
 use crate::NetRuntime;
-use crate::memory::{Lane, MemoryBudget, UNMETERED_BYTES};
+use crate::memory::{Lane, MemoryBudget, Reservation, UNMETERED_BYTES, WAIT_MAX};
 use crate::transport::{UPLOAD_LIMITS, linger_within};
 
 /// How long a connection that must end without a fault has to close properly.
 const FAREWELL: Duration = Duration::from_secs(1);
+
+/// A response waits for memory only while fewer messages than this do, because its body is already in memory.
+const WAITING_RESPONSES_MAX: usize = 3;
 
 /// HTTP/2: how many bytes of one request's body, and of all bodies of a connection, may wait to be read.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
@@ -77,6 +80,15 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
             is_closing: Cell::new(false),
             gone: Notify::new(),
         })
+    }
+
+    /// Reserves memory for a response, waiting briefly if few others do.
+    async fn reserve_response(&self, bytes: usize) -> Option<Reservation> {
+        let lane = Lane::of_response(bytes);
+        match self.memory.statistics().waiting < WAITING_RESPONSES_MAX {
+            true => self.memory.reserve(&self.runtime, lane, bytes, WAIT_MAX).await,
+            false => self.memory.try_reserve(lane, bytes),
+        }
     }
 
     /// Tells every connection, including new ones, to finish what is under way and start nothing new: with GOAWAY in
@@ -333,8 +345,7 @@ impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body:
             active.answered();
             let bytes = response.body().waiting_bytes();
             let is_metered = bytes > UNMETERED_BYTES;
-            let reservation =
-                is_metered.then(|| server.memory.try_reserve(Lane::of_response(bytes), bytes)).flatten();
+            let reservation = if is_metered { Box::pin(server.reserve_response(bytes)).await } else { None };
             if is_metered && reservation.is_none() {
                 let is_done = response.extensions().get::<Done>().is_some();
                 response = server.service.overloaded(content_type.as_ref(), is_done);
