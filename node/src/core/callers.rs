@@ -18,6 +18,7 @@ use prost::Message as _;
 use crate::base::auth::{TOKEN_BYTES_MAX, TokenDigest};
 use crate::base::failure::Failure;
 use crate::core::auditing::Guest;
+use crate::machine::versions::is_far_ahead;
 use crate::meta::change::MetaChange;
 use crate::meta::change_access::USE_NOTED_EVERY_MS;
 use crate::meta::permissions::{Access, Permissions};
@@ -197,6 +198,9 @@ impl Callers {
                     }
                 }
                 MetaChange::RecordBackup => check_range(&permissions, &[], &[])?,
+                MetaChange::AdvanceVersions(floor) if is_far_ahead(*floor, now_ms) => {
+                    check_everywhere(&permissions, Rights::ADMINISTER)?;
+                }
                 MetaChange::AdvanceVersions(_) if permissions.may_everywhere(Rights::WRITE) => {}
                 MetaChange::AdvanceVersions(_) => {
                     return Err(denied("advance the versions of all keys", &permissions, Rights::WRITE));

@@ -20,6 +20,13 @@ pub const CLOCK_MAX: u64 = 8_000_000_000_000_000;
 
 const VERSIONS_PER_MS: u64 = 1_000;
 
+/// Whether a version is more than a day ahead of a log time. Advancing a clock that far cannot be undone, and detaches
+/// versions from time for as long.
+pub(crate) fn is_far_ahead(version: u64, log_time_ms: u64) -> bool {
+    const DAY_MS: u64 = 24 * 3_600_000;
+    version / VERSIONS_PER_MS > log_time_ms.saturating_add(DAY_MS)
+}
+
 /// The version clock of one shard. Part of its replicated state.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct VersionClock {

@@ -1849,7 +1849,7 @@ pub mod cluster_change {
         #[prost(string, tag = "21")]
         TokenUsed(::prost::alloc::string::String),
         /// Makes every later version, of any key, greater than this one. A restore sends it first. Requires write
-        /// permission on all keys.
+        /// permission on all keys, or admin permission if the version is more than a day ahead of the cluster's time.
         #[prost(uint64, tag = "22")]
         AdvanceVersions(u64),
         /// Creates a token as a backup has it. Fails if another token has this name. Requires admin permission on all keys.

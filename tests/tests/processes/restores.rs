@@ -141,3 +141,15 @@ fn a_backup_fails_with_the_reason_while_the_feature_version_is_held_back() {
     })
     .unwrap();
 }
+
+#[test]
+fn only_an_admin_advances_versions_far_into_the_future() {
+    let cluster = empty_cluster();
+    let mut options = cluster.client_options();
+    options.token = token(&cluster, &["writer", "--read=", "--write="]);
+    let writer = kritaclient::blocking::Client::connect(options).unwrap();
+    let advance =
+        |floor| writer.change_cluster(kritaclient::v1::cluster_change::Change::AdvanceVersions(floor));
+    advance(1).unwrap();
+    assert!(matches!(advance(7_000_000_000_000_000), Err(kritaclient::Error::Denied(_))));
+}

@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 
+/// The feature version from which every node exports and restores tokens.
+const METADATA_SINCE: u32 = 10;
+
 /// The part of a cluster's state that applications depend on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Metadata {
@@ -66,7 +69,7 @@ impl Inaccessible {
     pub(super) fn reason(self) -> &'static str {
         match self {
             Self::NotAdmin => "the token lacks the admin permission on all keys",
-            Self::OlderRelease => "the cluster runs an older release, which does not export tokens",
+            Self::OlderRelease => "that requires feature version 10; finish upgrading the cluster",
         }
     }
 }
@@ -99,7 +102,8 @@ impl Metadata {
     }
 
     fn of(state: v1::MetaSnapshot) -> Result<Self, Inaccessible> {
-        if state.tokens.iter().any(|token| token.digest.is_empty()) {
+        // An older node ignores the request for digests, and returns what the token may see without saying so.
+        if state.feature < METADATA_SINCE {
             return Err(Inaccessible::OlderRelease);
         }
         // A value with version 0 was derived from the configuration when the cluster was formed.
@@ -267,7 +271,14 @@ mod tests {
         let formed = v1::MetaSettingValue { setting: 1, value: 5, version: 0 };
         let set = moves_max.map(|value| v1::MetaSettingValue { setting: 5, value, version: 7 });
         let settings = std::iter::once(formed).chain(set).collect();
-        Metadata::of(v1::MetaSnapshot { roles, tokens, settings, ..Default::default() }).unwrap()
+        Metadata::of(v1::MetaSnapshot {
+            feature: METADATA_SINCE,
+            roles,
+            tokens,
+            settings,
+            ..Default::default()
+        })
+        .unwrap()
     }
 
     fn backed_up() -> Metadata {
@@ -305,9 +316,8 @@ mod tests {
     }
 
     #[test]
-    fn tokens_without_digests_are_not_backed_up() {
-        let tokens = vec![v1::MetaToken { digest: Bytes::new(), ..token(1) }];
-        let state = v1::MetaSnapshot { tokens, ..Default::default() };
+    fn an_older_cluster_is_not_taken_for_one_without_tokens() {
+        let state = v1::MetaSnapshot { feature: METADATA_SINCE - 1, ..Default::default() };
         assert_eq!(Metadata::of(state), Err(Inaccessible::OlderRelease));
     }
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
@@ -60,9 +61,12 @@ pub(super) fn restore(
                       overwrite keys of the same name, or --resume after an interrupted restore";
         return Err(Failure::Refused(reason.to_owned()));
     }
+    if !wanted.dry_run {
+        // This also waits until a new cluster has raised its feature version.
+        advance_versions(&client, version_floor(manifest.version_max(), SystemTime::now()))?;
+    }
     let plan = plan_metadata(&manifest, wanted.mode, &client)?;
     if !wanted.dry_run {
-        advance_versions(&client, manifest.version_max())?;
         put_all(&backup, &manifest, wanted.mode, &client)?;
         // Tokens come last, so that applications cannot connect to a partly restored cluster.
         for change in plan.iter().flat_map(|plan| &plan.changes) {
@@ -76,6 +80,9 @@ pub(super) fn restore(
         counts.filter(|it| it.roles + it.tokens + it.settings > 0)
     {
         note::say(format_args!("note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}"));
+        if tokens > 0 {
+            note::say("note: this includes tokens that were revoked after the backup; revoke those again");
+        }
     }
     print.result(
         |out| writeln!(out, "{verb} {keys} keys as of {taken_at}"),
@@ -106,12 +113,23 @@ fn plan_metadata(manifest: &Manifest, mode: Mode, client: &Client) -> Result<Opt
     Ok(None)
 }
 
+/// The version above which restored keys start. Usually the clock has passed the backup's highest version, and covers
+/// the versions issued after the backup too. If the old cluster's clock was ahead, versions would count up from the
+/// same point in every restore of this backup, so the current time adds an offset (up to 72 minutes) that differs.
+fn version_floor(version_max: u64, now: SystemTime) -> u64 {
+    let now_us = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
+    match version_max > now_us {
+        true => version_max.saturating_add(now_us % (1 << 32)),
+        false => version_max.max(1),
+    }
+}
+
 /// Makes the cluster assign only versions above `floor`, so that a version read before the backup never matches.
 fn advance_versions(client: &Client, floor: u64) -> Result<(), Failure> {
     let mut attempts = 0;
     loop {
         attempts += 1;
-        match client.change_cluster(Change::AdvanceVersions(floor.max(1))) {
+        match client.change_cluster(Change::AdvanceVersions(floor)) {
             Ok(_) => return Ok(()),
             // The cluster runs an older release, or holds its feature version back. Or the token may write only the
             // prefixes that it restores; the clock alone then keeps new versions above the old ones.
@@ -198,6 +216,15 @@ mod tests {
     use kritaclient::ErrorCode;
 
     use super::*;
+
+    #[test]
+    fn restores_of_a_backup_from_the_future_start_at_different_versions() {
+        let at = |seconds| UNIX_EPOCH + std::time::Duration::from_secs(seconds);
+        let version_max = 1_800_000_000_000_000;
+        let [first, second] = [1_799_990_000, 1_799_990_060].map(|now| version_floor(version_max, at(now)));
+        assert!(first.min(second) > version_max && first.abs_diff(second) >= 60_000_000);
+        assert_eq!(version_floor(version_max, at(1_800_000_001)), version_max);
+    }
 
     #[test]
     fn whatever_breaks_it_off_it_says_how_far_it_came() {
