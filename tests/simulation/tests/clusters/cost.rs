@@ -20,20 +20,20 @@ struct Bound {
     allocations_max: f64,
 }
 
-/// Measured with Rust 1.95: 227,201, 84,279, 16,322 and 16,246 instructions; 68.9, 26.7, 4.2 and 4.4 allocations.
+/// Measured with Rust 1.95: 220,924, 84,666, 16,449 and 16,310 instructions; 65.6, 25.8, 4.2 and 4.2 allocations.
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom; those of
 /// allocations have half an allocation. Another seed may give 3 % more for a put and 6 % for a get, and one or two
 /// allocations, and another compiler may need other bounds.
 const BOUNDS: [Bound; 4] = [
     Bound {
         stage: Stage { work: Work::Put, clients: 1, calls_each: 100 },
-        instructions_max: 235_000.0,
-        allocations_max: 69.5,
+        instructions_max: 228_000.0,
+        allocations_max: 66.1,
     },
     Bound {
         stage: Stage { work: Work::Put, clients: 64, calls_each: 8 },
         instructions_max: 91_000.0,
-        allocations_max: 27.2,
+        allocations_max: 26.3,
     },
     Bound {
         stage: Stage { work: Work::Get, clients: 1, calls_each: 400 },
@@ -43,7 +43,7 @@ const BOUNDS: [Bound; 4] = [
     Bound {
         stage: Stage { work: Work::Get, clients: 64, calls_each: 8 },
         instructions_max: 16_800.0,
-        allocations_max: 4.9,
+        allocations_max: 4.7,
     },
 ];
 
