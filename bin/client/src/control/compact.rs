@@ -14,6 +14,7 @@ use crate::failure::Failure;
 use crate::output::Printer;
 use crate::progress::Progress;
 
+/// A node compacts in the background and sends no notification, so the command polls its status.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many polls in a row may find the node unavailable: a busy node can miss one.
