@@ -37,6 +37,7 @@
 pub mod base;
 mod cluster;
 pub mod config;
+mod context;
 mod core;
 pub mod identity;
 pub mod machine;
@@ -58,6 +59,6 @@ pub use base::descriptors::Descriptors;
 pub use base::failure::NodeFailure;
 pub use base::{audit, auth};
 pub use config::input::{Certificates, NodeInput, Reload, StopSignal};
-pub use core::mesh::CoreMessage;
+pub use context::messages::CoreMessage;
 pub use krita_engine::bytes_for_new_logs;
 pub use node::{Claimed, claim_directory, run_core, run_first_core};

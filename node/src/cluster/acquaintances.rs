@@ -36,7 +36,7 @@ impl<R: Runtime> Core<R> {
         }
         let state = state.encode();
         let file = [&crc32fast::hash(&state).to_le_bytes()[..], &state].concat();
-        let path = self.input.config.data_directory.join(FILE);
+        let path = self.node.config().data_directory.join(FILE);
         match self.runtime.replace_small_file(&path, &file).await {
             Ok(()) => noted.written = others,
             Err(error) => {
@@ -50,7 +50,7 @@ impl<R: Runtime> Core<R> {
 
     /// `None` if the cluster's record names them all.
     fn acquaintances(&self) -> Option<(Others, Arc<MetaState>)> {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let cluster = &guard.as_ref()?.cluster;
         let is_founder = |(number, address): &(u32, String)| {
             cluster
@@ -66,7 +66,7 @@ impl<R: Runtime> Core<R> {
 
     /// What was noted, maybe in an earlier life. A file that says nothing is as good as none.
     pub(crate) async fn recalled_acquaintances(&self) -> Option<Arc<MetaState>> {
-        let path = self.input.config.data_directory.join(FILE);
+        let path = self.node.config().data_directory.join(FILE);
         let file = self.runtime.read_small_file(&path, CHECKSUM_BYTES + META_BYTES_MAX).await.ok()?;
         let (checksum, state) = file.split_at_checked(CHECKSUM_BYTES)?;
         let is_whole = crc32fast::hash(state).to_le_bytes() == checksum;

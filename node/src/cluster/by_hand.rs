@@ -29,7 +29,7 @@ impl<R: Runtime> Core<R> {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "wait-for-order", async move {
             while core.first.waits_for_order.get() {
-                if core.input.stop.is_set() {
+                if core.lifecycle.is_stopping() {
                     return core.stop_before_serving();
                 }
                 core.runtime.sleep(LOOK_INTERVAL).await;
@@ -46,16 +46,16 @@ impl<R: Runtime> Core<R> {
             }
             Some(Order::Join(members)) => self.begin_by_order(Vec::new(), members.addresses),
             Some(Order::Erase(erase)) => {
-                let own = &self.input.config.cluster_name;
-                let guard = self.serving.borrow();
-                let cluster = guard.as_ref().ok_or_else(|| self.not_serving())?.cluster.clone();
+                let own = &self.node.config().cluster_name;
+                let guard = self.replicas.serving();
+                let cluster = guard.as_ref().ok_or_else(|| self.replicas.not_serving())?.cluster.clone();
                 if erase.cluster_name != *own || erase.cluster_id != cluster.record.cluster_id.to_bytes() {
                     return Err(Failure::invalid(format!(
                         "this node belongs to a different cluster, \"{own}\""
                     )));
                 }
                 tracing::warn!("shutting down and erasing the data directory, as requested by an operator");
-                self.input.stop.stop_and_erase();
+                self.node.input().stop.stop_and_erase();
                 Ok(())
             }
             Some(Order::Compact(_)) => unreachable!("the core that receives a compaction serves it"),
@@ -66,12 +66,12 @@ impl<R: Runtime> Core<R> {
     fn begin_by_order(self: &Rc<Self>, peers: Vec<String>, join: Vec<String>) -> Result<(), Failure> {
         let order = (peers, join);
         let is_repeated = self.first.ordered.borrow().as_ref() == Some(&order);
-        if is_repeated && self.serving.borrow().is_none() {
+        if is_repeated && !self.replicas.is_serving() {
             return Ok(());
         }
         if !self.first.waits_for_order.get() {
-            let state = self.forming_status.borrow().0.clone();
-            let another = match self.first.ordered.borrow().is_some() && self.serving.borrow().is_none() {
+            let state = self.replicas.status().state.clone();
+            let another = match self.first.ordered.borrow().is_some() && !self.replicas.is_serving() {
                 true => "; it is carrying out an earlier command: restart it to send a different one",
                 false => "",
             };

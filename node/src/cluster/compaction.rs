@@ -9,12 +9,12 @@ use std::rc::Rc;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_proto::v1;
-use krita_runtime::{CoreId, Mesh, Runtime, TaskClass};
+use krita_runtime::{CoreId, Runtime, TaskClass};
 
 use crate::base::failure::Failure;
+use crate::context::compaction::ManualCompaction;
+use crate::context::messages::NodeRequest;
 use crate::core::Core;
-use crate::core::compaction::ManualCompaction;
-use crate::core::mesh::NodeRequest;
 use crate::replica::responder::Responder;
 use crate::replication::checkpoints;
 
@@ -46,8 +46,8 @@ pub(crate) async fn on_node<R: Runtime>(
 
 /// The same for this core's logs.
 pub(super) fn on_core<R: Runtime>(core: &Rc<Core<R>>, request: &v1::NodeCompact, responder: Responder) {
-    let guard = core.serving.borrow();
-    let Some(serving) = guard.as_ref() else { return responder.fail(&core.not_serving()) };
+    let guard = core.replicas.serving();
+    let Some(serving) = guard.as_ref() else { return responder.fail(&core.replicas.not_serving()) };
     let mut total = v1::CompactionStatus::default();
     for log in &serving.logs {
         let usage = log.store.disk_usage();
@@ -75,7 +75,7 @@ async fn run<R: Runtime>(core: Rc<Core<R>>, store: Store<R>, progress: Rc<RefCel
     loop {
         let mut has_compacted = false;
         while let Some(shard) = next_shard() {
-            if core.input.stop.is_set() {
+            if core.lifecycle.is_stopping() {
                 return;
             }
             match compact_shard(&core, &store, shard).await {

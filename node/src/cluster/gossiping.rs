@@ -20,14 +20,14 @@ use krita_net::gossip::{
 };
 use krita_proto::frame::Frame;
 use krita_proto::{condition, v1};
-use krita_runtime::{CoreId, Instant, Mesh, Runtime, TaskClass};
+use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::base::clock::milliseconds;
 use crate::base::failure::NodeFailure;
 use crate::cluster::status::DISK_HANGS_AFTER_MS;
+use crate::context::messages::CoreMessage;
 use crate::core::Core;
 use crate::core::gossip::{Link, Running, seeds};
-use crate::core::mesh::CoreMessage;
 use crate::identity::NodeUuid;
 use crate::peers::cluster::Cluster;
 use crate::peers::view::{Sighting, Standing, View};
@@ -51,23 +51,23 @@ const LEAVE_MAX: Duration = Duration::from_millis(800);
 impl<R: Runtime> Core<R> {
     /// Begins to gossip, on core 0, as soon as the node knows its cluster.
     pub(crate) fn begin_gossip(self: &Rc<Self>, cluster: &Cluster) -> Result<(), NodeFailure> {
-        let config = &self.input.config;
+        let config = self.node.config();
         let now = self.runtime.now();
         let start = Start {
             cluster: GossipCluster {
                 name: cluster.record.cluster_name.as_str().into(),
                 id: Some(ClusterId(cluster.record.cluster_id.0)),
             },
-            uuid: GossipUuid(self.identity.node_uuid.0),
+            uuid: GossipUuid(self.node.identity().node_uuid.0),
             profile: Profile {
-                node_id: self.identity.node_id.clone(),
+                node_id: self.node.identity().node_id.clone(),
                 node_number: cluster.node_number,
                 address: config.advertised_address.clone(),
                 zone: config.zone.clone(),
                 capacity: u64::from(config.capacity),
                 software_version: env!("CARGO_PKG_VERSION").to_owned(),
                 feature_version: config.feature_version_max,
-                boot_id: self.input.boot_id,
+                boot_id: self.node.input().boot_id,
             },
             incarnation: self.runtime.wall_clock().0,
             seed: self.runtime.random_u64(),
@@ -80,7 +80,7 @@ impl<R: Runtime> Core<R> {
             gossip,
             seeds,
             links: BTreeMap::new(),
-            own: self.identity.node_uuid,
+            own: self.node.identity().node_uuid,
             identity: cluster.identity(),
             started_at: now,
             since: BTreeMap::new(),
@@ -95,7 +95,7 @@ impl<R: Runtime> Core<R> {
 
     /// Lets time pass for gossip, until the core ends.
     async fn gossip(self: Rc<Self>) {
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             let now = self.runtime.now();
             let next = self.with_gossip(|running| {
                 if running.gossip.next_tick() <= now {
@@ -228,9 +228,7 @@ impl<R: Runtime> Core<R> {
         });
         let Some(Some(view)) = view else { return };
         let view = Arc::new(view);
-        for core in (1..self.mesh.cores()).map(CoreId) {
-            self.send_to_core(core, CoreMessage::GossipView(view.clone()));
-        }
+        self.mesh.broadcast(|| CoreMessage::GossipView(view.clone()));
         self.take_gossip_view(view);
     }
 
@@ -250,12 +248,12 @@ impl<R: Runtime> Core<R> {
                 load_per_mille,
                 stored_bytes: storage.stored_bytes,
                 health: health_of(status, &storage),
-                shard_map_epoch: self.serving.borrow().as_ref().map_or(0, |serving| serving.cluster.epoch()),
-                settings_epoch: self
-                    .meta_state
-                    .borrow()
+                shard_map_epoch: self
+                    .replicas
+                    .serving()
                     .as_ref()
-                    .map_or(0, |state| state.settings().epoch().0),
+                    .map_or(0, |serving| serving.cluster.epoch()),
+                settings_epoch: self.meta.state().as_ref().map_or(0, |state| state.settings().epoch().0),
             };
             running.gossip.set_vitals(now, vitals);
         });

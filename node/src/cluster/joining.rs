@@ -17,15 +17,15 @@ use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change as Wire;
-use krita_runtime::{CoreId, Mesh, Runtime, TaskClass};
+use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::failure::{Failure, NodeFailure};
 use crate::cluster::acquaintances::Noted;
 use crate::cluster::downgrade_guard::DowngradeGuard;
 use crate::cluster::links::NodeLinks;
+use crate::context::messages::CoreMessage;
 use crate::core::Core;
 use crate::core::callers::Caller;
-use crate::core::mesh::CoreMessage;
 use crate::identity::{self, ClusterRecord, Joined, NodeUuid};
 use crate::meta::wire::{join_from_wire, node_to_wire};
 use crate::meta::{META_SHARD, MetaState};
@@ -110,7 +110,7 @@ impl<R: Runtime> Core<R> {
                     }
                     Err(problem) => problems.push(format!("{address}: {problem}")),
                 }
-                if self.input.stop.is_set() {
+                if self.lifecycle.is_stopping() {
                     links.stop();
                     self.stop_before_serving();
                     return Ok(None);
@@ -129,17 +129,17 @@ impl<R: Runtime> Core<R> {
 
     async fn ask_to_join(&self, links: &NodeLinks<R>, address: &str) -> Result<Admitted, String> {
         let reply = self.request_join(links, address).await?;
-        let admitted = read_reply(&reply, &self.input.config.cluster_name)?;
+        let admitted = read_reply(&reply, &self.node.config().cluster_name)?;
         let namesake = admitted.joined.record.member_by_number(admitted.joined.number);
-        match namesake.filter(|founder| founder.node_uuid != self.identity.node_uuid) {
+        match namesake.filter(|founder| founder.node_uuid != self.node.identity().node_uuid) {
             Some(founder) => Err(format!("it assigned a node number that belongs to {}", founder.node_id)),
             None => Ok(admitted),
         }
     }
 
     async fn request_join(&self, links: &NodeLinks<R>, address: &str) -> Result<v1::JoinReply, String> {
-        let config = &self.input.config;
-        let known = self.serving.borrow().as_ref().map(|serving| serving.cluster.record.cluster_id);
+        let config = self.node.config();
+        let known = self.replicas.serving().as_ref().map(|serving| serving.cluster.record.cluster_id);
         let request = v1::Join {
             join: Some(v1::MetaJoin {
                 cluster_name: config.cluster_name.clone(),
@@ -159,7 +159,7 @@ impl<R: Runtime> Core<R> {
             node_number = joined.number,
             "joined the cluster"
         );
-        identity::store_joined(&self.runtime, &self.input.config.data_directory, joined)
+        identity::store_joined(&self.runtime, &self.node.config().data_directory, joined)
             .await
             .map_err(|error| NodeFailure(error.to_string()))?;
         *self.first.joined.borrow_mut() = Some(joined.clone());
@@ -172,10 +172,10 @@ impl<R: Runtime> Core<R> {
     pub(crate) async fn keep_in_touch(self: Rc<Self>) {
         let (mut lost_since, mut noted) = (None, Noted::default());
         let mut guard = DowngradeGuard::default();
-        while !self.is_ending() && !self.input.stop.is_set() && !self.is_removed() {
+        while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() && !self.is_removed() {
             self.runtime.sleep(ASK_INTERVAL).await;
-            let directory = &self.input.config.data_directory;
-            guard.follow(&self.runtime, directory, &self.identity, self.feature()).await;
+            let directory = &self.node.config().data_directory;
+            guard.follow(&self.runtime, directory, self.node.identity(), self.meta.feature()).await;
             let now = self.runtime.now();
             if self.peers.take_told_removed() {
                 self.ask_who_belongs(|| false).await;
@@ -198,7 +198,7 @@ impl<R: Runtime> Core<R> {
 
     /// Whether the leader of shard 0 is heard, and this node a member by what is known here.
     fn is_in_touch(&self) -> bool {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let Some(serving) = guard.as_ref() else { return true };
         let is_member = serving.cluster.has_member(serving.cluster.node_number);
         let replica = serving.replicas.get(META_SHARD.0);
@@ -210,9 +210,9 @@ impl<R: Runtime> Core<R> {
         if let Some(state) = self.recalled_acquaintances().await {
             self.adopt_meta_state(&state);
         }
-        let config = &self.input.config;
+        let config = self.node.config();
         let mut addresses = [config.join.as_slice(), config.peers.as_slice()].concat();
-        if let Some(serving) = self.serving.borrow().as_ref() {
+        if let Some(serving) = self.replicas.serving().as_ref() {
             addresses.extend(serving.cluster.others().map(|member| member.address));
         }
         addresses.extend(self.gossiping.view().live_addresses());
@@ -221,7 +221,8 @@ impl<R: Runtime> Core<R> {
         addresses.retain(|address| *address != config.advertised_address);
         let links = NodeLinks::new(self);
         for address in &addresses {
-            if is_enough() || self.is_removed() || self.is_ending() || self.input.stop.is_set() {
+            if is_enough() || self.is_removed() || self.lifecycle.is_ending() || self.lifecycle.is_stopping()
+            {
                 break;
             }
             let reply = self.request_join(&links, address).await;
@@ -235,7 +236,8 @@ impl<R: Runtime> Core<R> {
 
     /// The state in an answer, which must be one of this cluster; also one that has no place for this node.
     fn state_told(&self, reply: &v1::JoinReply) -> Result<Arc<MetaState>, String> {
-        let own = self.serving.borrow().as_ref().map(|serving| serving.cluster.record.cluster_id.to_bytes());
+        let own =
+            self.replicas.serving().as_ref().map(|serving| serving.cluster.record.cluster_id.to_bytes());
         let told = reply.record.as_ref().map(|record| record.cluster_id.clone());
         if own.is_none() || own != told || reply.state.is_empty() {
             return Err(format!("it returned no metadata for this cluster: {}", reply.reason));
@@ -245,7 +247,7 @@ impl<R: Runtime> Core<R> {
 
     /// Goes by a state of the meta group that another member has told or this one has noted, if it is newer.
     fn adopt_meta_state(self: &Rc<Self>, state: &Arc<MetaState>) {
-        let known = self.meta_state.borrow().as_ref().map_or(0, |known| known.applied_index());
+        let known = self.meta.applied_index();
         if state.applied_index() <= known {
             return;
         }
@@ -253,10 +255,8 @@ impl<R: Runtime> Core<R> {
             applied = state.applied_index(),
             "the local replica of shard 0 had outdated cluster membership; using a newer copy"
         );
-        for core in (1..self.mesh.cores()).map(CoreId) {
-            self.send_to_core(core, CoreMessage::Meta(state.clone()));
-        }
-        *self.meta_state.borrow_mut() = Some(state.clone());
+        self.mesh.broadcast(|| CoreMessage::Meta(state.clone()));
+        self.meta.set(state.clone());
         self.take_meta_state();
     }
 
@@ -267,8 +267,8 @@ impl<R: Runtime> Core<R> {
         join: v1::Join,
         responder: Responder,
     ) {
-        let Some(cluster) = self.serving.borrow().as_ref().map(|serving| serving.cluster.clone()) else {
-            return responder.fail(&self.not_serving());
+        let Some(cluster) = self.replicas.serving().as_ref().map(|serving| serving.cluster.clone()) else {
+            return responder.fail(&self.replicas.not_serving());
         };
         let is_same =
             join.join.as_ref().is_some_and(|join| join.cluster_id == cluster.record.cluster_id.to_bytes());
@@ -311,8 +311,8 @@ impl<R: Runtime> Core<R> {
         tracing::info!(number, "admitted a node to the cluster");
         let until = self.runtime.now() + FOLLOW_TIMEOUT;
         let cluster = loop {
-            let cluster = self.serving.borrow().as_ref().map(|serving| serving.cluster.clone());
-            let cluster = cluster.ok_or_else(|| self.not_serving())?;
+            let cluster = self.replicas.serving().as_ref().map(|serving| serving.cluster.clone());
+            let cluster = cluster.ok_or_else(|| self.replicas.not_serving())?;
             if cluster.has_member(number) || self.runtime.now() >= until {
                 break cluster;
             }

@@ -30,7 +30,7 @@ impl<R: Runtime> NodeLinks<R> {
         let mut links = self.links.borrow_mut();
         let link = links
             .entry(address.to_owned())
-            .or_insert_with(|| self.core.peers.forming_link(address, self.core.bare_identity()));
+            .or_insert_with(|| self.core.peers.forming_link(address, self.core.node.bare_identity()));
         link.clone()
     }
 

@@ -250,7 +250,7 @@ impl<R: Runtime> Core<R> {
     }
 
     fn plan(&self, state: &MetaState, health: &Health, leads_since: Instant) -> Plan {
-        let cluster = self.serving.borrow().as_ref().map(|serving| serving.cluster.clone());
+        let cluster = self.replicas.serving().as_ref().map(|serving| serving.cluster.clone());
         let core_of = |shard: ShardNumber, node: NodeNumber| {
             let cluster = cluster.as_ref()?;
             match node.0 == cluster.node_number {
@@ -263,7 +263,7 @@ impl<R: Runtime> Core<R> {
         planner::plan(&Input {
             state,
             nodes: health,
-            now_ms: self.clock_ms().max(seen_ms),
+            now_ms: self.clock.now_ms().max(seen_ms),
             watched_ms: self.runtime.now().since(leads_since).as_millis() as u64,
             steps_max: usize::try_from(state.settings().get(Setting::MovesMax)).unwrap_or(usize::MAX),
             core_of: Some(&core_of),
@@ -274,11 +274,11 @@ impl<R: Runtime> Core<R> {
     pub(crate) async fn rebalance(&self, dry_run: bool) -> Result<v1::ClusterChangeReply, Failure> {
         let (_, state) =
             self.led_meta_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
-        let mut health = self.health(&state, self.started_at);
+        let mut health = self.health(&state, self.node.started_at());
         self.spare_hanging(&mut health);
         let mut balanced = (*state).clone();
         balanced.settings.set.insert(Setting::Balance, (1, Version(0)));
-        let plan = self.plan(&balanced, &health, self.started_at);
+        let plan = self.plan(&balanced, &health, self.node.started_at());
         let mut reply = v1::ClusterChangeReply {
             steps: plan.steps.iter().map(step_text).collect(),
             findings: plan.findings.iter().map(finding_text).collect(),

@@ -43,7 +43,7 @@ impl<R: Runtime> Core<R> {
     pub(crate) async fn lead_meta_group(self: Rc<Self>) {
         let mut leading: Option<Leading> = None;
         let mut rounds = Rounds::default();
-        while !self.is_ending() && !self.input.stop.is_set() {
+        while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
             self.runtime.sleep(rounds.pause()).await;
             let Some((term, state)) = self.led_meta_state() else {
                 (leading, rounds) = (None, Rounds::default());
@@ -54,12 +54,12 @@ impl<R: Runtime> Core<R> {
             leading = Some(led);
             let mut health = self.health(&state, led.since);
             let view = self.gossiping.view();
-            let own_number = self.serving.borrow().as_ref().map(|serving| serving.cluster.node_number);
+            let own_number = self.replicas.serving().as_ref().map(|serving| serving.cluster.node_number);
             rounds.count_hanging(&mut health, now, |node| {
                 // A full disk answers.
                 Some(node.0) != own_number && view.is_failing(node.0) && !self.peers.is_full(node.0)
             });
-            let commands = health_commands(&state, &health, self.clock_ms());
+            let commands = health_commands(&state, &health, self.clock.now_ms());
             let mut is_busy = false;
             let lives_at = |member: &Member| view.live_address(member.node.node_uuid).map(str::to_owned);
             let moved = address_commands(&state, lives_at);
@@ -101,6 +101,7 @@ impl<R: Runtime> Core<R> {
     pub(crate) async fn propose_meta(&self, command: &Command) -> Result<meta::Outcome, Failure> {
         let now = self.runtime.now();
         let proposed = self
+            .replicas
             .with_replica(META_SHARD.0, |replica| replica.propose_meta(now, command, now + PROPOSE_TIMEOUT));
         let outcome = proposed
             .ok_or_else(|| Failure::not_ready("shard 0 (cluster metadata) is not open on this node"))?;
@@ -112,7 +113,7 @@ impl<R: Runtime> Core<R> {
     /// The health of all members, as far as this node can tell. Gossip says who is down, since it asks others before
     /// it declares a node dead.
     pub(crate) fn health(&self, state: &MetaState, leads_since: Instant) -> Health {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let Some(serving) = guard.as_ref() else { return Health::new() };
         let (now, view) = (self.runtime.now(), self.gossiping.view());
         let own = serving.cluster.node_number;

@@ -12,7 +12,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change as Wire;
-use krita_runtime::{Instant, Mesh, Runtime};
+use krita_runtime::{Instant, Runtime};
 use prost::Message;
 
 use crate::base::auth::{TOKEN_RANDOM_BYTES, Token};
@@ -165,7 +165,7 @@ impl<R: Runtime> Core<R> {
                 refuse_twin(&state, &join.node, &self.gossiping.view())?;
                 refuse_loss(&state, &join.node)?;
             }
-            let Some(command) = change.command(&state, self.clock_ms())? else {
+            let Some(command) = change.command(&state, self.clock.now_ms())? else {
                 // A new or deposed leader may have a stale state, in which a revoke finds nothing to remove.
                 if !is_confirmed {
                     self.barrier(META_SHARD.0, self.runtime.now() + ADMIT_WITHIN).await?;
@@ -196,16 +196,16 @@ impl<R: Runtime> Core<R> {
 
     /// The state as this core's replica of shard 0 has it, and how answers name this core.
     fn meta_here(&self) -> Option<(Arc<MetaState>, v1::ServedBy)> {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let replica = guard.as_ref()?.replicas.get(META_SHARD.0)?;
         Some((replica.machine.meta_state()?.clone(), replica.served_by))
     }
 
     /// Core 0: has the cluster know this node as it is: its address, cores and the versions that it takes part in.
     pub(crate) async fn describe_itself(self: Rc<Self>) {
-        while !self.is_ending() && !self.input.stop.is_set() {
+        while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
             // A new cluster is not ready until all members have described themselves.
-            let is_awaited = self.feature() == FEATURE_MIN && self.changed_description().is_some();
+            let is_awaited = self.meta.feature() == FEATURE_MIN && self.changed_description().is_some();
             self.runtime.sleep(if is_awaited { FEATURE_LOOK_INTERVAL } else { DESCRIBE_INTERVAL }).await;
             let Some(own) = self.changed_description() else { continue };
             let change = v1::ClusterChange {
@@ -223,7 +223,7 @@ impl<R: Runtime> Core<R> {
 
     /// This node as it is, if the state that it knows has it otherwise.
     fn changed_description(&self) -> Option<NodeDescription> {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let cluster = &guard.as_ref()?.cluster;
         let known = &cluster.state.member(NodeNumber(cluster.node_number))?.node;
         let own = self.own_description();
@@ -232,10 +232,10 @@ impl<R: Runtime> Core<R> {
 
     /// This node as it describes itself to the cluster.
     pub(crate) fn own_description(&self) -> NodeDescription {
-        let config = &self.input.config;
+        let config = self.node.config();
         NodeDescription {
-            node_id: self.identity.node_id.clone(),
-            node_uuid: self.identity.node_uuid,
+            node_id: self.node.identity().node_id.clone(),
+            node_uuid: self.node.identity().node_uuid,
             address: config.advertised_address.clone(),
             zone: config.zone.clone(),
             weight: config.capacity,

@@ -11,10 +11,11 @@ use std::fmt;
 use std::rc::Rc;
 
 use krita_proto::condition;
-use krita_runtime::{CoreId, Mesh, Runtime};
+use krita_runtime::{CoreId, Runtime};
 
-use crate::core::mesh::NodeRequest;
-use crate::core::{Core, Serving};
+use crate::context::Serving;
+use crate::context::messages::NodeRequest;
+use crate::core::Core;
 use crate::meta::FEATURE_MIN;
 
 /// The result of a readiness check.
@@ -114,7 +115,7 @@ impl<R: Runtime> Core<R> {
         let mut reports = Vec::new();
         for core in (0..self.mesh.cores()).map(CoreId) {
             // The other cores of a stopping node may have ended, and would only time out.
-            if self.input.stop.is_set() {
+            if self.lifecycle.is_stopping() {
                 return Readiness::NotRunning;
             }
             match self.ask_core(core, NodeRequest::CoreReadiness).await {
@@ -127,8 +128,8 @@ impl<R: Runtime> Core<R> {
 
     /// This core's part of the check.
     pub(crate) fn core_readiness(&self) -> CoreReport {
-        let guard = self.serving.borrow();
-        let is_running = self.forming_status.borrow().0 == condition::SERVING && !self.input.stop.is_set();
+        let guard = self.replicas.serving();
+        let is_running = self.replicas.status().state == condition::SERVING && !self.lifecycle.is_stopping();
         let Some(serving) = guard.as_ref().filter(|_| is_running) else { return CoreReport::default() };
         let mut report = CoreReport {
             is_running,
@@ -174,12 +175,14 @@ impl<R: Runtime> Core<R> {
         let view = self.gossiping.view();
         // A member that is down cannot register, and the others serve everything but transactions without it.
         let is_down = |node| view.standing(node).is_some_and(|standing| standing.down_since().is_some());
-        if self.feature() > FEATURE_MIN || serving.cluster.others().any(|member| is_down(member.node_uuid)) {
+        if self.meta.feature() > FEATURE_MIN
+            || serving.cluster.others().any(|member| is_down(member.node_uuid))
+        {
             return false;
         }
         let members = view.nodes().filter(|(node, _)| serving.cluster.number_of(*node).is_some());
         let supported = members.map(|(_, sighting)| sighting.profile.feature_version);
-        is_initializing(self.feature(), supported.chain([self.input.config.feature_version_max]))
+        is_initializing(self.meta.feature(), supported.chain([self.node.config().feature_version_max]))
     }
 
     /// This node, and the members that it is connected to and that gossip has not declared down.

@@ -92,7 +92,7 @@ impl<R: Runtime> Core<R> {
         deadline: Instant,
     ) -> Result<v1::ShardView, Failure> {
         let gone = || Failure::unavailable("the shard is no longer open on this node");
-        let state = self.serving.borrow().as_ref().ok_or_else(gone)?.cluster.state.clone();
+        let state = self.replicas.serving().as_ref().ok_or_else(gone)?.cluster.state.clone();
         // Gossip finds no witness for a death where nobody is left, and so takes its time.
         let now = self.runtime.now();
         let is_heard =
@@ -100,7 +100,7 @@ impl<R: Runtime> Core<R> {
         if let Some(up) = recovery.lost_nodes.iter().find(is_heard) {
             return Err(Failure::invalid(format!("cannot declare node {up} lost: it is still up")));
         }
-        let began = self.with_replica(shard, |replica| replica.recover_alone(now, recovery, &state));
+        let began = self.replicas.with_replica(shard, |replica| replica.recover_alone(now, recovery, &state));
         let index = began.ok_or_else(gone)??;
         tracing::warn!(
             shard,
@@ -114,7 +114,7 @@ impl<R: Runtime> Core<R> {
                 let is_over = replica.is_leader() && replica.raft.applied_membership().set_by.index >= index;
                 is_over.then(|| replica.view(OrderOutcome::Done, String::new()))
             };
-            match self.with_replica(shard, look).ok_or_else(gone)? {
+            match self.replicas.with_replica(shard, look).ok_or_else(gone)? {
                 Some(view) => break view,
                 None if self.runtime.now() >= deadline => {
                     return Err(Failure::unavailable(
@@ -136,7 +136,7 @@ impl<R: Runtime> Core<R> {
             .led_meta_state()
             .ok_or_else(|| Failure::unavailable("another node is the leader of shard 0"))?;
         if let Some(member) = led.1.member(number).filter(|member| !member.is_down()) {
-            let down_since_ms = self.clock_ms().max(1);
+            let down_since_ms = self.clock.now_ms().max(1);
             let expected = member.version;
             self.try_command(&Command::ReportDown { number, expected, down_since_ms }).await;
         }

@@ -33,7 +33,7 @@ impl<R: Runtime> Core<R> {
     /// # Errors
     /// There are two clusters, and an operator must say which is the right one.
     pub(crate) async fn refuse_rivals(self: &Rc<Self>, record: &ClusterRecord) -> Result<(), NodeFailure> {
-        let config = &self.input.config;
+        let config = self.node.config();
         let others: Vec<&String> =
             config.peers.iter().filter(|peer| **peer != config.advertised_address).collect();
         if record.members.len() > 1 || others.is_empty() {
@@ -61,7 +61,7 @@ impl<R: Runtime> Core<R> {
 
     /// Notes that this node has just formed a cluster by itself, or finds out whether it did so lately.
     pub(crate) async fn recall_founding(&self) {
-        let path = self.input.config.data_directory.join(FOUNDED_FILE);
+        let path = self.node.config().data_directory.join(FOUNDED_FILE);
         let now_ms = self.runtime.wall_clock().0;
         if self.first.doubtful_until.get().is_some() {
             let noted = self.runtime.replace_small_file(&path, format!("{now_ms}\n").as_bytes()).await;
@@ -84,7 +84,7 @@ impl<R: Runtime> Core<R> {
     /// A node that says hello may belong to the cluster that this one has forgotten.
     pub(crate) fn heed_caller(self: &Rc<Self>, caller: &v1::NodeIdentity) {
         let is_doubtful = self.first.doubtful_until.get().is_some_and(|until| self.runtime.now() < until);
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let Some(serving) = guard.as_ref().filter(|_| is_doubtful && !self.first.is_asking.get()) else {
             return;
         };
@@ -113,8 +113,8 @@ impl<R: Runtime> Core<R> {
     fn is_forgetful(&self, reply: Option<&v1::IdentifyReply>) -> bool {
         let founders = reply.and_then(|reply| reply.record.as_ref()).map(|record| record.members.as_slice());
         founders.unwrap_or_default().iter().any(|founder| {
-            founder.node_id == self.identity.node_id
-                && NodeUuid::from_bytes(&founder.node_uuid) != Some(self.identity.node_uuid)
+            founder.node_id == self.node.identity().node_id
+                && NodeUuid::from_bytes(&founder.node_uuid) != Some(self.node.identity().node_uuid)
         })
     }
 
@@ -126,14 +126,14 @@ impl<R: Runtime> Core<R> {
              with {address} under join, and restart the node. Writes that it accepted meanwhile exist only in this \
              data directory"
         );
-        let path = self.input.config.data_directory.join(REMOVED_FILE);
+        let path = self.node.config().data_directory.join(REMOVED_FILE);
         if let Err(error) = self.runtime.replace_small_file(&path, text.as_bytes()).await {
             tracing::error!(
                 %error,
                 "cannot record that this node formed a duplicate cluster; it will not know this after a restart"
             );
         }
-        self.fail(text);
+        self.lifecycle.fail(text);
     }
 }
 

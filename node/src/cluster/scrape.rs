@@ -8,12 +8,13 @@ use bytes::Bytes;
 use krita_engine::Statistics;
 use krita_proto::frame::FrameKind;
 use krita_raft::RoleKind;
-use krita_runtime::{CoreId, Mesh, Runtime};
+use krita_runtime::{CoreId, Runtime};
 use prost::Message as _;
 
 use crate::base::clock::median_ahead_ms;
-use crate::core::mesh::NodeRequest;
-use crate::core::{Core, Serving};
+use crate::context::Serving;
+use crate::context::messages::NodeRequest;
+use crate::core::Core;
 use crate::metrics::sample::CoreSample;
 use crate::metrics::table::Id;
 use crate::metrics::text;
@@ -47,7 +48,7 @@ impl<R: Runtime> Core<R> {
         let mut sample = CoreSample::default();
         self.metrics.sample(&mut sample);
         self.core_figures(&mut sample);
-        if let Some(serving) = self.serving.borrow().as_ref() {
+        if let Some(serving) = self.replicas.serving().as_ref() {
             shard_figures(serving, shards, &mut sample);
             sample.add(Id::ShardsUnderReplicated, &[], u64::from(self.under_replicated(serving)));
             for log in &serving.logs {
@@ -77,7 +78,7 @@ impl<R: Runtime> Core<R> {
         sample.add(Id::InFlightRejected, &[], memory.rejected);
         sample.add(Id::Repaired, &[], self.counters.values_repaired.get());
         sample.add(Id::Divergences, &[], self.counters.divergences.get());
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let members = guard.as_ref().map(|serving| serving.cluster.clone());
         for member in members.iter().flat_map(|cluster| cluster.others()) {
             let state = self.peers.link_state(member.number);
@@ -88,9 +89,9 @@ impl<R: Runtime> Core<R> {
 
     /// What holds for the node as a whole.
     fn node_figures(&self, sample: &mut CoreSample) {
-        let config = &self.input.config;
+        let config = self.node.config();
         let room = self.peers.own_room();
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         sample.add(Id::Serving, &[], u64::from(guard.is_some()));
         if let Some(serving) = guard.as_ref() {
             sample.add(Id::DiskFree, &[], room.free_bytes);
@@ -108,9 +109,9 @@ impl<R: Runtime> Core<R> {
         if let Some(expiry) = self.running.certificate_expiry() {
             sample.add(Id::CertificateExpiry, &[], expiry);
         }
-        let clients_max = self.input.descriptors.clients_max(self.running.config().connections_max);
+        let clients_max = self.node.input().descriptors.clients_max(self.running.config().connections_max);
         sample.add(Id::ConnectionsMax, &[], u64::from(clients_max));
-        if let Some(limit) = self.input.descriptors.limit() {
+        if let Some(limit) = self.node.input().descriptors.limit() {
             sample.add(Id::ProcessFilesMax, &[], limit);
         }
         if let Some(bytes) = config.machine_memory_bytes {
@@ -118,11 +119,11 @@ impl<R: Runtime> Core<R> {
         }
         sample.add(Id::AuditDropped, &[], self.auditing.dropped());
         sample.add(Id::ConfigurationRefused, &[], u64::from(self.running.is_refused()));
-        let uptime = self.runtime.now().since(self.started_at);
+        let uptime = self.runtime.now().since(self.node.started_at());
         sample.add(Id::Cores, &[], u64::from(self.mesh.cores()));
         sample.add_fraction(Id::Uptime, &[], uptime.as_secs_f64());
         sample.add(Id::BuildInfo, &[env!("CARGO_PKG_VERSION")], 1);
-        sample.add_fraction(Id::ProcessStart, &[], self.started_wall.0 as f64 / 1e3);
+        sample.add_fraction(Id::ProcessStart, &[], self.node.started_wall().0 as f64 / 1e3);
     }
 
     /// What Linux counts of this process; nothing where there is none.

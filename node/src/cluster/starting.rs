@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_proto::v1;
-use krita_runtime::{CoreId, Mesh, Runtime, TaskClass};
+use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::failure::{Failure, NodeFailure};
 use crate::cluster::joining::Admitted;
 use crate::cluster::links::NodeLinks;
 use crate::cluster::rivals::DOUBTFUL;
+use crate::context::messages::{CoreMessage, Serve};
 use crate::core::Core;
-use crate::core::mesh::{CoreMessage, Serve};
 use crate::identity::forming::{Forming, FormingOptions};
 use crate::identity::{self, ClusterId, ClusterRecord, ClusterState, Joined, Origin};
 use crate::meta::MetaState;
@@ -42,7 +42,7 @@ impl<R: Runtime> Core<R> {
         if self.was_removed().await? {
             return Ok(());
         }
-        let config = &self.input.config;
+        let config = self.node.config();
         let stored = identity::load_cluster(&self.runtime, &config.data_directory)
             .await
             .map_err(|error| NodeFailure(error.to_string()))?;
@@ -77,7 +77,7 @@ impl<R: Runtime> Core<R> {
             self.spawn_start();
             return Ok(());
         }
-        let config = &self.input.config;
+        let config = self.node.config();
         let options = FormingOptions {
             cluster_name: config.cluster_name.clone(),
             advertised_address: config.advertised_address.clone(),
@@ -86,7 +86,7 @@ impl<R: Runtime> Core<R> {
             replication_factor: config.replication_factor,
         };
         self.first.doubtful_until.set(stored.is_none().then(|| self.runtime.now() + DOUBTFUL));
-        let forming = Forming::new(options, self.identity.clone(), stored)
+        let forming = Forming::new(options, self.node.identity().clone(), stored)
             .map_err(|error| NodeFailure(error.to_string()))?;
         *self.first.forming.borrow_mut() = Some(forming);
         self.spawn_start();
@@ -97,14 +97,14 @@ impl<R: Runtime> Core<R> {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "form", async move {
             if let Err(failure) = core.form_and_serve().await {
-                core.fail(failure.0);
+                core.lifecycle.fail(failure.0);
             }
         });
     }
 
     /// The configuration must not mean another cluster than the data directory.
     fn check_joined(&self, joined: &Joined) -> Result<(), NodeFailure> {
-        let (own, wanted) = (&joined.record.cluster_name, &self.input.config.cluster_name);
+        let (own, wanted) = (&joined.record.cluster_name, &self.node.config().cluster_name);
         if own == wanted {
             return Ok(());
         }
@@ -124,7 +124,7 @@ impl<R: Runtime> Core<R> {
         let cluster = match start {
             None => return Ok(()),
             Some(Start::Formed(record)) => {
-                let own = record.member_by_uuid(self.identity.node_uuid).ok_or_else(|| {
+                let own = record.member_by_uuid(self.node.identity().node_uuid).ok_or_else(|| {
                     NodeFailure(
                         "this data directory is not a member of the cluster in its own cluster record"
                             .to_owned(),
@@ -143,9 +143,7 @@ impl<R: Runtime> Core<R> {
         };
         self.begin_gossip(&cluster)?;
         let serve = Arc::new(Serve { cluster, promised: self.recall_promise().await? });
-        for core in (1..self.mesh.cores()).map(CoreId) {
-            self.send_to_core(core, CoreMessage::Serve(serve.clone()));
-        }
+        self.mesh.broadcast(|| CoreMessage::Serve(serve.clone()));
         self.begin_serving(serve);
         let core = self.clone();
         self.runtime.spawn(TaskClass::Background, "keep-in-touch", core.keep_in_touch());
@@ -190,7 +188,7 @@ impl<R: Runtime> Core<R> {
             }
             rounds += 1;
             self.publish_forming(status.text, status.problems);
-            if self.input.stop.is_set() {
+            if self.lifecycle.is_stopping() {
                 self.stop_before_serving();
                 return Ok(None);
             }
@@ -222,7 +220,7 @@ impl<R: Runtime> Core<R> {
     }
 
     async fn persist_cluster(&self, state: &identity::ClusterState) -> Result<(), NodeFailure> {
-        identity::store_cluster(&self.runtime, &self.input.config.data_directory, state)
+        identity::store_cluster(&self.runtime, &self.node.config().data_directory, state)
             .await
             .map_err(|error| NodeFailure(error.to_string()))?;
         self.with_forming(Forming::persisted);
@@ -239,21 +237,21 @@ impl<R: Runtime> Core<R> {
         let placements = cluster::placements(&record);
         let genesis = Arc::new(MetaState::formed(&record, &placements));
         let founding = cluster::founding_notes(&genesis, node_number);
-        let files = replica_notes::load(&self.runtime, &self.input.config).await?;
+        let files = replica_notes::load(&self.runtime, self.node.config()).await?;
         let mut noted = founding.clone();
         files.values().for_each(|notes| noted.merge(notes));
         let has_replica: Vec<bool> =
             (1..=record.shard_count).map(|shard| noted.held(shard).is_some()).collect();
         let cores = self.mesh.cores();
-        let ownership = ownership::prepare(&self.runtime, &self.input.config, &has_replica, cores).await?;
+        let ownership = ownership::prepare(&self.runtime, self.node.config(), &has_replica, cores).await?;
         let shard_logs: Vec<Option<u16>> =
             std::iter::once(Some(META_LOG)).chain(ownership.shard_logs).collect();
         let log_of = |shard: u32| shard_logs.get(shard as usize).copied().flatten();
-        replica_notes::carry_over(&self.runtime, &self.input.config, &files, (&noted, &founding), log_of)
+        replica_notes::carry_over(&self.runtime, self.node.config(), &files, (&noted, &founding), log_of)
             .await?;
         Ok(Cluster {
             record,
-            identity: self.identity.clone(),
+            identity: self.node.identity().clone(),
             node_number,
             state: state.unwrap_or_else(|| genesis.clone()),
             genesis,
@@ -261,8 +259,8 @@ impl<R: Runtime> Core<R> {
             shard_logs,
             logs_total: ownership.logs_total,
             cores,
-            boot_id: self.input.boot_id,
-            own_address: self.input.config.advertised_address.clone(),
+            boot_id: self.node.input().boot_id,
+            own_address: self.node.config().advertised_address.clone(),
         })
     }
 
@@ -272,12 +270,12 @@ impl<R: Runtime> Core<R> {
 
     /// Another node asks who this one is.
     pub(crate) fn answer_identify(&self, responder: Responder) {
-        let boot_id = self.input.boot_id;
+        let boot_id = self.node.input().boot_id;
         if let Some(joined) = &*self.first.joined.borrow() {
             let node = v1::NodeIdentity {
                 cluster_id: joined.record.cluster_id.to_bytes(),
                 node_number: joined.number,
-                ..self.bare_identity()
+                ..self.node.bare_identity()
             };
             let (record, formed) = (Some((&joined.record).into()), true);
             let reply = v1::IdentifyReply { node: Some(node), initial_peers: Vec::new(), record, formed };
@@ -306,7 +304,7 @@ impl<R: Runtime> Core<R> {
                 && let Err(failure) = core.persist_cluster(state).await
             {
                 // What is on disk is not known: promise nothing.
-                core.fail(failure.0);
+                core.lifecycle.fail(failure.0);
                 return;
             }
             responder.message(&answer.reply);

@@ -10,12 +10,13 @@ use futures_channel::oneshot;
 use krita_proto::frame::FrameKind;
 use krita_proto::{condition, v1};
 use krita_raft::RoleKind;
-use krita_runtime::{CoreId, Mesh, Runtime, TaskClass, timeout};
+use krita_runtime::{CoreId, Runtime, TaskClass, timeout};
 use prost::Message;
 
 use crate::base::failure::Failure;
-use crate::core::mesh::{CoreMessage, NodeRequest};
-use crate::core::{Core, Serving};
+use crate::context::Serving;
+use crate::context::messages::{CoreMessage, NodeRequest};
+use crate::core::Core;
 use crate::meta::META_SHARD;
 use crate::peers::cluster::Cluster;
 use crate::replica::Replica;
@@ -47,17 +48,17 @@ impl ReplySink for LocalSink {
 impl<R: Runtime> Core<R> {
     /// Answers a request on the node: here if this is core 0, else through it.
     pub(crate) fn answer_node_request(self: &Rc<Self>, request: NodeRequest, responder: Responder) {
-        if self.is_first() {
+        if self.node.is_first_core() {
             return self.answer_here(request, responder);
         }
         self.pass_node_request(CoreId(0), request, responder);
     }
 
     fn pass_node_request(self: &Rc<Self>, to: CoreId, request: NodeRequest, responder: Responder) {
-        let Some(ticket) = self.tickets.borrow_mut().issue(responder) else { return };
+        let Some(ticket) = self.mesh.issue_ticket(responder) else { return };
         let from = self.runtime.core();
         let message = CoreMessage::NodeRequest { from, ticket, request: Box::new(request) };
-        self.send_to_core(to, message);
+        self.mesh.send(to, message);
     }
 
     /// A request of another core, on the node or on this core's part of it.
@@ -87,7 +88,9 @@ impl<R: Runtime> Core<R> {
                 Err(failure) => responder.fail(&failure),
             },
             NodeRequest::CoreCompact(request) => super::compaction::on_core(self, &request, responder),
-            NodeRequest::CoreScrub if self.serving.borrow().is_none() => responder.fail(&self.not_serving()),
+            NodeRequest::CoreScrub if !self.replicas.is_serving() => {
+                responder.fail(&self.replicas.not_serving())
+            }
             NodeRequest::CoreScrub => responder.message(&self.begin_scrub()),
             NodeRequest::Scrub => {
                 let core = self.clone();
@@ -125,8 +128,8 @@ impl<R: Runtime> Core<R> {
     }
 
     async fn cluster_status(self: &Rc<Self>) -> Result<v1::ClusterStatusReply, Failure> {
-        let cluster = self.serving.borrow().as_ref().map(|serving| serving.cluster.clone());
-        let cluster: Arc<Cluster> = cluster.ok_or_else(|| self.not_serving())?;
+        let cluster = self.replicas.serving().as_ref().map(|serving| serving.cluster.clone());
+        let cluster: Arc<Cluster> = cluster.ok_or_else(|| self.replicas.not_serving())?;
         let mut leaders: BTreeMap<u32, u32> = BTreeMap::new();
         for core in 0..self.mesh.cores() {
             let part: Option<v1::ClusterStatusReply> =
@@ -153,14 +156,14 @@ impl<R: Runtime> Core<R> {
             epoch: cluster.epoch(),
             members: cluster.members().map(|member| v1::Member::from(&member)).collect(),
             shards: shards.collect(),
-            log_time_ms: self.clock_ms(),
+            log_time_ms: self.clock.now_ms(),
             sightings: self.sightings(&cluster),
         })
     }
 
     /// This core's part of the shard map.
     fn core_leaders(&self) -> v1::ClusterStatusReply {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let replicas = guard.as_ref().map(|serving| serving.replicas.values()).into_iter().flatten();
         let shards = replicas.map(|replica| v1::ShardPlace {
             shard: replica.shard,
@@ -194,7 +197,7 @@ impl<R: Runtime> Core<R> {
             whole.problems.extend(part.problems);
             whole.storage = Some(add_storage(whole.storage.unwrap_or_default(), part.storage));
         }
-        if let Some(serving) = self.serving.borrow().as_ref() {
+        if let Some(serving) = self.replicas.serving().as_ref() {
             whole.sightings = self.sightings(&serving.cluster);
             whole.problems.extend(self.gossip_problems());
         }
@@ -215,11 +218,11 @@ impl<R: Runtime> Core<R> {
     }
 
     fn state_text(&self, whole: &v1::NodeStatusReply, has_opened_all: bool) -> String {
-        let forming = self.forming_status.borrow().0.clone();
+        let forming = self.replicas.status().state.clone();
         if forming != condition::SERVING {
             return forming;
         }
-        if self.input.stop.is_set() {
+        if self.lifecycle.is_stopping() {
             return "stopping".to_owned();
         }
         if !has_opened_all {
@@ -241,18 +244,18 @@ impl<R: Runtime> Core<R> {
 
     /// This core's part of the node's state.
     fn core_status(&self, shards: bool) -> v1::NodeStatusReply {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let mut reply = v1::NodeStatusReply {
-            node: Some(self.bare_identity()),
-            cluster_name: self.input.config.cluster_name.clone(),
-            state: self.forming_status.borrow().0.clone(),
+            node: Some(self.node.bare_identity()),
+            cluster_name: self.node.config().cluster_name.clone(),
+            state: self.replicas.status().state.clone(),
             cores: u32::from(self.mesh.cores()),
-            uptime_ms: self.runtime.now().since(self.started_at).as_millis() as u64,
+            uptime_ms: self.runtime.now().since(self.node.started_at()).as_millis() as u64,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ..Default::default()
         };
         let Some(serving) = guard.as_ref() else {
-            reply.problems = self.forming_status.borrow().1.clone();
+            reply.problems = self.replicas.status().problems.clone();
             return reply;
         };
         if shards {
@@ -311,7 +314,7 @@ impl<R: Runtime> Core<R> {
             status.scrub_bytes += statistics.scrub_bytes;
             status.damages += statistics.damages;
             let segments = statistics.segments - statistics.segments_spare;
-            status.stored_bytes += segments * self.input.config.segment_bytes + statistics.run_bytes;
+            status.stored_bytes += segments * self.node.config().segment_bytes + statistics.run_bytes;
             status.logs += 1;
             let now = self.runtime.now();
             status.log_writes_ms += log.write_time(now).as_millis() as u64;
@@ -388,8 +391,8 @@ impl<R: Runtime> Core<R> {
     /// talk, until it has one again.
     pub(crate) async fn watch_quorum(self: Rc<Self>) {
         let (mut last, mut rounds, mut led) = (String::new(), 0, 0);
-        let mut hint = Some(&self.input.hint).filter(|hint| !hint.is_empty());
-        while !self.is_ending() {
+        let mut hint = Some(&self.node.input().hint).filter(|hint| !hint.is_empty());
+        while !self.lifecycle.is_ending() {
             self.runtime.sleep(WATCH_INTERVAL).await;
             let status = self.node_status(false).await;
             self.tell_vitals(&status);
@@ -399,7 +402,8 @@ impl<R: Runtime> Core<R> {
                     self.tell_leaderships().await;
                 }
                 if rounds == 0 {
-                    let (node, address) = (&self.identity.node_id, &self.input.config.advertised_address);
+                    let (node, address) =
+                        (&self.node.identity().node_id, &self.node.config().advertised_address);
                     let address = address.replace("127.0.0.1:", "localhost:");
                     let hint = hint.take().map(|hint| format!("; try: {hint}")).unwrap_or_default();
                     tracing::info!("{node} serves on {address}{hint}");

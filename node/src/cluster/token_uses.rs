@@ -16,7 +16,7 @@ const TELL_INTERVAL: Duration = Duration::from_secs(10);
 impl<R: Runtime> Core<R> {
     /// Runs on every core for as long as it lives.
     pub(crate) async fn tell_token_uses(self: Rc<Self>) {
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             self.runtime.sleep(TELL_INTERVAL).await;
             for token in self.callers.take_used() {
                 let change = Some(Change::TokenUsed(token.to_string()));

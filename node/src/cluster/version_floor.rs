@@ -23,8 +23,8 @@ pub(super) async fn advance<R: Runtime>(core: &Rc<Core<R>>, floor: u64) -> Resul
     let (_, state) =
         core.led_meta_state().ok_or_else(|| Failure::unavailable("shard 0 has a new leader; retry"))?;
     check_feature(&state)?;
-    let shard_count = core.serving.borrow().as_ref().map(|serving| serving.cluster.shard_count());
-    let steps = (1..=shard_count.ok_or_else(|| core.not_serving())?).map(|shard| {
+    let shard_count = core.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
+    let steps = (1..=shard_count.ok_or_else(|| core.replicas.not_serving())?).map(|shard| {
         let step = v1::transaction_step::Step::AdvanceClock(floor);
         core.ask_step(step_message(shard, &TransactionId::default(), step, STEP_TIMEOUT))
     });

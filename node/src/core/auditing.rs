@@ -98,7 +98,7 @@ fn is_refusal(failure: &Failure) -> bool {
 impl<R: Runtime> Core<R> {
     /// What a request asks for, to be noted when it has been answered.
     pub(crate) fn describe(&self, kind: FrameKind, body: &Bytes) -> Described {
-        describe(kind, body, self.meta_state.borrow().as_deref())
+        describe(kind, body, self.meta.state().as_deref())
     }
 
     /// Notes how a request of a guest ended. `None`: well.
@@ -142,7 +142,7 @@ impl<R: Runtime> Core<R> {
         }
         self.auditing.log.take(AuditRecord {
             at: self.runtime.wall_clock(),
-            who: self.callers.name_of(&guest.caller, self.clock_ms()),
+            who: self.callers.name_of(&guest.caller, self.clock.now_ms()),
             address: guest.origin.address,
             door: guest.origin.door,
             deed,

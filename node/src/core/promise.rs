@@ -106,7 +106,7 @@ impl<R: Runtime> Core<R> {
     }
 
     fn data_directory(&self) -> &Path {
-        &self.input.config.data_directory
+        &self.node.config().data_directory
     }
 
     fn cannot_promise(&self, error: &io::Error) -> NodeFailure {

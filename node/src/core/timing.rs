@@ -34,12 +34,12 @@ impl<R: Runtime> Core<R> {
         }
         self.peers.set_pace(timing.election_timeout, timing.heartbeat_interval);
         let now = raft_time(self.runtime.now());
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         for replica in guard.as_mut().map(|serving| serving.replicas.values_mut()).into_iter().flatten() {
             if let Err(error) = replica.raft.set_timing(now, timing) {
                 tracing::error!(shard = replica.shard, %error, "cannot apply the configured Raft timeouts");
             }
-            self.touch(replica);
+            self.replicas.mark_dirty(replica);
         }
     }
 }

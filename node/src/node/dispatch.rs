@@ -3,11 +3,11 @@
 use std::io::ErrorKind;
 use std::rc::Rc;
 
-use krita_runtime::{Mesh, Runtime, TaskClass};
+use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::failure::NodeFailure;
+use crate::context::messages::CoreMessage;
 use crate::core::Core;
-use crate::core::mesh::CoreMessage;
 
 /// What to do where a node cannot listen.
 fn advice(kind: ErrorKind) -> &'static str {
@@ -24,7 +24,7 @@ fn advice(kind: ErrorKind) -> &'static str {
 impl<R: Runtime> Core<R> {
     /// Starts the tasks that run until the core ends.
     pub(crate) async fn start(self: &Rc<Self>) -> Result<(), NodeFailure> {
-        let config = &self.input.config;
+        let config = self.node.config();
         let address = config.bind_address;
         let listener = self.runtime.listen(address).await.map_err(|error| {
             NodeFailure(format!("cannot listen on {address}: {error}; {}", advice(error.kind())))
@@ -40,7 +40,7 @@ impl<R: Runtime> Core<R> {
                     self.runtime.spawn(TaskClass::Foreground, "accept", core.accept_connections(listener));
                 }
                 // Many machines have no IPv6.
-                Err(error) if self.is_first() => {
+                Err(error) if self.node.is_first_core() => {
                     tracing::info!(%address, %error, "cannot listen on IPv6; continuing with IPv4 only")
                 }
                 Err(_) => {}
@@ -54,7 +54,7 @@ impl<R: Runtime> Core<R> {
     }
 
     async fn receive_from_cores(self: Rc<Self>) {
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             let message = self.mesh.receive().await;
             self.on_core_message(message);
         }
@@ -72,7 +72,7 @@ impl<R: Runtime> Core<R> {
                 self.on_node_request_from_core(from, ticket, *request);
             }
             CoreMessage::Reply { ticket, kind, body } => {
-                if let Some(responder) = self.tickets.borrow_mut().redeem(ticket) {
+                if let Some(responder) = self.mesh.redeem_ticket(ticket) {
                     responder.body(kind, body);
                 }
             }
@@ -86,16 +86,16 @@ impl<R: Runtime> Core<R> {
             CoreMessage::Serve(serve) => self.begin_serving(serve),
             CoreMessage::Meta(state) => {
                 // One that had to wait for room may be overtaken by the next.
-                let known = self.meta_state.borrow().as_ref().map_or(0, |known| known.applied_index());
+                let known = self.meta.applied_index();
                 if state.applied_index() >= known {
-                    *self.meta_state.borrow_mut() = Some(state);
+                    self.meta.set(state);
                     self.take_meta_state();
                 }
             }
             CoreMessage::Reload(reload) => self.take_up(&reload),
-            CoreMessage::Finish => self.finish(),
+            CoreMessage::Finish => self.lifecycle.finish(),
             CoreMessage::FormingStatus { state, problems } => {
-                *self.forming_status.borrow_mut() = (state, problems);
+                self.replicas.set_status(state, problems);
             }
         }
     }

@@ -30,15 +30,15 @@ const GIVE_UP_MAX: Duration = Duration::from_millis(500);
 impl<R: Runtime> Core<R> {
     /// Hands over every leadership, within a time limit, and ends the core.
     pub(crate) async fn hand_off_and_finish(self: &Rc<Self>) {
-        if self.input.stop.is_clean() {
+        if self.node.input().stop.is_clean() {
             self.checkpoint_before_shutdown().await;
         }
-        let limit = if self.has_failed() { GIVE_UP_MAX } else { HAND_OFF_MAX };
+        let limit = if self.lifecycle.has_failed() { GIVE_UP_MAX } else { HAND_OFF_MAX };
         self.begin_closing_doors();
         self.begin_leaving();
         let deadline = self.runtime.now() + limit;
         let mut given = BTreeMap::new();
-        while self.runtime.now() < deadline && !self.is_ending() {
+        while self.runtime.now() < deadline && !self.lifecycle.is_ending() {
             if self.hand_off(self.runtime.now(), &mut given) == 0 {
                 break;
             }
@@ -50,7 +50,7 @@ impl<R: Runtime> Core<R> {
         self.runtime.pause().await;
         self.runtime.sleep(Duration::from_millis(50)).await;
         self.doors_closed().await;
-        self.finish();
+        self.lifecycle.finish();
     }
 
     /// Checkpoints what the next start would have to replay, within a time limit. This comes before the leaderships are
@@ -58,7 +58,10 @@ impl<R: Runtime> Core<R> {
     async fn checkpoint_before_shutdown(self: &Rc<Self>) {
         let deadline = self.runtime.now() + CHECKPOINTS_MAX;
         let tick = async {
-            while self.runtime.now() < deadline && self.input.stop.is_clean() && !self.is_ending() {
+            while self.runtime.now() < deadline
+                && self.node.input().stop.is_clean()
+                && !self.lifecycle.is_ending()
+            {
                 self.runtime.sleep(TICK_INTERVAL).await;
                 self.tick_replicas(self.runtime.now(), true);
             }
@@ -71,7 +74,7 @@ impl<R: Runtime> Core<R> {
     /// answers that their next leader is about to settle. One that comes back stays: where all nodes end at once, they
     /// would hand it round and round. `given` holds the term in which each was first given away.
     fn hand_off(&self, now: Instant, given: &mut BTreeMap<u32, Term>) -> usize {
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return 0 };
         let mut unfinished = 0;
         for replica in serving.replicas.values_mut() {
@@ -95,7 +98,7 @@ impl<R: Runtime> Core<R> {
                 given.insert(replica.shard, status.term);
                 // Already under way is as good.
                 let _ = replica.raft.transfer_leadership(raft_time(now), best.id);
-                self.touch(replica);
+                self.replicas.mark_dirty(replica);
             }
         }
         unfinished

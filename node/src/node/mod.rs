@@ -13,8 +13,8 @@ use krita_runtime::{CoreId, Mesh, Runtime, TaskClass, takes_no_flush};
 
 use crate::base::failure::NodeFailure;
 use crate::config::input::{NodeInput, Reload};
+use crate::context::messages::CoreMessage;
 use crate::core::Core;
-use crate::core::mesh::CoreMessage;
 use crate::identity::{self, Identity};
 
 mod dispatch;
@@ -79,7 +79,7 @@ pub async fn run_first_core<R: Runtime>(
     on_started();
     let watch = core.clone();
     core.runtime.spawn(TaskClass::Background, "watch-quorum", watch.watch_quorum());
-    core.end().await
+    core.lifecycle.ended().await
 }
 
 /// Runs a core that is not the first.
@@ -91,7 +91,7 @@ async fn run_other_core<R: Runtime>(
 ) -> Result<(), NodeFailure> {
     let core = Rc::new(Core::new(runtime, mesh, input, identity)?);
     core.start().await?;
-    core.end().await
+    core.lifecycle.ended().await
 }
 
 /// Takes the data directory for this process, and learns or decides who the node is. Nothing that another process may

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt as _};
 use krita_net::TlsConfig;
-use krita_runtime::{CoreId, Mesh, Runtime};
+use krita_runtime::Runtime;
 
 use crate::config::input::{Certificates, Reload};
+use crate::context::messages::CoreMessage;
 use crate::core::Core;
-use crate::core::mesh::CoreMessage;
 use crate::storage::open::{log_budgets, share};
 
 impl<R: Runtime> Core<R> {
@@ -19,9 +19,7 @@ impl<R: Runtime> Core<R> {
         let mut reloads = pin!(reloads);
         while let Some(reload) = reloads.next().await {
             let reload = Arc::new(self.promised(reload).await);
-            for core in (1..self.mesh.cores()).map(CoreId) {
-                self.send_to_core(core, CoreMessage::Reload(reload.clone()));
-            }
+            self.mesh.broadcast(|| CoreMessage::Reload(reload.clone()));
             self.take_up(&reload);
         }
     }
@@ -40,7 +38,7 @@ impl<R: Runtime> Core<R> {
         let (config, certificates) = match reload {
             Reload::Accepted { config, certificates } => (config, certificates.as_ref()),
             Reload::Refused(reason) => {
-                if self.is_first() {
+                if self.node.is_first_core() {
                     tracing::error!("rejected the changed configuration and kept the previous one: {reason}");
                 }
                 return self.running.refuse(reason);
@@ -58,7 +56,7 @@ impl<R: Runtime> Core<R> {
         if differences.taken.contains(&"token_sha256") {
             self.callers.replace_admin(self.running.config().token_digest);
         }
-        if self.is_first() {
+        if self.node.is_first_core() {
             let certificates = if renewed.is_some() { "new" } else { "unchanged" };
             let (taken, waiting) = (differences.taken.join(", "), differences.waiting.join(", "));
             tracing::info!(taken, waiting_for_restart = waiting, certificates, "configuration reloaded");
@@ -70,7 +68,7 @@ impl<R: Runtime> Core<R> {
         let config = self.running.config();
         self.memory.set_limit(config.in_flight_bytes(self.mesh.cores()));
         self.views.set_memtable_bytes(share(config.memtable_bytes, self.mesh.cores()));
-        if let Some(serving) = self.serving.borrow().as_ref() {
+        if let Some(serving) = self.replicas.serving().as_ref() {
             let budgets = log_budgets(&config, serving.cluster.logs_total);
             serving.logs.iter().for_each(|log| log.store.set_budgets(budgets));
         }

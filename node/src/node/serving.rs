@@ -9,9 +9,10 @@ use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::by_shard::ByShard;
 use crate::base::failure::NodeFailure;
-use crate::core::log_writer::LogWriter;
-use crate::core::mesh::Serve;
-use crate::core::{Core, Serving};
+use crate::context::Serving;
+use crate::context::log_writer::LogWriter;
+use crate::context::messages::Serve;
+use crate::core::Core;
 use crate::peers::cluster::Cluster;
 use crate::storage::open::{Opened, memberships_behind};
 
@@ -22,7 +23,7 @@ impl<R: Runtime> Core<R> {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "open", async move {
             if let Err(failure) = core.open(Arc::new(serve.cluster.clone())).await {
-                core.fail(failure.0);
+                core.lifecycle.fail(failure.0);
             }
         });
     }
@@ -55,7 +56,7 @@ impl<R: Runtime> Core<R> {
         self.peers.begin(&cluster);
         let notes = cluster.noted.of(|shard| cluster.core_of(shard) == Some(here));
         let departed = BTreeMap::new();
-        *self.serving.borrow_mut() = Some(Serving { cluster, logs, replicas, notes, departed });
+        self.replicas.start_serving(Serving { cluster, logs, replicas, notes, departed });
         // The configuration may have changed while the logs were opened, and others may have promised less since the
         // first replicas were restored.
         self.rebudget();
@@ -66,7 +67,7 @@ impl<R: Runtime> Core<R> {
         self.publish_meta_state();
         self.hear_early_memory();
         self.publish_log_marks();
-        *self.forming_status.borrow_mut() = (condition::SERVING.to_owned(), Vec::new());
+        self.replicas.set_status(condition::SERVING.to_owned(), Vec::new());
         self.start_background();
         Ok(())
     }
@@ -75,7 +76,7 @@ impl<R: Runtime> Core<R> {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "tick", async move {
             core.clone().tick().await;
-            if !core.is_ending() {
+            if !core.lifecycle.is_ending() {
                 core.hand_off_and_finish().await;
             }
         });
@@ -93,7 +94,7 @@ impl<R: Runtime> Core<R> {
         self.runtime.spawn(TaskClass::Background, "token-uses", core.tell_token_uses());
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "transactions", core.mind_transactions());
-        if self.is_first() {
+        if self.node.is_first_core() {
             let core = self.clone();
             self.runtime.spawn(TaskClass::Foreground, "lead", core.lead_meta_group());
             let core = self.clone();
@@ -102,7 +103,7 @@ impl<R: Runtime> Core<R> {
             self.runtime
                 .spawn(TaskClass::Background, "promise", async move { core.forget_earlier_promises().await });
         }
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let logs = guard.as_ref().map(|serving| serving.logs.iter()).into_iter().flatten();
         for (position, log) in logs.enumerate() {
             let damages = self.clone().watch_damages(log.store.clone());
@@ -114,10 +115,10 @@ impl<R: Runtime> Core<R> {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "balance", core.balance_leaders());
         // Replicas that may lead at once (a group of one) have something to do.
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         if let Some(serving) = guard.as_mut() {
             for replica in serving.replicas.values_mut() {
-                self.touch(replica);
+                self.replicas.mark_dirty(replica);
             }
         }
     }

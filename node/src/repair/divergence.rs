@@ -65,7 +65,7 @@ type Said = BTreeMap<u64, Vec<(ReplicaId, u64)>>;
 impl<R: Runtime> Core<R> {
     /// Compares the replicas of every shard that this core leads, again and again.
     pub(crate) async fn compare_replicas(self: Rc<Self>) {
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             self.runtime.sleep(COMPARE_INTERVAL).await;
             let led = self.led_points(|_| true);
             for (shard, said) in self.ask_for_hashes(led).await {
@@ -76,7 +76,7 @@ impl<R: Runtime> Core<R> {
 
     /// The points of the shards that this core leads.
     fn led_points(&self, which: impl Fn(u32) -> bool) -> BTreeMap<u32, Said> {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let replicas = guard.as_ref().map(|serving| serving.replicas.values()).into_iter().flatten();
         let led = replicas.filter(|replica| replica.is_leader() && which(replica.shard));
         led.map(|replica| {
@@ -119,18 +119,19 @@ impl<R: Runtime> Core<R> {
     }
 
     fn other_nodes(&self, shard: u32) -> Vec<u32> {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let replica = guard.as_ref().and_then(|serving| serving.replicas.get(shard));
         replica.map(|replica| replica.source.others.borrow().clone()).unwrap_or_default()
     }
 
     fn replica_on(&self, shard: u32, node: u32) -> Option<ReplicaId> {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         guard.as_ref()?.replicas.get(shard)?.member_on(node)
     }
 
     async fn act_on(self: &Rc<Self>, shard: u32, said: &Said) {
-        let voters = self.look_at(shard, |replica| replica.raft.configuration().all_voters().collect());
+        let voters =
+            self.replicas.inspect(shard, |replica| replica.raft.configuration().all_voters().collect());
         let Some(voters): Option<Vec<ReplicaId>> = voters else { return };
         for (index, hashes) in said {
             match judge(hashes, &voters) {
@@ -166,7 +167,7 @@ impl<R: Runtime> Core<R> {
 
     /// Quarantines the replicas that differ from the majority's hash.
     async fn quarantine(self: &Rc<Self>, shard: u32, index: u64, hash: u64, replicas: &[ReplicaId]) {
-        let Some(own) = self.look_at(shard, |replica| replica.id) else { return };
+        let Some(own) = self.replicas.inspect(shard, |replica| replica.id) else { return };
         let point = v1::AppliedHash { shard, index, state_hash: hash };
         for replica in replicas {
             if *replica == own {
@@ -186,7 +187,7 @@ impl<R: Runtime> Core<R> {
     fn on_divergence(self: &Rc<Self>, point: &v1::AppliedHash) {
         let differs =
             |replica: &Replica<R>| replica.hashes.at(point.index).is_some_and(|own| own != point.state_hash);
-        self.with_replica(point.shard, |replica| {
+        self.replicas.with_replica(point.shard, |replica| {
             if differs(replica) {
                 let reason =
                     format!("the replica's state differs from the majority's at entry {}", point.index);
@@ -200,7 +201,7 @@ impl<R: Runtime> Core<R> {
         for point in &request.diverged {
             self.on_divergence(point);
         }
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let own = |point: &v1::AppliedHash| {
             let replica = guard.as_ref()?.replicas.get(point.shard)?;
             let known = replica.hashes.at(point.index).filter(|_| !replica.is_quarantined())?;
@@ -231,7 +232,7 @@ impl<R: Runtime> Core<R> {
             self.runtime.sleep(VERIFY_RETRY).await;
         }
         let (index, hashes) = best.unwrap_or_default();
-        let members = self.look_at(shard, |replica| replica.raft.configuration().members());
+        let members = self.replicas.inspect(shard, |replica| replica.raft.configuration().members());
         let members = members.unwrap_or_default();
         let replicas: Vec<v1::ReplicaHash> = members
             .iter()

@@ -16,11 +16,11 @@ use std::time::Duration;
 use krita_engine::LogMark;
 use krita_proto::v1;
 use krita_raft::Suspicion;
-use krita_runtime::{CoreId, Mesh, Runtime};
+use krita_runtime::{CoreId, Runtime};
 
 use crate::config::Config;
+use crate::context::messages::CoreMessage;
 use crate::core::Core;
-use crate::core::mesh::CoreMessage;
 use crate::peers::log_memory::LogMemory;
 
 /// How often memory goes to its file, if it has changed.
@@ -52,7 +52,7 @@ fn objection(found: LogMark, remembered: LogMark, was_replaced: bool) -> Option<
 impl<R: Runtime> Core<R> {
     /// Takes up what an earlier process of this node remembered.
     pub(crate) async fn recall_logs(&self) {
-        let path = path(&self.input.config, self.runtime.core());
+        let path = path(self.node.config(), self.runtime.core());
         let Ok(file) = self.runtime.read_small_file(&path, FILE_BYTES_MAX).await else { return };
         match LogMemory::decode(&file) {
             Some(memory) => self.peers.set_memory(memory),
@@ -64,12 +64,12 @@ impl<R: Runtime> Core<R> {
 
     /// Keeps what is remembered in a file, lazily.
     pub(crate) async fn keep_memory(self: Rc<Self>) {
-        let path = path(&self.input.config, self.runtime.core());
+        let path = path(self.node.config(), self.runtime.core());
         let mut kept = LogMemory::default();
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             self.runtime.sleep(KEEP_INTERVAL).await;
             let memory = self.peers.memory();
-            if memory != kept && !self.is_ending() {
+            if memory != kept && !self.lifecycle.is_ending() {
                 match self.runtime.replace_small_file(&path, &memory.encode()).await {
                     Ok(()) => kept = memory,
                     Err(error) => {
@@ -82,10 +82,10 @@ impl<R: Runtime> Core<R> {
 
     /// A peer says what it remembers of this node's logs. Must be heard before anything else that it says.
     pub(crate) fn on_remembered(self: &Rc<Self>, from: u32, remembered: &v1::RememberedLogs) {
-        if remembered.boot_id == self.input.boot_id {
+        if remembered.boot_id == self.node.input().boot_id {
             return;
         }
-        if self.serving.borrow().is_none() {
+        if !self.replicas.is_serving() {
             let mut early = self.early_memory.borrow_mut();
             if early.len() < EARLY_MAX {
                 early.push((from, remembered.clone()));
@@ -102,7 +102,7 @@ impl<R: Runtime> Core<R> {
         }
         for (core, logs) in elsewhere.into_iter().filter(|(core, _)| core.0 < self.mesh.cores()) {
             let remembered = Box::new(v1::RememberedLogs { logs, ..remembered.clone() });
-            self.send_to_core(core, CoreMessage::Remembered { from, remembered });
+            self.mesh.send(core, CoreMessage::Remembered { from, remembered });
         }
     }
 
@@ -115,14 +115,14 @@ impl<R: Runtime> Core<R> {
 
     fn core_of_log(&self, log: u32) -> Option<CoreId> {
         let log = u16::try_from(log).ok()?;
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let cluster = &guard.as_ref()?.cluster;
         (log < cluster.logs_total).then(|| cluster.core_of_log(log))
     }
 
     fn hold_against(self: &Rc<Self>, from: u32, mark: &v1::LogMark) {
         let remembered = LogMark { nonce: mark.nonce, sequence: mark.sequence };
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
         let position = serving.logs.iter().position(|log| u32::from(log.number) == mark.log);
         let Some((position, log)) = position.map(|position| (position, &serving.logs[position])) else {

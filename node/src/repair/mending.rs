@@ -20,7 +20,7 @@ const DAMAGE_INTERVAL: Duration = Duration::from_millis(100);
 impl<R: Runtime> Core<R> {
     /// Repairs what is found in one log until the core ends.
     pub(crate) async fn watch_damages(self: Rc<Self>, store: Store<R>) {
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             store.damaged().await;
             for damage in store.take_damages() {
                 self.on_damage(&store, damage).await;
@@ -32,7 +32,7 @@ impl<R: Runtime> Core<R> {
     async fn on_damage(self: &Rc<Self>, store: &Store<R>, damage: Damage) {
         match damage {
             Damage::Value { shard, key, slot, corruption } => {
-                let source = self.look_at(shard.0, |replica| replica.source.clone());
+                let source = self.replicas.inspect(shard.0, |replica| replica.source.clone());
                 if let Some(source) = source {
                     source.mend(&key, &slot, &corruption).await;
                 }
@@ -43,7 +43,7 @@ impl<R: Runtime> Core<R> {
             Damage::Log { shard, entries, corruption } => {
                 tracing::error!(%shard, ?entries, %corruption, "a part of the log is corrupt");
                 let last = entries.map_or(Index(0), |(_, last)| last);
-                let meta = self.with_replica(shard.0, |replica| {
+                let meta = self.replicas.with_replica(shard.0, |replica| {
                     if last.0 > replica.applied.0 {
                         self.suspect_replica(replica, Suspicion::NeedsSnapshot, &corruption.to_string());
                     }
@@ -62,7 +62,7 @@ impl<R: Runtime> Core<R> {
     /// Another replica of a shard asks for a value that it cannot read.
     pub(crate) fn on_fetch_value(self: &Rc<Self>, request: v1::FetchValue, responder: Responder) {
         let shard = ShardId(request.shard);
-        let store = self.look_at(request.shard, |replica| {
+        let store = self.replicas.inspect(request.shard, |replica| {
             // What is applied is committed, so a version names one value; but damage must not spread.
             (!replica.is_quarantined()).then(|| replica.store.clone())
         });

@@ -21,9 +21,9 @@ const FIRST_PAUSE: Duration = Duration::from_secs(60);
 impl<R: Runtime> Core<R> {
     /// Scrubs one log, pass after pass.
     pub(crate) async fn scrub_log(self: Rc<Self>, store: Store<R>, position: usize) {
-        let logs = self.serving.borrow().as_ref().map_or(1, |serving| serving.cluster.logs_total.max(1));
+        let logs = self.replicas.serving().as_ref().map_or(1, |serving| serving.cluster.logs_total.max(1));
         let mut pause = FIRST_PAUSE;
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             let bytes_per_second = self.running.config().scrub_bytes_per_second / u64::from(logs);
             let wanted = self.scrub_wanted(position);
             // If scrubbing is turned off, it runs only on demand.
@@ -32,7 +32,7 @@ impl<R: Runtime> Core<R> {
                 _ => drop(timeout(&self.runtime, pause, wanted.notified()).await),
             }
             pause = PAUSE;
-            if self.is_ending() {
+            if self.lifecycle.is_ending() {
                 return;
             }
             self.set_scrubbing(position, true);
@@ -48,20 +48,20 @@ impl<R: Runtime> Core<R> {
 
     /// Begins a pass on this core's logs now.
     pub(crate) fn begin_scrub(&self) -> v1::ScrubReply {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let logs = guard.as_ref().map(|serving| serving.logs.iter()).into_iter().flatten();
         logs.for_each(|log| log.scrub.wanted.notify());
         v1::ScrubReply {}
     }
 
     fn scrub_wanted(&self, position: usize) -> Notify {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let serving = guard.as_ref().expect("logs are scrubbed once they are open");
         serving.logs[position].scrub.wanted.clone()
     }
 
     fn set_scrubbing(&self, position: usize, is_running: bool) {
-        if let Some(serving) = self.serving.borrow().as_ref() {
+        if let Some(serving) = self.replicas.serving().as_ref() {
             serving.logs[position].scrub.is_running.set(is_running);
         }
     }

@@ -9,7 +9,8 @@ use krita_engine::{LogError, LogMark, ShardId, Store};
 use krita_raft::{ReplicaId, ReplicationMode, Suspicion, Term, Time};
 use krita_runtime::{Instant, Runtime};
 
-use crate::core::{Core, Serving};
+use crate::context::Serving;
+use crate::core::Core;
 use crate::meta::{VALUES_BESIDE_KEYS_SINCE, node_of};
 use crate::peers::PeerCore;
 use crate::replica::{Replica, raft_time};
@@ -50,7 +51,7 @@ impl<R: Runtime> Core<R> {
     pub(crate) async fn tick(self: Rc<Self>) {
         let mut expire_at = self.runtime.now();
         let mut is_anybody_awake = true;
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             let heartbeat = self.timing().heartbeat_interval;
             let interval = (heartbeat / 4).clamp(Duration::from_millis(5), Duration::from_millis(50));
             // Silent groups need no short ticks.
@@ -61,7 +62,7 @@ impl<R: Runtime> Core<R> {
                 expire_at = now + EXPIRE_INTERVAL;
             }
             is_anybody_awake = self.tick_replicas(now, is_expire_due);
-            if self.input.stop.is_set() {
+            if self.lifecycle.is_stopping() {
                 return;
             }
         }
@@ -69,7 +70,7 @@ impl<R: Runtime> Core<R> {
 
     /// The latest time in the logs of this core.
     fn latest_in_logs_ms(&self) -> u64 {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let replicas = guard.as_ref().into_iter().flat_map(|serving| serving.replicas.values());
         replicas.map(|replica| replica.machine.log_time_ms()).max().unwrap_or(0)
     }
@@ -77,12 +78,10 @@ impl<R: Runtime> Core<R> {
     /// Returns whether any group is awake.
     pub(crate) fn tick_replicas(self: &Rc<Self>, now: Instant, is_expire_due: bool) -> bool {
         let news = self.peers.tick(now);
-        if self.clock.get().is_due(now) {
-            let clocks = self.peers.clocks_ahead_ms();
-            let log_ms = if self.clock.get().is_starting(now) { self.latest_in_logs_ms() } else { 0 };
-            self.clock.set(self.clock.get().set(now, self.runtime.wall_clock().0, log_ms, clocks));
+        if self.clock.is_due(now) {
+            self.clock.adjust(now, self.peers.clocks_ahead_ms(), || self.latest_in_logs_ms());
         }
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return false };
         let mut superseded = Vec::new();
         let mut is_anybody_awake = false;
@@ -93,7 +92,7 @@ impl<R: Runtime> Core<R> {
             is_anybody_awake |= next_tick != Time::NEVER;
             if next_tick <= raft_time(now) {
                 replica.raft.tick(raft_time(now));
-                self.touch(replica);
+                self.replicas.mark_dirty(replica);
             }
             if is_expire_due {
                 replica.expire(now);
@@ -146,7 +145,7 @@ impl<R: Runtime> Core<R> {
             }
             if let Some(id) = replica.member_on(peer.node_number) {
                 tell(replica, id);
-                self.touch(replica);
+                self.replicas.mark_dirty(replica);
             }
         }
     }
@@ -155,9 +154,9 @@ impl<R: Runtime> Core<R> {
     /// checkpoints of many shards.
     pub(crate) async fn checkpoint_when_due(self: Rc<Self>) {
         let (mut seen, mut failures) = (Vec::new(), 0_u32);
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             let marks: Vec<LogMark> = {
-                let guard = self.serving.borrow();
+                let guard = self.replicas.serving();
                 let logs = guard.as_ref().map(|serving| serving.logs.iter()).into_iter().flatten();
                 logs.map(|log| log.store.log_mark()).collect()
             };
@@ -179,9 +178,9 @@ impl<R: Runtime> Core<R> {
 
     /// Takes the checkpoints that are due, some at once; for each whether it could be taken.
     async fn checkpoint_log(self: &Rc<Self>, log: usize) -> Vec<bool> {
-        let store = self.serving.borrow().as_ref().map(|serving| serving.logs[log].store.clone());
+        let store = self.replicas.serving().as_ref().map(|serving| serving.logs[log].store.clone());
         let Some(store) = store else { return Vec::new() };
-        if !store.keeps_values_beside_keys() && self.feature() >= VALUES_BESIDE_KEYS_SINCE {
+        if !store.keeps_values_beside_keys() && self.meta.feature() >= VALUES_BESIDE_KEYS_SINCE {
             // It is tried again; a poisoned log ends the node by itself.
             if let Err(error) = store.keep_values_beside_keys().await {
                 tracing::warn!(%error, "cannot upgrade the format of a log; will retry");
@@ -201,7 +200,7 @@ impl<R: Runtime> Core<R> {
 
     /// A stopped replica may have one, since what it applied is sound; one whose state is being replaced may not.
     pub(super) fn may_checkpoint(&self, shard: ShardId) -> bool {
-        let serving = self.serving.borrow();
+        let serving = self.replicas.serving();
         let replica = serving.as_ref().and_then(|serving| serving.replicas.get(shard.0));
         replica.is_some_and(|replica| !replica.hold_output)
     }
@@ -212,7 +211,7 @@ impl<R: Runtime> Core<R> {
         store: &Store<R>,
         shard: ShardId,
     ) -> Result<(), LogError> {
-        let meta = self.look_at(shard.0, |replica| checkpoint_meta(replica));
+        let meta = self.replicas.inspect(shard.0, |replica| checkpoint_meta(replica));
         let meta = meta.ok_or(LogError::UnknownShard(shard))?;
         if let Err(error) = store.checkpoint(shard, meta).await {
             // The log keeps what the checkpoint would have freed; a poisoned log ends the node by itself.
@@ -222,17 +221,17 @@ impl<R: Runtime> Core<R> {
             }
             return Err(error);
         }
-        self.with_replica(shard.0, |replica| self.tell_first_index(replica));
+        self.replicas.with_replica(shard.0, |replica| self.tell_first_index(replica));
         Ok(())
     }
 
     /// Moves leaderships to where the placement wants them, a few at a time, once the target is well.
     pub(crate) async fn balance_leaders(self: Rc<Self>) {
         self.campaign_where_preferred().await;
-        while !self.is_ending() && !self.input.stop.is_set() {
+        while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
             self.runtime.sleep(BALANCE_INTERVAL).await;
             let now = self.runtime.now();
-            let mut guard = self.serving.borrow_mut();
+            let mut guard = self.replicas.serving_mut();
             let Some(serving) = guard.as_mut() else { continue };
             let Serving { cluster, replicas, .. } = serving;
             let mut moves = 0;
@@ -254,7 +253,7 @@ impl<R: Runtime> Core<R> {
                 {
                     moves += 1;
                     replica.balance_at = now + BALANCE_RETRY;
-                    self.touch(replica);
+                    self.replicas.mark_dirty(replica);
                 }
             }
         }
@@ -267,7 +266,7 @@ impl<R: Runtime> Core<R> {
         // After a restart nobody votes for two of them.
         let deadline = self.runtime.now() + self.running.config().election_timeout * 3;
         let mut began = BTreeMap::new();
-        while self.runtime.now() < deadline && !self.is_ending() && !self.input.stop.is_set() {
+        while self.runtime.now() < deadline && !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
             if !self.campaign_where_nobody_leads(&mut began) {
                 return;
             }
@@ -279,7 +278,7 @@ impl<R: Runtime> Core<R> {
     /// holds the term in which each was found.
     fn campaign_where_nobody_leads(&self, began: &mut BTreeMap<u32, Term>) -> bool {
         let now = raft_time(self.runtime.now());
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return false };
         let Serving { cluster, replicas, .. } = serving;
         let mut is_waiting = false;
@@ -292,7 +291,7 @@ impl<R: Runtime> Core<R> {
             }
             is_waiting = true;
             if self.peers.own_room().is_ample() && replica.raft.campaign(now).is_ok() {
-                self.touch(replica);
+                self.replicas.mark_dirty(replica);
             }
         }
         is_waiting

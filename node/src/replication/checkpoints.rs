@@ -22,7 +22,7 @@ pub(crate) async fn now<R: Runtime>(
     store: &Store<R>,
     shard: ShardId,
 ) -> Result<(), LogError> {
-    while store.is_busy(shard) && !core.is_ending() {
+    while store.is_busy(shard) && !core.lifecycle.is_ending() {
         core.runtime.sleep(BUSY_INTERVAL).await;
     }
     if !store.has_changed_since_checkpoint(shard) {
@@ -36,8 +36,13 @@ pub(crate) async fn now<R: Runtime>(
 
 /// Checkpoints the shards that would make the next start slow, each at most once. The future may be dropped.
 pub(crate) async fn before_shutdown<R: Runtime>(core: &Rc<Core<R>>) {
-    let stores: Vec<Store<R>> =
-        core.serving.borrow().iter().flat_map(|serving| &serving.logs).map(|log| log.store.clone()).collect();
+    let stores: Vec<Store<R>> = core
+        .replicas
+        .serving()
+        .iter()
+        .flat_map(|serving| &serving.logs)
+        .map(|log| log.store.clone())
+        .collect();
     let of_log = async |store: &Store<R>| {
         let checkpoint = |shard| async move {
             if are_all_replicas_connected(core, shard) {
@@ -55,7 +60,7 @@ pub(crate) async fn before_shutdown<R: Runtime>(core: &Rc<Core<R>>) {
 /// After a restart, the entries that a checkpoint covers are gone. A replica that is down now would then need a
 /// snapshot of the whole shard instead of the entries that it has missed, which costs far more than replaying them.
 fn are_all_replicas_connected<R: Runtime>(core: &Core<R>, shard: ShardId) -> bool {
-    let are_connected = core.look_at(shard.0, |replica| {
+    let are_connected = core.replicas.inspect(shard.0, |replica| {
         let mut others = replica.raft.configuration().members().into_iter().filter(|id| *id != replica.id);
         others.all(|id| core.peers.is_connected(node_of(id).0))
     });

@@ -4,7 +4,8 @@ use krita_engine::Headroom;
 use krita_raft::{Configuration, FollowerStatus, ReplicaId};
 use krita_runtime::Runtime;
 
-use crate::core::{Core, Serving};
+use crate::context::Serving;
+use crate::core::Core;
 use crate::meta::{META_SHARD, MemberState, Setting, node_of};
 use crate::peers::cluster::Cluster;
 use crate::replica::Replica;

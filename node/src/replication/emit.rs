@@ -14,8 +14,9 @@ use krita_raft::{Entry, EntryKind, Index, LogLoad, Message, Ready, Suspicion, Te
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::base::wire::{self, GroupMessage, Payload};
-use crate::core::log_writer::{Holds, LogWriter, Waiting};
-use crate::core::{Core, Serving};
+use crate::context::Serving;
+use crate::context::log_writer::{Holds, LogWriter, Waiting};
+use crate::core::Core;
 use crate::machine::command;
 use crate::meta::{META_SHARD, node_of};
 use crate::metrics;
@@ -45,9 +46,9 @@ impl<R: Runtime> Core<R> {
     /// Emits at the end of every round until the core ends.
     pub(crate) async fn emit_rounds(self: Rc<Self>) {
         loop {
-            self.round.notified().await;
+            self.replicas.round_requested().await;
             self.emit();
-            if !self.dirty.borrow().is_empty() {
+            if self.replicas.has_dirty() {
                 // A replica with much to do has more; others first.
                 self.runtime.pause().await;
             }
@@ -55,8 +56,8 @@ impl<R: Runtime> Core<R> {
     }
 
     fn emit(self: &Rc<Self>) {
-        let mut dirty = std::mem::take(&mut *self.dirty.borrow_mut());
-        let mut guard = self.serving.borrow_mut();
+        let mut dirty = self.replicas.take_dirty();
+        let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
         let is_meta = dirty.contains(&META_SHARD.0);
         let now = self.runtime.now();
@@ -68,7 +69,7 @@ impl<R: Runtime> Core<R> {
         for shard in dirty.drain(..) {
             self.apply_output(serving, now, shard);
         }
-        self.reuse(dirty);
+        self.replicas.recycle_dirty(dirty);
         for log in 0..serving.logs.len() {
             self.start_write(serving, log);
         }
@@ -77,14 +78,6 @@ impl<R: Runtime> Core<R> {
             self.publish_meta_state();
         }
         self.peers.flush();
-    }
-
-    /// Reuses the memory of a round's list, unless the next round has begun.
-    fn reuse(&self, list: Vec<u32>) {
-        let mut next = self.dirty.borrow_mut();
-        if next.is_empty() {
-            *next = list;
-        }
     }
 
     /// A replica that may emit now, and its log.
@@ -141,7 +134,7 @@ impl<R: Runtime> Core<R> {
             }
         }
         // Still not at rest: others first.
-        self.touch(replica);
+        self.replicas.mark_dirty(replica);
     }
 
     /// Returns true if this is done already, so that Raft may have more to do.
@@ -258,7 +251,7 @@ impl<R: Runtime> Core<R> {
                 tracing::warn!(reason = refused, "cannot write to the log; retrying");
             }
             self.runtime.sleep(ROOM_RETRY).await;
-            if self.is_ending() {
+            if self.lifecycle.is_ending() {
                 break;
             }
         }
@@ -267,7 +260,7 @@ impl<R: Runtime> Core<R> {
 
     /// Whether the next batch of a log has what must not wait for room.
     fn has_urgent(&self, position: usize) -> bool {
-        self.serving.borrow().as_ref().is_some_and(|serving| serving.logs[position].holds.urgent)
+        self.replicas.serving().as_ref().is_some_and(|serving| serving.logs[position].holds.urgent)
     }
 
     /// Called when a write has ended. If it failed, this process can no longer use the log.
@@ -278,14 +271,14 @@ impl<R: Runtime> Core<R> {
             Err(error) => {
                 // What is on disk is unknown now; nothing that waited may be acknowledged, ever, and the log stays as
                 // it is: its writer remains in flight.
-                return self.give_up(format!("log write failed: {error}"));
+                return self.lifecycle.fail_gracefully(format!("log write failed: {error}"));
             }
         }
         // What is acknowledged now must not leave without it.
         self.publish_log_marks();
         let written_at = self.runtime.now();
         let now = raft_time(written_at);
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
         let log = &mut serving.logs[position];
         log.written_for = log.write_time(self.runtime.now());
@@ -299,9 +292,9 @@ impl<R: Runtime> Core<R> {
             replica.raft.durable(now, number);
             replica.note_written(began, written_at, replica.raft.durable_through());
             self.send_all(replica, messages_after);
-            self.touch(replica);
+            self.replicas.mark_dirty(replica);
         }
-        self.round.notify();
+        self.replicas.request_round();
     }
 
     /// Reads committed entries that are no longer in memory, and applies them.
@@ -310,7 +303,7 @@ impl<R: Runtime> Core<R> {
         let (core, store, shard) = (self.clone(), replica.store.clone(), replica.shard);
         self.runtime.spawn(TaskClass::Foreground, "load-to-apply", async move {
             let entries = read_entries(&core.runtime, &store, shard, from, through, LOAD_BYTES_MAX).await;
-            core.with_replica(shard, |replica| {
+            core.replicas.with_replica(shard, |replica| {
                 replica.apply_paused = false;
                 match entries {
                     // A snapshot is replacing what the store holds, or has already: asked for again if need be.
@@ -349,7 +342,7 @@ impl<R: Runtime> Core<R> {
             if let Err(error) = &fetched {
                 rest_if_refused(&core.runtime, error).await;
             }
-            core.with_replica(shard, |replica| {
+            core.replicas.with_replica(shard, |replica| {
                 replica.apply_paused = false;
                 match fetched {
                     Ok(versions) if replica.applied.next() == from && replica.prefetches > 0 => {
@@ -376,7 +369,7 @@ impl<R: Runtime> Core<R> {
             if matches!(entries, Err(LoadError::Unreadable(_))) {
                 core.checkpoint_beyond(&store, shard, load.through).await;
             }
-            core.with_replica(shard, |replica| {
+            core.replicas.with_replica(shard, |replica| {
                 let now = raft_time(core.runtime.now());
                 match entries {
                     Ok(entries) if !entries.is_empty() => replica.raft.log_loaded(now, load.to, entries),
@@ -412,7 +405,7 @@ impl<R: Runtime> Core<R> {
     async fn checkpoint_beyond(self: &Rc<Self>, store: &Store<R>, shard: u32, through: Index) {
         let engine_shard = krita_engine::ShardId(shard);
         let is_there = store.checkpoint_meta(engine_shard).is_some_and(|meta| meta.applied.0 >= through.0);
-        let meta = self.look_at(shard, |replica| {
+        let meta = self.replicas.inspect(shard, |replica| {
             let is_sound = !replica.hold_output && !replica.is_quarantined();
             (is_sound && !is_there && through <= replica.applied).then(|| checkpoint_meta(replica))
         });
@@ -436,7 +429,7 @@ impl<R: Runtime> Core<R> {
 
     /// Sets what every burst tells the peers: how far this core's logs are durable.
     pub(crate) fn publish_log_marks(&self) {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let logs = guard.as_ref().map(|serving| serving.logs.iter()).into_iter().flatten();
         let marks = logs.map(|log| {
             let mark = log.store.log_mark();

@@ -27,7 +27,8 @@ use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::failure::Failure;
 use crate::base::wire::GroupMessage;
-use crate::core::{Core, Serving};
+use crate::context::Serving;
+use crate::core::Core;
 use crate::meta::{JobKind, ShardNumber, node_of, shard_of};
 use crate::peers::cluster::Cluster;
 use crate::peers::replica_notes::Note;
@@ -74,7 +75,7 @@ impl<R: Runtime> Core<R> {
             || !is_from_leader
             || !is_ours
             || !serving.notes.may_open(to)
-            || self.input.stop.is_set()
+            || self.lifecycle.is_stopping()
         {
             return;
         }
@@ -103,7 +104,7 @@ impl<R: Runtime> Core<R> {
     async fn open_joining(self: &Rc<Self>, id: ReplicaId) -> Result<(), String> {
         let shard = shard_of(id).0;
         let place = || {
-            let guard = self.serving.borrow();
+            let guard = self.replicas.serving();
             let serving = guard.as_ref()?;
             let log = serving.cluster.log_of(shard)?;
             let position = serving.logs.iter().position(|writer| writer.number == log)?;
@@ -122,7 +123,7 @@ impl<R: Runtime> Core<R> {
         let replica =
             self.restore(&cluster, &store, position, opened, Vec::new()).map_err(|failure| failure.0)?;
         tracing::info!(shard, replica = id.0, "created a new, empty replica");
-        if let Some(serving) = self.serving.borrow_mut().as_mut() {
+        if let Some(serving) = self.replicas.serving_mut().as_mut() {
             serving.replicas.insert(shard, replica);
         }
         Ok(())
@@ -131,7 +132,7 @@ impl<R: Runtime> Core<R> {
     /// Notes durably which replica of a shard is held, or held no more. `None`: the node ended before.
     async fn note_replica(&self, note: Note) -> Option<()> {
         let shard = shard_of(note.replica).0;
-        self.serving.borrow_mut().as_mut()?.notes.note(note);
+        self.replicas.serving_mut().as_mut()?.notes.note(note);
         while self.is_noting.get() {
             self.runtime.sleep(REST_PAUSE).await;
         }
@@ -142,14 +143,14 @@ impl<R: Runtime> Core<R> {
     }
 
     async fn store_notes(&self, shard: u32) -> Option<()> {
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             let (log, notes) = {
-                let guard = self.serving.borrow();
+                let guard = self.replicas.serving();
                 let serving = guard.as_ref()?;
                 let log = serving.cluster.log_of(shard)?;
                 (log, serving.notes.of(|shard| serving.cluster.log_of(shard) == Some(log)))
             };
-            match notes.store(&self.runtime, &self.input.config, log).await {
+            match notes.store(&self.runtime, self.node.config(), log).await {
                 Ok(()) => return Some(()),
                 Err(error) => tracing::warn!(log, %error, "cannot save the list of local replicas; retrying"),
             }
@@ -190,19 +191,19 @@ impl<R: Runtime> Core<R> {
         // What it has on its way to the log must not meet a log without it.
         loop {
             self.abandon_incoming(|incoming| incoming.shard() == shard);
-            let is_busy = self.look_at(shard, |replica| {
+            let is_busy = self.replicas.inspect(shard, |replica| {
                 replica.unflushed > 0 || replica.is_installing || replica.is_recording_doubt
             })?;
             if !is_busy {
                 break;
             }
-            if self.is_ending() {
+            if self.lifecycle.is_ending() {
                 return None;
             }
             self.runtime.sleep(REST_PAUSE).await;
         }
         let store = {
-            let mut guard = self.serving.borrow_mut();
+            let mut guard = self.replicas.serving_mut();
             let serving = guard.as_mut()?;
             let mut replica = serving.replicas.remove(shard)?;
             replica.fail_all(&Failure::unavailable("the replica was removed from its Raft group"));
@@ -217,7 +218,7 @@ impl<R: Runtime> Core<R> {
                     tracing::warn!(shard, %error, "cannot delete the data of a removed replica yet")
                 }
             }
-            if self.is_ending() || store.poisoned().is_some() {
+            if self.lifecycle.is_ending() || store.poisoned().is_some() {
                 return None;
             }
             self.runtime.sleep(RETRY).await;
@@ -228,7 +229,7 @@ impl<R: Runtime> Core<R> {
     pub(crate) async fn ask_whether_removed(self: Rc<Self>) {
         for round in 1_u64.. {
             self.runtime.sleep(ASK_INTERVAL).await;
-            if self.is_ending() {
+            if self.lifecycle.is_ending() {
                 return;
             }
             let requests = self.membership_requests(round.is_multiple_of(QUIET_ROUNDS));
@@ -245,7 +246,7 @@ impl<R: Runtime> Core<R> {
     /// By node and core: a shard there, and the questions.
     fn membership_requests(&self, is_quiet_asked: bool) -> BTreeMap<(u32, u16), (u32, v1::AskMembership)> {
         let now = self.runtime.now();
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let mut requests: BTreeMap<(u32, u16), (u32, v1::AskMembership)> = BTreeMap::new();
         let Some(serving) = guard.as_ref() else { return requests };
         let members: Vec<u32> = serving.cluster.others().map(|member| member.number).collect();
@@ -273,7 +274,7 @@ impl<R: Runtime> Core<R> {
     /// Another node's replicas ask whether they have been removed.
     pub(crate) fn on_ask_membership(self: &Rc<Self>, asked: v1::AskMembership, responder: Responder) {
         let (mut removed, mut unheard) = (Vec::new(), Vec::new());
-        if let Some(serving) = self.serving.borrow().as_ref() {
+        if let Some(serving) = self.replicas.serving().as_ref() {
             for question in asked.questions.iter().take(QUESTIONS_MAX) {
                 let Some(replica) = serving.replicas.get(question.shard) else { continue };
                 if replica.has_not_heard(question) {
@@ -284,7 +285,7 @@ impl<R: Runtime> Core<R> {
         }
         let now = raft_time(self.runtime.now());
         for shard in unheard {
-            self.with_replica(shard, |replica| replica.raft.wake(now));
+            self.replicas.with_replica(shard, |replica| replica.raft.wake(now));
         }
         responder.message(&v1::AskMembershipReply { removed });
     }
@@ -292,7 +293,7 @@ impl<R: Runtime> Core<R> {
     /// Someone knows that a replica has been removed. It may have learnt more than it asked with, meanwhile.
     fn on_told_removed(self: &Rc<Self>, removed: &v1::RemovedReplica) {
         let now = self.runtime.now();
-        self.with_replica(removed.shard, |replica| {
+        self.replicas.with_replica(removed.shard, |replica| {
             let membership = replica.raft.membership();
             let is_newer = !membership.configuration.is_member(replica.id)
                 || membership.set_by.index.0 <= removed.as_of_index;

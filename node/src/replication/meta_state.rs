@@ -4,16 +4,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use krita_raft::Term;
-use krita_runtime::{CoreId, Mesh, Runtime};
+use krita_runtime::Runtime;
 
+use crate::context::messages::CoreMessage;
 use crate::core::Core;
-use crate::core::mesh::CoreMessage;
 use crate::meta::{META_SHARD, MetaState, Setting};
 
 impl<R: Runtime> Core<R> {
     /// The state of the meta group and the term, if this node leads it.
     pub(crate) fn led_meta_state(&self) -> Option<(Term, Arc<MetaState>)> {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let replica = guard.as_ref()?.replicas.get(META_SHARD.0).filter(|replica| replica.is_leader())?;
         Some((replica.raft.status().term, replica.machine.meta_state()?.clone()))
     }
@@ -21,28 +21,26 @@ impl<R: Runtime> Core<R> {
     /// Core 0 only: sends the state to every core if it has changed.
     pub(crate) fn publish_meta_state(self: &Rc<Self>) {
         let state = {
-            let guard = self.serving.borrow();
+            let guard = self.replicas.serving();
             let Some(serving) = guard.as_ref() else { return };
             let state = serving.replicas.get(META_SHARD.0).and_then(|replica| replica.machine.meta_state());
             let known = serving.cluster.state.applied_index();
             state.filter(|state| state.applied_index() > known).cloned()
         };
         let Some(state) = state else { return };
-        for core in (1..self.mesh.cores()).map(CoreId) {
-            self.send_to_core(core, CoreMessage::Meta(state.clone()));
-        }
-        *self.meta_state.borrow_mut() = Some(state);
+        self.mesh.broadcast(|| CoreMessage::Meta(state.clone()));
+        self.meta.set(state);
         self.take_meta_state();
     }
 
     /// Takes up the newest state that core 0 has applied.
     pub(crate) fn take_meta_state(self: &Rc<Self>) {
-        let mut guard = self.serving.borrow_mut();
-        let (Some(serving), Some(state)) = (guard.as_mut(), self.meta_state.borrow().clone()) else { return };
-        let (feature, known) = (state.feature().0, self.input.config.feature_version_max);
+        let mut guard = self.replicas.serving_mut();
+        let (Some(serving), Some(state)) = (guard.as_mut(), self.meta.state().clone()) else { return };
+        let (feature, known) = (state.feature().0, self.node.config().feature_version_max);
         if feature > known {
             drop(guard);
-            return self.fail(format!(
+            return self.lifecycle.fail(format!(
                 "the cluster is at feature version {feature}, but this node supports at most {known}: run a newer \
                  version, or raise feature_version_max"
             ));
@@ -58,7 +56,7 @@ impl<R: Runtime> Core<R> {
         }
         drop(guard);
         self.peers.follow(&cluster);
-        self.gossiping.follow_members(&self.input.config, &cluster);
+        self.gossiping.follow_members(self.node.config(), &cluster);
         self.retime();
         self.heed_removal();
     }

@@ -325,7 +325,7 @@ impl<R: Runtime> Core<R> {
         let gone = || Failure::unavailable("the shard is no longer open on this node");
         let Order::Act { configuration_index, action } = order else {
             let now = raft_time(self.runtime.now());
-            let view = self.with_replica(shard, |replica| {
+            let view = self.replicas.with_replica(shard, |replica| {
                 let has_learners = !replica.raft.configuration().learners.is_empty();
                 if has_learners && shard != META_SHARD.0 {
                     // Somebody waits for them, and nobody is heard in a silent group.
@@ -367,8 +367,8 @@ impl<R: Runtime> Core<R> {
         shard: u32,
         step: impl FnOnce(&mut Replica<R>, &dyn Fn(NodeNumber) -> bool) -> T,
     ) -> Option<T> {
-        let cluster = self.serving.borrow().as_ref()?.cluster.clone();
-        self.with_replica(shard, |replica| step(replica, &|node| cluster.has_member(node.0)))
+        let cluster = self.replicas.serving().as_ref()?.cluster.clone();
+        self.replicas.with_replica(shard, |replica| step(replica, &|node| cluster.has_member(node.0)))
     }
 }
 

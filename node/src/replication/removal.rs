@@ -49,9 +49,9 @@ impl<R: Runtime> Core<R> {
 
     /// Looks whether a newer state of the cluster is one without this node; then its replicas stop for good.
     pub(crate) fn heed_removal(self: &Rc<Self>) {
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
-        if self.is_removed() || !serving.cluster.state.has_left(self.identity.node_uuid) {
+        if self.is_removed() || !serving.cluster.state.has_left(self.node.identity().node_uuid) {
             return;
         }
         let text = text_of(&serving.cluster);
@@ -62,11 +62,11 @@ impl<R: Runtime> Core<R> {
         }
         drop(guard);
         *self.removal.borrow_mut() = Some(text.clone());
-        *self.forming_status.borrow_mut() = (text.clone(), Vec::new());
-        if self.is_first() {
+        self.replicas.set_status(text.clone(), Vec::new());
+        if self.node.is_first_core() {
             let core = self.clone();
             self.runtime.spawn(TaskClass::Foreground, "note-removal", async move {
-                let path = core.input.config.data_directory.join(REMOVED_FILE);
+                let path = core.node.config().data_directory.join(REMOVED_FILE);
                 if let Err(error) = core.runtime.replace_small_file(&path, text.as_bytes()).await {
                     tracing::error!(
                         %error,
@@ -79,7 +79,7 @@ impl<R: Runtime> Core<R> {
 
     /// At a start: whether the directory is that of a removed node. Then nothing of it is opened.
     pub(crate) async fn was_removed(self: &Rc<Self>) -> Result<bool, NodeFailure> {
-        let path = self.input.config.data_directory.join(REMOVED_FILE);
+        let path = self.node.config().data_directory.join(REMOVED_FILE);
         let text = match self.runtime.read_small_file(&path, TEXT_BYTES_MAX).await {
             Ok(text) => String::from_utf8_lossy(&text).into_owned(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),

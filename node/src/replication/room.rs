@@ -15,7 +15,8 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
 use crate::config::Config;
-use crate::core::{Core, Serving};
+use crate::context::Serving;
+use crate::core::Core;
 use crate::meta::node_of;
 use crate::peers::room::Room;
 use crate::replica::request::{Action, KeyOperation};
@@ -96,7 +97,7 @@ impl<R: Runtime> Core<R> {
             return None;
         }
         let nodes = full.iter().map(|id| (node_of(*id).0, room(*id))).collect();
-        Some(no_room(&nodes, self.input.config.disk_reserve_bytes))
+        Some(no_room(&nodes, self.node.config().disk_reserve_bytes))
     }
 
     /// The room here as this replica's log knows it: it notices before the next look at the disk that there is none,
@@ -115,7 +116,7 @@ impl<R: Runtime> Core<R> {
     /// Measures the room on the disk, tells peers and logs, and gives leaderships away while the disk is full.
     pub(crate) async fn watch_room(self: Rc<Self>) {
         let mut was_full = false;
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             let room = self.measure_room().await;
             self.peers.set_own_room(room);
             self.each_log(|store| store.want_room(!room.is_ample()));
@@ -134,7 +135,7 @@ impl<R: Runtime> Core<R> {
     /// The room of the log that has least. The logs know what they have ready, but not when somebody else takes or
     /// frees space.
     async fn measure_room(&self) -> Room {
-        let config = &self.input.config;
+        let config = self.node.config();
         let Ok(free_bytes) = self.runtime.available_bytes(&config.data_directory).await else {
             return self.peers.own_room();
         };
@@ -157,15 +158,15 @@ impl<R: Runtime> Core<R> {
     }
 
     fn each_log(&self, mut look: impl FnMut(&Store<R>)) {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let logs = guard.as_ref().map(|serving| serving.logs.iter()).into_iter().flatten();
         logs.for_each(|log| look(&log.store));
     }
 
     /// Whether what is already in some log, and has waited so long for room here, may use the reserve.
     pub(crate) async fn may_use_reserve(&self, waited: Duration) -> bool {
-        let free_bytes = self.runtime.available_bytes(&self.input.config.data_directory).await;
-        let Config { disk_reserve_bytes, segment_bytes, .. } = self.input.config;
+        let free_bytes = self.runtime.available_bytes(&self.node.config().data_directory).await;
+        let Config { disk_reserve_bytes, segment_bytes, .. } = *self.node.config();
         let needed = needed_for_values(disk_reserve_bytes, segment_bytes, waited);
         free_bytes.is_ok_and(|free_bytes| free_bytes > needed)
     }
@@ -175,15 +176,15 @@ impl<R: Runtime> Core<R> {
         let mut poisoned = None;
         self.each_log(|store| poisoned = poisoned.take().or_else(|| store.poisoned()));
         if let Some(reason) = poisoned
-            && !self.has_failed()
+            && !self.lifecycle.has_failed()
         {
-            self.give_up(format!("log failed: {reason}"));
+            self.lifecycle.fail_gracefully(format!("log failed: {reason}"));
         }
     }
 
     fn tell_room(&self, room: Room) {
-        let (free_bytes, reserve_bytes) = (room.free_bytes, self.input.config.disk_reserve_bytes);
-        let directory = self.input.config.data_directory.display();
+        let (free_bytes, reserve_bytes) = (room.free_bytes, self.node.config().disk_reserve_bytes);
+        let directory = self.node.config().data_directory.display();
         match room.is_full() {
             true => tracing::error!(
                 %directory,
@@ -199,7 +200,7 @@ impl<R: Runtime> Core<R> {
 
     /// Whoever has room should lead.
     fn give_leaderships_away(&self, now: Instant) {
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
         let Serving { replicas, .. } = serving;
         let led = replicas.values_mut().filter(|replica| replica.is_leader() && now >= replica.balance_at);
@@ -212,7 +213,7 @@ impl<R: Runtime> Core<R> {
                     to = to.0,
                     "the disk is full; transferring leadership to a node with free space"
                 );
-                self.touch(replica);
+                self.replicas.mark_dirty(replica);
             }
         }
     }

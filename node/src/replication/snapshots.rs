@@ -78,7 +78,7 @@ impl<R: Runtime> Core<R> {
             if is_urgent_still {
                 core.outgoing.has_arrived((shard, to));
             }
-            core.with_replica(shard, |replica| {
+            core.replicas.with_replica(shard, |replica| {
                 let now = raft_time(core.runtime.now());
                 match &sent {
                     Ok(source) => replica.raft.snapshot_sent(now, to, Index(source.meta().applied.0)),
@@ -105,9 +105,9 @@ impl<R: Runtime> Core<R> {
     /// Holds the snapshot, and with it the log after it, until the follower needs neither.
     async fn keep_log_behind(&self, source: SnapshotSource<R>, sending: Sending) {
         let mut progress = (Index(0), self.runtime.now());
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             self.runtime.sleep(FOLLOWS_PAUSE).await;
-            let follows = self.look_at(sending.shard, |replica| {
+            let follows = self.replicas.inspect(sending.shard, |replica| {
                 let status = replica.raft.status();
                 let follower = status.followers.into_iter().find(|follower| follower.id == sending.to)?;
                 let is_behind = follower.matched.0 + FOLLOWS_CLOSELY < status.last.0;
@@ -129,7 +129,7 @@ impl<R: Runtime> Core<R> {
     /// Returns what was sent once the follower has it.
     async fn send_checkpoint(&self, store: &Store<R>, sending: Sending) -> Result<SnapshotSource<R>, String> {
         let Sending { shard, to, is_urgent, .. } = sending;
-        let about = self.look_at(shard, |replica| {
+        let about = self.replicas.inspect(shard, |replica| {
             let is_new = replica.raft.configuration().learners.contains(&to);
             (replica.id, replica.raft.status().term, checkpoint_meta(replica), is_new)
         });
@@ -229,7 +229,7 @@ impl<R: Runtime> Core<R> {
                 Err(error) => error,
             };
             let is_lost = matches!(error, RequestError::NotSent(_) | RequestError::Lost(_));
-            if !is_lost || self.runtime.now() >= until || self.is_ending() {
+            if !is_lost || self.runtime.now() >= until || self.lifecycle.is_ending() {
                 return Err(error.to_string());
             }
             tracing::debug!(shard, node, sequence = chunk.sequence, %error, "resending a snapshot chunk");
@@ -266,7 +266,7 @@ impl<R: Runtime> Core<R> {
             ));
         }
         let now = raft_time(self.runtime.now());
-        let taken = self.with_replica(begin.shard, |replica| {
+        let taken = self.replicas.with_replica(begin.shard, |replica| {
             let is_here = replica.id == ReplicaId(begin.to) && !replica.belonging.is_leaving;
             if !is_here || replica.is_installing {
                 return None;
@@ -414,13 +414,13 @@ impl<R: Runtime> Core<R> {
         };
         // Nothing may be written to the shard while its state is replaced: hold its output, let what is on its
         // way to the disk arrive.
-        let flushed = self.with_replica(shard, |replica| {
+        let flushed = self.replicas.with_replica(shard, |replica| {
             replica.hold_output = true;
             replica.flushed.clone()
         });
         let Some(flushed) = flushed else { return Err(Failure::not_ready("the shard was closed")) };
         self.wait_until_flushed(shard, &flushed).await;
-        let hard_state = self.look_at(shard, |replica| {
+        let hard_state = self.replicas.inspect(shard, |replica| {
             let status = replica.raft.status();
             krita_engine::HardState {
                 term: krita_engine::Term(status.term.0),
@@ -434,7 +434,7 @@ impl<R: Runtime> Core<R> {
         let Some(hard_state) = hard_state else { return Err(Failure::not_ready("the shard was closed")) };
         let finished = installer.finish(checkpoint, hard_state).await;
         let now = raft_time(self.runtime.now());
-        self.with_replica(shard, |replica| {
+        self.replicas.with_replica(shard, |replica| {
             replica.hold_output = false;
             replica.is_installing = false;
             replica.is_install_superseded = false;
@@ -453,7 +453,7 @@ impl<R: Runtime> Core<R> {
     }
 
     async fn wait_until_flushed(&self, shard: u32, flushed: &Notify) {
-        while self.look_at(shard, |replica| replica.unflushed > 0).unwrap_or(false) {
+        while self.replicas.inspect(shard, |replica| replica.unflushed > 0).unwrap_or(false) {
             flushed.notified().await;
         }
     }
@@ -480,7 +480,7 @@ impl<R: Runtime> Core<R> {
 
     fn give_up_install(&self, shard: u32) {
         let now = raft_time(self.runtime.now());
-        self.with_replica(shard, |replica| {
+        self.replicas.with_replica(shard, |replica| {
             if replica.is_installing {
                 replica.is_installing = false;
                 replica.is_install_superseded = false;

@@ -5,11 +5,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_raft::{Body, EntryKind, Message};
-use krita_runtime::{CoreId, Mesh, Runtime};
+use krita_runtime::{CoreId, Runtime};
 
 use crate::base::wire::{GroupMessage, Payload};
-use crate::core::mesh::CoreMessage;
-use crate::core::{Core, Serving};
+use crate::context::Serving;
+use crate::context::messages::CoreMessage;
+use crate::core::Core;
 use crate::machine::command::{CommandError, WriteCommand, is_sound_put};
 use crate::meta::replicated::command_bytes;
 use crate::meta::{self, node_of, shard_of};
@@ -24,7 +25,7 @@ impl<R: Runtime> Core<R> {
         let here = self.runtime.core();
         let now = raft_time(self.runtime.now());
         let mut elsewhere: BTreeMap<_, Vec<GroupMessage>> = BTreeMap::new();
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
         for message in messages {
             match serving.cluster.core_of(message.shard) {
@@ -36,7 +37,7 @@ impl<R: Runtime> Core<R> {
         drop(guard);
         for (core, messages) in elsewhere {
             // A full mesh loses them, as a network may.
-            let _ = self.mesh.send(core, CoreMessage::Raft { node_number, messages });
+            let _ = self.mesh.try_send(core, CoreMessage::Raft { node_number, messages });
         }
     }
 
@@ -76,7 +77,7 @@ impl<R: Runtime> Core<R> {
         }
         metrics::count(&self.metrics.raft_messages_received);
         replica.raft.step(now, message);
-        self.touch(replica);
+        self.replicas.mark_dirty(replica);
     }
 
     /// A node goes by another election time-out than was known. Its acknowledgements may come by any core.
@@ -96,14 +97,14 @@ impl<R: Runtime> Core<R> {
         }
         self.retime();
         for core in (0..self.mesh.cores()).map(CoreId).filter(|core| *core != self.runtime.core()) {
-            self.send_to_core(core, CoreMessage::Promise { node_number, election_timeout });
+            self.mesh.send(core, CoreMessage::Promise { node_number, election_timeout });
         }
     }
 
     /// A core of another node has started anew since it was last heard: it has forgotten what it led.
     pub(crate) fn on_peer_restart(&self, peer: PeerCore) {
         let now = self.runtime.now();
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         let mut orphaned = Vec::new();
         if let Some(serving) = guard.as_mut() {
             self.on_core_death(serving, now, peer);

@@ -21,7 +21,7 @@ const RECORD_RETRY: Duration = Duration::from_millis(200);
 impl<R: Runtime> Core<R> {
     /// Makes the replica of a shard suspect, now and durably. Harmless if it is already.
     pub(crate) fn suspect(self: &Rc<Self>, shard: u32, suspicion: Suspicion, reason: &str) {
-        self.with_replica(shard, |replica| {
+        self.replicas.with_replica(shard, |replica| {
             self.suspect_replica(replica, suspicion, reason);
         });
     }
@@ -49,7 +49,7 @@ impl<R: Runtime> Core<R> {
         replica.doubt = Some(Doubt::new(suspicion, reason));
         replica.was_doubted = true;
         replica.fail_confirmed();
-        self.touch(replica);
+        self.replicas.mark_dirty(replica);
         self.record_doubt(replica);
         true
     }
@@ -108,7 +108,7 @@ impl<R: Runtime> Core<R> {
         let unsettled = &self.peers.doubts_unsettled;
         unsettled.set(unsettled.get() + 1);
         self.runtime.spawn(TaskClass::Foreground, "record-doubt", async move {
-            while !core.is_ending() && !core.has_recorded_doubt(shard, &store).await {}
+            while !core.lifecycle.is_ending() && !core.has_recorded_doubt(shard, &store).await {}
             let unsettled = &core.peers.doubts_unsettled;
             unsettled.set(unsettled.get() - 1);
         });
@@ -117,7 +117,7 @@ impl<R: Runtime> Core<R> {
     /// Notes what is known now. True if that is done, and nothing else became known meanwhile.
     async fn has_recorded_doubt(&self, shard: u32, store: &Store<R>) -> bool {
         let engine_shard = krita_engine::ShardId(shard);
-        let known = self.look_at(shard, |replica| replica.doubt.as_ref().map(Doubt::text));
+        let known = self.replicas.inspect(shard, |replica| replica.doubt.as_ref().map(Doubt::text));
         let Some(known) = known else { return true };
         let recorded = match &known {
             _ if store.suspect(engine_shard) == known => Ok(()),
@@ -140,6 +140,6 @@ impl<R: Runtime> Core<R> {
             }
             is_last
         };
-        self.with_replica(shard, is_done).unwrap_or(true)
+        self.replicas.with_replica(shard, is_done).unwrap_or(true)
     }
 }

@@ -16,9 +16,9 @@ use prost::Message as _;
 
 use crate::base::auth::Token;
 use crate::base::failure::Failure;
+use crate::context::messages::NodeRequest;
 use crate::core::Core;
 use crate::core::callers::Caller;
-use crate::core::mesh::NodeRequest;
 use crate::meta::Rights;
 use crate::metrics::Door;
 use crate::replica::request::ShardRequest;
@@ -172,10 +172,10 @@ impl<R: Runtime> Core<R> {
         body: Bytes,
         limit: Option<Duration>,
     ) -> Result<Asked, Failure> {
-        let shard_count = self.serving.borrow().as_ref().map(|serving| serving.cluster.shard_count());
+        let shard_count = self.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
         let timeout = self.running.request_timeout();
         match ShardRequest::decode(kind, &body, false, shard_count.unwrap_or(1), timeout) {
-            Some(_) if shard_count.is_none() => Err(self.not_serving()),
+            Some(_) if shard_count.is_none() => Err(self.replicas.not_serving()),
             Some(Ok(mut request)) => {
                 self.allow(caller, &mut request)?;
                 request.set_tenant(caller.tenant());
@@ -185,7 +185,7 @@ impl<R: Runtime> Core<R> {
             Some(Err(failure)) => Err(failure),
             None => {
                 self.allow_other(caller, kind)?;
-                let sees_keys = self.callers.sees_all_keys(caller, self.clock_ms());
+                let sees_keys = self.callers.sees_all_keys(caller, self.clock.now_ms());
                 Ok(Asked::Other { kind, body, sees_keys })
             }
         }
@@ -196,7 +196,7 @@ impl<R: Runtime> Core<R> {
     pub(crate) async fn admit_token(&self, token: &str) -> Result<Caller, Failure> {
         let until = self.runtime.now() + NEWS_WITHIN;
         loop {
-            match self.callers.admit(token, self.clock_ms()) {
+            match self.callers.admit(token, self.clock.now_ms()) {
                 Err(failure)
                     if failure.code == ErrorCode::Unauthenticated
                         && Token::has_form(token)
@@ -215,7 +215,7 @@ impl<R: Runtime> Core<R> {
             // Most requests: they cost no look at the clock.
             Caller::Node => Ok(()),
             Caller::Admin(shown) if self.callers.is_admin(shown) => Ok(()),
-            _ => self.callers.allow(caller, request, self.clock_ms()),
+            _ => self.callers.allow(caller, request, self.clock.now_ms()),
         }
     }
 
@@ -227,7 +227,7 @@ impl<R: Runtime> Core<R> {
             FrameKind::NodeStatus => Rights::MONITOR,
             _ => Rights::ADMINISTER,
         };
-        self.callers.allow_everywhere(caller, wanted, self.clock_ms())
+        self.callers.allow_everywhere(caller, wanted, self.clock.now_ms())
     }
 
     /// The answer to a request as it is, in a frame's kind and body.

@@ -70,7 +70,7 @@ impl<R: Runtime> Core<R> {
             let message = "snapshots are not enabled yet: the cluster is being upgraded or has just started";
             return responder.fail(&Failure::not_ready(message));
         }
-        let mut times = Times::new(self.clock_ms());
+        let mut times = Times::new(self.clock.now_ms());
         let mut step_timeout = STEP_TIMEOUT;
         loop {
             let began = self.runtime.now();
@@ -109,7 +109,7 @@ impl<R: Runtime> Core<R> {
         deadline: Instant,
     ) -> Result<v1::MomentReply, Failure> {
         let held_until = self.runtime.now() + MOMENT_MAX;
-        let known = self.look_at(id.home, |replica| (replica.shard_count, replica.served_by));
+        let known = self.replicas.inspect(id.home, |replica| (replica.shard_count, replica.served_by));
         let (shard_count, served_by) = known.ok_or_else(left)?;
         if let Err(failure) = self.freeze_each(&id, [FROZEN_FIRST], step_timeout).await {
             // The other shards have not heard of it, and one where it is not its turn has frozen nothing.

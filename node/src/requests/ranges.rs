@@ -139,7 +139,7 @@ impl<R: Runtime> Core<R> {
             }
         };
         // From here on nobody changes them but this transaction's end.
-        let source = self.look_at(shard, |replica| replica.source.clone());
+        let source = self.replicas.inspect(shard, |replica| replica.source.clone());
         let source = source.ok_or_else(|| Failure::unavailable("the shard has moved; retry"))?;
         let as_of = AsOf::now(&source);
         let mut contents = Vec::with_capacity(scanned.len());
@@ -166,7 +166,7 @@ impl<R: Runtime> Core<R> {
     ) -> bool {
         let Step::PrepareRanges { transaction: id, ranges } = step else { return false };
         let keys = || operations.iter().map(|operation| (&operation.key[..], is_change(operation)));
-        let waits = self.with_replica(shard, |replica| {
+        let waits = self.replicas.with_replica(shard, |replica| {
             let transactions = replica.machine.transactions()?;
             let rivals = transactions.rivals(keys(), ranges);
             if rivals.is_empty() {

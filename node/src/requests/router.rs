@@ -11,13 +11,13 @@ use krita_net::RequestError;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::v1;
-use krita_runtime::{CoreId, Instant, Mesh, Runtime, TaskClass};
+use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
 use prost::Message as _;
 
 use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
+use crate::context::messages::{CoreMessage, RequestFromCore};
 use crate::core::Core;
-use crate::core::mesh::{CoreMessage, RequestFromCore};
 use crate::metrics::Place;
 use crate::replica::Replica;
 use crate::replica::reads::{self, PendingRead, Read};
@@ -33,7 +33,7 @@ pub(crate) struct MeshSink<R: Runtime> {
 
 impl<R: Runtime> ReplySink for MeshSink<R> {
     fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes) {
-        self.core.send_to_core(self.to, CoreMessage::Reply { ticket, kind, body });
+        self.core.mesh.send(self.to, CoreMessage::Reply { ticket, kind, body });
     }
 }
 
@@ -51,9 +51,9 @@ impl<R: Runtime> Core<R> {
         if let Some(removed) = self.removed() {
             return responder.fail(&removed);
         }
-        let owner = match self.serving.borrow().as_ref() {
+        let owner = match self.replicas.serving().as_ref() {
             Some(serving) => serving.cluster.core_of(request.shard),
-            None => return responder.fail(&self.not_serving()),
+            None => return responder.fail(&self.replicas.not_serving()),
         };
         match owner {
             Some(core) if core == self.runtime.core() => self.submit(request, responder),
@@ -76,7 +76,7 @@ impl<R: Runtime> Core<R> {
 
     /// Where the answer is to say that the request was, if it is traced.
     pub(crate) fn place_in_trace(&self, request: &ShardRequest) -> Option<Place> {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let serving = guard.as_ref().filter(|_| request.is_traced)?;
         Some(Place { node_number: serving.cluster.node_number, core: self.runtime.core().0 })
     }
@@ -87,9 +87,9 @@ impl<R: Runtime> Core<R> {
         let deadline = now + request.timeout;
         let responder = responder.until(deadline);
         self.lock_shares.record(request.tenant, now);
-        let mut guard = self.serving.borrow_mut();
+        let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else {
-            return responder.fail(&self.not_serving());
+            return responder.fail(&self.replicas.not_serving());
         };
         let here = serving.replicas.get_mut(request.shard).filter(|replica| !replica.belonging.is_leaving);
         let Some(replica) = here else {
@@ -139,7 +139,7 @@ impl<R: Runtime> Core<R> {
             }
             ShardOperation::Write(write) => {
                 self.submit_write(replica, write, deadline, responder);
-                self.touch(replica);
+                self.replicas.mark_dirty(replica);
             }
             other => self.begin_task(request.tenant, replica.shard, other, deadline, responder),
         }
@@ -200,16 +200,16 @@ impl<R: Runtime> Core<R> {
     fn read(&self, replica: &mut Replica<R>, now: Instant, read: PendingRead) {
         if let Some(read) = replica.read_at_once(now, read) {
             replica.read(now, read);
-            self.touch(replica);
+            self.replicas.mark_dirty(replica);
         }
     }
 
     fn pass_to_core(self: &Rc<Self>, to: CoreId, request: ShardRequest, responder: Responder) {
-        let Some(ticket) = self.tickets.borrow_mut().issue(responder) else { return };
+        let Some(ticket) = self.mesh.issue_ticket(responder) else { return };
         let message =
             CoreMessage::Request(Box::new(RequestFromCore { from: self.runtime.core(), ticket, request }));
-        if self.mesh.send(to, message).is_err()
-            && let Some(responder) = self.tickets.borrow_mut().redeem(ticket)
+        if self.mesh.try_send(to, message).is_err()
+            && let Some(responder) = self.mesh.redeem_ticket(ticket)
         {
             // The message came back: nothing has seen it.
             responder.fail(&Failure::overloaded(format!("{to} is overloaded")));
@@ -218,7 +218,7 @@ impl<R: Runtime> Core<R> {
 
     /// This node has no replica of the shard: those that do know the leader.
     fn pass_to_holder(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
-        let own_number = self.serving.borrow().as_ref().map(|serving| serving.cluster.node_number);
+        let own_number = self.replicas.serving().as_ref().map(|serving| serving.cluster.node_number);
         if let ShardOperation::Scan(scan) = &request.operation
             && Some(scan.held_by) == own_number
             && !scan.release
@@ -245,7 +245,7 @@ impl<R: Runtime> Core<R> {
     /// The other nodes, those first that are most likely to lead the shard: the map's, those where it went from here,
     /// and then any, since the map may be behind. `None`: there is no such shard.
     fn likely_holders(&self, shard: u32) -> Option<Vec<u32>> {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let serving = guard.as_ref()?;
         serving.cluster.log_of(shard)?;
         let voting = serving.cluster.voting_nodes(shard);
@@ -312,7 +312,7 @@ impl<R: Runtime> Core<R> {
         let mut has_moved = false;
         loop {
             self.runtime.sleep(LEADER_LOOK_INTERVAL).await;
-            let guard = self.serving.borrow();
+            let guard = self.replicas.serving();
             let replica = guard.as_ref().and_then(|serving| serving.replicas.get(shard));
             let moves = self.peers.is_silent(asked)
                 && replica.and_then(Replica::leader_node).is_some_and(|leader| leader != asked);

@@ -57,7 +57,7 @@ impl<R: Runtime> Core<R> {
             // Settling twice does no harm.
             Err(failure) => return responder.fail(&Failure::unavailable(failure.message)),
         };
-        let Some((served_by, may_be_forgotten, failure)) = self.look_at(shard, |replica| {
+        let Some((served_by, may_be_forgotten, failure)) = self.replicas.inspect(shard, |replica| {
             let (until_ms, log_time_ms) =
                 (settle.request_id.register_until_ms, replica.machine.log_time_ms());
             // A copy that is on its way may still begin a session that nobody knows yet.

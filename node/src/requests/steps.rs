@@ -56,8 +56,8 @@ impl<R: Runtime> Core<R> {
         message: v1::TransactionStep,
     ) -> Result<v1::TransactionStepReply, Failure> {
         let body = message.encode_to_vec().into();
-        let shard_count = self.serving.borrow().as_ref().map(|serving| serving.cluster.shard_count());
-        let shard_count = shard_count.ok_or_else(|| self.not_serving())?;
+        let shard_count = self.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
+        let shard_count = shard_count.ok_or_else(|| self.replicas.not_serving())?;
         let request =
             ShardRequest::decode(FrameKind::TransactionStep, &body, false, shard_count, STEP_TIMEOUT);
         let request = request.ok_or_else(|| Failure::invalid("the request is not a transaction step"))??;
@@ -169,7 +169,7 @@ impl<R: Runtime> Core<R> {
         transaction: &TransactionId,
         refused: &Outcome,
     ) -> Result<v1::TransactionStepReply, Failure> {
-        let failure = self.look_at(shard, |replica| replica.refusal_of(refused));
+        let failure = self.replicas.inspect(shard, |replica| replica.refusal_of(refused));
         let failure = failure.unwrap_or_else(|| Failure::unavailable("the shard is no longer on this core"));
         match refused {
             // The failure tells this shard's log time, by which the next attempt can go.
@@ -238,7 +238,7 @@ impl<R: Runtime> Core<R> {
 
     fn is_scan_next(&self, shard: u32, operations: &[KeyOperation]) -> bool {
         let now = self.runtime.now();
-        self.look_at(shard, |replica| replica.is_scan_next(operations, now)) == Some(true)
+        self.replicas.inspect(shard, |replica| replica.is_scan_next(operations, now)) == Some(true)
     }
 
     fn has_room_for(&self, shard: u32, transaction: &TransactionId) -> bool {
@@ -248,8 +248,8 @@ impl<R: Runtime> Core<R> {
 
     /// The log time that the next command of a shard would get which this core leads.
     pub(super) fn log_time_of(&self, shard: u32) -> u64 {
-        let (now, clock_ms) = (self.runtime.now(), self.clock_ms());
-        self.look_at(shard, |replica| replica.log_time_at(now, clock_ms)).unwrap_or(clock_ms)
+        let (now, clock_ms) = (self.runtime.now(), self.clock.now_ms());
+        self.replicas.inspect(shard, |replica| replica.log_time_at(now, clock_ms)).unwrap_or(clock_ms)
     }
 
     /// Looks at the transactions of a shard that this core has.
@@ -258,7 +258,7 @@ impl<R: Runtime> Core<R> {
         shard: u32,
         look: impl FnOnce(&Transactions) -> T,
     ) -> Option<T> {
-        self.look_at(shard, |replica| replica.machine.transactions().map(look)).flatten()
+        self.replicas.inspect(shard, |replica| replica.machine.transactions().map(look)).flatten()
     }
 
     /// Proposes a step, and waits for its outcome.
@@ -272,6 +272,7 @@ impl<R: Runtime> Core<R> {
     ) -> Result<Outcome, Failure> {
         let stamp = self.stamp();
         let outcome: Option<oneshot::Receiver<_>> = self
+            .replicas
             .with_replica(shard, |replica| replica.propose_step(stamp, request, operations, step, deadline));
         let outcome = outcome.ok_or_else(|| Failure::unavailable("the shard is no longer on this core"))?;
         outcome.await.unwrap_or_else(|_| Err(Failure::unknown_outcome("the shard was closed")))
@@ -280,7 +281,7 @@ impl<R: Runtime> Core<R> {
     /// Refuses new values for a full disk, as those of plain writes are refused.
     pub(super) fn check_room(&self, shard: u32, part: &[(usize, KeyOperation)]) -> Result<(), Failure> {
         let operations = part.iter().map(|(_, operation)| operation);
-        let refusal = self.look_at(shard, |replica| self.refusal_for_room(replica, operations));
+        let refusal = self.replicas.inspect(shard, |replica| self.refusal_for_room(replica, operations));
         refusal.flatten().map_or(Ok(()), Err)
     }
 
@@ -310,14 +311,14 @@ impl<R: Runtime> Core<R> {
 
     /// Looks after transactions of this core's shards that nobody drives any more, for as long as the core lives.
     pub(crate) async fn mind_transactions(self: Rc<Self>) {
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             self.driving.wake.notified().await;
             for (shard, transactions) in self.driving.take_finished() {
                 for some in transactions.chunks(SHARDS_MAX) {
                     let (stamp, deadline) = (self.stamp(), self.runtime.now() + STEP_TIMEOUT);
                     let step = Step::Forget(some.to_vec());
                     // What is not forgotten now is finished once more later.
-                    self.with_replica(shard, |replica| {
+                    self.replicas.with_replica(shard, |replica| {
                         drop(replica.propose_step(
                             stamp,
                             ClientRequest::default(),
@@ -350,7 +351,7 @@ impl<R: Runtime> Core<R> {
 
     fn overdue(&self) -> Vec<Overdue> {
         let now = self.runtime.now();
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let replicas = || guard.as_ref().map(|serving| serving.replicas.values()).into_iter().flatten();
         self.driving.ages.follow(now, replicas().flat_map(transactions_of));
         let led = replicas().filter(|replica| replica.is_leader());

@@ -112,7 +112,7 @@ impl<R: Runtime> Core<R> {
                            upgraded or has just started";
             return responder.fail(&Failure::not_ready(message));
         }
-        let times = Times::new(self.clock_ms());
+        let times = Times::new(self.clock.now_ms());
         let turn = match transaction.ranges.is_empty() {
             true => Ok(None),
             false => self.take_turn(shard, &transaction, deadline).await.map(Some),
@@ -126,7 +126,7 @@ impl<R: Runtime> Core<R> {
                 if let Ok(Some(turn)) = turn {
                     turn.applied();
                 }
-                let served_by = self.look_at(shard, |replica| replica.served_by);
+                let served_by = self.replicas.inspect(shard, |replica| replica.served_by);
                 responder.message(&v1::TransactReply { served_by, results, trace: Vec::new() });
             }
             Attempt::Again(failure) | Attempt::Failed(failure) => {
@@ -173,7 +173,7 @@ impl<R: Runtime> Core<R> {
     ) -> Attempt {
         let request = transaction.request;
         let Some((remembered, shard_count)) =
-            self.look_at(shard, |replica| (replica.remembered(request), replica.shard_count))
+            self.replicas.inspect(shard, |replica| (replica.remembered(request), replica.shard_count))
         else {
             return Attempt::Failed(Failure::unavailable("the shard is no longer on this core"));
         };
@@ -246,7 +246,7 @@ impl<R: Runtime> Core<R> {
         times: Times,
         deadline: Instant,
     ) -> Attempt {
-        let Some(shard_count) = self.look_at(shard, |replica| replica.shard_count) else {
+        let Some(shard_count) = self.replicas.inspect(shard, |replica| replica.shard_count) else {
             return Attempt::Failed(Failure::unavailable("the shard is no longer on this core"));
         };
         let kept = transaction.operations.iter().map(|(place, operation)| {
@@ -367,7 +367,7 @@ impl<R: Runtime> Core<R> {
                 Attempt::Failed(Failure { operation, ..condition_failed(*current_version) })
             }
             refused => {
-                let failure = self.look_at(shard, |replica| replica.refusal_of(refused));
+                let failure = self.replicas.inspect(shard, |replica| replica.refusal_of(refused));
                 let failure =
                     failure.unwrap_or_else(|| Failure::unavailable("the shard is no longer on this core"));
                 match refused {
@@ -392,7 +392,7 @@ impl<R: Runtime> Core<R> {
             self.ask_step_fully(step_message(*shard, &id, step, STEP_TIMEOUT))
         });
         let answers = join_all(asked).await;
-        let above = match self.feature() >= CLOCK_VERSIONS_SINCE {
+        let above = match self.meta.feature() >= CLOCK_VERSIONS_SINCE {
             true => answers.iter().flatten().map(|reply| reply.version).max().unwrap_or(0),
             false => 0,
         };

@@ -69,15 +69,18 @@ impl<R: Runtime> Core<R> {
             Err(failure) => return responder.fail(&failure),
         };
         if !write.changes_data() {
-            self.with_replica(shard, |replica| match as_of.check(&replica.source) {
+            self.replicas.with_replica(shard, |replica| match as_of.check(&replica.source) {
                 Ok(()) => replica.answer_reads(write, responder),
                 Err(failure) => responder.fail(&failure),
             });
             return;
         }
         // An earlier attempt may have been applied: its own change must not fail its condition now.
-        if let Some(outcome) = self.look_at(shard, |replica| replica.remembered(write.request())).flatten() {
-            self.with_replica(shard, |replica| replica.answer_remembered(&write, responder, &outcome));
+        if let Some(outcome) =
+            self.replicas.inspect(shard, |replica| replica.remembered(write.request())).flatten()
+        {
+            self.replicas
+                .with_replica(shard, |replica| replica.answer_remembered(&write, responder, &outcome));
             return;
         }
         match self.resolve(shard, as_of, &mut write, deadline).await {
@@ -85,11 +88,11 @@ impl<R: Runtime> Core<R> {
             Err(failure) => return responder.fail(&failure),
         }
         let stamp = self.stamp();
-        self.with_replica(shard, |replica| replica.propose(stamp, write, deadline, responder));
+        self.replicas.with_replica(shard, |replica| replica.propose(stamp, write, deadline, responder));
     }
 
     pub(crate) fn stamp(&self) -> Stamp {
-        Stamp { now: self.runtime.now(), clock_ms: self.clock_ms(), feature: self.feature() }
+        Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() }
     }
 
     /// Turns conditions on values into conditions on versions. One that does not hold is answered right here; but
@@ -103,7 +106,8 @@ impl<R: Runtime> Core<R> {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let source = self
-            .look_at(shard, |replica| replica.source.clone())
+            .replicas
+            .inspect(shard, |replica| replica.source.clone())
             .ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
         for (position, operation) in write.operations.iter_mut().enumerate() {
             let Some(Condition::Value(wanted)) = &operation.condition else { continue };
@@ -130,7 +134,7 @@ impl<R: Runtime> Core<R> {
 
     /// Waits until no transaction is about to write the key: it may have been decided.
     async fn not_kept(&self, shard: u32, key: &[u8], deadline: Instant) -> Result<(), Failure> {
-        while self.look_at(shard, |replica| replica.machine.is_written(key)) == Some(true) {
+        while self.replicas.inspect(shard, |replica| replica.machine.is_written(key)) == Some(true) {
             if self.runtime.now() > deadline {
                 return Err(Failure::deadline());
             }
@@ -144,7 +148,8 @@ impl<R: Runtime> Core<R> {
         let (sender, receiver) = oneshot::channel();
         let now = self.runtime.now();
         let read = PendingRead { read: Read::Barrier(sender), deadline };
-        self.with_replica(shard, |replica| replica.read(now, read))
+        self.replicas
+            .with_replica(shard, |replica| replica.read(now, read))
             .ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
         receiver.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed")))
     }

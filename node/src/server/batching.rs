@@ -45,10 +45,10 @@ pub(crate) async fn batch<R: Runtime>(
     request: v1::KeyBatch,
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
-    let shard_count = core.serving.borrow().as_ref().map(|serving| serving.cluster.shard_count());
-    let shard_count = shard_count.ok_or_else(|| core.not_serving())?;
+    let shard_count = core.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
+    let shard_count = shard_count.ok_or_else(|| core.replicas.not_serving())?;
     check(&request.operations, request.atomic)?;
-    let allowed = core.callers.allow_operations(caller, &request.operations, core.clock_ms());
+    let allowed = core.callers.allow_operations(caller, &request.operations, core.clock.now_ms());
     core.judged(caller, || on_operations(&request.operations), allowed)?;
     match request.atomic {
         true => together(core, caller, request, limit, shard_count).await,

@@ -13,14 +13,15 @@ use krita_net::{
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{BODY_BYTES_MAX, Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
 use krita_proto::v1;
-use krita_runtime::{Listener, Mesh, Runtime, Stream as _, TaskClass, timeout};
+use krita_runtime::{Listener, Runtime, Stream as _, TaskClass, timeout};
 
 use crate::base::addresses::Place;
 use crate::base::failure::Failure;
 use crate::base::wire;
+use crate::context::Serving;
+use crate::context::messages::{CoreMessage, NodeRequest};
+use crate::core::Core;
 use crate::core::callers::Caller;
-use crate::core::mesh::{CoreMessage, NodeRequest};
-use crate::core::{Core, Serving};
 use crate::identity::NodeUuid;
 use crate::metrics::{self, Door, Limit};
 use crate::peers::PeerCore;
@@ -67,7 +68,7 @@ enum Admission {
 impl<R: Runtime> Core<R> {
     /// Accepts for as long as the core lives.
     pub(crate) async fn accept_connections(self: Rc<Self>, listener: R::Listener) {
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             match listener.accept().await {
                 Ok(stream) => self.admit(stream, Bytes::new()),
                 Err(error) => {
@@ -113,7 +114,7 @@ impl<R: Runtime> Core<R> {
             }
             Ok(Accepted::Elsewhere { core, stream, received }) => {
                 let handoff = self.runtime.detach(stream);
-                self.send_to_core(core, CoreMessage::Connection { handoff, prefix: received });
+                self.mesh.send(core, CoreMessage::Connection { handoff, prefix: received });
             }
             Err(error) if error.failure.is_mere_look() => tracing::debug!("{error}"),
             Err(error) => {
@@ -129,7 +130,7 @@ impl<R: Runtime> Core<R> {
     async fn serve_incoming(self: &Rc<Self>, incoming: Incoming<R>, place: Place) {
         let Incoming { mut connection, hello, correlation } = incoming;
         let address = connection.peer_address();
-        if let Some(node) = hello.node.as_ref().filter(|_| self.is_first()) {
+        if let Some(node) = hello.node.as_ref().filter(|_| self.node.is_first_core()) {
             self.heed_caller(node);
         }
         // A refusal may take its time, and must not keep nodes from the room that is theirs.
@@ -156,7 +157,7 @@ impl<R: Runtime> Core<R> {
                 return;
             }
         };
-        let is_early = self.serving.borrow().is_none();
+        let is_early = !self.replicas.is_serving();
         let is_node = matches!(admission, Admission::Node(_));
         // However many nodes there are, they take no client's place.
         let _place = (!is_node).then_some(place);
@@ -186,7 +187,7 @@ impl<R: Runtime> Core<R> {
 
     /// Who comes in, and as what.
     async fn judge(&self, hello: &v1::Hello, address: Option<SocketAddr>) -> Result<Admission, Failure> {
-        let ours = &self.input.config.cluster_name;
+        let ours = &self.node.config().cluster_name;
         if hello.cluster_name != *ours {
             return Err(Failure::new(
                 ErrorCode::WrongCluster,
@@ -197,7 +198,7 @@ impl<R: Runtime> Core<R> {
             return self.admit_guest(&hello.token, address).await.map(Admission::Client);
         };
         let cluster_id =
-            self.serving.borrow().as_ref().map(|serving| serving.cluster.record.cluster_id.to_bytes());
+            self.replicas.serving().as_ref().map(|serving| serving.cluster.record.cluster_id.to_bytes());
         match cluster_id {
             Some(ours) if !node.cluster_id.is_empty() && node.cluster_id != ours => Err(Failure::new(
                 ErrorCode::WrongCluster,
@@ -208,12 +209,12 @@ impl<R: Runtime> Core<R> {
     }
 
     fn hello_reply(&self, to_node: Option<&v1::NodeIdentity>) -> v1::HelloReply {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let cluster = guard.as_ref().map(|serving| &serving.cluster);
         let uuid = to_node.and_then(|node| NodeUuid::from_bytes(&node.node_uuid));
         v1::HelloReply {
             protocol_version: PROTOCOL_VERSION,
-            node: Some(cluster.map_or_else(|| self.bare_identity(), |cluster| cluster.identity())),
+            node: Some(cluster.map_or_else(|| self.node.bare_identity(), |cluster| cluster.identity())),
             core: u32::from(self.runtime.core().0),
             cores: u32::from(self.mesh.cores()),
             log_time_ms: self.log_time_ms(guard.as_ref()),
@@ -230,12 +231,12 @@ impl<R: Runtime> Core<R> {
     fn log_time_ms(&self, serving: Option<&Serving<R>>) -> u64 {
         let replicas = serving.map(|serving| serving.replicas.values()).into_iter().flatten();
         let highest = replicas.map(|replica| replica.machine.log_time_ms()).max();
-        highest.unwrap_or(0).max(self.clock_ms())
+        highest.unwrap_or(0).max(self.clock.now_ms())
     }
 
     async fn serve_frames(self: &Rc<Self>, mut receiver: FrameReceiver<R>, session: Session) {
         let mut frames = 0;
-        while !self.is_ending() {
+        while !self.lifecycle.is_ending() {
             match receiver.receive_within(&self.memory).await {
                 Ok(Received::Frame(frame, None)) => self.on_frame(&session, frame),
                 Ok(Received::Frame(frame, reservation)) => {
@@ -327,7 +328,7 @@ impl<R: Runtime> Core<R> {
         if let (FrameKind::Gossip, Some(node)) = (frame.kind, &session.node) {
             return self.on_gossip(&node.identity, frame);
         }
-        let shard_count = self.serving.borrow().as_ref().map(|serving| serving.cluster.shard_count());
+        let shard_count = self.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
         let decoded = ShardRequest::decode(
             frame.kind,
             &frame.body,
@@ -343,7 +344,7 @@ impl<R: Runtime> Core<R> {
         match decoded {
             // How many shards there are is not known yet, so nothing can be said of the request itself.
             Some(_) if shard_count.is_none() => {
-                open(false).fail(&self.not_serving());
+                open(false).fail(&self.replicas.not_serving());
             }
             Some(Ok(request)) if session.node.is_none() && request.is_between_nodes() => {
                 let failure = Failure::new(ErrorCode::PermissionDenied, "only nodes may send this request");
@@ -393,7 +394,7 @@ impl<R: Runtime> Core<R> {
             FrameKind::ClusterStatus => self.answer_cluster_status(responder),
             FrameKind::NodeStatus => match frame.decode::<v1::NodeStatus>() {
                 Ok(v1::NodeStatus { shards }) => {
-                    let sees_keys = self.callers.sees_all_keys(&session.caller, self.clock_ms());
+                    let sees_keys = self.callers.sees_all_keys(&session.caller, self.clock.now_ms());
                     self.answer_node_request(NodeRequest::NodeStatus { shards, sees_keys }, responder);
                 }
                 Err(error) => responder.fail(&Failure::invalid(error.to_string())),
@@ -464,10 +465,10 @@ impl<R: Runtime> Core<R> {
     /// The number of the node at the other end, if it is a member with the disk that the cluster knows.
     fn member_number(&self, session: &Session) -> Option<u32> {
         let node = session.node.as_ref()?;
-        if let Some(number) = node.number.get().filter(|number| self.is_member(*number)) {
+        if let Some(number) = node.number.get().filter(|number| self.replicas.is_member(*number)) {
             return Some(number);
         }
-        let number = self.number_of(&node.identity)?;
+        let number = self.replicas.number_of(&node.identity)?;
         node.number.set(Some(number));
         Some(number)
     }
@@ -475,11 +476,11 @@ impl<R: Runtime> Core<R> {
     /// Before anything else that the node says: what it remembers of this one's logs.
     fn hear_memory(self: &Rc<Self>, node: &v1::NodeIdentity, remembered: &v1::RememberedLogs) {
         let is_about_us = self
-            .serving
-            .borrow()
+            .replicas
+            .serving()
             .as_ref()
             .is_some_and(|serving| serving.cluster.node_number == remembered.node_number);
-        if let Some(from) = self.number_of(node).filter(|_| is_about_us) {
+        if let Some(from) = self.replicas.number_of(node).filter(|_| is_about_us) {
             self.on_remembered(from, remembered);
         }
     }

@@ -97,7 +97,7 @@ impl<R: Runtime> Core<R> {
     /// Whether a caller may come in, by the same rules as the native hello: `authorization: Bearer <token>` or
     /// `token: <token>`, and, if it is given, `krita-cluster: <name>`.
     pub(crate) async fn admit_http(&self, headers: &HeaderMap, origin: Origin) -> Result<Caller, Failure> {
-        let ours = &self.input.config.cluster_name;
+        let ours = &self.node.config().cluster_name;
         if let Some(theirs) = headers.get(CLUSTER_HEADER)
             && theirs.as_bytes() != ours.as_bytes()
         {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use krita_net::{AcceptError, AcceptFailure};
 use krita_proto::error::ErrorCode;
-use krita_runtime::{Mesh, Runtime};
+use krita_runtime::Runtime;
 
 use crate::base::addresses::{Place, Seat};
 use crate::base::failure::Failure;
@@ -38,17 +38,20 @@ const DESCRIPTORS_PER_PEER_CORE: u64 = 4;
 impl<R: Runtime> Core<R> {
     /// How many client connections the node admits: `connections_max`, or fewer if file descriptors are short.
     fn client_limit(&self) -> u32 {
-        self.input.descriptors.clients_max(self.running.config().connections_max)
+        self.node.input().descriptors.clients_max(self.running.config().connections_max)
     }
 
     /// Keeps the node's descriptor reserve up to date until the core ends.
     pub(crate) async fn report_descriptors(self: Rc<Self>) {
-        let Some(limit) = self.input.descriptors.limit() else { return };
-        let (mut usage, mut has_warned) = (self.input.descriptors.of_core(), false);
-        while !self.is_ending() {
+        let Some(limit) = self.node.input().descriptors.limit() else { return };
+        let (mut usage, mut has_warned) = (self.node.input().descriptors.of_core(), false);
+        while !self.lifecycle.is_ending() {
             usage.report(self.descriptors_needed());
             let (admitted, connections_max) = (self.client_limit(), self.running.config().connections_max);
-            if self.is_first() && admitted < connections_max && !std::mem::replace(&mut has_warned, true) {
+            if self.node.is_first_core()
+                && admitted < connections_max
+                && !std::mem::replace(&mut has_warned, true)
+            {
                 tracing::info!(
                     limit,
                     admitted,
@@ -62,7 +65,7 @@ impl<R: Runtime> Core<R> {
     }
 
     fn descriptors_needed(&self) -> u64 {
-        let guard = self.serving.borrow();
+        let guard = self.replicas.serving();
         let Some(serving) = guard.as_ref() else { return DESCRIPTORS_PER_CORE };
         let statistics = serving.logs.iter().map(|log| log.store.statistics());
         let files: u64 = statistics.map(|statistics| statistics.segments + statistics.runs).sum();
@@ -86,8 +89,8 @@ impl<R: Runtime> Core<R> {
 
     /// Counts a connection until it is known whose it is. `None`: there are too many.
     pub(crate) fn receive_stranger(&self, address: Option<SocketAddr>) -> Option<Place> {
-        let most = self.client_limit().saturating_add(self.input.descriptors.handshakes_max());
-        self.unless_full(self.input.addresses.take_place(most), address)
+        let most = self.client_limit().saturating_add(self.node.input().descriptors.handshakes_max());
+        self.unless_full(self.node.input().addresses.take_place(most), address)
     }
 
     /// Counts the same connection as a client's from now on. `None`: clients have as many as they may.
@@ -107,7 +110,7 @@ impl<R: Runtime> Core<R> {
     pub(crate) fn may_shake_hands(&self, address: Option<SocketAddr>) -> bool {
         let each_second_max = self.running.config().handshakes_per_address_max;
         let (Some(address), 1..) = (address, each_second_max) else { return true };
-        let may = self.input.addresses.shake_hands(address, self.runtime.now(), each_second_max);
+        let may = self.node.input().addresses.shake_hands(address, self.runtime.now(), each_second_max);
         if !may {
             self.tell_limit(Limit::Handshakes, Some(address));
         }
@@ -120,7 +123,7 @@ impl<R: Runtime> Core<R> {
     /// Its address has as many as it may. This one does not count, however long it takes to say so: those who try again
     /// must not keep the room from each other.
     pub(crate) fn take_seat(&self, address: Option<SocketAddr>) -> Result<Option<Seat>, Failure> {
-        let seat = self.input.addresses.enter(address);
+        let seat = self.node.input().addresses.enter(address);
         let most = self.running.config().connections_per_address_max;
         if most == 0 || seat.as_ref().is_none_or(|seat| seat.count() <= most) {
             return Ok(seat);
@@ -139,7 +142,7 @@ impl<R: Runtime> Core<R> {
         let admitted = self.admit_token(token).await;
         let is_wrong = |failure: &Failure| failure.code == ErrorCode::Unauthenticated && !token.is_empty();
         if let (Some(address), true) = (address, admitted.as_ref().is_err_and(is_wrong)) {
-            let failures = self.input.addresses.fail(address, self.runtime.now());
+            let failures = self.node.input().addresses.fail(address, self.runtime.now());
             if failures > FAILURES_FREE {
                 self.tell_limit(Limit::WrongTokens, Some(address));
                 self.runtime.sleep(DELAY_MAX.min(DELAY_STEP * (failures - FAILURES_FREE).min(1000))).await;

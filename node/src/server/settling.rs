@@ -40,8 +40,8 @@ pub(crate) async fn settle<R: Runtime>(
     atomic: Option<bool>,
     limit: Option<Duration>,
 ) -> Result<v1::SettleReply, Failure> {
-    let shard_count = core.serving.borrow().as_ref().map(|serving| serving.cluster.shard_count());
-    let shard_count = shard_count.ok_or_else(|| core.not_serving())?;
+    let shard_count = core.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
+    let shard_count = shard_count.ok_or_else(|| core.replicas.not_serving())?;
     let id = request.request_id.unwrap_or_default();
     if request.shard != 0 || id.session == 0 || atomic == Some(false) {
         return core.ask_within(caller, &request, limit).await;

@@ -16,8 +16,8 @@ use krita_runtime::Runtime;
 use crate::base::failure::NodeFailure;
 use crate::base::wire;
 use crate::config::Config;
+use crate::context::log_writer::OpenedLog;
 use crate::core::Core;
-use crate::core::log_writer::OpenedLog;
 use crate::machine::command;
 use crate::meta::{META_SHARD, shard_of};
 use crate::peers::cluster::{Cluster, META_LOG};
@@ -86,7 +86,7 @@ impl<R: Runtime> Core<R> {
         cluster: &Cluster,
         log: u16,
     ) -> Result<(OpenedLog<R>, Vec<Opened>), NodeFailure> {
-        let config = &self.input.config;
+        let config = self.node.config();
         let (store, recovered, is_set_aside) = lost_logs::open(&self.runtime, config, cluster, log).await?;
         let found = store.found_mark();
         let mut mine = BTreeMap::new();

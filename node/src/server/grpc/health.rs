@@ -54,7 +54,7 @@ async fn tell_changes<R: Runtime>(call: Call<R>, is_known: bool, mut sender: Bod
     let core = &call.core;
     let mut told = None;
     for round in 0u32.. {
-        let is_stopping = core.input.stop.is_set() || core.is_ending();
+        let is_stopping = core.lifecycle.is_stopping() || core.lifecycle.is_ending();
         let state = match told {
             Some(told) if !is_stopping && round % STATE_EVERY != 0 => told,
             _ if is_known => state(&call).await,

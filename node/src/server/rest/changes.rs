@@ -63,7 +63,7 @@ pub(crate) async fn retire<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let number = number_of(&state(core, call).await?, &call.named()?)?;
     let accepts_loss = call.query.switch("accept_data_loss")?;
-    let known = core.serving.borrow().as_ref().map(|serving| serving.cluster.state.clone());
+    let known = core.replicas.serving().as_ref().map(|serving| serving.cluster.state.clone());
     let loss = known.map(|state| state.loss_with(NodeNumber(number), Member::is_down)).unwrap_or_default();
     if !loss.shards.is_empty() && !accepts_loss {
         return Err(Refusal::invalid(format!(

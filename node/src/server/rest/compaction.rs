@@ -110,8 +110,8 @@ async fn serve<R: Runtime>(
     let named = call.named()?;
     let described = || of_compaction(&request, Some(&named));
     core.judged(&call.caller, || described().deed, core.allow_other(&call.caller, FrameKind::NodeOrder))?;
-    let cluster = core.serving.borrow().as_ref().map(|serving| serving.cluster.clone());
-    let cluster = cluster.ok_or_else(|| core.not_serving())?;
+    let cluster = core.replicas.serving().as_ref().map(|serving| serving.cluster.clone());
+    let cluster = cluster.ok_or_else(|| core.replicas.not_serving())?;
     let by_name =
         cluster.members().filter(|member| member.node_id == named).max_by_key(|member| member.number);
     let member = by_name.or_else(|| cluster.members().find(|member| named.parse() == Ok(member.number)));

@@ -22,7 +22,7 @@ pub(crate) fn live<R: Runtime>(
     let mut body = Map::from_iter([("healthy".to_owned(), json!(true))]);
     if call.query.switch("verbose")? {
         body.insert("version".to_owned(), json!(env!("CARGO_PKG_VERSION")));
-        let uptime = core.runtime.now().since(core.started_at);
+        let uptime = core.runtime.now().since(core.node.started_at());
         body.insert("uptime_ms".to_owned(), json!(uptime.as_millis() as u64));
     }
     Ok(answer::json(StatusCode::OK, &Value::Object(body)))
@@ -77,7 +77,7 @@ pub(crate) async fn cluster<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let verbose = call.query.switch("verbose")?;
     let states = member_states(core).await;
-    let is_formed = core.serving.borrow().is_some();
+    let is_formed = core.replicas.is_serving();
     let healthy = is_formed && states.iter().all(is_healthy);
     let members: Vec<Value> = states
         .iter()

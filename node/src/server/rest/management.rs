@@ -78,7 +78,7 @@ pub(crate) async fn shards<R: Runtime>(core: &Rc<Core<R>>) -> Result<Response<Ou
 async fn ask_for_leaders<R: Runtime>(core: &Rc<Core<R>>, status: &mut v1::ClusterStatusReply) {
     let unknown = status.shards.iter().filter(|place| place.leader_node == 0);
     let holders: BTreeSet<u32> = unknown.flat_map(|place| place.nodes.iter().copied()).collect();
-    let others: Vec<u32> = match core.serving.borrow().as_ref() {
+    let others: Vec<u32> = match core.replicas.serving().as_ref() {
         None => return,
         Some(serving) => serving.cluster.others().map(|member| member.number).collect(),
     };
@@ -183,7 +183,7 @@ fn storage_json(storage: &v1::StorageStatus) -> Value {
 /// Asks every member, this node first, how it is; takes [`MEMBER_TIMEOUT`] at most. A node that knows of no cluster yet
 /// answers for itself alone.
 pub(crate) async fn member_states<R: Runtime>(core: &Rc<Core<R>>) -> Vec<MemberState> {
-    let others: Vec<(u32, String, String)> = match core.serving.borrow().as_ref() {
+    let others: Vec<(u32, String, String)> = match core.replicas.serving().as_ref() {
         None => Vec::new(),
         Some(serving) => serving
             .cluster
@@ -203,7 +203,7 @@ pub(crate) async fn member_states<R: Runtime>(core: &Rc<Core<R>>) -> Vec<MemberS
     });
     let (own, mut members) = futures_util::future::join(own_state(core), join_all(asking)).await;
     members.push(own);
-    let sightings = core.serving.borrow().as_ref().map(|serving| core.sightings(&serving.cluster));
+    let sightings = core.replicas.serving().as_ref().map(|serving| core.sightings(&serving.cluster));
     for sighting in sightings.into_iter().flatten().filter(|sighting| sighting.node_number != 0) {
         if let Some(member) = members.iter_mut().find(|member| member.node_number == sighting.node_number) {
             member.sighting = Some(sighting);
@@ -222,7 +222,7 @@ pub(crate) async fn own_state<R: Runtime>(core: &Rc<Core<R>>) -> MemberState {
         Err(_) => Err(no_answer()),
     };
     let identity = status.as_ref().ok().and_then(|status| status.node.clone());
-    let identity = identity.unwrap_or_else(|| core.bare_identity());
+    let identity = identity.unwrap_or_else(|| core.node.bare_identity());
     MemberState {
         node_number: identity.node_number,
         node_id: identity.node_id,

@@ -201,7 +201,7 @@ async fn answer_request<R: Runtime>(
     core.judged(&stranger, || asked.deed(), refuse_foreign_pages(&asked))?;
     let admitted = admit(core, operation, headers, origin).await;
     let caller = core.judged(&stranger, || asked.deed(), admitted)?.at(origin);
-    let monitors = core.callers.allow_everywhere(&caller, Rights::MONITOR, core.clock_ms());
+    let monitors = core.callers.allow_everywhere(&caller, Rights::MONITOR, core.clock.now_ms());
     let may_monitor = monitors.is_ok();
     if operation.access == Access::Monitor {
         core.judged(&caller, || asked.deed(), monitors)?;

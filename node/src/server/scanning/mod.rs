@@ -146,11 +146,11 @@ impl<R: Runtime> Scanner<R> {
                 "the start and end of a scan must not be longer than the maximum key size",
             ));
         }
-        let allowed = core.callers.allow_scan(&caller, &range.start, &range.end, core.clock_ms());
+        let allowed = core.callers.allow_scan(&caller, &range.start, &range.end, core.clock.now_ms());
         let scan = || Deed { keys: vec![("scan", range.start.to_vec())], ..Deed::new("scan", "") };
         core.judged(&caller, scan, allowed)?;
-        let shard_count = core.serving.borrow().as_ref().map(|serving| serving.cluster.shard_count());
-        let shard_count = shard_count.ok_or_else(|| core.not_serving())?;
+        let shard_count = core.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
+        let shard_count = shard_count.ok_or_else(|| core.replicas.not_serving())?;
         let memory = scan_memory(core);
         let Some(slot) = core.scan_shares.admit(caller.tenant(), memory) else {
             core.metrics.count_limit(Limit::ScansPerToken);
@@ -237,7 +237,7 @@ impl<R: Runtime> Scanner<R> {
         {
             let (core, caller) = (self.core.clone(), self.caller.clone());
             // Older releases take it for a log entry.
-            let is_known = applied_index != RESUMED || core.feature() >= RESUMED_SINCE;
+            let is_known = applied_index != RESUMED || core.meta.feature() >= RESUMED_SINCE;
             let applied_index = if is_known { applied_index } else { 0 };
             let request = v1::Scan {
                 shard,

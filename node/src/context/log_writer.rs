@@ -9,7 +9,7 @@ use krita_raft::{Message, ReadyNumber};
 use krita_runtime::{Instant, Notify, Runtime};
 
 use crate::base::wire::Payload;
-use crate::core::compaction::ManualCompaction;
+use crate::context::compaction::ManualCompaction;
 
 /// One log of this core.
 pub(crate) struct LogWriter<R: Runtime> {

@@ -10,7 +10,7 @@ use krita_raft::Timing;
 use crate::config::input::{Certificates, NodeInput};
 use crate::config::{Config, Differences};
 
-pub(crate) struct Running {
+pub(crate) struct RunningConfig {
     config: RefCell<Arc<Config>>,
     certificates: RefCell<Option<Certificates>>,
     /// Keys that wait for the next start.
@@ -25,7 +25,7 @@ pub(crate) struct Running {
     promised: Cell<Duration>,
 }
 
-impl Running {
+impl RunningConfig {
     /// What the node is started with.
     pub(crate) fn new(input: &NodeInput) -> Self {
         Self {

@@ -1,0 +1,34 @@
+//! One core's copy of the cluster metadata. Core 0 applies shard 0 and sends each new state to the other cores.
+
+use std::cell::{Ref, RefCell};
+use std::sync::Arc;
+
+use crate::meta::{FEATURE_MIN, MetaState};
+
+/// The newest metadata that this core has received. It may be known before the core serves.
+#[derive(Default)]
+pub(crate) struct MetaView {
+    state: RefCell<Option<Arc<MetaState>>>,
+}
+
+impl MetaView {
+    /// Borrows the state, if there is one yet.
+    pub(crate) fn state(&self) -> Ref<'_, Option<Arc<MetaState>>> {
+        self.state.borrow()
+    }
+
+    /// Replaces the state.
+    pub(crate) fn set(&self, state: Arc<MetaState>) {
+        *self.state.borrow_mut() = Some(state);
+    }
+
+    /// The log index of shard 0 that the state reflects; 0 without a state.
+    pub(crate) fn applied_index(&self) -> u64 {
+        self.state().as_ref().map_or(0, |state| state.applied_index())
+    }
+
+    /// The cluster's feature version, as far as this core knows.
+    pub(crate) fn feature(&self) -> u32 {
+        self.state().as_ref().map_or(FEATURE_MIN, |state| state.feature().0)
+    }
+}

@@ -1,0 +1,27 @@
+//! The handles that the components of one core share.
+//!
+//! Each handle is a small struct with private fields, held in an `Rc`. A component receives only the handles that it
+//! needs, so a unit test can build it without a node; see `testing`.
+//!
+//! All tasks of a core run on one thread, so the handles use `Cell` and `RefCell`. No borrow is held across an await.
+
+pub(crate) mod compaction;
+mod lifecycle;
+mod local_node;
+mod log_clock;
+pub(crate) mod log_writer;
+mod mesh;
+pub(crate) mod messages;
+mod meta_view;
+mod replica_set;
+mod running_config;
+#[cfg(test)]
+pub(crate) mod testing;
+
+pub(crate) use lifecycle::Lifecycle;
+pub(crate) use local_node::LocalNode;
+pub(crate) use log_clock::LogClock;
+pub(crate) use mesh::CoreMesh;
+pub(crate) use meta_view::MetaView;
+pub(crate) use replica_set::{ReplicaSet, Serving};
+pub(crate) use running_config::RunningConfig;

@@ -1,0 +1,153 @@
+//! The replicas and logs of one core, and the list of replicas that have output for the current round.
+//!
+//! A task that changes a replica marks it dirty. At the end of the round, `replication::emit` collects the output of
+//! all dirty replicas into one log write and one burst of messages per peer.
+
+use std::cell::{Ref, RefCell, RefMut};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use krita_proto::v1;
+use krita_runtime::{Notify, Runtime};
+
+use crate::base::by_shard::ByShard;
+use crate::base::failure::Failure;
+use crate::context::log_writer::LogWriter;
+use crate::identity::NodeUuid;
+use crate::peers::cluster::Cluster;
+use crate::peers::replica_notes::ReplicaNotes;
+use crate::replica::Replica;
+
+/// Gives access to a core's replicas once it serves, and reports why it does not serve otherwise.
+pub(crate) struct ReplicaSet<R: Runtime> {
+    /// `None` until the cluster is formed and this core's logs are open.
+    serving: RefCell<Option<Serving<R>>>,
+    /// The shards whose replicas may have output, each at most once.
+    dirty: RefCell<Vec<u32>>,
+    round: Notify,
+    status: RefCell<ServingStatus>,
+}
+
+/// The state of a core that serves.
+pub(crate) struct Serving<R: Runtime> {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) logs: Vec<LogWriter<R>>,
+    pub(crate) replicas: ByShard<Replica<R>>,
+    /// Which replicas of this core's shards exist here, and which were removed permanently.
+    pub(crate) notes: ReplicaNotes,
+    /// By shard: the nodes of the other replicas when the local one was removed.
+    pub(crate) departed: BTreeMap<u32, Vec<u32>>,
+}
+
+/// The state of the node as operators and clients see it.
+pub(crate) struct ServingStatus {
+    /// One line.
+    pub(crate) state: String,
+    /// Which peers the node cannot reach while it bootstraps, and why.
+    pub(crate) problems: Vec<String>,
+}
+
+impl<R: Runtime> ReplicaSet<R> {
+    /// A set that does not serve yet.
+    pub(crate) fn new() -> Self {
+        Self {
+            serving: RefCell::new(None),
+            dirty: RefCell::default(),
+            round: Notify::new(),
+            status: RefCell::new(ServingStatus { state: "starting".to_owned(), problems: Vec::new() }),
+        }
+    }
+
+    /// Installs the opened logs and replicas.
+    pub(crate) fn start_serving(&self, serving: Serving<R>) {
+        *self.serving.borrow_mut() = Some(serving);
+    }
+
+    pub(crate) fn is_serving(&self) -> bool {
+        self.serving.borrow().is_some()
+    }
+
+    /// Borrows the logs and replicas, if the core serves.
+    pub(crate) fn serving(&self) -> Ref<'_, Option<Serving<R>>> {
+        self.serving.borrow()
+    }
+
+    /// Borrows them mutably. The caller must [`Self::mark_dirty`] each replica that it changes.
+    pub(crate) fn serving_mut(&self) -> RefMut<'_, Option<Serving<R>>> {
+        self.serving.borrow_mut()
+    }
+
+    /// Reads the replica of a shard, if this core has one.
+    pub(crate) fn inspect<T>(&self, shard: u32, read: impl FnOnce(&Replica<R>) -> T) -> Option<T> {
+        self.serving.borrow().as_ref()?.replicas.get(shard).map(read)
+    }
+
+    /// Changes the replica of a shard, if this core has one, and marks it dirty.
+    pub(crate) fn with_replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica<R>) -> T) -> Option<T> {
+        let mut guard = self.serving.borrow_mut();
+        let replica = guard.as_mut()?.replicas.get_mut(shard)?;
+        let result = change(replica);
+        self.mark_dirty(replica);
+        Some(result)
+    }
+
+    /// Whether the node number belongs to a member. Numbers are never reused.
+    pub(crate) fn is_member(&self, number: u32) -> bool {
+        self.serving.borrow().as_ref().is_some_and(|serving| serving.cluster.has_member(number))
+    }
+
+    /// The number of a node, if it is a member with the data directory that the cluster knows.
+    pub(crate) fn number_of(&self, node: &v1::NodeIdentity) -> Option<u32> {
+        let uuid = NodeUuid::from_bytes(&node.node_uuid)?;
+        self.serving.borrow().as_ref()?.cluster.number_of(uuid)
+    }
+
+    /// Records that a replica may have output, and requests a round.
+    pub(crate) fn mark_dirty(&self, replica: &mut Replica<R>) {
+        if !replica.is_dirty {
+            replica.is_dirty = true;
+            self.dirty.borrow_mut().push(replica.shard);
+            self.round.notify();
+        }
+    }
+
+    /// Requests a round although no replica is dirty.
+    pub(crate) fn request_round(&self) {
+        self.round.notify();
+    }
+
+    /// Completes when a round has been requested. Only one task may wait.
+    pub(crate) fn round_requested(&self) -> impl Future<Output = ()> {
+        self.round.notified()
+    }
+
+    pub(crate) fn has_dirty(&self) -> bool {
+        !self.dirty.borrow().is_empty()
+    }
+
+    /// Takes the dirty shards for one round. The caller clears each replica's dirty flag.
+    pub(crate) fn take_dirty(&self) -> Vec<u32> {
+        self.dirty.take()
+    }
+
+    /// Reuses the allocation of a drained list from [`Self::take_dirty`], unless the next round has begun.
+    pub(crate) fn recycle_dirty(&self, drained: Vec<u32>) {
+        let mut next = self.dirty.borrow_mut();
+        if next.is_empty() {
+            *next = drained;
+        }
+    }
+
+    pub(crate) fn status(&self) -> Ref<'_, ServingStatus> {
+        self.status.borrow()
+    }
+
+    pub(crate) fn set_status(&self, state: String, problems: Vec<String>) {
+        *self.status.borrow_mut() = ServingStatus { state, problems };
+    }
+
+    /// The error for a request that arrives while the core does not serve.
+    pub(crate) fn not_serving(&self) -> Failure {
+        Failure::not_ready(format!("this node is not ready: {}", self.status().state))
+    }
+}
