@@ -14,6 +14,7 @@ pub mod network;
 pub mod process;
 pub mod python;
 pub mod rest;
+pub mod scenarios;
 pub mod seeds;
 pub mod serializability;
 pub mod source;
