@@ -14,6 +14,7 @@
 //! | [`meta`] | what shard 0 replicates: members, shard map, settings, jobs |
 //! | [`planner`] | what the leader of shard 0 does next |
 //! | [`config`] | settings, and all else that a node is started with |
+//! | `operation` | the table of client operations: permission, audit event and metric label |
 //! | `metrics` | what a core counts |
 //! | `peers` | the other nodes: links, and what they said of themselves |
 //! | `replica` | one shard's replica, where Raft, the store and the state machine meet |
@@ -44,6 +45,7 @@ pub mod machine;
 pub mod meta;
 mod metrics;
 mod node;
+mod operation;
 pub mod parsers;
 mod peers;
 pub mod planner;

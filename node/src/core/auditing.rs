@@ -18,6 +18,7 @@ use crate::config::Config;
 use crate::core::Core;
 use crate::core::callers::Caller;
 use crate::core::deeds::{Described, describe};
+use crate::operation::{Audit, OperationKind};
 
 /// Where a caller comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -71,16 +72,10 @@ impl Auditing {
     }
 
     fn is_watched(&self, kind: FrameKind) -> bool {
-        match kind {
-            FrameKind::Put
-            | FrameKind::Delete
-            | FrameKind::Batch
-            | FrameKind::Transact
-            | FrameKind::Settle => self.notes_writes.get(),
-            FrameKind::ClusterChange | FrameKind::ShardOrder | FrameKind::NodeOrder | FrameKind::Scrub => {
-                true
-            }
-            _ => false,
+        match OperationKind::of_frame(kind).map(OperationKind::audit) {
+            Some(Audit::Admin) => true,
+            Some(Audit::Write) => self.notes_writes.get(),
+            Some(Audit::Read) | None => false,
         }
     }
 

@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
-use krita_proto::v1::operation::Operation as Kind;
 use prost::Message as _;
 
 use crate::base::auth::{TOKEN_BYTES_MAX, TokenDigest};
@@ -23,7 +22,8 @@ use crate::meta::change::MetaChange;
 use crate::meta::change_access::USE_NOTED_EVERY_MS;
 use crate::meta::permissions::{Access, Permissions};
 use crate::meta::{MetaState, Rights};
-use crate::replica::request::{Action, Condition, KeyOperation, ShardOperation, ShardRequest};
+use crate::operation::{KeyAccess, OperationKind};
+use crate::replica::request::{ShardOperation, ShardRequest};
 use crate::replica::transaction::ScannedRange;
 
 const MISSING: &str = "no token given";
@@ -171,21 +171,28 @@ impl Callers {
     ) -> Result<(), Failure> {
         let Some(permissions) = self.permissions(caller, now_ms)? else { return Ok(()) };
         match &request.operation {
-            ShardOperation::Get { key } => check_key(&permissions, Rights::READ, key)?,
+            ShardOperation::Get { key } => {
+                check_access(&permissions, KeyAccess::key(OperationKind::Get, key))?
+            }
             ShardOperation::Write(write) => {
                 for (place, operation) in (0..).zip(&write.operations) {
-                    check_operation(&permissions, operation)
+                    check_access(&permissions, operation.access())
                         .map_err(|failure| Failure { operation: place, ..failure })?;
                 }
             }
             // It reads nothing: see `Core::answer_unconfirmed`.
             ShardOperation::Scan(scan) if scan.release => {}
-            ShardOperation::Scan(scan) => check_range(&permissions, &scan.start, &scan.end)?,
+            ShardOperation::Scan(scan) => {
+                check_access(&permissions, KeyAccess::range(OperationKind::Scan, &scan.start, &scan.end))?
+            }
             // All writers wait for it: who may read nothing has no use for one.
             ShardOperation::Moment(_) if permissions.with(Rights::READ).next().is_none() => {
                 return Err(denied("take a snapshot", &permissions, Rights::READ));
             }
-            ShardOperation::Moment(range) => check_range(&permissions, &range.start, &range.end)?,
+            ShardOperation::Moment(range) => check_access(
+                &permissions,
+                KeyAccess::range(OperationKind::Snapshot, &range.start, &range.end),
+            )?,
             ShardOperation::MetaRead { .. } => return narrow(request, &permissions),
             ShardOperation::MetaChange(change) => match &**change {
                 MetaChange::Access(change) => {
@@ -213,14 +220,16 @@ impl Callers {
                     return Err(denied("settle a write", &permissions, Rights::WRITE));
                 }
             }
-            ShardOperation::Settle(settle) => check_key(&permissions, Rights::WRITE, &settle.key)?,
+            ShardOperation::Settle(settle) => {
+                check_access(&permissions, KeyAccess::key(OperationKind::Settle, &settle.key))?
+            }
             ShardOperation::Transact(transaction) => {
                 let at = |place: &usize| {
                     let operation = u32::try_from(*place).unwrap_or(u32::MAX);
                     move |failure| Failure { operation, ..failure }
                 };
                 for (place, operation) in &transaction.operations {
-                    check_operation(&permissions, operation).map_err(at(place))?;
+                    check_access(&permissions, operation.access()).map_err(at(place))?;
                 }
                 for (place, ScannedRange { range, .. }) in &transaction.ranges {
                     check_range(&permissions, &range.start, &range.end).map_err(at(place))?;
@@ -248,24 +257,8 @@ impl Callers {
     ) -> Result<(), Failure> {
         let Some(permissions) = self.permissions(caller, now_ms)? else { return Ok(()) };
         for (place, operation) in (0..).zip(operations) {
-            let (wanted, key, condition) = match &operation.operation {
-                Some(Kind::Get(get)) => (Rights::READ, &get.key, None),
-                Some(Kind::Put(put)) => (Rights::WRITE, &put.key, put.condition.as_ref()),
-                Some(Kind::Delete(delete)) => (Rights::WRITE, &delete.key, delete.condition.as_ref()),
-                Some(Kind::Check(check)) => (Rights::READ, &check.key, None),
-                Some(Kind::CheckRange(range)) => {
-                    check_range(&permissions, &range.start, &range.end)
-                        .map_err(|failure| Failure { operation: place, ..failure })?;
-                    continue;
-                }
-                None => continue,
-            };
-            let compares = condition.is_some_and(|condition| {
-                matches!(condition.condition, Some(v1::condition::Condition::IfValue(_)))
-            });
-            check_key(&permissions, wanted, key)
-                .and_then(|()| if compares { check_key(&permissions, Rights::READ, key) } else { Ok(()) })
-                .map_err(|failure| Failure { operation: place, ..failure })?;
+            let Some(access) = KeyAccess::of_wire(operation) else { continue };
+            check_access(&permissions, access).map_err(|failure| Failure { operation: place, ..failure })?;
         }
         Ok(())
     }
@@ -308,18 +301,14 @@ impl Callers {
     }
 }
 
-fn check_operation(permissions: &Permissions, operation: &KeyOperation) -> Result<(), Failure> {
-    let KeyOperation { key, action, condition } = operation;
-    let wanted = match action {
-        Action::Get | Action::Check => Rights::READ,
-        Action::Put(_) | Action::Delete => Rights::WRITE,
-    };
-    check_key(permissions, wanted, key)?;
-    // Whoever may guess at a value, and hear whether it was right, reads it.
-    match condition {
-        Some(Condition::Value(_)) => check_key(permissions, Rights::READ, key),
-        Some(Condition::Version(_)) | None => Ok(()),
+fn check_access(permissions: &Permissions, access: KeyAccess<'_>) -> Result<(), Failure> {
+    let KeyAccess { kind, key, range_end, reveals_value } = access;
+    match (range_end, kind.permission()) {
+        (Some(end), _) => check_range(permissions, key, end)?,
+        (None, Some(wanted)) => check_key(permissions, wanted, key)?,
+        (None, None) => {}
     }
+    if reveals_value { check_key(permissions, Rights::READ, key) } else { Ok(()) }
 }
 
 fn check_key(permissions: &Permissions, wanted: Rights, key: &[u8]) -> Result<(), Failure> {

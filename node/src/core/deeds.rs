@@ -6,12 +6,12 @@ use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::node_order::Order;
-use krita_proto::v1::operation::Operation as Kind;
 use krita_proto::v1::shard_order::Action;
 use prost::{DecodeError, Message as _};
 
 use crate::base::audit::Deed;
 use crate::meta::{MetaState, NodeNumber, Rights, Setting};
+use crate::operation::{Audit, KeyAccess, OperationKind};
 
 /// Most bytes of keys in one record.
 const KEYS_BYTES_MAX: usize = 1 << 20;
@@ -24,37 +24,33 @@ pub(crate) struct Described {
 
 /// Describes a request by its kind and its encoded message. `state` has the names of members.
 pub(super) fn describe(kind: FrameKind, body: &Bytes, state: Option<&MetaState>) -> Described {
-    let described = match kind {
-        FrameKind::Put => v1::Put::decode(body.clone()).map(|put| on_key("put", &put.key)),
-        FrameKind::Delete => v1::Delete::decode(body.clone()).map(|delete| on_key("delete", &delete.key)),
-        FrameKind::Get => v1::Get::decode(body.clone()).map(|get| reading(on_key("get", &get.key))),
-        FrameKind::Settle => v1::Settle::decode(body.clone()).map(|settle| on_key("settle", &settle.key)),
-        FrameKind::Scan => v1::Scan::decode(body.clone()).map(|scan| reading(on_key("scan", &scan.start))),
-        FrameKind::Batch => v1::Batch::decode(body.clone()).map(|batch| on_keys("batch", &batch.operations)),
-        FrameKind::Transact => {
-            v1::Transact::decode(body.clone()).map(|transact| on_keys("atomic batch", &transact.operations))
-        }
-        FrameKind::ClusterChange => {
-            v1::ClusterChange::decode(body.clone()).map(|change| of_change(change.change, state))
-        }
-        FrameKind::NodeOrder => v1::NodeOrder::decode(body.clone()).map(|order| of_order(order.order)),
-        FrameKind::ShardOrder => v1::ShardOrder::decode(body.clone()).map(|order| of_shard_order(&order)),
-        FrameKind::Scrub => Ok(changing("scrub", "")),
-        FrameKind::Verify => Ok(reading(changing("verify", ""))),
-        FrameKind::NodeStatus => Ok(reading(changing("node status", ""))),
-        FrameKind::ClusterRead => v1::ClusterRead::decode(body.clone()).map(|read| match read.with_digests {
+    let described = OperationKind::of_frame(kind).and_then(|kind| decode(kind, body, state).ok());
+    described.unwrap_or_else(|| reading(changing(kind.name(), "")))
+}
+
+fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Result<Described, DecodeError> {
+    let (name, body) = (kind.event_name(), body.clone());
+    Ok(match kind {
+        OperationKind::Batch => on_keys(name, &v1::Batch::decode(body)?.operations),
+        OperationKind::Transact => on_keys(name, &v1::Transact::decode(body)?.operations),
+        OperationKind::ClusterChange => of_change(v1::ClusterChange::decode(body)?.change, state),
+        OperationKind::NodeOrder => of_order(v1::NodeOrder::decode(body)?.order),
+        OperationKind::ShardOrder => of_shard_order(&v1::ShardOrder::decode(body)?),
+        OperationKind::ClusterRead => match v1::ClusterRead::decode(body)?.with_digests {
             true => changing("token export", ""),
             false => reading(changing("cluster settings, roles and jobs", "")),
-        }),
-        other => Ok(reading(changing(other.name(), ""))),
-    };
-    // It is refused for that, whatever it was to be.
-    described.unwrap_or_else(|_: DecodeError| reading(changing(kind.name(), "")))
+        },
+        // The table describes the rest, so a new operation needs no arm here.
+        _ => {
+            let keys = kind.decode_key(&body)?.map(|key| (name, key.to_vec())).into_iter().collect();
+            Described { deed: Deed { keys, ..Deed::new(name, "") }, changes: kind.audit() != Audit::Read }
+        }
+    })
 }
 
 /// Operations on keys, of one request.
 pub(crate) fn on_operations(operations: &[v1::Operation]) -> Deed {
-    on_keys("batch", operations).deed
+    on_keys(OperationKind::Batch.event_name(), operations).deed
 }
 
 fn changing(what: &str, details: impl Into<String>) -> Described {
@@ -65,27 +61,14 @@ fn reading(described: Described) -> Described {
     Described { changes: false, ..described }
 }
 
-fn on_key(what: &'static str, key: &[u8]) -> Described {
-    let described = changing(what, "");
-    Described { deed: Deed { keys: vec![(what, key.to_vec())], ..described.deed }, ..described }
-}
-
 fn on_keys(what: &str, operations: &[v1::Operation]) -> Described {
-    let named = |operation: &v1::Operation| match &operation.operation {
-        Some(Kind::Put(put)) => Some(("put", put.key.clone())),
-        Some(Kind::Delete(delete)) => Some(("delete", delete.key.clone())),
-        Some(Kind::Get(get)) => Some(("get", get.key.clone())),
-        Some(Kind::Check(check)) => Some(("check", check.key.clone())),
-        Some(Kind::CheckRange(range)) => Some(("scan", range.start.clone())),
-        None => None,
-    };
     let mut deed = Deed::new(what, "");
     let (mut bytes, mut changes) = (0, false);
-    for (verb, key) in operations.iter().filter_map(named) {
-        changes |= matches!(verb, "put" | "delete");
+    for KeyAccess { kind, key, .. } in operations.iter().filter_map(KeyAccess::of_wire) {
+        changes |= kind.audit() != Audit::Read;
         bytes += key.len();
         match bytes <= KEYS_BYTES_MAX {
-            true => deed.keys.push((verb, key.to_vec())),
+            true => deed.keys.push((kind.event_name(), key.to_vec())),
             false => deed.keys_left_out += 1,
         }
     }
@@ -193,6 +176,8 @@ fn of_shard_order(order: &v1::ShardOrder) -> Described {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::v1::operation::Operation as Kind;
+
     use super::*;
 
     fn described(change: Change) -> (String, String, bool) {

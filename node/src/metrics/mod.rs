@@ -27,6 +27,7 @@ use prost::Message as _;
 use self::noteworthy::{Asked, Noteworthy, Slow};
 use self::sample::CoreSample;
 use self::table::{BUCKETS_US, Id};
+use crate::operation::OperationKind;
 
 mod noteworthy;
 #[cfg(test)]
@@ -112,42 +113,17 @@ impl Limit {
     }
 }
 
-/// Requests that are counted, one by one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Operation {
-    Put,
-    Delete,
-    Get,
-    Batch,
-    Scan,
-    Verify,
+/// How many operations are measured.
+const OPERATIONS: usize = OperationKind::MEASURED.len();
+
+/// The operation of a request, if requests of its kind are measured.
+#[inline]
+fn measured_operation(kind: FrameKind) -> Option<OperationKind> {
+    OperationKind::of_frame(kind).filter(|operation| (*operation as usize) < OPERATIONS)
 }
 
-impl Operation {
-    const ALL: [Self; 6] = [Self::Put, Self::Delete, Self::Get, Self::Batch, Self::Scan, Self::Verify];
-
-    fn of(kind: FrameKind) -> Option<Self> {
-        match kind {
-            FrameKind::Put => Some(Self::Put),
-            FrameKind::Delete => Some(Self::Delete),
-            FrameKind::Get => Some(Self::Get),
-            FrameKind::Batch => Some(Self::Batch),
-            FrameKind::Scan => Some(Self::Scan),
-            FrameKind::Verify => Some(Self::Verify),
-            _ => None,
-        }
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Put => "put",
-            Self::Delete => "delete",
-            Self::Get => "get",
-            Self::Batch => "batch",
-            Self::Scan => "scan",
-            Self::Verify => "verify",
-        }
-    }
+fn operation_label(operation: OperationKind) -> &'static str {
+    operation.metric_label().expect("only operations with a label are measured")
 }
 
 /// Answers by code; the first place is for those without an error.
@@ -191,8 +167,8 @@ impl Times {
 pub(crate) struct CoreMetrics {
     now: Box<dyn Fn() -> Instant>,
     /// By operation, door and code.
-    requests: [[[Cell<u64>; CODES]; Door::ALL.len()]; Operation::ALL.len()],
-    times: [Times; Operation::ALL.len()],
+    requests: [[[Cell<u64>; CODES]; Door::ALL.len()]; OPERATIONS],
+    times: [Times; OPERATIONS],
     write_stages: [Times; stages::OF_WRITES.len()],
     read_stages: [Times; stages::OF_READS.len()],
     noteworthy: RefCell<Noteworthy>,
@@ -236,14 +212,14 @@ impl CoreMetrics {
 
     /// A request has come in, with this body. `None` if it is of a kind that is not counted.
     pub(crate) fn begin(self: &Rc<Self>, door: Door, kind: FrameKind, body: &Bytes) -> Option<Measured> {
-        let operation = Operation::of(kind)?;
+        let operation = measured_operation(kind)?;
         count(&self.in_flight);
-        Some(Measured::new(self.clone(), Some(door), operation, Asked::new(kind, body)))
+        Some(Measured::new(self.clone(), Some(door), operation, Asked::new(operation, body)))
     }
 
     /// Another core of this node has passed on a request that it counts itself: only its time is of interest.
     pub(crate) fn follow(self: &Rc<Self>, kind: FrameKind) -> Option<Measured> {
-        Some(Measured::new(self.clone(), None, Operation::of(kind)?, Asked::Key(None)))
+        Some(Measured::new(self.clone(), None, measured_operation(kind)?, Asked::Key(None)))
     }
 
     /// A client has reached a limit.
@@ -268,17 +244,21 @@ impl CoreMetrics {
 
     /// Adds what was counted.
     pub(crate) fn sample(&self, sample: &mut CoreSample) {
-        for operation in Operation::ALL {
+        for &operation in OperationKind::MEASURED {
             for door in Door::ALL {
                 for (code, cell) in self.requests[operation as usize][door as usize].iter().enumerate() {
                     // An error that never happened has no series; that all went well has one from the start.
                     if cell.get() > 0 || code == 0 {
-                        let labels = [operation.name(), door.name(), code_name(code)];
+                        let labels = [operation_label(operation), door.name(), code_name(code)];
                         sample.add(Id::Requests, &labels, cell.get());
                     }
                 }
             }
-            sample.add_times(Id::RequestTimes, &[operation.name()], &self.times[operation as usize]);
+            sample.add_times(
+                Id::RequestTimes,
+                &[operation_label(operation)],
+                &self.times[operation as usize],
+            );
         }
         for (stage, times) in stages::OF_WRITES.iter().zip(&self.write_stages) {
             sample.add_times(Id::WriteStageTimes, &[stage], times);
@@ -331,7 +311,7 @@ pub(crate) struct Measured {
     metrics: Rc<CoreMetrics>,
     /// `None`: another core counts it.
     door: Option<Door>,
-    operation: Operation,
+    operation: OperationKind,
     asked: Asked,
     began: Instant,
     stages: v1::Stages,
@@ -356,7 +336,7 @@ pub(crate) struct Place {
 }
 
 impl Measured {
-    fn new(metrics: Rc<CoreMetrics>, door: Option<Door>, operation: Operation, asked: Asked) -> Self {
+    fn new(metrics: Rc<CoreMetrics>, door: Option<Door>, operation: OperationKind, asked: Asked) -> Self {
         let (began, stages) = ((metrics.now)(), v1::Stages::default());
         Self { metrics, door, operation, asked, began, stages, answering: None, traced_at: None }
     }
@@ -438,7 +418,7 @@ impl Measured {
         // What another node forwards has its first arrival there.
         if door != Door::Peer {
             let at = self.began + took;
-            let slow = Slow { operation: self.operation.name(), took, at, error, stages: self.stages };
+            let slow = Slow { operation: self.operation, took, at, error, stages: self.stages };
             metrics.noteworthy.borrow_mut().ended(slow, self.asked);
         }
     }
@@ -485,7 +465,7 @@ mod tests {
         let mut sample = CoreSample::default();
         metrics.sample(&mut sample);
         assert_eq!(sample.value(Id::Requests, &["get", "native", "OK"]), Some(1e6));
-        assert_eq!(metrics.times[Operation::Get as usize].buckets()[1], 1_000_000);
+        assert_eq!(metrics.times[OperationKind::Get as usize].buckets()[1], 1_000_000);
     }
 
     #[test]
@@ -508,6 +488,6 @@ mod tests {
         assert_eq!(sample.value(Id::Requests, &["put", "native", "OVERLOADED"]), Some(1.0));
         assert_eq!(sample.value(Id::Requests, &["get", "native", "OK"]), Some(0.0));
         assert_eq!(sample.value(Id::RequestsInFlight, &[]), Some(0.0));
-        assert_eq!(metrics.times[Operation::Put as usize].sum_us.get(), 6_000);
+        assert_eq!(metrics.times[OperationKind::Put as usize].sum_us.get(), 6_000);
     }
 }

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::Instant;
-use prost::Message as _;
+
+use super::operation_label;
+use crate::operation::OperationKind;
 
 /// A request that took this long is kept, the last so many of them.
 const SLOW: Duration = Duration::from_millis(100);
@@ -36,7 +37,7 @@ const KEY_BYTES_KEPT: usize = 128;
 /// A request that has been answered.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slow {
-    pub(super) operation: &'static str,
+    pub(super) operation: OperationKind,
     pub(super) took: Duration,
     pub(super) at: Instant,
     /// The error's number; 0: none.
@@ -47,13 +48,13 @@ pub(super) struct Slow {
 /// What was asked, should its key be wanted in the end.
 pub(super) enum Asked {
     /// A small frame, which costs nothing to keep.
-    Frame(FrameKind, Bytes),
+    Frame(OperationKind, Bytes),
     /// The key of a large one.
     Key(Option<Bytes>),
 }
 
 impl Asked {
-    pub(super) fn new(kind: FrameKind, body: &Bytes) -> Self {
+    pub(super) fn new(kind: OperationKind, body: &Bytes) -> Self {
         match body.len() <= FRAME_BYTES_KEPT {
             true => Self::Frame(kind, body.clone()),
             false => Self::Key(key_of(kind, body)),
@@ -130,7 +131,7 @@ impl Noteworthy {
     pub(super) fn to_wire(&self, now: Instant) -> (Vec<v1::SlowRequest>, Vec<v1::HotKey>) {
         let microseconds = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let slow = self.slow.iter().map(|(slow, key)| v1::SlowRequest {
-            operation: slow.operation.to_owned(),
+            operation: operation_label(slow.operation).to_owned(),
             key: key.clone(),
             took_us: microseconds(slow.took),
             ago_ms: microseconds(now.since(slow.at)) / 1000,
@@ -159,31 +160,26 @@ fn rates(counts: &BTreeMap<Bytes, u32>, lasted: Duration) -> Vec<(Bytes, u64)> {
 }
 
 /// The first key of a request, a copy of its own: the frame is large.
-fn key_of(kind: FrameKind, body: &Bytes) -> Option<Bytes> {
-    let body = body.clone();
-    let key = match kind {
-        FrameKind::Put => v1::Put::decode(body).ok()?.key,
-        FrameKind::Get => v1::Get::decode(body).ok()?.key,
-        FrameKind::Delete => v1::Delete::decode(body).ok()?.key,
-        FrameKind::Scan => v1::Scan::decode(body).ok()?.start,
-        _ => return None,
-    };
+fn key_of(kind: OperationKind, body: &Bytes) -> Option<Bytes> {
+    let key = kind.decode_key(body).ok()??;
     Some(Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_KEPT)]))
 }
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
+
     use super::*;
 
     fn get(key: &str) -> Asked {
         let get = v1::Get { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
-        Asked::new(FrameKind::Get, &get.encode_to_vec().into())
+        Asked::new(OperationKind::Get, &get.encode_to_vec().into())
     }
 
     fn at(milliseconds: u64, took_ms: u64) -> Slow {
         let at = Instant::from_nanoseconds(milliseconds * 1_000_000);
         Slow {
-            operation: "get",
+            operation: OperationKind::Get,
             took: Duration::from_millis(took_ms),
             at,
             error: 0,

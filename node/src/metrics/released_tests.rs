@@ -5,7 +5,8 @@
 use krita_proto::stages;
 
 use super::table::METRICS;
-use super::{Door, Limit, Operation};
+use super::{Door, Limit, operation_label};
+use crate::operation::OperationKind;
 
 #[test]
 fn released_metrics_keep_their_names_types_and_labels() {
@@ -20,8 +21,9 @@ fn released_metrics_keep_their_names_types_and_labels() {
 
 #[test]
 fn released_label_values_still_exist() {
+    let operations: Vec<&str> = OperationKind::MEASURED.iter().copied().map(operation_label).collect();
     let cases: [(&[&str], &str); 5] = [
-        (&Operation::ALL.map(Operation::name), "put delete get batch scan verify"),
+        (&operations, "put delete get batch scan verify"),
         (&Door::ALL.map(Door::name), "native http peer"),
         (
             &Limit::ALL.map(Limit::name),

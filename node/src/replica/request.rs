@@ -19,6 +19,7 @@ use crate::meta::META_SHARD;
 use crate::meta::change::MetaChange;
 use crate::meta::order::Order;
 use crate::meta::recovery::Recovery;
+use crate::operation::{KeyAccess, OperationKind};
 use crate::replica::transaction::{self, StepRequest, Transaction};
 
 /// Room in an entry for the command's own header, beyond keys and values.
@@ -104,6 +105,20 @@ pub(crate) struct KeyOperation {
     pub(crate) key: Bytes,
     pub(crate) action: Action,
     pub(crate) condition: Option<Condition>,
+}
+
+impl KeyOperation {
+    /// The operation as the authorizer sees it.
+    pub(crate) fn access(&self) -> KeyAccess<'_> {
+        let kind = match self.action {
+            Action::Put(_) => OperationKind::Put,
+            Action::Delete => OperationKind::Delete,
+            Action::Get => OperationKind::Get,
+            Action::Check => OperationKind::Check,
+        };
+        let reveals_value = matches!(self.condition, Some(Condition::Value(_)));
+        KeyAccess { reveals_value, ..KeyAccess::key(kind, &self.key) }
+    }
 }
 
 /// A request as its client names it, and what it asks for.

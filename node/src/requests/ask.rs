@@ -21,6 +21,7 @@ use crate::core::Core;
 use crate::core::callers::Caller;
 use crate::meta::Rights;
 use crate::metrics::Door;
+use crate::operation::OperationKind;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::{ReplySink, Responder};
 
@@ -221,12 +222,9 @@ impl<R: Runtime> Core<R> {
 
     /// Checks a request of a client that is not about one shard.
     pub(crate) fn allow_other(&self, caller: &Caller, kind: FrameKind) -> Result<(), Failure> {
-        let wanted = match kind {
-            // Whoever may ask anything must find the shards.
-            FrameKind::ClusterStatus => return Ok(()),
-            FrameKind::NodeStatus => Rights::MONITOR,
-            _ => Rights::ADMINISTER,
-        };
+        let wanted =
+            OperationKind::of_frame(kind).map_or(Some(Rights::ADMINISTER), OperationKind::permission);
+        let Some(wanted) = wanted else { return Ok(()) };
         self.callers.allow_everywhere(caller, wanted, self.clock.now_ms())
     }
 

@@ -20,6 +20,7 @@ use crate::core::Core;
 use crate::core::callers::Caller;
 use crate::core::deeds::on_operations;
 use crate::metrics;
+use crate::operation::KeyAccess;
 use crate::server::deadline::Deadline;
 use crate::server::settling::{atomic_id, home_of};
 
@@ -197,13 +198,7 @@ fn check(operations: &[v1::Operation], atomic: bool) -> Result<(), Failure> {
 
 /// `None` for a range.
 fn key(operation: &v1::Operation) -> Option<&Bytes> {
-    match operation.operation.as_ref()? {
-        Kind::Put(put) => Some(&put.key),
-        Kind::Delete(delete) => Some(&delete.key),
-        Kind::Get(get) => Some(&get.key),
-        Kind::Check(check) => Some(&check.key),
-        Kind::CheckRange(_) => None,
-    }
+    KeyAccess::of_wire(operation).filter(|access| access.range_end.is_none()).map(|access| access.key)
 }
 
 fn cut(operations: Vec<v1::Operation>, shard_count: u32) -> BTreeMap<u32, Part> {

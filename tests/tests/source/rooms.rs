@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the leaves up; what is for says `node/src/lib.rs`.
-const ROOMS: [&str; 17] = [
+const ROOMS: [&str; 18] = [
     "base",
     "machine",
     "identity",
     "meta",
     "planner",
     "config",
+    "operation",
     "metrics",
     "peers",
     "replica",
