@@ -235,7 +235,7 @@ impl<R: Runtime> Core<R> {
     /// Takes up what core 0 has published.
     pub(crate) fn take_gossip_view(&self, view: Arc<View>) {
         self.peers.find_members(&view);
-        self.gossiping.set_view(view);
+        self.meta.set_gossip_view(view);
     }
 
     /// Sets this node's vitals.
@@ -278,12 +278,12 @@ impl<R: Runtime> Core<R> {
 
     /// What gossip says of every node, for a status.
     pub(crate) fn sightings(&self, cluster: &Cluster) -> Vec<v1::NodeSighting> {
-        self.gossiping.view().to_wire(self.runtime.now(), cluster)
+        self.meta.gossip_view().to_wire(self.runtime.now(), cluster)
     }
 
     /// What gossip has to say of this node's own troubles.
     pub(crate) fn gossip_problems(&self) -> Vec<String> {
-        self.gossiping.view().problems(self.runtime.now())
+        self.meta.gossip_view().problems(self.runtime.now())
     }
 
     fn with_gossip<T>(&self, change: impl FnOnce(&mut Running<R>) -> T) -> Option<T> {

@@ -215,7 +215,7 @@ impl<R: Runtime> Core<R> {
         if let Some(serving) = self.replicas.serving().as_ref() {
             addresses.extend(serving.cluster.others().map(|member| member.address));
         }
-        addresses.extend(self.gossiping.view().live_addresses());
+        addresses.extend(self.meta.gossip_view().live_addresses());
         addresses.sort_unstable();
         addresses.dedup();
         addresses.retain(|address| *address != config.advertised_address);

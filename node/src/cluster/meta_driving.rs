@@ -149,7 +149,7 @@ impl<R: Runtime> Core<R> {
 
     /// Whether it came further, and the node that has no room for it.
     async fn drive_job(self: &Rc<Self>, number: JobNumber, health: &Health) -> (bool, Option<NodeNumber>) {
-        let view = self.gossiping.view();
+        let view = self.meta.gossip_view();
         // One whose disk hangs answers, but would neither vote nor lead.
         let is_live = |node: NodeNumber| {
             health.get(&node).is_some_and(|known| known.alive && (known.full || !view.is_failing(node.0)))
@@ -243,7 +243,7 @@ impl<R: Runtime> Core<R> {
 
     /// A node whose disk hangs would take a replica, and never have it.
     fn spare_hanging(&self, health: &mut Health) {
-        let view = self.gossiping.view();
+        let view = self.meta.gossip_view();
         for (_, known) in health.iter_mut().filter(|(node, _)| view.is_failing(node.0)) {
             known.full = true;
         }

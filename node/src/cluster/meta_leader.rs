@@ -53,7 +53,7 @@ impl<R: Runtime> Core<R> {
             let led = leading.filter(|led| led.term == term).unwrap_or(Leading { term, since: now });
             leading = Some(led);
             let mut health = self.health(&state, led.since);
-            let view = self.gossiping.view();
+            let view = self.meta.gossip_view();
             let own_number = self.replicas.serving().as_ref().map(|serving| serving.cluster.node_number);
             rounds.count_hanging(&mut health, now, |node| {
                 // A full disk answers.
@@ -115,7 +115,7 @@ impl<R: Runtime> Core<R> {
     pub(crate) fn health(&self, state: &MetaState, leads_since: Instant) -> Health {
         let guard = self.replicas.serving();
         let Some(serving) = guard.as_ref() else { return Health::new() };
-        let (now, view) = (self.runtime.now(), self.gossiping.view());
+        let (now, view) = (self.runtime.now(), self.meta.gossip_view());
         let own = serving.cluster.node_number;
         let status = serving.replicas.get(META_SHARD.0).map(|replica| replica.raft.status());
         let mut health = Health::new();

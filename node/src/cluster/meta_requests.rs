@@ -162,7 +162,7 @@ impl<R: Runtime> Core<R> {
             if let MetaChange::Join(join) = change
                 && join.cluster_name == state.cluster_name()
             {
-                refuse_twin(&state, &join.node, &self.gossiping.view())?;
+                refuse_twin(&state, &join.node, &self.meta.gossip_view())?;
                 refuse_loss(&state, &join.node)?;
             }
             let Some(command) = change.command(&state, self.clock.now_ms())? else {

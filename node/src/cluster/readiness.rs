@@ -172,7 +172,7 @@ impl<R: Runtime> Core<R> {
 
     fn is_cluster_initializing(&self, serving: &Serving<R>) -> bool {
         // The cluster's state cannot tell an unregistered member from one that is held back; gossip can.
-        let view = self.gossiping.view();
+        let view = self.meta.gossip_view();
         // A member that is down cannot register, and the others serve everything but transactions without it.
         let is_down = |node| view.standing(node).is_some_and(|standing| standing.down_since().is_some());
         if self.meta.feature() > FEATURE_MIN
@@ -187,7 +187,7 @@ impl<R: Runtime> Core<R> {
 
     /// This node, and the members that it is connected to and that gossip has not declared down.
     fn reachable_nodes(&self, serving: &Serving<R>) -> BTreeSet<u32> {
-        let view = self.gossiping.view();
+        let view = self.meta.gossip_view();
         let others = serving.cluster.others().filter(|member| {
             let is_down = view.standing(member.node_uuid).is_some_and(|it| it.down_since().is_some());
             self.peers.is_connected(member.number) && !is_down

@@ -116,4 +116,19 @@ mod tests {
             assert!(matches!(context.other_core.receive().await, CoreMessage::FormingStatus { .. }));
         });
     }
+
+    #[test]
+    fn a_request_beyond_the_ticket_limit_is_rejected() {
+        testing::run(async |context| {
+            let responses = Rc::new(testing::Responses::default());
+            let issue = || context.mesh.issue_ticket(responses.responder());
+            let tickets: Vec<u64> = (0..TICKETS_MAX).map(|_| issue().expect("below the limit")).collect();
+            assert_eq!(issue(), None);
+            let error = responses.take::<krita_proto::v1::Error>().expect("a rejection");
+            assert_eq!(error.code, krita_proto::ErrorCode::Overloaded as i32);
+            assert!(context.mesh.redeem_ticket(tickets[0]).is_some());
+            assert!(context.mesh.redeem_ticket(tickets[0]).is_none());
+            assert!(issue().is_some());
+        });
+    }
 }

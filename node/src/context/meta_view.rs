@@ -1,14 +1,17 @@
-//! One core's copy of the cluster metadata. Core 0 applies shard 0 and sends each new state to the other cores.
+//! One core's copy of the cluster metadata and of the gossip view. Core 0 applies shard 0, runs gossip, and sends
+//! each change to the other cores.
 
 use std::cell::{Ref, RefCell};
 use std::sync::Arc;
 
 use crate::meta::{FEATURE_MIN, MetaState};
+use crate::peers::view::View;
 
 /// The newest metadata that this core has received. It may be known before the core serves.
 #[derive(Default)]
 pub(crate) struct MetaView {
     state: RefCell<Option<Arc<MetaState>>>,
+    gossip: RefCell<Arc<View>>,
 }
 
 impl MetaView {
@@ -30,5 +33,14 @@ impl MetaView {
     /// The cluster's feature version, as far as this core knows.
     pub(crate) fn feature(&self) -> u32 {
         self.state().as_ref().map_or(FEATURE_MIN, |state| state.feature().0)
+    }
+
+    /// Which nodes are up and which are down, according to gossip.
+    pub(crate) fn gossip_view(&self) -> Arc<View> {
+        self.gossip.borrow().clone()
+    }
+
+    pub(crate) fn set_gossip_view(&self, view: Arc<View>) {
+        *self.gossip.borrow_mut() = view;
     }
 }

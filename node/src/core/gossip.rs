@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use krita_net::PeerLink;
 use krita_net::gossip::{Gossip, NodeUuid as GossipUuid, State};
@@ -12,7 +11,6 @@ use krita_runtime::{Instant, Runtime};
 use crate::config::Config;
 use crate::identity::NodeUuid;
 use crate::peers::cluster::Cluster;
-use crate::peers::view::View;
 
 /// Where other nodes should be: by the cluster's state, and by the configuration.
 pub(crate) fn seeds(config: &Config, cluster: &Cluster) -> Vec<String> {
@@ -25,8 +23,6 @@ pub(crate) fn seeds(config: &Config, cluster: &Cluster) -> Vec<String> {
 
 /// A core's part of gossip.
 pub(crate) struct Gossiping<R: Runtime> {
-    /// What is known, as last published by core 0.
-    view: RefCell<Arc<View>>,
     /// Core 0 only, from when the node knows its cluster.
     pub(crate) running: RefCell<Option<Running<R>>>,
 }
@@ -57,7 +53,7 @@ pub(crate) struct Link<R: Runtime> {
 
 impl<R: Runtime> Gossiping<R> {
     pub(crate) fn new() -> Self {
-        Self { view: RefCell::default(), running: RefCell::new(None) }
+        Self { running: RefCell::new(None) }
     }
 
     /// Has core 0 look for the members that there are now: who stopped and comes back may know none that is left, and
@@ -70,14 +66,5 @@ impl<R: Runtime> Gossiping<R> {
                 running.gossip.join(seeds);
             }
         }
-    }
-
-    /// What gossip says now.
-    pub(crate) fn view(&self) -> Arc<View> {
-        self.view.borrow().clone()
-    }
-
-    pub(crate) fn set_view(&self, view: Arc<View>) {
-        *self.view.borrow_mut() = view;
     }
 }

@@ -20,7 +20,6 @@ use krita_net::http::HttpServer;
 use krita_net::{MemoryBudget, TlsConfig};
 use krita_runtime::{Mesh, Runtime};
 
-use crate::base::budget::Budget;
 use crate::base::failure::NodeFailure;
 use crate::base::log_throttle::LogThrottle;
 use crate::base::shares::{LockShares, ScanShares};
@@ -38,10 +37,10 @@ use crate::identity::forming::Forming;
 use crate::identity::{Identity, Joined};
 use crate::metrics::CoreMetrics;
 use crate::peers::Peers;
-use crate::replica::reads::READING_BYTES_MAX;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
 use crate::server::doors::Doors;
+use crate::storage::open::ReplicaOpener;
 
 pub(crate) mod auditing;
 pub(crate) mod callers;
@@ -80,8 +79,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) outgoing: Outgoing,
     /// How fast snapshots go out to new replicas.
     pub(crate) move_pace: MovePace,
-    /// Limits the memory of values that are read for answers.
-    pub(crate) reading: Rc<Budget>,
+    pub(crate) opener: Rc<ReplicaOpener<R>>,
     pub(crate) connections: Cell<u32>,
     /// Bounds the bytes of requests and responses in flight.
     pub(crate) memory: MemoryBudget,
@@ -156,6 +154,15 @@ impl<R: Runtime> Core<R> {
         let peers = Rc::new(Peers::new(&runtime, &input, tls.clone(), memory.clone()));
         let node = Rc::new(LocalNode::new(&runtime, input.clone(), identity));
         let lifecycle = Rc::new(Lifecycle::new(input.stop.clone()));
+        let (counters, views) = (Rc::new(Counters::default()), Rc::new(Views::new()));
+        let opener = Rc::new(ReplicaOpener::new(
+            runtime.clone(),
+            node.clone(),
+            running.clone(),
+            peers.clone(),
+            counters.clone(),
+            views.clone(),
+        ));
         let clock = runtime.clone();
         Ok(Self {
             replicas: Rc::new(ReplicaSet::new()),
@@ -171,13 +178,13 @@ impl<R: Runtime> Core<R> {
             auditing,
             peers,
             gossiping: Gossiping::new(),
-            counters: Rc::default(),
+            counters,
             metrics: CoreMetrics::new(move || clock.now()),
             early_memory: RefCell::default(),
             incoming: RefCell::default(),
             outgoing: Outgoing::default(),
             move_pace: MovePace::default(),
-            reading: Budget::new(READING_BYTES_MAX),
+            opener,
             connections: Cell::new(0),
             memory,
             log_throttle: LogThrottle::default(),
@@ -189,7 +196,7 @@ impl<R: Runtime> Core<R> {
             lock_shares: LockShares::default(),
             promises: Promises::default(),
             driving: Driving::default(),
-            views: Rc::new(Views::new()),
+            views,
             reads_fall_back: Cell::new(false),
             fell_back_at: Cell::new(None),
             removal: RefCell::default(),

@@ -1,20 +1,15 @@
 //! Brings a core into service: opens its logs and replicas, and starts its background tasks.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use krita_proto::condition;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::base::by_shard::ByShard;
 use crate::base::failure::NodeFailure;
-use crate::context::Serving;
-use crate::context::log_writer::LogWriter;
 use crate::context::messages::Serve;
 use crate::core::Core;
 use crate::peers::cluster::Cluster;
-use crate::storage::open::{Opened, memberships_behind};
 
 impl<R: Runtime> Core<R> {
     /// Opens this core's logs and starts to take part, in a task of its own.
@@ -30,33 +25,22 @@ impl<R: Runtime> Core<R> {
 
     /// Opens the logs of this core, and starts its replicas and their background work.
     pub(crate) async fn open(self: &Rc<Self>, cluster: Arc<Cluster>) -> Result<(), NodeFailure> {
-        let here = self.runtime.core();
-        let mut logs = Vec::new();
-        let mut replicas = ByShard::default();
-        for log in (0..cluster.logs_total).filter(|log| cluster.core_of_log(*log) == here) {
-            let (opened, recovered) = self.open_log(&cluster, log).await?;
-            let store = opened.store.clone();
-            for Opened { shard, is_new } in recovered {
-                let behind = memberships_behind(&store, &shard).await?;
-                let replica = self.restore(&cluster, &store, logs.len(), Opened { shard, is_new }, behind)?;
-                if let Some(doubt) = &replica.doubt {
-                    tracing::error!(
-                        shard = replica.shard,
-                        reason = doubt.reason,
-                        "this replica is suspect (it may have lost data) and cannot vote until it is repaired"
-                    );
-                    self.tell_lost(&replica);
-                }
-                replicas.insert(replica.shard, replica);
+        let serving = self.opener.open_logs(cluster, || self.timing()).await?;
+        for replica in serving.replicas.values() {
+            if let Some(doubt) = &replica.doubt {
+                tracing::error!(
+                    shard = replica.shard,
+                    reason = doubt.reason,
+                    "this replica is suspect (it may have lost data) and cannot vote until it is repaired"
+                );
+                self.tell_lost(replica);
             }
-            logs.push(LogWriter::new(opened));
         }
-        tracing::info!(core = here.0, logs = logs.len(), shards = replicas.len(), "serving");
+        let (logs, shards) = (serving.logs.len(), serving.replicas.len());
+        tracing::info!(core = self.runtime.core().0, logs, shards, "serving");
         self.recall_logs().await;
-        self.peers.begin(&cluster);
-        let notes = cluster.noted.of(|shard| cluster.core_of(shard) == Some(here));
-        let departed = BTreeMap::new();
-        self.replicas.start_serving(Serving { cluster, logs, replicas, notes, departed });
+        self.peers.begin(&serving.cluster);
+        self.replicas.start_serving(serving);
         // The configuration may have changed while the logs were opened, and others may have promised less since the
         // first replicas were restored.
         self.rebudget();

@@ -70,7 +70,7 @@ impl<R: Runtime> Core<R> {
         if !replica.is_leader() {
             return None;
         }
-        let (status, view) = (replica.raft.status(), self.gossiping.view());
+        let (status, view) = (replica.raft.status(), self.meta.gossip_view());
         let bytes_of = |index: u64| match index <= status.durable.0 {
             true => replica.store.entry_bytes(replica.engine_shard(), krita_engine::Index(index)),
             // Followers committed it before the leader's own flush.

@@ -120,8 +120,10 @@ impl<R: Runtime> Core<R> {
             .await
             .ok_or("the node is shutting down")?;
         let opened = Opened { shard: recovered_fresh(&new), is_new: true };
-        let replica =
-            self.restore(&cluster, &store, position, opened, Vec::new()).map_err(|failure| failure.0)?;
+        let replica = self
+            .opener
+            .restore(&cluster, &store, position, opened, Vec::new(), self.timing())
+            .map_err(|failure| failure.0)?;
         tracing::info!(shard, replica = id.0, "created a new, empty replica");
         if let Some(serving) = self.replicas.serving_mut().as_mut() {
             serving.replicas.insert(shard, replica);

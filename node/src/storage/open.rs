@@ -3,6 +3,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use krita_engine::{Budgets, CheckpointMeta, LogId, NewShard, RecoveredShard, ShardId, Store};
@@ -13,17 +15,22 @@ use krita_raft::{
 };
 use krita_runtime::Runtime;
 
+use crate::base::budget::Budget;
+use crate::base::by_shard::ByShard;
 use crate::base::failure::NodeFailure;
 use crate::base::wire;
 use crate::config::Config;
-use crate::context::log_writer::OpenedLog;
-use crate::core::Core;
+use crate::context::log_writer::{LogWriter, OpenedLog};
+use crate::context::{LocalNode, RunningConfig, Serving};
 use crate::machine::command;
 use crate::meta::{META_SHARD, shard_of};
+use crate::peers::Peers;
 use crate::peers::cluster::{Cluster, META_LOG};
 use crate::replica::doubt::Doubt;
+use crate::replica::reads::READING_BYTES_MAX;
 use crate::replica::shard_machine::ShardMachine;
-use crate::replica::source::Source;
+use crate::replica::source::{Counters, Source};
+use crate::replica::views::Views;
 use crate::replica::{Replica, ReplicaParts, raft_time};
 use crate::storage::lost_logs;
 use crate::storage::ownership::{self, meta_marker};
@@ -79,9 +86,55 @@ pub(crate) struct Opened {
     pub(crate) is_new: bool,
 }
 
-impl<R: Runtime> Core<R> {
+/// Opens the logs of one core and builds its replicas.
+pub(crate) struct ReplicaOpener<R: Runtime> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    running: Rc<RunningConfig>,
+    peers: Rc<Peers<R>>,
+    counters: Rc<Counters>,
+    views: Rc<Views<R>>,
+    /// Limits the memory of values that all replicas of the core read for responses.
+    reading: Rc<Budget>,
+}
+
+impl<R: Runtime> ReplicaOpener<R> {
+    pub(crate) fn new(
+        runtime: R,
+        node: Rc<LocalNode>,
+        running: Rc<RunningConfig>,
+        peers: Rc<Peers<R>>,
+        counters: Rc<Counters>,
+        views: Rc<Views<R>>,
+    ) -> Self {
+        Self { runtime, node, running, peers, counters, views, reading: Budget::new(READING_BYTES_MAX) }
+    }
+
+    /// Opens all logs that this core owns and restores their replicas. `timing` returns the current Raft timeouts,
+    /// which can change meanwhile.
+    pub(crate) async fn open_logs(
+        &self,
+        cluster: Arc<Cluster>,
+        timing: impl Fn() -> Timing,
+    ) -> Result<Serving<R>, NodeFailure> {
+        let here = self.runtime.core();
+        let mut logs = Vec::new();
+        let mut replicas = ByShard::default();
+        for log in (0..cluster.logs_total).filter(|log| cluster.core_of_log(*log) == here) {
+            let (opened, shards) = self.open_log(&cluster, log).await?;
+            for shard in shards {
+                let behind = memberships_behind(&opened.store, &shard.shard).await?;
+                let replica = self.restore(&cluster, &opened.store, logs.len(), shard, behind, timing())?;
+                replicas.insert(replica.shard, replica);
+            }
+            logs.push(LogWriter::new(opened));
+        }
+        let notes = cluster.noted.of(|shard| cluster.core_of(shard) == Some(here));
+        Ok(Serving { cluster, logs, replicas, notes, departed: BTreeMap::new() })
+    }
+
     /// Opens one log and makes its shards what the ownership says: new ones are created, foreign ones removed.
-    pub(crate) async fn open_log(
+    async fn open_log(
         &self,
         cluster: &Cluster,
         log: u16,
@@ -155,6 +208,7 @@ impl<R: Runtime> Core<R> {
         log: usize,
         opened: Opened,
         memberships_behind: Vec<Membership>,
+        timing: Timing,
     ) -> Result<Replica<R>, NodeFailure> {
         let Opened { shard: recovered, is_new } = opened;
         let shard = recovered.shard.0;
@@ -173,7 +227,7 @@ impl<R: Runtime> Core<R> {
             Err(_) if is_quarantined => ShardMachine::first(cluster, shard),
             Err(_) => return Err(bad("state machine")),
         };
-        let config = raft_config(ReplicaId(recovered.replica.0), self.timing(), self.runtime.random_u64());
+        let config = raft_config(ReplicaId(recovered.replica.0), timing, self.runtime.random_u64());
         let applied = Index(recovered.checkpoint.applied.0);
         let applied_term = Term(recovered.checkpoint.term.0);
         let restored = Restored {
@@ -234,7 +288,7 @@ impl<R: Runtime> Core<R> {
 
 /// What the configuration entries behind a shard's checkpoint set. They are few; the rest of the log is not read for
 /// them.
-pub(crate) async fn memberships_behind<R: Runtime>(
+async fn memberships_behind<R: Runtime>(
     store: &Store<R>,
     recovered: &RecoveredShard,
 ) -> Result<Vec<Membership>, NodeFailure> {
@@ -322,5 +376,45 @@ pub(crate) fn checkpoint_meta<R: Runtime>(replica: &Replica<R>) -> CheckpointMet
         configuration,
         machine: replica.machine.encode(),
         generation: replica.generation,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::context::testing::{self, TestContext};
+
+    /// Closes the log, as the end of a process does.
+    async fn close(context: &TestContext) {
+        let mut serving = context.replicas.serving_mut().take().expect("the core serves");
+        serving.logs.remove(0).store.close().await;
+    }
+
+    fn suspect_shards(context: &TestContext) -> Vec<u32> {
+        let is_suspect = |shard: &u32| context.replicas.inspect(*shard, |replica| replica.doubt.is_some());
+        (0..3).filter(|shard| is_suspect(shard).expect("the replica exists")).collect()
+    }
+
+    #[test]
+    fn replicas_are_trusted_at_the_first_start_and_after_a_restart() {
+        testing::run(async |context| {
+            context.serve(3).await;
+            assert_eq!(suspect_shards(&context), [0; 0]);
+            close(&context).await;
+            context.serve(3).await;
+            assert_eq!(suspect_shards(&context), [0; 0]);
+        });
+    }
+
+    #[test]
+    fn a_replica_that_is_missing_from_its_log_is_recreated_as_suspect() {
+        testing::run(async |context| {
+            context.serve(3).await;
+            let store = context.replicas.serving().as_ref().expect("the core serves").logs[0].store.clone();
+            store.remove_shard(ShardId(2)).await.expect("the disk works");
+            close(&context).await;
+            context.serve(3).await;
+            assert!(suspect_shards(&context).contains(&2));
+        });
     }
 }
