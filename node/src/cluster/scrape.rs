@@ -189,8 +189,8 @@ fn shard_figures<R: Runtime>(serving: &Serving<R>, detail: bool, sample: &mut Co
     }
     let those = |is: fn(&Replica<R>) -> bool| serving.replicas.values().filter(|it| is(it)).count() as u64;
     sample.add(Id::ShardsWithoutLeader, &[], those(|replica| replica.leader.is_none()));
-    sample.add(Id::ShardsSuspect, &[], those(|replica| replica.doubt.is_some()));
-    sample.add(Id::ShardsStopped, &[], those(|replica| replica.stopped.is_some()));
+    sample.add(Id::ShardsSuspect, &[], those(|replica| replica.lifecycle().is_suspect()));
+    sample.add(Id::ShardsStopped, &[], those(|replica| replica.lifecycle().is_stopped()));
     sample.add(Id::RaftTerms, &[], terms);
     sample.add(Id::RaftUncommitted, &[], uncommitted);
     sample.add(Id::RaftUnapplied, &[], unapplied);

@@ -288,8 +288,8 @@ impl<R: Runtime> Core<R> {
                 let is_voter = replica.raft.configuration().is_voter(replica.id);
                 reply.shards_with_leader += u32::from(replica.is_led(now) || !is_voter);
             }
-            reply.problems.extend(replica.stopped.clone());
-            reply.problems.extend(self.doubt_problem(replica));
+            reply.problems.extend(replica.lifecycle().stop_reason().map(str::to_owned));
+            reply.problems.extend(replica.suspect_problem());
             if shards {
                 reply.shards.push(self.shard_status(&serving.cluster, replica));
             }
@@ -304,7 +304,11 @@ impl<R: Runtime> Core<R> {
             full: room.is_full(),
             values_repaired: self.counters.values_repaired.get(),
             divergences: self.counters.divergences.get(),
-            shards_suspect: serving.replicas.values().map(|replica| u32::from(replica.doubt.is_some())).sum(),
+            shards_suspect: serving
+                .replicas
+                .values()
+                .map(|replica| u32::from(replica.lifecycle().is_suspect()))
+                .sum(),
             ..Default::default()
         };
         for log in &serving.logs {

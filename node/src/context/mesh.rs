@@ -125,7 +125,7 @@ mod tests {
             let tickets: Vec<u64> = (0..TICKETS_MAX).map(|_| issue().expect("below the limit")).collect();
             assert_eq!(issue(), None);
             let error = responses.take::<krita_proto::v1::Error>().expect("a rejection");
-            assert_eq!(error.code, krita_proto::ErrorCode::Overloaded as i32);
+            assert_eq!(error.code, krita_proto::error::ErrorCode::Overloaded as u32);
             assert!(context.mesh.redeem_ticket(tickets[0]).is_some());
             assert!(context.mesh.redeem_ticket(tickets[0]).is_none());
             assert!(issue().is_some());

@@ -27,13 +27,13 @@ impl<R: Runtime> Core<R> {
     pub(crate) async fn open(self: &Rc<Self>, cluster: Arc<Cluster>) -> Result<(), NodeFailure> {
         let serving = self.opener.open_logs(cluster, || self.timing()).await?;
         for replica in serving.replicas.values() {
-            if let Some(doubt) = &replica.doubt {
+            if let Some(mark) = replica.lifecycle().suspect_mark() {
                 tracing::error!(
                     shard = replica.shard,
-                    reason = doubt.reason,
+                    reason = mark.reason(),
                     "this replica is suspect (it may have lost data) and cannot vote until it is repaired"
                 );
-                self.tell_lost(replica);
+                replica.log_data_loss();
             }
         }
         let (logs, shards) = (serving.logs.len(), serving.replicas.len());

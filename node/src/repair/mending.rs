@@ -47,7 +47,7 @@ impl<R: Runtime> Core<R> {
                     if last.0 > replica.applied.0 {
                         self.suspect_replica(replica, Suspicion::NeedsSnapshot, &corruption.to_string());
                     }
-                    let is_sound = !replica.hold_output && !replica.is_quarantined();
+                    let is_sound = replica.lifecycle().has_valid_state();
                     is_sound.then(|| checkpoint_meta(replica))
                 });
                 let Some(meta) = meta.flatten() else { return };

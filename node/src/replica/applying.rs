@@ -90,7 +90,7 @@ impl KeyVersions for Known<'_> {
 impl<R: Runtime> Replica<R> {
     /// Applies what may be applied, up to a slice, from the entries in memory.
     pub(crate) fn apply(&mut self) -> Applied {
-        if self.apply_paused || self.hold_output || self.stopped.is_some() || self.is_quarantined() {
+        if self.apply_paused || !self.lifecycle.may_apply() {
             return Applied::All;
         }
         let through = self.apply_through;
@@ -107,7 +107,7 @@ impl<R: Runtime> Replica<R> {
         if let Some(wanted) = wanted {
             return Applied::Wait(wanted);
         }
-        if self.applied == through || self.stopped.is_some() {
+        if self.applied == through || self.lifecycle.is_stopped() {
             return Applied::All;
         }
         match self.applied == slice_end {

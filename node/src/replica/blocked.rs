@@ -53,14 +53,8 @@ impl Blocked {
 }
 
 impl<R: Runtime> Replica<R> {
-    /// Answers a read that is confirmed, once no transaction keeps what it reads.
-    #[inline]
-    pub(crate) fn serve(&mut self, read: PendingRead) {
-        self.serve_waiting(read, None);
-    }
-
-    #[inline]
-    fn serve_waiting(&mut self, read: PendingRead, since: Option<Instant>) {
+    /// Answers a confirmed read, or blocks it while a transaction has a write lock on what it reads.
+    pub(super) fn serve_waiting(&mut self, read: PendingRead, since: Option<Instant>) {
         if self.machine.has_locks() && self.is_kept(&read.read) {
             let since = since.unwrap_or_else(|| self.source.runtime.now());
             return self.block(Blocked::Read { read, since });

@@ -1,7 +1,7 @@
 //! One shard's replica on this core: its Raft group member, its state machine, and the requests that wait for them.
 //!
 //! Raft decides what is committed, the store keeps it, and the machine applies it. There is no I/O here: `emit`
-//! writes what [`Replica::ready`] returns, and calls back.
+//! writes what [`Replica::ready`] returns, and calls back. [`ReplicaLifecycle`] decides what the replica may do.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use futures_channel::oneshot;
 use krita_engine::{ShardId, Store};
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
-use krita_raft::{Change as RaftChange, Entry, Index, Raft, ReadOutcome, ReadToken, Ready, Term, Time};
+use krita_raft::{Change as RaftChange, Entry, Index, Raft, Ready, ReadyNumber, Term, Time};
 use krita_runtime::{Instant, Notify, Runtime};
 
 use crate::base::clock::LogTime;
@@ -25,10 +25,10 @@ use crate::meta;
 use crate::meta::node_of;
 use crate::meta::replicated::entry_of;
 use crate::replica::applying::FetchedVersions;
-use crate::replica::belonging::Belonging;
 use crate::replica::blocked::Blocked;
-use crate::replica::doubt::Doubt;
 use crate::replica::hashes::Hashes;
+use crate::replica::lifecycle::ReplicaLifecycle;
+use crate::replica::membership::RemovalWatch;
 use crate::replica::proposals::{Answer, AnswerShape, Proposals, Stamp, Waiter};
 use crate::replica::reads::PendingRead;
 use crate::replica::request::{Action, ClientRequest, Condition, KeyOperation, Write, request_id};
@@ -36,12 +36,15 @@ use crate::replica::responder::Responder;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::Source;
 use crate::replica::startup::Startup;
+use crate::replica::suspect::SuspectMark;
 
 pub(crate) mod applying;
-pub(crate) mod belonging;
 pub(crate) mod blocked;
-pub(crate) mod doubt;
 pub(crate) mod hashes;
+pub(crate) mod install;
+pub(crate) mod lifecycle;
+mod linearizable;
+mod membership;
 pub(crate) mod proposals;
 pub(crate) mod reads;
 pub(crate) mod refusals;
@@ -50,12 +53,10 @@ pub(crate) mod responder;
 pub(crate) mod shard_machine;
 pub(crate) mod source;
 mod startup;
+pub(crate) mod suspect;
 pub(crate) mod transaction;
 mod view_shares;
 pub(crate) mod views;
-
-/// Most confirmed reads that wait for entries to be applied. Raft limits those that wait for confirmation.
-const CONFIRMED_MAX: usize = 16 * 1024;
 
 /// A group that has had no leader for less than this counts as led: leadership is moving.
 const HANDOVER_MAX: Duration = Duration::from_secs(1);
@@ -75,8 +76,8 @@ pub(crate) struct Replica<R: Runtime> {
     pub(crate) source: Rc<Source<R>>,
     /// Recent hashes of the applied state.
     pub(crate) hashes: Hashes,
-    /// Whether it belongs to its group.
-    pub(crate) belonging: Belonging,
+    lifecycle: ReplicaLifecycle,
+    removal_watch: RemovalWatch,
     /// This node and core, for answers.
     pub(crate) served_by: v1::ServedBy,
     pub(crate) leader: Option<krita_raft::ReplicaId>,
@@ -84,25 +85,15 @@ pub(crate) struct Replica<R: Runtime> {
     led_until: Option<Instant>,
     pub(crate) applied: Index,
     pub(crate) applied_term: Term,
-    pub(crate) apply_through: Index,
+    apply_through: Index,
     /// Applying waits for entries or versions that are being read.
-    pub(crate) apply_paused: bool,
+    apply_paused: bool,
     /// Memory for the entries that are being applied, kept between rounds.
-    pub(crate) applying: Vec<Entry<Payload>>,
+    applying: Vec<Entry<Payload>>,
     /// How often versions were read from the disk since the last entry was applied.
-    pub(crate) prefetches: u32,
+    prefetches: u32,
     /// Versions that were read for the next entry.
-    pub(crate) fetched_versions: Option<FetchedVersions>,
-    /// Set if the replica has stopped for good: the reason, such as a command of a newer version.
-    pub(crate) stopped: Option<String>,
-    /// Set if the replica is suspect.
-    pub(crate) doubt: Option<Doubt>,
-    /// It has been suspect since the process started, so older losses have been dealt with.
-    pub(crate) was_doubted: bool,
-    /// `doubt` has changed and the store must note it.
-    pub(crate) is_doubt_new: bool,
-    /// A task is writing `doubt` to the store.
-    pub(crate) is_recording_doubt: bool,
+    fetched_versions: Option<FetchedVersions>,
     /// Number of shards of the cluster.
     pub(crate) shard_count: u32,
     startup: Startup,
@@ -114,22 +105,14 @@ pub(crate) struct Replica<R: Runtime> {
     /// What waits for keys that transactions keep.
     blocked: Vec<Blocked>,
     /// Keys were freed since `blocked` was looked at.
-    pub(crate) has_freed_keys: bool,
+    has_freed_keys: bool,
     next_token: u64,
     /// The core's list of replicas with output has it.
     pub(crate) is_dirty: bool,
-    /// A snapshot is being received; Raft's log is frozen meanwhile.
-    pub(crate) is_installing: bool,
-    /// Who sends it, or sent the last one.
-    pub(crate) installs_from: Option<krita_raft::ReplicaId>,
-    /// The leader has changed since the snapshot began, so nobody will continue it.
-    pub(crate) is_install_superseded: bool,
-    /// The snapshot is replacing the shard's state: nothing may be written to the shard.
-    pub(crate) hold_output: bool,
-    /// Notified when `unflushed` is 0.
-    pub(crate) flushed: Notify,
-    /// How many readies wait for the disk.
-    pub(crate) unflushed: usize,
+    /// Notified when `unflushed` reaches 0.
+    flushed: Notify,
+    /// The number of readies that wait for a log write.
+    unflushed: usize,
     pub(crate) generation: u64,
     /// Leadership is not moved to the preferred node before this.
     pub(crate) balance_at: Instant,
@@ -149,7 +132,7 @@ pub(crate) struct ReplicaParts<R: Runtime> {
     pub(crate) applied: Index,
     pub(crate) applied_term: Term,
     pub(crate) generation: u64,
-    pub(crate) doubt: Option<Doubt>,
+    pub(crate) suspect_mark: Option<SuspectMark>,
     pub(crate) shard_count: u32,
 }
 
@@ -171,14 +154,15 @@ impl<R: Runtime> Replica<R> {
             applied,
             applied_term,
             generation,
-            doubt,
+            suspect_mark,
             shard_count,
         } = parts;
         let mut hashes = Hashes::default();
         hashes.reset(applied.0, machine.state_hash());
         let id = raft.status().id;
         let replica = Self {
-            belonging: Belonging::new(raft.applied_membership(), id, now),
+            lifecycle: ReplicaLifecycle::new(suspect_mark),
+            removal_watch: RemovalWatch::new(raft.applied_membership(), id, now),
             startup: Startup::new(&raft.status(), now),
             shard,
             id,
@@ -198,11 +182,6 @@ impl<R: Runtime> Replica<R> {
             applying: Vec::new(),
             prefetches: 0,
             fetched_versions: None,
-            stopped: None,
-            was_doubted: doubt.is_some(),
-            doubt,
-            is_doubt_new: false,
-            is_recording_doubt: false,
             shard_count,
             log_time: LogTime::default(),
             proposals: Proposals::default(),
@@ -212,10 +191,6 @@ impl<R: Runtime> Replica<R> {
             has_freed_keys: false,
             next_token: 0,
             is_dirty: false,
-            is_installing: false,
-            installs_from: None,
-            is_install_superseded: false,
-            hold_output: false,
             flushed: Notify::new(),
             unflushed: 0,
             generation,
@@ -260,15 +235,24 @@ impl<R: Runtime> Replica<R> {
         self.log_time.is_even_since(then)
     }
 
-    /// Whether the state is damaged: nothing is applied or read until a snapshot has replaced it.
+    pub(crate) fn lifecycle(&self) -> &ReplicaLifecycle {
+        &self.lifecycle
+    }
+
+    /// See [`ReplicaLifecycle::is_quarantined`].
     pub(crate) fn is_quarantined(&self) -> bool {
-        self.doubt.as_ref().is_some_and(|doubt| doubt.is_quarantined)
+        self.lifecycle.is_quarantined()
+    }
+
+    /// The error for every request, if the replica has stopped.
+    pub(crate) fn stopped_failure(&self) -> Option<Failure> {
+        self.lifecycle.stop_reason().map(Failure::unavailable)
     }
 
     /// Proposes a write whose conditions are all on versions. The responder answers once it is applied.
     pub(crate) fn propose(&mut self, stamp: Stamp, write: Write, deadline: Instant, responder: Responder) {
-        if let Some(reason) = &self.stopped {
-            return responder.fail(&Failure::unavailable(reason.clone()));
+        if let Some(failure) = self.stopped_failure() {
+            return responder.fail(&failure);
         }
         let now = stamp.now;
         let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
@@ -296,8 +280,8 @@ impl<R: Runtime> Replica<R> {
     ) -> oneshot::Receiver<Result<Outcome, Failure>> {
         let (sender, receiver) = oneshot::channel();
         let waiter = Waiter::Step(sender);
-        if let Some(reason) = &self.stopped {
-            waiter.fail(Failure::unavailable(reason.clone()));
+        if let Some(failure) = self.stopped_failure() {
+            waiter.fail(failure);
             return receiver;
         }
         let now = stamp.now;
@@ -340,8 +324,8 @@ impl<R: Runtime> Replica<R> {
             return receiver;
         }
         let waiter = Waiter::Meta(sender);
-        if let Some(reason) = &self.stopped {
-            waiter.fail(Failure::unavailable(reason.clone()));
+        if let Some(failure) = self.stopped_failure() {
+            waiter.fail(failure);
             return receiver;
         }
         match self.raft.propose(raft_time(now), Payload(entry_of(command))) {
@@ -351,44 +335,44 @@ impl<R: Runtime> Replica<R> {
         receiver
     }
 
-    /// Notes that a write to this node's disk, from `began` to `ended`, made the log durable up to `through`.
-    pub(crate) fn note_written(&mut self, began: Instant, ended: Instant, through: Index) {
-        self.proposals.note_written(began, ended, through);
+    /// Records that a ready waits for a log write.
+    pub(crate) fn write_queued(&mut self) {
+        self.unflushed += 1;
     }
 
-    /// Serves a read at once if the lease allows it and everything is applied, as is nearly always so. Otherwise
-    /// returns it.
-    pub(crate) fn read_at_once(&mut self, now: Instant, mut read: PendingRead) -> Option<PendingRead> {
-        let is_sound = !self.hold_output && self.stopped.is_none() && !self.is_quarantined();
-        let index = if is_sound { self.raft.read_by_lease(raft_time(now)) } else { None };
-        match index {
-            Some(index) if index <= self.applied => {
-                read.confirmed_at(now);
-                self.serve(read);
-                None
-            }
-            Some(_) | None => Some(read),
+    /// Tells Raft that a ready is durable. Its log write lasted from `began` to `ended`.
+    pub(crate) fn write_completed(&mut self, number: ReadyNumber, began: Instant, ended: Instant) {
+        self.unflushed -= 1;
+        if self.unflushed == 0 {
+            self.flushed.notify();
         }
+        self.raft.durable(raft_time(ended), number);
+        self.proposals.note_written(began, ended, self.raft.durable_through());
     }
 
-    /// Asks Raft for a read; the answer comes once it is confirmed and applied.
-    pub(crate) fn read(&mut self, now: Instant, read: PendingRead) {
-        if let Some(reason) = &self.stopped {
-            return read.fail(Failure::unavailable(reason.clone()));
-        }
-        if self.confirmed.len() >= CONFIRMED_MAX {
-            return read
-                .fail(Failure::overloaded("too many reads are waiting for this shard to apply its log"));
-        }
-        self.next_token += 1;
-        match self.raft.read(raft_time(now), ReadToken(self.next_token)) {
-            Ok(()) => {
-                self.reads.insert(self.next_token, read);
-            }
-            Err(krita_raft::ReadError::NotLeader { .. }) => read.fail(self.not_leader()),
-            Err(krita_raft::ReadError::TooMuchPending) => {
-                read.fail(Failure::overloaded("too many reads are waiting for this shard"));
-            }
+    /// Whether a ready waits for a log write.
+    pub(crate) fn has_pending_writes(&self) -> bool {
+        self.unflushed > 0
+    }
+
+    /// Notified when the last pending write completes.
+    pub(crate) fn flushed(&self) -> &Notify {
+        &self.flushed
+    }
+
+    /// Suspends applying while entries or key versions are read from disk.
+    pub(crate) fn pause_applying(&mut self) {
+        self.apply_paused = true;
+    }
+
+    pub(crate) fn resume_applying(&mut self) {
+        self.apply_paused = false;
+    }
+
+    /// Stores the key versions that were read for the entry at `index`, unless a snapshot has been installed since.
+    pub(crate) fn set_fetched_versions(&mut self, index: Index, versions: Option<FetchedVersions>) {
+        if self.applied.next() == index && self.prefetches > 0 {
+            self.fetched_versions = versions;
         }
     }
 
@@ -435,9 +419,7 @@ impl<R: Runtime> Replica<R> {
                     self.led_until = Some(now);
                 }
                 self.leader = leader;
-                // The same leader may only have been silent for a moment.
-                self.is_install_superseded =
-                    self.is_installing && leader.is_some() && leader != self.installs_from;
+                self.lifecycle.on_leader_known(leader);
             }
             RaftChange::Membership { set_by } => {
                 tracing::info!(shard = self.shard, set_by = set_by.index.0, "Raft group membership changed");
@@ -449,38 +431,9 @@ impl<R: Runtime> Replica<R> {
                     term = term.0,
                     "this replica is repaired and no longer suspect"
                 );
-                self.doubt = None;
-                self.is_doubt_new = true;
+                self.lifecycle.suspect.clear();
             }
         }
-    }
-
-    fn on_read(&mut self, outcome: ReadOutcome) {
-        match outcome {
-            ReadOutcome::Done { token, index } => {
-                let Some(read) = self.reads.remove(&token.0) else { return };
-                match index <= self.applied {
-                    true => self.serve(read),
-                    false => self.confirmed.push_back((index, read)),
-                }
-            }
-            ReadOutcome::Failed { token } => {
-                if let Some(read) = self.reads.remove(&token.0) {
-                    read.fail(self.not_leader());
-                }
-            }
-        }
-    }
-
-    /// Refuses confirmed reads: another replica must answer them.
-    pub(crate) fn fail_confirmed(&mut self) {
-        let failure =
-            Failure::unavailable("this replica may have lost data and is stepping down as leader: retry");
-        for (_, read) in self.confirmed.drain(..) {
-            read.fail(failure.clone());
-        }
-        // A snapshot may take the state back behind what they must see.
-        self.fail_blocked(&failure);
     }
 
     /// Answers the request that proposed this entry, also if another leader committed it: the outcome is the same on
@@ -530,17 +483,6 @@ impl<R: Runtime> Replica<R> {
         }
     }
 
-    pub(crate) fn serve_confirmed(&mut self) {
-        let mut waiting = VecDeque::new();
-        for (index, read) in std::mem::take(&mut self.confirmed) {
-            match index <= self.applied {
-                true => self.serve(read),
-                false => waiting.push_back((index, read)),
-            }
-        }
-        self.confirmed = waiting;
-    }
-
     /// Whether requests wait for their proposals.
     pub(crate) fn owes_answers(&self) -> bool {
         !self.proposals.is_empty()
@@ -550,46 +492,7 @@ impl<R: Runtime> Replica<R> {
     pub(crate) fn expire(&mut self, now: Instant) {
         self.proposals.expire(now);
         self.expire_blocked(now);
-        let late: Vec<u64> =
-            self.reads.iter().filter(|(_, read)| read.deadline <= now).map(|(token, _)| *token).collect();
-        for token in late {
-            if let Some(read) = self.reads.remove(&token) {
-                read.fail(Failure::unavailable("no quorum confirmed the read within its deadline"));
-            }
-        }
-        if self.confirmed.iter().any(|(_, read)| read.deadline <= now) {
-            for (index, read) in std::mem::take(&mut self.confirmed) {
-                match read.deadline <= now {
-                    true => read.fail(Failure::deadline()),
-                    false => self.confirmed.push_back((index, read)),
-                }
-            }
-        }
-    }
-
-    /// Follows the store, in which a snapshot has replaced the shard's state.
-    pub(crate) fn take_snapshot(&mut self, now: Time, machine: ShardMachine, meta: krita_raft::SnapshotMeta) {
-        if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.is_quarantined) {
-            // What was here is gone, and with it its damage, even if that was newer.
-            doubt.is_quarantined = false;
-            self.is_doubt_new = true;
-            self.apply_through = meta.position.index;
-        } else {
-            assert!(meta.position.index > self.applied, "a snapshot never takes a replica back");
-        }
-        self.proposals.give_up(
-            "the replica installed a snapshot in place of the log entries, so the write's outcome is unknown",
-        );
-        self.source.machine_version.set(machine.version());
-        self.machine = machine;
-        self.applied = meta.position.index;
-        self.applied_term = meta.position.term;
-        // What is being fetched for the next entry was asked of the old state.
-        (self.prefetches, self.fetched_versions) = (0, None);
-        self.apply_through = self.apply_through.max(self.applied);
-        self.has_freed_keys = true;
-        self.hashes.reset(self.applied.0, self.machine.state_hash());
-        self.raft.snapshot_installed(now, meta);
+        self.expire_reads(now);
     }
 
     /// Fails all requests that wait for this replica, which is about to be removed.
@@ -602,10 +505,10 @@ impl<R: Runtime> Replica<R> {
         }
     }
 
-    /// Stops for good: nothing more is applied or answered, so the replica cannot diverge.
+    /// Stops permanently: nothing more is applied or answered, so the replica cannot diverge.
     pub(crate) fn stop(&mut self, reason: String) {
         self.proposals.give_up(&reason);
-        self.stopped = Some(reason);
+        self.lifecycle.stop(reason);
     }
 
     /// The remembered outcome of a request that was applied before, or of another under its id.

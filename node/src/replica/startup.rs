@@ -35,7 +35,8 @@ impl Startup {
 impl<R: Runtime> Replica<R> {
     /// Whether this replica is still applying the log that it found on disk.
     pub(crate) fn is_replaying(&self) -> bool {
-        if self.applied >= self.startup.log_end.index || self.stopped.is_some() || self.is_quarantined() {
+        if self.applied >= self.startup.log_end.index || self.lifecycle.is_stopped() || self.is_quarantined()
+        {
             return false;
         }
         let status = self.raft.status();

@@ -86,7 +86,7 @@ impl<R: Runtime> Core<R> {
         let mut superseded = Vec::new();
         let mut is_anybody_awake = false;
         let mut has_transactions = false;
-        for replica in serving.replicas.values_mut().filter(|replica| !replica.belonging.is_leaving) {
+        for replica in serving.replicas.values_mut().filter(|replica| !replica.lifecycle().is_removing()) {
             let next_tick = replica.raft.next_tick();
             has_transactions |= replica.machine.has_transactions();
             is_anybody_awake |= next_tick != Time::NEVER;
@@ -97,7 +97,7 @@ impl<R: Runtime> Core<R> {
             if is_expire_due {
                 replica.expire(now);
             }
-            if replica.is_install_superseded {
+            if replica.lifecycle().is_install_superseded() {
                 superseded.push(replica.shard);
             }
         }
@@ -202,7 +202,7 @@ impl<R: Runtime> Core<R> {
     pub(super) fn may_checkpoint(&self, shard: ShardId) -> bool {
         let serving = self.replicas.serving();
         let replica = serving.as_ref().and_then(|serving| serving.replicas.get(shard.0));
-        replica.is_some_and(|replica| !replica.hold_output)
+        replica.is_some_and(|replica| replica.lifecycle().may_checkpoint())
     }
 
     /// Checkpoints a shard at its applied index. A failure is logged here.

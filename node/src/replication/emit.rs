@@ -84,7 +84,7 @@ impl<R: Runtime> Core<R> {
     fn emitting(serving: &mut Serving<R>, shard: u32) -> Option<(&mut Replica<R>, &mut LogWriter<R>)> {
         let Serving { replicas, logs, .. } = serving;
         let replica = replicas.get_mut(shard)?;
-        let is_emitting = !replica.hold_output && !replica.belonging.is_leaving;
+        let is_emitting = replica.lifecycle().may_emit();
         let log = &mut logs[replica.log];
         is_emitting.then_some((replica, log))
     }
@@ -112,7 +112,7 @@ impl<R: Runtime> Core<R> {
                 break;
             }
         }
-        if std::mem::take(&mut replica.is_doubt_new) {
+        if replica.take_mark_changed() {
             self.record_doubt(replica);
         }
     }
@@ -172,9 +172,9 @@ impl<R: Runtime> Core<R> {
             log.batch.entry(shard, engine_entry(entry));
         }
         self.send_all(replica, ready.messages);
-        let waits = has_records || replica.unflushed > 0;
+        let waits = has_records || replica.has_pending_writes();
         if waits {
-            replica.unflushed += 1;
+            replica.write_queued();
             log.waiting.push(Waiting {
                 shard: replica.shard,
                 number: ready.number,
@@ -277,7 +277,6 @@ impl<R: Runtime> Core<R> {
         // What is acknowledged now must not leave without it.
         self.publish_log_marks();
         let written_at = self.runtime.now();
-        let now = raft_time(written_at);
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
         let log = &mut serving.logs[position];
@@ -285,12 +284,7 @@ impl<R: Runtime> Core<R> {
         let began = log.writing_since.take().unwrap_or(written_at);
         for Waiting { shard, number, messages_after } in waiting {
             let Some(replica) = serving.replicas.get_mut(shard) else { continue };
-            replica.unflushed -= 1;
-            if replica.unflushed == 0 {
-                replica.flushed.notify();
-            }
-            replica.raft.durable(now, number);
-            replica.note_written(began, written_at, replica.raft.durable_through());
+            replica.write_completed(number, began, written_at);
             self.send_all(replica, messages_after);
             self.replicas.mark_dirty(replica);
         }
@@ -299,15 +293,15 @@ impl<R: Runtime> Core<R> {
 
     /// Reads committed entries that are no longer in memory, and applies them.
     fn load_to_apply(self: &Rc<Self>, replica: &mut Replica<R>, from: Index, through: Index) {
-        replica.apply_paused = true;
+        replica.pause_applying();
         let (core, store, shard) = (self.clone(), replica.store.clone(), replica.shard);
         self.runtime.spawn(TaskClass::Foreground, "load-to-apply", async move {
             let entries = read_entries(&core.runtime, &store, shard, from, through, LOAD_BYTES_MAX).await;
             core.replicas.with_replica(shard, |replica| {
-                replica.apply_paused = false;
+                replica.resume_applying();
                 match entries {
                     // A snapshot is replacing what the store holds, or has already: asked for again if need be.
-                    _ if replica.hold_output || replica.is_quarantined() => {}
+                    _ if !replica.lifecycle().has_valid_state() => {}
                     // Or a snapshot has replaced the log while it was read.
                     Ok(entries) if replica.applied.next() == from => {
                         if let Some(wanted) = replica.apply_entries(&entries) {
@@ -330,7 +324,7 @@ impl<R: Runtime> Core<R> {
     /// Reads versions of keys from the disk, then goes on applying. If the store has dropped them by then, since the
     /// shard's runs changed, the replica asks again.
     fn fetch_to_apply(self: &Rc<Self>, replica: &mut Replica<R>, wanted: Wanted) {
-        replica.apply_paused = true;
+        replica.pause_applying();
         let (core, store, shard) = (self.clone(), replica.store.clone(), replica.shard);
         let from = replica.applied.next();
         self.runtime.spawn(TaskClass::Foreground, "fetch-to-apply", async move {
@@ -343,18 +337,18 @@ impl<R: Runtime> Core<R> {
                 rest_if_refused(&core.runtime, error).await;
             }
             core.replicas.with_replica(shard, |replica| {
-                replica.apply_paused = false;
+                replica.resume_applying();
                 match fetched {
-                    Ok(versions) if replica.applied.next() == from && replica.prefetches > 0 => {
-                        replica.fetched_versions = versions;
-                    }
+                    Ok(versions) => replica.set_fetched_versions(from, versions),
                     // A snapshot is replacing what the store holds, or has already: nothing is missing any more.
-                    Err(error) if !replica.hold_output && replica.applied.next() == from => {
+                    Err(error)
+                        if !replica.lifecycle().is_replacing_state() && replica.applied.next() == from =>
+                    {
                         if !core.on_index_error(replica, &error) {
                             replica.stop(format!("cannot read the index of shard {shard}: {error}"));
                         }
                     }
-                    Ok(_) | Err(_) => {}
+                    Err(_) => {}
                 }
             });
         });
@@ -406,7 +400,7 @@ impl<R: Runtime> Core<R> {
         let engine_shard = krita_engine::ShardId(shard);
         let is_there = store.checkpoint_meta(engine_shard).is_some_and(|meta| meta.applied.0 >= through.0);
         let meta = self.replicas.inspect(shard, |replica| {
-            let is_sound = !replica.hold_output && !replica.is_quarantined();
+            let is_sound = replica.lifecycle().has_valid_state();
             (is_sound && !is_there && through <= replica.applied).then(|| checkpoint_meta(replica))
         });
         if let Some(meta) = meta.flatten()

@@ -32,7 +32,6 @@ use crate::core::Core;
 use crate::meta::{JobKind, ShardNumber, node_of, shard_of};
 use crate::peers::cluster::Cluster;
 use crate::peers::replica_notes::Note;
-use crate::replica::belonging::UNHEARD_FOR;
 use crate::replica::responder::Responder;
 use crate::replica::{Replica, raft_time};
 use crate::storage::open::{Opened, new_shard, recovered_fresh};
@@ -171,12 +170,12 @@ impl<R: Runtime> Core<R> {
     /// Removes a replica that does not belong to its group, with its data.
     pub(crate) fn retire(self: &Rc<Self>, replica: &mut Replica<R>, reason: &'static str) {
         let shard = replica.shard;
-        if replica.belonging.is_leaving {
+        if replica.lifecycle().is_removing() {
             return;
         }
         // Its place is taken until the data is gone; one that is being opened is not here yet.
         self.changing.borrow_mut().insert(shard);
-        replica.belonging.is_leaving = true;
+        replica.begin_removal();
         tracing::info!(shard, replica = replica.id.0, reason, "removing this replica");
         let (core, id) = (self.clone(), replica.id);
         self.runtime.spawn(TaskClass::Foreground, "drop-replica", async move {
@@ -193,9 +192,7 @@ impl<R: Runtime> Core<R> {
         // What it has on its way to the log must not meet a log without it.
         loop {
             self.abandon_incoming(|incoming| incoming.shard() == shard);
-            let is_busy = self.replicas.inspect(shard, |replica| {
-                replica.unflushed > 0 || replica.is_installing || replica.is_recording_doubt
-            })?;
+            let is_busy = self.replicas.inspect(shard, Replica::is_using_store)?;
             if !is_busy {
                 break;
             }
@@ -253,7 +250,7 @@ impl<R: Runtime> Core<R> {
         let Some(serving) = guard.as_ref() else { return requests };
         let members: Vec<u32> = serving.cluster.others().map(|member| member.number).collect();
         for replica in serving.replicas.values() {
-            let Some(question) = replica.question(now, is_quiet_asked) else { continue };
+            let Some(question) = replica.removal_query(now, is_quiet_asked) else { continue };
             let mut nodes: BTreeSet<u32> = replica.source.others.borrow().iter().copied().collect();
             // Those that it knows may have left the group, too.
             let start = self.runtime.random_u64() as usize;
@@ -279,10 +276,12 @@ impl<R: Runtime> Core<R> {
         if let Some(serving) = self.replicas.serving().as_ref() {
             for question in asked.questions.iter().take(QUESTIONS_MAX) {
                 let Some(replica) = serving.replicas.get(question.shard) else { continue };
-                if replica.has_not_heard(question) {
+                if replica.is_query_from_empty_member(question) {
                     unheard.push(question.shard);
                 }
-                removed.extend(replica.judge(question).filter(|_| !is_awaited(&serving.cluster, question)));
+                removed.extend(
+                    replica.confirm_removal(question).filter(|_| !is_awaited(&serving.cluster, question)),
+                );
             }
         }
         let now = raft_time(self.runtime.now());
@@ -296,11 +295,7 @@ impl<R: Runtime> Core<R> {
     fn on_told_removed(self: &Rc<Self>, removed: &v1::RemovedReplica) {
         let now = self.runtime.now();
         self.replicas.with_replica(removed.shard, |replica| {
-            let membership = replica.raft.membership();
-            let is_newer = !membership.configuration.is_member(replica.id)
-                || membership.set_by.index.0 <= removed.as_of_index;
-            let is_heard = now < replica.belonging.heard_at + UNHEARD_FOR;
-            if replica.id.0 == removed.replica_id && is_newer && !is_heard && !replica.is_leader() {
+            if replica.accepts_removal(now, removed) {
                 self.retire(replica, "it was removed from its Raft group while it was unreachable");
             }
         });

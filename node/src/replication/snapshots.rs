@@ -24,9 +24,11 @@ use crate::base::failure::Failure;
 use crate::core::Core;
 use crate::core::incoming::{Incoming, MachineParts, next_part};
 use crate::meta::node_of;
+use crate::replica::install::SnapshotOffer;
 use crate::replica::responder::Responder;
 use crate::replica::shard_machine::{ShardMachine, ShardMachineError};
 use crate::replica::{Replica, raft_time};
+use crate::replication::emit::engine_hard_state;
 use crate::storage::open::checkpoint_meta;
 
 /// Time limit for one chunk and its answer.
@@ -267,23 +269,14 @@ impl<R: Runtime> Core<R> {
         }
         let now = raft_time(self.runtime.now());
         let taken = self.replicas.with_replica(begin.shard, |replica| {
-            let is_here = replica.id == ReplicaId(begin.to) && !replica.belonging.is_leaving;
-            if !is_here || replica.is_installing {
+            if replica.id != ReplicaId(begin.to) {
                 return None;
             }
-            if replica.doubt.as_ref().is_some_and(|doubt| !doubt.is_durable) {
-                return None;
+            match replica.begin_install(now, ReplicaId(begin.from), &meta) {
+                SnapshotOffer::Accepted => Some(Ok((replica.store.clone(), replica.generation))),
+                SnapshotOffer::NotNeeded => Some(Err(v1::SnapshotReply { accepted: 0, installed: true })),
+                SnapshotOffer::Rejected => None,
             }
-            if replica.applied >= position.index && !replica.is_quarantined() {
-                // Older than what is here: as good as installed.
-                return Some(Err(v1::SnapshotReply { accepted: 0, installed: true }));
-            }
-            replica.raft.snapshot_begin(now, &meta).then(|| {
-                replica.is_installing = true;
-                replica.is_install_superseded = false;
-                replica.installs_from = Some(ReplicaId(begin.from));
-                Ok((replica.store.clone(), replica.generation))
-            })
         });
         let (store, generation) = match taken.flatten() {
             Some(Ok(taken)) => taken,
@@ -415,33 +408,20 @@ impl<R: Runtime> Core<R> {
         // Nothing may be written to the shard while its state is replaced: hold its output, let what is on its
         // way to the disk arrive.
         let flushed = self.replicas.with_replica(shard, |replica| {
-            replica.hold_output = true;
-            replica.flushed.clone()
+            replica.begin_replacing_state();
+            replica.flushed().clone()
         });
         let Some(flushed) = flushed else { return Err(Failure::not_ready("the shard was closed")) };
         self.wait_until_flushed(shard, &flushed).await;
         let hard_state = self.replicas.inspect(shard, |replica| {
-            let status = replica.raft.status();
-            krita_engine::HardState {
-                term: krita_engine::Term(status.term.0),
-                vote: status.vote.map(|vote| vote.0),
-                commit: krita_engine::Index(match replica.is_quarantined() {
-                    true => meta.position.index.0,
-                    false => status.commit.0.max(meta.position.index.0),
-                }),
-            }
+            engine_hard_state(replica.hard_state_for_snapshot(meta.position.index))
         });
         let Some(hard_state) = hard_state else { return Err(Failure::not_ready("the shard was closed")) };
         let finished = installer.finish(checkpoint, hard_state).await;
         let now = raft_time(self.runtime.now());
-        self.replicas.with_replica(shard, |replica| {
-            replica.hold_output = false;
-            replica.is_installing = false;
-            replica.is_install_superseded = false;
-            match &finished {
-                Ok(()) => replica.take_snapshot(now, machine, meta.clone()),
-                Err(_) => replica.raft.snapshot_abandoned(now),
-            }
+        self.replicas.with_replica(shard, |replica| match &finished {
+            Ok(()) => replica.finish_install(now, machine, meta.clone()),
+            Err(_) => replica.abort_install(now),
         });
         match finished {
             Ok(()) => {
@@ -453,7 +433,7 @@ impl<R: Runtime> Core<R> {
     }
 
     async fn wait_until_flushed(&self, shard: u32, flushed: &Notify) {
-        while self.replicas.inspect(shard, |replica| replica.unflushed > 0).unwrap_or(false) {
+        while self.replicas.inspect(shard, Replica::has_pending_writes).unwrap_or(false) {
             flushed.notified().await;
         }
     }
@@ -480,14 +460,7 @@ impl<R: Runtime> Core<R> {
 
     fn give_up_install(&self, shard: u32) {
         let now = raft_time(self.runtime.now());
-        self.replicas.with_replica(shard, |replica| {
-            if replica.is_installing {
-                replica.is_installing = false;
-                replica.is_install_superseded = false;
-                replica.hold_output = false;
-                replica.raft.snapshot_abandoned(now);
-            }
-        });
+        self.replicas.with_replica(shard, |replica| replica.abort_install(now));
     }
 }
 

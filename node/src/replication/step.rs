@@ -56,11 +56,11 @@ impl<R: Runtime> Core<R> {
         let message = message.message;
         let is_from_there =
             node_of(message.from).0 == node_number && shard_of(message.from).0 == replica.shard;
-        if !is_from_there || replica.stopped.is_some() || replica.belonging.is_leaving {
+        if !is_from_there || !replica.lifecycle().may_step() {
             return;
         }
         if matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. }) {
-            replica.belonging.heard_at = self.runtime.now();
+            replica.record_leader_contact(self.runtime.now());
         }
         let verified = match replica.machine.meta_state() {
             Some(_) => verify_commands(&message).map_err(|error| error.to_string()),
@@ -110,7 +110,7 @@ impl<R: Runtime> Core<R> {
             self.on_core_death(serving, now, peer);
             self.each_on_core(serving, peer, |replica, id| {
                 // Nobody goes on with a snapshot that it has sent a part of.
-                if replica.is_installing && replica.installs_from == Some(id) {
+                if replica.lifecycle().snapshot_sender() == Some(id) {
                     orphaned.push(replica.shard);
                 }
             });

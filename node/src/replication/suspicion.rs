@@ -12,7 +12,7 @@ use krita_raft::Suspicion;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::core::Core;
-use crate::replica::doubt::{Doubt, key_range};
+use crate::replica::suspect::{Marked, SuspectMark};
 use crate::replica::{Replica, raft_time};
 
 /// Pause before the store is asked again to note a suspicion.
@@ -34,24 +34,12 @@ impl<R: Runtime> Core<R> {
         suspicion: Suspicion,
         reason: &str,
     ) -> bool {
-        if replica.is_alone() {
-            if replica.doubt.is_none() {
-                replica.doubt = Some(Doubt { is_durable: true, ..Doubt::new(Suspicion::Forgetful, reason) });
-                self.tell_lost(replica);
-            }
-            return false;
+        let marked = replica.become_suspect(raft_time(self.runtime.now()), suspicion, reason);
+        if marked == Marked::New {
+            self.replicas.mark_dirty(replica);
+            self.record_doubt(replica);
         }
-        if replica.is_quarantined() {
-            return true;
-        }
-        tracing::error!(shard = replica.shard, reason, "this replica is suspect: {suspicion}");
-        replica.raft.become_suspect(raft_time(self.runtime.now()), suspicion);
-        replica.doubt = Some(Doubt::new(suspicion, reason));
-        replica.was_doubted = true;
-        replica.fail_confirmed();
-        self.replicas.mark_dirty(replica);
-        self.record_doubt(replica);
-        true
+        marked != Marked::Unrepairable
     }
 
     /// The index of a replica could not be read: if that is for what the device gave back, its state is damaged.
@@ -62,46 +50,10 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    /// Logs what is lost, if no other replica holds it.
-    pub(crate) fn tell_lost(&self, replica: &Replica<R>) {
-        let Some(problem) = self.lost(replica) else { return };
-        tracing::error!(shard = replica.shard, "{problem}");
-    }
-
-    /// What is lost of a replica that nobody can heal.
-    pub(crate) fn lost(&self, replica: &Replica<R>) -> Option<String> {
-        let doubt = replica.doubt.as_ref()?;
-        if !replica.is_alone() {
-            return None;
-        }
-        let status = replica.raft.status();
-        Some(format!(
-            "shard {} has no other replica to repair from, so data is lost: {}, log entries {} to {} ({}); restore the \
-             data directory from a backup, or delete it to start empty",
-            replica.shard,
-            key_range(replica.shard, replica.shard_count),
-            status.first,
-            status.last,
-            doubt.reason
-        ))
-    }
-
-    /// A line for the node's status.
-    pub(crate) fn doubt_problem(&self, replica: &Replica<R>) -> Option<String> {
-        let doubt = replica.doubt.as_ref()?;
-        self.lost(replica).or_else(|| {
-            let remedy = if doubt.is_quarantined { "a snapshot" } else { "its leader" };
-            Some(format!(
-                "shard {} is suspect and is waiting for repair from {remedy}: {}",
-                replica.shard, doubt.reason
-            ))
-        })
-    }
-
     /// Has the store note what is known of the replica now, whether it is suspect or no longer. One task at a time, so
     /// that what is known last is also what is noted last.
     pub(crate) fn record_doubt(self: &Rc<Self>, replica: &mut Replica<R>) {
-        if std::mem::replace(&mut replica.is_recording_doubt, true) {
+        if !replica.begin_saving_mark() {
             return;
         }
         let (core, store, shard) = (self.clone(), replica.store.clone(), replica.shard);
@@ -117,7 +69,8 @@ impl<R: Runtime> Core<R> {
     /// Notes what is known now. True if that is done, and nothing else became known meanwhile.
     async fn has_recorded_doubt(&self, shard: u32, store: &Store<R>) -> bool {
         let engine_shard = krita_engine::ShardId(shard);
-        let known = self.replicas.inspect(shard, |replica| replica.doubt.as_ref().map(Doubt::text));
+        let known =
+            self.replicas.inspect(shard, |replica| replica.lifecycle().suspect_mark().map(SuspectMark::text));
         let Some(known) = known else { return true };
         let recorded = match &known {
             _ if store.suspect(engine_shard) == known => Ok(()),
@@ -130,16 +83,8 @@ impl<R: Runtime> Core<R> {
             // Where the log is lost to this process, the node ends.
             return store.poisoned().is_some();
         }
-        let is_done = |replica: &mut Replica<R>| {
-            let is_last = replica.doubt.as_ref().map(Doubt::text) == known;
-            if is_last {
-                replica.is_recording_doubt = false;
-                if let Some(doubt) = &mut replica.doubt {
-                    doubt.is_durable = true;
-                }
-            }
-            is_last
-        };
-        self.replicas.with_replica(shard, is_done).unwrap_or(true)
+        self.replicas
+            .with_replica(shard, |replica| replica.finish_saving_mark(known.as_deref()))
+            .unwrap_or(true)
     }
 }

@@ -46,6 +46,16 @@ impl<R: Runtime> Core<R> {
         }
     }
 
+    /// Whether any replica may answer the read if no leader confirms it.
+    fn falls_back(&self, request: &ShardRequest) -> bool {
+        let may = match request.consistency {
+            v1::Consistency::Linearizable => self.reads_fall_back.get(),
+            v1::Consistency::Available => true,
+            v1::Consistency::Any => false,
+        };
+        may && !request.forwarded && !request.is_release()
+    }
+
     /// Passes the request to whoever has its shard.
     pub(crate) fn dispatch(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
         if let Some(removed) = self.removed() {
@@ -91,12 +101,15 @@ impl<R: Runtime> Core<R> {
         let Some(serving) = guard.as_mut() else {
             return responder.fail(&self.replicas.not_serving());
         };
-        let here = serving.replicas.get_mut(request.shard).filter(|replica| !replica.belonging.is_leaving);
+        let here =
+            serving.replicas.get_mut(request.shard).filter(|replica| !replica.lifecycle().is_removing());
         let Some(replica) = here else {
             drop(guard);
             return self.pass_to_holder(request, responder);
         };
-        let request = match request.is_read() {
+        let may_skip_quorum = request.consistency == v1::Consistency::Any
+            || matches!(request.operation, ShardOperation::Scan(_));
+        let request = match may_skip_quorum && request.is_read() {
             true => match self.answer_unconfirmed(replica, request) {
                 Unconfirmed::No(request) => request,
                 Unconfirmed::Held(scan) => return replica.serve_held(scan, responder),

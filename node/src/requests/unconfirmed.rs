@@ -1,7 +1,10 @@
-//! Reads that no quorum confirms now: pages of what is held for a scan, which was confirmed when it was taken; reads
-//! of callers who take what any replica has applied; and those that fall back to that because no leader is reached.
+//! Reads that are answered without a quorum, on the core that received them or owns their shard:
 //!
-//! Whatever is answered without a quorum says so, with the log entry up to which it is.
+//! - pages of a scan from its pinned view, which a quorum confirmed when it was pinned;
+//! - stale reads, for clients that accept any replica's applied state;
+//! - reads that fall back to a stale read because no leader can be reached.
+//!
+//! A stale reply is marked, and reports the version that it reflects. A linearizable get never comes here.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -22,29 +25,29 @@ use crate::replica::views::ViewKind;
 use crate::replica::{Replica, gets_of};
 use crate::requests::ask::decode_failure;
 
-/// Between attempts to reach a leader.
+/// The pause between attempts to reach a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The log tells of reads that fell back no more often than this.
+/// The minimum interval between log lines about reads that fell back.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For so long after a read had to fall back the next ones look for a leader no longer than this.
-const OUTAGE_MEMORY: Duration = Duration::from_secs(5);
-const OUTAGE_PATIENCE: Duration = Duration::from_millis(500);
+/// For `OUTAGE_DURATION` after a read fell back, the search for a leader is limited to `OUTAGE_SEARCH_MAX`.
+const OUTAGE_DURATION: Duration = Duration::from_secs(5);
+const OUTAGE_SEARCH_MAX: Duration = Duration::from_millis(500);
 
 /// How a request may be answered here without asking a quorum.
 pub(crate) enum Unconfirmed {
-    /// Not at all.
+    /// It needs a quorum.
     No(ShardRequest),
-    /// From what is held for the scan.
+    /// From the scan's pinned view.
     Held(Box<Scan>),
-    /// There was only something to let go of.
+    /// It only released a pinned view.
     Released,
-    /// From what is applied here.
+    /// From this replica's applied state.
     Any(ShardOperation),
-    /// By the node that holds what it wants.
+    /// By the node that has the pinned view.
     HeldBy(u32, ShardRequest),
-    /// Nobody holds that any more.
+    /// The pinned view no longer exists.
     Ended,
 }
 
@@ -56,13 +59,13 @@ impl<R: Runtime> Core<R> {
             && (scan.scan_id != 0 || scan.release)
         {
             let is_here = self.views.has(request.shard, scan, ViewKind::Any);
-            // Everybody may let go of a scan, whatever they may read: so no way leads from here to a page.
+            // A release needs no read permission, so it must never return a page.
             let is_last = request.forwarded || scan.scan_id == 0 || (takes_any && scan.held_by == 0);
             if scan.release && (is_here || replica.is_leader() || is_last) {
                 self.views.release(request.shard, scan.scan_id);
                 return Unconfirmed::Released;
             }
-            // The leader may have shown a scan that is resumed a later state than this replica holds.
+            // A resumed scan may have seen a newer state on the leader than the view that is pinned here.
             let is_known = scan.applied_index != RESUMED;
             let is_held = is_known && self.views.has(request.shard, scan, ViewKind::Confirmed);
             if is_held && !takes_any && replica.unreadable().is_none() {
@@ -81,17 +84,7 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    /// Whether the read, if no leader confirms it, is answered by any replica.
-    pub(crate) fn falls_back(&self, request: &ShardRequest) -> bool {
-        let may = match request.consistency {
-            v1::Consistency::Linearizable => self.reads_fall_back.get(),
-            v1::Consistency::Available => true,
-            v1::Consistency::Any => false,
-        };
-        may && !request.forwarded && !request.is_release()
-    }
-
-    /// Tries to have the read confirmed for most of its time, and then takes what any replica has applied.
+    /// Tries a linearizable read for three quarters of the timeout, and then a stale read.
     pub(crate) fn read_or_fall_back(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "read-or-fall-back", async move {
@@ -105,8 +98,8 @@ impl<R: Runtime> Core<R> {
     async fn confirmed_or_any(self: &Rc<Self>, request: ShardRequest) -> Result<(FrameKind, Bytes), Failure> {
         let began = self.runtime.now();
         let (deadline, until) = (began + request.timeout, began + request.timeout * 3 / 4);
-        // A leader that has taken the read may be slow: it has all that time. Only the search for one may be shorter.
-        let search_until = until.min(began + self.patience());
+        // A slow leader gets all of that time. Only the search for a leader may be shorter.
+        let search_until = until.min(began + self.leader_search_max());
         let confirmed = request.clone().with_consistency(v1::Consistency::Linearizable)?;
         let failure = loop {
             let left = until.since(self.runtime.now());
@@ -123,21 +116,20 @@ impl<R: Runtime> Core<R> {
             }
             self.runtime.sleep(RETRY_INTERVAL).await;
         };
-        self.note_fall_back(request.shard, &failure);
+        self.record_fallback(request.shard, &failure);
         let left = deadline.since(self.runtime.now()).max(RETRY_INTERVAL);
         let any = request.with_consistency(v1::Consistency::Any)?;
         self.answer_to(ShardRequest { timeout: left, ..any }).await
     }
 
-    /// How long a leader is looked for at most. While reads fall back all the time the next one need not wait as long
-    /// as the first: a scan of many shards would never end.
-    fn patience(&self) -> Duration {
+    /// The time limit for finding a leader. It is short during an outage, or a scan of many shards would never end.
+    fn leader_search_max(&self) -> Duration {
         let now = self.runtime.now();
-        let has_just_failed = self.fell_back_at.get().is_some_and(|last| now.since(last) < OUTAGE_MEMORY);
-        if has_just_failed { OUTAGE_PATIENCE } else { Duration::MAX }
+        let has_just_failed = self.fell_back_at.get().is_some_and(|last| now.since(last) < OUTAGE_DURATION);
+        if has_just_failed { OUTAGE_SEARCH_MAX } else { Duration::MAX }
     }
 
-    fn note_fall_back(&self, shard: u32, failure: &Failure) {
+    fn record_fallback(&self, shard: u32, failure: &Failure) {
         metrics::count(&self.metrics.reads_fallen_back);
         let now = self.runtime.now();
         if self.fell_back_at.get().is_none_or(|last| now.since(last) >= LOG_INTERVAL) {
@@ -148,24 +140,24 @@ impl<R: Runtime> Core<R> {
 }
 
 impl<R: Runtime> Replica<R> {
-    /// Why what is applied here cannot be read without asking anybody, if so.
+    /// The error for a stale read, if this replica cannot serve one.
     pub(crate) fn unreadable(&self) -> Option<Failure> {
-        if let Some(reason) = &self.stopped {
-            return Some(Failure::unavailable(reason.clone()));
+        if let Some(failure) = self.stopped_failure() {
+            return Some(failure);
         }
         if self.applied.0 == 0 {
             return Some(Failure::unavailable("this replica has no data yet: try another node"));
         }
-        let is_whole = !self.is_quarantined() && !self.hold_output && !self.belonging.is_leaving;
-        (!is_whole).then(|| Failure::unavailable("this replica is being repaired: try another node"))
+        (!self.lifecycle().may_serve())
+            .then(|| Failure::unavailable("this replica is being repaired: try another node"))
     }
 
-    /// Answers a page of a scan from what is held for it: what was confirmed once stays so.
+    /// Answers a page of a scan from its pinned view.
     pub(crate) fn serve_held(&self, scan: Box<Scan>, responder: Responder) {
         reads::serve_held(&self.source, self.served_by, scan, responder);
     }
 
-    /// Answers a read from what is applied here, whoever leads.
+    /// Answers a stale read from the applied state.
     pub(crate) fn serve_unconfirmed(&self, operation: ShardOperation, responder: Responder) {
         let confirmed = Confirmed::No { applied_index: self.source.version_at(self.applied.0) };
         let read = match operation {

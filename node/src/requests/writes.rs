@@ -38,7 +38,7 @@ impl<R: Runtime> Core<R> {
         }
         // One that was applied, and whose answer was lost, need not be replicated again.
         if write.is_large()
-            && replica.stopped.is_none()
+            && !replica.lifecycle().is_stopped()
             && let Some(outcome) = replica.remembered(write.request())
         {
             return replica.answer_remembered(&write, responder, &outcome);

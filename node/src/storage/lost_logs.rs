@@ -16,7 +16,7 @@ use crate::base::failure::NodeFailure;
 use crate::base::wire;
 use crate::config::Config;
 use crate::peers::cluster::Cluster;
-use crate::replica::doubt::{forgetful_text, key_range};
+use crate::replica::suspect::{forgetful_text, key_range};
 use crate::storage::open::{log_directory, log_options};
 
 /// Longest note, in bytes.

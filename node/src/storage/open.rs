@@ -26,10 +26,10 @@ use crate::machine::command;
 use crate::meta::{META_SHARD, shard_of};
 use crate::peers::Peers;
 use crate::peers::cluster::{Cluster, META_LOG};
-use crate::replica::doubt::Doubt;
 use crate::replica::reads::READING_BYTES_MAX;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::{Counters, Source};
+use crate::replica::suspect::SuspectMark;
 use crate::replica::views::Views;
 use crate::replica::{Replica, ReplicaParts, raft_time};
 use crate::storage::lost_logs;
@@ -214,9 +214,9 @@ impl<R: Runtime> ReplicaOpener<R> {
         let shard = recovered.shard.0;
         let bad = |what: &str| NodeFailure(format!("the checkpoint of shard {shard} has no valid {what}"));
         let doubt = recovered.suspect.as_deref();
-        let doubt = doubt.map(|reason| Doubt::restored(reason, recovered.state_damaged));
+        let doubt = doubt.map(|reason| SuspectMark::restored(reason, recovered.state_damaged));
         // A snapshot will replace the state, so it may be damaged.
-        let is_quarantined = doubt.as_ref().is_some_and(|doubt| doubt.is_quarantined);
+        let is_quarantined = doubt.as_ref().is_some_and(SuspectMark::is_quarantined);
         let membership = match Membership::decode(&recovered.checkpoint.configuration) {
             Some(membership) => membership,
             None if is_quarantined => first_membership(cluster, ReplicaId(recovered.replica.0)),
@@ -249,7 +249,7 @@ impl<R: Runtime> ReplicaOpener<R> {
             // An empty hard state proves nothing: a heartbeat is answered, and a lease rests on that answer,
             // before the term that came with it is durable.
             promised_before: (!is_new).then(|| self.running.promised()),
-            suspect: doubt.as_ref().map(Doubt::suspicion),
+            suspect: doubt.as_ref().map(SuspectMark::suspicion),
         };
         let raft = Raft::new(config, restored, raft_time(self.runtime.now()))
             .map_err(|error| NodeFailure(format!("cannot start shard {shard}: {error}")))?;
@@ -280,7 +280,7 @@ impl<R: Runtime> ReplicaOpener<R> {
             applied,
             applied_term,
             generation: recovered.checkpoint.generation,
-            doubt,
+            suspect_mark: doubt,
             shard_count: cluster.shard_count(),
         }))
     }
@@ -391,7 +391,9 @@ mod tests {
     }
 
     fn suspect_shards(context: &TestContext) -> Vec<u32> {
-        let is_suspect = |shard: &u32| context.replicas.inspect(*shard, |replica| replica.doubt.is_some());
+        let is_suspect = |shard: &u32| {
+            context.replicas.inspect(*shard, |replica| replica.lifecycle().suspect_mark().is_some())
+        };
         (0..3).filter(|shard| is_suspect(shard).expect("the replica exists")).collect()
     }
 

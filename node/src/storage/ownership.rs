@@ -43,7 +43,7 @@ use krita_runtime::Runtime;
 use crate::base::failure::NodeFailure;
 use crate::base::twin_files;
 use crate::config::Config;
-use crate::replica::doubt::forgetful_text;
+use crate::replica::suspect::forgetful_text;
 use crate::storage::lost_logs;
 use crate::storage::open::{log_directory, log_options};
 

@@ -1,0 +1,151 @@
+//! What a replica knows about its own membership in its group. Owned by the replica; `replication::membership` acts
+//! on it, and explains why these rules are safe.
+
+use std::time::Duration;
+
+use krita_proto::v1;
+use krita_raft::ReplicaId;
+use krita_runtime::{Instant, Runtime};
+
+use crate::meta::node_of;
+use crate::replica::Replica;
+
+/// A member asks whether it was removed after this long without a message from a leader.
+const MEMBER_SILENCE: Duration = Duration::from_secs(3);
+
+/// A replica that is not in its own configuration waits longer, since it may be about to be added.
+const NON_MEMBER_SILENCE: Duration = Duration::from_secs(30);
+
+/// The state with which a replica detects its own removal.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RemovalWatch {
+    /// The index of the newest configuration that was checked.
+    checked: krita_raft::Index,
+    /// An applied configuration has included this replica.
+    was_member: bool,
+    /// When the last message from a leader arrived.
+    leader_contact_at: Instant,
+}
+
+impl RemovalWatch {
+    /// For a replica that was just opened.
+    pub(super) fn new(applied: &krita_raft::Membership, id: ReplicaId, now: Instant) -> Self {
+        let was_member = applied.configuration.is_member(id);
+        Self { checked: applied.set_by.index, was_member, leader_contact_at: now }
+    }
+}
+
+impl<R: Runtime> Replica<R> {
+    /// Updates the nodes of the group's other replicas.
+    pub(super) fn learn_others(&self) {
+        let members = self.raft.configuration().members();
+        let mut nodes: Vec<u32> =
+            members.into_iter().filter(|id| *id != self.id).map(|id| node_of(id).0).collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        *self.source.others.borrow_mut() = nodes;
+    }
+
+    /// The group's member on a node.
+    pub(crate) fn member_on(&self, node_number: u32) -> Option<ReplicaId> {
+        let configuration = self.raft.configuration();
+        let mut members = configuration.all_voters().chain(configuration.learners.iter().copied());
+        members.find(|id| node_of(*id).0 == node_number)
+    }
+
+    /// Sets the epoch of the shard map, which replies report.
+    pub(crate) fn set_epoch(&mut self, epoch: u64) {
+        self.served_by.epoch = epoch;
+    }
+
+    /// Records that a message from a leader has arrived.
+    pub(crate) fn record_leader_contact(&mut self, now: Instant) {
+        self.removal_watch.leader_contact_at = now;
+    }
+
+    /// Takes the replica out of service, permanently, so that its data can be deleted.
+    pub(crate) fn begin_removal(&mut self) {
+        self.lifecycle.begin_removal();
+    }
+
+    /// Whether a write to the replica's shard is in flight, so that the shard must not be deleted yet.
+    pub(crate) fn is_using_store(&self) -> bool {
+        self.has_pending_writes() || self.lifecycle.is_installing() || self.lifecycle.suspect.is_saving()
+    }
+
+    /// Whether the replica has applied its own removal since the last call.
+    pub(crate) fn has_been_removed(&mut self) -> bool {
+        let applied = self.raft.applied_membership();
+        // A quarantined replica may be sent a snapshot from before it joined. That is not a removal.
+        if applied.set_by.index <= self.removal_watch.checked {
+            return false;
+        }
+        let is_member = applied.configuration.is_member(self.id);
+        self.removal_watch.checked = applied.set_by.index;
+        let was_member = self.removal_watch.was_member;
+        self.removal_watch.was_member |= is_member;
+        was_member && !is_member
+    }
+
+    /// The query whether this replica was removed, if it has reason to ask. A follower of a quiescent group expects
+    /// no messages, so it asks only if `includes_quiescent` is set.
+    pub(crate) fn removal_query(
+        &self,
+        now: Instant,
+        includes_quiescent: bool,
+    ) -> Option<v1::MembershipQuestion> {
+        let membership = self.raft.membership();
+        let is_member = membership.configuration.is_member(self.id);
+        let silence = if is_member { MEMBER_SILENCE } else { NON_MEMBER_SILENCE };
+        let expects_messages = includes_quiescent || self.leader.is_none() || !self.raft.status().quiesced;
+        if self.is_leader()
+            || self.lifecycle.is_removing()
+            || !expects_messages
+            || now < self.removal_watch.leader_contact_at + silence
+        {
+            return None;
+        }
+        Some(v1::MembershipQuestion {
+            shard: self.shard,
+            replica_id: self.id.0,
+            configuration_index: membership.set_by.index.0,
+            is_member,
+        })
+    }
+
+    /// Whether the query comes from a member of the group that this replica leads, but which does not know that it is
+    /// one. That member has lost its log, and is rebuilt only once the leader contacts it.
+    pub(crate) fn is_query_from_empty_member(&self, query: &v1::MembershipQuestion) -> bool {
+        let sender = ReplicaId(query.replica_id);
+        self.is_leader() && !query.is_member && self.raft.configuration().is_member(sender)
+    }
+
+    /// Answers another replica's query, if this one is certain that the other was removed.
+    pub(crate) fn confirm_removal(&self, query: &v1::MembershipQuestion) -> Option<v1::RemovedReplica> {
+        let applied = self.raft.applied_membership();
+        let id = ReplicaId(query.replica_id);
+        if self.lifecycle.is_removing() || self.is_quarantined() || applied.configuration.voters.is_empty() {
+            return None;
+        }
+        let is_removed = !applied.configuration.is_member(id)
+            && match query.is_member {
+                true => self.applied.0 >= query.configuration_index,
+                // It may be about to be added. Only the leader can tell, and only while no change is in progress.
+                false => self.is_leader() && self.raft.membership() == applied,
+            };
+        is_removed.then_some(v1::RemovedReplica {
+            shard: self.shard,
+            replica_id: id.0,
+            as_of_index: self.applied.0,
+        })
+    }
+
+    /// Whether an answer to this replica's query is still valid: the replica may have learned more since it asked.
+    pub(crate) fn accepts_removal(&self, now: Instant, removed: &v1::RemovedReplica) -> bool {
+        let membership = self.raft.membership();
+        let is_newer =
+            !membership.configuration.is_member(self.id) || membership.set_by.index.0 <= removed.as_of_index;
+        let has_leader_contact = now < self.removal_watch.leader_contact_at + MEMBER_SILENCE;
+        self.id.0 == removed.replica_id && is_newer && !has_leader_contact && !self.is_leader()
+    }
+}

@@ -1,0 +1,266 @@
+//! Whether a replica is *suspect*, that is, may have lost data that it acknowledged. Owned by the replica.
+//!
+//! A suspect replica does not count towards a quorum until its leader has repaired it; see `krita_raft`. If its state
+//! is corrupt, it is also *quarantined*: it applies and serves nothing until a snapshot has replaced that state. The
+//! only replica of a group cannot be repaired, so it continues and reports the data as lost.
+//!
+//! The mark is stored with the shard, so that it survives a restart. `replication::suspects` writes it.
+
+use krita_raft::{Suspicion, Time};
+use krita_runtime::Runtime;
+
+use crate::meta::META_SHARD;
+use crate::replica::Replica;
+
+/// Prefixes of a stored mark, part of the disk format. Marks that the engine writes itself have neither.
+const QUARANTINED: &str = "damaged: ";
+const FORGETFUL: &str = "forgetful: ";
+
+/// A longer reason is truncated.
+const REASON_BYTES_MAX: usize = 400;
+
+/// Why a replica is suspect.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct SuspectMark {
+    suspicion: Suspicion,
+    reason: String,
+    /// The store holds this mark, or does not need to.
+    is_durable: bool,
+}
+
+impl SuspectMark {
+    pub(crate) fn new(suspicion: Suspicion, reason: &str) -> Self {
+        let end = reason.floor_char_boundary(REASON_BYTES_MAX);
+        Self { suspicion, reason: reason[..end].to_owned(), is_durable: false }
+    }
+
+    /// Parses a stored mark. `is_state_corrupt` says whether the engine found corruption when it opened the shard.
+    pub(crate) fn restored(text: &str, is_state_corrupt: bool) -> Self {
+        let (is_corrupt, reason) = match text.strip_prefix(QUARANTINED) {
+            Some(reason) => (true, reason),
+            None => (is_state_corrupt, text.strip_prefix(FORGETFUL).unwrap_or(text)),
+        };
+        let suspicion = if is_corrupt { Suspicion::NeedsSnapshot } else { Suspicion::Forgetful };
+        Self { is_durable: true, ..Self::new(suspicion, reason) }
+    }
+
+    /// The stored form.
+    pub(crate) fn text(&self) -> String {
+        format!("{}{}", if self.is_quarantined() { QUARANTINED } else { FORGETFUL }, self.reason)
+    }
+
+    pub(crate) fn suspicion(&self) -> Suspicion {
+        self.suspicion
+    }
+
+    pub(crate) fn reason(&self) -> &str {
+        &self.reason
+    }
+
+    pub(crate) fn is_quarantined(&self) -> bool {
+        self.suspicion == Suspicion::NeedsSnapshot
+    }
+}
+
+/// The stored mark for a replica that lost log entries but whose state is intact.
+pub(crate) fn forgetful_text(reason: &str) -> String {
+    SuspectMark::new(Suspicion::Forgetful, reason).text()
+}
+
+/// A replica's current mark, and the progress of saving it.
+#[derive(Debug)]
+pub(super) struct SuspectState {
+    mark: Option<SuspectMark>,
+    has_been_suspect: bool,
+    /// A repair has changed the mark, and no save has been requested for that yet.
+    needs_save: bool,
+    /// A task is saving the mark. There is only one, so that the latest mark is also the last one written.
+    is_saving: bool,
+}
+
+impl SuspectState {
+    pub(super) fn new(mark: Option<SuspectMark>) -> Self {
+        Self { has_been_suspect: mark.is_some(), mark, needs_save: false, is_saving: false }
+    }
+
+    pub(super) fn mark(&self) -> Option<&SuspectMark> {
+        self.mark.as_ref()
+    }
+
+    pub(super) fn has_been_suspect(&self) -> bool {
+        self.has_been_suspect
+    }
+
+    /// Also true if there is no mark.
+    pub(super) fn is_mark_durable(&self) -> bool {
+        self.mark.as_ref().is_none_or(|mark| mark.is_durable)
+    }
+
+    pub(super) fn is_saving(&self) -> bool {
+        self.is_saving
+    }
+
+    pub(super) fn set(&mut self, mark: SuspectMark) {
+        self.mark = Some(mark);
+        self.has_been_suspect = true;
+    }
+
+    /// The leader has repaired the replica.
+    pub(super) fn clear(&mut self) {
+        self.mark = None;
+        self.needs_save = true;
+    }
+
+    /// A snapshot has replaced the corrupt state. The replica stays suspect until its leader has repaired it.
+    pub(super) fn end_quarantine(&mut self) {
+        self.mark.as_mut().expect("a quarantined replica is suspect").suspicion = Suspicion::Forgetful;
+        self.needs_save = true;
+    }
+
+    fn finish_save(&mut self, saved: Option<&str>) -> bool {
+        let is_current = self.mark.as_ref().map(SuspectMark::text).as_deref() == saved;
+        if is_current {
+            self.is_saving = false;
+            if let Some(mark) = &mut self.mark {
+                mark.is_durable = true;
+            }
+        }
+        is_current
+    }
+}
+
+/// The result of [`Replica::become_suspect`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Marked {
+    /// The replica has a new mark, which the caller must save.
+    New,
+    AlreadyQuarantined,
+    /// It is the only replica of its group, so it continues with what it can read.
+    Unrepairable,
+}
+
+impl<R: Runtime> Replica<R> {
+    /// Marks the replica as suspect, in memory.
+    pub(crate) fn become_suspect(&mut self, now: Time, suspicion: Suspicion, reason: &str) -> Marked {
+        if self.is_alone() {
+            if !self.lifecycle.is_suspect() {
+                // This mark is only for reports, and is never saved.
+                let mark = SuspectMark { is_durable: true, ..SuspectMark::new(Suspicion::Forgetful, reason) };
+                self.lifecycle.suspect.mark = Some(mark);
+                self.log_data_loss();
+            }
+            return Marked::Unrepairable;
+        }
+        if self.is_quarantined() {
+            return Marked::AlreadyQuarantined;
+        }
+        tracing::error!(shard = self.shard, reason, "this replica is suspect: {suspicion}");
+        self.raft.become_suspect(now, suspicion);
+        self.lifecycle.suspect.set(SuspectMark::new(suspicion, reason));
+        self.fail_confirmed();
+        Marked::New
+    }
+
+    /// Whether a repair has changed the mark since the last call.
+    pub(crate) fn take_mark_changed(&mut self) -> bool {
+        std::mem::take(&mut self.lifecycle.suspect.needs_save)
+    }
+
+    /// Returns false if a task is already saving the mark; that task will save the latest one.
+    pub(crate) fn begin_saving_mark(&mut self) -> bool {
+        !std::mem::replace(&mut self.lifecycle.suspect.is_saving, true)
+    }
+
+    /// Records that the store holds `saved`. Returns false if the mark has changed meanwhile, and must be saved again.
+    pub(crate) fn finish_saving_mark(&mut self, saved: Option<&str>) -> bool {
+        self.lifecycle.suspect.finish_save(saved)
+    }
+
+    /// Logs which data is lost, if the replica is suspect and cannot be repaired.
+    pub(crate) fn log_data_loss(&self) {
+        let Some(problem) = self.data_loss() else { return };
+        tracing::error!(shard = self.shard, "{problem}");
+    }
+
+    /// A line for the node's status, if the replica is suspect.
+    pub(crate) fn suspect_problem(&self) -> Option<String> {
+        let mark = self.lifecycle.suspect_mark()?;
+        self.data_loss().or_else(|| {
+            let remedy = if mark.is_quarantined() { "a snapshot" } else { "its leader" };
+            Some(format!(
+                "shard {} is suspect and is waiting for repair from {remedy}: {}",
+                self.shard, mark.reason
+            ))
+        })
+    }
+
+    fn data_loss(&self) -> Option<String> {
+        let mark = self.lifecycle.suspect_mark().filter(|_| self.is_alone())?;
+        let status = self.raft.status();
+        Some(format!(
+            "shard {} has no other replica to repair from, so data is lost: {}, log entries {} to {} ({}); restore the \
+             data directory from a backup, or delete it to start empty",
+            self.shard,
+            key_range(self.shard, self.shard_count),
+            status.first,
+            status.last,
+            mark.reason
+        ))
+    }
+}
+
+/// Describes the keys of a shard, for reports of lost data.
+pub(crate) fn key_range(shard: u32, shard_count: u32) -> String {
+    if shard == META_SHARD.0 {
+        return "the cluster's members, shard map, settings and jobs".to_owned();
+    }
+    let bound = |shard: u32| (u128::from(shard) << 64).div_ceil(u128::from(shard_count.max(1)));
+    let (first, end) = (bound(shard.saturating_sub(1)), bound(shard));
+    format!("keys with an XXH3-64 hash from {first:016x} to {:016x}", end.saturating_sub(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_mark_round_trips() {
+        for suspicion in [Suspicion::Forgetful, Suspicion::NeedsSnapshot] {
+            let mark = SuspectMark { is_durable: true, ..SuspectMark::new(suspicion, "its end is missing") };
+            assert_eq!(SuspectMark::restored(&mark.text(), false), mark);
+            assert_eq!(mark.suspicion(), suspicion);
+        }
+        assert!(!SuspectMark::restored(&forgetful_text("lost"), false).is_quarantined());
+    }
+
+    #[test]
+    fn engine_mark_quarantines_only_a_corrupt_state() {
+        assert!(SuspectMark::restored("run-1-2: corruption at byte 4096", true).is_quarantined());
+        assert!(!SuspectMark::restored("segment-1: corruption at byte 4096", false).is_quarantined());
+    }
+
+    #[test]
+    fn long_reason_is_truncated() {
+        assert!(SuspectMark::new(Suspicion::Forgetful, &"é".repeat(400)).text().len() < 512);
+    }
+
+    #[test]
+    fn mark_that_changes_during_a_save_is_not_durable() {
+        let mut state = SuspectState::new(None);
+        state.set(SuspectMark::new(Suspicion::Forgetful, "lost entries"));
+        state.is_saving = true;
+        let newer = SuspectMark::new(Suspicion::NeedsSnapshot, "bad block");
+        state.set(newer.clone());
+        assert!(!state.finish_save(Some(&forgetful_text("lost entries"))));
+        assert!(state.is_saving() && !state.is_mark_durable());
+        assert!(state.finish_save(Some(&newer.text())));
+        assert!(!state.is_saving() && state.is_mark_durable());
+    }
+
+    #[test]
+    fn key_range_covers_the_hashes_of_the_shard() {
+        assert_eq!(key_range(1, 1), "keys with an XXH3-64 hash from 0000000000000000 to ffffffffffffffff");
+        assert_eq!(key_range(2, 4), "keys with an XXH3-64 hash from 4000000000000000 to 7fffffffffffffff");
+        assert_eq!(key_range(3, 3), "keys with an XXH3-64 hash from aaaaaaaaaaaaaaab to ffffffffffffffff");
+    }
+}
