@@ -102,6 +102,11 @@ impl TestContext {
         self.peers.begin(&cluster);
         self.replicas.start_serving(serving);
     }
+
+    /// The store of the log that [`Self::serve`] opened.
+    pub(crate) fn store(&self) -> krita_engine::Store<SimRuntime> {
+        self.replicas.serving().as_ref().expect("the core serves").logs[0].store.clone()
+    }
 }
 
 /// Records the responses to requests.

@@ -386,8 +386,9 @@ mod tests {
 
     /// Closes the log, as the end of a process does.
     async fn close(context: &TestContext) {
-        let mut serving = context.replicas.serving_mut().take().expect("the core serves");
-        serving.logs.remove(0).store.close().await;
+        let store = context.store();
+        context.replicas.serving_mut().take();
+        store.close().await;
     }
 
     fn suspect_shards(context: &TestContext) -> Vec<u32> {
@@ -412,8 +413,7 @@ mod tests {
     fn a_replica_that_is_missing_from_its_log_is_recreated_as_suspect() {
         testing::run(async |context| {
             context.serve(3).await;
-            let store = context.replicas.serving().as_ref().expect("the core serves").logs[0].store.clone();
-            store.remove_shard(ShardId(2)).await.expect("the disk works");
+            context.store().remove_shard(ShardId(2)).await.expect("the disk works");
             close(&context).await;
             context.serve(3).await;
             assert!(suspect_shards(&context).contains(&2));
