@@ -4,11 +4,16 @@
 //! belongs to one of the messages in [`v1`] inside one frame (see [`frame`]). [`routing`] has what client and server
 //! must agree on to find a key. `docs/internals/wire_protocol.md` describes all three for readers. `cargo xtask proto`
 //! generates `generated/` again.
+//!
+//! Logic that both clients and nodes need is also defined here: [`batch`], [`keys`] and [`merge`].
 
 pub mod admin;
+pub mod batch;
 pub mod condition;
 pub mod error;
 pub mod frame;
+pub mod keys;
+pub mod merge;
 pub mod routing;
 pub mod stages;
 

@@ -66,6 +66,8 @@ pub use krita_proto::admin;
 /// The status strings that nodes report.
 pub use krita_proto::condition;
 pub use krita_proto::error::ErrorCode;
+/// Bounds of key ranges.
+pub use krita_proto::keys;
 /// Returns the shard of a key, given the number of shards.
 pub use krita_proto::routing::shard_of;
 /// The checksum of a key and its value, as a page of a [`Snapshot`] reports it for omitted values.

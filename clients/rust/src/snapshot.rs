@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::keys::successor;
 use krita_proto::v1;
 use tokio::runtime::Handle;
 
@@ -12,7 +13,6 @@ use crate::client::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::batch::detached;
 use crate::core::call::CallKind;
-use crate::core::merge::successor;
 use crate::core::message::{Request, Response, check_key};
 use crate::error::{Error, Result};
 use crate::scan::{Scan, release};

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::keys::prefix_end;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 
@@ -227,14 +228,6 @@ impl ScanOptions {
     }
 }
 
-/// The first key behind all that begin with `prefix`; empty = there is none.
-fn prefix_end(prefix: &[u8]) -> Bytes {
-    let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else { return Bytes::new() };
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    end.into()
-}
-
 /// One item of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScanItem {
@@ -280,18 +273,4 @@ pub struct MemberHealth {
     pub address: String,
     /// The node's status, or why it could not be fetched.
     pub status: Result<v1::NodeStatusReply, crate::Error>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_prefix_ends_before_the_next_one() {
-        for (prefix, end) in
-            [(&b""[..], &b""[..]), (b"a", b"b"), (b"a\xff", b"b"), (b"\xff\xff", b""), (b"a\x00", b"a\x01")]
-        {
-            assert_eq!(&prefix_end(prefix)[..], end, "{prefix:?}");
-        }
-    }
 }

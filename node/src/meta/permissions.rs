@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_proto::keys::prefix_end;
 
 use crate::base::auth::TokenDigest;
 use crate::meta::access::{Grant, Rights, TokenTerms};
@@ -63,9 +64,9 @@ impl Permissions {
             let Some(prefix) = self.with(wanted).find(|prefix| from.starts_with(prefix)) else {
                 return false;
             };
-            match behind_prefix(prefix) {
-                Some(next) => from = next,
-                None => return true,
+            from = prefix_end(prefix).into();
+            if from.is_empty() {
+                return true;
             }
         }
     }
@@ -96,14 +97,6 @@ impl Permissions {
             _ => format!("keys that begin with {}", prefixes.join(" or ")),
         }
     }
-}
-
-/// The first key behind all that begin with the prefix; `None`: there is none.
-fn behind_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
-    let mut next = prefix[..=last].to_vec();
-    next[last] += 1;
-    Some(next)
 }
 
 /// A secret that is good, and for what.

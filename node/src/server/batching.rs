@@ -1,13 +1,13 @@
 //! A batch over any keys: cut into one batch for each shard, as native clients do, each answered by itself. What one
 //! shard did says nothing about another.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt as _};
+use krita_proto::batch::{Part, split_by_shard};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, shard_of};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
@@ -20,20 +20,12 @@ use crate::core::Core;
 use crate::core::callers::Caller;
 use crate::core::deeds::on_operations;
 use crate::metrics;
-use crate::operation::KeyAccess;
 use crate::server::deadline::Deadline;
 use crate::server::settling::{atomic_id, home_of};
 
 /// Parts that are on their way at once; the gets of each may answer with an entry's worth of bytes.
 const PARTS_AT_ONCE: usize = 64;
 const PARTS_WITH_GETS_AT_ONCE: usize = 8;
-
-/// The operations of one shard, with their places in the request.
-#[derive(Default)]
-struct Part {
-    positions: Vec<usize>,
-    operations: Vec<v1::Operation>,
-}
 
 /// Runs the batch. `limit` is how long the caller waits, beside what the request says: for all shards together.
 ///
@@ -67,7 +59,7 @@ async fn together<R: Runtime>(
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, request_id, timeout_ms, .. } = request;
     // Ranges are on all shards: 0 stands for them.
-    let of_key = |operation| key(operation).map_or(0, |key| shard_of(key, shard_count));
+    let of_key = |operation: &v1::Operation| operation.key().map_or(0, |key| shard_of(key, shard_count));
     let shards: Vec<u32> = operations.iter().map(of_key).collect();
     // Those that have scanned the same range are best decided by the same shard: there they take turns. But what
     // may come again, or have to be settled, has a shard of its own.
@@ -102,7 +94,10 @@ async fn one_by_one<R: Runtime>(
     let has_gets = operations.iter().any(|operation| matches!(operation.operation, Some(Kind::Get(_))));
     let at_once = if has_gets { PARTS_WITH_GETS_AT_ONCE } else { PARTS_AT_ONCE };
     let mut outcomes: Vec<v1::KeyOutcome> = vec![v1::KeyOutcome::default(); operations.len()];
-    let batches = cut(operations, shard_count).into_iter().map(|(shard, part)| {
+    let parts = split_by_shard(operations, shard_count, |operation| {
+        operation.key().expect("only an atomic batch passes validation with an operation that has no key")
+    });
+    let batches = parts.into_iter().map(|(shard, part)| {
         let Part { positions, operations } = part;
         let batch = v1::Batch { shard, operations, request_id, timeout_ms, consistency, trace: false };
         (positions, batch)
@@ -185,7 +180,7 @@ fn check(operations: &[v1::Operation], atomic: bool) -> Result<(), Failure> {
     if !atomic && operations.iter().any(is_check) {
         return Err(Failure::invalid("a check is only allowed in an atomic batch; set atomic to true"));
     }
-    let mut keys: Vec<&Bytes> = operations.iter().filter_map(key).collect();
+    let mut keys: Vec<&Bytes> = operations.iter().filter_map(v1::Operation::key).collect();
     if keys.len() < operations.len() && !atomic {
         return Err(Failure::invalid("a range check is only allowed in an atomic batch; set atomic to true"));
     }
@@ -194,22 +189,6 @@ fn check(operations: &[v1::Operation], atomic: bool) -> Result<(), Failure> {
         true => Err(Failure::invalid("a batch must not contain the same key twice")),
         false => Ok(()),
     }
-}
-
-/// `None` for a range.
-fn key(operation: &v1::Operation) -> Option<&Bytes> {
-    KeyAccess::of_wire(operation).filter(|access| access.range_end.is_none()).map(|access| access.key)
-}
-
-fn cut(operations: Vec<v1::Operation>, shard_count: u32) -> BTreeMap<u32, Part> {
-    let mut parts: BTreeMap<u32, Part> = BTreeMap::new();
-    for (position, operation) in operations.into_iter().enumerate() {
-        let shard = key(&operation).map_or(0, |key| shard_of(key, shard_count));
-        let part = parts.entry(shard).or_default();
-        part.positions.push(position);
-        part.operations.push(operation);
-    }
-    parts
 }
 
 /// As much as an outcome may take without its value, or with an error instead.

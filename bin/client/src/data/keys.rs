@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kritaclient::blocking::{Client, Scan, Snapshot};
+use kritaclient::keys::successor;
 use kritaclient::{Error, ScanItem, ScanOptions};
 
 use super::arguments::{RangeArguments, key_bytes};
@@ -50,7 +51,7 @@ fn options(range: &RangeArguments) -> Result<ScanOptions, Failure> {
     let mut options = ScanOptions::prefix(key_bytes(&range.prefix, range.base64)?);
     options.start = options.start.max(bytes(&range.start)?);
     if range.start_after.is_some() {
-        options.start = options.start.max(behind(&bytes(&range.start_after)?));
+        options.start = options.start.max(successor(&bytes(&range.start_after)?));
     }
     let end = bytes(&range.end)?;
     // An empty end is no end.
@@ -67,11 +68,6 @@ fn options(range: &RangeArguments) -> Result<ScanOptions, Failure> {
 
 fn is_empty_range(options: &ScanOptions) -> bool {
     !options.end.is_empty() && options.start >= options.end
-}
-
-/// The next key that there can be.
-fn behind(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
 }
 
 /// As of when keys are read.
@@ -181,7 +177,7 @@ impl<'c> Patient<'c> {
     pub(super) fn of_prefix(client: &'c Client, prefix: &Bytes, after: Option<&[u8]>) -> Self {
         let mut options = ScanOptions::prefix(prefix.clone());
         if let Some(after) = after {
-            options.start = behind(after);
+            options.start = successor(after);
         }
         Self::new(client, options)
     }
@@ -200,7 +196,7 @@ impl Iterator for Patient<'_> {
             match self.scan.next()? {
                 Ok(item) => {
                     self.has_moved = true;
-                    self.options.start = behind(&item.key);
+                    self.options.start = successor(&item.key);
                     self.options.limit = self.options.limit.map(|limit| limit.saturating_sub(1));
                     return Some(Ok(item));
                 }

@@ -1,9 +1,10 @@
 //! Splits operations into one group per shard, preserving their order.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, shard_of};
+use krita_proto::batch::{Part, split_by_shard};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX};
 use krita_proto::v1;
 
 use crate::core::message::{check_key, check_value, condition_to_wire};
@@ -67,27 +68,22 @@ pub struct Plan {
 /// Groups operations into one atomic batch per shard. If a shard's operations exceed the batch limit or one is invalid,
 /// all of them are rejected.
 pub fn plan_atomic(operations: &[Operation], shard_count: u32) -> Plan {
-    let mut by_shard: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
-    for (position, operation) in operations.iter().enumerate() {
-        by_shard.entry(shard_of(operation.key(), shard_count)).or_default().push(position);
-    }
     let mut plan = Plan::default();
-    for (shard, positions) in by_shard {
-        match atomic_group(shard, &positions, operations) {
+    for (shard, part) in split_by_shard(operations, shard_count, |operation| operation.key()) {
+        match atomic_group(shard, &part) {
             Ok(group) => plan.groups.push(group),
             Err(error) => {
-                plan.refused.extend(positions.into_iter().map(|position| (position, error.clone())))
+                plan.refused.extend(part.positions.into_iter().map(|position| (position, error.clone())))
             }
         }
     }
     plan
 }
 
-fn atomic_group(shard: u32, positions: &[usize], operations: &[Operation]) -> Result<Group> {
+fn atomic_group(shard: u32, part: &Part<&Operation>) -> Result<Group> {
     let mut group = Group::new(shard);
     let mut keys = BTreeSet::new();
-    for &position in positions {
-        let operation = &operations[position];
+    for (&position, operation) in part.positions.iter().zip(&part.operations) {
         if !keys.insert(operation.key()) {
             return Err(Error::invalid(format!(
                 "operation {position} repeats a key: keys in a batch must be unique"
@@ -113,30 +109,35 @@ fn atomic_group(shard: u32, positions: &[usize], operations: &[Operation]) -> Re
 /// Groups operations into chunks that succeed or fail independently. Keys must be unique.
 pub fn plan_pieces(operations: &[Operation], shard_count: u32) -> Plan {
     let mut plan = Plan::default();
-    let mut open: BTreeMap<u32, Group> = BTreeMap::new();
-    let mut keys = BTreeSet::new();
-    for (position, operation) in operations.iter().enumerate() {
-        if !keys.insert(operation.key()) {
-            plan.refused.push((position, Error::invalid("duplicate key: keys in one call must be unique")));
-            continue;
-        }
-        let wire = match to_wire(operation) {
-            Ok(wire) => wire,
-            Err(error) => {
-                plan.refused.push((position, error));
-                continue;
+    for (shard, part) in split_by_shard(operations, shard_count, |operation| operation.key()) {
+        let mut group = Group::piece(shard);
+        let mut keys = BTreeSet::new();
+        for (position, operation) in part.positions.into_iter().zip(part.operations) {
+            let wire = match keys.insert(operation.key()) {
+                true => to_wire(operation),
+                false => Err(Error::invalid("duplicate key: keys in one call must be unique")),
+            };
+            let wire = match wire {
+                Ok(wire) => wire,
+                Err(error) => {
+                    plan.refused.push((position, error));
+                    continue;
+                }
+            };
+            let is_full = group.operations.len() >= GroupLimit::PIECE.operations
+                || group.bytes + operation_bytes(operation) > GroupLimit::PIECE.bytes;
+            if is_full && !group.operations.is_empty() {
+                plan.groups.push(std::mem::replace(&mut group, Group::piece(shard)));
             }
-        };
-        let shard = shard_of(operation.key(), shard_count);
-        let group = open.entry(shard).or_insert_with(|| Group::piece(shard));
-        let is_full = group.operations.len() >= GroupLimit::PIECE.operations
-            || group.bytes + operation_bytes(operation) > GroupLimit::PIECE.bytes;
-        if is_full && !group.operations.is_empty() {
-            plan.groups.push(std::mem::replace(group, Group::piece(shard)));
+            group.push(position, operation, wire);
         }
-        group.push(position, operation, wire);
+        if !group.operations.is_empty() {
+            plan.groups.push(group);
+        }
     }
-    plan.groups.extend(open.into_values());
+    // The caller's order interleaves the shards, so that the chunks in flight are spread over the cluster.
+    plan.groups.sort_by_key(|group| group.positions[0]);
+    plan.refused.sort_by_key(|(position, _)| *position);
     plan
 }
 
@@ -265,6 +266,7 @@ pub fn detached(value: Bytes) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use krita_proto::routing::shard_of;
     use proptest::prelude::*;
 
     fn puts(keys: &[u32], value_bytes: usize) -> Vec<Operation> {

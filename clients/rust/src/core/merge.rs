@@ -1,87 +1,29 @@
-//! Merges the sorted pages of all shards into one ordered scan, fetching as little as possible.
+//! The client's side of a scan across shards: [`krita_proto::merge`] without a memory limit, plus the version at which
+//! each shard is read.
 //!
-//! The smallest remaining key is known only when every unfinished shard has a key in memory. So each shard has at most
-//! one page buffered and one in flight, requested when half of the buffered page is consumed.
+//! Each shard has at most one page buffered and one in flight, requested when half of the buffered page is consumed.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use krita_proto::merge::MergeOptions;
+pub use krita_proto::merge::{BadPage, Fetch, Merged};
 use krita_proto::v1;
 
 use crate::types::ShardVersion;
 
-/// A request for a shard's next page.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Fetch {
-    /// The shard.
-    pub shard: u32,
-    /// First key, inclusive.
-    pub start: Bytes,
-    /// The log index at which the previous page was read, or 0 for the first page.
-    pub applied_index: u64,
-}
-
-/// The result of one step of a merge.
-#[derive(Clone, PartialEq, Debug)]
-pub enum Merged {
-    /// The next item.
-    Item(v1::ScanItem),
-    /// A shard's next page is needed first.
-    Waiting,
-    /// All shards are exhausted.
-    End,
-}
-
-/// A page that does not continue its shard's scan.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("shard {shard} sent an unexpected page: {reason}")]
-pub struct BadPage {
-    shard: u32,
-    reason: &'static str,
-}
-
-#[derive(Debug)]
-struct Cursor {
-    items: VecDeque<v1::ScanItem>,
-    /// Items of the page that came last.
-    page_items: usize,
-    /// Where the next page starts; `None` = there is none.
-    next_start: Option<Bytes>,
-    is_fetching: bool,
-}
-
-impl Cursor {
-    /// Nothing can be said of this shard's least key.
-    fn is_missing(&self) -> bool {
-        self.items.is_empty() && self.next_start.is_some()
-    }
-}
-
 /// The state of a merge.
 #[derive(Debug)]
 pub struct Merge {
-    cursors: BTreeMap<u32, Cursor>,
-    /// The first key of every cursor that has one.
-    heads: BinaryHeap<Reverse<(Bytes, u32)>>,
-    /// How many cursors are missing.
-    missing: usize,
+    pages: krita_proto::merge::Merge,
     versions: BTreeMap<u32, ShardVersion>,
 }
 
 impl Merge {
     /// Starts a merge of shards 1 to `shard_count` at the key `start`.
     pub fn new(shard_count: u32, start: &Bytes) -> Self {
-        let cursors = (1..=shard_count).map(|shard| {
-            let next_start = Some(start.clone());
-            (shard, Cursor { items: VecDeque::new(), page_items: 0, next_start, is_fetching: false })
-        });
-        Self {
-            cursors: cursors.collect(),
-            heads: BinaryHeap::new(),
-            missing: shard_count as usize,
-            versions: BTreeMap::new(),
-        }
+        let options = MergeOptions { start: start.clone(), ..MergeOptions::default() };
+        Self { pages: krita_proto::merge::Merge::new(shard_count, &options), versions: BTreeMap::new() }
     }
 
     /// Reads each shard at the given log index. `applied` starts with shard 1.
@@ -98,74 +40,31 @@ impl Merge {
 
     /// Returns the pages to request now, each only once. Pass the responses to [`Merge::page`].
     pub fn fetches(&mut self) -> Vec<Fetch> {
-        let mut fetches = Vec::new();
-        for (&shard, cursor) in &mut self.cursors {
-            let Some(start) = &cursor.next_start else { continue };
-            if !cursor.is_fetching && cursor.items.len() <= cursor.page_items / 2 {
-                cursor.is_fetching = true;
-                let applied_index = self.versions.get(&shard).map_or(0, |version| version.applied_index);
-                fetches.push(Fetch { shard, start: start.clone(), applied_index });
-            }
+        let mut fetches = self.pages.all_fetches();
+        // With `as_of`, a shard has a version before its first page.
+        for fetch in &mut fetches {
+            fetch.applied_index = self.versions.get(&fetch.shard).map_or(0, |version| version.applied_index);
         }
         fetches
     }
 
     /// Adds the page that a shard returned.
     pub fn page(&mut self, shard: u32, reply: v1::ScanReply) -> Result<(), BadPage> {
-        let bad = |reason| Err(BadPage { shard, reason });
-        let Some(cursor) = self.cursors.get_mut(&shard).filter(|cursor| cursor.is_fetching) else {
-            return bad("no page was requested");
-        };
-        let Some(start) = &cursor.next_start else { return bad("the shard had already sent its last page") };
-        let is_sorted = reply.items.windows(2).all(|pair| pair[0].key < pair[1].key);
-        if !is_sorted || reply.items.first().is_some_and(|first| first.key < *start) {
-            return bad("its keys are out of order");
-        }
-        let start = start.clone();
-        let before = self.versions.get(&shard).map(|version| version.applied_index);
-        if before != Some(reply.applied_index) {
-            let version = ShardVersion {
-                applied_index: reply.applied_index,
-                start: start.clone(),
-                is_newer: before.is_some(),
-                is_stale: reply.stale,
-            };
-            self.versions.insert(shard, version);
-        }
-        let was_missing = cursor.is_missing();
-        let was_empty = cursor.items.is_empty();
-        cursor.is_fetching = false;
-        cursor.page_items = reply.items.len();
-        cursor.next_start = match reply.items.last() {
-            Some(last) if reply.more => Some(successor(&last.key)),
-            // Nothing of what the page went over is there any more.
-            None if reply.more => Some(start),
-            Some(_) | None => None,
-        };
-        cursor.items.extend(reply.items);
-        if was_missing && !cursor.is_missing() {
-            self.missing -= 1;
-        }
-        if was_empty && let Some(first) = cursor.items.front() {
-            self.heads.push(Reverse((first.key.clone(), shard)));
+        self.pages.page(shard, reply)?;
+        for v1::ShardVersion { applied_index, start, stale, .. } in self.pages.take_versions() {
+            let before = self.versions.get(&shard).map(|version| version.applied_index);
+            if before != Some(applied_index) {
+                let version =
+                    ShardVersion { applied_index, start, is_newer: before.is_some(), is_stale: stale };
+                self.versions.insert(shard, version);
+            }
         }
         Ok(())
     }
 
     /// Returns the next item in key order, if it is known.
     pub fn next_item(&mut self) -> Merged {
-        if self.missing > 0 {
-            return Merged::Waiting;
-        }
-        let Some(Reverse((_, shard))) = self.heads.pop() else { return Merged::End };
-        let cursor = self.cursors.get_mut(&shard).expect("only cursors have heads");
-        let item = cursor.items.pop_front().expect("a head is an item");
-        match cursor.items.front() {
-            Some(next) => self.heads.push(Reverse((next.key.clone(), shard))),
-            None if cursor.is_missing() => self.missing += 1,
-            None => {}
-        }
-        Merged::Item(item)
+        self.pages.next_item()
     }
 
     /// The log position of each shard that has responded.
@@ -175,22 +74,13 @@ impl Merge {
 
     /// The shards that are not exhausted.
     pub fn open_shards(&self) -> Vec<u32> {
-        let open = self.cursors.iter().filter(|(_, cursor)| cursor.next_start.is_some());
-        open.map(|(shard, _)| *shard).collect()
+        self.pages.open_shards()
     }
 
     /// The number of buffered items.
     pub fn buffered(&self) -> usize {
-        self.cursors.values().map(|cursor| cursor.items.len()).sum()
+        self.pages.buffered()
     }
-}
-
-/// Returns the smallest key greater than the given one.
-pub(crate) fn successor(key: &[u8]) -> Bytes {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next.into()
 }
 
 #[cfg(test)]

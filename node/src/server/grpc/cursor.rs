@@ -3,11 +3,12 @@
 //! without it the scan goes on as of later entries.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use krita_proto::keys::{prefix_end, successor};
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1;
 
 use crate::base::failure::Failure;
-use crate::server::scanning::{ScanName, ScanRange, behind, end_of_prefix};
+use crate::server::scanning::{ScanName, ScanRange};
 
 /// First byte of a cursor.
 const VERSION: u8 = 2;
@@ -46,7 +47,7 @@ pub(super) fn range(scan: &v1::KeyScan, new_id: u64) -> Result<(ScanRange, Mark)
     }
     let mark = Mark::of(scan);
     let mut start = scan.start.clone().max(scan.prefix.clone());
-    let prefix_end = end_of_prefix(&scan.prefix);
+    let prefix_end = prefix_end(&scan.prefix);
     let end = match (scan.end.is_empty(), prefix_end.is_empty()) {
         (true, _) => prefix_end,
         (false, true) => scan.end.clone(),
@@ -56,7 +57,7 @@ pub(super) fn range(scan: &v1::KeyScan, new_id: u64) -> Result<(ScanRange, Mark)
     let mut name = ScanName { id: new_id, is_resumed: false, keeps: scan.limit > 0 };
     if !scan.cursor.is_empty() {
         let (scan_id, last) = parse(&scan.cursor, mark)?;
-        start = start.max(behind(last));
+        start = start.max(successor(last));
         name = ScanName { id: scan_id, is_resumed: true, ..name };
     }
     let consistency = v1::Consistency::try_from(scan.consistency)

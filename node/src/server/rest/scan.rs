@@ -9,6 +9,7 @@ use std::rc::Rc;
 use base64::Engine as _;
 use bytes::Bytes;
 use krita_net::http::{BodySender, OutgoingBody, ReaderGone, Response, StatusCode};
+use krita_proto::keys::{prefix_end, successor};
 use krita_proto::routing::{KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
@@ -21,7 +22,7 @@ use super::query::{BASE64_URL, Query};
 use super::refusal::Refusal;
 use super::{Call, answer, conditions};
 use crate::core::Core;
-use crate::server::scanning::{Page, PageSize, ScanName, ScanRange, Scanner, behind, end_of_prefix};
+use crate::server::scanning::{Page, PageSize, ScanName, ScanRange, Scanner};
 
 /// Keys and values of one page, in bytes, after which it ends early; a single item may exceed it.
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
@@ -69,7 +70,7 @@ impl Range {
         let prefix = prefix.unwrap_or_default();
         let start = start.unwrap_or_default().max(prefix.clone());
         // An empty end is none.
-        let ends = [end.unwrap_or_default(), end_of_prefix(&prefix)];
+        let ends = [end.unwrap_or_default(), prefix_end(&prefix)];
         let end = ends.into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default();
         let range = Self { start, end, mark: mark.finalize().to_le_bytes(), resumed: None };
         match query.text("cursor")? {
@@ -101,7 +102,7 @@ impl Range {
                 "the cursor belongs to a different range: use the prefix, start and end of the scan that returned it",
             ));
         }
-        Ok(Self { start: behind(last), resumed: Some(u64::from_le_bytes(*scan_id)), ..self })
+        Ok(Self { start: successor(last), resumed: Some(u64::from_le_bytes(*scan_id)), ..self })
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! [`Scanner::new`] takes a range; [`Scanner::next_page`] gives the items that follow, as many as are asked for. A
 //! scanner holds nothing that another node would need: to resume, make a new one from the last key and a zero byte
-//! ([`behind`]). [`end_of_prefix`] makes a range of a prefix. Dropping a scanner ends it.
+//! ([`successor`]). Dropping a scanner ends it.
 //!
 //! What a scan sees: each shard's part is that shard as of one log entry, which [`Page::versions`] states; it was
 //! confirmed by the shard's leader when the scan first read it, and is never older than what had been answered before
@@ -10,22 +10,21 @@
 //! goes on from the next key as of a later entry, and says so. Shards are read at different moments, so a key that is
 //! there during the whole scan is found once, and what a single batch wrote to one shard is seen whole or not at all.
 
-mod merge;
-
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use krita_net::Lane;
 use krita_proto::error::ErrorCode;
+use krita_proto::keys::successor;
+use krita_proto::merge::{Fetch, Merge, MergeOptions, Merged};
 use krita_proto::routing::{KEY_BYTES_MAX, PAGE_BYTES_MAX, RangeDigest};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use self::merge::{Fetch, Merge, Merged};
 use crate::base::audit::Deed;
 use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanSlot};
@@ -69,22 +68,6 @@ pub(crate) struct ScanName {
     pub(crate) keeps: bool,
 }
 
-impl ScanRange {
-    /// All keys with their values, by a scan of no name.
-    #[cfg(test)]
-    pub(crate) fn all() -> Self {
-        Self {
-            start: Bytes::new(),
-            end: Bytes::new(),
-            keys_only: false,
-            timeout_ms: 0,
-            consistency: v1::Consistency::Linearizable,
-            scan: ScanName { id: 0, is_resumed: false, keeps: false },
-            limit: 0,
-        }
-    }
-}
-
 /// How much a caller wants at once. A page ends at what comes first; a single item may exceed the bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PageSize {
@@ -110,7 +93,7 @@ impl Page {
         let mut seen = RangeDigest::default();
         self.items.iter().for_each(|item| seen.add(&item.key, item.version));
         let end = match self.items.last() {
-            Some(last) if self.more => behind(&last.key),
+            Some(last) if self.more => successor(&last.key),
             Some(_) | None => end.clone(),
         };
         v1::OperationCheckRange { start: start.clone(), end, keys: seen.keys, digest: seen.digest }
@@ -159,7 +142,14 @@ impl<R: Runtime> Scanner<R> {
             return Err(Failure::overloaded(message));
         };
         let is_empty = !range.end.is_empty() && range.start >= range.end;
-        let merge = Merge::new(if is_empty { 0 } else { shard_count }, &range, BYTES_MAX);
+        let options = MergeOptions {
+            start: range.start.clone(),
+            bytes_max: BYTES_MAX,
+            limit: range.limit,
+            keys_only: range.keys_only,
+            is_resumed: range.scan.is_resumed,
+        };
+        let merge = Merge::new(if is_empty { 0 } else { shard_count }, &options);
         Ok(Self {
             core: core.clone(),
             caller,
@@ -185,13 +175,13 @@ impl<R: Runtime> Scanner<R> {
                 Some(item) => item,
                 None => match self.next_item().await? {
                     Some(item) => item,
-                    None => return Ok(Page { items, more: false, versions: self.merge.take_news() }),
+                    None => return Ok(Page { items, more: false, versions: self.merge.take_versions() }),
                 },
             };
             let length = item.key.len() + item.value.len();
             if !items.is_empty() && (items.len() >= size.items_max || bytes + length > size.bytes_max) {
                 self.next = Some(item);
-                return Ok(Page { items, more: true, versions: self.merge.take_news() });
+                return Ok(Page { items, more: true, versions: self.merge.take_versions() });
             }
             bytes += length;
             items.push(item);
@@ -233,17 +223,18 @@ impl<R: Runtime> Scanner<R> {
         let at_once = if self.range.keys_only { FETCHES_AT_ONCE_KEYS_ONLY } else { FETCHES_AT_ONCE };
         let at_once = if self.memory == ScanMemory::Exhausted { 1 } else { at_once };
         while self.fetching.len() < at_once
-            && let Some(Fetch { shard, start, items_max, applied_index }) = self.merge.next_fetch()
+            && let Some(Fetch { shard, start, applied_index }) = self.merge.next_fetch()
         {
             let (core, caller) = (self.core.clone(), self.caller.clone());
-            // Older releases take it for a log entry.
-            let is_known = applied_index != RESUMED || core.meta.feature() >= RESUMED_SINCE;
-            let applied_index = if is_known { applied_index } else { 0 };
+            // Older releases interpret `RESUMED` as a log index.
+            let is_resumed =
+                applied_index == 0 && self.range.scan.is_resumed && core.meta.feature() >= RESUMED_SINCE;
+            let applied_index = if is_resumed { RESUMED } else { applied_index };
             let request = v1::Scan {
                 shard,
                 start,
                 end: self.range.end.clone(),
-                items_max,
+                items_max: self.merge.page_items(),
                 keys_only: self.range.keys_only,
                 timeout_ms: self.range.timeout_ms,
                 scan_id: self.range.scan.id,
@@ -263,22 +254,4 @@ fn scan_memory<R: Runtime>(core: &Core<R>) -> ScanMemory {
         true => ScanMemory::Available,
         false => ScanMemory::Exhausted,
     }
-}
-
-/// The first key behind `key` in order.
-pub(crate) fn behind(key: &[u8]) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.put_u8(0);
-    next.freeze()
-}
-
-/// The first key behind all that begin with `prefix`; empty = there is none.
-pub(crate) fn end_of_prefix(prefix: &[u8]) -> Bytes {
-    let kept = prefix.iter().rposition(|byte| *byte != u8::MAX).map_or(0, |last| last + 1);
-    let mut end = BytesMut::from(&prefix[..kept]);
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    end.freeze()
 }

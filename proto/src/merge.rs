@@ -1,0 +1,475 @@
+//! Merges the sorted pages of all shards into one ordered scan, without I/O. Native clients run the merge themselves,
+//! and a node runs it for REST and gRPC clients.
+//!
+//! The smallest remaining key is known only when every unfinished shard has its next key in memory. So the merge
+//! buffers a page per shard, and prefetches the next page when half of it is consumed. If large values make the pages
+//! exceed the memory limit, it evicts the pages that are needed last. An evicted page leaves its first key behind,
+//! which determines when it is fetched again.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use crate::keys::successor;
+use crate::v1;
+
+/// The largest page that [`Merge::page_items`] suggests.
+const ITEMS_MAX: usize = 1_000;
+
+/// The assumed size of an item before the first page arrives, without and with its value.
+const KEY_BYTES_GUESS: usize = 64;
+const ITEM_BYTES_GUESS: usize = 1024;
+
+/// A request for a shard's next page.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Fetch {
+    /// The shard.
+    pub shard: u32,
+    /// First key, inclusive.
+    pub start: Bytes,
+    /// The log index at which the previous page was read, or 0 for the first page.
+    pub applied_index: u64,
+}
+
+/// The result of one step of a merge.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Merged {
+    /// The next item.
+    Item(v1::ScanItem),
+    /// A shard's next page is needed first.
+    Waiting,
+    /// All shards are exhausted.
+    End,
+}
+
+/// A page that does not continue its shard's scan.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("shard {shard} returned an unexpected scan page: {reason}")]
+pub struct BadPage {
+    shard: u32,
+    reason: &'static str,
+}
+
+/// The parameters of a merge. By default it starts at the first key and evicts nothing.
+#[derive(Clone, Debug)]
+pub struct MergeOptions {
+    /// First key, inclusive.
+    pub start: Bytes,
+    /// The limit on the bytes of buffered keys and values.
+    pub bytes_max: usize,
+    /// The number of items that the caller wants, or 0 for all. It only affects [`Merge::page_items`].
+    pub limit: usize,
+    /// Whether pages have no values.
+    pub keys_only: bool,
+    /// Whether an earlier request started the scan, so that even a first page can be from a newer snapshot.
+    pub is_resumed: bool,
+}
+
+impl Default for MergeOptions {
+    fn default() -> Self {
+        Self { start: Bytes::new(), bytes_max: usize::MAX, limit: 0, keys_only: false, is_resumed: false }
+    }
+}
+
+/// The state of a merge.
+#[derive(Debug)]
+pub struct Merge {
+    cursors: BTreeMap<u32, Cursor>,
+    /// The head of every cursor that has one.
+    heads: BTreeSet<(Bytes, u32)>,
+    /// Unfinished cursors without a head. While there is one, the smallest key is unknown.
+    missing: BTreeSet<u32>,
+    /// Cursors whose next page should be prefetched.
+    wanted: BTreeSet<u32>,
+    /// The size of all buffered items.
+    bytes: usize,
+    bytes_max: usize,
+    items_seen: usize,
+    bytes_seen: usize,
+    bytes_guess: usize,
+    /// Keeps pages small if the caller wants few items.
+    page_items_max: usize,
+    is_resumed: bool,
+    /// Shard versions that the caller has not taken yet.
+    new_versions: Vec<v1::ShardVersion>,
+}
+
+#[derive(Debug)]
+struct Cursor {
+    items: VecDeque<v1::ScanItem>,
+    /// The number of items in the latest page.
+    page_items: usize,
+    /// The key of the first buffered item, or the first key of the evicted page.
+    head: Option<Bytes>,
+    /// Where the next page starts, or `None` after the last page.
+    next_start: Option<Bytes>,
+    is_fetching: bool,
+    /// The shard version that was last reported to the caller.
+    version: Option<Reported>,
+}
+
+#[derive(Debug)]
+struct Reported {
+    applied_index: u64,
+    start: Bytes,
+}
+
+impl Cursor {
+    fn needs_page(&self) -> bool {
+        self.next_start.is_some() && self.items.len() <= self.page_items / 2
+    }
+
+    fn start_fetch(&mut self, shard: u32) -> Option<Fetch> {
+        let start = self.next_start.clone()?;
+        self.is_fetching = true;
+        let applied_index = self.version.as_ref().map_or(0, |version| version.applied_index);
+        Some(Fetch { shard, start, applied_index })
+    }
+}
+
+impl Merge {
+    /// Starts a merge of shards 1 to `shard_count`.
+    pub fn new(shard_count: u32, options: &MergeOptions) -> Self {
+        let cursor = || Cursor {
+            items: VecDeque::new(),
+            page_items: 0,
+            head: None,
+            next_start: Some(options.start.clone()),
+            is_fetching: false,
+            version: None,
+        };
+        Self {
+            cursors: (1..=shard_count).map(|shard| (shard, cursor())).collect(),
+            heads: BTreeSet::new(),
+            missing: (1..=shard_count).collect(),
+            wanted: BTreeSet::new(),
+            bytes: 0,
+            bytes_max: options.bytes_max,
+            items_seen: 0,
+            bytes_seen: 0,
+            page_items_max: page_items_max(options.limit, shard_count),
+            is_resumed: options.is_resumed,
+            new_versions: Vec::new(),
+            bytes_guess: if options.keys_only { KEY_BYTES_GUESS } else { ITEM_BYTES_GUESS },
+        }
+    }
+
+    /// Returns the next item in key order, if it is known.
+    pub fn next_item(&mut self) -> Merged {
+        if !self.missing.is_empty() {
+            return Merged::Waiting;
+        }
+        let Some((_, shard)) = self.heads.first() else { return Merged::End };
+        let shard = *shard;
+        let cursor = self.cursors.get_mut(&shard).expect("heads are of cursors");
+        let Some(item) = cursor.items.pop_front() else {
+            // The page was evicted and is needed now.
+            return Merged::Waiting;
+        };
+        self.bytes -= size(&item);
+        self.heads.pop_first();
+        cursor.head = cursor.items.front().map(|first| first.key.clone());
+        if let Some(head) = &cursor.head {
+            self.heads.insert((head.clone(), shard));
+        } else if cursor.next_start.is_some() {
+            self.missing.insert(shard);
+        }
+        if cursor.needs_page() {
+            self.wanted.insert(shard);
+        }
+        Merged::Item(item)
+    }
+
+    /// Returns the most urgent page to request, each only once. Pass the response to [`Merge::page`].
+    pub fn next_fetch(&mut self) -> Option<Fetch> {
+        let is_free = |shard: &&u32| !self.cursors[shard].is_fetching;
+        let missing = self.missing.iter().find(is_free).copied();
+        let evicted = || {
+            let (_, shard) = self.heads.first()?;
+            let cursor = &self.cursors[shard];
+            (cursor.items.is_empty() && !cursor.is_fetching).then_some(*shard)
+        };
+        let ahead = || {
+            let has_capacity = self.bytes < self.bytes_max / 2;
+            has_capacity.then(|| self.wanted.iter().find(is_free).copied()).flatten()
+        };
+        let shard = missing.or_else(evicted).or_else(ahead)?;
+        self.wanted.remove(&shard);
+        self.cursors.get_mut(&shard)?.start_fetch(shard)
+    }
+
+    /// Returns the next page of every shard that has consumed half of its buffer, each only once. This replaces
+    /// [`Merge::next_fetch`] in a merge without a memory limit.
+    pub fn all_fetches(&mut self) -> Vec<Fetch> {
+        let due = self.cursors.iter_mut().filter(|(_, cursor)| !cursor.is_fetching && cursor.needs_page());
+        due.filter_map(|(shard, cursor)| cursor.start_fetch(*shard)).collect()
+    }
+
+    /// Returns how many items to request per page, so that the pages of all shards fill half of the memory limit.
+    pub fn page_items(&self) -> u32 {
+        let each = self.bytes_max / 2 / self.cursors.len().max(1);
+        let mean = match self.items_seen {
+            0 => self.bytes_guess,
+            seen => self.bytes_seen / seen,
+        };
+        (each / mean.max(1)).clamp(1, self.page_items_max) as u32
+    }
+
+    /// Adds the page that a shard returned.
+    ///
+    /// # Errors
+    /// The page was not requested or is out of order. The merge is unchanged.
+    pub fn page(&mut self, shard: u32, reply: v1::ScanReply) -> Result<(), BadPage> {
+        let bad = |reason| Err(BadPage { shard, reason });
+        let Some(cursor) = self.cursors.get_mut(&shard).filter(|cursor| cursor.is_fetching) else {
+            return bad("no page was requested");
+        };
+        let Some(start) = cursor.next_start.clone() else {
+            return bad("the shard's last page was already received");
+        };
+        let is_sorted = reply.items.windows(2).all(|pair| pair[0].key < pair[1].key);
+        if !is_sorted || reply.items.first().is_some_and(|first| first.key < start) {
+            return bad("its keys are out of order");
+        }
+        cursor.is_fetching = false;
+        let is_reported = cursor.version.as_ref().is_some_and(|reported| {
+            // An evicted page may be read again from a key before the reported one.
+            reported.applied_index == reply.applied_index && reported.start <= start
+        });
+        if !is_reported {
+            self.new_versions.push(v1::ShardVersion {
+                shard,
+                applied_index: reply.applied_index,
+                start: start.clone(),
+                newer: !reply.held && (cursor.version.is_some() || self.is_resumed),
+                stale: reply.stale,
+            });
+            cursor.version = Some(Reported { applied_index: reply.applied_index, start: start.clone() });
+        }
+        cursor.page_items = reply.items.len();
+        cursor.next_start = match reply.items.last() {
+            Some(last) if reply.more => Some(successor(&last.key)),
+            // Every key of the page was deleted while it was read.
+            None if reply.more => Some(start),
+            Some(_) | None => None,
+        };
+        let bytes = reply.items.iter().map(size).sum::<usize>();
+        self.bytes += bytes;
+        self.bytes_seen += bytes;
+        self.items_seen += reply.items.len();
+        cursor.items.extend(reply.items);
+        let head = cursor.items.front().map(|first| first.key.clone());
+        if head != cursor.head {
+            // The cursor had no head, or the first key of its evicted page was deleted.
+            if let Some(old) = cursor.head.take() {
+                self.heads.remove(&(old, shard));
+            }
+            self.heads.extend(head.clone().map(|head| (head, shard)));
+            cursor.head = head;
+        }
+        match cursor.head.is_none() && cursor.next_start.is_some() {
+            true => self.missing.insert(shard),
+            false => self.missing.remove(&shard),
+        };
+        self.evict_pages();
+        Ok(())
+    }
+
+    /// Returns the shard versions received since the previous call. Each applies from its `start` key on, and
+    /// supersedes earlier versions of its shard there.
+    pub fn take_versions(&mut self) -> Vec<v1::ShardVersion> {
+        std::mem::take(&mut self.new_versions)
+    }
+
+    /// Returns the shards that have more pages.
+    pub fn open_shards(&self) -> Vec<u32> {
+        let open = self.cursors.iter().filter(|(_, cursor)| cursor.next_start.is_some());
+        open.map(|(shard, _)| *shard).collect()
+    }
+
+    /// Returns the number of buffered items.
+    pub fn buffered(&self) -> usize {
+        self.cursors.values().map(|cursor| cursor.items.len()).sum()
+    }
+
+    /// Evicts the pages that are needed last until the rest fits. The page that is needed next always stays.
+    fn evict_pages(&mut self) {
+        if self.bytes <= self.bytes_max {
+            return;
+        }
+        for (head, shard) in self.heads.iter().skip(1).rev() {
+            let cursor = self.cursors.get_mut(shard).expect("heads are of cursors");
+            // A fetch in flight continues after the buffered page, so evicting that page would leave a gap.
+            if cursor.is_fetching || cursor.items.is_empty() {
+                continue;
+            }
+            self.bytes -= cursor.items.iter().map(size).sum::<usize>();
+            cursor.items = VecDeque::new();
+            cursor.next_start = Some(head.clone());
+            self.wanted.remove(shard);
+            if self.bytes <= self.bytes_max {
+                return;
+            }
+        }
+    }
+}
+
+/// Keys are spread evenly over the shards: twice a shard's share is nearly always enough.
+fn page_items_max(limit: usize, shard_count: u32) -> usize {
+    match limit {
+        0 => ITEMS_MAX,
+        limit => (limit.saturating_mul(2) / shard_count.max(1) as usize + 2).min(ITEMS_MAX),
+    }
+}
+
+fn size(item: &v1::ScanItem) -> usize {
+    item.key.len() + item.value.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn merge(shard_count: u32, bytes_max: usize) -> Merge {
+        Merge::new(shard_count, &MergeOptions { bytes_max, ..MergeOptions::default() })
+    }
+
+    /// Returns the page that a shard with these keys and value lengths would send.
+    fn answer(keys: &BTreeMap<Bytes, usize>, fetch: &Fetch, items_max: usize) -> v1::ScanReply {
+        let mut rest = keys.range(fetch.start.clone()..);
+        let items = rest.by_ref().take(items_max).map(|(key, length)| v1::ScanItem {
+            key: key.clone(),
+            value: vec![7; *length].into(),
+            version: 1,
+            ..Default::default()
+        });
+        let items: Vec<_> = items.collect();
+        let held = fetch.applied_index != 0;
+        v1::ScanReply { more: items.len() == items_max, items, applied_index: 7, held, ..Default::default() }
+    }
+
+    /// Scans everything with up to `at_once` fetches in flight, answered in an order seeded by `order`. Returns the
+    /// keys and the peak memory use.
+    fn scan(
+        shards: &[BTreeMap<Bytes, usize>],
+        bytes_max: usize,
+        at_once: usize,
+        mut order: u64,
+    ) -> (Vec<Bytes>, usize) {
+        let mut merge = merge(shards.len() as u32, bytes_max);
+        let mut in_flight: Vec<(Fetch, usize)> = Vec::new();
+        let mut found = Vec::new();
+        let mut most = 0;
+        loop {
+            let merged = merge.next_item();
+            while in_flight.len() < at_once
+                && let Some(fetch) = merge.next_fetch()
+            {
+                in_flight.push((fetch, merge.page_items() as usize));
+            }
+            match merged {
+                Merged::Item(item) => found.push(item.key),
+                Merged::End => return (found, most),
+                Merged::Waiting => {
+                    assert!(!in_flight.is_empty(), "the merge waits for a page that was not requested");
+                    order = order.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                    let (fetch, items_max) = in_flight.swap_remove((order >> 33) as usize % in_flight.len());
+                    let reply = answer(&shards[fetch.shard as usize - 1], &fetch, items_max);
+                    merge.page(fetch.shard, reply).unwrap();
+                    most = most.max(merge.bytes);
+                }
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_key_is_returned_once_in_order(
+            keys in prop::collection::btree_map(prop::collection::vec(0u8..4, 1..6), (0usize..200, 0usize..5), 0..120),
+            bytes_max in 1usize..20_000,
+            at_once in 1usize..5,
+            order: u64,
+        ) {
+            let mut shards = vec![BTreeMap::new(); 5];
+            for (key, (length, shard)) in &keys {
+                shards[*shard].insert(Bytes::from(key.clone()), *length);
+            }
+            let (found, _) = scan(&shards, bytes_max, at_once, order);
+            let expected: Vec<Bytes> = keys.keys().map(|key| Bytes::from(key.clone())).collect();
+            prop_assert_eq!(found, expected);
+        }
+    }
+
+    #[test]
+    fn small_limit_makes_small_pages() {
+        let page_items = |limit| {
+            Merge::new(64, &MergeOptions { limit, bytes_max: 8 << 20, ..MergeOptions::default() })
+                .page_items()
+        };
+        assert_eq!((page_items(10), page_items(0)), (2, 64));
+    }
+
+    #[test]
+    fn large_values_stay_within_the_memory_limit() {
+        let shards: Vec<BTreeMap<Bytes, usize>> = (0u8..32)
+            .map(|shard| (0u8..20).map(|key| (Bytes::from(vec![key, shard]), 10_000)).collect())
+            .collect();
+        let (found, most) = scan(&shards, 50_000, 4, 1);
+        assert_eq!(found.len(), 32 * 20);
+        // The page that is needed next, and those that were being fetched when others were evicted.
+        assert!(most <= 50_000 + 5 * 4 * 10_002, "{most}");
+    }
+
+    #[test]
+    fn unrequested_page_is_rejected() {
+        assert!(merge(2, 1000).page(1, v1::ScanReply::default()).is_err());
+    }
+
+    #[test]
+    fn unsorted_page_is_rejected() {
+        let mut merge = merge(2, 1000);
+        let fetch = merge.next_fetch().unwrap();
+        let item = |key: &'static [u8]| v1::ScanItem { key: key.into(), ..Default::default() };
+        let reply = v1::ScanReply { items: vec![item(b"b"), item(b"a")], ..Default::default() };
+        assert!(merge.page(fetch.shard, reply).is_err());
+    }
+
+    #[test]
+    fn empty_page_with_more_is_fetched_again() {
+        let mut merge = merge(1, 1000);
+        let fetch = merge.next_fetch().unwrap();
+        merge.page(1, v1::ScanReply { more: true, ..Default::default() }).unwrap();
+        assert_eq!(merge.next_item(), Merged::Waiting);
+        assert_eq!(merge.next_fetch().map(|again| again.start), Some(fetch.start));
+    }
+
+    #[test]
+    fn newer_version_is_reported_with_its_first_key() {
+        let mut merge = merge(1, 1000);
+        let item = |key: &'static [u8]| v1::ScanItem { key: key.into(), ..Default::default() };
+        let page = |key, applied_index, held| v1::ScanReply {
+            items: vec![item(key)],
+            more: true,
+            applied_index,
+            held,
+            ..Default::default()
+        };
+        let reported = |merge: &mut Merge| {
+            let versions = merge.take_versions().into_iter();
+            versions.map(|version| (version.start, version.applied_index, version.newer)).collect::<Vec<_>>()
+        };
+        assert_eq!(merge.next_fetch().map(|fetch| fetch.applied_index), Some(0));
+        merge.page(1, page(b"a", 5, false)).unwrap();
+        assert_eq!(reported(&mut merge), [(Bytes::new(), 5, false)]);
+        assert!(matches!(merge.next_item(), Merged::Item(_)));
+        assert_eq!(merge.next_fetch().map(|fetch| fetch.applied_index), Some(5));
+        merge.page(1, page(b"b", 5, true)).unwrap();
+        assert_eq!(reported(&mut merge), []);
+        assert!(matches!(merge.next_item(), Merged::Item(_)));
+        assert!(merge.next_fetch().is_some());
+        merge.page(1, page(b"c", 9, false)).unwrap();
+        assert_eq!(reported(&mut merge), [(Bytes::from_static(b"b\0"), 9, true)]);
+    }
+}
