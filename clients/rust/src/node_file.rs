@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use krita_proto::text::decode;
 use serde_yaml::Value;
 
 use crate::profile::{DEFAULT_PORT, DEMO_FOLDER};
@@ -32,7 +33,7 @@ impl NodeFile {
         let bytes =
             std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         let text =
-            text_of(&bytes).ok_or_else(|| format!("{} is not UTF-8: save it as UTF-8", path.display()))?;
+            decode(&bytes).map_err(|_| format!("{} is not UTF-8: save it as UTF-8", path.display()))?;
         let keys: Value = serde_yaml::from_str(&text)
             .map_err(|error| format!("{} is not valid YAML: {error}", path.display()))?;
         Ok(Self { path: path.to_owned(), keys })
@@ -99,23 +100,6 @@ impl NodeFile {
     }
 }
 
-/// The text of a file as editors and shells of any system save it: in UTF-8 or UTF-16, with or without a byte-order
-/// mark. `None`: it is no text.
-fn text_of(bytes: &[u8]) -> Option<String> {
-    let wide = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16(&units).ok().filter(|_| bytes.len().is_multiple_of(2))
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => wide(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
-        [first, 0, ..] if *first != 0 => wide(u16::from_le_bytes),
-        [0, second, ..] if *second != 0 => wide(u16::from_be_bytes),
-        _ => std::str::from_utf8(bytes).ok().map(str::to_owned),
-    };
-    text.map(|text| text.trim_start_matches('\u{feff}').to_owned())
-}
-
 /// Reads a PEM file. Accepts UTF-8 and UTF-16, with or without a byte-order mark, and indented lines.
 ///
 /// # Errors
@@ -126,7 +110,7 @@ pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
         text.split_inclusive('\n').map(|line| line.trim_start_matches([' ', '\t'])).collect()
     };
     // What stands around them may be of any other kind.
-    Ok(text_of(&bytes).map_or(bytes, |text| flush(text).into_bytes()))
+    Ok(decode(&bytes).map_or(bytes, |text| flush(text).into_bytes()))
 }
 
 /// Reads a token from a file such as `admin.token`.
@@ -135,7 +119,7 @@ pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
 /// A message, if the file cannot be read or is not text.
 pub fn read_token(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    let text = text_of(&bytes).ok_or_else(|| format!("{} is not a text file", path.display()))?;
+    let text = decode(&bytes).map_err(|_| format!("{} is not a text file", path.display()))?;
     Ok(text.trim().to_owned())
 }
 

@@ -89,22 +89,14 @@ impl TokenDigest {
     /// # Errors
     /// Anything else.
     pub fn from_hex(text: &str) -> Result<Self, InvalidDigest> {
-        let digits = text.as_bytes();
-        if digits.len() != 64 {
-            return Err(InvalidDigest);
-        }
         let mut bytes = [0; 32];
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks(2)) {
-            let high = char::from(pair[0]).to_digit(16).ok_or(InvalidDigest)?;
-            let low = char::from(pair[1]).to_digit(16).ok_or(InvalidDigest)?;
-            *byte = (high << 4 | low) as u8; // Two hexadecimal digits.
-        }
+        hex::decode_to_slice(text, &mut bytes).map_err(|_| InvalidDigest)?;
         Ok(Self(bytes))
     }
 
     /// 64 lower-case hexadecimal digits.
     pub fn to_hex(self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.0)
     }
 }
 

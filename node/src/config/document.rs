@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use krita_proto::text::{self, InvalidText};
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_yaml::{Error, Location, Value};
 
@@ -11,11 +12,6 @@ use serde_yaml::{Error, Location, Value};
 /// # Errors
 /// What it is instead, and what to do, behind line and column: to go behind the file's name and a colon.
 pub fn text_of(bytes: &[u8]) -> Result<String, String> {
-    let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        let text = String::from_utf16(&units).ok().filter(|_| bytes.len().is_multiple_of(2));
-        text.ok_or_else(|| "1:1: the file is not valid UTF-16: save it as UTF-8".to_owned())
-    };
     let text = match bytes {
         [0x1f, 0x8b, ..] => return Err("1:1: the file is compressed with gzip: decompress it".to_owned()),
         [b'P', b'K', 3, 4, ..] => {
@@ -23,23 +19,12 @@ pub fn text_of(bytes: &[u8]) -> Result<String, String> {
                 "1:1: the file is a ZIP archive or an office document: save it as plain text".to_owned()
             );
         }
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes)?,
-        [first, 0, ..] if *first != 0 => wide(bytes, u16::from_le_bytes)?,
-        [0, second, ..] if *second != 0 => wide(bytes, u16::from_be_bytes)?,
-        _ => {
-            let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-            let text = std::str::from_utf8(bytes).map_err(|error| {
-                let sound = String::from_utf8_lossy(&bytes[..error.valid_up_to()]);
-                let line = sound.rsplit('\n').next().unwrap_or_default();
-                format!(
-                    "{}:{}: the file is not UTF-8, probably Windows-1252 (\"ANSI\"): save it as UTF-8",
-                    sound.matches('\n').count() + 1,
-                    line.chars().count() + 1
-                )
-            })?;
-            text.to_owned()
-        }
+        _ => text::decode(bytes).map_err(|error| match error {
+            InvalidText::Utf16 => format!("1:1: {error}: save it as UTF-8"),
+            InvalidText::Utf8 { line, column } => {
+                format!("{line}:{column}: {error}, probably Windows-1252 (\"ANSI\"): save it as UTF-8")
+            }
+        })?,
     };
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }

@@ -309,26 +309,10 @@ pub(super) fn nearest(name: &str) -> Option<&'static str> {
     // As the variable is called.
     let name = name.strip_prefix("krita_").unwrap_or(&name);
     let likely = |key: &&Key| {
-        let distance = edit_distance(name, key.name);
+        let distance = strsim::levenshtein(name, key.name);
         (distance <= 2.max(key.name.len() / 3)).then_some((distance, key.name))
     };
     KEYS.iter().filter_map(|key| likely(&key)).min().map(|(_, name)| name)
-}
-
-/// How many letters must be put in, taken out or exchanged (Levenshtein).
-pub(super) fn edit_distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, from) in a.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, to) in b.iter().enumerate() {
-            let exchanged = diagonal + usize::from(from != *to);
-            diagonal = row[j + 1];
-            row[j + 1] = exchanged.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[b.len()]
 }
 
 pub(super) fn split_addresses(text: &str) -> Vec<String> {

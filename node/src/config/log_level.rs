@@ -1,7 +1,7 @@
 //! What to log, in the words of other programs too. The subscriber takes a word that it does not know for the name of a
 //! part of the program, and is silent about all others.
 
-use super::keys::edit_distance;
+use strsim::levenshtein;
 
 /// The levels, each with what else it is called.
 const LEVELS: [(&str, &[&str]); 6] = [
@@ -32,7 +32,7 @@ fn directive(text: &str) -> Option<String> {
     match text.rsplit_once('=') {
         Some((target, word)) => Some(format!("{}={}", target.trim(), level(word.trim())?)),
         None => {
-            let is_misspelt = LEVELS.iter().any(|(name, _)| edit_distance(&text.to_lowercase(), name) <= 2);
+            let is_misspelt = LEVELS.iter().any(|(name, _)| levenshtein(&text.to_lowercase(), name) <= 2);
             (!is_misspelt).then(|| text.to_owned())
         }
     }

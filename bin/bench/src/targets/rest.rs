@@ -2,7 +2,6 @@
 //! whatever number of connections was asked for.
 
 use std::cell::RefCell;
-use std::fmt::Write as _;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +13,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use krita_proto::routing::CORE_DOMAIN;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
@@ -222,17 +222,7 @@ async fn start<S: AsyncRead + AsyncWrite + Unpin + 'static>(stream: S) -> Result
 
 /// The path of a key: its letters and digits as they are, all else in percent.
 fn path(key: &[u8]) -> String {
-    let mut path = "/v1/kv/".to_owned();
-    for byte in key {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' => path.push(char::from(*byte)),
-            other => {
-                // Writing to a string does not fail.
-                let _infallible = write!(path, "%{other:02X}");
-            }
-        }
-    }
-    path
+    format!("/v1/kv/{}", percent_encode(key, NON_ALPHANUMERIC))
 }
 
 fn bytes(value: Option<&Value>) -> Option<Bytes> {

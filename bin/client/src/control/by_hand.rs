@@ -13,7 +13,7 @@ use super::survey::Survey;
 use crate::confirm;
 use crate::connection::Target;
 use crate::failure::Failure;
-use crate::output::{Printer, hexadecimal};
+use crate::output::Printer;
 
 /// How long fresh nodes may take until they serve.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
@@ -90,7 +90,7 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Fai
         jobs = state.jobs.iter().filter(|job| job.state < 3).count();
     }
     let (shards, feature) = (map.shards.len(), state.as_ref().map_or(0, |state| state.feature));
-    let id = hexadecimal(&map.cluster_id);
+    let id = hex::encode(&map.cluster_id);
     print.result(
         |out| {
             writeln!(out, "cluster {} ({id})", map.cluster_name)?;

@@ -3,6 +3,9 @@
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_16BE, UTF_16LE};
+use krita_proto::text::detect_utf16;
+
 /// So much of a file says what it is.
 const HEAD_BYTES: u64 = 64 * 1024;
 
@@ -49,8 +52,9 @@ impl<'r> Text<'r> {
     ) -> io::Result<Self> {
         let (mut head, mut all) = peek(Box::new(from))?;
         refuse_what_is_no_text(&head)?;
-        if let Some(is_little) = wide(&head) {
-            (head, all) = peek(Box::new(BufReader::new(Wide { from: all, is_little, rest: Vec::new() })))?;
+        if let Some(encoding) = detect_utf16(&head).or_else(|| detect_utf16_by_zeros(&head)) {
+            let decoder = Some(encoding.new_decoder_without_bom_handling());
+            (head, all) = peek(Box::new(BufReader::new(Transcoder { from: all, decoder })))?;
         }
         if let Some(rest) = head.strip_prefix(b"\xef\xbb\xbf") {
             head = rest.to_vec();
@@ -90,62 +94,49 @@ fn refuse_what_is_no_text(head: &[u8]) -> io::Result<()> {
     Err(io::Error::other(reason))
 }
 
-/// Whether it is UTF-16, and with the low byte first.
-fn wide(head: &[u8]) -> Option<bool> {
-    match head {
-        [0xff, 0xfe, ..] => Some(true),
-        [0xfe, 0xff, ..] => Some(false),
-        [first, 0, ..] if *first != 0 => Some(true),
-        [0, second, ..] if *second != 0 => Some(false),
-        _ => wide_without_mark(head),
-    }
-}
-
-/// The same where the first letter is none of ASCII: commas and line ends have a zero on one side.
-fn wide_without_mark(head: &[u8]) -> Option<bool> {
+/// Detects UTF-16 without a byte-order mark whose first character is not ASCII: commas and line endings still have a
+/// zero byte on one side.
+fn detect_utf16_by_zeros(head: &[u8]) -> Option<&'static Encoding> {
     let zeros = |from: usize| head.iter().skip(from).step_by(2).filter(|byte| **byte == 0).count();
     let is_utf8 = std::str::from_utf8(head).map_or_else(|error| error.error_len().is_none(), |_| true);
     match (is_utf8, zeros(0), zeros(1)) {
-        (false, 0, 1..) => Some(true),
-        (false, 1.., 0) => Some(false),
+        (false, 0, 1..) => Some(UTF_16LE),
+        (false, 1.., 0) => Some(UTF_16BE),
         _ => None,
     }
 }
 
-/// UTF-16 as UTF-8.
-struct Wide<R> {
+/// Converts a stream to UTF-8. Unlike `encoding_rs_io`, it rejects malformed input instead of replacing it.
+struct Transcoder<R> {
     from: R,
-    is_little: bool,
-    /// Bytes of a character that is not whole.
-    rest: Vec<u8>,
+    /// `None` after the end of the input.
+    decoder: Option<Decoder>,
 }
 
-impl<R: Read> Read for Wide<R> {
+impl<R: BufRead> Read for Transcoder<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        // Two bytes become three at most.
-        let want = out.len() / 3 * 2;
-        if want < 4 {
+        if out.len() < char::MAX.len_utf8() {
             return Err(io::Error::other("the buffer is too small for one character"));
         }
-        (&mut self.from).take((want - self.rest.len()) as u64).read_to_end(&mut self.rest)?;
-        let is_end = self.rest.len() < want;
-        let unit = |pair: &[u8]| match self.is_little {
-            true => u16::from_le_bytes([pair[0], pair[1]]),
-            false => u16::from_be_bytes([pair[0], pair[1]]),
-        };
-        let mut units: Vec<u16> = self.rest.chunks_exact(2).map(unit).collect();
-        // The first half of a pair waits for the second.
-        if !is_end && units.last().is_some_and(|last| (0xd800..0xdc00).contains(last)) {
-            units.pop();
+        while let Some(decoder) = &mut self.decoder {
+            let input = self.from.fill_buf()?;
+            let is_end = input.is_empty();
+            let (result, read, written) = decoder.decode_to_utf8_without_replacement(input, out, is_end);
+            self.from.consume(read);
+            if is_end {
+                self.decoder = None;
+            }
+            if let DecoderResult::Malformed(..) = result {
+                return Err(io::Error::other(match is_end {
+                    true => "the UTF-16 input ends in the middle of a character",
+                    false => "the input is not valid UTF-16",
+                }));
+            }
+            if written > 0 {
+                return Ok(written);
+            }
         }
-        self.rest.drain(..units.len() * 2);
-        if is_end && !self.rest.is_empty() {
-            return Err(io::Error::other("the UTF-16 input ends in the middle of a character"));
-        }
-        let text =
-            String::from_utf16(&units).map_err(|_| io::Error::other("the input is not valid UTF-16"))?;
-        out[..text.len()].copy_from_slice(text.as_bytes());
-        Ok(text.len())
+        Ok(0)
     }
 }
 

@@ -31,7 +31,7 @@ use super::write::open;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
-use crate::output::{Printer, hexadecimal, shown};
+use crate::output::{Printer, shown};
 use crate::pieces::{self, PIECE_BYTES, PIECE_KEYS};
 use crate::progress::Progress;
 
@@ -175,7 +175,7 @@ fn begun(state_file: &Path, again: AgainArguments) -> Result<Option<State>, Fail
 
 /// The id of the cluster, by which it differs from others of the same name. Every token may ask for it.
 pub(super) fn cluster_of(target: &Target) -> Result<String, Failure> {
-    Ok(hexadecimal(&target.client()?.cluster_id()?))
+    Ok(hex::encode(&target.client()?.cluster_id()?))
 }
 
 /// Warns before a file is gone on with that an earlier release has begun, which did not note the cluster's id.
@@ -245,7 +245,7 @@ impl<'c> Import<'c> {
     }
 
     fn digest_so_far(&self) -> String {
-        hexadecimal(self.digest.clone().finish().as_ref())
+        hex::encode(self.digest.clone().finish().as_ref())
     }
 
     /// Skips the lines that an earlier attempt has imported.

@@ -23,11 +23,6 @@ pub fn base64_decoded(text: &str) -> Result<Vec<u8>, String> {
     BASE64_STANDARD.decode(text).map_err(|error| format!("not base64: {error}"))
 }
 
-/// Two digits for each byte, as `sha256sum` writes them.
-pub fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Bytes as a terminal may see them: what is not UTF-8 or would steer the terminal is shown as `\x1b` and the like.
 pub fn shown(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = std::str::from_utf8(bytes)

@@ -12,7 +12,7 @@ use std::io::{self, Write};
 use clap::ValueEnum;
 use serde_json::Value;
 
-pub use bytes::{base64_decoded, hexadecimal, insert_bytes, shown};
+pub use bytes::{base64_decoded, insert_bytes, shown};
 pub use style::Style;
 use table::Table;
 

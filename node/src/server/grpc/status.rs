@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use krita_net::http::{HeaderMap, HeaderName, HeaderValue, OutgoingBody, Response};
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use prost::Message as _;
 
 use super::framing;
@@ -97,16 +98,13 @@ impl Status {
 
 /// As the specification wants it: printable ASCII as it is, the rest, and the percent sign, as `%XX`.
 fn percent_encoded(message: &str) -> String {
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
     let mut encoded = String::new();
-    for byte in message.bytes() {
+    for byte in message.as_bytes().chunks(1) {
         if encoded.len() >= MESSAGE_BYTES_MAX {
             break;
         }
-        match byte {
-            b'%' => encoded.push_str("%25"),
-            b' '..=b'~' => encoded.push(char::from(byte)),
-            _ => encoded.push_str(&format!("%{byte:02X}")),
-        }
+        encoded.extend(percent_encode(byte, ESCAPED));
     }
     encoded
 }

@@ -21,7 +21,7 @@ use super::{PIECE_TIMEOUT, SHARDS_AT_ONCE, private_folder, sync_folder};
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
-use crate::output::{Printer, hexadecimal};
+use crate::output::Printer;
 use crate::progress::Progress;
 
 /// A new backup builds on so many at most; the next one is whole by itself.
@@ -46,7 +46,7 @@ pub(super) fn create(
     let _alone = alone(folder)?;
     let client = target.client()?.with_timeout(target.options()?.timeout.max(PIECE_TIMEOUT));
     let cluster = require_snapshots(&client)?;
-    let cluster_id = hexadecimal(&cluster.cluster_id);
+    let cluster_id = hex::encode(&cluster.cluster_id);
     let (unfinished, manifest) = match begun(folder, &cluster_id, is_full)? {
         Some(begun) => begun,
         None => {

@@ -24,8 +24,6 @@ use kritaclient::value_checksum;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use crate::output::hexadecimal;
-
 const MARK: &[u8; 8] = b"krita-b2";
 const MARK_WITHOUT_CHECKSUMS: &[u8; 8] = b"krita-b1";
 const REMOVED: u32 = u32::MAX;
@@ -106,7 +104,7 @@ impl PartWriter {
     pub(super) fn finish(self) -> io::Result<(u64, String)> {
         let file = self.out.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync_all()?;
-        Ok((self.bytes, hexadecimal(self.digest.finish().as_ref())))
+        Ok((self.bytes, hex::encode(self.digest.finish().as_ref())))
     }
 }
 
@@ -210,7 +208,7 @@ pub(super) fn digest_of(path: &Path, mut at: impl FnMut(u64)) -> io::Result<(u64
     let mut length = 0;
     loop {
         match file.read(&mut buffer) {
-            Ok(0) => return Ok((length, hexadecimal(digest.finish().as_ref()))),
+            Ok(0) => return Ok((length, hex::encode(digest.finish().as_ref()))),
             Ok(read) => {
                 digest.update(&buffer[..read]);
                 length += read as u64;
@@ -224,5 +222,5 @@ pub(super) fn digest_of(path: &Path, mut at: impl FnMut(u64)) -> io::Result<(u64
 
 /// The SHA-256 of what is in memory.
 pub(super) fn digest_of_text(text: &str) -> String {
-    hexadecimal(ring::digest::digest(&SHA256, text.as_bytes()).as_ref())
+    hex::encode(ring::digest::digest(&SHA256, text.as_bytes()).as_ref())
 }
