@@ -130,7 +130,7 @@ pub(crate) async fn read<R: Runtime>(
             sequences: None,
         })
     };
-    let failed = |error: io::Error| ReadError::Io { file: path.clone(), what: error.to_string() };
+    let failed = |error: io::Error| ReadError::Io { file: path.clone(), cause: (&error).into() };
     let file = match runtime.open(&path, OpenOptions::default()).await {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -2,6 +2,7 @@
 //! operation.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
@@ -35,12 +36,37 @@ pub fn is_unreadable(error: &io::Error) -> bool {
 }
 
 fn is_any_of(error: &io::Error, numbers: &[i32]) -> bool {
-    error.raw_os_error().is_some_and(|number| numbers.contains(&number)) || names(&error.to_string(), numbers)
+    os_error(error).is_some_and(|number| numbers.contains(&number))
 }
 
-/// Whether the text of an error names one of these numbers: where it has been wrapped, the text is left of it.
-fn names(text: &str, numbers: &[i32]) -> bool {
-    numbers.iter().any(|number| text.contains(&format!("(os error {number})")))
+/// Returns the operating system's error number, also if `error` wraps the original error.
+fn os_error(error: &io::Error) -> Option<i32> {
+    let Some(wrapper) = error.get_ref() else { return error.raw_os_error() };
+    match wrapper.downcast_ref::<IoFailure>() {
+        Some(failure) => failure.os_error,
+        None => os_error(wrapper.source()?.downcast_ref()?),
+    }
+}
+
+/// An I/O error that can be cloned and still has the operating system's error number.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct IoFailure {
+    message: String,
+    os_error: Option<i32>,
+}
+
+impl IoFailure {
+    /// Puts `context` in front of the message.
+    pub(crate) fn context(self, context: impl fmt::Display) -> Self {
+        Self { message: format!("{context}: {}", self.message), ..self }
+    }
+}
+
+impl From<&io::Error> for IoFailure {
+    fn from(error: &io::Error) -> Self {
+        Self { message: error.to_string(), os_error: os_error(error) }
+    }
 }
 
 /// Bytes on disk that are not what was written there.
@@ -193,8 +219,8 @@ impl ReadError {
     pub fn damage(self) -> Result<Corruption, Self> {
         match self {
             Self::Corruption(corruption) => Ok(corruption),
-            Self::Io { file, what } if names(&what, &UNREADABLE) => {
-                Ok(Corruption { file, offset: 0, what, sequences: None })
+            Self::Io { file, cause } if cause.os_error.is_some_and(|number| UNREADABLE.contains(&number)) => {
+                Ok(Corruption { file, offset: 0, what: cause.message, sequences: None })
             }
             Self::Io { .. } | Self::UnknownShard(_) | Self::Compacted { .. } | Self::Stale | Self::Closed => {
                 Err(self)
@@ -210,12 +236,12 @@ pub enum ReadError {
     #[error(transparent)]
     Corruption(#[from] Corruption),
     /// The device could not read them.
-    #[error("{}: {what}", file.display())]
+    #[error("{}: {cause}", file.display())]
     Io {
         /// The file.
         file: PathBuf,
         /// The cause.
-        what: String,
+        cause: IoFailure,
     },
     /// The shard is not in this store.
     #[error("{0} is not in this log")]
@@ -244,7 +270,10 @@ mod tests {
     fn a_bad_sector_has_many_names() {
         for number in UNREADABLE {
             let error = io::Error::from_raw_os_error(number);
-            assert!(is_unreadable(&io::Error::other(error.to_string())) && is_unreadable(&error), "{error}");
+            assert!(
+                is_unreadable(&io::Error::other(IoFailure::from(&error))) && is_unreadable(&error),
+                "{error}"
+            );
         }
         // ENOENT, EACCES, EMFILE, ENOSPC, EROFS.
         for number in [2, 13, 24, 28, 30] {
@@ -253,10 +282,21 @@ mod tests {
     }
 
     #[test]
+    fn error_number_is_found_in_the_source_of_a_wrapped_error() {
+        let wrapped = OpenError::io(std::path::Path::new("log-0"), io::Error::from_raw_os_error(5));
+        assert!(is_unreadable(&io::Error::other(wrapped)));
+    }
+
+    #[test]
+    fn message_text_does_not_make_a_bad_sector() {
+        assert!(!is_unreadable(&io::Error::other("cannot open /data/(os error 5)")));
+    }
+
+    #[test]
     fn a_read_that_the_machine_refuses_is_not_damage() {
         let damage = |number| {
-            let what = io::Error::from_raw_os_error(number).to_string();
-            ReadError::Io { file: PathBuf::from("run-1-2"), what }.damage()
+            let cause = IoFailure::from(&io::Error::from_raw_os_error(number));
+            ReadError::Io { file: PathBuf::from("run-1-2"), cause }.damage()
         };
         assert!(UNREADABLE.iter().all(|number| damage(*number).is_ok()));
         // ENOMEM, EMFILE.

@@ -2,6 +2,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use crate::cache::ValueCache;
 use crate::checkpoint::CheckpointIdentity;
 use crate::compact::Compaction;
 use crate::epochs::Epochs;
-use crate::error::{LogError, is_full};
+use crate::error::{IoFailure, LogError, is_full};
 use crate::gate::Gate;
 use crate::health::Damages;
 use crate::log::{Log, Room};
@@ -62,7 +64,7 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) cache: RefCell<ValueCache>,
     /// What the caches and the memtables may take; the caches may still be on their way there.
     pub(crate) budgets: Cell<Budgets>,
-    poison: RefCell<Option<String>>,
+    poison: RefCell<Option<IoFailure>>,
     /// The number for the next checkpoint file or floor.
     pub(crate) next_number: Cell<u64>,
     pub(crate) statistics: RefCell<Statistics>,
@@ -218,7 +220,7 @@ impl<R: Runtime> Inner<R> {
     fn append_failed(&self, error: AppendError) -> LogError {
         match error {
             AppendError::NotWritten(error) => io_error("cannot write the manifest", &error),
-            AppendError::Unknown(error) => self.poison(format!("cannot write the manifest: {error}")),
+            AppendError::Unknown(error) => self.poison("cannot write the manifest", &error),
         }
     }
 
@@ -259,18 +261,23 @@ impl<R: Runtime> Inner<R> {
     }
 
     /// Marks the log as failed for good, and returns the error to answer with.
-    pub(crate) fn poison(&self, reason: String) -> LogError {
+    pub(crate) fn poison(&self, context: impl Display, error: &io::Error) -> LogError {
+        let reason = IoFailure::from(error).context(context);
         let mut poison = self.poison.borrow_mut();
         if poison.is_none() {
-            tracing::error!(log = %self.options.log, reason, "the log is unusable after a failed write");
+            tracing::error!(log = %self.options.log, reason = reason.to_string(), "the log is unusable after a failed write");
         }
-        let reason = poison.get_or_insert(reason).clone();
+        let reason = poison.get_or_insert(reason).to_string();
         drop(poison);
         self.log_wake.notify();
         LogError::Poisoned(reason)
     }
 
     pub(crate) fn poisoned(&self) -> Option<String> {
+        self.poison_cause().map(|cause| cause.to_string())
+    }
+
+    pub(crate) fn poison_cause(&self) -> Option<IoFailure> {
         self.poison.borrow().clone()
     }
 

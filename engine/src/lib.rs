@@ -118,7 +118,7 @@ mod submission;
 mod tests_format;
 mod types;
 
-pub use error::{Corruption, Damage, DamagedState, LogError, OpenError, ReadError, is_unreadable};
+pub use error::{Corruption, Damage, DamagedState, IoFailure, LogError, OpenError, ReadError, is_unreadable};
 pub use manual::DiskUsage;
 pub use mark::LogMark;
 pub use pinned::{KeptMemory, PinnedView};

@@ -494,7 +494,7 @@ async fn write_placed<R: Runtime>(
     encode_records(inner, placed, &header, &mut buffer);
     let sum = batch::seal_header(&mut buffer, &header, inner.nonce());
     if let Err(error) = file.write_at(buffer, u64::from(header.offset)).await {
-        return Err(inner.poison(format!("cannot write {}: {error}", header.segment)));
+        return Err(inner.poison(format!("cannot write {}", header.segment), &error));
     }
     let mut log = inner.log.borrow_mut();
     log.head.offset += length_u32(length);
@@ -641,7 +641,7 @@ pub(crate) async fn next_segment<R: Runtime>(inner: &Rc<Inner<R>>, room: Room) -
     let mut block = spare.file.buffer(BLOCK as usize);
     header.encode(&mut block, inner.nonce());
     if let Err(error) = spare.file.write_at(block, 0).await {
-        return Err(inner.poison(format!("cannot write the header of {segment}: {error}")));
+        return Err(inner.poison(format!("cannot write the header of {segment}"), &error));
     }
     inner.segments.borrow_mut().used.insert(segment, spare.clone());
     {

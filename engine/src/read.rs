@@ -56,7 +56,7 @@ impl<R: Runtime> Inner<R> {
         let read = file.file.read_at(u64::from(offset), length as usize).await;
         let bytes = read.map_err(|error| ReadError::Io {
             file: Segments::<R>::path(&self.options.directory, file.number),
-            what: error.to_string(),
+            cause: (&error).into(),
         })?;
         if bytes.len() != length as usize {
             return Err(self.corruption(segment, offset, "the segment is too short".to_owned()).into());

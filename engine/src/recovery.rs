@@ -428,8 +428,8 @@ impl<R: Runtime> Recovery<'_, R> {
         match read {
             Ok(read) => Ok(Ok(read)),
             Err(ReadError::Corruption(corruption)) => Ok(Err(corruption)),
-            Err(ReadError::Io { file, what }) => {
-                let source = io::Error::other(what);
+            Err(ReadError::Io { file, cause }) => {
+                let source = io::Error::other(cause);
                 match self.options.unreadable_is_damage && is_unreadable(&source) {
                     true => {
                         Ok(Err(Corruption { file, offset: 0, what: source.to_string(), sequences: None }))

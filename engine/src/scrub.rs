@@ -184,7 +184,7 @@ impl<R: Runtime> Pass<R> {
                     tracing::warn!(log = %inner.options.log, %error, "cannot repair the corrupt manifest yet");
                 }
                 Err(AppendError::Unknown(error)) => {
-                    drop(inner.poison(format!("cannot write the manifest: {error}")));
+                    drop(inner.poison("cannot write the manifest", &error));
                 }
             }
         };

@@ -81,7 +81,11 @@ pub async fn open<R: Runtime>(
     // From here on, a damaged tail counts as corruption, not as a torn write.
     if !inner.log.borrow().head.sealed {
         log::seal(&inner).await;
-        inner.check_poison().map_err(|error| failed(std::io::Error::other(error)))?;
+        if let Some(cause) = inner.poison_cause() {
+            return Err(failed(std::io::Error::other(
+                cause.context("the log is unusable after a failed write"),
+            )));
+        }
     }
     // Before the first write: otherwise a log that is restarted again and again would grow each time.
     if inner.poisoned().is_none() {

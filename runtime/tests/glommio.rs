@@ -50,6 +50,17 @@ fn two_cores() -> NodeOptions {
     NodeOptions { cores: 2, ..options() }
 }
 
+#[test]
+fn file_error_keeps_its_error_number() {
+    let directory = Directory::new("error-number");
+    run(async |runtime| {
+        let opened = runtime.open(&directory.0.join("missing"), OpenOptions::default()).await;
+        let error = opened.err().expect("the file does not exist");
+        let source = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
+        assert_eq!(source.and_then(io::Error::raw_os_error), Some(libc::ENOENT), "{error:?}");
+    });
+}
+
 /// Runs a test on one core, and fails it if it hangs.
 fn run<Fut: Future<Output = ()>>(test: impl FnOnce(GlommioRuntime) -> Fut) {
     block_on(options(), |runtime| async move {

@@ -39,7 +39,7 @@ impl<R: Runtime> Source<R> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(corruption(&path, 0, "a run file listed in the manifest is missing"));
             }
-            Err(error) => return Err(ReadError::Io { file: path, what: error.to_string() }),
+            Err(error) => return Err(ReadError::Io { file: path, cause: (&error).into() }),
         };
         let source = Self { runtime: runtime.clone(), file, path, identity };
         let length = source.file.length().await.map_err(|error| source.failed(&error))?;
@@ -55,7 +55,7 @@ impl<R: Runtime> Source<R> {
     }
 
     fn failed(&self, error: &io::Error) -> ReadError {
-        ReadError::Io { file: self.path.clone(), what: error.to_string() }
+        ReadError::Io { file: self.path.clone(), cause: error.into() }
     }
 
     /// Reads exactly these bytes. The future may be dropped.

@@ -4,6 +4,7 @@
 //! needs its buffer, and the file its descriptor. (Glommio would keep the buffer too, but it cancels the operation,
 //! and then neither side knows what was written.)
 
+use std::fmt;
 use std::fs;
 use std::io::{self, Write as _};
 use std::mem::MaybeUninit;
@@ -14,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Mutex;
 
+use ::glommio::GlommioError;
 use ::glommio::io::{DmaBuffer, DmaFile, OpenOptions as GlommioOpenOptions, ReadResult};
 use bytes::{Bytes, BytesMut};
 
@@ -72,7 +74,7 @@ impl File for GlommioFile {
         let file = Rc::clone(&self.file);
         to_the_end(async move {
             let length = buffer.len();
-            let written = file.write_at(buffer.0, position).await?;
+            let written = file.write_at(buffer.0, position).await.map_err(io_error)?;
             if written == length {
                 Ok(())
             } else {
@@ -89,11 +91,42 @@ impl File for GlommioFile {
 
     fn sync_data(&self) -> impl Future<Output = io::Result<()>> + 'static {
         let file = Rc::clone(&self.file);
-        to_the_end(async move { Ok(file.fdatasync().await?) })
+        to_the_end(async move { file.fdatasync().await.map_err(io_error) })
     }
 
     fn length(&self) -> impl Future<Output = io::Result<u64>> + 'static {
         std::future::ready(length_of(self.file.as_raw_fd()))
+    }
+}
+
+/// Converts an error and keeps the original as its source. Glommio's own conversion drops the error number, which the
+/// engine needs to recognize a bad sector.
+fn io_error(error: GlommioError<()>) -> io::Error {
+    let message = error.to_string();
+    match error {
+        GlommioError::EnhancedIoError { source, .. } => {
+            io::Error::new(source.kind(), FileError { message, source })
+        }
+        other => other.into(),
+    }
+}
+
+/// An error of the operating system, with a message that names the operation and the file.
+#[derive(Debug)]
+struct FileError {
+    message: String,
+    source: io::Error,
+}
+
+impl fmt::Display for FileError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for FileError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&self.source)
     }
 }
 
@@ -115,7 +148,7 @@ async fn read_clamped(file: &DmaFile, position: u64, length: usize) -> io::Resul
     while next < end {
         let start = next - next % block;
         let span = usize::try_from(end.next_multiple_of(block) - start).map_err(io::Error::other)?;
-        let read = file.read_at_aligned(start, span).await?;
+        let read = file.read_at_aligned(start, span).await.map_err(io_error)?;
         let read_end = start + read.len() as u64;
         let part = within(&read, start, next, end);
         if next == position && (read_end >= end || read.is_empty()) {
@@ -164,7 +197,10 @@ impl Disk for GlommioRuntime {
         }
         let path = path.to_path_buf();
         // In a task of its own, because an open that is cancelled halfway would lose its descriptor.
-        to_the_end(async move { Ok(GlommioFile { file: Rc::new(glommio.dma_open(&path).await?) }) }).await
+        to_the_end(async move {
+            Ok(GlommioFile { file: Rc::new(glommio.dma_open(&path).await.map_err(io_error)?) })
+        })
+        .await
     }
 
     async fn create_directory(&self, path: &Path) -> io::Result<()> {
