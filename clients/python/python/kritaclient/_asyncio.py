@@ -1,32 +1,21 @@
-"""The asyncio client. It has the same methods as the synchronous client, and never blocks the event loop."""
+"""The asyncio client. It never blocks the event loop. Most of its methods are defined in ``_api``."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from types import TracebackType
 from typing import TypeVar
 
 from . import _calls, _native
+from ._api import ClientMethods, SnapshotMethods
 from ._transaction import AsyncTransaction, Attempts
-from ._values import (
-    Bytes,
-    Consistency,
-    Data,
-    Item,
-    MemberHealth,
-    Operation,
-    Read,
-    Result,
-    Secret,
-    ShardVersion,
-    Value,
-)
+from ._values import Data, Item, ShardVersion
 from ._waiting import is_exiting
-from .errors import ConditionFailed, DeadlineExceeded, KritaError, OutcomeUnknown, RequestError
+from .errors import ConditionFailed, DeadlineExceeded, KritaError, RequestError
 
 T = TypeVar("T")
 
@@ -35,27 +24,14 @@ T = TypeVar("T")
 _EXIT_POLL_INTERVAL = 0.05
 
 
-class AsyncKritaClient:
+class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSnapshot"]):
     """The asyncio version of :class:`kritaclient.KritaClient`, with the same parameters. The first call connects.
 
     Tasks can share one client. If a task is cancelled during a write, the write may or may not be applied.
     """
 
-    def __init__(
-        self,
-        host: str | None = None,
-        port: int | None = None,
-        cluster_name: str | None = None,
-        *,
-        profile: str | os.PathLike[str] | None = None,
-        nodes: str | Iterable[str] = (),
-        token: str | None = None,
-        ca: _calls.Authority | None = None,
-        insecure: bool = False,
-        timeout: float | None = None,
-    ) -> None:
-        self._handle = _calls.handle(host, port, cluster_name, profile, nodes, token, ca, insecure, timeout)
-        #: Where answers go: to which loop of which process, and how. One object, since several threads may change it.
+    def _start(self) -> None:
+        #: The loop and process that receive results, and their queue. One tuple, so threads replace it atomically.
         self._answers: tuple[asyncio.AbstractEventLoop, int, _native.Completions] | None = None
 
     async def __aenter__(self) -> AsyncKritaClient:
@@ -70,12 +46,14 @@ class AsyncKritaClient:
     ) -> None:
         self.close()
 
-    def __repr__(self) -> str:
-        return f"<AsyncKritaClient {self._handle.description}{' (closed)' if self._handle.is_closed else ''}>"
+    def _wrap_scan(self, scan: _native.Scan) -> AsyncScan:
+        return AsyncScan(self, scan)
 
-    def close(self) -> None:
-        """Closes the connections once the calls in flight have finished. Later calls raise :class:`RuntimeError`."""
-        self._handle.close()
+    def _wrap_keys(self, scan: AsyncScan) -> AsyncIterator[Data]:
+        return _AsyncKeys(scan)
+
+    def _wrap_snapshot(self, snapshot: _native.Snapshot) -> AsyncSnapshot:
+        return AsyncSnapshot(self, snapshot)
 
     def _begin(self, call: _native.Call[T]) -> tuple[asyncio.Future[T], _native.Task]:
         """Starts a call whose result is delivered to the running loop. It runs until it finishes or is aborted."""
@@ -95,79 +73,6 @@ class AsyncKritaClient:
         except asyncio.CancelledError:
             task.abort()
             raise
-
-    async def put(
-        self,
-        key: Bytes,
-        value: Bytes,
-        *,
-        if_version: int | None = None,
-        if_value: Bytes | None = None,
-        timeout: float | None = None,
-    ) -> int:
-        """See :meth:`kritaclient.KritaClient.put`."""
-        return await self._run(self._handle.put(key, value, if_version, if_value, timeout))
-
-    async def get(
-        self, key: Bytes, *, consistency: Consistency = "linearizable", timeout: float | None = None
-    ) -> Value | None:
-        """See :meth:`kritaclient.KritaClient.get`."""
-        return await self._run(self._handle.get(key, consistency, timeout))
-
-    async def read(
-        self, key: Bytes, *, consistency: Consistency = "linearizable", timeout: float | None = None
-    ) -> Read:
-        """See :meth:`kritaclient.KritaClient.read`."""
-        return Read(*await self._run(self._handle.read(key, consistency, timeout)))
-
-    async def delete(
-        self,
-        key: Bytes,
-        *,
-        if_version: int | None = None,
-        if_value: Bytes | None = None,
-        timeout: float | None = None,
-    ) -> bool:
-        """See :meth:`kritaclient.KritaClient.delete`."""
-        return await self._run(self._handle.delete(key, if_version, if_value, timeout))
-
-    async def settle(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
-        """Resolves an unknown outcome; see :meth:`kritaclient.KritaClient.settle`."""
-        return await self._run(self._handle.settle(error.message, timeout))
-
-    async def get_many(
-        self,
-        keys: Iterable[Bytes],
-        *,
-        consistency: Consistency = "linearizable",
-        timeout: float | None = None,
-    ) -> list[Value | None]:
-        """See :meth:`kritaclient.KritaClient.get_many`."""
-        distinct = _calls.Distinct(keys)
-        found = await self._run(self._handle.get_many(distinct.keys, consistency, timeout))
-        return _calls.all_or_raise(distinct.spread(found))
-
-    async def get_together(self, keys: Iterable[Bytes], *, timeout: float | None = None) -> list[Value | None]:
-        """See :meth:`kritaclient.KritaClient.get_together`."""
-        distinct = _calls.Distinct(keys)
-        return distinct.spread(await self._run(self._handle.get_together(distinct.keys, timeout)))
-
-    async def put_many(self, pairs: _calls.Pairs, *, timeout: float | None = None) -> list[int]:
-        """See :meth:`kritaclient.KritaClient.put_many`."""
-        return _calls.all_or_raise(await self._run(self._handle.put_many(_calls.pairs_of(pairs), timeout)))
-
-    async def batch(
-        self, operations: Iterable[Operation], *, atomic: bool = False, timeout: float | None = None
-    ) -> list[Result]:
-        """See :meth:`kritaclient.KritaClient.batch`."""
-        operations = _calls.operations_of(operations)
-        natives = [operation._native() for operation in operations]
-        if keys := _calls.keys_read(operations, atomic):
-            return _calls.results_read(operations, await self._run(self._handle.get_together(keys, timeout)))
-        if atomic:
-            await self._run(self._handle.commit([], [], natives, timeout))
-            return [Result(operation) for operation in operations]
-        return _calls.results_of(operations, await self._run(self._handle.batch(natives, timeout)))
 
     async def transact(self, body: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: float | None = None) -> T:
         """See :meth:`kritaclient.KritaClient.transact`. Here ``body`` must be an ``async def`` function."""
@@ -223,76 +128,12 @@ class AsyncKritaClient:
             return None
         return None
 
-    def scan(
-        self,
-        prefix: Bytes | None = None,
-        *,
-        start: Bytes | None = None,
-        end: Bytes | None = None,
-        keys_only: bool = False,
-        limit: int | None = None,
-        page_items: int = 0,
-        consistency: Consistency = "linearizable",
-        timeout: float | None = None,
-    ) -> AsyncScan:
-        """See :meth:`kritaclient.KritaClient.scan`. Use it with ``async for``."""
-        scan = self._handle.scan(
-            prefix=prefix,
-            start=start,
-            end=end,
-            keys_only=keys_only,
-            limit=limit,
-            page_items=page_items,
-            consistency=consistency,
-            timeout=timeout,
-        )
-        return AsyncScan(self, scan)
 
-    def snapshot(self, prefix: Bytes | None = None, *, timeout: float | None = None) -> AsyncSnapshot:
-        """See :meth:`kritaclient.KritaClient.snapshot`. Use it with ``async with``."""
-        return AsyncSnapshot(self, self._handle.snapshot(prefix, timeout))
-
-    def list_keys(self, prefix: Bytes = b"", *, limit: int | None = None) -> AsyncIterator[Data]:
-        """See :meth:`kritaclient.KritaClient.list_keys`. Use it with ``async for``."""
-        return _AsyncKeys(self.scan(prefix, keys_only=True, limit=limit))
-
-    async def create_token(
-        self,
-        name: str | None = None,
-        *,
-        roles: Iterable[str] = (),
-        read: Iterable[Bytes] = (),
-        write: Iterable[Bytes] = (),
-        admin: Iterable[Bytes] = (),
-        monitor: bool = False,
-        lifetime: float | None = None,
-    ) -> Secret:
-        """See :meth:`kritaclient.KritaClient.create_token`."""
-        name, rights = _calls.token_of(name, roles, read, write, admin)
-        return Secret(await self._run(self._handle.create_token(name, *rights, monitor, lifetime)), name)
-
-    async def rotate_token(self, name: str, *, keep: float = 0.0) -> Secret:
-        """See :meth:`kritaclient.KritaClient.rotate_token`."""
-        return Secret(await self._run(self._handle.rotate_token(name, keep)), name)
-
-    async def revoke_token(self, name: str) -> None:
-        """See :meth:`kritaclient.KritaClient.revoke_token`."""
-        await self._run(self._handle.revoke_token(name))
-
-    async def health(self) -> Sequence[MemberHealth]:
-        """See :meth:`kritaclient.KritaClient.health`."""
-        return _calls.members_of(await self._run(self._handle.health()))
-
-
-class AsyncSnapshot:
+class AsyncSnapshot(SnapshotMethods["AsyncScan"]):
     """A consistent, read-only view of all shards; see :meth:`kritaclient.KritaClient.snapshot`."""
 
-    def __init__(self, client: AsyncKritaClient, snapshot: _native.Snapshot) -> None:
-        self._client = client
-        self._snapshot = snapshot
-
     async def __aenter__(self) -> AsyncSnapshot:
-        await self._client._run(self._snapshot.begin())
+        await self._run(self._snapshot.begin())
         return self
 
     async def __aexit__(
@@ -302,39 +143,6 @@ class AsyncSnapshot:
         traceback: TracebackType | None,
     ) -> None:
         self._snapshot.end()
-
-    async def get(self, key: Bytes, *, timeout: float | None = None) -> Value | None:
-        """See :meth:`kritaclient.Snapshot.get`."""
-        return await self._client._run(self._snapshot.get(key, timeout))
-
-    async def get_many(self, keys: Iterable[Bytes], *, timeout: float | None = None) -> list[Value | None]:
-        """See :meth:`kritaclient.Snapshot.get_many`."""
-        distinct = _calls.Distinct(keys)
-        found = await self._client._run(self._snapshot.get_many(distinct.keys, timeout))
-        return _calls.all_or_raise(distinct.spread(found))
-
-    def scan(
-        self,
-        prefix: Bytes | None = None,
-        *,
-        start: Bytes | None = None,
-        end: Bytes | None = None,
-        keys_only: bool = False,
-        limit: int | None = None,
-        page_items: int = 0,
-        timeout: float | None = None,
-    ) -> AsyncScan:
-        """See :meth:`kritaclient.Snapshot.scan`. Use it with ``async for``."""
-        scan = self._snapshot.scan(
-            prefix=prefix,
-            start=start,
-            end=end,
-            keys_only=keys_only,
-            limit=limit,
-            page_items=page_items,
-            timeout=timeout,
-        )
-        return AsyncScan(self._client, scan)
 
 
 class AsyncScan(AsyncIterator[Item]):

@@ -1,0 +1,370 @@
+"""The one definition of the methods that the blocking and asyncio APIs share: signatures, documentation and logic.
+
+A method that waits for the cluster is a coroutine that awaits nothing but ``self._run``. The asyncio classes inherit
+it. The blocking classes have a ``_run`` that blocks instead of suspending, and expose the method with :func:`blocking`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+
+from . import _calls, _native
+from ._values import Bytes, Consistency, MemberHealth, Operation, Read, Result, Secret, Value
+from .errors import OutcomeUnknown
+
+P = ParamSpec("P")
+T = TypeVar("T")
+ScanT = TypeVar("ScanT")
+KeysT = TypeVar("KeysT")
+SnapshotT = TypeVar("SnapshotT")
+
+
+def blocking(definition: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+    """Returns the blocking version of a shared method, with the same signature and documentation."""
+
+    def method(self: object, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            definition(self, *args, **kwargs).send(None)
+        except StopIteration as returned:
+            result: T = returned.value
+            return result
+        raise AssertionError(f"{definition.__name__} must await only self._run")
+
+    # functools.wraps would also set __wrapped__, and unittest.mock would then treat the method as a coroutine function.
+    for name in ("__name__", "__qualname__", "__doc__", "__annotations__"):
+        setattr(method, name, getattr(definition, name))
+    vars(method)["__signature__"] = inspect.signature(definition)
+    return method
+
+
+class Runner(ABC):
+    """An object that runs native calls, either by blocking or on an event loop."""
+
+    @abstractmethod
+    async def _run(self, call: _native.Call[T]) -> T:
+        """Runs a call and returns its result."""
+
+
+class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT]):
+    """The client methods that are not coroutines in either API."""
+
+    def __init__(
+        self,
+        host: str | None = None,
+        port: int | None = None,
+        cluster_name: str | None = None,
+        *,
+        profile: str | os.PathLike[str] | None = None,
+        nodes: str | Iterable[str] = (),
+        token: str | None = None,
+        ca: _calls.Authority | None = None,
+        insecure: bool = False,
+        timeout: float | None = None,
+    ) -> None:
+        self._handle = _calls.handle(host, port, cluster_name, profile, nodes, token, ca, insecure, timeout)
+        self._start()
+
+    @abstractmethod
+    def _start(self) -> None:
+        """Completes the construction."""
+
+    @abstractmethod
+    def _wrap_scan(self, scan: _native.Scan) -> ScanT: ...
+
+    @abstractmethod
+    def _wrap_keys(self, scan: ScanT) -> KeysT: ...
+
+    @abstractmethod
+    def _wrap_snapshot(self, snapshot: _native.Snapshot) -> SnapshotT: ...
+
+    @property
+    def _settler(self) -> object:
+        """The client to attach to an unknown outcome, so that ``error.settle()`` works. ``None`` with asyncio."""
+        return None
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._handle.description}{' (closed)' if self._handle.is_closed else ''}>"
+
+    def close(self) -> None:
+        """Closes the connections once the calls in flight have finished.
+
+        Later calls raise :class:`RuntimeError`. Closing twice has no effect.
+        """
+        self._handle.close()
+
+    def scan(
+        self,
+        prefix: Bytes | None = None,
+        *,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        keys_only: bool = False,
+        limit: int | None = None,
+        page_items: int = 0,
+        consistency: Consistency = "linearizable",
+        timeout: float | None = None,
+    ) -> ScanT:
+        """Iterates over keys and values in key order, across all shards. Pages are fetched on demand, in bounded
+        memory. With asyncio, use ``async for``.
+
+        Each shard is read from its own snapshot; see :attr:`Scan.versions`. For one consistent view of all shards, use
+        :meth:`snapshot`.
+
+        :param prefix: return only keys that start with this prefix.
+        :param start: the start of the range, inclusive.
+        :param end: the end of the range, exclusive.
+        :param keys_only: do not fetch values.
+        :param limit: the maximum number of items.
+        :param page_items: the number of keys per page and shard. 0 selects a default with low memory use.
+        :param consistency: see :meth:`get`.
+        :param timeout: the timeout for each page.
+        """
+        scan = self._handle.scan(
+            prefix=prefix,
+            start=start,
+            end=end,
+            keys_only=keys_only,
+            limit=limit,
+            page_items=page_items,
+            consistency=consistency,
+            timeout=timeout,
+        )
+        return self._wrap_scan(scan)
+
+    def snapshot(self, prefix: Bytes | None = None, *, timeout: float | None = None) -> SnapshotT:
+        """Takes a consistent, read-only snapshot of all shards, for reports and exports. Use it in a ``with`` block::
+
+            with client.snapshot() as snapshot:
+                total = sum(int(account.value) for account in snapshot.scan('acct/'))
+
+        With asyncio, use ``async with``.
+
+        The snapshot includes every write acknowledged before the call, and never part of a transaction. Taking it
+        blocks writes for a few milliseconds. It lasts up to five minutes, and expires earlier if memory or disk space
+        runs low, a node stops, or a shard moves. Reads then raise :class:`kritaclient.SnapshotEnded`.
+
+        :param prefix: include only keys with this prefix. Use it with a token that may not read all keys.
+        :param timeout: the timeout in seconds for taking the snapshot.
+        """
+        return self._wrap_snapshot(self._handle.snapshot(prefix, timeout))
+
+    def list_keys(self, prefix: Bytes = b"", *, limit: int | None = None) -> KeysT:
+        """Iterates over the keys that start with ``prefix``, in order. Pages are fetched on demand.
+
+        With asyncio, use ``async for``.
+        """
+        return self._wrap_keys(self.scan(prefix, keys_only=True, limit=limit))
+
+
+class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
+    """The client methods that wait for the cluster."""
+
+    async def put(
+        self,
+        key: Bytes,
+        value: Bytes,
+        *,
+        if_version: int | None = None,
+        if_value: Bytes | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Sets a key's value and returns its new version. On return, the write is durable on a majority of replicas.
+
+        :param if_version: write only if the key has this version. 0 means that the key must not exist.
+        :param if_value: write only if the key has this value. ``None`` means no condition; to require that the key does
+            not exist, use ``if_version=0``.
+        :raises kritaclient.ConditionFailed: the condition did not hold, and nothing was written.
+        :raises kritaclient.OutcomeUnknown: the write may have been applied, or may still be. See :meth:`settle`.
+        """
+        return await self._run(self._handle.put(key, value, if_version, if_value, timeout))
+
+    async def get(
+        self, key: Bytes, *, consistency: Consistency = "linearizable", timeout: float | None = None
+    ) -> Value | None:
+        """Returns a key's value, or ``None`` if the key does not exist. The value has a ``version`` attribute.
+
+        :param consistency: ``"linearizable"`` sees every write that completed before the call. ``"any"`` reads from any
+            replica and may be stale. ``"available"`` is linearizable if possible, and falls back to ``"any"`` if no
+            leader is reachable for most of the timeout. A value that may be stale has :attr:`Value.stale_at` set.
+        """
+        return await self._run(self._handle.get(key, consistency, timeout))
+
+    async def read(
+        self, key: Bytes, *, consistency: Consistency = "linearizable", timeout: float | None = None
+    ) -> Read:
+        """Like :meth:`get`, but also reports whether a "not found" result may be stale."""
+        return Read(*await self._run(self._handle.read(key, consistency, timeout)))
+
+    async def delete(
+        self,
+        key: Bytes,
+        *,
+        if_version: int | None = None,
+        if_value: Bytes | None = None,
+        timeout: float | None = None,
+    ) -> bool:
+        """Deletes a key and returns whether it existed. Conditions and errors are the same as for :meth:`put`."""
+        return await self._run(self._handle.delete(key, if_version, if_value, timeout))
+
+    async def settle(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
+        """Resolves an unknown outcome: ``True`` if the write was applied, ``False`` if it was not and never will be.
+
+        With the blocking client, :meth:`kritaclient.OutcomeUnknown.settle` does the same.
+
+        :raises kritaclient.OutcomeUnknown: the outcome still cannot be determined. Settle the new error to try again.
+        """
+        return await self._run(self._handle.settle(error.message, timeout))
+
+    async def get_many(
+        self,
+        keys: Iterable[Bytes],
+        *,
+        consistency: Consistency = "linearizable",
+        timeout: float | None = None,
+    ) -> list[Value | None]:
+        """Reads many keys in few round trips. Returns one value or ``None`` per key, in order.
+
+        Different keys may be read at different times. For an atomic read, use :meth:`get_together`.
+
+        :param consistency: see :meth:`get`.
+        :param timeout: the timeout for each chunk. A large call is split into many chunks.
+        :raises kritaclient.ManyFailed: some reads failed. Its ``results`` has a value or an error for each key.
+        :raises TypeError: ``keys`` is a single string instead of a collection.
+        """
+        distinct = _calls.Distinct(keys)
+        found = await self._run(self._handle.get_many(distinct.keys, consistency, timeout))
+        return _calls.all_or_raise(distinct.spread(found))
+
+    async def get_together(self, keys: Iterable[Bytes], *, timeout: float | None = None) -> list[Value | None]:
+        """Reads keys atomically across shards. Returns one value or ``None`` per key, in order.
+
+        It costs more than :meth:`get_many`, which may read different keys at different times.
+        """
+        distinct = _calls.Distinct(keys)
+        return distinct.spread(await self._run(self._handle.get_together(distinct.keys, timeout)))
+
+    async def put_many(self, pairs: _calls.Pairs, *, timeout: float | None = None) -> list[int]:
+        """Writes a mapping or ``(key, value)`` pairs in few round trips. Returns one version per pair, in order.
+
+        The pairs are sent in chunks that succeed or fail independently. For an atomic write, use :meth:`batch` with
+        ``atomic=True``. Keys must be unique.
+
+        :param timeout: the timeout for each chunk. A large call is split into many chunks.
+        :raises kritaclient.ManyFailed: some writes failed. Its ``results`` has a version or an error for each pair.
+        """
+        return _calls.all_or_raise(
+            await self._run(self._handle.put_many(_calls.pairs_of(pairs), timeout)), self._settler
+        )
+
+    async def batch(
+        self, operations: Iterable[Operation], *, atomic: bool = False, timeout: float | None = None
+    ) -> list[Result]:
+        """Runs several operations in one round trip. Returns one result per operation, in order.
+
+        By default the operations on each shard are atomic, but the batch as a whole is not. If one operation fails, all
+        operations on its shard get the error. Nothing is raised: check :attr:`Result.error`, or call
+        :meth:`Result.check`. Keys must be unique.
+
+        :param atomic: apply all operations atomically across shards, and raise an error on failure. The batch must
+            contain only writes, whose results then have no versions, or only gets. For writes that depend on reads, use
+            :meth:`transact`.
+        :param timeout: the timeout for each shard. Shards are contacted in parallel, so it roughly bounds the whole
+            call.
+        """
+        operations = _calls.operations_of(operations)
+        if keys := _calls.keys_read(operations, atomic):
+            return _calls.results_read(operations, await self._run(self._handle.get_together(keys, timeout)))
+        if atomic:
+            await self._run(self._handle.commit([], [], [operation._native() for operation in operations], timeout))
+            return [Result(operation) for operation in operations]
+        answers = await self._run(self._handle.batch([operation._native() for operation in operations], timeout))
+        return _calls.results_of(operations, answers, self._settler)
+
+    async def create_token(
+        self,
+        name: str | None = None,
+        *,
+        roles: Iterable[str] = (),
+        read: Iterable[Bytes] = (),
+        write: Iterable[Bytes] = (),
+        admin: Iterable[Bytes] = (),
+        monitor: bool = False,
+        lifetime: float | None = None,
+    ) -> Secret:
+        """Creates a token with exactly these permissions and returns its secret, which cannot be retrieved later.
+
+        :param name: the token's name, which is not secret. Default: a generated name; see :attr:`Secret.name`.
+        :param roles: roles whose permissions the token inherits.
+        :param read: key prefixes that the token may read. An empty prefix matches all keys.
+        :param write: key prefixes that the token may write and delete.
+        :param admin: key prefixes that the token may read and write, and within which it may manage tokens.
+        :param monitor: whether the token may read the cluster's status.
+        :param lifetime: how many seconds the token is valid. ``None`` means until it is revoked.
+        :raises kritaclient.AccessError: this client may not grant these permissions.
+        """
+        name, rights = _calls.token_of(name, roles, read, write, admin)
+        return Secret(await self._run(self._handle.create_token(name, *rights, monitor, lifetime)), name)
+
+    async def rotate_token(self, name: str, *, keep: float = 0.0) -> Secret:
+        """Replaces a token's secret and returns the new one. The old secret stays valid for ``keep`` seconds."""
+        return Secret(await self._run(self._handle.rotate_token(name, keep)), name)
+
+    async def revoke_token(self, name: str) -> None:
+        """Revokes a token. All nodes reject it within seconds."""
+        await self._run(self._handle.revoke_token(name))
+
+    async def health(self) -> Sequence[MemberHealth]:
+        """Returns the health of every cluster member, including those that do not respond."""
+        return _calls.members_of(await self._run(self._handle.health()))
+
+
+class BaseSnapshot(Runner, Generic[ScanT]):
+    """The snapshot methods that are not coroutines in either API."""
+
+    def __init__(self, client: BaseClient[ScanT, Any, Any], snapshot: _native.Snapshot) -> None:
+        self._client = client
+        self._snapshot = snapshot
+
+    async def _run(self, call: _native.Call[T]) -> T:
+        return await self._client._run(call)
+
+    def scan(
+        self,
+        prefix: Bytes | None = None,
+        *,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        keys_only: bool = False,
+        limit: int | None = None,
+        page_items: int = 0,
+        timeout: float | None = None,
+    ) -> ScanT:
+        """Iterates over the snapshot in key order. The parameters are those of :meth:`KritaClient.scan`."""
+        scan = self._snapshot.scan(
+            prefix=prefix,
+            start=start,
+            end=end,
+            keys_only=keys_only,
+            limit=limit,
+            page_items=page_items,
+            timeout=timeout,
+        )
+        return self._client._wrap_scan(scan)
+
+
+class SnapshotMethods(BaseSnapshot[ScanT]):
+    """The snapshot methods that wait for the cluster."""
+
+    async def get(self, key: Bytes, *, timeout: float | None = None) -> Value | None:
+        """Returns a key's value in the snapshot, or ``None`` if the key did not exist."""
+        return await self._run(self._snapshot.get(key, timeout))
+
+    async def get_many(self, keys: Iterable[Bytes], *, timeout: float | None = None) -> list[Value | None]:
+        """Reads many keys from the snapshot. Returns one value or ``None`` per key, in order."""
+        distinct = _calls.Distinct(keys)
+        found = await self._run(self._snapshot.get_many(distinct.keys, timeout))
+        return _calls.all_or_raise(distinct.spread(found))
