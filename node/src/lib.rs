@@ -22,6 +22,7 @@
 //! | `storage` | logs on disk, and who owns them |
 //! | `replication` | drives Raft: `emit` ends each round with one write to the log and one burst to each peer |
 //! | `repair` | damage, and how it is mended |
+//! | `transaction` | two-phase commit and cluster-wide snapshots |
 //! | `requests` | a request's way to its shard |
 //! | `cluster` | forming, joining, leading, gossip, status |
 //! | `server` | connections, gRPC, REST |
@@ -55,6 +56,7 @@ mod replication;
 mod requests;
 mod server;
 mod storage;
+mod transaction;
 
 pub use base::addresses::Addresses;
 pub use base::descriptors::Descriptors;

@@ -13,7 +13,7 @@ use crate::core::Core;
 use crate::machine::command::CLOCK_VERSIONS_SINCE;
 use crate::machine::command::step::TransactionId;
 use crate::meta::{MemberState, MetaState, Version};
-use crate::requests::steps::step_message;
+use crate::transaction::{send_step, step_message};
 
 const SHARDS_AT_ONCE: usize = 256;
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,7 +26,7 @@ pub(super) async fn advance<R: Runtime>(core: &Rc<Core<R>>, floor: u64) -> Resul
     let shard_count = core.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
     let steps = (1..=shard_count.ok_or_else(|| core.replicas.not_serving())?).map(|shard| {
         let step = v1::transaction_step::Step::AdvanceClock(floor);
-        core.ask_step(step_message(shard, &TransactionId::default(), step, STEP_TIMEOUT))
+        send_step(&core.transactions.host, step_message(shard, &TransactionId::default(), step, STEP_TIMEOUT))
     });
     let advanced = stream::iter(steps).buffer_unordered(SHARDS_AT_ONCE).try_for_each(|_| async { Ok(()) });
     advanced.await.map_err(|failure| {

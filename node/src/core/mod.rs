@@ -22,7 +22,7 @@ use krita_runtime::{Mesh, Runtime};
 
 use crate::base::failure::NodeFailure;
 use crate::base::log_throttle::LogThrottle;
-use crate::base::shares::{LockShares, ScanShares};
+use crate::base::shares::ScanShares;
 use crate::config::input::NodeInput;
 use crate::context::messages::CoreMessage;
 use crate::context::{CoreMesh, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig};
@@ -32,7 +32,7 @@ use crate::core::gossip::Gossiping;
 use crate::core::incoming::{Incoming, MovePace};
 use crate::core::outgoing::Outgoing;
 use crate::core::promise::Promises;
-use crate::core::transactions::Driving;
+use crate::core::transaction_host::TransactionHost;
 use crate::identity::forming::Forming;
 use crate::identity::{Identity, Joined};
 use crate::metrics::CoreMetrics;
@@ -41,6 +41,7 @@ use crate::replica::source::Counters;
 use crate::replica::views::Views;
 use crate::server::doors::Doors;
 use crate::storage::open::ReplicaOpener;
+use crate::transaction::TransactionService;
 
 pub(crate) mod auditing;
 pub(crate) mod callers;
@@ -50,8 +51,7 @@ pub(crate) mod incoming;
 pub(crate) mod outgoing;
 mod promise;
 pub(crate) mod timing;
-pub(crate) mod transactions;
-pub(crate) mod turns;
+mod transaction_host;
 
 /// The state of one core.
 pub(crate) struct Core<R: Runtime> {
@@ -94,11 +94,9 @@ pub(crate) struct Core<R: Runtime> {
     /// Serves HTTP connections; set when the core starts.
     pub(crate) http: OnceCell<Rc<HttpServer<R, Doors<R>>>>,
     pub(crate) scan_shares: ScanShares,
-    pub(crate) lock_shares: LockShares,
     /// Those of the node; on core 0.
     promises: Promises,
-    /// Transactions whose steps this core drives.
-    pub(crate) driving: Driving,
+    pub(crate) transactions: TransactionService<TransactionHost<R>>,
     /// Views of this core's shards that scans read from.
     pub(crate) views: Rc<Views<R>>,
     /// The cluster's setting `read_fallback`: any replica answers reads that no leader confirms.
@@ -139,7 +137,7 @@ impl<R: Runtime> Core<R> {
         mesh: R::Mesh<CoreMessage<R::Handoff>>,
         input: Arc<NodeInput>,
         identity: Identity,
-    ) -> Result<Self, NodeFailure> {
+    ) -> Result<Rc<Self>, NodeFailure> {
         let running = Rc::new(RunningConfig::new(&input));
         let callers = Callers::new(input.config.token_digest);
         let auditing = Auditing::new(input.audit.clone(), &input.config);
@@ -164,11 +162,23 @@ impl<R: Runtime> Core<R> {
             views.clone(),
         ));
         let clock = runtime.clone();
-        Ok(Self {
-            replicas: Rc::new(ReplicaSet::new()),
-            clock: Rc::new(LogClock::new(runtime.clone(), &node)),
+        let metrics = CoreMetrics::new(move || clock.now());
+        let (replicas, meta) = (Rc::new(ReplicaSet::new()), Rc::<MetaView>::default());
+        let clock = Rc::new(LogClock::new(runtime.clone(), &node));
+        Ok(Rc::new_cyclic(|core| Self {
+            transactions: TransactionService::new(TransactionHost {
+                runtime: runtime.clone(),
+                lifecycle: lifecycle.clone(),
+                replicas: replicas.clone(),
+                clock: clock.clone(),
+                meta: meta.clone(),
+                metrics: metrics.clone(),
+                core: core.clone(),
+            }),
+            replicas,
+            clock,
             mesh: Rc::new(CoreMesh::new(runtime.clone(), mesh, lifecycle.clone())),
-            meta: Rc::default(),
+            meta,
             runtime,
             node,
             lifecycle,
@@ -179,7 +189,7 @@ impl<R: Runtime> Core<R> {
             peers,
             gossiping: Gossiping::new(),
             counters,
-            metrics: CoreMetrics::new(move || clock.now()),
+            metrics,
             early_memory: RefCell::default(),
             incoming: RefCell::default(),
             outgoing: Outgoing::default(),
@@ -193,15 +203,13 @@ impl<R: Runtime> Core<R> {
             is_noting: Cell::new(false),
             http: OnceCell::new(),
             scan_shares: ScanShares::default(),
-            lock_shares: LockShares::default(),
             promises: Promises::default(),
-            driving: Driving::default(),
             views,
             reads_fall_back: Cell::new(false),
             fell_back_at: Cell::new(None),
             removal: RefCell::default(),
             first: First::default(),
-        })
+        }))
     }
 
     pub(crate) fn publish_forming(&self, state: String, problems: Vec<String>) {

@@ -25,6 +25,7 @@ use crate::machine::versions::VersionClock;
 
 pub mod command;
 pub mod sessions;
+mod steps;
 pub mod transactions;
 pub mod versions;
 
@@ -152,20 +153,20 @@ impl Machine {
 
         match command.step() {
             None => self.write(command, versions),
-            Some(step) => self.take_step(index, step, command, versions),
+            Some(step) => self.apply_step(index, step, command, versions),
         }
     }
 
     /// A write by itself, or a transaction's part on the shard that decides it.
     fn write(&mut self, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
-        if let Some(holder) = self.transactions.holder(command.operations()) {
+        if let Some(holder) = self.transactions.locks().conflict(command.operations()) {
             return Outcome::Locked(holder).alone();
         }
-        self.write_free(command, versions)
+        self.write_unlocked(command, versions)
     }
 
     /// The same where no other transaction keeps a key of it.
-    fn write_free(&mut self, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
+    fn write_unlocked(&mut self, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
         let (request, operations) = (command.request(), command.operations());
         let asked = Asked { request, operations: operations.len(), digest: command.digest() };
         match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
@@ -189,138 +190,6 @@ impl Machine {
             }
             Err(outcome) => outcome.alone(),
         }
-    }
-
-    fn take_step(
-        &mut self,
-        index: u64,
-        step: &Step,
-        command: &WriteCommand,
-        versions: &impl KeyVersions,
-    ) -> Applied {
-        let (now_ms, operations) = (self.log_time_ms, command.operations());
-        match step {
-            Step::Prepare(transaction) | Step::Freeze(transaction) => {
-                self.prepare(index, *transaction, step, operations, versions).alone()
-            }
-            Step::PrepareRanges { transaction, ranges } => {
-                // Its own writes may lie within them.
-                match self.transactions.holder_within(ranges) {
-                    Some(holder) if holder != *transaction => Outcome::Locked(holder).alone(),
-                    _ => self.prepare(index, *transaction, step, operations, versions).alone(),
-                }
-            }
-            Step::Finish { transaction, decision } => {
-                let was_prepared = self.transactions.finish(*transaction, now_ms);
-                self.mix_step(index, transaction, decision.commits());
-                let version = match decision {
-                    Decision::Commit { version: 0 } if was_prepared => self.version(),
-                    Decision::Commit { version } if was_prepared => *version,
-                    Decision::Commit { .. } | Decision::Abort => return Outcome::Finished.alone(),
-                };
-                Applied { outcome: Outcome::Finished, ..self.change(version, operations, versions) }
-            }
-            Step::Decide { transaction, others, .. } => {
-                self.decide(index, *transaction, others, command, versions)
-            }
-            Step::AdvanceClock(_) => Outcome::Finished.alone(),
-            Step::Refuse { operation, current_version } => {
-                let request = command.request();
-                let asked = Asked { request, operations: 0, digest: command.digest() };
-                match self.sessions.admit(asked, now_ms, command.makes_room()) {
-                    Admission::Apply => {}
-                    Admission::Answer(outcome) => return outcome.alone(),
-                }
-                let outcome =
-                    Outcome::ConditionFailed { operation: *operation, current_version: *current_version };
-                self.sessions.remember(asked, 0, &outcome);
-                outcome.alone()
-            }
-            Step::Settle(transaction) => {
-                if let Some(commit) = self.transactions.commit_of(transaction) {
-                    return Outcome::Settled(commit).alone();
-                }
-                if now_ms <= transaction.deadline_ms && !self.transactions.has_room() {
-                    return Outcome::NoRoom.alone();
-                }
-                self.transactions.end(*transaction, now_ms);
-                self.mix_step(index, transaction, false);
-                Outcome::Settled(Decision::Abort).alone()
-            }
-            Step::Forget(transactions) => {
-                transactions.iter().for_each(|transaction| self.transactions.forget(transaction));
-                Outcome::Finished.alone()
-            }
-        }
-    }
-
-    fn decide(
-        &mut self,
-        index: u64,
-        transaction: TransactionId,
-        others: &[u32],
-        command: &WriteCommand,
-        versions: &impl KeyVersions,
-    ) -> Applied {
-        if self.transactions.is_over(&transaction, self.log_time_ms) {
-            return Outcome::Over.alone();
-        }
-        if !self.transactions.can_decide(others) {
-            return Outcome::NoRoom.alone();
-        }
-        let remembered = self.sessions.remembered(command.request(), 0);
-        if let (None, Some(commit)) = (&remembered, self.transactions.commit_of(&transaction)) {
-            // No leader decides it twice. It is not applied again for one that does.
-            return Outcome::Settled(commit).alone();
-        }
-        // One that has scanned keeps its keys here, too: nobody else does.
-        let is_kept = self.transactions.keeps_ranges(&transaction);
-        let applied = match is_kept {
-            true => self.write_free(command, versions),
-            false => self.write(command, versions),
-        };
-        if remembered.is_none() && matches!(applied.outcome, Outcome::Applied(_)) {
-            if is_kept {
-                self.transactions.finish(transaction, self.log_time_ms);
-            }
-            // Only a version that is known to be above every prepare may be imposed on the participants.
-            let is_above_prepares = command.step().is_some_and(|step| step.version() != 0);
-            self.transactions.decide(
-                transaction,
-                others,
-                if is_above_prepares { applied.version } else { 0 },
-            );
-            self.mix_step(index, &transaction, true);
-        }
-        applied
-    }
-
-    fn prepare(
-        &mut self,
-        index: u64,
-        transaction: TransactionId,
-        step: &Step,
-        operations: &[Operation],
-        versions: &impl KeyVersions,
-    ) -> Outcome {
-        let version = self.version();
-        if self.transactions.is_prepared(&transaction) {
-            return Outcome::Prepared { version };
-        }
-        if self.transactions.is_over(&transaction, self.log_time_ms) {
-            return Outcome::Over;
-        }
-        if let Some(holder) = self.transactions.holder(operations) {
-            return Outcome::Locked(holder);
-        }
-        if let Err(refused) = evaluate(version, version, operations, versions) {
-            return refused;
-        }
-        if !self.transactions.prepare(transaction, step, operations) {
-            return Outcome::NoRoom;
-        }
-        self.mix_step(index, &transaction, true);
-        Outcome::Prepared { version }
     }
 
     /// Rolling hash over the index of every command applied and over every change (key, version, the value's
@@ -418,10 +287,6 @@ impl Machine {
             (_, _) => return Err(MachineError("unexpected trailing bytes")),
         };
         Ok(Self { applied_index, log_time_ms, state_hash, clock, sessions, transactions })
-    }
-
-    fn mix_step(&mut self, index: u64, transaction: &TransactionId, commits: bool) {
-        self.mix(index, if commits { 3 << 32 } else { 4 << 32 }, &transaction.number.to_le_bytes());
     }
 
     fn mix_changes(&mut self, operations: &[Operation], results: &[OperationOutcome]) {

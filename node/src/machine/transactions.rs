@@ -1,52 +1,47 @@
-//! Transactions over several shards, as one shard sees them. Part of its replicated state machine.
+//! The replicated state of cross-shard transactions on one shard: prepared writes, locks and commit decisions.
 //!
-//! Two-phase commit over replicated groups, as in Spanner (Corbett et al., OSDI 2012, section 4.2), whose last
-//! participant decides by doing its own part (the last agent of Samaras et al., "Two-Phase Commit Optimizations and
-//! Tradeoffs in the Commercial Environment", ICDE 1993):
+//! The protocol is two-phase commit over replicated groups, as in Spanner (Corbett et al., OSDI 2012, section 4.2),
+//! with the last-agent optimization (Samaras et al., "Two-Phase Commit Optimizations and Tradeoffs in the Commercial
+//! Environment", ICDE 1993). `crate::transaction` drives it; `machine::steps` applies its log entries.
 //!
-//! 1. Every shard but one, the *home*, **prepares** in an entry of its own: the conditions hold, and the keys are kept
-//!    for the transaction. Keys that were only read are kept from writers, the others from readers too.
-//! 2. The home **decides** in one entry, which checks and applies its own operations. From here on the transaction has
-//!    happened, at this one moment: every other part waits, locked, with conditions that hold.
-//! 3. The other shards **finish**: they apply what was prepared, or give it up, and free the keys. Once all have, the
-//!    home **forgets** that it decided.
+//! 1. Every participant except the coordinator **prepares**: one entry checks its conditions and locks its keys.
+//! 2. The coordinator **decides** in one entry, which checks and applies its own operations. This is the commit point:
+//!    at that instant every other part is locked, and its conditions hold.
+//! 3. The participants **finish**: they apply or discard the prepared writes, and unlock. Once all have finished, the
+//!    coordinator **forgets** the decision.
 //!
-//! A transaction that has **scanned** is prepared on every shard, the home included: each keeps its part of the ranges
-//! from writers, keys that are there and keys that are not. Only then its leader looks at what is there, and the home
-//! decides if that is what the transaction has seen. So nobody has to look while entries are applied, and no replica
-//! can see anything else. The decision frees what the home kept.
+//! A transaction that has **scanned** prepares on every shard, including the coordinator. Each shard locks the ranges,
+//! and only then does its leader read them. The coordinator commits if they contain what the transaction saw. Applying
+//! an entry therefore never reads a range, and all replicas agree. The decision releases the coordinator's own locks.
 //!
-//! A look at all shards at one moment is a transaction too, which **freezes** every shard: nobody writes until it has
-//! ended, but for transactions that were prepared before.
+//! A cluster-wide snapshot is a transaction that **freezes** every shard: until it ends, only transactions that
+//! prepared earlier can write.
 //!
-//! # Why it is whole or nothing, whoever dies
+//! # Atomicity under failures
 //!
-//! Whoever drives the steps is needed for none of them. A shard with keys that are kept for long asks the home to
-//! **settle**: the home says how it decided, or, if it has not, notes that it never will. A late decision is refused
-//! then.
+//! No step depends on the node that drives the transaction. A participant that has held locks for too long asks the
+//! coordinator's shard to **settle**. That shard returns its decision or, if there is none, records an abort and
+//! rejects any later decision.
 //!
-//! - Messages may come late and twice. A shard notes each transaction that is over for it until the deadline, in its
-//!   log time, and prepares nothing after the deadline: so nothing is prepared again that was finished.
-//! - The home decides nothing after the deadline either, so it need not remember longer what it settled.
-//! - That it decided to commit is remembered until every other shard has finished, however long that takes.
+//! - Messages can be late or duplicated. A shard remembers each ended transaction until its deadline in log time, and
+//!   prepares nothing after the deadline. A finished transaction is therefore never prepared again.
+//! - The coordinator decides nothing after the deadline either, so it can then forget an abort.
+//! - The coordinator remembers a commit until every participant has finished, however long that takes.
 //!
-//! None of this asks how far the log times of the shards are apart, nor where the deadline comes from. Whoever drives
-//! the steps sets it so that no shard is past it yet; else nothing is prepared or decided, and the next attempt has a
-//! later one.
+//! None of this depends on how far apart the shards' log times are, or on how the deadline is chosen. If some shard is
+//! already past the deadline, the attempt fails, and the next one gets a later deadline.
 //!
-//! # Why a shard that was only read waits for the home, too
+//! # Why shared locks also wait for the coordinator
 //!
-//! It could free what it keeps once the home has not answered for long, were it not for this: a decision may stand in
-//! the home's log, not yet on a majority, while the home's leader goes on answering reads. Let a transaction have seen
-//! that `a` is not there, and put `b` at its home. If `a` were free before the decision counts, somebody could put `a`,
-//! then read that there is no `b`, and then `b` would come: each of two has found that the other had not begun. Only
-//! the home can say that the decision will not come. A freeze is another matter: nothing depends on when its
-//! transaction, which changes nothing, is decided (see `requests::moment`).
+//! A decision can be in the coordinator's log, not yet committed, while its leader still serves reads. Suppose that a
+//! transaction read that `a` is absent, and puts `b` on the coordinator's shard. If `a` were unlocked early, a client
+//! could put `a` and then read that `b` is absent, and `b` would still appear. Each would have seen the state before
+//! the other. Only the coordinator can rule the decision out. A freeze is different: its transaction writes nothing, so
+//! the time of its decision does not matter (see `crate::transaction::snapshot`).
 //!
 //! # Bounds
 //!
-//! What is prepared, decided and over takes at most [`TRANSACTIONS_BYTES_MAX`] bytes; beyond that, shards refuse to
-//! prepare.
+//! The encoded state takes at most [`TRANSACTIONS_BYTES_MAX`] bytes. At the limit, a shard rejects prepares.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,29 +49,34 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
 
 use crate::machine::MachineError;
-use crate::machine::command::step::{Decision, KeyRange, SHARDS_MAX, Step, TRANSACTION_BYTES, TransactionId};
+use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TRANSACTION_BYTES, TransactionId};
 use crate::machine::command::{Action, Operation, Reader, RequestId, WriteCommand};
 
-/// How long after its beginning a transaction can be prepared and decided, in log time.
-pub const LIFE_MS: u64 = 5_000;
+mod lock_table;
 
-/// Most bytes of what one shard has prepared.
+pub use lock_table::LockTable;
+use lock_table::{RANGES_MAX, Span};
+
+/// How long an attempt can be prepared and decided after it starts, in log time.
+pub const ATTEMPT_TTL_MS: u64 = 5_000;
+
+/// The most bytes of prepared commands on one shard.
 const PREPARED_BYTES_MAX: usize = 4 << 20;
 
-/// Most bytes of what it remembers to have decided.
+/// The most bytes of commit decisions.
 const DECIDED_BYTES_MAX: usize = 1 << 20;
 
-/// Most transactions that are noted as over, or may soon be.
-const OVER_MAX: usize = 65_536;
+/// The most transactions that are recorded as ended, including prepared ones that will be.
+const ENDED_MAX: usize = 65_536;
 
-/// Most ranges that are kept at a time: every write looks at all of them.
-const RANGES_MAX: usize = 1_024;
+const _: () = assert!(TRANSACTION_RANGES_MAX <= RANGES_MAX, "the ranges of one transaction fit");
 
-const _: () = assert!(TRANSACTION_RANGES_MAX <= RANGES_MAX, "there is room for those of one transaction");
-
-/// Most bytes that the encoding takes.
-pub const TRANSACTIONS_BYTES_MAX: usize =
-    3 * 4 + PREPARED_BYTES_MAX + DECIDED_BYTES_MAX + COMMIT_VERSIONS_BYTES_MAX + OVER_MAX * TRANSACTION_BYTES;
+/// The most bytes that the encoding takes.
+pub const TRANSACTIONS_BYTES_MAX: usize = 3 * 4
+    + PREPARED_BYTES_MAX
+    + DECIDED_BYTES_MAX
+    + COMMIT_VERSIONS_BYTES_MAX
+    + ENDED_MAX * TRANSACTION_BYTES;
 
 /// Commit versions do not count towards [`DECIDED_BYTES_MAX`], which replicas of older releases must compute alike.
 const COMMIT_VERSIONS_BYTES_MAX: usize = DECIDED_BYTES_MAX / TRANSACTION_BYTES * size_of::<u64>();
@@ -98,173 +98,50 @@ struct Committed {
     version: u64,
 }
 
-/// The transactions that a shard takes part in. Deterministic, as all of the machine.
+/// The transactions in which a shard participates. Deterministic, like the rest of the state machine.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Transactions {
-    /// What each will apply, without conditions; nothing for one that keeps all keys.
+    /// The prepare command of each, without conditions.
     prepared: BTreeMap<TransactionId, WriteCommand>,
-    /// The keys of `prepared`.
-    locks: BTreeMap<Bytes, Lock>,
-    /// Those of `prepared` that keep more than `locks` from writers.
-    keeping: BTreeMap<TransactionId, Kept>,
-    /// Committed here as their home, and not yet finished by all these other shards.
+    /// Exactly the locks of `prepared`.
+    locks: LockTable,
+    /// Committed by this shard as coordinator, and not yet finished by all participants.
     decided: BTreeMap<TransactionId, Committed>,
-    /// Finished or settled here, until their deadline.
-    over: BTreeSet<TransactionId>,
+    /// Finished or aborted here. Each is remembered until its deadline.
+    ended: BTreeSet<TransactionId>,
     prepared_bytes: usize,
     decided_bytes: usize,
 }
 
-/// What a transaction keeps from writers, keys that are there and keys that are not.
-#[derive(Clone, PartialEq, Eq, Debug)]
-enum Kept {
-    /// All keys of the shard, but for transactions that were prepared before.
-    All,
-    /// These.
-    Ranges(Vec<KeyRange>),
-}
-
-impl Kept {
-    fn ranges(&self) -> &[KeyRange] {
-        match self {
-            Self::All => &[],
-            Self::Ranges(ranges) => ranges,
-        }
-    }
-}
-
-/// For whom a key is kept.
-#[derive(Clone, PartialEq, Eq, Debug)]
-enum Lock {
-    /// It will be written.
-    Written(TransactionId),
-    /// It was read; never empty.
-    Read(BTreeSet<TransactionId>),
-}
-
 impl Transactions {
-    /// Whether nothing is known of any.
+    /// Whether the shard remembers no transaction.
     pub fn is_empty(&self) -> bool {
-        self.prepared.is_empty() && self.decided.is_empty() && self.over.is_empty()
+        self.prepared.is_empty() && self.decided.is_empty() && self.ended.is_empty()
     }
 
-    /// Whether any key is kept.
-    pub fn has_locks(&self) -> bool {
-        !self.locks.is_empty()
+    /// The locks of the prepared transactions.
+    pub fn locks(&self) -> &LockTable {
+        &self.locks
     }
 
-    /// Whose turn it is before one of these operations can be applied.
-    pub(super) fn holder(&self, operations: &[Operation]) -> Option<TransactionId> {
-        if self.locks.is_empty() && self.keeping.is_empty() {
-            return None;
-        }
-        if let Some(freezer) = self.freezers().next()
-            && operations.iter().any(|operation| operation.action != Action::Check)
-        {
-            return Some(freezer);
-        }
-        self.locked(operations)
-    }
-
-    fn freezers(&self) -> impl Iterator<Item = TransactionId> {
-        self.keeping.iter().filter(|(_, kept)| **kept == Kept::All).map(|(transaction, _)| *transaction)
-    }
-
-    /// Whose turn it is before these ranges can be kept.
-    pub(super) fn holder_within(&self, ranges: &[KeyRange]) -> Option<TransactionId> {
-        ranges.iter().find_map(|range| self.writer_within(&range.start, &range.end))
-    }
-
-    /// Like `holder`, but for those that keep all keys.
-    fn locked(&self, operations: &[Operation]) -> Option<TransactionId> {
-        operations.iter().find_map(|operation| match (self.locks.get(&operation.key), &operation.action) {
-            (Some(Lock::Written(holder)), _) => Some(*holder),
-            (Some(Lock::Read(_)) | None, Action::Check) => None,
-            (Some(Lock::Read(readers)), Action::Put(_) | Action::Delete) => readers.first().copied(),
-            (None, Action::Put(_) | Action::Delete) => self.scanners_of(&operation.key).next(),
-        })
-    }
-
-    /// Those that have scanned a range with this key.
-    fn scanners_of(&self, key: &[u8]) -> impl Iterator<Item = TransactionId> {
-        let has_key = |kept: &Kept| kept.ranges().iter().any(|range| range.contains(key));
-        self.keeping.iter().filter(move |(_, kept)| has_key(kept)).map(|(transaction, _)| *transaction)
-    }
-
-    /// All others that keep any of these keys, which come with whether they will be changed, or of these ranges.
-    pub fn rivals<'k>(
-        &self,
-        keys: impl Iterator<Item = (&'k [u8], bool)>,
-        ranges: &[KeyRange],
-    ) -> BTreeSet<TransactionId> {
-        let mut rivals = BTreeSet::new();
-        for (key, is_changed) in keys {
-            match self.locks.get(key) {
-                Some(Lock::Written(holder)) => drop(rivals.insert(*holder)),
-                Some(Lock::Read(readers)) if is_changed => rivals.extend(readers),
-                Some(Lock::Read(_)) | None => {}
-            }
-            if is_changed {
-                rivals.extend(self.freezers().chain(self.scanners_of(key)));
-            }
-        }
-        for range in ranges {
-            rivals.extend(self.writers_within(&range.start, &range.end));
-        }
-        rivals
-    }
-
-    /// The transaction that will write this key, and may have been decided: its value now says nothing.
-    pub fn writer(&self, key: &[u8]) -> Option<TransactionId> {
-        match self.locks.get(key)? {
-            Lock::Written(holder) => Some(*holder),
-            Lock::Read(_) => None,
-        }
-    }
-
-    /// The same for any key from `start` on, before `end` (empty = to the last key).
-    pub fn writer_within(&self, start: &[u8], end: &[u8]) -> Option<TransactionId> {
-        self.writers_within(start, end).next()
-    }
-
-    fn writers_within(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = TransactionId> {
-        let from =
-            self.locks.range::<[u8], _>((std::ops::Bound::Included(start), std::ops::Bound::Unbounded));
-        let within = from.take_while(move |(key, _)| end.is_empty() || key[..] < *end);
-        within.filter_map(|(_, lock)| match lock {
-            Lock::Written(holder) => Some(*holder),
-            Lock::Read(_) => None,
-        })
-    }
-
-    /// Whether this one keeps all keys from writers.
-    pub fn is_freezing(&self, transaction: &TransactionId) -> bool {
-        self.keeping.get(transaction) == Some(&Kept::All)
-    }
-
-    /// Whether another one keeps all keys from writers.
-    pub fn is_frozen_by_another(&self, transaction: &TransactionId) -> bool {
-        self.freezers().any(|freezer| freezer != *transaction)
-    }
-
-    /// Whether this one keeps ranges from writers.
-    pub fn keeps_ranges(&self, transaction: &TransactionId) -> bool {
-        matches!(self.keeping.get(transaction), Some(Kept::Ranges(_)))
-    }
-
-    /// Those that are prepared here.
+    /// The prepared transactions.
     pub fn prepared(&self) -> impl Iterator<Item = TransactionId> {
         self.prepared.keys().copied()
     }
 
-    /// What was prepared for a transaction, without what it only read; `None`: nothing is.
-    pub fn prepared_of(&self, transaction: &TransactionId) -> Option<Vec<Operation>> {
-        let command = self.prepared.get(transaction)?;
-        let changes = command.operations().iter().filter(|operation| operation.action != Action::Check);
-        Some(changes.cloned().collect())
+    /// Whether the transaction is prepared here, and therefore holds its locks.
+    pub fn is_prepared(&self, transaction: &TransactionId) -> bool {
+        self.prepared.contains_key(transaction)
     }
 
-    /// Those that were committed here and are not finished everywhere, each with its other shards.
+    /// The writes that a commit of the transaction applies; `None` if it is not prepared.
+    pub fn prepared_writes(&self, transaction: &TransactionId) -> Option<Vec<Operation>> {
+        let command = self.prepared.get(transaction)?;
+        let writes = command.operations().iter().filter(|operation| operation.action != Action::Check);
+        Some(writes.cloned().collect())
+    }
+
+    /// The commits that some participant has not finished yet, each with its participants.
     pub fn decided(&self) -> impl Iterator<Item = (TransactionId, &[u32])> {
         self.decided.iter().map(|(transaction, committed)| (*transaction, &committed.others[..]))
     }
@@ -274,125 +151,88 @@ impl Transactions {
         self.decided.get(transaction).map(|committed| Decision::Commit { version: committed.version })
     }
 
-    /// Whether it was committed here, and is not finished everywhere.
+    /// Whether the transaction committed here and some participant has not finished yet.
     pub fn is_decided(&self, transaction: &TransactionId) -> bool {
         self.decided.contains_key(transaction)
     }
 
-    /// Lets time pass: what has reached its deadline needs no note.
+    /// Whether a leader should admit the transaction, given the log time of its next command. If other shards' log
+    /// times are far ahead, the transaction must be remembered for long; such transactions get half of the capacity.
+    pub fn admits(&self, transaction: &TransactionId, log_time_ms: u64) -> bool {
+        let is_remembered_long = transaction.deadline_ms > log_time_ms + 2 * ATTEMPT_TTL_MS;
+        !is_remembered_long || self.ended.len() < ENDED_MAX / 2
+    }
+
+    /// Forgets the ended transactions whose deadline has passed.
     pub(super) fn expire(&mut self, log_time_ms: u64) {
-        while self.over.first().is_some_and(|first| first.deadline_ms < log_time_ms) {
-            self.over.pop_first();
+        while self.ended.first().is_some_and(|first| first.deadline_ms < log_time_ms) {
+            self.ended.pop_first();
         }
     }
 
-    /// Whether it can no longer be prepared or decided here.
-    pub(super) fn is_over(&self, transaction: &TransactionId, log_time_ms: u64) -> bool {
-        log_time_ms > transaction.deadline_ms || self.over.contains(transaction)
+    /// Whether the transaction can no longer be prepared or decided here.
+    pub fn has_ended(&self, transaction: &TransactionId, log_time_ms: u64) -> bool {
+        log_time_ms > transaction.deadline_ms || self.ended.contains(transaction)
     }
 
-    /// Whether it is prepared here, and keeps its keys.
-    pub fn is_prepared(&self, transaction: &TransactionId) -> bool {
-        self.prepared.contains_key(transaction)
-    }
-
-    /// Keeps the keys of these operations, and the step's ranges, or all keys if it freezes the shard. False: there is
-    /// no room.
+    /// Stores the operations and takes the locks of a prepare step. Returns false if a limit is reached.
     pub(super) fn prepare(
         &mut self,
         transaction: TransactionId,
         step: &Step,
         operations: &[Operation],
     ) -> bool {
-        let kept = operations.iter().map(Operation::kept).collect();
-        let command = WriteCommand::of_step(0, RequestId::default(), kept, step.clone());
-        let Ok(command) = command else { return false };
+        let operations = operations.iter().map(Operation::kept).collect();
+        let Ok(command) = WriteCommand::of_step(0, RequestId::default(), operations, step.clone()) else {
+            return false;
+        };
+        let span = match step {
+            Step::PrepareRanges { ranges, .. } => Some(Span::Ranges(ranges.clone())),
+            _ => matches!(step, Step::Freeze(_)).then_some(Span::Shard),
+        };
         let bytes = self.prepared_bytes + 4 + command.encoded_bytes();
-        if bytes > PREPARED_BYTES_MAX || self.over.len() + self.prepared.len() >= OVER_MAX {
+        let span_fits = span.as_ref().is_none_or(|span| self.locks.has_capacity_for(span));
+        if bytes > PREPARED_BYTES_MAX || !self.can_end_another() || !span_fits {
             return false;
         }
-        if let Step::PrepareRanges { ranges, .. } = step {
-            let kept = self.keeping.values().map(|kept| kept.ranges().len()).sum::<usize>();
-            if kept + ranges.len() > RANGES_MAX {
-                return false;
-            }
-            self.keeping.insert(transaction, Kept::Ranges(ranges.clone()));
-        }
         self.prepared_bytes = bytes;
-        if matches!(step, Step::Freeze(_)) {
-            self.keeping.insert(transaction, Kept::All);
-        }
-        self.lock(transaction, &command);
+        self.locks.lock(transaction, command.operations(), span);
         self.prepared.insert(transaction, command);
         true
     }
 
-    fn lock(&mut self, transaction: TransactionId, command: &WriteCommand) {
-        for operation in command.operations() {
-            let key = operation.key.clone();
-            match &operation.action {
-                Action::Check => match self.locks.entry(key).or_insert_with(|| Lock::Read(BTreeSet::new())) {
-                    Lock::Read(readers) => drop(readers.insert(transaction)),
-                    Lock::Written(holder) => unreachable!("{holder:?} keeps the key"),
-                },
-                Action::Put(_) | Action::Delete => {
-                    let before = self.locks.insert(key, Lock::Written(transaction));
-                    assert_eq!(before, None, "a key is written by one transaction at a time");
-                }
-            }
-        }
-    }
-
-    /// Frees the keys, and notes that the transaction is over. False: nothing was prepared for it.
+    /// Releases the transaction's locks and records that it has ended. Returns whether it was prepared.
     pub(super) fn finish(&mut self, transaction: TransactionId, log_time_ms: u64) -> bool {
         let command = self.prepared.remove(&transaction);
         if let Some(command) = &command {
             self.prepared_bytes -= 4 + command.encoded_bytes();
-            self.keeping.remove(&transaction);
-            for operation in command.operations() {
-                if let Some(Lock::Read(readers)) = self.locks.get_mut(&operation.key) {
-                    readers.remove(&transaction);
-                    if !readers.is_empty() {
-                        continue;
-                    }
-                }
-                self.locks.remove(&operation.key);
-            }
+            self.locks.unlock(&transaction, command.operations());
         }
-        // If it was given up before it was prepared, and there is no room to note that: should the first step come
-        // late, its home is asked.
-        if command.is_some() || self.has_room() {
+        // An abort that precedes its prepare need not be recorded: a late prepare is settled with the coordinator.
+        if command.is_some() || self.can_end_another() {
             self.end(transaction, log_time_ms);
         }
         command.is_some()
     }
 
-    /// Notes that a transaction is over here, until its deadline.
+    /// Records that a transaction has ended here, until its deadline.
     pub(super) fn end(&mut self, transaction: TransactionId, log_time_ms: u64) {
         if log_time_ms <= transaction.deadline_ms {
-            self.over.insert(transaction);
+            self.ended.insert(transaction);
         }
     }
 
-    /// Whether one more can be noted as over beside those that are prepared.
-    pub(super) fn has_room(&self) -> bool {
-        self.over.len() + self.prepared.len() < OVER_MAX
+    /// Whether one more transaction can be recorded as ended, in addition to the prepared ones.
+    pub(super) fn can_end_another(&self) -> bool {
+        self.ended.len() + self.prepared.len() < ENDED_MAX
     }
 
-    /// Whether a leader should let the transaction in, whose next command would have this log time. One that would be
-    /// noted as over for long, since the logs of other shards are far ahead of this one, leaves half of the room to the
-    /// others.
-    pub fn has_room_for(&self, transaction: &TransactionId, log_time_ms: u64) -> bool {
-        let is_noted_for_long = transaction.deadline_ms > log_time_ms + 2 * LIFE_MS;
-        !is_noted_for_long || self.over.len() < OVER_MAX / 2
-    }
-
-    /// Whether the home has room to remember one more decision.
+    /// Whether one more decision fits.
     pub(super) fn can_decide(&self, others: &[u32]) -> bool {
         self.decided_bytes + decided_bytes(others) <= DECIDED_BYTES_MAX
     }
 
-    /// Remembers that a transaction commits, for its other shards.
+    /// Records a commit for the participants that must still finish it.
     pub(super) fn decide(&mut self, transaction: TransactionId, others: &[u32], version: u64) {
         if !others.is_empty() {
             self.decided_bytes += decided_bytes(others);
@@ -401,16 +241,16 @@ impl Transactions {
         }
     }
 
-    /// All other shards have finished it.
+    /// Deletes a decision that all participants have finished.
     pub(super) fn forget(&mut self, transaction: &TransactionId) {
         if let Some(Committed { others, .. }) = self.decided.remove(transaction) {
             self.decided_bytes -= decided_bytes(&others);
         }
     }
 
-    /// Appends three lists, each behind its length (u32): what is prepared, as commands behind their lengths (u32);
-    /// what was decided, as id and other shards (a u16 and a u32 for each), then the commit version (u64)
-    /// if those are included; what is over, as ids.
+    /// Appends three lists, each after its length (u32): the prepare commands, each after its length (u32); the
+    /// decisions, each as id, number of participants (u16), participants (u32 each) and, if included, commit version
+    /// (u64); and the ids of the ended transactions.
     pub(super) fn encode(&self, out: &mut BytesMut, versions: CommitVersions) {
         out.put_u32_le(self.prepared.len() as u32);
         for command in self.prepared.values() {
@@ -427,8 +267,8 @@ impl Transactions {
                 CommitVersions::Omitted => assert_eq!(*version, 0, "a commit version starts the clock"),
             }
         }
-        out.put_u32_le(self.over.len() as u32);
-        self.over.iter().for_each(|transaction| transaction.encode(out));
+        out.put_u32_le(self.ended.len() as u32);
+        self.ended.iter().for_each(|transaction| transaction.encode(out));
     }
 
     pub(super) fn encoded_bytes(&self, versions: CommitVersions) -> usize {
@@ -436,19 +276,23 @@ impl Transactions {
             CommitVersions::Included => self.decided.len() * size_of::<u64>(),
             CommitVersions::Omitted => 0,
         };
-        3 * 4 + self.prepared_bytes + self.decided_bytes + version_bytes + self.over.len() * TRANSACTION_BYTES
+        3 * 4
+            + self.prepared_bytes
+            + self.decided_bytes
+            + version_bytes
+            + self.ended.len() * TRANSACTION_BYTES
     }
 
     /// Reads what [`Transactions::encode`] wrote.
     pub(super) fn decode(bytes: &[u8], versions: CommitVersions) -> Result<Self, MachineError> {
         let payload = Bytes::copy_from_slice(bytes);
         let mut reader = Reader::new(&payload);
-        let damaged = |_| MachineError("the transaction table is corrupt");
+        let corrupt = |_| MachineError("the transaction table is corrupt");
         let mut transactions = Self::default();
-        for _ in 0..reader.u32("number").map_err(damaged)? {
-            let length = reader.u32("length").map_err(damaged)? as usize;
-            let command = WriteCommand::decode(&reader.slice(length, "command").map_err(damaged)?);
-            let command = command.map_err(damaged)?;
+        for _ in 0..reader.u32("number").map_err(corrupt)? {
+            let length = reader.u32("length").map_err(corrupt)? as usize;
+            let command = WriteCommand::decode(&reader.slice(length, "command").map_err(corrupt)?);
+            let command = command.map_err(corrupt)?;
             let (step, transaction, ranges) = match command.step() {
                 Some(step @ (Step::Prepare(transaction) | Step::Freeze(transaction))) => {
                     (step, transaction, &[][..])
@@ -456,19 +300,19 @@ impl Transactions {
                 Some(step @ Step::PrepareRanges { transaction, ranges }) => (step, transaction, &ranges[..]),
                 _ => return Err(MachineError("a prepared transaction holds a step that is not a prepare")),
             };
-            let is_free = transactions.locked(command.operations()).is_none()
-                && transactions.holder_within(ranges).is_none();
+            let is_free = transactions.locks.conflict_ignoring_freezes(command.operations()).is_none()
+                && transactions.locks.range_conflict(ranges).is_none();
             if !is_free || !transactions.prepare(*transaction, step, command.operations()) {
                 return Err(MachineError("prepared transactions hold conflicting locks"));
             }
         }
-        for _ in 0..reader.u32("number").map_err(damaged)? {
-            let transaction = TransactionId::decode(&mut reader).map_err(damaged)?;
-            let count = usize::from(reader.u16("number of shards").map_err(damaged)?);
+        for _ in 0..reader.u32("number").map_err(corrupt)? {
+            let transaction = TransactionId::decode(&mut reader).map_err(corrupt)?;
+            let count = usize::from(reader.u16("number of shards").map_err(corrupt)?);
             let others: Result<Vec<u32>, _> = (0..count).map(|_| reader.u32("shard")).collect();
-            let others = others.map_err(damaged)?;
+            let others = others.map_err(corrupt)?;
             let version = match versions {
-                CommitVersions::Included => reader.u64("commit version").map_err(damaged)?,
+                CommitVersions::Included => reader.u64("commit version").map_err(corrupt)?,
                 CommitVersions::Omitted => 0,
             };
             let is_known = transactions.is_decided(&transaction);
@@ -477,10 +321,10 @@ impl Transactions {
             }
             transactions.decide(transaction, &others, version);
         }
-        for _ in 0..reader.u32("number").map_err(damaged)? {
-            transactions.over.insert(TransactionId::decode(&mut reader).map_err(damaged)?);
+        for _ in 0..reader.u32("number").map_err(corrupt)? {
+            transactions.ended.insert(TransactionId::decode(&mut reader).map_err(corrupt)?);
         }
-        match reader.is_at_end() && transactions.over.len() <= OVER_MAX {
+        match reader.is_at_end() && transactions.ended.len() <= ENDED_MAX {
             true => Ok(transactions),
             false => Err(MachineError("unexpected trailing bytes")),
         }

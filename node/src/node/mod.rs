@@ -4,7 +4,6 @@
 //! listen from the beginning, so that a node can say that it is not ready yet.
 
 use std::path::Path;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,7 +70,7 @@ pub async fn run_first_core<R: Runtime>(
             return Err(NodeFailure(format!("cannot start {core}")));
         }
     }
-    let core = Rc::new(Core::new(runtime, mesh, input, identity)?);
+    let core = Core::new(runtime, mesh, input, identity)?;
     core.start().await?;
     let follow = core.clone();
     core.runtime.spawn(TaskClass::Background, "reload", follow.follow_reloads(reloads));
@@ -89,7 +88,7 @@ async fn run_other_core<R: Runtime>(
     input: Arc<NodeInput>,
     identity: Identity,
 ) -> Result<(), NodeFailure> {
-    let core = Rc::new(Core::new(runtime, mesh, input, identity)?);
+    let core = Core::new(runtime, mesh, input, identity)?;
     core.start().await?;
     core.lifecycle.ended().await
 }

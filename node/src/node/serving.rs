@@ -77,7 +77,7 @@ impl<R: Runtime> Core<R> {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Background, "token-uses", core.tell_token_uses());
         let core = self.clone();
-        self.runtime.spawn(TaskClass::Foreground, "transactions", core.mind_transactions());
+        self.runtime.spawn(TaskClass::Foreground, "transactions", core.transactions.resolver.clone().run());
         if self.node.is_first_core() {
             let core = self.clone();
             self.runtime.spawn(TaskClass::Foreground, "lead", core.lead_meta_group());

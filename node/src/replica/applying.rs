@@ -174,7 +174,7 @@ impl<R: Runtime> Replica<R> {
                     Some(Step::Finish { .. }) => true,
                     // It frees what its shard has scanned for the transaction.
                     Some(Step::Decide { transaction, .. }) => {
-                        machine.transactions().keeps_ranges(transaction)
+                        machine.transactions().locks().holds_ranges(transaction)
                     }
                     _ => false,
                 };

@@ -20,50 +20,52 @@ pub(crate) fn was_settled() -> Failure {
     )
 }
 
-impl<R: Runtime> Replica<R> {
-    /// Why a step of a transaction, or a whole one, was not applied.
-    pub(crate) fn refusal_of(&self, outcome: &Outcome) -> Failure {
-        self.refusal(outcome, &AnswerShape::Single)
-    }
-
-    pub(super) fn refusal(&self, outcome: &Outcome, shape: &AnswerShape) -> Failure {
-        let failure = match outcome {
-            Outcome::Applied(_) => {
-                Failure::new(ErrorCode::Internal, "an applied write was reported as rejected")
-            }
-            Outcome::ConditionFailed { operation: SETTLED, .. } => was_settled(),
-            Outcome::ConditionFailed { operation, current_version } => Failure {
-                current_version: *current_version,
-                operation: shape.position(u32::from(*operation)),
-                ..Failure::new(
-                    ErrorCode::ConditionFailed,
-                    format!("the key's current version is {current_version}; nothing was applied"),
-                )
-            },
-            Outcome::SessionUnknown => Failure::unknown_outcome(
-                "the shard does not know this session or no longer has this request's result; this attempt was not \
+/// The error for a command that was not applied, on a shard with this log time.
+pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
+    let failure = match outcome {
+        Outcome::Applied(_) => Failure::new(ErrorCode::Internal, "an applied write was reported as rejected"),
+        Outcome::ConditionFailed { operation: SETTLED, .. } => was_settled(),
+        Outcome::ConditionFailed { operation, current_version } => Failure {
+            current_version: *current_version,
+            operation: u32::from(*operation),
+            ..Failure::new(
+                ErrorCode::ConditionFailed,
+                format!("the key's current version is {current_version}; nothing was applied"),
+            )
+        },
+        Outcome::SessionUnknown => Failure::unknown_outcome(
+            "the shard does not know this session or no longer has this request's result; this attempt was not \
                  applied",
-            ),
-            Outcome::SessionsFull => Failure::new(
-                ErrorCode::ResourceExhausted,
-                "the shard has reached its limit of client sessions; nothing was applied",
-            ),
-            Outcome::SequenceOutOfWindow => {
-                Failure::invalid("this session has too many unacknowledged requests; nothing was applied")
-            }
-            Outcome::OtherRequest => Failure::invalid(
-                "the request id was already used for a different write: use a new id for each write; this write was \
+        ),
+        Outcome::SessionsFull => Failure::new(
+            ErrorCode::ResourceExhausted,
+            "the shard has reached its limit of client sessions; nothing was applied",
+        ),
+        Outcome::SequenceOutOfWindow => {
+            Failure::invalid("this session has too many unacknowledged requests; nothing was applied")
+        }
+        Outcome::OtherRequest => Failure::invalid(
+            "the request id was already used for a different write: use a new id for each write; this write was \
                  not applied",
-            ),
-            Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => {
-                Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")
-            }
-            Outcome::Prepared { .. } | Outcome::Finished | Outcome::Settled(_) => {
-                Failure::new(ErrorCode::Internal, "unexpected outcome for this kind of request")
-            }
-        };
-        // With UNKNOWN_OUTCOME the log time tells the client that this attempt was not applied.
-        Failure { log_time_ms: self.machine.log_time_ms(), ..failure }
+        ),
+        Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => {
+            Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")
+        }
+        Outcome::Prepared { .. } | Outcome::Finished | Outcome::Settled(_) => {
+            Failure::new(ErrorCode::Internal, "unexpected outcome for this kind of request")
+        }
+    };
+    // With UNKNOWN_OUTCOME the log time tells the client that this attempt was not applied.
+    Failure { log_time_ms, ..failure }
+}
+
+impl<R: Runtime> Replica<R> {
+    pub(super) fn refusal(&self, outcome: &Outcome, shape: &AnswerShape) -> Failure {
+        let failure = refusal_of(outcome, self.machine.log_time_ms());
+        match failure.code == ErrorCode::ConditionFailed {
+            true => Failure { operation: shape.position(failure.operation), ..failure },
+            false => failure,
+        }
     }
 
     /// The failure that says who leads.

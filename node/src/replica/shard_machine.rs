@@ -88,20 +88,17 @@ impl ShardMachine {
         }
     }
 
-    /// Whether a data shard remembers a client's session.
-    pub(crate) fn knows_session(&self, session: u64) -> bool {
+    /// The machine of a data shard.
+    pub(crate) fn data(&self) -> Option<&Machine> {
         match self {
-            Self::Keys(machine) => machine.sessions().knows(session),
-            Self::Meta(_) => false,
+            Self::Keys(machine) => Some(machine),
+            Self::Meta(_) => None,
         }
     }
 
     /// The transactions that a data shard takes part in.
     pub(crate) fn transactions(&self) -> Option<&Transactions> {
-        match self {
-            Self::Keys(machine) => Some(machine.transactions()),
-            Self::Meta(_) => None,
-        }
+        self.data().map(Machine::transactions)
     }
 
     /// Whether the shard takes part in any.
@@ -111,7 +108,7 @@ impl ShardMachine {
 
     /// Whether a transaction keeps any key.
     pub(crate) fn has_locks(&self) -> bool {
-        self.transactions().is_some_and(Transactions::has_locks)
+        self.transactions().is_some_and(|transactions| transactions.locks().has_key_locks())
     }
 
     /// Whether this transaction keeps keys of the shard.
@@ -121,12 +118,13 @@ impl ShardMachine {
 
     /// Whether a transaction will write this key, and may have been decided.
     pub(crate) fn is_written(&self, key: &[u8]) -> bool {
-        self.transactions().is_some_and(|transactions| transactions.writer(key).is_some())
+        self.transactions().is_some_and(|transactions| transactions.locks().writer(key).is_some())
     }
 
     /// The same for any key of a range.
     pub(crate) fn is_written_within(&self, start: &[u8], end: &[u8]) -> bool {
-        self.transactions().is_some_and(|transactions| transactions.writer_within(start, end).is_some())
+        self.transactions()
+            .is_some_and(|transactions| transactions.locks().writer_within(start, end).is_some())
     }
 
     /// Shard 0's state as of the last entry applied.

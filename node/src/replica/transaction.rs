@@ -1,5 +1,4 @@
-//! Requests on transactions over several shards: what clients ask of the shard that decides, and what that shard asks
-//! of the others. Decoded and checked once, as all requests.
+//! Decodes and validates the requests of cross-shard transactions: a client's commit, and the steps between shards.
 
 use bytes::Bytes;
 use krita_proto::routing::{
@@ -36,36 +35,40 @@ pub(crate) struct ScannedRange {
 }
 
 impl Transaction {
-    /// False for gets that all read at one moment.
+    /// False for an atomic read.
     pub(crate) fn changes_data(&self) -> bool {
         self.operations.iter().any(|(_, operation)| !matches!(operation.action, Action::Get))
             || !self.ranges.is_empty()
     }
 }
 
-/// What one shard is asked to do for a transaction, or the home about it.
+/// One step of a transaction on one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct StepRequest {
     pub(crate) transaction: TransactionId,
-    pub(crate) asked: Asked,
+    pub(crate) action: StepAction,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Asked {
+pub(crate) enum StepAction {
     Prepare {
         operations: Vec<KeyOperation>,
         ranges: Vec<ScannedRange>,
     },
-    /// Let nobody write to the shard meanwhile.
+    /// Blocks writes to the shard.
     Freeze,
     Finish(Decision),
     /// Makes every later version greater than this one. There is no transaction.
     AdvanceClock(u64),
-    /// The home: how was it decided?
-    Settle {
-        /// If it was not, it never will be.
-        gives_up: bool,
-    },
+    /// Asks the coordinator for its decision.
+    Settle(IfUndecided),
+}
+
+/// What a coordinator does when it is asked about a transaction that it has not decided.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum IfUndecided {
+    Report,
+    Abort,
 }
 
 pub(super) fn decode(body: &Bytes, shard_count: u32) -> Decoded {
@@ -124,21 +127,22 @@ pub(super) fn decode_step(body: &Bytes, shard_count: u32) -> Decoded {
     let transaction = TransactionId {
         deadline_ms: id.deadline_ms,
         number: id.number,
-        home: id.home,
+        coordinator: id.home,
         began_ms: id.began_ms,
     };
-    let asked = match message.step.ok_or_else(unknown)? {
-        Step::Prepare(prepare) => Asked::Prepare {
+    let action = match message.step.ok_or_else(unknown)? {
+        Step::Prepare(prepare) => StepAction::Prepare {
             operations: operations_of(prepare.operations)?,
             ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
         },
-        Step::Commit(true) => Asked::Finish(Decision::Commit { version: message.commit_version }),
-        Step::Commit(false) => Asked::Finish(Decision::Abort),
-        Step::AdvanceClock(version) => Asked::AdvanceClock(version),
-        Step::Settle(gives_up) => Asked::Settle { gives_up },
-        Step::Freeze(_) => Asked::Freeze,
+        Step::Commit(true) => StepAction::Finish(Decision::Commit { version: message.commit_version }),
+        Step::Commit(false) => StepAction::Finish(Decision::Abort),
+        Step::AdvanceClock(version) => StepAction::AdvanceClock(version),
+        Step::Settle(true) => StepAction::Settle(IfUndecided::Abort),
+        Step::Settle(false) => StepAction::Settle(IfUndecided::Report),
+        Step::Freeze(_) => StepAction::Freeze,
     };
-    let operation = ShardOperation::Step(Box::new(StepRequest { transaction, asked }));
+    let operation = ShardOperation::Step(Box::new(StepRequest { transaction, action }));
     Ok(Checked::new(message.shard, operation, message.timeout_ms))
 }
 
@@ -194,7 +198,7 @@ pub(crate) fn id_to_wire(transaction: &TransactionId) -> v1::TransactionId {
     v1::TransactionId {
         deadline_ms: transaction.deadline_ms,
         number: transaction.number,
-        home: transaction.home,
+        home: transaction.coordinator,
         began_ms: transaction.began_ms,
     }
 }

@@ -111,7 +111,7 @@ impl<R: Runtime> Core<R> {
         }
         drop(guard);
         if has_transactions {
-            self.driving.wake.notify();
+            self.transactions.resolver.wake();
         }
         if is_expire_due {
             self.views.expire(now);

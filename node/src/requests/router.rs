@@ -24,6 +24,7 @@ use crate::replica::reads::{self, PendingRead, Read};
 use crate::replica::request::{ShardOperation, ShardRequest};
 use crate::replica::responder::{ReplySink, Responder};
 use crate::requests::unconfirmed::Unconfirmed;
+use crate::transaction::settle_write;
 
 /// The answer that a request of another core is owed: it goes back over the mesh.
 pub(crate) struct MeshSink<R: Runtime> {
@@ -96,7 +97,7 @@ impl<R: Runtime> Core<R> {
         let now = self.runtime.now();
         let deadline = now + request.timeout;
         let responder = responder.until(deadline);
-        self.lock_shares.record(request.tenant, now);
+        self.transactions.lock_shares.record(request.tenant, now);
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else {
             return responder.fail(&self.replicas.not_serving());
@@ -186,19 +187,26 @@ impl<R: Runtime> Core<R> {
                 self.runtime.spawn(TaskClass::Foreground, "meta-change", changed);
             }
             ShardOperation::Transact(transaction) => {
-                let transact = core.transact_for(tenant, shard, *transaction, deadline, responder);
+                let transact = self.transactions.coordinator.clone().transact(
+                    tenant,
+                    shard,
+                    *transaction,
+                    deadline,
+                    responder,
+                );
                 self.runtime.spawn(TaskClass::Foreground, "transact", transact);
             }
             ShardOperation::Settle(settle) => {
-                let settled = core.settle_write(shard, settle, deadline, responder);
+                let settled =
+                    settle_write(self.transactions.host.clone(), shard, settle, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "settle", settled);
             }
             ShardOperation::Moment(_) => {
-                let held = core.snapshot_for(tenant, shard, deadline, responder);
+                let held = self.transactions.snapshots.clone().open(tenant, shard, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "moment", held);
             }
             ShardOperation::Step(step) => {
-                let take = core.take_step(shard, *step, deadline, responder);
+                let take = self.transactions.participant.clone().execute(shard, *step, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "transaction-step", take);
             }
             ShardOperation::Recover(_) => {

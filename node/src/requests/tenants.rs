@@ -1,19 +1,11 @@
-//! Attributes requests to their token, and runs range transactions and snapshots within the token's share.
-
-use std::rc::Rc;
+//! Attributes requests to their token.
 
 use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
-use krita_runtime::{Instant, Runtime};
 
-use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
-use crate::core::Core;
 use crate::core::callers::Caller;
-use crate::metrics::Limit;
 use crate::replica::request::{ShardOperation, ShardRequest};
-use crate::replica::responder::Responder;
-use crate::replica::transaction::Transaction;
 
 impl Caller {
     /// Whose share the caller's requests use.
@@ -69,56 +61,5 @@ impl ShardRequest {
             | ShardOperation::Step(_)
             | ShardOperation::Settle(_) => false,
         }
-    }
-}
-
-impl<R: Runtime> Core<R> {
-    /// Coordinates a transaction. One that locks ranges first waits for the tenant's turn.
-    pub(super) async fn transact_for(
-        self: Rc<Self>,
-        tenant: Tenant,
-        shard: u32,
-        transaction: Transaction,
-        deadline: Instant,
-        responder: Responder,
-    ) {
-        if transaction.ranges.is_empty() {
-            return self.transact(shard, transaction, deadline, responder).await;
-        }
-        let run = |responder| self.clone().transact(shard, transaction, deadline, responder);
-        self.within_lock_share(tenant, deadline, responder, run).await;
-    }
-
-    /// Takes a snapshot when it is the tenant's turn.
-    pub(super) async fn snapshot_for(
-        self: Rc<Self>,
-        tenant: Tenant,
-        shard: u32,
-        deadline: Instant,
-        responder: Responder,
-    ) {
-        let run = |responder| self.clone().hold_moment(tenant, shard, deadline, responder);
-        self.within_lock_share(tenant, deadline, responder, run).await;
-    }
-
-    async fn within_lock_share<F: Future<Output = ()>>(
-        &self,
-        tenant: Tenant,
-        deadline: Instant,
-        responder: Responder,
-        run: impl FnOnce(Responder) -> F,
-    ) {
-        // The other half of the time is for the operation itself.
-        let wait_max = deadline.since(self.runtime.now()) / 2;
-        let Ok(permit) = self.lock_shares.acquire(&self.runtime, tenant, wait_max).await else {
-            self.metrics.count_limit(Limit::LocksPerToken);
-            return responder.fail(&Failure::overloaded(
-                "this token has too many range transactions and snapshots in progress while other tokens are \
-                 active; nothing was applied; run fewer at once",
-            ));
-        };
-        // Boxed, so that transactions without ranges do not carry a second copy of this future.
-        Box::pin(run(responder)).await;
-        self.lock_shares.release(&self.runtime, permit).await;
     }
 }

@@ -44,7 +44,8 @@ pub fn command(input: &[u8]) {
     assert_eq!(again, machine, "it reads as it was written");
 }
 
-const TRANSACTION: TransactionId = TransactionId { deadline_ms: 9_000, number: 77, home: 2, began_ms: 1_000 };
+const TRANSACTION: TransactionId =
+    TransactionId { deadline_ms: 9_000, number: 77, coordinator: 2, began_ms: 1_000 };
 
 /// Writes, and each step of a transaction.
 fn commands() -> Vec<WriteCommand> {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the leaves up; what is for says `node/src/lib.rs`.
-const ROOMS: [&str; 18] = [
+const ROOMS: [&str; 19] = [
     "base",
     "machine",
     "identity",
@@ -23,6 +23,7 @@ const ROOMS: [&str; 18] = [
     "storage",
     "replication",
     "repair",
+    "transaction",
     "requests",
     "cluster",
     "server",

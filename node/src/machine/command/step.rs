@@ -64,7 +64,7 @@ pub struct TransactionId {
     /// Random.
     pub number: u64,
     /// The shard that decides it.
-    pub home: u32,
+    pub coordinator: u32,
     /// When the client's request began: of two that want the same key, the older one goes on.
     pub began_ms: u64,
 }
@@ -78,7 +78,7 @@ impl TransactionId {
     pub(in crate::machine) fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.deadline_ms);
         out.put_u64_le(self.number);
-        out.put_u32_le(self.home);
+        out.put_u32_le(self.coordinator);
         out.put_u64_le(self.began_ms);
     }
 
@@ -86,7 +86,7 @@ impl TransactionId {
         Ok(Self {
             deadline_ms: reader.u64("transaction's deadline")?,
             number: reader.u64("transaction's number")?,
-            home: reader.u32("transaction's coordinator shard")?,
+            coordinator: reader.u32("transaction's coordinator shard")?,
             began_ms: reader.u64("transaction's start time")?,
         })
     }

@@ -134,7 +134,7 @@ fn limits_hold_to_the_byte() {
 #[test]
 fn a_steps_digest_counts_for_the_length_of_its_entry() {
     let largest = Operation::put(key("a"), vec![0; VALUE_BYTES_MAX].into(), Condition::None);
-    let transaction = TransactionId { number: 1, home: 1, deadline_ms: 0, began_ms: 0 };
+    let transaction = TransactionId { number: 1, coordinator: 1, deadline_ms: 0, began_ms: 0 };
     let of = |second: usize| {
         let second = Operation::put(key("b"), vec![0; second].into(), Condition::None);
         let step = Step::Decide { transaction, others: Vec::new(), above: 0 };

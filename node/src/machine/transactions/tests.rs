@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::machine::command::Condition;
+use crate::machine::command::step::KeyRange;
 use crate::machine::{KeyVersions, Machine, Outcome};
 use krita_engine::Change;
 
@@ -61,7 +62,7 @@ impl Shard {
     }
 
     fn finish(&mut self, transaction: TransactionId, commits: bool) -> Outcome {
-        let prepared = self.machine.transactions().prepared_of(&transaction).unwrap_or_default();
+        let prepared = self.machine.transactions().prepared_writes(&transaction).unwrap_or_default();
         let decision = if commits { Decision::Commit { version: 0 } } else { Decision::Abort };
         self.step(prepared, Step::Finish { transaction, decision })
     }
@@ -76,7 +77,7 @@ fn is_prepared(outcome: &Outcome) -> bool {
 }
 
 fn transaction(number: u64) -> TransactionId {
-    TransactionId { deadline_ms: NOW + LIFE_MS, number, home: HOME, began_ms: NOW }
+    TransactionId { deadline_ms: NOW + ATTEMPT_TTL_MS, number, coordinator: HOME, began_ms: NOW }
 }
 
 fn put(key: &'static str, condition: Condition) -> Operation {
@@ -99,7 +100,7 @@ fn what_is_decided_happens_on_both_shards_and_keys_wait_for_it() {
     let prepared = vec![put("b", Condition::IfVersion(1)), Operation::check("read".into(), 0)];
     assert!(is_prepared(&other.step(prepared.clone(), Step::Prepare(moved))));
     assert!(is_prepared(&other.step(prepared, Step::Prepare(moved))), "a copy changes nothing");
-    let kept = other.machine.transactions();
+    let kept = other.machine.transactions().locks();
     assert_eq!((kept.writer(b"b"), kept.writer(b"read")), (Some(moved), None));
     assert_eq!((kept.writer_within(b"a", b"b"), kept.writer_within(b"a", b"")), (None, Some(moved)));
     // Nobody changes what it writes or has read. Others may read that too.
@@ -239,7 +240,7 @@ fn a_frozen_shard_takes_no_writes_but_what_was_prepared_before() {
     let (earlier, frozen, later) = (transaction(7), transaction(8), transaction(9));
     assert!(is_prepared(&shard.step(vec![put("a", Condition::None)], Step::Prepare(earlier))));
     assert!(is_prepared(&shard.step(vec![], Step::Freeze(frozen))));
-    assert!(shard.machine.transactions().is_freezing(&frozen));
+    assert!(shard.machine.transactions().locks().is_frozen_by(&frozen));
     assert_eq!(shard.put("b"), Outcome::Locked(frozen));
     assert_eq!(shard.step(vec![put("b", Condition::None)], Step::Prepare(later)), Outcome::Locked(frozen));
     assert_eq!(shard.step(vec![put("b", Condition::None)], decide(later)), Outcome::Locked(frozen));
@@ -255,7 +256,7 @@ fn a_frozen_shard_takes_no_writes_but_what_was_prepared_before() {
         assert_eq!(shard.finish(ended, false), Outcome::Finished);
     }
     assert!(is_applied(&shard.put("b")));
-    assert!(!shard.machine.transactions().has_locks());
+    assert!(!shard.machine.transactions().locks().has_key_locks());
 }
 
 fn scanned(transaction: TransactionId, start: &'static str, end: &'static str) -> Step {
@@ -296,7 +297,7 @@ fn a_decision_frees_what_the_home_has_scanned() {
     // It was prepared before, so it may end.
     assert!(is_prepared(&home.step(vec![], Step::Freeze(frozen))));
     assert!(is_applied(&home.step(vec![put("b", Condition::None)], decide(scanner))));
-    assert!(home.version("b") > 0 && !home.machine.transactions().keeps_ranges(&scanner));
+    assert!(home.version("b") > 0 && !home.machine.transactions().locks().holds_ranges(&scanner));
     assert_eq!(home.step(vec![], scanned(scanner, "", "")), Outcome::Over, "a late copy keeps nothing");
     home.finish(frozen, false);
     assert!(is_applied(&home.put("a")));
@@ -333,8 +334,8 @@ fn a_shard_keeps_a_bounded_number_of_ranges() {
 #[test]
 fn what_is_given_up_again_and_again_has_bounds() {
     let mut transactions = Transactions::default();
-    for number in 0..OVER_MAX as u64 + 10 {
-        let transaction = TransactionId { deadline_ms: NOW + 1, number, home: HOME, began_ms: NOW };
+    for number in 0..ENDED_MAX as u64 + 10 {
+        let transaction = TransactionId { deadline_ms: NOW + 1, number, coordinator: HOME, began_ms: NOW };
         assert!(!transactions.finish(transaction, NOW));
     }
     let mut bytes = BytesMut::new();
@@ -350,11 +351,11 @@ fn transactions_of_shards_far_ahead_leave_room_for_others() {
     let far = |number| TransactionId { deadline_ms: NOW + 3_600_000, ..transaction(number) };
     let mut transactions = Transactions::default();
     let mut number = 0;
-    while transactions.has_room_for(&far(number), NOW) {
+    while transactions.admits(&far(number), NOW) {
         transactions.finish(far(number), NOW);
         number += 1;
     }
-    assert_eq!(number as usize, OVER_MAX / 2);
-    assert!(transactions.has_room_for(&transaction(number), NOW), "it is soon forgotten");
-    assert!(transactions.has_room_for(&far(number), NOW + 3_600_000), "the log has caught up");
+    assert_eq!(number as usize, ENDED_MAX / 2);
+    assert!(transactions.admits(&transaction(number), NOW), "it is soon forgotten");
+    assert!(transactions.admits(&far(number), NOW + 3_600_000), "the log has caught up");
 }

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::machine::command::{CLOCK_VERSIONS_SINCE, Condition, Operation, RequestId, WriteCommand};
-use crate::machine::transactions::LIFE_MS;
+use crate::machine::transactions::ATTEMPT_TTL_MS;
 use crate::machine::{KeyVersions, Machine, Outcome};
 
 const NOW: u64 = 1_800_000_000_000;
@@ -71,7 +71,7 @@ impl Shard {
 }
 
 const TRANSACTION: TransactionId =
-    TransactionId { deadline_ms: NOW + HOUR_MS + LIFE_MS, number: 1, home: 1, began_ms: NOW };
+    TransactionId { deadline_ms: NOW + HOUR_MS + ATTEMPT_TTL_MS, number: 1, coordinator: 1, began_ms: NOW };
 
 fn put() -> Vec<Operation> {
     vec![Operation::put("k".into(), "v".into(), Condition::None)]

@@ -194,7 +194,7 @@ impl<R: Runtime> Scanner<R> {
         if range.scan.id == 0 {
             return;
         }
-        core.release_scan(range.scan.id, shard_count);
+        crate::transaction::release_scan(&core.transactions.host, range.scan.id, shard_count);
     }
 
     async fn next_item(&mut self) -> Result<Option<v1::ScanItem>, Failure> {

@@ -1,0 +1,216 @@
+//! Connects the transaction components to this core's replicas and its request router.
+
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_proto::frame::FrameKind;
+use krita_proto::routing::RangeDigest;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+
+use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
+use crate::context::{Lifecycle, LogClock, MetaView, ReplicaSet};
+use crate::core::Core;
+use crate::core::callers::Caller;
+use crate::machine::command::step::{Step, TransactionId};
+use crate::machine::{Machine, command};
+use crate::metrics::CoreMetrics;
+use crate::replica::Replica;
+use crate::replica::blocked::Blocked;
+use crate::replica::proposals::Stamp;
+use crate::replica::reads::{AsOf, content_of};
+use crate::replica::request::{ClientRequest, Condition, KeyOperation, ShardRequest, Write};
+use crate::replica::transaction::ScannedRange;
+use crate::requests::ask::decode_failure;
+use crate::transaction::{Host, Proposal, Shard};
+
+/// For a request that names no timeout; those of the transaction components all do.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
+
+/// The [`Host`] of a real core. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct TransactionHost<R: Runtime> {
+    pub(super) runtime: R,
+    pub(super) lifecycle: Rc<Lifecycle>,
+    pub(super) replicas: Rc<ReplicaSet<R>>,
+    pub(super) clock: Rc<LogClock<R>>,
+    pub(super) meta: Rc<MetaView>,
+    pub(super) metrics: Rc<CoreMetrics>,
+    /// Weak, because the core owns the components that hold this.
+    pub(super) core: Weak<Core<R>>,
+}
+
+impl<R: Runtime> TransactionHost<R> {
+    fn core(&self) -> Result<Rc<Core<R>>, Failure> {
+        self.core.upgrade().ok_or_else(|| Failure::not_ready("the node is shutting down"))
+    }
+}
+
+impl<R: Runtime> Host for TransactionHost<R> {
+    type Runtime = R;
+
+    fn runtime(&self) -> &R {
+        &self.runtime
+    }
+
+    fn metrics(&self) -> &CoreMetrics {
+        &self.metrics
+    }
+
+    fn feature(&self) -> u32 {
+        self.meta.feature()
+    }
+
+    fn clock_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
+
+    fn is_ending(&self) -> bool {
+        self.lifecycle.is_ending()
+    }
+
+    fn inspect<T>(&self, shard: u32, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T> {
+        self.replicas.inspect(shard, |replica| DataShard::of(replica).map(|shard| inspect(&shard))).flatten()
+    }
+
+    fn for_each_shard(&self, mut inspect: impl FnMut(&dyn Shard)) {
+        let serving = self.replicas.serving();
+        let replicas = serving.iter().flat_map(|serving| serving.replicas.values());
+        replicas.filter_map(DataShard::of).for_each(|shard| inspect(&shard));
+    }
+
+    fn propose(
+        &self,
+        shard: u32,
+        request: ClientRequest,
+        operations: Vec<command::Operation>,
+        step: Step,
+        deadline: Instant,
+    ) -> Option<Proposal> {
+        let stamp = Stamp { now: self.runtime.now(), clock_ms: self.clock_ms(), feature: self.feature() };
+        self.replicas
+            .with_replica(shard, |replica| replica.propose_step(stamp, request, operations, step, deadline))
+    }
+
+    fn lock_release(
+        &self,
+        shard: u32,
+        id: TransactionId,
+        deadline: Instant,
+    ) -> Option<oneshot::Receiver<()>> {
+        let (wake, released) = oneshot::channel();
+        self.replicas
+            .with_replica(shard, |replica| replica.block(Blocked::Transaction { id, wake, deadline }))?;
+        Some(released)
+    }
+
+    fn check_disk_space<'a>(
+        &self,
+        shard: u32,
+        operations: impl Iterator<Item = &'a KeyOperation>,
+    ) -> Result<(), Failure> {
+        let core = self.core()?;
+        let refusal = self.replicas.inspect(shard, |replica| core.refusal_for_room(replica, operations));
+        refusal.flatten().map_or(Ok(()), Err)
+    }
+
+    async fn barrier(&self, shard: u32, deadline: Instant) -> Result<(), Failure> {
+        self.core()?.barrier(shard, deadline).await.map(drop)
+    }
+
+    async fn resolve_conditions(
+        &self,
+        shard: u32,
+        operations: Vec<KeyOperation>,
+        deadline: Instant,
+    ) -> Result<Vec<KeyOperation>, Failure> {
+        if !operations.iter().any(|operation| matches!(operation.condition, Some(Condition::Value(_)))) {
+            return Ok(operations);
+        }
+        let core = self.core()?;
+        let as_of = core.barrier(shard, deadline).await?;
+        let mut write = Write { operations, request_id: v1::RequestId::default(), is_batch: true };
+        core.resolve(shard, as_of, &mut write, deadline).await?;
+        Ok(write.operations)
+    }
+
+    async fn digest_ranges(&self, shard: u32, ranges: &[ScannedRange]) -> Result<Vec<RangeDigest>, Failure> {
+        let source = self.replicas.inspect(shard, |replica| replica.source.clone());
+        let source = source.ok_or_else(|| Failure::unavailable("the shard has moved; retry"))?;
+        let as_of = AsOf::now(&source);
+        let mut digests = Vec::with_capacity(ranges.len());
+        for ScannedRange { range, seen } in ranges {
+            digests.push(content_of(&source, as_of, range, seen.keys).await?);
+        }
+        Ok(digests)
+    }
+
+    async fn send(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure> {
+        let shard_count = self.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
+        let shard_count = shard_count.ok_or_else(|| self.replicas.not_serving())?;
+        let request = ShardRequest::decode(kind, &body, false, shard_count, TIMEOUT_DEFAULT);
+        let mut request = request.expect("transactions send only requests for shards")?;
+        request.set_tenant(tenant);
+        match self.core()?.answer_to(request).await? {
+            (FrameKind::Error, body) => Err(decode_failure(&body)),
+            (_, body) => Ok(body),
+        }
+    }
+
+    async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
+        self.core()?.ask(&Caller::Node, batch).await
+    }
+
+    async fn scan(&self, scan: &v1::Scan) -> Result<v1::ScanReply, Failure> {
+        self.core()?.ask(&Caller::Node, scan).await
+    }
+}
+
+/// The replica of any shard but shard 0.
+struct DataShard<'a, R: Runtime> {
+    replica: &'a Replica<R>,
+    machine: &'a Machine,
+}
+
+impl<'a, R: Runtime> DataShard<'a, R> {
+    fn of(replica: &'a Replica<R>) -> Option<Self> {
+        Some(Self { replica, machine: replica.machine.data()? })
+    }
+}
+
+impl<R: Runtime> Shard for DataShard<'_, R> {
+    fn served_by(&self) -> v1::ServedBy {
+        self.replica.served_by
+    }
+
+    fn shard_count(&self) -> u32 {
+        self.replica.shard_count
+    }
+
+    fn is_leader(&self) -> bool {
+        self.replica.is_leader()
+    }
+
+    fn machine(&self) -> &Machine {
+        self.machine
+    }
+
+    fn next_log_time_ms(&self, now: Instant, clock_ms: u64) -> u64 {
+        self.replica.log_time_at(now, clock_ms)
+    }
+
+    fn has_steady_log_time_since(&self, then: Instant) -> bool {
+        self.replica.has_even_time_since(then)
+    }
+
+    fn has_waiters(&self) -> bool {
+        self.replica.is_waited_for()
+    }
+
+    fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool {
+        self.replica.is_scan_next(operations, now)
+    }
+}

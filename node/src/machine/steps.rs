@@ -1,0 +1,144 @@
+//! Applies the log entries of two-phase commit to a shard's state machine. [`super::transactions`] explains the protocol.
+
+use crate::machine::command::step::{Decision, Step, TransactionId};
+use crate::machine::command::{Operation, WriteCommand};
+use crate::machine::sessions::{Admission, Asked};
+use crate::machine::{Applied, KeyVersions, Machine, Outcome, evaluate};
+
+impl Machine {
+    pub(super) fn apply_step(
+        &mut self,
+        index: u64,
+        step: &Step,
+        command: &WriteCommand,
+        versions: &impl KeyVersions,
+    ) -> Applied {
+        let (now_ms, operations) = (self.log_time_ms, command.operations());
+        match step {
+            Step::Prepare(transaction) | Step::Freeze(transaction) => {
+                self.prepare(index, *transaction, step, operations, versions).alone()
+            }
+            Step::PrepareRanges { transaction, ranges } => {
+                // The transaction's own writes may be inside its ranges.
+                match self.transactions.locks().range_conflict(ranges) {
+                    Some(holder) if holder != *transaction => Outcome::Locked(holder).alone(),
+                    _ => self.prepare(index, *transaction, step, operations, versions).alone(),
+                }
+            }
+            Step::Finish { transaction, decision } => {
+                let was_prepared = self.transactions.finish(*transaction, now_ms);
+                self.mix_step(index, transaction, decision.commits());
+                let version = match decision {
+                    Decision::Commit { version: 0 } if was_prepared => self.version(),
+                    Decision::Commit { version } if was_prepared => *version,
+                    Decision::Commit { .. } | Decision::Abort => return Outcome::Finished.alone(),
+                };
+                Applied { outcome: Outcome::Finished, ..self.change(version, operations, versions) }
+            }
+            Step::Decide { transaction, others, .. } => {
+                self.decide(index, *transaction, others, command, versions)
+            }
+            Step::AdvanceClock(_) => Outcome::Finished.alone(),
+            Step::Refuse { operation, current_version } => {
+                let request = command.request();
+                let asked = Asked { request, operations: 0, digest: command.digest() };
+                match self.sessions.admit(asked, now_ms, command.makes_room()) {
+                    Admission::Apply => {}
+                    Admission::Answer(outcome) => return outcome.alone(),
+                }
+                let outcome =
+                    Outcome::ConditionFailed { operation: *operation, current_version: *current_version };
+                self.sessions.remember(asked, 0, &outcome);
+                outcome.alone()
+            }
+            Step::Settle(transaction) => {
+                if let Some(commit) = self.transactions.commit_of(transaction) {
+                    return Outcome::Settled(commit).alone();
+                }
+                if now_ms <= transaction.deadline_ms && !self.transactions.can_end_another() {
+                    return Outcome::NoRoom.alone();
+                }
+                self.transactions.end(*transaction, now_ms);
+                self.mix_step(index, transaction, false);
+                Outcome::Settled(Decision::Abort).alone()
+            }
+            Step::Forget(transactions) => {
+                transactions.iter().for_each(|transaction| self.transactions.forget(transaction));
+                Outcome::Finished.alone()
+            }
+        }
+    }
+
+    fn decide(
+        &mut self,
+        index: u64,
+        transaction: TransactionId,
+        others: &[u32],
+        command: &WriteCommand,
+        versions: &impl KeyVersions,
+    ) -> Applied {
+        if self.transactions.has_ended(&transaction, self.log_time_ms) {
+            return Outcome::Over.alone();
+        }
+        if !self.transactions.can_decide(others) {
+            return Outcome::NoRoom.alone();
+        }
+        let remembered = self.sessions.remembered(command.request(), 0);
+        if let (None, Some(commit)) = (&remembered, self.transactions.commit_of(&transaction)) {
+            // No leader proposes a decision twice, but a duplicate must not be applied either.
+            return Outcome::Settled(commit).alone();
+        }
+        // A transaction with ranges has prepared here too, so the locks on its keys are its own.
+        let holds_locks = self.transactions.locks().holds_ranges(&transaction);
+        let applied = match holds_locks {
+            true => self.write_unlocked(command, versions),
+            false => self.write(command, versions),
+        };
+        if remembered.is_none() && matches!(applied.outcome, Outcome::Applied(_)) {
+            if holds_locks {
+                self.transactions.finish(transaction, self.log_time_ms);
+            }
+            // Only a version that is known to be above every prepare may be imposed on the participants.
+            let is_above_prepares = command.step().is_some_and(|step| step.version() != 0);
+            self.transactions.decide(
+                transaction,
+                others,
+                if is_above_prepares { applied.version } else { 0 },
+            );
+            self.mix_step(index, &transaction, true);
+        }
+        applied
+    }
+
+    fn prepare(
+        &mut self,
+        index: u64,
+        transaction: TransactionId,
+        step: &Step,
+        operations: &[Operation],
+        versions: &impl KeyVersions,
+    ) -> Outcome {
+        let version = self.version();
+        if self.transactions.is_prepared(&transaction) {
+            return Outcome::Prepared { version };
+        }
+        if self.transactions.has_ended(&transaction, self.log_time_ms) {
+            return Outcome::Over;
+        }
+        if let Some(holder) = self.transactions.locks().conflict(operations) {
+            return Outcome::Locked(holder);
+        }
+        if let Err(refused) = evaluate(version, version, operations, versions) {
+            return refused;
+        }
+        if !self.transactions.prepare(transaction, step, operations) {
+            return Outcome::NoRoom;
+        }
+        self.mix_step(index, &transaction, true);
+        Outcome::Prepared { version }
+    }
+
+    fn mix_step(&mut self, index: u64, transaction: &TransactionId, commits: bool) {
+        self.mix(index, if commits { 3 << 32 } else { 4 << 32 }, &transaction.number.to_le_bytes());
+    }
+}

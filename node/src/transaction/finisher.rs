@@ -1,0 +1,109 @@
+//! The second phase of two-phase commit: delivers a decision to the participants, and applies one on a local shard.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use krita_proto::v1;
+use krita_proto::v1::TransactionState;
+use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
+
+use crate::base::failure::Failure;
+use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
+use crate::replica::request::ClientRequest;
+use crate::transaction::freezes::Freezes;
+use crate::transaction::host::{Host, HostExt as _, shard_left};
+use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};
+
+/// How often a decision is sent before it is left to the resolver, and the first pause between two attempts.
+const ATTEMPTS_MAX: u32 = 5;
+const BACKOFF_MIN: Duration = Duration::from_millis(2);
+
+pub(super) struct Finisher<H: Host> {
+    host: H,
+    freezes: Rc<Freezes>,
+    /// The transactions whose decision a task is delivering.
+    delivering: RefCell<BTreeSet<TransactionId>>,
+    /// Commits that all participants have finished, by coordinator shard.
+    finished: RefCell<BTreeMap<u32, Vec<TransactionId>>>,
+}
+
+impl<H: Host> Finisher<H> {
+    pub(super) fn new(host: H, freezes: Rc<Freezes>) -> Self {
+        Self { host, freezes, delivering: RefCell::default(), finished: RefCell::default() }
+    }
+
+    /// Delivers a decision to the participants, in a new task.
+    pub(super) fn broadcast(self: &Rc<Self>, id: TransactionId, participants: Vec<u32>, decision: Decision) {
+        if participants.is_empty() || !self.delivering.borrow_mut().insert(id) {
+            return;
+        }
+        let finisher = self.clone();
+        self.host.runtime().spawn(TaskClass::Foreground, "finish-transaction", async move {
+            if finisher.deliver(id, participants, decision).await && decision.commits() {
+                finisher.finished.borrow_mut().entry(id.coordinator).or_default().push(id);
+            }
+            finisher.delivering.borrow_mut().remove(&id);
+        });
+    }
+
+    /// Returns whether every participant has finished.
+    async fn deliver(&self, id: TransactionId, mut participants: Vec<u32>, decision: Decision) -> bool {
+        let mut backoff = BACKOFF_MIN;
+        for _ in 0..ATTEMPTS_MAX {
+            let requests = participants.iter().map(|shard| {
+                let step = v1::transaction_step::Step::Commit(decision.commits());
+                let message = step_message(*shard, &id, step, STEP_TIMEOUT);
+                send_step(&self.host, v1::TransactionStep { commit_version: decision.version(), ..message })
+            });
+            let mut replies = join_all(requests).await.into_iter();
+            participants.retain(
+                |_| !matches!(replies.next(), Some(Ok(reply)) if reply.state() == TransactionState::Finished),
+            );
+            if participants.is_empty() {
+                return true;
+            }
+            self.host.runtime().sleep(backoff).await;
+            backoff *= 4;
+        }
+        false
+    }
+
+    /// Applies or discards the prepared writes on a shard that this core leads, and releases the locks.
+    pub(super) async fn finish(
+        &self,
+        shard: u32,
+        transaction: TransactionId,
+        decision: Decision,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        // A new leader may not have applied its predecessor's prepare yet.
+        self.host.barrier(shard, deadline).await?;
+        let prepared = self.host.transactions(shard, |known| known.prepared_writes(&transaction));
+        let operations = match (prepared.ok_or_else(shard_left)?, decision.commits()) {
+            (None, true) => return Ok(()),
+            (Some(writes), true) => writes,
+            // If the prepare arrives late, the resolver asks the coordinator.
+            (None, false) if !self.host.admits(shard, &transaction) => return Ok(()),
+            // An abort is recorded even without a prepare, which may still arrive.
+            (_, false) => Vec::new(),
+        };
+        let step = Step::Finish { transaction, decision };
+        self.host.execute(shard, ClientRequest::default(), operations, step, deadline).await?;
+        self.freezes.end(transaction, self.host.now());
+        Ok(())
+    }
+
+    /// Proposes to delete the decisions that all participants have finished. If a proposal is lost, the resolver
+    /// delivers those decisions again.
+    pub(super) fn forget_finished(&self) {
+        for (shard, transactions) in self.finished.take() {
+            for chunk in transactions.chunks(SHARDS_MAX) {
+                let (step, deadline) = (Step::Forget(chunk.to_vec()), self.host.now() + STEP_TIMEOUT);
+                drop(self.host.propose(shard, ClientRequest::default(), Vec::new(), step, deadline));
+            }
+        }
+    }
+}

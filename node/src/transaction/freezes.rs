@@ -1,0 +1,73 @@
+//! Tracks the freezes of cluster-wide snapshots on one core, and leaves writers time between two of them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+
+use krita_runtime::Instant;
+
+use crate::machine::command::step::TransactionId;
+
+/// The shard that every snapshot freezes first, so that snapshots start one at a time.
+pub(super) const FROZEN_FIRST: u32 = 1;
+
+#[derive(Default)]
+pub(super) struct Freezes {
+    /// The current freeze of [`FROZEN_FIRST`], if this core leads that shard, and when it began.
+    current: Cell<Option<(TransactionId, Instant)>>,
+    /// No freeze begins before this time.
+    writers_until: Cell<Option<Instant>>,
+    /// The snapshot attempts that this core is coordinating.
+    coordinating: RefCell<BTreeSet<TransactionId>>,
+}
+
+impl Freezes {
+    /// Records a freeze of [`FROZEN_FIRST`]. Returns false if it must wait for the writers.
+    pub(super) fn begin(&self, snapshot: TransactionId, now: Instant) -> bool {
+        let may_begin = self.writers_until.get().is_none_or(|until| now >= until);
+        if may_begin {
+            self.current.set(Some((snapshot, now)));
+        }
+        may_begin
+    }
+
+    /// If this transaction is the current freeze, ends it. Writers then get as much time as it took.
+    pub(super) fn end(&self, transaction: TransactionId, now: Instant) {
+        if let Some((snapshot, since)) = self.current.get()
+            && snapshot == transaction
+        {
+            self.current.set(None);
+            self.writers_until.set(Some(now + now.since(since)));
+        }
+    }
+
+    pub(super) fn begin_coordinating(&self, snapshot: TransactionId) {
+        self.coordinating.borrow_mut().insert(snapshot);
+    }
+
+    pub(super) fn end_coordinating(&self, snapshot: &TransactionId) {
+        self.coordinating.borrow_mut().remove(snapshot);
+    }
+
+    pub(super) fn is_coordinating(&self, snapshot: &TransactionId) -> bool {
+        self.coordinating.borrow().contains(snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn writers_get_as_much_time_as_the_last_freeze_took() {
+        let at = |ms| Instant::default() + Duration::from_millis(ms);
+        let id = |number| TransactionId { number, ..TransactionId::default() };
+        let freezes = Freezes::default();
+        assert!(freezes.begin(id(1), at(0)));
+        freezes.end(id(7), at(10));
+        freezes.end(id(1), at(30));
+        assert!(!freezes.begin(id(2), at(59)));
+        assert!(freezes.begin(id(2), at(60)));
+    }
+}

@@ -1,0 +1,189 @@
+//! What the transaction components need from the node: the shards on this core, and a way to reach the others.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_proto::frame::FrameKind;
+use krita_proto::routing::RangeDigest;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+
+use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
+use crate::machine::command::step::{Step, TransactionId};
+use crate::machine::transactions::Transactions;
+use crate::machine::{Machine, Outcome, command};
+use crate::metrics::CoreMetrics;
+use crate::replica::refusals::refusal_of;
+use crate::replica::request::{ClientRequest, KeyOperation};
+use crate::replica::transaction::ScannedRange;
+
+/// A data shard's replica on this core.
+pub(crate) trait Shard {
+    /// The shard, node and core, as responses report them.
+    fn served_by(&self) -> v1::ServedBy;
+
+    /// The number of data shards in the cluster.
+    fn shard_count(&self) -> u32;
+
+    fn is_leader(&self) -> bool;
+
+    /// The applied state.
+    fn machine(&self) -> &Machine;
+
+    /// The log time that the next command would get.
+    fn next_log_time_ms(&self, now: Instant, clock_ms: u64) -> u64;
+
+    /// Whether this replica has led the shard since `then`, without a jump in log time.
+    fn has_steady_log_time_since(&self, then: Instant) -> bool;
+
+    /// Whether a request waits for a lock.
+    fn has_waiters(&self) -> bool;
+
+    /// Whether a scan over one of these keys has waited for so long that no new lock may be granted there.
+    fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool;
+}
+
+/// A proposed step. The sender is dropped if the replica is closed first.
+pub(crate) type Proposal = oneshot::Receiver<Result<Outcome, Failure>>;
+
+/// The node, as the transaction components see it.
+pub(crate) trait Host: Clone + 'static {
+    type Runtime: Runtime;
+
+    fn runtime(&self) -> &Self::Runtime;
+
+    fn metrics(&self) -> &CoreMetrics;
+
+    /// The cluster's feature version.
+    fn feature(&self) -> u32;
+
+    /// The node's clock for the log, in milliseconds since 1970.
+    fn clock_ms(&self) -> u64;
+
+    /// Whether the core is shutting down.
+    fn is_ending(&self) -> bool;
+
+    /// Inspects a data shard. `None`: it has no replica on this core.
+    fn inspect<T>(&self, shard: u32, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T>;
+
+    /// Inspects every data shard on this core, in order.
+    fn for_each_shard(&self, inspect: impl FnMut(&dyn Shard));
+
+    /// Proposes a step. `None`: the shard has no replica on this core.
+    fn propose(
+        &self,
+        shard: u32,
+        request: ClientRequest,
+        operations: Vec<command::Operation>,
+        step: Step,
+        deadline: Instant,
+    ) -> Option<Proposal>;
+
+    /// Completes when the shard next releases a lock, or fails at the deadline.
+    fn lock_release(
+        &self,
+        shard: u32,
+        waiter: TransactionId,
+        deadline: Instant,
+    ) -> Option<oneshot::Receiver<()>>;
+
+    /// Fails if these operations need disk space that the shard does not have.
+    fn check_disk_space<'a>(
+        &self,
+        shard: u32,
+        operations: impl Iterator<Item = &'a KeyOperation>,
+    ) -> Result<(), Failure>;
+
+    /// Waits until the shard has applied everything that was acknowledged before the call.
+    async fn barrier(&self, shard: u32, deadline: Instant) -> Result<(), Failure>;
+
+    /// Replaces conditions on values by conditions on versions, or fails with the first that does not hold.
+    async fn resolve_conditions(
+        &self,
+        shard: u32,
+        operations: Vec<KeyOperation>,
+        deadline: Instant,
+    ) -> Result<Vec<KeyOperation>, Failure>;
+
+    /// Digests the shard's part of each range.
+    async fn digest_ranges(&self, shard: u32, ranges: &[ScannedRange]) -> Result<Vec<RangeDigest>, Failure>;
+
+    /// Sends an encoded request to the leader of its shard, on any node, and returns the encoded response.
+    async fn send(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure>;
+
+    /// Reads keys as a client would.
+    async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure>;
+
+    /// Scans as a client would.
+    async fn scan(&self, scan: &v1::Scan) -> Result<v1::ScanReply, Failure>;
+}
+
+/// Conveniences on top of [`Host`].
+pub(super) trait HostExt: Host {
+    fn now(&self) -> Instant {
+        krita_runtime::Clock::now(self.runtime())
+    }
+
+    /// Like [`Host::inspect`], with an error if the shard has left.
+    fn with_shard<T>(&self, shard: u32, inspect: impl FnOnce(&dyn Shard) -> T) -> Result<T, Failure> {
+        self.inspect(shard, inspect).ok_or_else(shard_left)
+    }
+
+    fn transactions<T>(&self, shard: u32, inspect: impl FnOnce(&Transactions) -> T) -> Option<T> {
+        self.inspect(shard, |shard| inspect(shard.machine().transactions()))
+    }
+
+    /// The log time that the shard's next command would get.
+    fn log_time_ms(&self, shard: u32) -> u64 {
+        let (now, clock_ms) = (self.now(), self.clock_ms());
+        self.inspect(shard, |shard| shard.next_log_time_ms(now, clock_ms)).unwrap_or(clock_ms)
+    }
+
+    /// Whether the shard has the capacity to remember the transaction.
+    fn admits(&self, shard: u32, transaction: &TransactionId) -> bool {
+        let log_time_ms = self.log_time_ms(shard);
+        self.transactions(shard, |known| known.admits(transaction, log_time_ms)) != Some(false)
+    }
+
+    /// The error for an outcome that applied nothing.
+    fn refusal(&self, shard: u32, outcome: &Outcome) -> Failure {
+        self.inspect(shard, |shard| refusal_of(outcome, shard.machine().log_time_ms()))
+            .unwrap_or_else(shard_left)
+    }
+
+    /// Proposes a step and waits for its outcome.
+    async fn execute(
+        &self,
+        shard: u32,
+        request: ClientRequest,
+        operations: Vec<command::Operation>,
+        step: Step,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let proposal = self.propose(shard, request, operations, step, deadline).ok_or_else(shard_left)?;
+        proposal.await.unwrap_or_else(|_| Err(Failure::unknown_outcome("the shard was closed")))
+    }
+
+    /// Like [`Self::execute`], for a step without operations or a session.
+    fn execute_step(
+        &self,
+        shard: u32,
+        step: Step,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Outcome, Failure>> {
+        self.execute(shard, ClientRequest::default(), Vec::new(), step, deadline)
+    }
+}
+
+impl<H: Host> HostExt for H {}
+
+pub(super) fn shard_left() -> Failure {
+    Failure::unavailable("the shard is no longer on this core")
+}
+
+/// A duration as the `timeout_ms` of a request.
+pub(super) fn timeout_ms(timeout: Duration) -> u32 {
+    u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,69 @@
+//! Drives cross-shard transactions on one core. `machine::transactions` has the protocol and its correctness argument.
+//!
+//! | component | job |
+//! |---|---|
+//! | [`Coordinator`] | takes a client's transaction through prepare, decide and finish |
+//! | [`Participant`] | executes one step on a shard that this core leads |
+//! | [`Resolver`] | completes transactions whose coordinator has crashed or fallen silent |
+//! | [`SnapshotCoordinator`] | freezes all shards and pins a view of each |
+//!
+//! They reach shards only through the [`Host`] trait, so the scripts in `scripts/` run them without a node. Nothing
+//! here is durable: a new leader finds all that it needs in the shard's state machine.
+
+use std::rc::Rc;
+
+use crate::base::shares::LockShares;
+
+mod coordinator;
+mod finisher;
+mod freezes;
+mod host;
+mod pacing;
+mod participant;
+mod prepare;
+mod range_order;
+mod resolver;
+mod settle;
+mod snapshot;
+mod wire;
+
+pub(crate) use coordinator::Coordinator;
+pub(crate) use host::{Host, Proposal, Shard};
+pub(crate) use participant::Participant;
+pub(crate) use resolver::Resolver;
+pub(crate) use settle::settle_write;
+pub(crate) use snapshot::{SnapshotCoordinator, release_scan};
+pub(crate) use wire::{send_step, step_message};
+
+/// The transaction components of one core, connected to each other.
+pub(crate) struct TransactionService<H: Host> {
+    pub(crate) host: H,
+    pub(crate) coordinator: Rc<Coordinator<H>>,
+    pub(crate) participant: Rc<Participant<H>>,
+    pub(crate) resolver: Rc<Resolver<H>>,
+    pub(crate) snapshots: Rc<SnapshotCoordinator<H>>,
+    pub(crate) lock_shares: Rc<LockShares>,
+}
+
+impl<H: Host> TransactionService<H> {
+    pub(crate) fn new(host: H) -> Self {
+        let lock_shares = Rc::<LockShares>::default();
+        let freezes = Rc::<freezes::Freezes>::default();
+        let finisher = Rc::new(finisher::Finisher::new(host.clone(), freezes.clone()));
+        let resolver = Rc::new(Resolver::new(host.clone(), finisher.clone()));
+        let participant = Participant::new(host.clone(), finisher.clone(), resolver.clone(), freezes.clone());
+        Self {
+            coordinator: Rc::new(Coordinator::new(host.clone(), finisher.clone(), lock_shares.clone())),
+            snapshots: Rc::new(SnapshotCoordinator::new(
+                host.clone(),
+                finisher,
+                freezes,
+                lock_shares.clone(),
+            )),
+            participant: Rc::new(participant),
+            resolver,
+            lock_shares,
+            host,
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Runs range transactions and snapshots, which lock something on every shard, within their token's share.
+
+use krita_runtime::Instant;
+
+use crate::base::failure::Failure;
+use crate::base::shares::LockShares;
+use crate::base::tenant::Tenant;
+use crate::metrics::Limit;
+use crate::replica::responder::Responder;
+use crate::transaction::host::{Host, HostExt as _};
+
+/// Waits for the tenant's turn, then runs the operation, which sends the response.
+pub(super) async fn within_share<F: Future<Output = ()>>(
+    host: &impl Host,
+    shares: &LockShares,
+    tenant: Tenant,
+    deadline: Instant,
+    responder: Responder,
+    run: impl FnOnce(Responder) -> F,
+) {
+    // The other half of the time is for the operation itself.
+    let wait_max = deadline.since(host.now()) / 2;
+    let Ok(permit) = shares.acquire(host.runtime(), tenant, wait_max).await else {
+        host.metrics().count_limit(Limit::LocksPerToken);
+        return responder.fail(&Failure::overloaded(
+            "this token has too many range transactions and snapshots in progress while other tokens are \
+             active; nothing was applied; run fewer at once",
+        ));
+    };
+    // Boxed, so that transactions without ranges do not carry a second copy of this future.
+    Box::pin(run(responder)).await;
+    shares.release(host.runtime(), permit).await;
+}

@@ -1,0 +1,159 @@
+//! Completes transactions that make no progress. A participant with old locks asks the coordinator's shard for the
+//! decision, and a coordinator with an old decision delivers it again.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_proto::v1;
+use krita_proto::v1::TransactionState;
+use krita_runtime::{Instant, Notify, Spawn as _, TaskClass};
+
+use crate::machine::command::step::{Decision, TransactionId};
+use crate::replica::transaction::IfUndecided;
+use crate::transaction::finisher::Finisher;
+use crate::transaction::host::{Host, HostExt as _, Shard};
+use crate::transaction::snapshot::PIN_WITHIN;
+use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};
+
+/// The age at which a participant asks for the decision, if a request waits for a lock.
+const ASK_AFTER: Duration = Duration::from_millis(100);
+
+/// The age at which a participant asks the coordinator to abort an undecided transaction.
+const ABORT_AFTER: Duration = Duration::from_secs(1);
+
+/// The age at which a coordinator delivers its decision again.
+const REDELIVER_AFTER: Duration = Duration::from_secs(2);
+
+/// The age at which a freeze ends even if its coordinator is unreachable.
+const THAW_AFTER: Duration = Duration::from_secs(10);
+
+const _: () = assert!(THAW_AFTER.as_millis() > PIN_WITHIN.as_millis(), "all views are pinned by then");
+
+pub(crate) struct Resolver<H: Host> {
+    host: H,
+    finisher: Rc<Finisher<H>>,
+    wake: Notify,
+    /// The transactions that a task is resolving, with their shards.
+    resolving: RefCell<BTreeSet<(u32, TransactionId)>>,
+    /// When this core first saw each transaction on each shard, as leader or follower. A transaction's own timestamps
+    /// do not give its age, because they come from other nodes' clocks.
+    first_seen: RefCell<BTreeMap<(u32, TransactionId), Instant>>,
+}
+
+/// A transaction that should have made progress.
+enum Overdue {
+    Prepared { shard: u32, transaction: TransactionId, if_undecided: IfUndecided },
+    Committed { transaction: TransactionId, participants: Vec<u32>, decision: Decision },
+}
+
+impl<H: Host> Resolver<H> {
+    pub(super) fn new(host: H, finisher: Rc<Finisher<H>>) -> Self {
+        Self {
+            host,
+            finisher,
+            wake: Notify::new(),
+            resolving: RefCell::default(),
+            first_seen: RefCell::default(),
+        }
+    }
+
+    /// Starts a pass. The core calls this on each tick while any of its shards has transactions.
+    pub(crate) fn wake(&self) {
+        self.wake.notify();
+    }
+
+    /// Runs until the core ends.
+    pub(crate) async fn run(self: Rc<Self>) {
+        while !self.host.is_ending() {
+            self.wake.notified().await;
+            self.finisher.forget_finished();
+            self.update_ages();
+            let mut overdue = Vec::new();
+            self.host.for_each_shard(|shard| self.collect_overdue(shard, &mut overdue));
+            for overdue in overdue {
+                match overdue {
+                    Overdue::Prepared { shard, transaction, if_undecided } => {
+                        self.resolve(shard, transaction, if_undecided)
+                    }
+                    Overdue::Committed { transaction, participants, decision } => {
+                        self.finisher.broadcast(transaction, participants, decision);
+                    }
+                }
+            }
+        }
+    }
+
+    /// In a new task, asks the coordinator about a transaction that holds locks on `shard`, and finishes it there.
+    pub(super) fn resolve(
+        self: &Rc<Self>,
+        shard: u32,
+        transaction: TransactionId,
+        if_undecided: IfUndecided,
+    ) {
+        if !self.resolving.borrow_mut().insert((shard, transaction)) {
+            return;
+        }
+        let resolver = self.clone();
+        self.host.runtime().spawn(TaskClass::Foreground, "settle-transaction", async move {
+            let step = v1::transaction_step::Step::Settle(if_undecided == IfUndecided::Abort);
+            let request = step_message(transaction.coordinator, &transaction, step, STEP_TIMEOUT);
+            let reply = send_step(&resolver.host, request).await;
+            let decision = match reply.map(|reply| (reply.state(), reply.version)) {
+                Ok((TransactionState::Committed, version)) => Some(Decision::Commit { version }),
+                Ok((TransactionState::GivenUp, _)) => Some(Decision::Abort),
+                Ok(_) | Err(_) => resolver.has_expired(shard, &transaction).then_some(Decision::Abort),
+            };
+            if let Some(decision) = decision {
+                let deadline = resolver.host.now() + STEP_TIMEOUT;
+                // After a failure, a later pass asks again.
+                let _ = resolver.finisher.finish(shard, transaction, decision, deadline).await;
+            }
+            resolver.resolving.borrow_mut().remove(&(shard, transaction));
+        });
+    }
+
+    /// How long this core has known the transaction on this shard, to within a tick.
+    pub(super) fn age(&self, shard: u32, transaction: &TransactionId) -> Duration {
+        let first_seen = self.first_seen.borrow().get(&(shard, *transaction)).copied();
+        first_seen.map_or(Duration::ZERO, |first_seen| self.host.now().since(first_seen))
+    }
+
+    /// Whether a freeze is so old that its snapshot has either succeeded or failed.
+    fn has_expired(&self, shard: u32, transaction: &TransactionId) -> bool {
+        self.age(shard, transaction) > THAW_AFTER
+            && self.host.transactions(shard, |known| known.locks().is_frozen_by(transaction)) == Some(true)
+    }
+
+    fn update_ages(&self) {
+        let (now, before) = (self.host.now(), self.first_seen.take());
+        let mut present = Vec::new();
+        self.host.for_each_shard(|shard| {
+            let (number, known) = (shard.served_by().shard, shard.machine().transactions());
+            let ids = known.prepared().chain(known.decided().map(|(transaction, _)| transaction));
+            present.extend(ids.map(|id| ((number, id), before.get(&(number, id)).copied().unwrap_or(now))));
+        });
+        self.first_seen.replace(present.into_iter().collect());
+    }
+
+    fn collect_overdue(&self, shard: &dyn Shard, overdue: &mut Vec<Overdue>) {
+        if !shard.is_leader() {
+            return;
+        }
+        let (number, known) = (shard.served_by().shard, shard.machine().transactions());
+        overdue.extend(known.prepared().filter_map(|transaction| {
+            let if_undecided = match self.age(number, &transaction) {
+                age if age > ABORT_AFTER => IfUndecided::Abort,
+                age if age > ASK_AFTER && shard.has_waiters() => IfUndecided::Report,
+                _ => return None,
+            };
+            Some(Overdue::Prepared { shard: number, transaction, if_undecided })
+        }));
+        overdue.extend(known.decided().filter_map(|(transaction, participants)| {
+            let decision =
+                known.commit_of(&transaction).filter(|_| self.age(number, &transaction) > REDELIVER_AFTER)?;
+            Some(Overdue::Committed { transaction, participants: participants.to_vec(), decision })
+        }));
+    }
+}

@@ -1,0 +1,90 @@
+//! Resolves a write whose outcome the client does not know. An entry with the write's own request id returns the
+//! recorded outcome or, if there is none, ensures that the write is never applied.
+//!
+//! An unknown session that can no longer register proves nothing by itself: the write may have been applied and its
+//! session evicted. A session is kept for [`IDLE_MS`] of log time after its last use, so "not applied" is certain in two
+//! cases:
+//!
+//! - The write is recent, and this replica has led the shard since it was sent, without a jump in log time. Every entry
+//!   since then has this leader's time, which has gained at most [`STEP_MS`] on real time.
+//! - The session's registration ended recently in log time. It could register up to [`REGISTER_WINDOW_MAX_MS`] before
+//!   that, and would still be known, whichever replica led.
+
+use std::time::Duration;
+
+use krita_proto::v1;
+use krita_runtime::Instant;
+
+use crate::base::clock::STEP_MS;
+use crate::base::failure::Failure;
+use crate::machine::Outcome;
+use crate::machine::command::TRANSACTIONS_SINCE;
+use crate::machine::command::step::Step;
+use crate::machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS};
+use crate::replica::refusals::SETTLED;
+use crate::replica::request::{ClientRequest, Settle, request_id};
+use crate::replica::responder::Responder;
+use crate::transaction::host::{Host, HostExt as _, Shard};
+
+/// An applied write is remembered for at least this long after it was sent, unless log time jumps.
+const REMEMBERED_FOR: Duration = Duration::from_secs(45);
+
+const _: () = assert!(1_000 * REMEMBERED_FOR.as_secs() + STEP_MS < IDLE_MS, "see the module comment");
+
+/// Responds with whether the write was applied. If it was not, it never will be.
+pub(crate) async fn settle_write(
+    host: impl Host,
+    shard: u32,
+    settle: Settle,
+    deadline: Instant,
+    responder: Responder,
+) {
+    match outcome(&host, shard, &settle, deadline).await {
+        Ok(reply) => responder.message(&reply),
+        Err(failure) => responder.fail(&failure),
+    }
+}
+
+async fn outcome(
+    host: &impl Host,
+    shard: u32,
+    settle: &Settle,
+    deadline: Instant,
+) -> Result<v1::SettleReply, Failure> {
+    if host.feature() < TRANSACTIONS_SINCE {
+        let message = "cannot settle writes until every node supports it: the cluster is being upgraded";
+        return Err(Failure::not_ready(message));
+    }
+    let began = host.now();
+    // This request was in transit for no longer than its timeout, because the client does not wait longer.
+    let age = settle.age.map(|age| age + deadline.since(began));
+    let sent_at = age.filter(|age| *age < REMEMBERED_FOR).map(|age| began - age);
+    // Digest 0 matches any write.
+    let request = ClientRequest { id: request_id(&settle.request_id), digest: 0 };
+    let step = Step::Refuse { operation: SETTLED, current_version: 0 };
+    // Settling is idempotent, so every failure is retryable.
+    let outcome = host.execute(shard, request, Vec::new(), step, deadline).await;
+    let outcome = outcome.map_err(|failure| Failure::unavailable(failure.message))?;
+    let (served_by, never_registered) = host.with_shard(shard, |shard| {
+        (shard.served_by(), never_registered(shard, &settle.request_id, sent_at))
+    })?;
+    let reply = |applied, version| Ok(v1::SettleReply { applied, version, served_by: Some(served_by) });
+    match &outcome {
+        Outcome::Applied(results) => {
+            reply(true, results.iter().map(|result| result.version).max().unwrap_or(0))
+        }
+        Outcome::ConditionFailed { .. } => reply(false, 0),
+        Outcome::SessionUnknown if never_registered => reply(false, 0),
+        _ => Err(host.refusal(shard, &outcome)),
+    }
+}
+
+/// Whether the session has certainly never registered on the shard, and no longer can.
+fn never_registered(shard: &dyn Shard, id: &v1::RequestId, sent_at: Option<Instant>) -> bool {
+    let (until_ms, log_time_ms) = (id.register_until_ms, shard.machine().log_time_ms());
+    if until_ms >= log_time_ms || shard.machine().sessions().knows(id.session) {
+        return false;
+    }
+    let ended_recently = until_ms != 0 && log_time_ms - until_ms <= IDLE_MS - REGISTER_WINDOW_MAX_MS;
+    ended_recently || sent_at.is_some_and(|sent_at| shard.has_steady_log_time_since(sent_at))
+}

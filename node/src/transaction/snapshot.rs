@@ -1,0 +1,236 @@
+//! Coordinates cluster-wide snapshots, which reports, exports and backups read from.
+//!
+//! A snapshot is a transaction that writes nothing. It first freezes every shard, which blocks new writes but lets
+//! prepared transactions finish. It then pins a view of each shard, once that shard has no exclusive locks. The
+//! coordinator's decision proves that no shard was unfrozen early, so all views show the state at the last pin.
+//!
+//! Writers must not wait for an unreachable coordinator, so a freeze expires after ten seconds (see `resolver`). That is
+//! safe because a snapshot succeeds only if all views were pinned within [`PIN_WITHIN`], on the monotonic clock.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
+use krita_proto::error::ErrorCode;
+use krita_proto::v1;
+use krita_proto::v1::TransactionState;
+use krita_runtime::{Clock as _, Instant, Rng as _, Spawn as _, TaskClass};
+
+use crate::base::failure::Failure;
+use crate::base::shares::LockShares;
+use crate::base::tenant::Tenant;
+use crate::machine::Outcome;
+use crate::machine::command::FREEZING_SINCE;
+use crate::machine::command::step::{Decision, Step, TransactionId};
+use crate::metrics::Limit;
+use crate::replica::responder::Responder;
+use crate::replica::views;
+use crate::transaction::finisher::Finisher;
+use crate::transaction::freezes::{FROZEN_FIRST, Freezes};
+use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::pacing::within_share;
+use crate::transaction::prepare::AttemptIds;
+use crate::transaction::wire::{send, send_step, step_message};
+
+/// The longest time from the first freeze until all views are pinned.
+pub(super) const PIN_WITHIN: Duration = Duration::from_secs(5);
+
+/// The shortest pause after a failed attempt, and the pause as a multiple of the attempt's duration. Writers were
+/// blocked during the attempt, and a shard without a leader must not stall all others.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_FACTOR: u32 = 4;
+
+/// How long a shard may take to freeze or to pin its view. Writers wait for this.
+const STEP_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The same after an attempt has timed out. Freezing a shard on another node takes two round trips, so this suffices
+/// for round trips of more than half a second.
+const STEP_TIMEOUT_SLOW: Duration = Duration::from_millis(1_500);
+
+/// How many shards are asked at once to release their views.
+const RELEASES_AT_ONCE: usize = 32;
+
+pub(crate) struct SnapshotCoordinator<H: Host> {
+    host: H,
+    finisher: Rc<Finisher<H>>,
+    freezes: Rc<Freezes>,
+    lock_shares: Rc<LockShares>,
+}
+
+/// One attempt to take a snapshot.
+#[derive(Clone, Copy)]
+struct Attempt {
+    id: TransactionId,
+    tenant: Tenant,
+    step_timeout: Duration,
+    /// When all views must be pinned.
+    deadline: Instant,
+}
+
+impl<H: Host> SnapshotCoordinator<H> {
+    pub(super) fn new(
+        host: H,
+        finisher: Rc<Finisher<H>>,
+        freezes: Rc<Freezes>,
+        lock_shares: Rc<LockShares>,
+    ) -> Self {
+        Self { host, finisher, freezes, lock_shares }
+    }
+
+    /// Takes a snapshot that `shard` coordinates, and sends the response.
+    pub(crate) async fn open(
+        self: Rc<Self>,
+        tenant: Tenant,
+        shard: u32,
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        let run = async |responder: Responder| match self.retry(tenant, shard, deadline).await {
+            Ok(reply) => responder.message(&reply),
+            Err(failure) => responder.fail(&failure),
+        };
+        within_share(&self.host, &self.lock_shares, tenant, deadline, responder, run).await;
+    }
+
+    async fn retry(&self, tenant: Tenant, shard: u32, deadline: Instant) -> Result<v1::MomentReply, Failure> {
+        if self.host.feature() < FREEZING_SINCE {
+            let message = "snapshots are not enabled yet: the cluster is being upgraded or has just started";
+            return Err(Failure::not_ready(message));
+        }
+        let mut ids = AttemptIds::new(self.host.clock_ms());
+        let mut step_timeout = STEP_TIMEOUT;
+        loop {
+            let (began, id) = (self.host.now(), ids.next(&self.host, shard));
+            self.freezes.begin_coordinating(id);
+            let attempt = Attempt { id, tenant, step_timeout, deadline: deadline.min(began + PIN_WITHIN) };
+            let result = self.attempt(attempt).await;
+            self.freezes.end_coordinating(&id);
+            let Err(failure) = result else { return result };
+            if failure.retry_after_ms >= views::SHARE_RETRY_MS {
+                self.host.metrics().count_limit(Limit::SnapshotsPerToken);
+                return Err(failure);
+            }
+            ids.observe(&failure);
+            let now = self.host.now();
+            if now.since(began) >= STEP_TIMEOUT {
+                step_timeout = STEP_TIMEOUT_SLOW;
+            }
+            let jitter = 0.5 + (self.host.runtime().random_u64() % 1024) as f64 / 2048.0;
+            let backoff = (BACKOFF_FACTOR * now.since(began)).max(BACKOFF_MIN).mul_f64(jitter);
+            if now + backoff >= deadline {
+                return Err(failure);
+            }
+            self.host.runtime().sleep(backoff).await;
+        }
+    }
+
+    async fn attempt(&self, attempt: Attempt) -> Result<v1::MomentReply, Failure> {
+        let id = attempt.id;
+        let known = self.host.inspect(id.coordinator, |shard| (shard.shard_count(), shard.served_by()));
+        let (shard_count, served_by) =
+            known.ok_or_else(|| Failure::unavailable("the shard has moved; retry"))?;
+        if let Err(failure) = self.freeze(attempt, [FROZEN_FIRST]).await {
+            // A shard that rejected the freeze has nothing to abort.
+            if failure.code != ErrorCode::Overloaded {
+                self.finisher.broadcast(id, vec![FROZEN_FIRST], Decision::Abort);
+            }
+            return Err(failure);
+        }
+        let others = (1..=shard_count).filter(|shard| *shard != FROZEN_FIRST);
+        let scan_id = self.host.runtime().random_u64().max(1);
+        let pinned = match self.freeze(attempt, others).await {
+            Ok(()) => self.pin_views(attempt, scan_id, shard_count).await,
+            Err(failure) => Err(failure),
+        };
+        self.finisher.broadcast(id, (1..=shard_count).collect(), Decision::Abort);
+        let pages = pinned.inspect_err(|_| release_scan(&self.host, scan_id, shard_count))?;
+        Ok(v1::MomentReply {
+            scan_id,
+            applied_index: pages.iter().map(|page| page.applied_index).collect(),
+            held_by: pages.iter().map(|page| page.served_by.map_or(0, |node| node.node_number)).collect(),
+            life_ms: timeout_ms(views::AGE_MAX),
+            served_by: Some(served_by),
+        })
+    }
+
+    async fn freeze(&self, attempt: Attempt, shards: impl IntoIterator<Item = u32>) -> Result<(), Failure> {
+        let requests = shards.into_iter().map(|shard| {
+            let step = v1::transaction_step::Step::Freeze(true);
+            send_step(&self.host, step_message(shard, &attempt.id, step, attempt.step_timeout))
+        });
+        let (mut result, mut log_time_ms) = (Ok(()), 0);
+        for reply in join_all(requests).await {
+            match reply {
+                Ok(reply) if reply.state() == TransactionState::Prepared => {}
+                Ok(_) => {
+                    result =
+                        Err(Failure::overloaded("too many snapshots are being created at once; retry later"))
+                }
+                Err(failure) => {
+                    log_time_ms = log_time_ms.max(failure.log_time_ms);
+                    let message =
+                        format!("cannot take a snapshot: a shard is not responding: {}", failure.message);
+                    result = Err(Failure::unavailable(message));
+                }
+            }
+        }
+        result.map_err(|failure| Failure { log_time_ms, ..failure })
+    }
+
+    /// Pins a view of every shard by reading its first page, and then confirms that all shards stayed frozen.
+    async fn pin_views(
+        &self,
+        attempt: Attempt,
+        scan_id: u64,
+        shard_count: u32,
+    ) -> Result<Vec<v1::ScanReply>, Failure> {
+        let requests = (1..=shard_count).map(|shard| {
+            let first_page = v1::Scan {
+                shard,
+                items_max: 1,
+                keys_only: true,
+                timeout_ms: timeout_ms(attempt.step_timeout),
+                scan_id,
+                keep: true,
+                of_moment: true,
+                ..v1::Scan::default()
+            };
+            send(&self.host, first_page, attempt.tenant)
+        });
+        let pages = join_all(requests).await.into_iter().map(|page| match page {
+            Ok(page) if page.stale => {
+                Err(Failure::unavailable("cannot take a snapshot: a shard has no quorum"))
+            }
+            Err(failure) if failure.code != ErrorCode::Overloaded => {
+                Err(Failure::unavailable(failure.message))
+            }
+            page => page,
+        });
+        let pages = pages.collect::<Result<_, _>>()?;
+        let timed_out = || Failure::overloaded("cannot take a snapshot: timed out pinning all shards");
+        if self.host.now() >= attempt.deadline {
+            return Err(timed_out());
+        }
+        let step = Step::Decide { transaction: attempt.id, others: Vec::new(), above: 0 };
+        match self.host.execute_step(attempt.id.coordinator, step, attempt.deadline).await {
+            Ok(Outcome::Applied(_)) => Ok(pages),
+            Ok(_) => Err(timed_out()),
+            Err(failure) => Err(Failure::unavailable(failure.message)),
+        }
+    }
+}
+
+/// Releases a scan's views on all shards, in a new task. A view that is missed expires by itself.
+pub(crate) fn release_scan<H: Host>(host: &H, scan_id: u64, shard_count: u32) {
+    let sender = host.clone();
+    host.runtime().spawn(TaskClass::Foreground, "scan-release", async move {
+        let releases = (1..=shard_count).map(|shard| {
+            let (sender, request) =
+                (&sender, v1::Scan { shard, scan_id, release: true, ..v1::Scan::default() });
+            async move { drop(sender.scan(&request).await) }
+        });
+        let mut releases = stream::iter(releases).buffer_unordered(RELEASES_AT_ONCE);
+        while releases.next().await.is_some() {}
+    });
+}

@@ -1,0 +1,83 @@
+//! Builds and sends the messages of two-phase commit. `replica::transaction` decodes them.
+
+use std::time::Duration;
+
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::RequestMessage;
+use krita_proto::v1;
+use krita_proto::v1::TransactionState;
+use krita_proto::v1::transaction_step::Step;
+use prost::Message as _;
+
+use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
+use crate::machine::command::step::{KeyRange, TransactionId};
+use crate::replica::request::{Action, Condition, KeyOperation};
+use crate::replica::transaction::{ScannedRange, id_to_wire};
+use crate::transaction::host::{Host, timeout_ms};
+
+/// How long a shard may take for one step.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) fn step_message(
+    shard: u32,
+    transaction: &TransactionId,
+    step: Step,
+    timeout: Duration,
+) -> v1::TransactionStep {
+    v1::TransactionStep {
+        shard,
+        transaction: Some(id_to_wire(transaction)),
+        step: Some(step),
+        timeout_ms: timeout_ms(timeout),
+        commit_version: 0,
+    }
+}
+
+/// Sends a step to its shard's leader, on any node.
+pub(crate) async fn send_step(
+    host: &impl Host,
+    step: v1::TransactionStep,
+) -> Result<v1::TransactionStepReply, Failure> {
+    send(host, step, Tenant::default()).await
+}
+
+/// Sends a request to its shard's leader on behalf of a tenant.
+pub(super) async fn send<M: RequestMessage>(
+    host: &impl Host,
+    request: M,
+    tenant: Tenant,
+) -> Result<M::Reply, Failure> {
+    let response = host.send(M::KIND, request.encode_to_vec().into(), tenant).await?;
+    M::Reply::decode(response).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
+}
+
+pub(super) fn step_reply(state: TransactionState, version: u64) -> v1::TransactionStepReply {
+    v1::TransactionStepReply { state: state as i32, version, ..v1::TransactionStepReply::default() }
+}
+
+/// An operation as its client sent it.
+pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
+    use v1::condition::Condition as WireCondition;
+    use v1::operation::Operation as Wire;
+    let KeyOperation { key, action, condition } = operation.clone();
+    let condition = condition.map(|condition| {
+        let condition = match condition {
+            Condition::Version(version) => WireCondition::IfVersion(version),
+            Condition::Value(value) => WireCondition::IfValue(value),
+        };
+        v1::Condition { condition: Some(condition) }
+    });
+    let operation = match action {
+        Action::Put(value) => Wire::Put(v1::OperationPut { key, value, condition }),
+        Action::Delete => Wire::Delete(v1::OperationDelete { key, condition }),
+        Action::Check => Wire::Check(v1::OperationCheck { key, condition }),
+        Action::Get => Wire::Get(v1::OperationGet { key }),
+    };
+    v1::Operation { operation: Some(operation) }
+}
+
+pub(super) fn range_to_wire(scanned: &ScannedRange) -> v1::OperationCheckRange {
+    let ScannedRange { range: KeyRange { start, end }, seen } = scanned.clone();
+    v1::OperationCheckRange { start, end, keys: seen.keys, digest: seen.digest }
+}
