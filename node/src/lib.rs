@@ -30,7 +30,7 @@
 //!
 //! [`parsers`] stands beside the rooms: it lets tests reach what reads bytes from disks and other nodes.
 //!
-//! To follow a put, read `server::connections`, `requests::router`, `requests::writes`, `replica`, `replication::emit`
+//! To follow a put, read `server::connections`, `requests::router`, `requests::writes`, `replica`, `core::emit`
 //! and `replica::applying`.
 //!
 //! What is deliberately absent: clocks, threads, sockets and files (they come from the runtime), and any lock: what a

@@ -16,7 +16,6 @@ use crate::context::compaction::ManualCompaction;
 use crate::context::messages::NodeRequest;
 use crate::core::Core;
 use crate::replica::responder::Responder;
-use crate::replication::checkpoints;
 
 /// Answers a request of the native protocol, whose sender is authorized.
 pub(crate) fn answer<R: Runtime>(core: &Rc<Core<R>>, request: v1::NodeCompact, responder: Responder) {
@@ -106,7 +105,7 @@ async fn compact_shard<R: Runtime>(
     store: &Store<R>,
     shard: ShardId,
 ) -> Result<(), LogError> {
-    checkpoints::now(core, store, shard).await?;
+    core.replication.checkpointer.checkpoint_now(store, shard).await?;
     store.merge_all_runs(shard).await
 }
 

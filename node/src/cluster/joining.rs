@@ -172,7 +172,10 @@ impl<R: Runtime> Core<R> {
     pub(crate) async fn keep_in_touch(self: Rc<Self>) {
         let (mut lost_since, mut noted) = (None, Noted::default());
         let mut guard = DowngradeGuard::default();
-        while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() && !self.is_removed() {
+        while !self.lifecycle.is_ending()
+            && !self.lifecycle.is_stopping()
+            && !self.replication.node_removal.is_removed()
+        {
             self.runtime.sleep(ASK_INTERVAL).await;
             let directory = &self.node.config().data_directory;
             guard.follow(&self.runtime, directory, self.node.identity(), self.meta.feature()).await;
@@ -221,7 +224,10 @@ impl<R: Runtime> Core<R> {
         addresses.retain(|address| *address != config.advertised_address);
         let links = NodeLinks::new(self);
         for address in &addresses {
-            if is_enough() || self.is_removed() || self.lifecycle.is_ending() || self.lifecycle.is_stopping()
+            if is_enough()
+                || self.replication.node_removal.is_removed()
+                || self.lifecycle.is_ending()
+                || self.lifecycle.is_stopping()
             {
                 break;
             }
@@ -257,7 +263,7 @@ impl<R: Runtime> Core<R> {
         );
         self.mesh.broadcast(|| CoreMessage::Meta(state.clone()));
         self.meta.set(state.clone());
-        self.take_meta_state();
+        self.replication.metadata.reload(&**self);
     }
 
     /// Answers a node that asks to be admitted. Core 0 only.

@@ -156,15 +156,17 @@ impl<R: Runtime> Core<R> {
         };
         let (mut has_moved, mut without_room) = (false, None);
         for _ in 0..STEPS_MAX {
-            let shard = self.led_meta_state().and_then(|(_, state)| match state.job(number)?.kind {
-                JobKind::Change(change) => Some(change.shard),
-                JobKind::Drain(_) | JobKind::Decommission(_) => None,
+            let shard = self.replication.metadata.leader_state().and_then(|(_, state)| {
+                match state.job(number)?.kind {
+                    JobKind::Change(change) => Some(change.shard),
+                    JobKind::Drain(_) | JobKind::Decommission(_) => None,
+                }
             });
             let view = match shard {
                 Some(shard) => self.look_at_shard(shard, LOOK_TIMEOUT).await.ok(),
                 None => None,
             };
-            let Some((_, state)) = self.led_meta_state() else { break };
+            let Some((_, state)) = self.replication.metadata.leader_state() else { break };
             let Some(job) = state.job(number) else { break };
             let mut next = driver::next(&state, job, view.as_ref(), is_live);
             if let Some(full) = waits_for_room(&next, job, health) {
@@ -209,7 +211,8 @@ impl<R: Runtime> Core<R> {
         rounds: &mut Rounds,
     ) -> bool {
         let began = self.runtime.now();
-        let Some((_, state)) = self.led_meta_state().filter(|_| rounds.plan_at <= began) else {
+        let Some((_, state)) = self.replication.metadata.leader_state().filter(|_| rounds.plan_at <= began)
+        else {
             return false;
         };
         rounds.without_room.retain(|_, since| began.since(*since) < ROOM_REST);
@@ -272,8 +275,11 @@ impl<R: Runtime> Core<R> {
 
     /// Balances the cluster now, for an admin, whatever the settings say.
     pub(crate) async fn rebalance(&self, dry_run: bool) -> Result<v1::ClusterChangeReply, Failure> {
-        let (_, state) =
-            self.led_meta_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+        let (_, state) = self
+            .replication
+            .metadata
+            .leader_state()
+            .ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
         let mut health = self.health(&state, self.node.started_at());
         self.spare_hanging(&mut health);
         let mut balanced = (*state).clone();

@@ -45,7 +45,7 @@ impl<R: Runtime> Core<R> {
         let mut rounds = Rounds::default();
         while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
             self.runtime.sleep(rounds.pause()).await;
-            let Some((term, state)) = self.led_meta_state() else {
+            let Some((term, state)) = self.replication.metadata.leader_state() else {
                 (leading, rounds) = (None, Rounds::default());
                 continue;
             };

@@ -156,7 +156,9 @@ impl<R: Runtime> Core<R> {
         let (mut attempts, mut is_confirmed) = (0, false);
         while attempts < ATTEMPTS_MAX {
             let (_, state) = self
-                .led_meta_state()
+                .replication
+                .metadata
+                .leader_state()
                 .ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
             // Who means another cluster is told that.
             if let MetaChange::Join(join) = change

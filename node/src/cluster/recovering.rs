@@ -133,7 +133,9 @@ impl<R: Runtime> Core<R> {
     /// Shard 0 leads again, and nobody has said yet who is down.
     async fn retire_lost(&self, number: NodeNumber) -> Result<(), Failure> {
         let led = self
-            .led_meta_state()
+            .replication
+            .metadata
+            .leader_state()
             .ok_or_else(|| Failure::unavailable("another node is the leader of shard 0"))?;
         if let Some(member) = led.1.member(number).filter(|member| !member.is_down()) {
             let down_since_ms = self.clock.now_ms().max(1);

@@ -17,7 +17,7 @@ use crate::base::failure::NodeFailure;
 use crate::cluster::links::NodeLinks;
 use crate::core::Core;
 use crate::identity::{ClusterRecord, NodeUuid};
-use crate::replication::removal::REMOVED_FILE;
+use crate::replication::node_removal::REMOVED_FILE;
 
 /// How long a peer has to say to which cluster it belongs. One that is down cannot contradict.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -20,6 +20,7 @@ use crate::metrics::table::Id;
 use crate::metrics::text;
 use crate::replica::Replica;
 use crate::replica::responder::Responder;
+use crate::replication::copies::under_replicated;
 
 /// Files of `/proc` that are read are shorter.
 const PROCESS_FILE_BYTES_MAX: usize = 64 << 10;
@@ -50,7 +51,11 @@ impl<R: Runtime> Core<R> {
         self.core_figures(&mut sample);
         if let Some(serving) = self.replicas.serving().as_ref() {
             shard_figures(serving, shards, &mut sample);
-            sample.add(Id::ShardsUnderReplicated, &[], u64::from(self.under_replicated(serving)));
+            sample.add(
+                Id::ShardsUnderReplicated,
+                &[],
+                u64::from(under_replicated(&self.peers, &self.meta.gossip_view(), serving)),
+            );
             for log in &serving.logs {
                 storage_figures(&log.store.statistics(), &mut sample);
             }

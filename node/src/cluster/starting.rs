@@ -39,7 +39,8 @@ enum Start {
 impl<R: Runtime> Core<R> {
     /// Forms or joins the cluster, in a task of its own, then lets every core serve.
     pub(crate) async fn begin_forming(self: &Rc<Self>) -> Result<(), NodeFailure> {
-        if self.was_removed().await? {
+        if let Some(reason) = self.replication.node_removal.recorded_reason().await? {
+            self.publish_forming(reason, Vec::new());
             return Ok(());
         }
         let config = self.node.config();

@@ -21,6 +21,7 @@ use crate::meta::META_SHARD;
 use crate::peers::cluster::Cluster;
 use crate::replica::Replica;
 use crate::replica::responder::{ReplySink, Responder};
+use crate::replication::copies::{copies, under_replicated};
 use crate::requests::router::MeshSink;
 
 /// How long the cores of one node have to answer each other.
@@ -277,7 +278,7 @@ impl<R: Runtime> Core<R> {
             reply.problems.push(format!("a disk write has been stalled for {seconds} s"));
         }
         reply.storage = Some(storage);
-        reply.shards_under_replicated = self.under_replicated(serving);
+        reply.shards_under_replicated = under_replicated(&self.peers, &self.meta.gossip_view(), serving);
         let now = self.runtime.now();
         for replica in serving.replicas.values() {
             // Who counts shards means those that hold data.
@@ -322,7 +323,7 @@ impl<R: Runtime> Core<R> {
             status.logs += 1;
             let now = self.runtime.now();
             status.log_writes_ms += log.write_time(now).as_millis() as u64;
-            let waits = log.writing_since.map_or(Duration::ZERO, |since| now.since(since));
+            let waits = log.current_write_time(now);
             status.log_write_waits_ms = status.log_write_waits_ms.max(waits.as_millis() as u64);
         }
         status
@@ -341,7 +342,7 @@ impl<R: Runtime> Core<R> {
 
     fn shard_status(&self, cluster: &Cluster, replica: &Replica<R>) -> v1::ShardStatus {
         let status = replica.raft.status();
-        let copies = self.copies(cluster, replica).unwrap_or_default();
+        let copies = copies(&self.peers, &self.meta.gossip_view(), cluster, replica).unwrap_or_default();
         let checkpoint = replica.store.checkpoint_meta(replica.engine_shard());
         v1::ShardStatus {
             shard: replica.shard,

@@ -20,8 +20,11 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes every later version in the cluster greater than `floor`.
 pub(super) async fn advance<R: Runtime>(core: &Rc<Core<R>>, floor: u64) -> Result<(), Failure> {
-    let (_, state) =
-        core.led_meta_state().ok_or_else(|| Failure::unavailable("shard 0 has a new leader; retry"))?;
+    let (_, state) = core
+        .replication
+        .metadata
+        .leader_state()
+        .ok_or_else(|| Failure::unavailable("shard 0 has a new leader; retry"))?;
     check_feature(&state)?;
     let shard_count = core.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
     let steps = (1..=shard_count.ok_or_else(|| core.replicas.not_serving())?).map(|shard| {

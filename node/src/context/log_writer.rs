@@ -1,14 +1,14 @@
-//! One log of a core, and what waits to be written to it; see `replication::emit`.
+//! One log of a core, and the batch that accumulates for its next write; see `replication::group_commit`.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_engine::{Batch, LogMark, Store};
-use krita_raft::{Message, ReadyNumber};
+use krita_engine::{Batch, LogMark, ShardId, Store};
+use krita_raft::{Entry, HardState, Index, Message, ReadyNumber};
 use krita_runtime::{Instant, Notify, Runtime};
 
-use crate::base::wire::Payload;
+use crate::base::wire::{self, Payload};
 use crate::context::compaction::ManualCompaction;
 
 /// One log of this core.
@@ -18,28 +18,28 @@ pub(crate) struct LogWriter<R: Runtime> {
     pub(crate) number: u16,
     /// How far it was durable when it was opened.
     pub(crate) found: LogMark,
-    /// Its files were damaged or missing, and were made anew at this start.
+    /// Its files were corrupt or missing, and were recreated at this start.
     pub(crate) was_replaced: bool,
     pub(crate) scrub: Scrub,
     pub(crate) compaction: Rc<RefCell<ManualCompaction>>,
-    /// The next write.
-    pub(crate) batch: Batch,
-    pub(crate) holds: Holds,
-    /// What to do when the next write has ended.
-    pub(crate) waiting: Vec<Waiting>,
+    /// The records of the next write.
+    batch: Batch,
+    contents: BatchContents,
+    /// The readies that become durable with the next write.
+    readies: Vec<PendingReady>,
     /// Set while a write is in flight.
-    pub(crate) writing_since: Option<Instant>,
-    /// Total time of all writes that have ended.
-    pub(crate) written_for: Duration,
+    writing_since: Option<Instant>,
+    /// The total duration of all completed writes.
+    written_for: Duration,
 }
 
-/// What is in a batch, which counts when the disk is full.
+/// What a batch contains, which decides whether it may use the disk reserve.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct Holds {
-    /// New values, for which there is no room then.
-    pub(crate) values: bool,
-    /// What others wait for also then: votes, and what a leader deletes.
-    pub(crate) urgent: bool,
+pub(crate) struct BatchContents {
+    /// New values, which a full disk rejects.
+    pub(crate) has_values: bool,
+    /// Records that must be written even on a full disk: votes, and a leader's deletes.
+    pub(crate) is_urgent: bool,
 }
 
 /// A log as it was opened.
@@ -51,9 +51,10 @@ pub(crate) struct OpenedLog<R: Runtime> {
 }
 
 /// A ready whose records are in the batch.
-pub(crate) struct Waiting {
+pub(crate) struct PendingReady {
     pub(crate) shard: u32,
     pub(crate) number: ReadyNumber,
+    /// Sent once the ready is durable.
     pub(crate) messages_after: Vec<Message<Payload>>,
 }
 
@@ -69,16 +70,82 @@ impl<R: Runtime> LogWriter<R> {
             scrub: Scrub::default(),
             compaction: Rc::default(),
             batch,
-            holds: Holds::default(),
-            waiting: Vec::new(),
+            contents: BatchContents::default(),
+            readies: Vec::new(),
             writing_since: None,
             written_for: Duration::ZERO,
         }
     }
 
-    /// Total time of writes until now.
+    pub(crate) fn add_hard_state(&mut self, shard: ShardId, state: HardState, contents: BatchContents) {
+        self.batch.hard_state(shard, engine_hard_state(state));
+        self.include(contents);
+    }
+
+    pub(crate) fn add_truncation(&mut self, shard: ShardId, after: Index) {
+        self.batch.truncate_after(shard, krita_engine::Index(after.0));
+    }
+
+    pub(crate) fn add_entry(&mut self, shard: ShardId, entry: Entry<Payload>, contents: BatchContents) {
+        let record = krita_engine::EntryRecord {
+            index: krita_engine::Index(entry.index.0),
+            term: krita_engine::Term(entry.term.0),
+            kind: wire::kind_number(entry.kind),
+            payload: entry.payload.0,
+        };
+        self.batch.entry(shard, record);
+        self.include(contents);
+    }
+
+    /// Adds a ready that becomes durable with the next write.
+    pub(crate) fn add_ready(&mut self, ready: PendingReady) {
+        self.readies.push(ready);
+    }
+
+    pub(crate) fn is_next_batch_urgent(&self) -> bool {
+        self.contents.is_urgent
+    }
+
+    /// Whether a ready is waiting and no write is in flight.
+    pub(crate) fn is_write_due(&self) -> bool {
+        self.writing_since.is_none() && !self.readies.is_empty()
+    }
+
+    /// Takes the next batch and its readies. No further write is due until [`Self::end_write`].
+    pub(crate) fn begin_write(&mut self, now: Instant) -> (Batch, BatchContents, Vec<PendingReady>) {
+        self.writing_since = Some(now);
+        let batch = std::mem::replace(&mut self.batch, self.store.batch());
+        (batch, std::mem::take(&mut self.contents), std::mem::take(&mut self.readies))
+    }
+
+    /// Records that the write has succeeded, and returns when it began.
+    pub(crate) fn end_write(&mut self, now: Instant) -> Instant {
+        self.written_for = self.write_time(now);
+        self.writing_since.take().unwrap_or(now)
+    }
+
+    /// How long the current write has been in flight; zero if there is none.
+    pub(crate) fn current_write_time(&self, now: Instant) -> Duration {
+        self.writing_since.map_or(Duration::ZERO, |since| now.since(since))
+    }
+
+    /// The total duration of all writes, including the current one.
     pub(crate) fn write_time(&self, now: Instant) -> Duration {
-        self.written_for + self.writing_since.map_or(Duration::ZERO, |since| now.since(since))
+        self.written_for + self.current_write_time(now)
+    }
+
+    fn include(&mut self, contents: BatchContents) {
+        self.contents.has_values |= contents.has_values;
+        self.contents.is_urgent |= contents.is_urgent;
+    }
+}
+
+/// Converts Raft's hard state to the engine's.
+pub(crate) fn engine_hard_state(state: HardState) -> krita_engine::HardState {
+    krita_engine::HardState {
+        term: krita_engine::Term(state.term.0),
+        vote: state.vote.map(|vote| vote.0),
+        commit: krita_engine::Index(state.commit.0),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The replicas and logs of one core, and the list of replicas that have output for the current round.
 //!
-//! A task that changes a replica marks it dirty. At the end of the round, `replication::emit` collects the output of
+//! A task that changes a replica marks it dirty. At the end of the round, `core::emit` collects the output of
 //! all dirty replicas into one log write and one burst of messages per peer.
 
 use std::cell::{Ref, RefCell, RefMut};

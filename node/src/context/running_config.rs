@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_proto::v1;
-use krita_raft::Timing;
 
 use crate::config::input::{Certificates, NodeInput};
 use crate::config::{Config, Differences};
@@ -19,8 +18,6 @@ pub(crate) struct RunningConfig {
     refused: RefCell<String>,
     /// How often something was taken up.
     changes: Cell<u32>,
-    /// What this core's replicas go by; see `timing`.
-    timing: Cell<Option<Timing>>,
     /// The longest election time-out of this node on which leaders may rely; see `core::promise`.
     promised: Cell<Duration>,
 }
@@ -34,7 +31,6 @@ impl RunningConfig {
             waiting: RefCell::default(),
             refused: RefCell::default(),
             changes: Cell::new(0),
-            timing: Cell::new(None),
             promised: Cell::new(input.config.election_timeout),
         }
     }
@@ -42,16 +38,6 @@ impl RunningConfig {
     /// The configuration as it counts now.
     pub(crate) fn config(&self) -> Arc<Config> {
         self.config.borrow().clone()
-    }
-
-    /// Notes what the replicas go by from now on, and returns what it was.
-    pub(crate) fn replace_timing(&self, timing: Timing) -> Option<Timing> {
-        self.timing.replace(Some(timing))
-    }
-
-    /// Replicas have come that do not go by it.
-    pub(crate) fn forget_timing(&self) {
-        self.timing.set(None);
     }
 
     /// The longest election time-out on which leaders may rely.

@@ -12,7 +12,6 @@
 //! task that changes a replica marks it dirty; `emit` does the rest at the end of the round.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -29,8 +28,6 @@ use crate::context::{CoreMesh, Lifecycle, LocalNode, LogClock, MetaView, Replica
 use crate::core::auditing::Auditing;
 use crate::core::callers::Callers;
 use crate::core::gossip::Gossiping;
-use crate::core::incoming::{Incoming, MovePace};
-use crate::core::outgoing::Outgoing;
 use crate::core::promise::Promises;
 use crate::core::transaction_host::TransactionHost;
 use crate::identity::forming::Forming;
@@ -39,6 +36,7 @@ use crate::metrics::CoreMetrics;
 use crate::peers::Peers;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
+use crate::replication::{Handles, Replication};
 use crate::server::doors::Doors;
 use crate::storage::open::ReplicaOpener;
 use crate::transaction::TransactionService;
@@ -46,11 +44,12 @@ use crate::transaction::TransactionService;
 pub(crate) mod auditing;
 pub(crate) mod callers;
 pub(crate) mod deeds;
+mod emit;
 pub(crate) mod gossip;
-pub(crate) mod incoming;
-pub(crate) mod outgoing;
+mod metadata;
 mod promise;
-pub(crate) mod timing;
+mod step;
+mod tick;
 mod transaction_host;
 
 /// The state of one core.
@@ -63,6 +62,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) mesh: Rc<CoreMesh<R>>,
     pub(crate) meta: Rc<MetaView>,
     pub(crate) running: Rc<RunningConfig>,
+    pub(crate) replication: Replication<R>,
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) callers: Callers,
     pub(crate) auditing: Auditing,
@@ -73,24 +73,12 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) metrics: Rc<CoreMetrics>,
     /// What nodes have said of this one's logs before this core served, with their numbers.
     pub(crate) early_memory: RefCell<Vec<(u32, krita_proto::v1::RememberedLogs)>>,
-    /// Snapshots being received, by the id that their sender gave them.
-    pub(crate) incoming: RefCell<BTreeMap<u64, Incoming<R>>>,
-    /// Snapshots on their way out.
-    pub(crate) outgoing: Outgoing,
-    /// How fast snapshots go out to new replicas.
-    pub(crate) move_pace: MovePace,
     pub(crate) opener: Rc<ReplicaOpener<R>>,
     pub(crate) connections: Cell<u32>,
     /// Bounds the bytes of requests and responses in flight.
     pub(crate) memory: MemoryBudget,
     /// Rate-limits the log lines about rejected clients.
     pub(crate) log_throttle: LogThrottle,
-    /// How many orders to shards are being carried out.
-    pub(crate) orders_waiting: Cell<u32>,
-    /// Shards whose replica is being opened or removed; see `membership`.
-    pub(crate) changing: RefCell<BTreeSet<u32>>,
-    /// A task is writing a file of replica notes.
-    pub(crate) is_noting: Cell<bool>,
     /// Serves HTTP connections; set when the core starts.
     pub(crate) http: OnceCell<Rc<HttpServer<R, Doors<R>>>>,
     pub(crate) scan_shares: ScanShares,
@@ -99,12 +87,8 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) transactions: TransactionService<TransactionHost<R>>,
     /// Views of this core's shards that scans read from.
     pub(crate) views: Rc<Views<R>>,
-    /// The cluster's setting `read_fallback`: any replica answers reads that no leader confirms.
-    pub(crate) reads_fall_back: Cell<bool>,
     /// When the log last said that a read was answered without a quorum.
     pub(crate) fell_back_at: Cell<Option<krita_runtime::Instant>>,
-    /// Set if the cluster has removed this node: the reason. See `removal`.
-    pub(crate) removal: RefCell<Option<String>>,
     pub(crate) first: First,
 }
 
@@ -165,6 +149,20 @@ impl<R: Runtime> Core<R> {
         let metrics = CoreMetrics::new(move || clock.now());
         let (replicas, meta) = (Rc::new(ReplicaSet::new()), Rc::<MetaView>::default());
         let clock = Rc::new(LogClock::new(runtime.clone(), &node));
+        let mesh = Rc::new(CoreMesh::new(runtime.clone(), mesh, lifecycle.clone()));
+        let replication = Replication::new(&Handles {
+            runtime: &runtime,
+            node: &node,
+            lifecycle: &lifecycle,
+            running: &running,
+            replicas: &replicas,
+            mesh: &mesh,
+            meta: &meta,
+            peers: &peers,
+            metrics: &metrics,
+            views: &views,
+            opener: &opener,
+        });
         Ok(Rc::new_cyclic(|core| Self {
             transactions: TransactionService::new(TransactionHost {
                 runtime: runtime.clone(),
@@ -177,8 +175,9 @@ impl<R: Runtime> Core<R> {
             }),
             replicas,
             clock,
-            mesh: Rc::new(CoreMesh::new(runtime.clone(), mesh, lifecycle.clone())),
+            mesh,
             meta,
+            replication,
             runtime,
             node,
             lifecycle,
@@ -191,23 +190,15 @@ impl<R: Runtime> Core<R> {
             counters,
             metrics,
             early_memory: RefCell::default(),
-            incoming: RefCell::default(),
-            outgoing: Outgoing::default(),
-            move_pace: MovePace::default(),
             opener,
             connections: Cell::new(0),
             memory,
             log_throttle: LogThrottle::default(),
-            orders_waiting: Cell::new(0),
-            changing: RefCell::default(),
-            is_noting: Cell::new(false),
             http: OnceCell::new(),
             scan_shares: ScanShares::default(),
             promises: Promises::default(),
             views,
-            reads_fall_back: Cell::new(false),
             fell_back_at: Cell::new(None),
-            removal: RefCell::default(),
             first: First::default(),
         }))
     }

@@ -113,7 +113,9 @@ impl<R: Runtime> Host for TransactionHost<R> {
         operations: impl Iterator<Item = &'a KeyOperation>,
     ) -> Result<(), Failure> {
         let core = self.core()?;
-        let refusal = self.replicas.inspect(shard, |replica| core.refusal_for_room(replica, operations));
+        let refusal = self
+            .replicas
+            .inspect(shard, |replica| core.replication.disk_space.rejection(replica, operations));
         refusal.flatten().map_or(Ok(()), Err)
     }
 

@@ -79,7 +79,7 @@ impl<R: Runtime> Core<R> {
             CoreMessage::Raft { node_number, messages } => self.step_messages(node_number, messages),
             CoreMessage::Promise { node_number, election_timeout } => {
                 self.peers.set_promise(node_number, election_timeout);
-                self.retime();
+                self.replication.timing.apply();
             }
             CoreMessage::Remembered { from, remembered } => self.on_remembered(from, &remembered),
             CoreMessage::GossipView(view) => self.take_gossip_view(view),
@@ -89,7 +89,7 @@ impl<R: Runtime> Core<R> {
                 let known = self.meta.applied_index();
                 if state.applied_index() >= known {
                     self.meta.set(state);
-                    self.take_meta_state();
+                    self.replication.metadata.reload(&**self);
                 }
             }
             CoreMessage::Reload(reload) => self.take_up(&reload),

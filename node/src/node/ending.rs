@@ -12,7 +12,6 @@ use krita_runtime::{Instant, Runtime};
 use crate::core::Core;
 use crate::meta::node_of;
 use crate::replica::raft_time;
-use crate::replication::checkpoints;
 
 /// How long a stopping node waits for its last checkpoints. Together with the steps after them, this must stay below
 /// the 9 s after which `kritad` exits regardless.
@@ -67,7 +66,7 @@ impl<R: Runtime> Core<R> {
             }
         };
         // The store writes checkpoints in tasks of its own, so giving up the wait drops no I/O.
-        select(pin!(checkpoints::before_shutdown(self)), pin!(tick)).await;
+        select(pin!(self.replication.checkpointer.before_shutdown()), pin!(tick)).await;
     }
 
     /// Starts a transfer of each leadership that can be given away; returns how many shards are still held, or owe

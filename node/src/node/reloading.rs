@@ -50,7 +50,7 @@ impl<R: Runtime> Core<R> {
         }
         let differences = self.running.take_up(config, renewed);
         self.running.promise(self.running.config().election_timeout);
-        self.retime();
+        self.replication.timing.apply();
         self.rebudget();
         self.auditing.follow(&self.running.config());
         if differences.taken.contains(&"token_sha256") {

@@ -25,7 +25,7 @@ impl<R: Runtime> Core<R> {
 
     /// Opens the logs of this core, and starts its replicas and their background work.
     pub(crate) async fn open(self: &Rc<Self>, cluster: Arc<Cluster>) -> Result<(), NodeFailure> {
-        let serving = self.opener.open_logs(cluster, || self.timing()).await?;
+        let serving = self.opener.open_logs(cluster, || self.replication.timing.current()).await?;
         for replica in serving.replicas.values() {
             if let Some(mark) = replica.lifecycle().suspect_mark() {
                 tracing::error!(
@@ -44,13 +44,12 @@ impl<R: Runtime> Core<R> {
         // The configuration may have changed while the logs were opened, and others may have promised less since the
         // first replicas were restored.
         self.rebudget();
-        self.running.forget_timing();
-        self.retime();
+        self.replication.timing.reapply();
         // What another core's replica of shard 0 said before this core served, or what this one's knows from its disk.
-        self.take_meta_state();
-        self.publish_meta_state();
+        self.replication.metadata.reload(&**self);
+        self.replication.metadata.publish(&**self);
         self.hear_early_memory();
-        self.publish_log_marks();
+        self.replication.group_commit.publish_log_marks();
         self.replicas.set_status(condition::SERVING.to_owned(), Vec::new());
         self.start_background();
         Ok(())
@@ -64,16 +63,17 @@ impl<R: Runtime> Core<R> {
                 core.hand_off_and_finish().await;
             }
         });
-        let core = self.clone();
-        self.runtime.spawn(TaskClass::Background, "checkpoint", core.checkpoint_when_due());
-        let core = self.clone();
-        self.runtime.spawn(TaskClass::Foreground, "room", core.watch_room());
+        self.runtime.spawn(TaskClass::Background, "checkpoint", self.replication.checkpointer.clone().run());
+        self.runtime.spawn(TaskClass::Foreground, "room", self.replication.disk_space.clone().run());
         let core = self.clone();
         self.runtime.spawn(TaskClass::Background, "memory", core.keep_memory());
         let core = self.clone();
         self.runtime.spawn(TaskClass::Background, "compare", core.compare_replicas());
-        let core = self.clone();
-        self.runtime.spawn(TaskClass::Background, "ask-membership", core.ask_whether_removed());
+        self.runtime.spawn(
+            TaskClass::Background,
+            "ask-membership",
+            self.replication.membership.clone().query_removals(),
+        );
         let core = self.clone();
         self.runtime.spawn(TaskClass::Background, "token-uses", core.tell_token_uses());
         let core = self.clone();
@@ -96,8 +96,7 @@ impl<R: Runtime> Core<R> {
             self.runtime.spawn(TaskClass::Background, "scrub", scrub);
         }
         drop(guard);
-        let core = self.clone();
-        self.runtime.spawn(TaskClass::Foreground, "balance", core.balance_leaders());
+        self.runtime.spawn(TaskClass::Foreground, "balance", self.replication.leader_balancer.clone().run());
         // Replicas that may lead at once (a group of one) have something to do.
         let mut guard = self.replicas.serving_mut();
         if let Some(serving) = guard.as_mut() {

@@ -191,7 +191,7 @@ impl<R: Runtime> Core<R> {
             if differs(replica) {
                 let reason =
                     format!("the replica's state differs from the majority's at entry {}", point.index);
-                self.suspect_replica(replica, Suspicion::NeedsSnapshot, &reason);
+                self.replication.suspects.suspect_replica(replica, Suspicion::NeedsSnapshot, &reason);
             }
         });
     }

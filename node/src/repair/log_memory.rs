@@ -133,7 +133,7 @@ impl<R: Runtime> Core<R> {
         let of_this_log = serving.replicas.values_mut().filter(|replica| replica.log == position);
         // Several peers remember, and each says so at every connection; once in a life is enough, healed or not.
         for replica in of_this_log.filter(|replica| !replica.lifecycle().has_been_suspect()) {
-            self.suspect_replica(replica, Suspicion::Forgetful, &reason);
+            self.replication.suspects.suspect_replica(replica, Suspicion::Forgetful, &reason);
         }
     }
 }

@@ -12,7 +12,6 @@ use krita_runtime::{Runtime, TaskClass};
 use crate::base::failure::Failure;
 use crate::core::Core;
 use crate::replica::responder::Responder;
-use crate::storage::open::checkpoint_meta;
 
 /// Between looks at the damage that was found: what cannot be mended yet is found again and again.
 const DAMAGE_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,17 +37,21 @@ impl<R: Runtime> Core<R> {
                 }
             }
             Damage::State { shard, corruption } => {
-                self.suspect(shard.0, Suspicion::NeedsSnapshot, &corruption.to_string());
+                self.replication.suspects.suspect(shard.0, Suspicion::NeedsSnapshot, &corruption.to_string());
             }
             Damage::Log { shard, entries, corruption } => {
                 tracing::error!(%shard, ?entries, %corruption, "a part of the log is corrupt");
                 let last = entries.map_or(Index(0), |(_, last)| last);
                 let meta = self.replicas.with_replica(shard.0, |replica| {
                     if last.0 > replica.applied.0 {
-                        self.suspect_replica(replica, Suspicion::NeedsSnapshot, &corruption.to_string());
+                        self.replication.suspects.suspect_replica(
+                            replica,
+                            Suspicion::NeedsSnapshot,
+                            &corruption.to_string(),
+                        );
                     }
                     let is_sound = replica.lifecycle().has_valid_state();
-                    is_sound.then(|| checkpoint_meta(replica))
+                    is_sound.then(|| replica.checkpoint_meta())
                 });
                 let Some(meta) = meta.flatten() else { return };
                 // After that, a start does not read the damaged part.

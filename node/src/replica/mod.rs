@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_engine::{ShardId, Store};
+use krita_engine::{CheckpointMeta, ShardId, Store};
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_raft::{Change as RaftChange, Entry, Index, Raft, Ready, ReadyNumber, Term, Time};
@@ -38,6 +38,7 @@ use crate::replica::source::Source;
 use crate::replica::startup::Startup;
 use crate::replica::suspect::SuspectMark;
 
+pub(crate) mod admin;
 pub(crate) mod applying;
 pub(crate) mod blocked;
 pub(crate) mod hashes;
@@ -114,10 +115,10 @@ pub(crate) struct Replica<R: Runtime> {
     /// The number of readies that wait for a log write.
     unflushed: usize,
     pub(crate) generation: u64,
-    /// Leadership is not moved to the preferred node before this.
-    pub(crate) balance_at: Instant,
+    /// No automatic leadership transfer starts before this.
+    next_transfer_at: Instant,
     /// Became leader since the last check.
-    pub(crate) has_just_won: bool,
+    is_newly_elected: bool,
 }
 
 /// The parts of a new replica.
@@ -194,11 +195,85 @@ impl<R: Runtime> Replica<R> {
             flushed: Notify::new(),
             unflushed: 0,
             generation,
-            balance_at: Instant::default(),
-            has_just_won: false,
+            next_transfer_at: Instant::default(),
+            is_newly_elected: false,
         };
         replica.learn_others();
         replica
+    }
+
+    pub(crate) fn shard(&self) -> u32 {
+        self.shard
+    }
+
+    pub(crate) fn id(&self) -> krita_raft::ReplicaId {
+        self.id
+    }
+
+    /// The position of the replica's log among the logs of this core.
+    pub(crate) fn log(&self) -> usize {
+        self.log
+    }
+
+    pub(crate) fn raft(&self) -> &Raft<Payload> {
+        &self.raft
+    }
+
+    /// For input to Raft. The caller must mark the replica dirty; output is taken only through [`Self::ready`].
+    pub(crate) fn raft_mut(&mut self) -> &mut Raft<Payload> {
+        &mut self.raft
+    }
+
+    pub(crate) fn machine(&self) -> &ShardMachine {
+        &self.machine
+    }
+
+    pub(crate) fn store(&self) -> &Store<R> {
+        &self.store
+    }
+
+    pub(crate) fn source(&self) -> &Rc<Source<R>> {
+        &self.source
+    }
+
+    pub(crate) fn leader(&self) -> Option<krita_raft::ReplicaId> {
+        self.leader
+    }
+
+    /// The index of the last applied entry.
+    pub(crate) fn applied(&self) -> Index {
+        self.applied
+    }
+
+    /// The generation of the shard's assignment to its log, which checkpoints record.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Records that the core has taken the replica off its list of dirty replicas.
+    pub(crate) fn clear_dirty(&mut self) {
+        self.is_dirty = false;
+    }
+
+    /// The metadata of a checkpoint at the applied index.
+    pub(crate) fn checkpoint_meta(&self) -> CheckpointMeta {
+        CheckpointMeta {
+            applied: krita_engine::Index(self.applied.0),
+            term: krita_engine::Term(self.applied_term.0),
+            configuration: self.raft.applied_membership().encode().into(),
+            machine: self.machine.encode(),
+            generation: self.generation,
+        }
+    }
+
+    /// Tells Raft where the log on disk begins.
+    pub(crate) fn update_log_start(&mut self) {
+        let Some(first) = self.store.first_index(self.engine_shard()) else { return };
+        let first = Index(first.0);
+        // The store may have just installed a snapshot that Raft does not know about yet.
+        if first <= self.applied.next() {
+            self.raft.log_truncated_before(first);
+        }
     }
 
     pub(crate) fn engine_shard(&self) -> ShardId {
@@ -399,7 +474,7 @@ impl<R: Runtime> Replica<R> {
                 tracing::debug!(shard = self.shard, term = term.0, "became leader");
                 self.leader = Some(self.id);
                 self.log_time.leads(now);
-                self.has_just_won = true;
+                self.is_newly_elected = true;
                 self.source.views.new_leader(self.shard);
             }
             RaftChange::LostLeadership { term } => {

@@ -5,9 +5,10 @@ use krita_raft::{Configuration, FollowerStatus, ReplicaId};
 use krita_runtime::Runtime;
 
 use crate::context::Serving;
-use crate::core::Core;
 use crate::meta::{META_SHARD, MemberState, Setting, node_of};
+use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
+use crate::peers::view::View;
 use crate::replica::Replica;
 
 /// A follower that lacks no more entries than this is up to date: some are always on their way.
@@ -64,42 +65,45 @@ fn wanted(cluster: &Cluster, shard: u32, configuration: &Configuration) -> u32 {
     cluster.state.settings().get(Setting::ReplicationFactor).min(holding) as u32
 }
 
-impl<R: Runtime> Core<R> {
-    /// None where this node does not lead the shard.
-    pub(crate) fn copies(&self, cluster: &Cluster, replica: &Replica<R>) -> Option<Copies> {
-        if !replica.is_leader() {
-            return None;
-        }
-        let (status, view) = (replica.raft.status(), self.meta.gossip_view());
-        let bytes_of = |index: u64| match index <= status.durable.0 {
-            true => replica.store.entry_bytes(replica.engine_shard(), krita_engine::Index(index)),
-            // Followers committed it before the leader's own flush.
-            false => Some(0),
-        };
-        let is_current = |follower: &FollowerStatus| {
-            let node = node_of(follower.id).0;
-            // Not how it is spoken to: a silent group's leader asks nothing when a connection comes back.
-            !follower.suspect
-                && is_caught_up(follower.matched.0, status.commit.0, bytes_of)
-                && self.peers.is_connected(node)
-                && !self.peers.is_silent(node)
-                && !view.is_failing(node)
-                && self.peers.room_of(node, replica.shard).headroom != Headroom::Full
-        };
-        let current: Vec<ReplicaId> =
-            status.followers.iter().filter(|follower| is_current(follower)).map(|it| it.id).collect();
-        let configuration = replica.raft.configuration();
-        let wanted = wanted(cluster, replica.shard, configuration);
-        Some(Copies::of(configuration, wanted, |id| id == replica.id || current.contains(&id)))
+/// The copies of a shard, if this replica leads it. `view` is the current gossip view.
+pub(crate) fn copies<R: Runtime>(
+    peers: &Peers<R>,
+    view: &View,
+    cluster: &Cluster,
+    replica: &Replica<R>,
+) -> Option<Copies> {
+    if !replica.is_leader() {
+        return None;
     }
+    let status = replica.raft().status();
+    let bytes_of = |index: u64| match index <= status.durable.0 {
+        true => replica.store().entry_bytes(replica.engine_shard(), krita_engine::Index(index)),
+        // Followers committed it before the leader's own flush.
+        false => Some(0),
+    };
+    let is_current = |follower: &FollowerStatus| {
+        let node = node_of(follower.id).0;
+        // The replication mode is ignored: a quiescent leader does not probe after a reconnect.
+        !follower.suspect
+            && is_caught_up(follower.matched.0, status.commit.0, bytes_of)
+            && peers.is_connected(node)
+            && !peers.is_silent(node)
+            && !view.is_failing(node)
+            && peers.room_of(node, replica.shard()).headroom != Headroom::Full
+    };
+    let current: Vec<ReplicaId> =
+        status.followers.iter().filter(|follower| is_current(follower)).map(|it| it.id).collect();
+    let configuration = replica.raft().configuration();
+    let wanted = wanted(cluster, replica.shard(), configuration);
+    Some(Copies::of(configuration, wanted, |id| id == replica.id() || current.contains(&id)))
+}
 
-    /// How many of the shards that this core leads have fewer copies than they should.
-    pub(crate) fn under_replicated(&self, serving: &Serving<R>) -> u32 {
-        // Only shards with data count.
-        let data = serving.replicas.values().filter(|replica| replica.shard != META_SHARD.0);
-        let copies = data.filter_map(|replica| self.copies(&serving.cluster, replica));
-        copies.filter(Copies::are_too_few).count() as u32
-    }
+/// How many of the shards that this core leads have fewer copies than they should.
+pub(crate) fn under_replicated<R: Runtime>(peers: &Peers<R>, view: &View, serving: &Serving<R>) -> u32 {
+    // Only shards with data count.
+    let data = serving.replicas.values().filter(|replica| replica.shard() != META_SHARD.0);
+    let copies = data.filter_map(|replica| copies(peers, view, &serving.cluster, replica));
+    copies.filter(Copies::are_too_few).count() as u32
 }
 
 #[cfg(test)]

@@ -1,21 +1,24 @@
-//! Replicas that come and go on this node.
+//! Creates and deletes the replicas of one core as their Raft groups change.
 //!
-//! *They come* when the leader of a group first speaks to them: a replica id names its node, and one that is newer
-//! than all that this node has had of the shard (`replica_notes`) is opened empty. It knows no members, so it neither
-//! campaigns nor counts; its leader fills it by the log or by a snapshot.
+//! **Creation.** A replica is created when its group's leader first sends it a message. A replica ID names its node,
+//! and an ID that is newer than all that this node has had for the shard (`replica_notes`) is opened empty. It knows no
+//! members, so it does not campaign until its leader has sent it the log or a snapshot.
 //!
-//! *They go* when a configuration without them is committed. A replica that applies its own removal goes by itself.
-//! One that missed it, because it was down, cut off, or is silent for want of traffic, asks those who may know, and
-//! goes when told. One that hears of a newer replica of its own node goes too: leaders add a replica to a node only
-//! once the older one is out (`orders`).
+//! **Removal.** A replica is removed once a configuration without it is committed. It learns that in one of three ways:
 //!
-//! Nothing that is told can take a member away by mistake: who answers has applied the log up to or beyond the entry by
-//! which the replica believes itself to be a member, and the configuration there, which is committed, is without it. So
-//! that entry was cut off, or followed by one that removed the replica; and since ids never come back, it is out for
-//! good. One whose addition was cut off may still be added by the job that wants it, and is told nothing until that has
-//! ended. That it is gone is durable before its data goes, so that its votes and promises
-//! cannot be forgotten and then be made anew: the id is never opened again.
+//! - It applies that configuration.
+//! - It missed it, because it was down, partitioned or quiescent, and another replica confirms the removal on request.
+//! - A message arrives for a newer replica on the same node. A leader adds that only after the older one's removal.
+//!
+//! **Safety.** A confirmation cannot remove a member by mistake. The responder has applied the log at least up to the
+//! entry that made the replica a member, and its committed configuration excludes the replica. So that entry was either
+//! truncated or followed by a removal, and replica IDs are never reused. If the entry was truncated, the job that adds
+//! the replica may still retry, so no removal is confirmed until that job has ended.
+//!
+//! The removal is durable before the data is deleted, and the ID is never opened again. A replica therefore cannot
+//! forget its votes and promises and then make new ones.
 
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,40 +30,83 @@ use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::failure::Failure;
 use crate::base::wire::GroupMessage;
-use crate::context::Serving;
-use crate::core::Core;
+use crate::context::{Lifecycle, LocalNode, ReplicaSet, Serving};
 use crate::meta::{JobKind, ShardNumber, node_of, shard_of};
+use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
 use crate::peers::replica_notes::Note;
 use crate::replica::responder::Responder;
+use crate::replica::views::Views;
 use crate::replica::{Replica, raft_time};
-use crate::storage::open::{Opened, new_shard, recovered_fresh};
+use crate::replication::Handles;
+use crate::replication::snapshot_receiver::SnapshotReceiver;
+use crate::replication::timing::RaftTiming;
+use crate::storage::open::{Opened, ReplicaOpener, new_shard, recovered_fresh};
 
-/// Most replicas of one core that are opened or removed at a time.
+/// A core opens no replica while this many are being opened or removed.
 const CHANGING_MAX: usize = 16;
 
-/// Pause after a failed write of notes.
+/// The pause after a failed write.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Pause between checks whether a replica that is being removed still has writes in flight.
-const REST_PAUSE: Duration = Duration::from_millis(5);
+/// How often a task checks whether the writes that it waits for have completed.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How often replicas that no leader speaks to ask about themselves.
-const ASK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often replicas without contact to a leader ask whether they were removed.
+const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Every so many rounds those ask too whose group is at rest, as far as they know: they may not be in it any more.
-const QUIET_ROUNDS: u64 = 6;
+/// In one of this many rounds, the followers of quiescent groups ask too.
+const QUIESCENT_EVERY: u64 = 6;
 
-/// Nodes that are asked beside those that the replica knows to have its group, how long they have to answer, and how
-/// many questions go in one message.
-const STRANGERS_ASKED: usize = 3;
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-const QUESTIONS_MAX: usize = 4096;
+/// How many nodes are asked in addition to the group's known members.
+const EXTRA_NODES: usize = 3;
 
-impl<R: Runtime> Core<R> {
-    /// A message is for a replica that is not here. If that is a new one of this node, it is opened; the message is
-    /// lost, and its leader will say it again.
-    pub(crate) fn on_message_to_stranger(
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The most queries in one message.
+const QUERIES_MAX: usize = 4096;
+
+/// Adds replicas to the core's replica set, and removes them.
+pub(crate) struct ReplicaMembership<R: Runtime> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    peers: Rc<Peers<R>>,
+    views: Rc<Views<R>>,
+    opener: Rc<ReplicaOpener<R>>,
+    timing: Rc<RaftTiming<R>>,
+    snapshot_receiver: Rc<SnapshotReceiver<R>>,
+    /// The shards whose replica is being opened or removed.
+    changing: RefCell<BTreeSet<u32>>,
+    /// A task is writing a log's list of replicas.
+    is_saving: Cell<bool>,
+}
+
+impl<R: Runtime> ReplicaMembership<R> {
+    pub(super) fn new(
+        handles: &Handles<'_, R>,
+        timing: Rc<RaftTiming<R>>,
+        snapshot_receiver: Rc<SnapshotReceiver<R>>,
+    ) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            node: handles.node.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            replicas: handles.replicas.clone(),
+            peers: handles.peers.clone(),
+            views: handles.views.clone(),
+            opener: handles.opener.clone(),
+            timing,
+            snapshot_receiver,
+            changing: RefCell::default(),
+            is_saving: Cell::new(false),
+        }
+    }
+
+    /// Handles a message for a replica that this core does not have, and creates the replica if it is a new one of this
+    /// node. The message is dropped; the leader will resend it.
+    pub(crate) fn on_message_for_unknown(
         self: &Rc<Self>,
         serving: &mut Serving<R>,
         node_number: u32,
@@ -79,28 +125,28 @@ impl<R: Runtime> Core<R> {
             return;
         }
         if let Some(older) = serving.replicas.get_mut(message.shard) {
-            return self.retire(older, "this node has a newer replica of the shard");
+            return self.remove(older, "this node has a newer replica of the shard");
         }
         let mut changing = self.changing.borrow_mut();
         if changing.len() < CHANGING_MAX && changing.insert(message.shard) {
-            let core = self.clone();
+            let membership = self.clone();
             self.runtime.spawn(TaskClass::Foreground, "open-replica", async move {
-                if let Err(reason) = core.open_joining(to).await {
+                if let Err(reason) = membership.create(to).await {
                     tracing::warn!(
                         shard = shard_of(to).0,
                         replica = to.0,
                         reason,
                         "cannot open a new replica"
                     );
-                    core.runtime.sleep(RETRY).await;
+                    membership.runtime.sleep(RETRY).await;
                 }
-                core.changing.borrow_mut().remove(&shard_of(to).0);
+                membership.changing.borrow_mut().remove(&shard_of(to).0);
             });
         }
     }
 
-    /// Creates an empty replica, which does not even know its group.
-    async fn open_joining(self: &Rc<Self>, id: ReplicaId) -> Result<(), String> {
+    /// Creates an empty replica with an empty configuration.
+    async fn create(&self, id: ReplicaId) -> Result<(), String> {
         let shard = shard_of(id).0;
         let place = || {
             let guard = self.replicas.serving();
@@ -115,13 +161,11 @@ impl<R: Runtime> Core<R> {
         if !store.shards().contains(&engine_shard) {
             store.create_shards(vec![new.clone()]).await.map_err(|error| error.to_string())?;
         }
-        self.note_replica(Note { replica: id, is_removed: false })
-            .await
-            .ok_or("the node is shutting down")?;
+        self.record(Note { replica: id, is_removed: false }).await.ok_or("the node is shutting down")?;
         let opened = Opened { shard: recovered_fresh(&new), is_new: true };
         let replica = self
             .opener
-            .restore(&cluster, &store, position, opened, Vec::new(), self.timing())
+            .restore(&cluster, &store, position, opened, Vec::new(), self.timing.current())
             .map_err(|failure| failure.0)?;
         tracing::info!(shard, replica = id.0, "created a new, empty replica");
         if let Some(serving) = self.replicas.serving_mut().as_mut() {
@@ -130,20 +174,20 @@ impl<R: Runtime> Core<R> {
         Ok(())
     }
 
-    /// Notes durably which replica of a shard is held, or held no more. `None`: the node ended before.
-    async fn note_replica(&self, note: Note) -> Option<()> {
+    /// Records durably that a replica was created or removed. Returns `None` if the core ended first.
+    async fn record(&self, note: Note) -> Option<()> {
         let shard = shard_of(note.replica).0;
         self.replicas.serving_mut().as_mut()?.notes.note(note);
-        while self.is_noting.get() {
-            self.runtime.sleep(REST_PAUSE).await;
+        while self.is_saving.get() {
+            self.runtime.sleep(POLL_INTERVAL).await;
         }
-        self.is_noting.set(true);
-        let noted = self.store_notes(shard).await;
-        self.is_noting.set(false);
-        noted
+        self.is_saving.set(true);
+        let saved = self.save_list(shard).await;
+        self.is_saving.set(false);
+        saved
     }
 
-    async fn store_notes(&self, shard: u32) -> Option<()> {
+    async fn save_list(&self, shard: u32) -> Option<()> {
         while !self.lifecycle.is_ending() {
             let (log, notes) = {
                 let guard = self.replicas.serving();
@@ -160,38 +204,38 @@ impl<R: Runtime> Core<R> {
         None
     }
 
-    /// Looks whether a replica has applied its own removal.
-    pub(crate) fn watch_belonging(self: &Rc<Self>, replica: &mut Replica<R>) {
+    /// Removes a replica if it has applied a configuration that excludes it.
+    pub(crate) fn remove_if_excluded(self: &Rc<Self>, replica: &mut Replica<R>) {
         if replica.has_been_removed() {
-            self.retire(replica, "it was removed from its Raft group");
+            self.remove(replica, "it was removed from its Raft group");
         }
     }
 
-    /// Removes a replica that does not belong to its group, with its data.
-    pub(crate) fn retire(self: &Rc<Self>, replica: &mut Replica<R>, reason: &'static str) {
-        let shard = replica.shard;
+    /// Takes a replica out of service, and deletes its data in the background.
+    fn remove(self: &Rc<Self>, replica: &mut Replica<R>, reason: &'static str) {
+        let shard = replica.shard();
         if replica.lifecycle().is_removing() {
             return;
         }
-        // Its place is taken until the data is gone; one that is being opened is not here yet.
+        // No new replica of the shard may be opened until the data is deleted.
         self.changing.borrow_mut().insert(shard);
         replica.begin_removal();
-        tracing::info!(shard, replica = replica.id.0, reason, "removing this replica");
-        let (core, id) = (self.clone(), replica.id);
+        tracing::info!(shard, replica = replica.id().0, reason, "removing this replica");
+        let (membership, id) = (self.clone(), replica.id());
         self.runtime.spawn(TaskClass::Foreground, "drop-replica", async move {
-            if core.drop_replica(shard, id).await.is_some() {
-                core.changing.borrow_mut().remove(&shard);
+            if membership.delete(shard, id).await.is_some() {
+                membership.changing.borrow_mut().remove(&shard);
                 tracing::info!(shard, replica = id.0, "deleted the removed replica");
             }
         });
     }
 
-    /// `None`: the node ended before; the next start goes on from what was noted.
-    async fn drop_replica(self: &Rc<Self>, shard: u32, id: ReplicaId) -> Option<()> {
-        self.note_replica(Note { replica: id, is_removed: true }).await?;
-        // What it has on its way to the log must not meet a log without it.
+    /// Returns `None` if the core ended first. The next start then completes a removal that was recorded.
+    async fn delete(&self, shard: u32, id: ReplicaId) -> Option<()> {
+        self.record(Note { replica: id, is_removed: true }).await?;
+        // Its pending writes must complete while the log still has the shard.
         loop {
-            self.abandon_incoming(|incoming| incoming.shard() == shard);
+            self.snapshot_receiver.abort_shards(&[shard]);
             let is_busy = self.replicas.inspect(shard, Replica::is_using_store)?;
             if !is_busy {
                 break;
@@ -199,7 +243,7 @@ impl<R: Runtime> Core<R> {
             if self.lifecycle.is_ending() {
                 return None;
             }
-            self.runtime.sleep(REST_PAUSE).await;
+            self.runtime.sleep(POLL_INTERVAL).await;
         }
         let store = {
             let mut guard = self.replicas.serving_mut();
@@ -207,8 +251,8 @@ impl<R: Runtime> Core<R> {
             let mut replica = serving.replicas.remove(shard)?;
             replica.fail_all(&Failure::unavailable("the replica was removed from its Raft group"));
             self.views.release_shard(shard);
-            serving.departed.insert(shard, replica.source.others.borrow().clone());
-            replica.store.clone()
+            serving.departed.insert(shard, replica.source().others.borrow().clone());
+            replica.store().clone()
         };
         loop {
             match store.remove_shard(krita_engine::ShardId(shard)).await {
@@ -224,45 +268,43 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    /// Has replicas that no leader speaks to ask whether they still belong to their groups.
-    pub(crate) async fn ask_whether_removed(self: Rc<Self>) {
+    /// Until the core ends, asks other nodes whether the replicas without contact to a leader were removed.
+    pub(crate) async fn query_removals(self: Rc<Self>) {
         for round in 1_u64.. {
-            self.runtime.sleep(ASK_INTERVAL).await;
+            self.runtime.sleep(QUERY_INTERVAL).await;
             if self.lifecycle.is_ending() {
                 return;
             }
-            let requests = self.membership_requests(round.is_multiple_of(QUIET_ROUNDS));
-            let asked = requests.into_iter().map(|((node, _), (shard, request))| {
-                let core = self.clone();
-                async move { core.peers.request(node, shard, &request, ASK_TIMEOUT).await }
+            let requests = self.queries(round.is_multiple_of(QUIESCENT_EVERY));
+            let replies = requests.into_iter().map(|((node, _), (shard, request))| {
+                let membership = self.clone();
+                async move { membership.peers.request(node, shard, &request, QUERY_TIMEOUT).await }
             });
-            for reply in futures_util::future::join_all(asked).await.into_iter().flatten() {
-                reply.removed.iter().for_each(|removed| self.on_told_removed(removed));
+            for reply in futures_util::future::join_all(replies).await.into_iter().flatten() {
+                reply.removed.iter().for_each(|removed| self.on_removal_confirmed(removed));
             }
         }
     }
 
-    /// By node and core: a shard there, and the questions.
-    fn membership_requests(&self, is_quiet_asked: bool) -> BTreeMap<(u32, u16), (u32, v1::AskMembership)> {
+    /// The queries by node and core, each with a shard that routes the request to that core.
+    fn queries(&self, includes_quiescent: bool) -> BTreeMap<(u32, u16), (u32, v1::AskMembership)> {
         let now = self.runtime.now();
         let guard = self.replicas.serving();
         let mut requests: BTreeMap<(u32, u16), (u32, v1::AskMembership)> = BTreeMap::new();
         let Some(serving) = guard.as_ref() else { return requests };
         let members: Vec<u32> = serving.cluster.others().map(|member| member.number).collect();
         for replica in serving.replicas.values() {
-            let Some(question) = replica.removal_query(now, is_quiet_asked) else { continue };
-            let mut nodes: BTreeSet<u32> = replica.source.others.borrow().iter().copied().collect();
-            // Those that it knows may have left the group, too.
+            let Some(question) = replica.removal_query(now, includes_quiescent) else { continue };
+            let mut nodes: BTreeSet<u32> = replica.source().others.borrow().iter().copied().collect();
+            // The members that it knows may have left the group too.
             let start = self.runtime.random_u64() as usize;
-            let strangers = members.iter().cycle().skip(start % members.len().max(1)).take(members.len());
-            nodes.extend(
-                strangers.copied().filter(|node| self.peers.is_connected(*node)).take(STRANGERS_ASKED),
-            );
+            let extra = members.iter().cycle().skip(start % members.len().max(1)).take(members.len());
+            nodes.extend(extra.copied().filter(|node| self.peers.is_connected(*node)).take(EXTRA_NODES));
             for node in nodes {
-                let core = self.peers.core_of_shard(node, replica.shard).unwrap_or(0);
+                let core = self.peers.core_of_shard(node, replica.shard()).unwrap_or(0);
                 let (_, request) =
-                    requests.entry((node, core)).or_insert((replica.shard, Default::default()));
-                if request.questions.len() < QUESTIONS_MAX {
+                    requests.entry((node, core)).or_insert((replica.shard(), Default::default()));
+                if request.questions.len() < QUERIES_MAX {
                     request.questions.push(question);
                 }
             }
@@ -270,40 +312,40 @@ impl<R: Runtime> Core<R> {
         requests
     }
 
-    /// Another node's replicas ask whether they have been removed.
-    pub(crate) fn on_ask_membership(self: &Rc<Self>, asked: v1::AskMembership, responder: Responder) {
-        let (mut removed, mut unheard) = (Vec::new(), Vec::new());
+    /// Answers another node's queries whether its replicas were removed.
+    pub(crate) fn on_query(&self, request: v1::AskMembership, responder: Responder) {
+        let (mut removed, mut with_empty_member) = (Vec::new(), Vec::new());
         if let Some(serving) = self.replicas.serving().as_ref() {
-            for question in asked.questions.iter().take(QUESTIONS_MAX) {
+            for question in request.questions.iter().take(QUERIES_MAX) {
                 let Some(replica) = serving.replicas.get(question.shard) else { continue };
                 if replica.is_query_from_empty_member(question) {
-                    unheard.push(question.shard);
+                    with_empty_member.push(question.shard);
                 }
                 removed.extend(
-                    replica.confirm_removal(question).filter(|_| !is_awaited(&serving.cluster, question)),
+                    replica.confirm_removal(question).filter(|_| !is_being_added(&serving.cluster, question)),
                 );
             }
         }
         let now = raft_time(self.runtime.now());
-        for shard in unheard {
-            self.replicas.with_replica(shard, |replica| replica.raft.wake(now));
+        for shard in with_empty_member {
+            self.replicas.with_replica(shard, |replica| replica.raft_mut().wake(now));
         }
         responder.message(&v1::AskMembershipReply { removed });
     }
 
-    /// Someone knows that a replica has been removed. It may have learnt more than it asked with, meanwhile.
-    fn on_told_removed(self: &Rc<Self>, removed: &v1::RemovedReplica) {
+    /// Handles another replica's confirmation that a local one was removed.
+    fn on_removal_confirmed(self: &Rc<Self>, removed: &v1::RemovedReplica) {
         let now = self.runtime.now();
         self.replicas.with_replica(removed.shard, |replica| {
             if replica.accepts_removal(now, removed) {
-                self.retire(replica, "it was removed from its Raft group while it was unreachable");
+                self.remove(replica, "it was removed from its Raft group while it was unreachable");
             }
         });
     }
 }
 
-/// Whether a job that runs is to bring the replica into its group.
-fn is_awaited(cluster: &Cluster, question: &v1::MembershipQuestion) -> bool {
+/// Whether a running job will add the replica to its group.
+fn is_being_added(cluster: &Cluster, question: &v1::MembershipQuestion) -> bool {
     let state = &cluster.state;
     let job = state.map().shard(ShardNumber(question.shard)).and_then(|shard| state.job(shard.job?));
     job.is_some_and(|job| match job.kind {

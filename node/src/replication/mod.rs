@@ -1,14 +1,119 @@
-//! What drives Raft: input from other nodes, output to them and to the log, snapshots, and replicas that come and go.
+//! The components that do the I/O and the background work for the Raft replicas of one core.
+//!
+//! `core::emit`, `core::tick` and `core::step` drive the replicas, and call these components. None of them knows the
+//! core; each holds only the handles and the other components that it uses.
 
-pub(crate) mod background;
-pub(crate) mod checkpoints;
+use std::rc::Rc;
+
+use krita_runtime::Runtime;
+
+use crate::context::{CoreMesh, Lifecycle, LocalNode, MetaView, ReplicaSet, RunningConfig};
+use crate::metrics::CoreMetrics;
+use crate::peers::Peers;
+use crate::replica::views::Views;
+use crate::replication::admin_commands::AdminCommands;
+use crate::replication::checkpointer::Checkpointer;
+use crate::replication::disk_space::DiskSpaceMonitor;
+use crate::replication::group_commit::GroupCommit;
+use crate::replication::leader_balancer::LeaderBalancer;
+use crate::replication::log_reader::LogReader;
+use crate::replication::membership::ReplicaMembership;
+use crate::replication::metadata::MetadataPublisher;
+use crate::replication::node_removal::NodeRemoval;
+use crate::replication::snapshot_receiver::SnapshotReceiver;
+use crate::replication::snapshot_sender::SnapshotSender;
+use crate::replication::suspects::SuspectTracker;
+use crate::replication::timing::RaftTiming;
+use crate::storage::open::ReplicaOpener;
+
+pub(crate) mod admin_commands;
+pub(crate) mod checkpointer;
 pub(crate) mod copies;
-pub(crate) mod emit;
+pub(crate) mod disk_space;
+pub(crate) mod group_commit;
+pub(crate) mod leader_balancer;
+pub(crate) mod log_reader;
 pub(crate) mod membership;
-pub(crate) mod meta_state;
-pub(crate) mod orders;
-pub(crate) mod removal;
-pub(crate) mod room;
-pub(crate) mod snapshots;
-pub(crate) mod step;
-pub(crate) mod suspicion;
+pub(crate) mod metadata;
+pub(crate) mod node_removal;
+pub(crate) mod snapshot_receiver;
+pub(crate) mod snapshot_sender;
+pub(crate) mod suspects;
+pub(crate) mod timing;
+
+/// The replication components of one core.
+pub(crate) struct Replication<R: Runtime> {
+    pub(crate) admin_commands: Rc<AdminCommands<R>>,
+    pub(crate) checkpointer: Rc<Checkpointer<R>>,
+    pub(crate) disk_space: Rc<DiskSpaceMonitor<R>>,
+    pub(crate) group_commit: Rc<GroupCommit<R>>,
+    pub(crate) leader_balancer: Rc<LeaderBalancer<R>>,
+    pub(crate) log_reader: Rc<LogReader<R>>,
+    pub(crate) membership: Rc<ReplicaMembership<R>>,
+    pub(crate) metadata: MetadataPublisher<R>,
+    pub(crate) node_removal: Rc<NodeRemoval<R>>,
+    pub(crate) snapshot_receiver: Rc<SnapshotReceiver<R>>,
+    pub(crate) snapshot_sender: Rc<SnapshotSender<R>>,
+    pub(crate) suspects: Rc<SuspectTracker<R>>,
+    pub(crate) timing: Rc<RaftTiming<R>>,
+}
+
+/// The arguments of [`Replication::new`].
+pub(crate) struct Handles<'a, R: Runtime> {
+    pub(crate) runtime: &'a R,
+    pub(crate) node: &'a Rc<LocalNode>,
+    pub(crate) lifecycle: &'a Rc<Lifecycle>,
+    pub(crate) running: &'a Rc<RunningConfig>,
+    pub(crate) replicas: &'a Rc<ReplicaSet<R>>,
+    pub(crate) mesh: &'a Rc<CoreMesh<R>>,
+    pub(crate) meta: &'a Rc<MetaView>,
+    pub(crate) peers: &'a Rc<Peers<R>>,
+    pub(crate) metrics: &'a Rc<CoreMetrics>,
+    pub(crate) views: &'a Rc<Views<R>>,
+    pub(crate) opener: &'a Rc<ReplicaOpener<R>>,
+}
+
+impl<R: Runtime> Replication<R> {
+    /// Builds the components. It starts no task.
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        let runtime = || handles.runtime.clone();
+        let node = || handles.node.clone();
+        let lifecycle = || handles.lifecycle.clone();
+        let running = || handles.running.clone();
+        let replicas = || handles.replicas.clone();
+        let peers = || handles.peers.clone();
+        let suspects = Rc::new(SuspectTracker::new(runtime(), lifecycle(), replicas(), peers()));
+        let timing =
+            Rc::new(RaftTiming::new(runtime(), running(), replicas(), handles.mesh.clone(), peers()));
+        let disk_space = Rc::new(DiskSpaceMonitor::new(runtime(), node(), lifecycle(), replicas(), peers()));
+        let node_removal = Rc::new(NodeRemoval::new(runtime(), node(), replicas()));
+        let snapshot_receiver = Rc::new(SnapshotReceiver::new(runtime(), replicas()));
+        let snapshot_sender = Rc::new(SnapshotSender::new(runtime(), lifecycle(), replicas(), peers()));
+        let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
+        let checkpointer =
+            Checkpointer::new(runtime(), lifecycle(), replicas(), meta, peers(), suspects.clone());
+        let group_commit =
+            GroupCommit::new(runtime(), lifecycle(), replicas(), peers(), metrics, disk_space.clone());
+        let leader_balancer = LeaderBalancer::new(runtime(), lifecycle(), running(), replicas(), peers());
+        Self {
+            admin_commands: Rc::new(AdminCommands::new(runtime(), replicas())),
+            checkpointer: Rc::new(checkpointer),
+            group_commit: Rc::new(group_commit),
+            leader_balancer: Rc::new(leader_balancer),
+            log_reader: Rc::new(LogReader::new(runtime(), replicas(), suspects.clone())),
+            membership: Rc::new(ReplicaMembership::new(handles, timing.clone(), snapshot_receiver.clone())),
+            metadata: MetadataPublisher::new(
+                handles,
+                timing.clone(),
+                snapshot_sender.clone(),
+                node_removal.clone(),
+            ),
+            disk_space,
+            node_removal,
+            snapshot_receiver,
+            snapshot_sender,
+            suspects,
+            timing,
+        }
+    }
+}

@@ -50,7 +50,7 @@ impl<R: Runtime> Core<R> {
     /// Whether any replica may answer the read if no leader confirms it.
     fn falls_back(&self, request: &ShardRequest) -> bool {
         let may = match request.consistency {
-            v1::Consistency::Linearizable => self.reads_fall_back.get(),
+            v1::Consistency::Linearizable => self.replication.metadata.reads_fall_back(),
             v1::Consistency::Available => true,
             v1::Consistency::Any => false,
         };
@@ -59,7 +59,7 @@ impl<R: Runtime> Core<R> {
 
     /// Passes the request to whoever has its shard.
     pub(crate) fn dispatch(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
-        if let Some(removed) = self.removed() {
+        if let Some(removed) = self.replication.node_removal.failure() {
             return responder.fail(&removed);
         }
         let owner = match self.replicas.serving().as_ref() {
@@ -175,7 +175,8 @@ impl<R: Runtime> Core<R> {
                 self.runtime.spawn(TaskClass::Foreground, "verify", verify);
             }
             ShardOperation::Order(order) => {
-                let carry_out = core.carry_out(shard, order, deadline, responder);
+                let carry_out =
+                    self.replication.admin_commands.clone().execute(shard, order, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "order", carry_out);
             }
             ShardOperation::MetaRead { read } => {

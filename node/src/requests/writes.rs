@@ -29,7 +29,7 @@ impl<R: Runtime> Core<R> {
         deadline: Instant,
         responder: Responder,
     ) {
-        if let Some(failure) = self.refusal_for_room(replica, write.operations.iter()) {
+        if let Some(failure) = self.replication.disk_space.rejection(replica, write.operations.iter()) {
             // An earlier attempt may have been applied: then that is the answer.
             return match replica.remembered(write.request()) {
                 Some(outcome) => replica.answer_remembered(&write, responder, &outcome),

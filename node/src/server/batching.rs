@@ -103,7 +103,7 @@ async fn one_by_one<R: Runtime>(
         (positions, batch)
     });
     let deadline = Deadline::of(core, timeout_ms, limit);
-    let falls_back = core.reads_fall_back.get();
+    let falls_back = core.replication.metadata.reads_fall_back();
     let ask = |batch: v1::Batch, left| async move {
         if batch.consistency != consistency {
             metrics::count(&core.metrics.reads_fallen_back);

@@ -417,10 +417,14 @@ impl<R: Runtime> Core<R> {
                 (Ok(_), None) => responder.fail(&Failure::invalid("only nodes may join a cluster")),
             },
             FrameKind::SnapshotBegin if self.member_number(session).is_some() => {
-                self.decode_and(frame, responder, Self::on_snapshot_begin);
+                self.decode_and(frame, responder, |core, message, responder| {
+                    core.replication.snapshot_receiver.on_begin(message, responder)
+                });
             }
             FrameKind::SnapshotChunk if self.member_number(session).is_some() => {
-                self.decode_and(frame, responder, Self::on_snapshot_chunk);
+                self.decode_and(frame, responder, |core, message, responder| {
+                    core.replication.snapshot_receiver.on_chunk(message, responder)
+                });
             }
             FrameKind::FetchValue if self.member_number(session).is_some() => {
                 self.decode_and(frame, responder, Self::on_fetch_value);
@@ -429,7 +433,9 @@ impl<R: Runtime> Core<R> {
                 self.decode_and(frame, responder, Self::on_compare_hashes);
             }
             FrameKind::AskMembership if self.member_number(session).is_some() => {
-                self.decode_and(frame, responder, Self::on_ask_membership);
+                self.decode_and(frame, responder, |core, message, responder| {
+                    core.replication.membership.on_query(message, responder)
+                });
             }
             FrameKind::Scrub => self.answer_node_request(NodeRequest::Scrub, responder),
             FrameKind::NodeOrder if !is_node || self.member_number(session).is_some() => match frame.decode()
@@ -501,7 +507,7 @@ impl<R: Runtime> Core<R> {
         let peer = PeerCore { node_number, core };
         let news = self.peers.on_heard(peer, &facts);
         if let Some(election_timeout) = news.promise {
-            self.on_promise(node_number, election_timeout);
+            self.replication.timing.on_promise(node_number, election_timeout);
         }
         if news.has_restarted {
             self.on_peer_restart(peer);

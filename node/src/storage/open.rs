@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use krita_engine::{Budgets, CheckpointMeta, LogId, NewShard, RecoveredShard, ShardId, Store};
 use krita_proto::v1;
 use krita_raft::{
@@ -365,18 +364,6 @@ pub(crate) fn recovered_fresh(shard: &NewShard) -> RecoveredShard {
 fn raft_config(id: ReplicaId, timing: Timing, random: u64) -> krita_raft::Config {
     let config = krita_raft::Config::new(id).with_timing(timing);
     krita_raft::Config { jitter_seed: random, boot: random, ..config }
-}
-
-/// The data of a checkpoint at a replica's applied index.
-pub(crate) fn checkpoint_meta<R: Runtime>(replica: &Replica<R>) -> CheckpointMeta {
-    let configuration: Bytes = replica.raft.applied_membership().encode().into();
-    CheckpointMeta {
-        applied: krita_engine::Index(replica.applied.0),
-        term: krita_engine::Term(replica.applied_term.0),
-        configuration,
-        machine: replica.machine.encode(),
-        generation: replica.generation,
-    }
 }
 
 #[cfg(test)]

@@ -1,42 +1,31 @@
-//! Orders to a shard's leader: change who is in the group, move the leadership, or say who is there.
+//! Admin commands on a shard's leader: change the group's membership, transfer the leadership, or describe the group.
+//! `replication::admin_commands` retries the attempts that are defined here, on the replica's core.
 //!
-//! An order is a compare-and-set: it names the configuration that it changes by the index of the entry that set it, so
-//! it may be lost, repeated or late. Raft refuses what would be unsafe (`krita_raft::ConfigurationError`); here stand
-//! the rules that Raft cannot know, since they are about what an id means:
+//! A command is a compare-and-set: it names the configuration that it changes by the index of the entry that set it,
+//! so it may safely be lost, repeated or late. Raft rejects unsafe changes (`krita_raft::ConfigurationError`). This
+//! file adds the rules that depend on the meaning of a replica ID:
 //!
-//! - The id of a new replica names this shard, and a node of the cluster that has no replica of it yet. So when a
-//!   leader speaks to a newer replica of a node, the removal of the older one is committed.
-//! - Its generation is above those of all members, so that no id comes back.
-//!
-//! What passes in a moment (another change, a hand-over, a leader that has just begun) is waited for within the order's
-//! time; everything else is told to whoever ordered, who looks again and orders anew.
-
-use std::rc::Rc;
-use std::time::Duration;
+//! - A new replica's ID names this shard, and a member node that has no replica of it yet. So when a leader contacts a
+//!   newer replica on a node, the removal of the older one is committed.
+//! - Its generation is above those of all members, so that no ID is reused.
 
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;
 use krita_raft::{
-    Configuration, ConfigurationChange, ConfigurationError, Index, Membership, ReplicaId, TransferError,
+    Configuration, ConfigurationChange, ConfigurationError, Index, Membership, ReplicaId, ReplicationMode,
+    TransferError,
 };
 use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
-use crate::core::Core;
 use crate::meta::driver::ShardAction;
-use crate::meta::order::Order;
-use crate::meta::{META_SHARD, NodeNumber, Role, generation_of, node_of};
-use crate::replica::responder::Responder;
+use crate::meta::{NodeNumber, Role, generation_of, node_of};
 use crate::replica::{Replica, raft_time};
-use crate::replication::background::is_caught_up;
 
-/// How often an order that waits looks again.
-const PAUSE: Duration = Duration::from_millis(10);
+/// A follower that lacks fewer entries can catch up during a leadership transfer.
+const TRANSFER_LAG_MAX: u64 = 1_000;
 
-/// Orders that wait on one core.
-const WAITING_MAX: u32 = 256;
-
-/// What a replica counts for in a configuration; `None`: it is no member.
+/// A replica's role in a configuration, if it is a member.
 fn role_in(configuration: &Configuration, id: ReplicaId) -> Option<Role> {
     let is_in = configuration.voters.contains(&id);
     let is_out = configuration.voters_outgoing.contains(&id);
@@ -57,7 +46,7 @@ fn wire_role(role: Role) -> v1::MemberRole {
     }
 }
 
-/// Whether the configuration is as the action wishes it to be. `leader` leads.
+/// Whether the action has already taken effect.
 fn is_reached(configuration: &Configuration, leader: Option<ReplicaId>, action: ShardAction) -> bool {
     let role = |id: ReplicaId| role_in(configuration, id);
     match action {
@@ -71,7 +60,7 @@ fn is_reached(configuration: &Configuration, leader: Option<ReplicaId>, action: 
     }
 }
 
-/// The change of the configuration that an action is; `None` for one that is none.
+/// The configuration change for an action; `None` for a leadership transfer.
 fn change_of(action: ShardAction) -> Option<ConfigurationChange> {
     match action {
         ShardAction::AddLearner(id) => Some(ConfigurationChange::add(id)),
@@ -84,8 +73,8 @@ fn change_of(action: ShardAction) -> Option<ConfigurationChange> {
     }
 }
 
-/// Why an action must not even be tried in this configuration, though Raft would.
-fn objection(
+/// Why an action is invalid in this configuration, although Raft would accept it.
+fn rejection(
     configuration: &Configuration,
     action: ShardAction,
     is_node: impl Fn(NodeNumber) -> bool,
@@ -122,93 +111,93 @@ fn objection(
     }
 }
 
-/// The progress of an order.
+/// The progress of a command, kept between attempts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Progress {
+pub(crate) enum Progress {
     /// Nothing has been done yet.
     Waiting,
-    /// The change whose first entry has this index is under way.
+    /// The change whose first entry has this index is in progress.
     Changing(Index),
-    /// The leadership is being handed over.
+    /// The leadership is being transferred.
     Transferring,
 }
 
-/// The result of one attempt to carry out an order.
-enum Step {
-    /// This is how it ended.
-    Over(OrderOutcome, String),
-    /// Not yet, and why.
+/// The result of one attempt to execute a command.
+pub(crate) enum Attempt {
+    /// The final outcome, and its reason.
+    Finished(OrderOutcome, String),
+    /// The command must be attempted again; the outcome to report if time runs out.
     Wait(OrderOutcome, String),
     /// This replica does not lead.
     NotLeader(Failure),
 }
 
-impl Step {
+impl Attempt {
     fn done() -> Self {
-        Self::Over(OrderOutcome::Done, String::new())
+        Self::Finished(OrderOutcome::Done, String::new())
     }
 
-    fn of_refusal(error: ConfigurationError, failure: impl FnOnce() -> Failure) -> Self {
+    fn rejected(error: ConfigurationError, failure: impl FnOnce() -> Failure) -> Self {
         let reason = error.to_string();
         match error {
             ConfigurationError::NotLeader { .. } => Self::NotLeader(failure()),
             ConfigurationError::Transferring => Self::Wait(OrderOutcome::Transferring, reason),
             ConfigurationError::TermNotCommitted => Self::Wait(OrderOutcome::TermNotCommitted, reason),
             ConfigurationError::InProgress => Self::Wait(OrderOutcome::InProgress, reason),
-            ConfigurationError::Stale { .. } => Self::Over(OrderOutcome::Stale, reason),
+            ConfigurationError::Stale { .. } => Self::Finished(OrderOutcome::Stale, reason),
             ConfigurationError::Mismatch { .. }
             | ConfigurationError::Nothing
-            | ConfigurationError::NoVoterLeft => Self::Over(OrderOutcome::Mismatch, reason),
-            ConfigurationError::NoQuorum => Self::Over(OrderOutcome::NoQuorum, reason),
-            ConfigurationError::TooManyMembers => Self::Over(OrderOutcome::TooMany, reason),
-            ConfigurationError::NotCaughtUp { .. } => Self::Over(OrderOutcome::NotCaughtUp, reason),
-            ConfigurationError::Suspect { .. } => Self::Over(OrderOutcome::Suspect, reason),
+            | ConfigurationError::NoVoterLeft => Self::Finished(OrderOutcome::Mismatch, reason),
+            ConfigurationError::NoQuorum => Self::Finished(OrderOutcome::NoQuorum, reason),
+            ConfigurationError::TooManyMembers => Self::Finished(OrderOutcome::TooMany, reason),
+            ConfigurationError::NotCaughtUp { .. } => Self::Finished(OrderOutcome::NotCaughtUp, reason),
+            ConfigurationError::Suspect { .. } => Self::Finished(OrderOutcome::Suspect, reason),
         }
     }
 }
 
 impl<R: Runtime> Replica<R> {
-    /// Brings an order one step on. Harmless to call again.
-    fn step_order(
+    /// Advances a command by one step. Idempotent.
+    pub(crate) fn attempt_command(
         &mut self,
         now: Instant,
         (configuration_index, action): (u64, ShardAction),
         progress: &mut Progress,
         is_node: impl Fn(NodeNumber) -> bool,
-    ) -> Step {
+    ) -> Attempt {
         let applied = self.raft.applied_membership().clone();
-        let is_settled = *self.raft.membership() == applied && !applied.configuration.is_joint();
-        if is_settled && is_reached(&applied.configuration, self.leader, action) {
-            return Step::done();
+        let is_stable = *self.raft.membership() == applied && !applied.configuration.is_joint();
+        if is_stable && is_reached(&applied.configuration, self.leader, action) {
+            return Attempt::done();
         }
         if !self.is_leader() {
-            return Step::NotLeader(self.not_leader());
+            return Attempt::NotLeader(self.not_leader());
         }
         match *progress {
-            Progress::Changing(_) if !is_settled => {
-                return Step::Wait(OrderOutcome::InProgress, "the change is not committed yet".to_owned());
+            Progress::Changing(_) if !is_stable => {
+                return Attempt::Wait(OrderOutcome::InProgress, "the change is not committed yet".to_owned());
             }
             Progress::Changing(_) | Progress::Transferring | Progress::Waiting => {}
         }
-        if is_settled && applied.set_by.index.0 != configuration_index {
+        if is_stable && applied.set_by.index.0 != configuration_index {
             let reason = format!("the current configuration is from log entry {}", applied.set_by.index);
-            return Step::Over(OrderOutcome::Stale, reason);
+            return Attempt::Finished(OrderOutcome::Stale, reason);
         }
         if let Some((outcome, reason)) =
-            objection(&applied.configuration, action, is_node).filter(|_| is_settled)
+            rejection(&applied.configuration, action, is_node).filter(|_| is_stable)
         {
-            return Step::Over(outcome, reason);
+            return Attempt::Finished(outcome, reason);
         }
-        self.start_order(now, action, &applied, progress)
+        self.start_command(now, action, &applied, progress)
     }
 
-    fn start_order(
+    fn start_command(
         &mut self,
         now: Instant,
         action: ShardAction,
         applied: &Membership,
         progress: &mut Progress,
-    ) -> Step {
+    ) -> Attempt {
         let Some(change) = change_of(action) else { return self.start_transfer(now, action, progress) };
         match self.raft.propose_configuration(raft_time(now), &change, applied.set_by) {
             Ok((_, index)) => {
@@ -219,24 +208,24 @@ impl<R: Runtime> Replica<R> {
                     "changing Raft group membership"
                 );
                 *progress = Progress::Changing(index);
-                Step::Wait(OrderOutcome::InProgress, "the change is not committed yet".to_owned())
+                Attempt::Wait(OrderOutcome::InProgress, "the change is not committed yet".to_owned())
             }
-            Err(error) => Step::of_refusal(error, || self.not_leader()),
+            Err(error) => Attempt::rejected(error, || self.not_leader()),
         }
     }
 
-    fn start_transfer(&mut self, now: Instant, action: ShardAction, progress: &mut Progress) -> Step {
-        let ShardAction::TransferLeader(to) = action else { return Step::done() };
-        let wait = |reason: &str| Step::Wait(OrderOutcome::Transferring, reason.to_owned());
+    fn start_transfer(&mut self, now: Instant, action: ShardAction, progress: &mut Progress) -> Attempt {
+        let ShardAction::TransferLeader(to) = action else { return Attempt::done() };
+        let wait = |reason: &str| Attempt::Wait(OrderOutcome::Transferring, reason.to_owned());
         let status = self.raft.status();
         let follower = status.followers.iter().find(|follower| follower.id == to);
-        // One that keeps up lacks what is on its way, which may be much.
+        // A follower that keeps up still lacks the entries in flight, which may be many.
         let may_begin = follower.is_none_or(|follower| follower.suspect || follower.is_caught_up);
         let is_voter = to != self.id && self.raft.configuration().voters.contains(&to);
-        if is_voter && !may_begin && status.transferring_to.is_none() && !is_caught_up(self, to) {
-            // The leader of a silent group would not hear how far it is.
+        if is_voter && !may_begin && status.transferring_to.is_none() && !self.is_ready_to_lead(to) {
+            // A quiescent leader would not see the follower's progress.
             self.raft.wake(raft_time(now));
-            return Step::Wait(
+            return Attempt::Wait(
                 OrderOutcome::NotCaughtUp,
                 format!("replica {to} has not caught up enough to become the leader"),
             );
@@ -248,17 +237,42 @@ impl<R: Runtime> Replica<R> {
                 wait("leadership is being transferred")
             }
             Ok(()) | Err(TransferError::InProgress) => wait("leadership is being transferred"),
-            Err(TransferError::NotLeader { .. }) => Step::NotLeader(self.not_leader()),
+            Err(TransferError::NotLeader { .. }) => Attempt::NotLeader(self.not_leader()),
             Err(error @ TransferError::NotAnotherVoter) => {
-                Step::Over(OrderOutcome::Mismatch, format!("replica {to}: {error}"))
+                Attempt::Finished(OrderOutcome::Mismatch, format!("replica {to}: {error}"))
             }
             Err(error @ TransferError::Suspect) => {
-                Step::Over(OrderOutcome::Suspect, format!("replica {to}: {error}"))
+                Attempt::Finished(OrderOutcome::Suspect, format!("replica {to}: {error}"))
             }
         }
     }
 
-    /// The group as far as it is committed and applied here.
+    /// Whether a follower could take over quickly. The shard accepts no writes until it has the whole log.
+    pub(crate) fn is_ready_to_lead(&self, to: ReplicaId) -> bool {
+        let status = self.raft.status();
+        status.transferring_to.is_none()
+            && status.followers.iter().any(|follower| {
+                follower.id == to
+                    && follower.mode == ReplicationMode::Pipeline
+                    && follower.matched.0 + TRANSFER_LAG_MAX > status.last.0
+            })
+    }
+
+    /// Whether the replica has won an election since the last call.
+    pub(crate) fn take_newly_elected(&mut self) -> bool {
+        std::mem::take(&mut self.is_newly_elected)
+    }
+
+    /// The earliest time for an automatic leadership transfer. Admin commands ignore it.
+    pub(crate) fn next_transfer_at(&self) -> Instant {
+        self.next_transfer_at
+    }
+
+    pub(crate) fn delay_transfer_until(&mut self, at: Instant) {
+        self.next_transfer_at = self.next_transfer_at.max(at);
+    }
+
+    /// The group's membership as this replica has applied it.
     pub(crate) fn view(&self, outcome: OrderOutcome, reason: String) -> v1::ShardView {
         let (status, applied) = (self.raft.status(), self.raft.applied_membership());
         let member = |id: ReplicaId| {
@@ -295,83 +309,6 @@ impl<R: Runtime> Replica<R> {
     }
 }
 
-impl<R: Runtime> Core<R> {
-    /// Carries out an order to a shard that this core leads, or led a moment ago.
-    pub(crate) async fn carry_out(
-        self: Rc<Self>,
-        shard: u32,
-        order: Order,
-        deadline: Instant,
-        responder: Responder,
-    ) {
-        if self.orders_waiting.get() >= WAITING_MAX {
-            return responder.fail(&Failure::overloaded("too many shard commands are waiting on this core"));
-        }
-        self.orders_waiting.set(self.orders_waiting.get() + 1);
-        let answer = self.follow_order(shard, order, deadline).await;
-        self.orders_waiting.set(self.orders_waiting.get() - 1);
-        match answer {
-            Ok(view) => responder.message(&view),
-            Err(failure) => responder.fail(&failure),
-        }
-    }
-
-    async fn follow_order(
-        self: &Rc<Self>,
-        shard: u32,
-        order: Order,
-        deadline: Instant,
-    ) -> Result<v1::ShardView, Failure> {
-        let gone = || Failure::unavailable("the shard is no longer open on this node");
-        let Order::Act { configuration_index, action } = order else {
-            let now = raft_time(self.runtime.now());
-            let view = self.replicas.with_replica(shard, |replica| {
-                let has_learners = !replica.raft.configuration().learners.is_empty();
-                if has_learners && shard != META_SHARD.0 {
-                    // Somebody waits for them, and nobody is heard in a silent group.
-                    replica.raft.wake(now);
-                }
-                replica.view(OrderOutcome::Done, String::new())
-            });
-            return view.ok_or_else(gone);
-        };
-        let mut progress = Progress::Waiting;
-        loop {
-            let now = self.runtime.now();
-            let step = self.with_order(shard, |replica, is_node| {
-                let step = replica.step_order(now, (configuration_index, action), &mut progress, is_node);
-                match step {
-                    Step::Over(outcome, reason) => Some(Ok(replica.view(outcome, reason))),
-                    Step::Wait(outcome, reason) if now + PAUSE >= deadline => {
-                        Some(Ok(replica.view(outcome, reason)))
-                    }
-                    Step::Wait(..) => None,
-                    // It may have lost the leadership because of the order, and not know that yet.
-                    Step::NotLeader(_) if progress == Progress::Transferring && now + PAUSE < deadline => {
-                        None
-                    }
-                    Step::NotLeader(failure) => Some(Err(failure)),
-                }
-            });
-            match step {
-                Some(Some(answer)) => return answer,
-                Some(None) => self.runtime.sleep(PAUSE).await,
-                None => return Err(gone()),
-            }
-        }
-    }
-
-    /// [`Core::with_replica`] for an order, which needs to know who is a node.
-    fn with_order<T>(
-        &self,
-        shard: u32,
-        step: impl FnOnce(&mut Replica<R>, &dyn Fn(NodeNumber) -> bool) -> T,
-    ) -> Option<T> {
-        let cluster = self.replicas.serving().as_ref()?.cluster.clone();
-        self.replicas.with_replica(shard, |replica| step(replica, &|node| cluster.has_member(node.0)))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -387,18 +324,18 @@ mod tests {
     }
 
     #[test]
-    fn a_new_replica_needs_a_node_of_its_own_and_a_new_generation() {
-        let refused = |id| objection(&three(), ShardAction::AddLearner(id), |node| node.0 <= 5);
+    fn new_replica_needs_its_own_node_and_a_new_generation() {
+        let refused = |id| rejection(&three(), ShardAction::AddLearner(id), |node| node.0 <= 5);
         assert_eq!(refused(id(4, 1)), None);
         assert_eq!(refused(id(6, 1)).expect("refused").0, OrderOutcome::NodeUnknown);
         assert_eq!(refused(id(3, 1)).expect("refused").0, OrderOutcome::Mismatch, "node 3 has one");
         assert_eq!(refused(id(4, 0)).expect("refused").0, OrderOutcome::Mismatch, "an old generation");
-        let remove = |id| objection(&three(), ShardAction::RemoveLearner(id), |_| true);
+        let remove = |id| rejection(&three(), ShardAction::RemoveLearner(id), |_| true);
         assert_eq!(remove(id(1, 0)).expect("refused").0, OrderOutcome::Mismatch, "a voter is demoted first");
     }
 
     #[test]
-    fn what_was_ordered_is_seen_to_be_there() {
+    fn completed_action_is_recognized() {
         let swap = ShardAction::Swap { promote: Some(id(4, 1)), demote: Some(id(1, 0)) };
         let before = Configuration::new([id(1, 0), id(2, 0), id(3, 0)], [id(4, 1)]);
         let after = Configuration::new([id(2, 0), id(3, 0), id(4, 1)], [id(1, 0)]);

@@ -1,0 +1,109 @@
+//! The end of a core's round. The output of all dirty replicas leaves together, as one write per log and one burst of
+//! messages per peer, and their committed entries are applied.
+
+use std::rc::Rc;
+
+use krita_runtime::{Instant, Runtime};
+
+use crate::context::Serving;
+use crate::context::log_writer::LogWriter;
+use crate::core::Core;
+use crate::meta::META_SHARD;
+use crate::replica::Replica;
+use crate::replica::applying::Applied;
+use crate::replication::group_commit::Durability;
+
+/// The most slices of entries that one replica applies in a round.
+const APPLY_SLICES_MAX: usize = 8;
+
+impl<R: Runtime> Core<R> {
+    /// Emits at the end of every round until the core ends.
+    pub(crate) async fn emit_rounds(self: Rc<Self>) {
+        loop {
+            self.replicas.round_requested().await;
+            self.emit();
+            if self.replicas.has_dirty() {
+                // A busy replica has more to do. Let the other tasks run first.
+                self.runtime.pause().await;
+            }
+        }
+    }
+
+    fn emit(&self) {
+        let mut dirty = self.replicas.take_dirty();
+        let mut guard = self.replicas.serving_mut();
+        let Some(serving) = guard.as_mut() else { return };
+        let is_meta = dirty.contains(&META_SHARD.0);
+        let now = self.runtime.now();
+        // Two passes, so that the code of each stays in the CPU's instruction cache.
+        for shard in &dirty {
+            if let Some(replica) = serving.replicas.get_mut(*shard) {
+                replica.clear_dirty();
+            }
+            if let Some((replica, log)) = emitting(serving, *shard) {
+                self.take_readies(now, replica, log);
+            }
+        }
+        for shard in dirty.drain(..) {
+            if let Some((replica, log)) = emitting(serving, shard) {
+                self.apply_committed(now, replica, log);
+                self.replication.membership.remove_if_excluded(replica);
+            }
+        }
+        self.replicas.recycle_dirty(dirty);
+        for (position, log) in serving.logs.iter_mut().enumerate() {
+            self.replication.group_commit.start_write(log, position);
+        }
+        drop(guard);
+        if is_meta {
+            self.replication.metadata.publish(self);
+        }
+        self.peers.flush();
+    }
+
+    /// Hands all of Raft's output to the components that perform it.
+    fn take_readies(&self, now: Instant, replica: &mut Replica<R>, log: &mut LogWriter<R>) {
+        while let Some(mut ready) = replica.ready(now) {
+            let durability = self.replication.group_commit.append(replica, log, &mut ready);
+            for load in ready.log_loads {
+                self.replication.log_reader.load_to_send(replica, load);
+            }
+            for needed in ready.snapshots {
+                self.replication.snapshot_sender.send(replica, needed.to);
+            }
+            if durability == Durability::Pending {
+                // Raft has had no input since this ready, so it has no more output.
+                break;
+            }
+        }
+        if replica.take_mark_changed() {
+            self.replication.suspects.save_mark(replica);
+        }
+    }
+
+    fn apply_committed(&self, now: Instant, replica: &mut Replica<R>, log: &mut LogWriter<R>) {
+        for _ in 0..APPLY_SLICES_MAX {
+            match replica.apply() {
+                Applied::All if replica.retry_blocked(now) => self.take_readies(now, replica, log),
+                Applied::All => return,
+                Applied::More => self.take_readies(now, replica, log),
+                Applied::Load { from, through } => {
+                    return self.replication.log_reader.load_to_apply(replica, from, through);
+                }
+                Applied::Wait(wanted) => return self.replication.log_reader.fetch_to_apply(replica, wanted),
+            }
+        }
+        // Continue in the next round.
+        self.replicas.mark_dirty(replica);
+    }
+}
+
+/// The replica of a shard and its log, if the replica may emit.
+fn emitting<R: Runtime>(
+    serving: &mut Serving<R>,
+    shard: u32,
+) -> Option<(&mut Replica<R>, &mut LogWriter<R>)> {
+    let replica = serving.replicas.get_mut(shard).filter(|replica| replica.lifecycle().may_emit())?;
+    let log = &mut serving.logs[replica.log()];
+    Some((replica, log))
+}

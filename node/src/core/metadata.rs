@@ -1,0 +1,20 @@
+//! Passes new cluster metadata to the components of a core that replication does not know.
+
+use std::sync::Arc;
+
+use krita_runtime::Runtime;
+
+use crate::core::Core;
+use crate::meta::MetaState;
+use crate::peers::cluster::Cluster;
+use crate::replication::metadata::MetadataObserver;
+
+impl<R: Runtime> MetadataObserver for Core<R> {
+    fn on_state(&self, state: &Arc<MetaState>) {
+        self.callers.follow(state);
+    }
+
+    fn on_cluster(&self, cluster: &Cluster) {
+        self.gossiping.follow_members(self.node.config(), cluster);
+    }
+}

@@ -1,0 +1,128 @@
+//! The timer of one core. It drives the Raft timeouts of all replicas, expires waiting requests, and tells the
+//! replicas about peers that have failed.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_raft::{ReplicaId, Time};
+use krita_runtime::{Instant, Runtime};
+
+use crate::context::Serving;
+use crate::core::Core;
+use crate::peers::PeerCore;
+use crate::replica::{Replica, raft_time};
+
+/// How often the deadlines of waiting requests are checked.
+const EXPIRE_INTERVAL: Duration = Duration::from_millis(50);
+
+impl<R: Runtime> Core<R> {
+    /// Ticks the replicas until the node begins to shut down. It never waits for a disk.
+    pub(crate) async fn tick(self: Rc<Self>) {
+        let mut expire_at = self.runtime.now();
+        let mut is_any_awake = true;
+        while !self.lifecycle.is_ending() {
+            let heartbeat = self.replication.timing.current().heartbeat_interval;
+            let interval = (heartbeat / 4).clamp(Duration::from_millis(5), Duration::from_millis(50));
+            // Quiescent groups need no short ticks.
+            self.runtime.sleep(if is_any_awake { interval } else { 2 * interval }).await;
+            let now = self.runtime.now();
+            let is_expire_due = now >= expire_at;
+            if is_expire_due {
+                expire_at = now + EXPIRE_INTERVAL;
+            }
+            is_any_awake = self.tick_replicas(now, is_expire_due);
+            if self.lifecycle.is_stopping() {
+                return;
+            }
+        }
+    }
+
+    /// Ticks once. Returns false if all groups are quiescent.
+    pub(crate) fn tick_replicas(&self, now: Instant, is_expire_due: bool) -> bool {
+        let news = self.peers.tick(now);
+        if self.clock.is_due(now) {
+            self.clock.adjust(now, self.peers.clocks_ahead_ms(), || {
+                let guard = self.replicas.serving();
+                let replicas = guard.iter().flat_map(|serving| serving.replicas.values());
+                replicas.map(|replica| replica.machine().log_time_ms()).max().unwrap_or(0)
+            });
+        }
+        let mut guard = self.replicas.serving_mut();
+        let Some(serving) = guard.as_mut() else { return false };
+        let mut superseded = Vec::new();
+        let mut is_any_awake = false;
+        let mut has_transactions = false;
+        for replica in serving.replicas.values_mut().filter(|replica| !replica.lifecycle().is_removing()) {
+            let next_tick = replica.raft().next_tick();
+            has_transactions |= replica.machine().has_transactions();
+            is_any_awake |= next_tick != Time::NEVER;
+            if next_tick <= raft_time(now) {
+                replica.raft_mut().tick(raft_time(now));
+                self.replicas.mark_dirty(replica);
+            }
+            if is_expire_due {
+                replica.expire(now);
+            }
+            if replica.lifecycle().is_install_superseded() {
+                superseded.push(replica.shard());
+            }
+        }
+        for lost in &news.lost {
+            self.for_each_member_on(serving, *lost, |replica, id| {
+                replica.raft_mut().peer_unreachable(raft_time(now), id)
+            });
+        }
+        for silent in &news.silent {
+            // A quiescent group would not notice by itself that its leader is gone.
+            self.for_each_member_on(serving, *silent, |replica, id| {
+                replica.raft_mut().peer_core_died(raft_time(now), id)
+            });
+        }
+        drop(guard);
+        if has_transactions {
+            self.transactions.resolver.wake();
+        }
+        if is_expire_due {
+            self.views.expire(now);
+        }
+        if is_expire_due || !superseded.is_empty() {
+            self.replication.snapshot_receiver.abort_stale(now, &superseded);
+        }
+        is_any_awake
+    }
+
+    /// Handles the restart of a peer's core, which has lost its leaderships and its snapshot transfers.
+    pub(crate) fn on_peer_restart(&self, peer: PeerCore) {
+        let now = raft_time(self.runtime.now());
+        let mut orphaned = Vec::new();
+        if let Some(serving) = self.replicas.serving_mut().as_mut() {
+            self.for_each_member_on(serving, peer, |replica, id| {
+                replica.raft_mut().peer_core_died(now, id);
+                if replica.lifecycle().snapshot_sender() == Some(id) {
+                    orphaned.push(replica.shard());
+                }
+            });
+        }
+        self.replication.snapshot_receiver.abort_shards(&orphaned);
+    }
+
+    /// Calls `report` for each replica whose group has a member on a peer's core, with that member. If it is unknown
+    /// which of the peer's cores owns a shard, the shard is included.
+    fn for_each_member_on(
+        &self,
+        serving: &mut Serving<R>,
+        peer: PeerCore,
+        mut report: impl FnMut(&mut Replica<R>, ReplicaId),
+    ) {
+        for replica in serving.replicas.values_mut() {
+            let owner = self.peers.core_of_shard(peer.node_number, replica.shard());
+            if owner.is_some_and(|owner| owner != peer.core) {
+                continue;
+            }
+            if let Some(id) = replica.member_on(peer.node_number) {
+                report(replica, id);
+                self.replicas.mark_dirty(replica);
+            }
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! Monitors one core's free disk space, and decides which writes to reject when disks are full.
+//!
+//! The leader rejects a put before it enters any log, once its own disk, or those of too many followers, have nothing
+//! left beyond the reserve. A full follower alone does not stop its group: it stops acknowledging, and catches up when
+//! it has space again. Reads and deletes always continue.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_engine::{Headroom, Store};
+use krita_proto::error::ErrorCode;
+use krita_raft::{Configuration, ReplicaId, ReplicationMode};
+use krita_runtime::{Instant, Runtime};
+
+use crate::base::failure::Failure;
+use crate::config::Config;
+use crate::context::{Lifecycle, LocalNode, ReplicaSet};
+use crate::meta::node_of;
+use crate::peers::Peers;
+use crate::peers::room::Room;
+use crate::replica::request::{Action, KeyOperation};
+use crate::replica::{Replica, raft_time};
+
+/// How often free space is measured while it is low, and while it is ample.
+const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
+const MEASURE_INTERVAL_AMPLE: Duration = Duration::from_secs(1);
+
+/// The most leaderships that a full node transfers per measurement, and the pause before it retries one.
+const TRANSFERS_MAX: usize = 16;
+const TRANSFER_RETRY: Duration = Duration::from_secs(2);
+
+/// Measures the local disk. The peers report their free space in their bursts.
+pub(crate) struct DiskSpaceMonitor<R: Runtime> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    peers: Rc<Peers<R>>,
+}
+
+impl<R: Runtime> DiskSpaceMonitor<R> {
+    pub(crate) fn new(
+        runtime: R,
+        node: Rc<LocalNode>,
+        lifecycle: Rc<Lifecycle>,
+        replicas: Rc<ReplicaSet<R>>,
+        peers: Rc<Peers<R>>,
+    ) -> Self {
+        Self { runtime, node, lifecycle, replicas, peers }
+    }
+
+    /// The error for a write that the leader must not propose because disks are full; `None` if it may.
+    pub(crate) fn rejection<'a>(
+        &self,
+        replica: &Replica<R>,
+        mut operations: impl Iterator<Item = &'a KeyOperation>,
+    ) -> Option<Failure> {
+        let puts_something = operations.any(|operation| matches!(operation.action, Action::Put(_)));
+        if !puts_something || !(self.local_space(replica).is_full() || self.peers.is_any_full()) {
+            return None;
+        }
+        let space = |id: ReplicaId| match id == replica.id() {
+            true => self.local_space(replica),
+            false => self.peers.room_of(node_of(id).0, replica.shard()),
+        };
+        let full = blocking_replicas(replica.raft().configuration(), replica.id(), |id| space(id).is_full());
+        if full.is_empty() {
+            return None;
+        }
+        let nodes = full.iter().map(|id| (node_of(*id).0, space(*id))).collect();
+        Some(disk_full(&nodes, self.node.config().disk_reserve_bytes))
+    }
+
+    /// Whether values that a leader has already accepted, and that have waited this long for space, may use the reserve.
+    pub(crate) async fn may_use_reserve(&self, waited: Duration) -> bool {
+        let free_bytes = self.runtime.available_bytes(&self.node.config().data_directory).await;
+        let Config { disk_reserve_bytes, segment_bytes, .. } = *self.node.config();
+        let needed = needed_for_values(disk_reserve_bytes, segment_bytes, waited);
+        free_bytes.is_ok_and(|free_bytes| free_bytes > needed)
+    }
+
+    /// Until the core ends: measures free space, reports it to the peers and the logs, and transfers leaderships while
+    /// the disk is full.
+    pub(crate) async fn run(self: Rc<Self>) {
+        let mut was_full = false;
+        while !self.lifecycle.is_ending() {
+            let space = self.measure().await;
+            self.peers.set_own_room(space);
+            self.for_each_log(|store| store.want_room(!space.is_ample()));
+            self.check_logs();
+            if space.is_full() != was_full {
+                was_full = space.is_full();
+                self.log_change(space);
+            }
+            if space.is_full() {
+                self.transfer_leaderships(self.runtime.now());
+            }
+            self.runtime
+                .sleep(if space.is_ample() { MEASURE_INTERVAL_AMPLE } else { MEASURE_INTERVAL })
+                .await;
+        }
+    }
+
+    /// The space for a replica's log, which notices a full disk before the next measurement does.
+    fn local_space(&self, replica: &Replica<R>) -> Room {
+        let space = self.peers.own_room();
+        match replica.store().headroom() {
+            Headroom::Full => {
+                let free_bytes = space.free_bytes.min(replica.store().available_bytes());
+                Room { headroom: Headroom::Full, free_bytes }
+            }
+            Headroom::Low | Headroom::Ample => space,
+        }
+    }
+
+    /// The space of the log that has the least. A log knows its spare segments, but not what else uses the disk.
+    async fn measure(&self) -> Room {
+        let config = self.node.config();
+        let Ok(free_bytes) = self.runtime.available_bytes(&config.data_directory).await else {
+            return self.peers.own_room();
+        };
+        let (mut spare_min, mut unwritten, mut merge) = (None, 0, 0);
+        self.for_each_log(|store| {
+            store.set_available_bytes(free_bytes);
+            // Inline values soon move from the log to a run, so spare segments are no capacity for them.
+            let has_inline_values = store.keeps_values_beside_keys();
+            let spare = if has_inline_values { 0 } else { store.statistics().segments_spare };
+            spare_min = Some(spare_min.map_or(spare, |least: u64| least.min(spare)));
+            let (of_checkpoints, of_merge) = store.bytes_to_come();
+            unwritten += of_checkpoints;
+            merge = of_merge.max(merge);
+        });
+        let projected_bytes = free_bytes.saturating_sub(unwritten + merge);
+        let (reserve_bytes, segment_bytes) = (config.disk_reserve_bytes, config.segment_bytes);
+        let space = self.peers.own_room();
+        let space = space.measured(projected_bytes, reserve_bytes, segment_bytes, spare_min.unwrap_or(0));
+        Room { free_bytes, ..space }
+    }
+
+    fn for_each_log(&self, mut visit: impl FnMut(&Store<R>)) {
+        self.replicas.serving().iter().flat_map(|serving| &serving.logs).for_each(|log| visit(&log.store));
+    }
+
+    /// A log can also fail in background work, where no replica waits for the result.
+    fn check_logs(&self) {
+        let mut poisoned = None;
+        self.for_each_log(|store| poisoned = poisoned.take().or_else(|| store.poisoned()));
+        if let Some(reason) = poisoned
+            && !self.lifecycle.has_failed()
+        {
+            self.lifecycle.fail_gracefully(format!("log failed: {reason}"));
+        }
+    }
+
+    fn log_change(&self, space: Room) {
+        let (free_bytes, reserve_bytes) = (space.free_bytes, self.node.config().disk_reserve_bytes);
+        let directory = self.node.config().data_directory.display();
+        match space.is_full() {
+            true => tracing::error!(
+                %directory,
+                free_bytes,
+                reserve_bytes,
+                "the disk is full: puts are rejected until you add disk space or delete keys"
+            ),
+            false => {
+                tracing::info!(%directory, free_bytes, "the disk has free space again: puts are accepted")
+            }
+        }
+    }
+
+    /// Transfers leaderships to followers that have free space.
+    fn transfer_leaderships(&self, now: Instant) {
+        let mut guard = self.replicas.serving_mut();
+        let Some(serving) = guard.as_mut() else { return };
+        let led = serving
+            .replicas
+            .values_mut()
+            .filter(|replica| replica.is_leader() && now >= replica.next_transfer_at());
+        for replica in led.take(TRANSFERS_MAX) {
+            replica.delay_transfer_until(now + TRANSFER_RETRY);
+            let Some(to) = self.best_successor(replica) else { continue };
+            if replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok() {
+                tracing::info!(
+                    shard = replica.shard(),
+                    to = to.0,
+                    "the disk is full; transferring leadership to a node with free space"
+                );
+                self.replicas.mark_dirty(replica);
+            }
+        }
+    }
+
+    fn best_successor(&self, replica: &Replica<R>) -> Option<ReplicaId> {
+        let status = replica.raft().status();
+        let eligible = status.followers.iter().filter(|follower| {
+            let node = node_of(follower.id).0;
+            follower.mode == ReplicationMode::Pipeline
+                && replica.raft().configuration().voters.contains(&follower.id)
+                && self.peers.is_connected(node)
+                && !self.peers.room_of(node, replica.shard()).is_full()
+        });
+        eligible.max_by_key(|follower| follower.matched).map(|follower| follower.id)
+    }
+}
+
+/// The replicas whose full disks block a put. Empty if both the leader and a quorum have space.
+fn blocking_replicas(
+    configuration: &Configuration,
+    leader: ReplicaId,
+    is_full: impl Fn(ReplicaId) -> bool,
+) -> Vec<ReplicaId> {
+    let has_space = !is_full(leader) && configuration.is_quorum(|voter| !is_full(voter));
+    match has_space {
+        true => Vec::new(),
+        false => configuration.all_voters().filter(|voter| is_full(*voter)).collect(),
+    }
+}
+
+fn disk_full(nodes: &BTreeMap<u32, Room>, reserve_bytes: u64) -> Failure {
+    let full: Vec<String> = nodes
+        .iter()
+        .map(|(node, space)| format!("node {node} has {} free", mebibytes(space.free_bytes)))
+        .collect();
+    Failure::new(
+        ErrorCode::ResourceExhausted,
+        format!(
+            "cannot write: the disk is full ({}, and disk_reserve_bytes reserves {}); add disk space or delete keys. \
+             Reads and deletes still work; nothing was applied",
+            full.join(", "),
+            mebibytes(reserve_bytes),
+        ),
+    )
+}
+
+/// The free bytes that accepted values need after waiting this long. Half of the reserve is kept for work that frees
+/// space. That shrinks to an eighth, because deletes and votes queue up after the values, and by then leaders accept no
+/// more of them. The values may take a full segment at once, unless the reserve is smaller than four segments.
+fn needed_for_values(reserve_bytes: u64, segment_bytes: u64, waited: Duration) -> u64 {
+    let kept = reserve_bytes >> (1 + waited.as_secs().min(2));
+    kept + segment_bytes.min(reserve_bytes / 4)
+}
+
+fn mebibytes(bytes: u64) -> String {
+    match bytes {
+        u64::MAX => "little".to_owned(),
+        bytes => format!("{:.1} MiB", bytes as f64 / (1u64 << 20) as f64),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_leader_or_quorum_blocks_puts() {
+        let [a, b, c] = [1, 2, 3].map(ReplicaId);
+        let three = Configuration::new([a, b, c], []);
+        let blocking = |full: &[ReplicaId]| blocking_replicas(&three, a, |id| full.contains(&id));
+        assert_eq!(blocking(&[]), []);
+        assert_eq!(blocking(&[b]), [], "two of three have space");
+        assert_eq!(blocking(&[a]), [a], "the leader writes it too");
+        assert_eq!(blocking(&[b, c]), [b, c]);
+        let alone = Configuration::new([a], []);
+        assert_eq!(blocking_replicas(&alone, a, |_| true), [a]);
+    }
+
+    #[test]
+    fn error_names_the_node_the_space_and_the_remedy() {
+        let space = Room { headroom: Headroom::Full, free_bytes: 3 << 19 };
+        let failure = disk_full(&BTreeMap::from([(7, space)]), 64 << 20);
+        assert_eq!((failure.code, failure.retry_after_ms), (ErrorCode::ResourceExhausted, 0));
+        for part in ["node 7 has 1.5 MiB free", "64.0 MiB", "add disk", "delete keys", "nothing was applied"]
+        {
+            assert!(failure.message.contains(part), "{}", failure.message);
+        }
+    }
+
+    #[test]
+    fn waiting_values_get_more_of_the_reserve() {
+        let needed = |segment, waited| needed_for_values(64, segment, Duration::from_millis(waited));
+        assert_eq!([0, 999, 1000, 2000, 600_000].map(|waited| needed(0, waited)), [32, 32, 16, 8, 8]);
+        // The segment that they take must be free in addition.
+        assert_eq!([0, 2000].map(|waited| needed(16, waited)), [48, 24]);
+        assert_eq!(needed(64, 2000), 24, "a small reserve can be used, too");
+    }
+}

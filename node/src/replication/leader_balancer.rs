@@ -1,0 +1,123 @@
+//! Moves the leadership of one core's shards to the replicas that the shard map prefers.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_raft::Term;
+use krita_runtime::{Instant, Runtime};
+
+use crate::context::{Lifecycle, ReplicaSet, RunningConfig, Serving};
+use crate::meta::node_of;
+use crate::peers::Peers;
+use crate::replica::raft_time;
+
+/// How often a preferred leader campaigns at startup while its shard has no leader.
+const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often the leaders are checked, and the most transfers per check.
+const BALANCE_INTERVAL: Duration = Duration::from_millis(500);
+const TRANSFERS_MAX: usize = 4;
+
+/// How long a new leader stays before it may be moved.
+const NEW_LEADER_GRACE: Duration = Duration::from_millis(2_500);
+
+/// The pause after a failed transfer. A shard accepts no writes during one, and a node with a hung disk looks healthy.
+const TRANSFER_RETRY: Duration = Duration::from_secs(15);
+
+/// Campaigns at startup, and then transfers leaderships, a few at a time.
+pub(crate) struct LeaderBalancer<R: Runtime> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    running: Rc<RunningConfig>,
+    replicas: Rc<ReplicaSet<R>>,
+    peers: Rc<Peers<R>>,
+}
+
+impl<R: Runtime> LeaderBalancer<R> {
+    pub(crate) fn new(
+        runtime: R,
+        lifecycle: Rc<Lifecycle>,
+        running: Rc<RunningConfig>,
+        replicas: Rc<ReplicaSet<R>>,
+        peers: Rc<Peers<R>>,
+    ) -> Self {
+        Self { runtime, lifecycle, running, replicas, peers }
+    }
+
+    /// Runs until the node begins to shut down.
+    pub(crate) async fn run(self: Rc<Self>) {
+        self.campaign_at_startup().await;
+        while self.is_running() {
+            self.runtime.sleep(BALANCE_INTERVAL).await;
+            self.transfer_to_preferred(self.runtime.now());
+        }
+    }
+
+    fn is_running(&self) -> bool {
+        !self.lifecycle.is_ending() && !self.lifecycle.is_stopping()
+    }
+
+    fn transfer_to_preferred(&self, now: Instant) {
+        let mut guard = self.replicas.serving_mut();
+        let Some(Serving { cluster, replicas, .. }) = guard.as_mut() else { return };
+        let mut transfers = 0;
+        for replica in replicas.values_mut().filter(|replica| replica.is_leader()) {
+            let Some(to) = cluster.leader_to_be(replica.shard()) else { continue };
+            let preferred = node_of(to).0;
+            if replica.take_newly_elected() {
+                // An operator may have moved it here as the first of several steps.
+                replica.delay_transfer_until(now + NEW_LEADER_GRACE);
+            }
+            if to == replica.id() || transfers == TRANSFERS_MAX || now < replica.next_transfer_at() {
+                continue;
+            }
+            if replica.is_ready_to_lead(to)
+                && self.peers.is_connected(preferred)
+                // Otherwise leadership would move back as soon as that disk is full again.
+                && self.peers.room_of(preferred, replica.shard()).is_ample()
+                && replica.raft_mut().transfer_leadership(raft_time(now), to).is_ok()
+            {
+                transfers += 1;
+                replica.delay_transfer_until(now + TRANSFER_RETRY);
+                self.replicas.mark_dirty(replica);
+            }
+        }
+    }
+
+    /// When all nodes start together, each shard's preferred leader campaigns until the others respond. Otherwise the
+    /// first node would win most shards, and transfer them during its clients' first requests.
+    async fn campaign_at_startup(&self) {
+        // A restarted replica does not vote for two election timeouts.
+        let deadline = self.runtime.now() + self.running.config().election_timeout * 3;
+        let mut first_terms = BTreeMap::new();
+        while self.runtime.now() < deadline && self.is_running() {
+            if !self.campaign_for_leaderless(&mut first_terms) {
+                return;
+            }
+            self.runtime.sleep(CAMPAIGN_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether a shard that this core should lead still has neither a leader nor an election. `first_terms`
+    /// holds the term in which each shard was first seen.
+    fn campaign_for_leaderless(&self, first_terms: &mut BTreeMap<u32, Term>) -> bool {
+        let now = raft_time(self.runtime.now());
+        let mut guard = self.replicas.serving_mut();
+        let Some(Serving { cluster, replicas, .. }) = guard.as_mut() else { return false };
+        let mut is_waiting = false;
+        for replica in replicas.values_mut().filter(|replica| replica.leader().is_none()) {
+            let is_preferred = cluster.preferred_leader(replica.shard()) == Some(replica.id());
+            let term = replica.raft().status().term;
+            // A later term means that an election is in progress, which another campaign would disrupt.
+            if !is_preferred || *first_terms.entry(replica.shard()).or_insert(term) != term {
+                continue;
+            }
+            is_waiting = true;
+            if self.peers.own_room().is_ample() && replica.raft_mut().campaign(now).is_ok() {
+                self.replicas.mark_dirty(replica);
+            }
+        }
+        is_waiting
+    }
+}

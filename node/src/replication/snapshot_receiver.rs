@@ -1,0 +1,352 @@
+//! Receives Raft snapshots for the replicas of one core; `snapshot_sender` is the other side.
+//!
+//! The chunks are written next to the replica's current state, which the snapshot replaces atomically after the last
+//! one. A partial snapshot is kept for a while, so that the sender can resume after a lost connection.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use krita_engine::{CheckpointMeta, Installer, ShardId, SnapshotItem};
+use krita_proto::v1;
+use krita_raft::{Index, Membership, Position, ReplicaId, SnapshotMeta, Term};
+use krita_runtime::{Instant, Runtime, TaskClass};
+
+use crate::base::failure::Failure;
+use crate::context::ReplicaSet;
+use crate::context::log_writer::engine_hard_state;
+use crate::replica::install::SnapshotOffer;
+use crate::replica::responder::Responder;
+use crate::replica::shard_machine::{ShardMachine, ShardMachineError, machine_bytes_max};
+use crate::replica::{Replica, raft_time};
+
+/// The most snapshots that a core receives at a time.
+const INCOMING_MAX: usize = 16;
+
+/// A snapshot is aborted after this long without a chunk. Its sender stops retrying sooner.
+const IDLE_MAX: Duration = Duration::from_secs(25);
+
+/// How often a duplicate chunk checks whether the original has been written.
+const WRITTEN_POLL: Duration = Duration::from_millis(20);
+
+/// Handles the snapshot requests of other nodes.
+pub(crate) struct SnapshotReceiver<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    /// By the sender's ID for the snapshot. The replica of each entry is in the receiving state.
+    incoming: RefCell<BTreeMap<u64, Incoming<R>>>,
+}
+
+/// A partially received snapshot.
+struct Incoming<R: Runtime> {
+    shard: u32,
+    /// `None` while a chunk is being written.
+    installer: Option<Installer<R>>,
+    meta: SnapshotMeta,
+    checkpoint: CheckpointMeta,
+    machine: MachineParts,
+    next_sequence: u64,
+    items: u64,
+    active_at: Instant,
+}
+
+impl<R: Runtime> SnapshotReceiver<R> {
+    pub(crate) fn new(runtime: R, replicas: Rc<ReplicaSet<R>>) -> Self {
+        Self { runtime, replicas, incoming: RefCell::default() }
+    }
+
+    /// Handles a leader's offer of a snapshot.
+    pub(crate) fn on_begin(self: &Rc<Self>, begin: v1::SnapshotBegin, responder: Responder) {
+        let receiver = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "snapshot-begin", async move {
+            match receiver.begin(begin).await {
+                Ok(reply) => responder.message(&reply),
+                Err(failure) => responder.fail(&failure),
+            }
+        });
+    }
+
+    /// Handles a chunk. The reply to the last one means that the snapshot is installed and durable.
+    pub(crate) fn on_chunk(self: &Rc<Self>, chunk: v1::SnapshotChunk, responder: Responder) {
+        let receiver = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "snapshot-chunk", async move {
+            match receiver.receive_chunk(chunk).await {
+                Ok(reply) => responder.message(&reply),
+                Err(failure) => responder.fail(&failure),
+            }
+        });
+    }
+
+    /// Aborts the snapshots of these shards, unless a chunk is being written.
+    pub(crate) fn abort_shards(&self, shards: &[u32]) {
+        self.abort_where(|incoming| shards.contains(&incoming.shard));
+    }
+
+    /// The same, and also aborts the snapshots whose senders have gone silent.
+    pub(crate) fn abort_stale(&self, now: Instant, superseded: &[u32]) {
+        self.abort_where(|incoming| {
+            incoming.active_at <= now - IDLE_MAX || superseded.contains(&incoming.shard)
+        });
+    }
+
+    async fn begin(&self, begin: v1::SnapshotBegin) -> Result<v1::SnapshotReply, Failure> {
+        let membership = Membership::decode(&begin.configuration)
+            .ok_or_else(|| Failure::invalid("cannot decode the snapshot's membership"))?;
+        let machine = MachineParts::begin(begin.shard, &begin.machine, begin.machine_bytes)
+            .ok_or_else(|| Failure::invalid("the snapshot's state machine is too large"))?;
+        if machine.is_complete() {
+            // Reject a bad snapshot before it disturbs the replica.
+            ShardMachine::decode(begin.shard, &machine.bytes).map_err(undecodable_machine)?;
+        }
+        let position = Position { index: Index(begin.index), term: Term(begin.index_term) };
+        let meta = SnapshotMeta { position, membership };
+        self.abort_shards(&[begin.shard]);
+        if self.incoming.borrow().len() >= INCOMING_MAX {
+            return Err(Failure::overloaded(
+                "this core is already receiving the maximum number of snapshots",
+            ));
+        }
+        let now = raft_time(self.runtime.now());
+        let offered = self.replicas.with_replica(begin.shard, |replica| {
+            let offer = match replica.id() == ReplicaId(begin.to) {
+                true => replica.begin_install(now, ReplicaId(begin.from), &meta),
+                false => SnapshotOffer::Rejected,
+            };
+            (offer, replica.store().clone(), replica.generation())
+        });
+        let (store, generation) = match offered {
+            Some((SnapshotOffer::Accepted, store, generation)) => (store, generation),
+            Some((SnapshotOffer::NotNeeded, ..)) => {
+                return Ok(v1::SnapshotReply { accepted: 0, installed: true });
+            }
+            Some((SnapshotOffer::Rejected, ..)) | None => {
+                return Err(Failure::unavailable("the replica rejected the snapshot"));
+            }
+        };
+        let installer =
+            store.snapshot_installer(ShardId(begin.shard), krita_engine::ReplicaId(begin.to)).await;
+        let installer = match installer {
+            Ok(installer) => installer,
+            Err(error) => {
+                self.abort_install(begin.shard);
+                return Err(Failure::unavailable(error.to_string()));
+            }
+        };
+        let checkpoint = CheckpointMeta {
+            applied: krita_engine::Index(begin.index),
+            term: krita_engine::Term(begin.index_term),
+            configuration: begin.configuration,
+            machine: Bytes::new(),
+            generation,
+        };
+        let incoming = Incoming {
+            shard: begin.shard,
+            installer: Some(installer),
+            meta,
+            checkpoint,
+            machine,
+            next_sequence: 0,
+            items: 0,
+            active_at: self.runtime.now(),
+        };
+        self.incoming.borrow_mut().insert(begin.snapshot, incoming);
+        Ok(v1::SnapshotReply::default())
+    }
+
+    /// An error aborts the snapshot.
+    async fn receive_chunk(&self, chunk: v1::SnapshotChunk) -> Result<v1::SnapshotReply, Failure> {
+        let snapshot = chunk.snapshot;
+        if let Some(reply) = self.reply_to_duplicate(&chunk).await {
+            return Ok(reply);
+        }
+        self.write_chunk(chunk).await.inspect_err(|_| self.abort(snapshot))
+    }
+
+    /// If the sender has resent the previous chunk, waits until that is written and repeats the reply.
+    async fn reply_to_duplicate(&self, chunk: &v1::SnapshotChunk) -> Option<v1::SnapshotReply> {
+        loop {
+            let is_written = {
+                let incoming = self.incoming.borrow();
+                let incoming = incoming.get(&chunk.snapshot)?;
+                if incoming.next_sequence != chunk.sequence + 1 {
+                    return None;
+                }
+                incoming.installer.is_some()
+            };
+            if is_written {
+                return Some(v1::SnapshotReply { accepted: chunk.sequence + 1, installed: false });
+            }
+            self.runtime.sleep(WRITTEN_POLL).await;
+        }
+    }
+
+    async fn write_chunk(&self, chunk: v1::SnapshotChunk) -> Result<v1::SnapshotReply, Failure> {
+        let unknown = || Failure::invalid("no such snapshot is being received");
+        let mut installer = {
+            let mut incoming = self.incoming.borrow_mut();
+            let incoming = incoming.get_mut(&chunk.snapshot).ok_or_else(unknown)?;
+            if incoming.next_sequence != chunk.sequence {
+                return Err(Failure::invalid(format!("chunk {} is out of order", chunk.sequence)));
+            }
+            incoming.next_sequence += 1;
+            incoming.items += chunk.items.len() as u64;
+            if incoming.machine.add(&chunk.machine).is_none() {
+                return Err(Failure::invalid("the snapshot's state machine is larger than announced"));
+            }
+            incoming.active_at = self.runtime.now();
+            incoming
+                .installer
+                .take()
+                .ok_or_else(|| Failure::invalid("the previous snapshot chunk is still being processed"))?
+        };
+        let items: Vec<SnapshotItem> = chunk.items.into_iter().map(item_from_wire).collect();
+        if !items.is_empty() {
+            installer.add(items).await.map_err(|error| Failure::unavailable(error.to_string()))?;
+        }
+        if chunk.last {
+            let incoming = self.incoming.borrow_mut().remove(&chunk.snapshot).ok_or_else(unknown)?;
+            return self.install(incoming, installer, chunk.items_total).await;
+        }
+        let mut incoming = self.incoming.borrow_mut();
+        let incoming = incoming.get_mut(&chunk.snapshot).ok_or_else(unknown)?;
+        incoming.installer = Some(installer);
+        incoming.active_at = self.runtime.now();
+        Ok(v1::SnapshotReply { accepted: incoming.next_sequence, installed: false })
+    }
+
+    /// Makes a complete snapshot the shard's state, durably, and tells the replica.
+    async fn install(
+        &self,
+        incoming: Incoming<R>,
+        installer: Installer<R>,
+        items_total: u64,
+    ) -> Result<v1::SnapshotReply, Failure> {
+        let Incoming { shard, meta, mut checkpoint, machine, next_sequence, items, .. } = incoming;
+        if items != items_total {
+            self.abort_install(shard);
+            return Err(Failure::invalid(format!("received {items} of {items_total} snapshot items")));
+        }
+        // An incomplete state machine fails to decode.
+        checkpoint.machine = machine.bytes.freeze();
+        let machine = match ShardMachine::decode(shard, &checkpoint.machine) {
+            Ok(machine) => machine,
+            Err(error) => {
+                self.abort_install(shard);
+                return Err(undecodable_machine(error));
+            }
+        };
+        // Nothing may be written to the shard while its state is replaced: stop new writes, and wait for the others.
+        let closed = || Failure::not_ready("the shard was closed");
+        let flushed = self.replicas.with_replica(shard, |replica| {
+            replica.begin_replacing_state();
+            replica.flushed().clone()
+        });
+        let flushed = flushed.ok_or_else(closed)?;
+        while self.replicas.inspect(shard, Replica::has_pending_writes).unwrap_or(false) {
+            flushed.notified().await;
+        }
+        let index = meta.position.index;
+        let hard_state = self.replicas.inspect(shard, |replica| replica.hard_state_for_snapshot(index));
+        let hard_state = engine_hard_state(hard_state.ok_or_else(closed)?);
+        if let Err(error) = installer.finish(checkpoint, hard_state).await {
+            self.abort_install(shard);
+            return Err(Failure::unavailable(error.to_string()));
+        }
+        let now = raft_time(self.runtime.now());
+        self.replicas.with_replica(shard, |replica| replica.finish_install(now, machine, meta));
+        tracing::info!(shard, index = index.0, items, "installed a snapshot");
+        Ok(v1::SnapshotReply { accepted: next_sequence, installed: true })
+    }
+
+    fn abort_where(&self, is_selected: impl Fn(&Incoming<R>) -> bool) {
+        let selected: Vec<u64> = self
+            .incoming
+            .borrow()
+            .iter()
+            .filter(|(_, incoming)| incoming.installer.is_some() && is_selected(incoming))
+            .map(|(snapshot, _)| *snapshot)
+            .collect();
+        for snapshot in selected {
+            self.abort(snapshot);
+        }
+    }
+
+    fn abort(&self, snapshot: u64) {
+        if let Some(incoming) = self.incoming.borrow_mut().remove(&snapshot) {
+            self.abort_install(incoming.shard);
+        }
+    }
+
+    fn abort_install(&self, shard: u32) {
+        let now = raft_time(self.runtime.now());
+        self.replicas.with_replica(shard, |replica| replica.abort_install(now));
+    }
+}
+
+/// Reassembles an encoded state machine that arrives in parts.
+struct MachineParts {
+    bytes: BytesMut,
+    bytes_total: usize,
+}
+
+impl MachineParts {
+    /// A `bytes_total` of 0 means that `first` is the only part. Returns `None` if the total is too large.
+    fn begin(shard: u32, first: &[u8], bytes_total: u64) -> Option<Self> {
+        let bytes_total = match bytes_total {
+            0 => first.len(),
+            total => usize::try_from(total).ok()?,
+        };
+        let fits = first.len() <= bytes_total && bytes_total <= machine_bytes_max(shard);
+        fits.then(|| Self { bytes: BytesMut::from(first), bytes_total })
+    }
+
+    /// Returns `None` if the part exceeds the announced total.
+    fn add(&mut self, part: &[u8]) -> Option<()> {
+        if part.len() > self.bytes_total - self.bytes.len() {
+            return None;
+        }
+        self.bytes.extend_from_slice(part);
+        Some(())
+    }
+
+    fn is_complete(&self) -> bool {
+        self.bytes.len() == self.bytes_total
+    }
+}
+
+fn undecodable_machine(error: ShardMachineError) -> Failure {
+    Failure::invalid(format!("cannot decode the snapshot's state machine: {error}"))
+}
+
+fn item_from_wire(item: v1::SnapshotItem) -> SnapshotItem {
+    SnapshotItem {
+        key: item.key,
+        version: krita_engine::Index(item.version),
+        checksum: item.checksum,
+        value: item.value,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::MACHINE_BYTES_MAX;
+
+    #[test]
+    fn state_machine_is_reassembled() {
+        let mut parts = MachineParts::begin(1, b"ab", 5).expect("it fits");
+        assert!(!parts.is_complete());
+        parts.add(b"cde").expect("it fits");
+        assert!(parts.is_complete() && parts.bytes == b"abcde"[..]);
+        assert!(MachineParts::begin(1, b"ab", 0).expect("a single part").is_complete());
+    }
+
+    #[test]
+    fn oversized_state_machine_is_rejected() {
+        assert!(MachineParts::begin(1, &[], MACHINE_BYTES_MAX as u64 + 1).is_none());
+        assert!(MachineParts::begin(1, &[7; 9], 8).is_none());
+        assert_eq!(MachineParts::begin(1, &[7; 7], 8).expect("it fits").add(&[7; 2]), None);
+    }
+}

@@ -1,0 +1,105 @@
+//! Marks the replicas of one core as suspect when they may have lost data, and saves those marks in the store.
+//! `replica::suspect` explains what a mark means.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_engine::{ReadError, ShardId, Store};
+use krita_raft::Suspicion;
+use krita_runtime::{Runtime, TaskClass};
+
+use crate::context::{Lifecycle, ReplicaSet};
+use crate::peers::Peers;
+use crate::replica::suspect::{Marked, SuspectMark};
+use crate::replica::{Replica, raft_time};
+
+/// The pause after a mark could not be saved.
+const SAVE_RETRY: Duration = Duration::from_millis(200);
+
+/// Takes reports of lost or corrupt data from the other components.
+pub(crate) struct SuspectTracker<R: Runtime> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    peers: Rc<Peers<R>>,
+}
+
+impl<R: Runtime> SuspectTracker<R> {
+    pub(crate) fn new(
+        runtime: R,
+        lifecycle: Rc<Lifecycle>,
+        replicas: Rc<ReplicaSet<R>>,
+        peers: Rc<Peers<R>>,
+    ) -> Self {
+        Self { runtime, lifecycle, replicas, peers }
+    }
+
+    /// Marks the replica of a shard as suspect immediately, and saves the mark in the background.
+    pub(crate) fn suspect(self: &Rc<Self>, shard: u32, suspicion: Suspicion, reason: &str) {
+        self.replicas.with_replica(shard, |replica| self.suspect_replica(replica, suspicion, reason));
+    }
+
+    /// The same for a replica that the caller has borrowed. Returns false if it is the only replica of its group, and
+    /// therefore cannot be repaired.
+    pub(crate) fn suspect_replica(
+        self: &Rc<Self>,
+        replica: &mut Replica<R>,
+        suspicion: Suspicion,
+        reason: &str,
+    ) -> bool {
+        match replica.become_suspect(raft_time(self.runtime.now()), suspicion, reason) {
+            Marked::New => {
+                self.replicas.mark_dirty(replica);
+                self.save_mark(replica);
+                true
+            }
+            Marked::AlreadyQuarantined => true,
+            Marked::Unrepairable => false,
+        }
+    }
+
+    /// Quarantines a replica if a read of its index failed because of corruption. Returns false if it cannot be
+    /// repaired.
+    pub(crate) fn on_index_error(self: &Rc<Self>, replica: &mut Replica<R>, error: &ReadError) -> bool {
+        match error.clone().damage() {
+            Ok(_) => self.suspect_replica(replica, Suspicion::NeedsSnapshot, &error.to_string()),
+            Err(_) => true,
+        }
+    }
+
+    /// Saves the replica's current mark in the background, or clears the stored one if it has none.
+    pub(crate) fn save_mark(self: &Rc<Self>, replica: &mut Replica<R>) {
+        if !replica.begin_saving_mark() {
+            return;
+        }
+        let (tracker, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
+        let unsaved = &self.peers.doubts_unsettled;
+        unsaved.set(unsaved.get() + 1);
+        self.runtime.spawn(TaskClass::Foreground, "record-doubt", async move {
+            while !tracker.lifecycle.is_ending() && !tracker.try_save_mark(shard, &store).await {}
+            let unsaved = &tracker.peers.doubts_unsettled;
+            unsaved.set(unsaved.get() - 1);
+        });
+    }
+
+    /// Returns false if the write failed or the mark changed meanwhile, so that the caller must try again.
+    async fn try_save_mark(&self, shard: u32, store: &Store<R>) -> bool {
+        let mark =
+            self.replicas.inspect(shard, |replica| replica.lifecycle().suspect_mark().map(SuspectMark::text));
+        let Some(mark) = mark else { return true };
+        let saved = match &mark {
+            _ if store.suspect(ShardId(shard)) == mark => Ok(()),
+            Some(text) => store.mark_suspect(ShardId(shard), text).await,
+            None => store.clear_suspect(ShardId(shard)).await,
+        };
+        if let Err(error) = saved {
+            tracing::warn!(shard, %error, "cannot save the replica's suspect state yet");
+            self.runtime.sleep(SAVE_RETRY).await;
+            // A poisoned log ends the node.
+            return store.poisoned().is_some();
+        }
+        self.replicas
+            .with_replica(shard, |replica| replica.finish_saving_mark(mark.as_deref()))
+            .unwrap_or(true)
+    }
+}
