@@ -1,22 +1,65 @@
-//! The node as a member: how it comes to its cluster, who is up, what the leader of the meta group does, and what a
-//! node says of itself.
+//! The node as a member of its cluster: bootstrap, failure detection, the metadata service and status reports.
+//!
+//! | component | runs on | purpose |
+//! |---|---|---|
+//! | [`bootstrap`] | core 0 | forms or joins the cluster, then starts all cores |
+//! | [`duplicates`] | core 0 | detects a cluster that was formed by mistake |
+//! | [`admission`] | core 0 | answers join requests |
+//! | [`refresh`] | core 0 | fetches the membership while shard 0 cannot supply it |
+//! | [`gossip`] | core 0 | detects failed nodes |
+//! | [`promise`] | core 0 | persists the election timeout on which leases rely |
+//! | [`meta_leader`] | the leader of shard 0 | records node health, drives jobs and starts new ones |
+//! | [`meta_service`] | the leader of shard 0 | reads and changes the cluster metadata |
+//! | [`reports`] | every core | reports this node's description and token uses to shard 0 |
+//! | [`recovery`] | every core | forces a shard that has lost its quorum to continue |
+//! | [`status`], [`status_log`], [`readiness`], [`scrape`] | every core | report on the node |
+//! | [`compaction`] | every core | runs a manual compaction |
+//!
+//! A component takes what it needs from [`Handles`] when it is built. It reaches the rest of the node through the
+//! traits in [`host`]. Those are arguments of its methods, because their implementation owns the component.
 
-pub(crate) mod acquaintances;
-pub(crate) mod by_hand;
+use std::rc::Rc;
+
+use krita_runtime::Runtime;
+
+use crate::context::{CoreMesh, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig};
+use crate::metrics::CoreMetrics;
+use crate::peers::Peers;
+use crate::replica::source::Counters;
+
+pub(crate) mod admission;
+pub(crate) mod bootstrap;
 pub(crate) mod compaction;
-pub(crate) mod downgrade_guard;
-pub(crate) mod gossiping;
-pub(crate) mod joining;
-pub(crate) mod links;
-pub(crate) mod meta_driving;
+mod downgrade_guard;
+pub(crate) mod duplicates;
+pub(crate) mod gossip;
+pub(crate) mod host;
+mod joining;
+mod links;
+mod member_cache;
 pub(crate) mod meta_leader;
-pub(crate) mod meta_requests;
-pub(crate) mod ordering;
+pub(crate) mod meta_service;
+pub(crate) mod promise;
 pub(crate) mod readiness;
-pub(crate) mod recovering;
-pub(crate) mod rivals;
+pub(crate) mod recovery;
+pub(crate) mod refresh;
+pub(crate) mod reports;
 pub(crate) mod scrape;
-pub(crate) mod starting;
 pub(crate) mod status;
-pub(crate) mod token_uses;
-pub(crate) mod version_floor;
+pub(crate) mod status_log;
+mod version_floor;
+
+/// The argument of the components' constructors. Each component stores only the handles that it uses.
+pub(crate) struct Handles<'a, R: Runtime> {
+    pub(crate) runtime: &'a R,
+    pub(crate) node: &'a Rc<LocalNode>,
+    pub(crate) lifecycle: &'a Rc<Lifecycle>,
+    pub(crate) replicas: &'a Rc<ReplicaSet<R>>,
+    pub(crate) clock: &'a Rc<LogClock<R>>,
+    pub(crate) mesh: &'a Rc<CoreMesh<R>>,
+    pub(crate) meta: &'a Rc<MetaView>,
+    pub(crate) running: &'a Rc<RunningConfig>,
+    pub(crate) peers: &'a Rc<Peers<R>>,
+    pub(crate) counters: &'a Rc<Counters>,
+    pub(crate) metrics: &'a Rc<CoreMetrics>,
+}

@@ -13,10 +13,12 @@ use std::rc::Rc;
 use krita_proto::condition;
 use krita_runtime::{CoreId, Runtime};
 
-use crate::context::Serving;
+use crate::cluster::Handles;
+use crate::cluster::host::CoreRequests;
 use crate::context::messages::NodeRequest;
-use crate::core::Core;
+use crate::context::{Lifecycle, LocalNode, MetaView, ReplicaSet, Serving};
 use crate::meta::FEATURE_MIN;
+use crate::peers::Peers;
 
 /// The result of a readiness check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -109,16 +111,38 @@ fn is_initializing(active: u32, mut supported: impl Iterator<Item = u32>) -> boo
     active == FEATURE_MIN && supported.all(|version| version > FEATURE_MIN)
 }
 
-impl<R: Runtime> Core<R> {
+pub(crate) struct ReadinessCheck<R: Runtime> {
+    runtime: R,
+    cores: u16,
+    node: Rc<LocalNode>,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    meta: Rc<MetaView>,
+    peers: Rc<Peers<R>>,
+}
+
+impl<R: Runtime> ReadinessCheck<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            cores: handles.mesh.cores(),
+            node: handles.node.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            replicas: handles.replicas.clone(),
+            meta: handles.meta.clone(),
+            peers: handles.peers.clone(),
+        }
+    }
+
     /// Checks all cores of this node.
-    pub(crate) async fn readiness(self: &Rc<Self>) -> Readiness {
+    pub(crate) async fn check(&self, cores: &impl CoreRequests) -> Readiness {
         let mut reports = Vec::new();
-        for core in (0..self.mesh.cores()).map(CoreId) {
+        for core in (0..self.cores).map(CoreId) {
             // The other cores of a stopping node may have ended, and would only time out.
             if self.lifecycle.is_stopping() {
                 return Readiness::NotRunning;
             }
-            match self.ask_core(core, NodeRequest::CoreReadiness).await {
+            match cores.query_core(core, NodeRequest::CoreReadiness).await {
                 Some(report) => reports.push(report),
                 None => return Readiness::NotRunning,
             }
@@ -127,7 +151,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// This core's part of the check.
-    pub(crate) fn core_readiness(&self) -> CoreReport {
+    pub(crate) fn core_report(&self) -> CoreReport {
         let guard = self.replicas.serving();
         let is_running = self.replicas.status().state == condition::SERVING && !self.lifecycle.is_stopping();
         let Some(serving) = guard.as_ref().filter(|_| is_running) else { return CoreReport::default() };
@@ -158,7 +182,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// What delays this core's startup, as problems for the node's status.
-    pub(crate) fn startup_problems(&self, serving: &Serving<R>) -> Vec<String> {
+    pub(super) fn startup_problems(&self, serving: &Serving<R>) -> Vec<String> {
         let mut problems = Vec::new();
         let shards = replaying(serving);
         if shards > 0 {

@@ -1,77 +1,104 @@
-//! Answers `/metrics`: every core returns its figures, and the core that was asked adds those of the node and the
-//! process.
+//! Renders `/metrics`. Every core returns its own sample, and the core that serves the request adds the metrics of the
+//! node and the process.
 
 use std::path::Path;
 use std::rc::Rc;
 
-use bytes::Bytes;
 use krita_engine::Statistics;
-use krita_proto::frame::FrameKind;
+use krita_net::MemoryBudget;
 use krita_raft::RoleKind;
 use krita_runtime::{CoreId, Runtime};
-use prost::Message as _;
 
 use crate::base::clock::median_ahead_ms;
-use crate::context::Serving;
+use crate::cluster::Handles;
+use crate::cluster::host::{CoreRequests, FrontEndMetrics, ReplicationHealth};
 use crate::context::messages::NodeRequest;
-use crate::core::Core;
+use crate::context::{LocalNode, ReplicaSet, RunningConfig, Serving};
 use crate::metrics::sample::CoreSample;
 use crate::metrics::table::Id;
-use crate::metrics::text;
+use crate::metrics::{CoreMetrics, text};
+use crate::peers::Peers;
 use crate::replica::Replica;
-use crate::replica::responder::Responder;
-use crate::replication::copies::under_replicated;
+use crate::replica::source::Counters;
+use crate::replica::views::Views;
 
-/// Files of `/proc` that are read are shorter.
+/// An upper bound on the size of the files that are read from `/proc`.
 const PROCESS_FILE_BYTES_MAX: usize = 64 << 10;
 
-/// The kernel counts in hundredths of a second for all programs (`USER_HZ`).
+/// The unit of CPU times in `/proc` (`USER_HZ`).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-impl<R: Runtime> Core<R> {
-    /// Everything that this node counts, as text.
-    pub(crate) async fn metrics_text(self: &Rc<Self>, shards: bool) -> String {
-        let mut whole = CoreSample::default();
-        for core in (0..self.mesh.cores()).map(CoreId) {
-            let part: Option<CoreSample> = self.ask_core(core, NodeRequest::CoreMetrics { shards }).await;
-            // A core that does not answer has no lines: what is missing shows.
-            whole.merge(part.unwrap_or_default());
+pub(crate) struct Scraper<R: Runtime> {
+    runtime: R,
+    cores: u16,
+    node: Rc<LocalNode>,
+    replicas: Rc<ReplicaSet<R>>,
+    running: Rc<RunningConfig>,
+    peers: Rc<Peers<R>>,
+    counters: Rc<Counters>,
+    metrics: Rc<CoreMetrics>,
+    views: Rc<Views<R>>,
+    memory: MemoryBudget,
+}
+
+impl<R: Runtime> Scraper<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>, views: Rc<Views<R>>, memory: MemoryBudget) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            cores: handles.mesh.cores(),
+            node: handles.node.clone(),
+            replicas: handles.replicas.clone(),
+            running: handles.running.clone(),
+            peers: handles.peers.clone(),
+            counters: handles.counters.clone(),
+            metrics: handles.metrics.clone(),
+            views,
+            memory,
+        }
+    }
+
+    /// All metrics of the node in the Prometheus text format. `shards` adds series for each replica.
+    pub(crate) async fn render(&self, host: &(impl CoreRequests + FrontEndMetrics), shards: bool) -> String {
+        let mut total = CoreSample::default();
+        for core in (0..self.cores).map(CoreId) {
+            let part: Option<CoreSample> = host.query_core(core, NodeRequest::CoreMetrics { shards }).await;
+            // The series of a core that does not respond are absent, which an alert can detect.
+            total.merge(part.unwrap_or_default());
         }
         let mut node = CoreSample::default();
-        self.node_figures(&mut node);
-        self.process_figures(&mut node).await;
-        whole.merge(node);
-        text::render(&whole)
+        self.sample_node(host, &mut node);
+        self.sample_process(&mut node).await;
+        total.merge(node);
+        text::render(&total)
     }
 
-    /// Answers with this core's figures.
-    pub(crate) fn answer_core_metrics(&self, shards: bool, responder: Responder) {
+    /// This core's part of [`Self::render`].
+    pub(crate) fn core_sample(
+        &self,
+        host: &(impl ReplicationHealth<R> + FrontEndMetrics),
+        shards: bool,
+    ) -> CoreSample {
         let mut sample = CoreSample::default();
         self.metrics.sample(&mut sample);
-        self.core_figures(&mut sample);
+        self.sample_core(host, &mut sample);
         if let Some(serving) = self.replicas.serving().as_ref() {
-            shard_figures(serving, shards, &mut sample);
-            sample.add(
-                Id::ShardsUnderReplicated,
-                &[],
-                u64::from(under_replicated(&self.peers, &self.meta.gossip_view(), serving)),
-            );
+            sample_shards(serving, shards, &mut sample);
+            sample.add(Id::ShardsUnderReplicated, &[], u64::from(host.under_replicated_shards(serving)));
             for log in &serving.logs {
-                storage_figures(&log.store.statistics(), &mut sample);
+                sample_storage(&log.store.statistics(), &mut sample);
             }
         }
-        // What crosses the mesh is no frame of the protocol: any kind that is no error will do.
-        responder.body(FrameKind::NodeStatusReply, Bytes::from(sample.encode_to_vec()));
+        sample
     }
 
-    fn core_figures(&self, sample: &mut CoreSample) {
+    fn sample_core(&self, front_ends: &impl FrontEndMetrics, sample: &mut CoreSample) {
         let core = self.runtime.core().0.to_string();
-        let figures = self.runtime.core_figures();
-        sample.add_fraction(Id::CoreBusy, &[&core], figures.busy.as_secs_f64());
-        sample.add(Id::CoreTasks, &[&core], figures.task_polls);
-        sample.add(Id::CoreStalls, &[&core], figures.stalls);
-        sample.add_fraction(Id::CoreStallLongest, &[&core], figures.stall_longest.as_secs_f64());
-        sample.add(Id::Connections, &[&core], u64::from(self.connections.get()));
+        let usage = self.runtime.core_figures();
+        sample.add_fraction(Id::CoreBusy, &[&core], usage.busy.as_secs_f64());
+        sample.add(Id::CoreTasks, &[&core], usage.task_polls);
+        sample.add(Id::CoreStalls, &[&core], usage.stalls);
+        sample.add_fraction(Id::CoreStallLongest, &[&core], usage.stall_longest.as_secs_f64());
+        sample.add(Id::Connections, &[&core], u64::from(front_ends.open_connections()));
         sample.add(Id::ScanViews, &[], self.views.count() as u64);
         sample.add(Id::ScanViewsEvicted, &[], self.views.evicted());
         for lane in krita_net::Lane::ALL {
@@ -83,24 +110,21 @@ impl<R: Runtime> Core<R> {
         sample.add(Id::InFlightRejected, &[], memory.rejected);
         sample.add(Id::Repaired, &[], self.counters.values_repaired.get());
         sample.add(Id::Divergences, &[], self.counters.divergences.get());
-        let guard = self.replicas.serving();
-        let members = guard.as_ref().map(|serving| serving.cluster.clone());
-        for member in members.iter().flat_map(|cluster| cluster.others()) {
+        for member in self.replicas.cluster().iter().flat_map(|cluster| cluster.others()) {
             let state = self.peers.link_state(member.number);
             sample.add(Id::PeerConnections, &[&member.node_id], state.connections);
             sample.add(Id::PeerBurstsDropped, &[&member.node_id], state.bursts_dropped);
         }
     }
 
-    /// What holds for the node as a whole.
-    fn node_figures(&self, sample: &mut CoreSample) {
+    fn sample_node(&self, front_ends: &impl FrontEndMetrics, sample: &mut CoreSample) {
         let config = self.node.config();
-        let room = self.peers.own_room();
+        let space = self.peers.own_room();
         let guard = self.replicas.serving();
         sample.add(Id::Serving, &[], u64::from(guard.is_some()));
         if let Some(serving) = guard.as_ref() {
-            sample.add(Id::DiskFree, &[], room.free_bytes);
-            sample.add(Id::DiskFull, &[], u64::from(room.is_full()));
+            sample.add(Id::DiskFree, &[], space.free_bytes);
+            sample.add(Id::DiskFull, &[], u64::from(space.is_full()));
             for member in serving.cluster.others() {
                 let connected = self.peers.is_connected(member.number);
                 sample.add(Id::PeerConnected, &[&member.node_id], u64::from(connected));
@@ -122,19 +146,19 @@ impl<R: Runtime> Core<R> {
         if let Some(bytes) = config.machine_memory_bytes {
             sample.add(Id::MemoryLimit, &[], bytes);
         }
-        sample.add(Id::AuditDropped, &[], self.auditing.dropped());
+        sample.add(Id::AuditDropped, &[], front_ends.audit_events_dropped());
         sample.add(Id::ConfigurationRefused, &[], u64::from(self.running.is_refused()));
         let uptime = self.runtime.now().since(self.node.started_at());
-        sample.add(Id::Cores, &[], u64::from(self.mesh.cores()));
+        sample.add(Id::Cores, &[], u64::from(self.cores));
         sample.add_fraction(Id::Uptime, &[], uptime.as_secs_f64());
         sample.add(Id::BuildInfo, &[env!("CARGO_PKG_VERSION")], 1);
         sample.add_fraction(Id::ProcessStart, &[], self.node.started_wall().0 as f64 / 1e3);
     }
 
-    /// What Linux counts of this process; nothing where there is none.
-    async fn process_figures(&self, sample: &mut CoreSample) {
+    /// Adds the kernel's statistics of this process, if `/proc` is available.
+    async fn sample_process(&self, sample: &mut CoreSample) {
         let read = |path| self.runtime.read_small_file(Path::new(path), PROCESS_FILE_BYTES_MAX);
-        if let Some(seconds) = read("/proc/self/stat").await.ok().and_then(|stat| processor_seconds(&stat)) {
+        if let Some(seconds) = read("/proc/self/stat").await.ok().and_then(|stat| cpu_seconds(&stat)) {
             sample.add_fraction(Id::ProcessCpu, &[], seconds);
         }
         if let Some((all, resident)) = read("/proc/self/status").await.ok().and_then(|text| memory(&text)) {
@@ -147,10 +171,10 @@ impl<R: Runtime> Core<R> {
     }
 }
 
-/// User and system time in `/proc/<pid>/stat`: fields 14 and 15. The name, field 2, may hold anything.
-fn processor_seconds(stat: &[u8]) -> Option<f64> {
-    let (_, behind_name) = std::str::from_utf8(stat).ok()?.rsplit_once(')')?;
-    let mut fields = behind_name.split_whitespace().skip(11);
+/// User and system time in `/proc/<pid>/stat`: fields 14 and 15. The name, field 2, may contain any character.
+fn cpu_seconds(stat: &[u8]) -> Option<f64> {
+    let (_, after_name) = std::str::from_utf8(stat).ok()?.rsplit_once(')')?;
+    let mut fields = after_name.split_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
     Some((user + system) as f64 / TICKS_PER_SECOND)
@@ -174,7 +198,7 @@ const ROLES: [(RoleKind, &str); 4] = [
     (RoleKind::PreCandidate, "pre_candidate"),
 ];
 
-fn shard_figures<R: Runtime>(serving: &Serving<R>, detail: bool, sample: &mut CoreSample) {
+fn sample_shards<R: Runtime>(serving: &Serving<R>, detail: bool, sample: &mut CoreSample) {
     let mut roles = [0; ROLES.len()];
     let (mut terms, mut uncommitted, mut unapplied) = (0, 0, 0);
     for replica in serving.replicas.values() {
@@ -186,22 +210,22 @@ fn shard_figures<R: Runtime>(serving: &Serving<R>, detail: bool, sample: &mut Co
         uncommitted += status.last.0.saturating_sub(status.commit.0);
         unapplied += status.commit.0.saturating_sub(replica.applied.0);
         if detail {
-            detail_figures(replica, sample);
+            sample_replica(replica, sample);
         }
     }
     for ((_, role), count) in ROLES.iter().zip(roles) {
         sample.add(Id::Shards, &[role], count);
     }
-    let those = |is: fn(&Replica<R>) -> bool| serving.replicas.values().filter(|it| is(it)).count() as u64;
-    sample.add(Id::ShardsWithoutLeader, &[], those(|replica| replica.leader.is_none()));
-    sample.add(Id::ShardsSuspect, &[], those(|replica| replica.lifecycle().is_suspect()));
-    sample.add(Id::ShardsStopped, &[], those(|replica| replica.lifecycle().is_stopped()));
+    let count = |is: fn(&Replica<R>) -> bool| serving.replicas.values().filter(|it| is(it)).count() as u64;
+    sample.add(Id::ShardsWithoutLeader, &[], count(|replica| replica.leader.is_none()));
+    sample.add(Id::ShardsSuspect, &[], count(|replica| replica.lifecycle().is_suspect()));
+    sample.add(Id::ShardsStopped, &[], count(|replica| replica.lifecycle().is_stopped()));
     sample.add(Id::RaftTerms, &[], terms);
     sample.add(Id::RaftUncommitted, &[], uncommitted);
     sample.add(Id::RaftUnapplied, &[], unapplied);
 }
 
-fn detail_figures<R: Runtime>(replica: &Replica<R>, sample: &mut CoreSample) {
+fn sample_replica<R: Runtime>(replica: &Replica<R>, sample: &mut CoreSample) {
     let status = replica.raft.status();
     let shard = replica.shard.to_string();
     sample.add(Id::ShardLeader, &[&shard], u64::from(replica.is_leader()));
@@ -211,8 +235,8 @@ fn detail_figures<R: Runtime>(replica: &Replica<R>, sample: &mut CoreSample) {
     sample.add(Id::ShardKeys, &[&shard], replica.store.keys_estimate(replica.engine_shard()));
 }
 
-/// One log's figures. Every counter of the engine is named here, so that a new one is not forgotten.
-fn storage_figures(statistics: &Statistics, sample: &mut CoreSample) {
+/// Adds the metrics of one log. The pattern is exhaustive, so that a new counter of the engine cannot be overlooked.
+fn sample_storage(statistics: &Statistics, sample: &mut CoreSample) {
     let Statistics {
         batches,
         log_bytes,
@@ -296,10 +320,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_files_are_read_as_they_are() {
+    fn parses_proc_files() {
         let stat = b"7 (a) b) S 1 2 3 4 5 6 7 8 9 10 500 25 0 0 20";
-        assert_eq!(processor_seconds(stat), Some(5.25));
-        assert_eq!(processor_seconds(b"7 (short) S"), None);
+        assert_eq!(cpu_seconds(stat), Some(5.25));
+        assert_eq!(cpu_seconds(b"7 (short) S"), None);
         let status = b"Name:\tkritad\nVmPeak:\t  900 kB\nVmSize:\t  300 kB\nVmRSS:\t   20 kB\n";
         assert_eq!(memory(status), Some((300 << 10, 20 << 10)));
         assert_eq!(memory(b""), None);

@@ -1,37 +1,26 @@
 //! Advances the version clocks of all shards, so that a restored cluster never reuses a version of its predecessor.
 //! The leader of shard 0 sends the steps; each is idempotent, so the client repeats the request after any failure.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use krita_proto::v1;
-use krita_runtime::Runtime;
 
 use crate::base::failure::Failure;
-use crate::core::Core;
+use crate::cluster::host::{MetaGroup, ShardRequests};
 use crate::machine::command::CLOCK_VERSIONS_SINCE;
-use crate::machine::command::step::TransactionId;
 use crate::meta::{MemberState, MetaState, Version};
-use crate::transaction::{send_step, step_message};
 
 const SHARDS_AT_ONCE: usize = 256;
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes every later version in the cluster greater than `floor`.
-pub(super) async fn advance<R: Runtime>(core: &Rc<Core<R>>, floor: u64) -> Result<(), Failure> {
-    let (_, state) = core
-        .replication
-        .metadata
-        .leader_state()
-        .ok_or_else(|| Failure::unavailable("shard 0 has a new leader; retry"))?;
+pub(super) async fn advance(host: &(impl MetaGroup + ShardRequests), floor: u64) -> Result<(), Failure> {
+    let (_, state) =
+        host.leader_state().ok_or_else(|| Failure::unavailable("shard 0 has a new leader; retry"))?;
     check_feature(&state)?;
-    let shard_count = core.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
-    let steps = (1..=shard_count.ok_or_else(|| core.replicas.not_serving())?).map(|shard| {
-        let step = v1::transaction_step::Step::AdvanceClock(floor);
-        send_step(&core.transactions.host, step_message(shard, &TransactionId::default(), step, STEP_TIMEOUT))
-    });
-    let advanced = stream::iter(steps).buffer_unordered(SHARDS_AT_ONCE).try_for_each(|_| async { Ok(()) });
+    let steps =
+        (1..=state.map().data_shards()).map(|shard| host.advance_versions(shard, floor, STEP_TIMEOUT));
+    let advanced = stream::iter(steps).buffer_unordered(SHARDS_AT_ONCE).try_for_each(|()| async { Ok(()) });
     advanced.await.map_err(|failure| {
         Failure::unavailable(format!("cannot advance the versions of every shard: {}", failure.message))
     })

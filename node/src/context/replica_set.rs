@@ -77,6 +77,11 @@ impl<R: Runtime> ReplicaSet<R> {
         self.serving.borrow_mut()
     }
 
+    /// The cluster as this core knows it, if the core serves.
+    pub(crate) fn cluster(&self) -> Option<Arc<Cluster>> {
+        self.serving.borrow().as_ref().map(|serving| serving.cluster.clone())
+    }
+
     /// Reads the replica of a shard, if this core has one.
     pub(crate) fn inspect<T>(&self, shard: u32, read: impl FnOnce(&Replica<R>) -> T) -> Option<T> {
         self.serving.borrow().as_ref()?.replicas.get(shard).map(read)

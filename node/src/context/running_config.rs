@@ -18,7 +18,7 @@ pub(crate) struct RunningConfig {
     refused: RefCell<String>,
     /// How often something was taken up.
     changes: Cell<u32>,
-    /// The longest election time-out of this node on which leaders may rely; see `core::promise`.
+    /// The longest election time-out of this node on which leaders may rely; see `cluster::promise`.
     promised: Cell<Duration>,
 }
 

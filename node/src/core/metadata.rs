@@ -15,6 +15,6 @@ impl<R: Runtime> MetadataObserver for Core<R> {
     }
 
     fn on_cluster(&self, cluster: &Cluster) {
-        self.gossiping.follow_members(self.node.config(), cluster);
+        self.cluster.gossip.follow_members(cluster);
     }
 }

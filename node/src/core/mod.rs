@@ -11,7 +11,7 @@
 //! All tasks of a core run on one thread, so its state is in `RefCell`s, which are never borrowed across an await. A
 //! task that changes a replica marks it dirty; `emit` does the rest at the end of the round.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -27,11 +27,9 @@ use crate::context::messages::CoreMessage;
 use crate::context::{CoreMesh, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig};
 use crate::core::auditing::Auditing;
 use crate::core::callers::Callers;
-use crate::core::gossip::Gossiping;
-use crate::core::promise::Promises;
+use crate::core::cluster::ClusterServices;
 use crate::core::transaction_host::TransactionHost;
-use crate::identity::forming::Forming;
-use crate::identity::{Identity, Joined};
+use crate::identity::Identity;
 use crate::metrics::CoreMetrics;
 use crate::peers::Peers;
 use crate::replica::source::Counters;
@@ -43,11 +41,10 @@ use crate::transaction::TransactionService;
 
 pub(crate) mod auditing;
 pub(crate) mod callers;
+mod cluster;
 pub(crate) mod deeds;
 mod emit;
-pub(crate) mod gossip;
 mod metadata;
-mod promise;
 mod step;
 mod tick;
 mod transaction_host;
@@ -67,8 +64,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) callers: Callers,
     pub(crate) auditing: Auditing,
     pub(crate) peers: Rc<Peers<R>>,
-    /// Who is up and who is down.
-    pub(crate) gossiping: Gossiping<R>,
+    pub(crate) cluster: ClusterServices<R>,
     pub(crate) counters: Rc<Counters>,
     pub(crate) metrics: Rc<CoreMetrics>,
     /// What nodes have said of this one's logs before this core served, with their numbers.
@@ -82,37 +78,11 @@ pub(crate) struct Core<R: Runtime> {
     /// Serves HTTP connections; set when the core starts.
     pub(crate) http: OnceCell<Rc<HttpServer<R, Doors<R>>>>,
     pub(crate) scan_shares: ScanShares,
-    /// Those of the node; on core 0.
-    promises: Promises,
     pub(crate) transactions: TransactionService<TransactionHost<R>>,
     /// Views of this core's shards that scans read from.
     pub(crate) views: Rc<Views<R>>,
     /// When the log last said that a read was answered without a quorum.
     pub(crate) fell_back_at: Cell<Option<krita_runtime::Instant>>,
-    pub(crate) first: First,
-}
-
-/// State of core 0 alone: how the node gets into its cluster.
-#[derive(Default)]
-pub(crate) struct First {
-    /// The cluster that this node joined after others had formed it.
-    pub(crate) joined: RefCell<Option<Joined>>,
-    /// This node is joining, and no longer accepts a record for forming.
-    pub(crate) is_joining: Cell<bool>,
-    /// The node waits for an operator to say what to form or join.
-    pub(crate) waits_for_order: Cell<bool>,
-    /// The order that it followed: nodes to form a cluster with, or members to join at.
-    pub(crate) ordered: RefCell<Option<(Vec<String>, Vec<String>)>>,
-    /// Addresses of members to join at.
-    pub(crate) join_at: RefCell<Vec<String>>,
-    /// The state of forming, if this node forms a cluster.
-    pub(crate) forming: RefCell<Option<Forming>>,
-    /// Until when that may turn out to have been a mistake.
-    pub(crate) doubtful_until: Cell<Option<krita_runtime::Instant>>,
-    /// A node is being admitted.
-    pub(crate) is_admitting: Cell<bool>,
-    /// A node of another cluster is being asked who founded that one.
-    pub(crate) is_asking: Cell<bool>,
 }
 
 impl<R: Runtime> Core<R> {
@@ -163,6 +133,20 @@ impl<R: Runtime> Core<R> {
             views: &views,
             opener: &opener,
         });
+        let handles = crate::cluster::Handles {
+            runtime: &runtime,
+            node: &node,
+            lifecycle: &lifecycle,
+            replicas: &replicas,
+            clock: &clock,
+            mesh: &mesh,
+            meta: &meta,
+            running: &running,
+            peers: &peers,
+            counters: &counters,
+            metrics: &metrics,
+        };
+        let cluster = ClusterServices::new(&handles, views.clone(), memory.clone());
         Ok(Rc::new_cyclic(|core| Self {
             transactions: TransactionService::new(TransactionHost {
                 runtime: runtime.clone(),
@@ -186,7 +170,7 @@ impl<R: Runtime> Core<R> {
             callers,
             auditing,
             peers,
-            gossiping: Gossiping::new(),
+            cluster,
             counters,
             metrics,
             early_memory: RefCell::default(),
@@ -196,21 +180,8 @@ impl<R: Runtime> Core<R> {
             log_throttle: LogThrottle::default(),
             http: OnceCell::new(),
             scan_shares: ScanShares::default(),
-            promises: Promises::default(),
             views,
             fell_back_at: Cell::new(None),
-            first: First::default(),
         }))
-    }
-
-    pub(crate) fn publish_forming(&self, state: String, problems: Vec<String>) {
-        self.mesh
-            .broadcast(|| CoreMessage::FormingStatus { state: state.clone(), problems: problems.clone() });
-        self.replicas.set_status(state, problems);
-    }
-
-    pub(crate) fn stop_before_serving(&self) {
-        self.mesh.broadcast(|| CoreMessage::Finish);
-        self.lifecycle.finish();
     }
 }

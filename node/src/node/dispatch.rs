@@ -82,7 +82,7 @@ impl<R: Runtime> Core<R> {
                 self.replication.timing.apply();
             }
             CoreMessage::Remembered { from, remembered } => self.on_remembered(from, &remembered),
-            CoreMessage::GossipView(view) => self.take_gossip_view(view),
+            CoreMessage::GossipView(view) => self.cluster.gossip.set_view(view),
             CoreMessage::Serve(serve) => self.begin_serving(serve),
             CoreMessage::Meta(state) => {
                 // One that had to wait for room may be overtaken by the next.

@@ -34,7 +34,7 @@ impl<R: Runtime> Core<R> {
         }
         let limit = if self.lifecycle.has_failed() { GIVE_UP_MAX } else { HAND_OFF_MAX };
         self.begin_closing_doors();
-        self.begin_leaving();
+        self.cluster.gossip.leave();
         let deadline = self.runtime.now() + limit;
         let mut given = BTreeMap::new();
         while self.runtime.now() < deadline && !self.lifecycle.is_ending() {
@@ -44,7 +44,7 @@ impl<R: Runtime> Core<R> {
             self.runtime.sleep(TICK_INTERVAL).await;
             self.tick_replicas(self.runtime.now(), false);
         }
-        self.has_left().await;
+        self.cluster.gossip.wait_until_left().await;
         // Let the last answers leave.
         self.runtime.pause().await;
         self.runtime.sleep(Duration::from_millis(50)).await;

@@ -11,6 +11,7 @@ use futures_util::stream::{self, Stream};
 use krita_runtime::{CoreId, Mesh, Runtime, TaskClass, takes_no_flush};
 
 use crate::base::failure::NodeFailure;
+use crate::cluster::status_log::StatusLogger;
 use crate::config::input::{NodeInput, Reload};
 use crate::context::messages::CoreMessage;
 use crate::core::Core;
@@ -74,10 +75,14 @@ pub async fn run_first_core<R: Runtime>(
     core.start().await?;
     let follow = core.clone();
     core.runtime.spawn(TaskClass::Background, "reload", follow.follow_reloads(reloads));
-    core.begin_forming().await?;
+    match core.replication.node_removal.recorded_reason().await? {
+        Some(reason) => core.cluster.bootstrap.publish_status(reason, Vec::new()),
+        None => core.cluster.bootstrap.start(core.clone()).await?,
+    }
     on_started();
-    let watch = core.clone();
-    core.runtime.spawn(TaskClass::Background, "watch-quorum", watch.watch_quorum());
+    let (status, gossip) = (core.cluster.status.clone(), core.cluster.gossip.clone());
+    let logger = StatusLogger::new(&core.cluster_handles(), status, gossip, core.clone());
+    core.runtime.spawn(TaskClass::Background, "status-log", logger.run());
     core.lifecycle.ended().await
 }
 

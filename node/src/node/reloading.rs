@@ -27,7 +27,7 @@ impl<R: Runtime> Core<R> {
     /// The same, or a refusal where the node cannot write down what it promises by the new configuration.
     async fn promised(&self, reload: Reload) -> Reload {
         let Reload::Accepted { config, .. } = &reload else { return reload };
-        match self.promise(config.election_timeout).await {
+        match self.cluster.promises.extend(config.election_timeout).await {
             Ok(()) => reload,
             Err(failure) => Reload::Refused(failure.0),
         }

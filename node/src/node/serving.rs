@@ -7,9 +7,21 @@ use krita_proto::condition;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::failure::NodeFailure;
+use crate::cluster::host::Startup;
+use crate::cluster::meta_leader::MetaLeader;
+use crate::cluster::refresh::MembershipRefresher;
+use crate::cluster::reports::Reporter;
 use crate::context::messages::Serve;
 use crate::core::Core;
 use crate::peers::cluster::Cluster;
+
+impl<R: Runtime> Startup for Rc<Core<R>> {
+    fn start_serving(&self, serve: Arc<Serve>) {
+        self.begin_serving(serve);
+        let refresher = MembershipRefresher::new(&self.cluster_handles(), self.clone());
+        self.runtime.spawn(TaskClass::Background, "refresh-membership", refresher.run());
+    }
+}
 
 impl<R: Runtime> Core<R> {
     /// Opens this core's logs and starts to take part, in a task of its own.
@@ -75,17 +87,21 @@ impl<R: Runtime> Core<R> {
             self.replication.membership.clone().query_removals(),
         );
         let core = self.clone();
-        self.runtime.spawn(TaskClass::Background, "token-uses", core.tell_token_uses());
+        let reporter = Reporter::new(&self.cluster_handles(), self.clone());
+        let report = reporter.report_token_uses(move || core.callers.take_used());
+        self.runtime.spawn(TaskClass::Background, "token-uses", report);
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "transactions", core.transactions.resolver.clone().run());
         if self.node.is_first_core() {
-            let core = self.clone();
-            self.runtime.spawn(TaskClass::Foreground, "lead", core.lead_meta_group());
-            let core = self.clone();
-            self.runtime.spawn(TaskClass::Background, "describe", core.describe_itself());
-            let core = self.clone();
-            self.runtime
-                .spawn(TaskClass::Background, "promise", async move { core.forget_earlier_promises().await });
+            let leader = MetaLeader::new(&self.cluster_handles(), self.clone());
+            self.runtime.spawn(TaskClass::Foreground, "lead", leader.run());
+            let reporter = Reporter::new(&self.cluster_handles(), self.clone());
+            self.runtime.spawn(TaskClass::Background, "describe", reporter.report_description());
+            self.runtime.spawn(
+                TaskClass::Background,
+                "promise",
+                self.cluster.promises.clone().expire_earlier(),
+            );
         }
         let guard = self.replicas.serving();
         let logs = guard.as_ref().map(|serving| serving.logs.iter()).into_iter().flatten();

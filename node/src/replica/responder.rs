@@ -180,6 +180,14 @@ impl Responder {
         }
     }
 
+    /// Answers with a message or a failure.
+    pub(crate) fn result<M: FrameMessage>(self, result: Result<M, Failure>) {
+        match result {
+            Ok(message) => self.message(&message),
+            Err(failure) => self.fail(&failure),
+        }
+    }
+
     /// Answers with a failure.
     pub(crate) fn fail(self, failure: &Failure) {
         self.message(&failure.to_wire());

@@ -1,6 +1,7 @@
 //! A request's way to its shard: on this core, on another core, or on another node.
 
 pub(crate) mod ask;
+mod node_requests;
 pub(crate) mod router;
 mod tenants;
 pub(crate) mod unconfirmed;

@@ -130,8 +130,10 @@ impl<R: Runtime> Core<R> {
         if let ShardOperation::Recover(recovery) = &request.operation
             && recovery.replica == replica.id
         {
-            let recover =
-                self.clone().recover_shard(replica.shard, (**recovery).clone(), deadline, responder);
+            let (core, shard, recovery) = (self.clone(), replica.shard, recovery.clone());
+            let recover = async move {
+                responder.result(core.cluster.recovery.recover(&core, shard, &recovery, deadline).await);
+            };
             self.runtime.spawn(TaskClass::Foreground, "recover-shard", recover);
             return;
         }
@@ -180,11 +182,13 @@ impl<R: Runtime> Core<R> {
                 self.runtime.spawn(TaskClass::Foreground, "order", carry_out);
             }
             ShardOperation::MetaRead { read } => {
-                let read = core.read_meta(read, deadline, responder);
+                let read =
+                    async move { responder.result(core.cluster.metadata.read(&core, *read, deadline).await) };
                 self.runtime.spawn(TaskClass::Foreground, "meta-read", read);
             }
             ShardOperation::MetaChange(change) => {
-                let changed = core.change_meta(*change, responder);
+                let changed =
+                    async move { responder.result(core.cluster.metadata.change(&core, *change).await) };
                 self.runtime.spawn(TaskClass::Foreground, "meta-change", changed);
             }
             ShardOperation::Transact(transaction) => {

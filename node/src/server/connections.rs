@@ -131,7 +131,7 @@ impl<R: Runtime> Core<R> {
         let Incoming { mut connection, hello, correlation } = incoming;
         let address = connection.peer_address();
         if let Some(node) = hello.node.as_ref().filter(|_| self.node.is_first_core()) {
-            self.heed_caller(node);
+            self.cluster.duplicates.check_peer(node);
         }
         // A refusal may take its time, and must not keep nodes from the room that is theirs.
         let place = match hello.node {
@@ -326,7 +326,7 @@ impl<R: Runtime> Core<R> {
             return self.on_burst(session, frame);
         }
         if let (FrameKind::Gossip, Some(node)) = (frame.kind, &session.node) {
-            return self.on_gossip(&node.identity, frame);
+            return self.cluster.gossip.receive(&node.identity, frame);
         }
         let shard_count = self.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
         let decoded = ShardRequest::decode(
@@ -441,7 +441,7 @@ impl<R: Runtime> Core<R> {
             FrameKind::NodeOrder if !is_node || self.member_number(session).is_some() => match frame.decode()
             {
                 Ok(v1::NodeOrder { order: Some(v1::node_order::Order::Compact(request)) }) => {
-                    crate::cluster::compaction::answer(self, request, responder);
+                    self.answer_compaction(request, responder);
                 }
                 Ok(_) if is_node => responder.fail(&Failure::invalid("a node may forward only compactions")),
                 Ok(order) => self.answer_node_request(NodeRequest::Order(Box::new(order)), responder),

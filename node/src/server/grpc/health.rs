@@ -80,7 +80,7 @@ async fn tell_changes<R: Runtime>(call: Call<R>, is_known: bool, mut sender: Bod
 }
 
 async fn state<R: Runtime>(call: &Call<R>) -> ServingStatus {
-    match call.core.readiness().await == Readiness::Ready {
+    match call.core.cluster.readiness.check(&call.core).await == Readiness::Ready {
         true => ServingStatus::Serving,
         false => ServingStatus::NotServing,
     }

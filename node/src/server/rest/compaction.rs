@@ -20,7 +20,6 @@ use super::refusal::Refusal;
 use super::routes::{Access, Answer, Endpoint, Kind, Location, Operation, Parameter};
 use super::{Call, answer};
 use crate::base::failure::Failure;
-use crate::cluster::compaction;
 use crate::core::Core;
 use crate::core::deeds::of_compaction;
 
@@ -125,7 +124,7 @@ async fn serve<R: Runtime>(
     let (sender, receiver) = oneshot::channel();
     core.runtime.spawn(TaskClass::Foreground, "compact", async move {
         let outcome = match is_local {
-            true => compaction::on_node(&task, request).await,
+            true => task.cluster.compactor.on_node(&task, request).await,
             false => forward(&task, member.number, &name, request).await,
         };
         if task.auditing.watches(FrameKind::NodeOrder) {

@@ -34,7 +34,7 @@ pub(crate) async fn ready<R: Runtime>(
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let verbose = call.query.switch("verbose")?;
-    let (readiness, own) = join(core.readiness(), own_state(core)).await;
+    let (readiness, own) = join(core.cluster.readiness.check(core), own_state(core)).await;
     let mut body = readiness_json(readiness, &own);
     if verbose {
         body.insert("checks".to_owned(), checks(&own));
@@ -49,7 +49,7 @@ pub(crate) async fn node<R: Runtime>(
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let verbose = call.query.switch("verbose")?;
-    let (readiness, own) = join(core.readiness(), own_state(core)).await;
+    let (readiness, own) = join(core.cluster.readiness.check(core), own_state(core)).await;
     let mut body = readiness_json(readiness, &own);
     body.insert("node_id".to_owned(), json!(own.node_id));
     if verbose {

@@ -203,7 +203,8 @@ pub(crate) async fn member_states<R: Runtime>(core: &Rc<Core<R>>) -> Vec<MemberS
     });
     let (own, mut members) = futures_util::future::join(own_state(core), join_all(asking)).await;
     members.push(own);
-    let sightings = core.replicas.serving().as_ref().map(|serving| core.sightings(&serving.cluster));
+    let sightings =
+        core.replicas.serving().as_ref().map(|serving| core.cluster.status.sightings(&serving.cluster));
     for sighting in sightings.into_iter().flatten().filter(|sighting| sighting.node_number != 0) {
         if let Some(member) = members.iter_mut().find(|member| member.node_number == sighting.node_number) {
             member.sighting = Some(sighting);

@@ -23,6 +23,6 @@ pub(crate) async fn metrics<R: Runtime>(
             return Err(Refusal::invalid(format!("detail must be shards or omitted, not {other:?}")));
         }
     };
-    let text = core.metrics_text(shards).await;
+    let text = core.cluster.scraper.render(core, shards).await;
     Ok(answer::bytes(StatusCode::OK, CONTENT_TYPE, Bytes::from(text)))
 }

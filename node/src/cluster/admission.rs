@@ -1,0 +1,181 @@
+//! The server side of `Join`. Runs on core 0 of any member.
+//!
+//! The member validates the request and forwards it to the leader of shard 0, whose state machine decides
+//! (`meta/apply_members.rs`). If the node was wiped, the same command retires its old identity, whose votes it has
+//! forgotten. A node that is or was a member receives this member's copy of the metadata instead; see `refresh`.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::VALUE_BYTES_MAX;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_runtime::{Runtime, TaskClass};
+
+use crate::base::failure::Failure;
+use crate::cluster::Handles;
+use crate::cluster::host::ShardRequests;
+use crate::context::ReplicaSet;
+use crate::identity::NodeUuid;
+use crate::meta::wire::join_from_wire;
+use crate::peers::cluster::Cluster;
+use crate::replica::responder::Responder;
+
+/// The largest accepted difference between the clocks of the joining node and this member.
+const CLOCK_DIFFERENCE_MAX_MS: u64 = 30_000;
+
+/// How long the leader of shard 0 has to decide.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long this member waits until it has applied the leader's decision, and how often it checks.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+pub(crate) struct Admission<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+}
+
+impl<R: Runtime> Admission<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        Self { runtime: handles.runtime.clone(), replicas: handles.replicas.clone() }
+    }
+
+    /// Answers a join request. `sender` is the identity from the connection's handshake.
+    pub(crate) fn answer(
+        self: &Rc<Self>,
+        shards: impl ShardRequests + 'static,
+        sender: &v1::NodeIdentity,
+        join: v1::Join,
+        responder: Responder,
+    ) {
+        let Some(cluster) = self.replicas.cluster() else {
+            return responder.fail(&self.replicas.not_serving());
+        };
+        if let Some(reply) = reply_to_known_node(&cluster, sender, &join) {
+            return responder.message(&reply);
+        }
+        if let Err(reason) = validate(&join, sender, self.runtime.wall_clock().0) {
+            return responder.message(&reject(&sender.node_id, reason));
+        }
+        let (admission, name) = (self.clone(), sender.node_id.clone());
+        self.runtime.spawn(TaskClass::Foreground, "join", async move {
+            match admission.admit(&shards, join).await {
+                Ok(reply) => responder.message(&reply),
+                Err(failure) if failure.code == ErrorCode::InvalidArgument => {
+                    responder.message(&reject(&name, failure.message));
+                }
+                Err(failure) => responder.fail(&failure),
+            }
+        });
+    }
+
+    async fn admit(&self, shards: &impl ShardRequests, join: v1::Join) -> Result<v1::JoinReply, Failure> {
+        let change = v1::ClusterChange {
+            change: join.join.map(Change::Join),
+            timeout_ms: LEADER_TIMEOUT.as_millis() as u32,
+        };
+        let number = shards.send_request(&change).await?.node_number;
+        if number == 0 {
+            return Err(Failure::unavailable("shard 0 did not assign a node number"));
+        }
+        tracing::info!(number, "admitted a node to the cluster");
+        let deadline = self.runtime.now() + APPLY_TIMEOUT;
+        loop {
+            let cluster = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?;
+            if cluster.has_member(number) || self.runtime.now() >= deadline {
+                return Ok(accept(&cluster, number));
+            }
+            self.runtime.sleep(APPLY_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// The response to a current or former member. It must not need the leader of shard 0: the sender's outdated membership
+/// may be the reason why there is none.
+fn reply_to_known_node(
+    cluster: &Cluster,
+    sender: &v1::NodeIdentity,
+    join: &v1::Join,
+) -> Option<v1::JoinReply> {
+    if join.join.as_ref()?.cluster_id != cluster.record.cluster_id.to_bytes() {
+        return None;
+    }
+    let uuid = NodeUuid::from_bytes(&sender.node_uuid)?;
+    if let Some(number) = cluster.number_of(uuid) {
+        return Some(accept(cluster, number));
+    }
+    cluster.state.has_left(uuid).then(|| v1::JoinReply {
+        reason: "the joining node's data directory was removed from the cluster or retired".to_owned(),
+        ..metadata_reply(cluster)
+    })
+}
+
+/// Checks the parts of a request that do not depend on the cluster metadata.
+fn validate(join: &v1::Join, sender: &v1::NodeIdentity, now_ms: u64) -> Result<(), String> {
+    let wire = join.join.clone().ok_or("the join request does not describe a node")?;
+    let checked = join_from_wire(wire).map_err(|error| error.to_string())?;
+    if sender.node_uuid != checked.node.node_uuid.0[..] {
+        return Err("the join request names a different node than the connection handshake".to_owned());
+    }
+    let difference = join.wall_clock_ms.abs_diff(now_ms);
+    if difference > CLOCK_DIFFERENCE_MAX_MS {
+        return Err(format!(
+            "the joining node's clock differs from this member's by {difference} ms (limit {CLOCK_DIFFERENCE_MAX_MS} \
+             ms): synchronize the clocks with chrony or systemd-timesyncd"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns a member's number, with the metadata unless that predates its admission.
+fn accept(cluster: &Cluster, number: u32) -> v1::JoinReply {
+    let mut reply = metadata_reply(cluster);
+    if !cluster.has_member(number) {
+        reply.state.clear();
+    }
+    v1::JoinReply { node_number: number, ..reply }
+}
+
+/// The formation record, and the metadata if it fits into a response.
+fn metadata_reply(cluster: &Cluster) -> v1::JoinReply {
+    let state = Some(cluster.state.encode()).filter(|state| state.len() <= VALUE_BYTES_MAX);
+    let (record, state) = (Some((&cluster.record).into()), state.unwrap_or_default());
+    v1::JoinReply { record, state, ..Default::default() }
+}
+
+fn reject(name: &str, reason: String) -> v1::JoinReply {
+    tracing::warn!(node = name, reason, "rejected a join request");
+    v1::JoinReply { reason, ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: u64 = 1_800_000_000_000;
+
+    fn sender(uuid: u8) -> v1::NodeIdentity {
+        v1::NodeIdentity { node_uuid: vec![uuid; 16].into(), ..Default::default() }
+    }
+
+    fn join(uuid: u8, wall_clock_ms: u64) -> v1::Join {
+        let node =
+            v1::MetaNode { node_id: "n9".into(), node_uuid: vec![uuid; 16].into(), ..Default::default() };
+        let join = v1::MetaJoin { cluster_name: "c".into(), node: Some(node), ..Default::default() };
+        v1::Join { join: Some(join), wall_clock_ms }
+    }
+
+    #[test]
+    fn a_request_must_match_the_handshake_and_the_clock() {
+        assert!(validate(&join(9, NOW_MS + 29_000), &sender(9), NOW_MS).is_ok());
+        let late = validate(&join(9, NOW_MS - 31_000), &sender(9), NOW_MS).expect_err("its clock is off");
+        assert!(late.contains("31000 ms"), "{late}");
+        assert!(validate(&join(9, NOW_MS), &sender(8), NOW_MS).is_err(), "another node");
+        assert!(validate(&v1::Join::default(), &sender(8), NOW_MS).is_err(), "no node");
+        let mut odd = join(9, NOW_MS);
+        odd.join.as_mut().expect("it is there").cluster_id = vec![1; 3].into();
+        assert!(validate(&odd, &sender(9), NOW_MS).is_err(), "no cluster id");
+    }
+}

@@ -1,0 +1,312 @@
+//! Gets a starting node into its cluster, then tells all cores to serve. Runs on core 0.
+//!
+//! The node resumes what its data directory records. An empty node joins the members in its `join` setting, or forms
+//! a cluster with its `peers` (see `identity::forming`). If a peer reports that the cluster was formed without this
+//! data directory, the node is late or was wiped, and joins instead. With `wait_for_order`, an empty node first waits
+//! for an operator's command.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use krita_proto::v1;
+use krita_runtime::{Runtime, TaskClass};
+
+use self::commands::Target;
+use self::phase::Phase;
+use crate::base::failure::{Failure, NodeFailure};
+use crate::cluster::Handles;
+use crate::cluster::duplicates::DuplicateDetector;
+use crate::cluster::gossip::GossipService;
+use crate::cluster::host::Startup;
+use crate::cluster::joining::{Admitted, JoinClient};
+use crate::cluster::links::NodeLinks;
+use crate::cluster::promise::Promises;
+use crate::context::messages::{CoreMessage, Serve};
+use crate::context::{CoreMesh, Lifecycle, LocalNode, ReplicaSet};
+use crate::identity::forming::{Forming, FormingOptions};
+use crate::identity::{self, ClusterRecord, ClusterState, Joined, Origin};
+use crate::meta::MetaState;
+use crate::peers::cluster::{self, Cluster, META_LOG};
+use crate::peers::{Peers, replica_notes};
+use crate::storage::ownership;
+
+mod commands;
+mod forming;
+mod phase;
+
+/// The pause between two rounds of join requests.
+const JOIN_INTERVAL: Duration = Duration::from_millis(500);
+
+/// An unchanged state is logged once in this many rounds.
+const LOG_EVERY_ROUNDS: u32 = 20;
+
+/// The bootstrap of one node.
+pub(crate) struct Bootstrap<R: Runtime> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    mesh: Rc<CoreMesh<R>>,
+    peers: Rc<Peers<R>>,
+    join_client: JoinClient<R>,
+    duplicates: Rc<DuplicateDetector<R>>,
+    gossip: Rc<GossipService<R>>,
+    promises: Rc<Promises<R>>,
+    phase: RefCell<Phase>,
+    /// The operator's command that ended [`Phase::AwaitingCommand`], so that a retry of it succeeds.
+    command: RefCell<Option<Target>>,
+}
+
+/// What the bootstrap task does.
+enum Plan {
+    Form,
+    /// Join through the members at these addresses.
+    Join(Vec<String>),
+    /// Resume the membership that the data directory records.
+    Rejoin(Joined),
+}
+
+/// How the node became a member.
+enum Membership {
+    Founder(ClusterRecord),
+    Joined(Admitted),
+}
+
+impl<R: Runtime> Bootstrap<R> {
+    pub(crate) fn new(
+        handles: &Handles<'_, R>,
+        duplicates: Rc<DuplicateDetector<R>>,
+        gossip: Rc<GossipService<R>>,
+        promises: Rc<Promises<R>>,
+    ) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            node: handles.node.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            replicas: handles.replicas.clone(),
+            mesh: handles.mesh.clone(),
+            peers: handles.peers.clone(),
+            join_client: JoinClient::new(handles),
+            duplicates,
+            gossip,
+            promises,
+            phase: RefCell::default(),
+            command: RefCell::default(),
+        }
+    }
+
+    /// Reads the data directory and continues in a background task.
+    ///
+    /// # Errors
+    /// The directory cannot be read, or contradicts the configuration.
+    pub(crate) async fn start(self: &Rc<Self>, host: impl Startup + 'static) -> Result<(), NodeFailure> {
+        let config = self.node.config();
+        let stored = identity::load_cluster(&self.runtime, &config.data_directory)
+            .await
+            .map_err(|error| NodeFailure(error.to_string()))?;
+        let plan = match stored {
+            Some(Origin::Founder(state)) => self.prepare_forming(config.peers.clone(), Some(state))?,
+            Some(Origin::Joined(joined)) => {
+                check_cluster_name(&joined, &config.cluster_name)?;
+                self.phase.borrow_mut().complete_join(joined.clone());
+                Plan::Rejoin(joined)
+            }
+            None => {
+                ownership::refuse_orphan_logs(&self.runtime, config, identity::CLUSTER_FILE).await?;
+                if config.wait_for_order {
+                    self.await_command();
+                    return Ok(());
+                }
+                self.prepare(match config.join.is_empty() {
+                    true => Target::Create(config.peers.clone()),
+                    false => Target::Join(config.join.clone()),
+                })?
+            }
+        };
+        self.spawn(plan, host);
+        Ok(())
+    }
+
+    /// The response to a peer that asks who this node is.
+    pub(crate) fn identify(&self) -> Result<v1::IdentifyReply, Failure> {
+        self.phase.borrow().identify(self.node.bare_identity())
+    }
+
+    /// Sets the status that every core reports until it serves.
+    pub(crate) fn publish_status(&self, state: String, problems: Vec<String>) {
+        self.mesh
+            .broadcast(|| CoreMessage::FormingStatus { state: state.clone(), problems: problems.clone() });
+        self.replicas.set_status(state, problems);
+    }
+
+    /// Ends all cores, none of which serves yet.
+    fn shut_down(&self) {
+        self.mesh.broadcast(|| CoreMessage::Finish);
+        self.lifecycle.finish();
+    }
+
+    /// Enters the phase in which an empty node pursues `target`. An error leaves the phase unchanged.
+    fn prepare(&self, target: Target) -> Result<Plan, NodeFailure> {
+        match target {
+            Target::Create(peers) => self.prepare_forming(peers, None),
+            Target::Join(members) => {
+                self.phase.borrow_mut().start_joining();
+                Ok(Plan::Join(members))
+            }
+        }
+    }
+
+    fn prepare_forming(&self, peers: Vec<String>, stored: Option<ClusterState>) -> Result<Plan, NodeFailure> {
+        let config = self.node.config();
+        let options = FormingOptions {
+            cluster_name: config.cluster_name.clone(),
+            advertised_address: config.advertised_address.clone(),
+            initial_peers: peers,
+            shard_count: config.shards,
+            replication_factor: config.replication_factor,
+        };
+        if stored.is_none() {
+            self.duplicates.start_probation();
+        }
+        let forming = Forming::new(options, self.node.identity().clone(), stored)
+            .map_err(|error| NodeFailure(error.to_string()))?;
+        *self.phase.borrow_mut() = Phase::Forming(Box::new(forming));
+        Ok(Plan::Form)
+    }
+
+    fn spawn(self: &Rc<Self>, plan: Plan, host: impl Startup + 'static) {
+        let bootstrap = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "form", async move {
+            if let Err(failure) = bootstrap.run(plan, &host).await {
+                bootstrap.lifecycle.fail(failure.0);
+            }
+        });
+    }
+
+    async fn run(self: &Rc<Self>, plan: Plan, host: &impl Startup) -> Result<(), NodeFailure> {
+        let membership = match plan {
+            Plan::Form => self.form().await?,
+            Plan::Join(members) => self.join(&members).await?,
+            Plan::Rejoin(joined) => Some(Membership::Joined(Admitted { joined, state: None })),
+        };
+        let cluster = match membership {
+            None => return Ok(()),
+            Some(Membership::Founder(record)) => {
+                let own = record.member_by_uuid(self.node.identity().node_uuid).ok_or_else(|| {
+                    NodeFailure(
+                        "this data directory is not a member of the cluster in its own cluster record"
+                            .to_owned(),
+                    )
+                })?;
+                let number = own.number;
+                self.duplicates.check_formed(&record).await?;
+                self.assign_shards(record, number, None).await?
+            }
+            Some(Membership::Joined(Admitted { joined, state })) => {
+                self.assign_shards(joined.record, joined.number, state).await?
+            }
+        };
+        self.gossip.start(&cluster)?;
+        let serve = Arc::new(Serve { cluster, promised: self.promises.recover().await? });
+        self.mesh.broadcast(|| CoreMessage::Serve(serve.clone()));
+        host.start_serving(serve);
+        Ok(())
+    }
+
+    /// Asks the members in turn until one admits this node, and persists the admission. Returns `None` if the node was
+    /// stopped first.
+    async fn join(&self, members: &[String]) -> Result<Option<Membership>, NodeFailure> {
+        let links = NodeLinks::new(&self.peers, &self.node);
+        let (mut rounds, mut last_problems) = (0_u32, Vec::new());
+        loop {
+            let mut problems = Vec::new();
+            for address in members {
+                match self.join_client.join(&links, address).await {
+                    Ok(admitted) => {
+                        self.persist_admission(&admitted.joined).await?;
+                        links.stop();
+                        return Ok(Some(Membership::Joined(admitted)));
+                    }
+                    Err(problem) => problems.push(format!("{address}: {problem}")),
+                }
+                if self.lifecycle.is_stopping() {
+                    links.stop();
+                    self.shut_down();
+                    return Ok(None);
+                }
+            }
+            if problems != last_problems || rounds % LOG_EVERY_ROUNDS == 0 {
+                tracing::warn!(?problems, "cannot join the cluster yet; retrying");
+            }
+            rounds += 1;
+            let state = format!("joining: not admitted yet: {}", problems.join(", "));
+            self.publish_status(state, problems.clone());
+            last_problems = problems;
+            self.runtime.sleep(JOIN_INTERVAL).await;
+        }
+    }
+
+    async fn persist_admission(&self, joined: &Joined) -> Result<(), NodeFailure> {
+        tracing::info!(
+            cluster = joined.record.cluster_name,
+            node_number = joined.number,
+            "joined the cluster"
+        );
+        identity::store_joined(&self.runtime, &self.node.config().data_directory, joined)
+            .await
+            .map_err(|error| NodeFailure(error.to_string()))?;
+        self.phase.borrow_mut().complete_join(joined.clone());
+        Ok(())
+    }
+
+    /// Determines which replicas this node has, and assigns every shard to one of its logs.
+    async fn assign_shards(
+        &self,
+        record: ClusterRecord,
+        node_number: u32,
+        state: Option<Arc<MetaState>>,
+    ) -> Result<Cluster, NodeFailure> {
+        let config = self.node.config();
+        let placements = cluster::placements(&record);
+        let genesis = Arc::new(MetaState::formed(&record, &placements));
+        let founding = cluster::founding_notes(&genesis, node_number);
+        let files = replica_notes::load(&self.runtime, config).await?;
+        let mut noted = founding.clone();
+        files.values().for_each(|notes| noted.merge(notes));
+        let has_replica: Vec<bool> =
+            (1..=record.shard_count).map(|shard| noted.held(shard).is_some()).collect();
+        let cores = self.mesh.cores();
+        let ownership = ownership::prepare(&self.runtime, config, &has_replica, cores).await?;
+        let shard_logs: Vec<Option<u16>> =
+            std::iter::once(Some(META_LOG)).chain(ownership.shard_logs).collect();
+        let log_of = |shard: u32| shard_logs.get(shard as usize).copied().flatten();
+        replica_notes::carry_over(&self.runtime, config, &files, (&noted, &founding), log_of).await?;
+        Ok(Cluster {
+            record,
+            identity: self.node.identity().clone(),
+            node_number,
+            state: state.unwrap_or_else(|| genesis.clone()),
+            genesis,
+            noted: Arc::new(noted),
+            shard_logs,
+            logs_total: ownership.logs_total,
+            cores,
+            boot_id: self.node.input().boot_id,
+            own_address: config.advertised_address.clone(),
+        })
+    }
+}
+
+/// The configuration must name the cluster that the data directory belongs to.
+fn check_cluster_name(joined: &Joined, configured: &str) -> Result<(), NodeFailure> {
+    let stored = &joined.record.cluster_name;
+    if stored == configured {
+        return Ok(());
+    }
+    Err(NodeFailure(format!(
+        "the data directory belongs to cluster \"{stored}\", but cluster_name is \"{configured}\": correct \
+         cluster_name or data_directory"
+    )))
+}

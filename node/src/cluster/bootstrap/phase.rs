@@ -1,0 +1,93 @@
+//! The phases of a node's bootstrap, and what the node tells its peers in each.
+//!
+//! ```text
+//! Starting ─▶ (AwaitingCommand) ─┬─▶ Forming ─┐ the peers formed the cluster without this node
+//!    │                           │            ▼
+//!    │                           └───────▶ Joining ─▶ Joined
+//!    └── the data directory has joined earlier ─────────▲
+//! ```
+
+use krita_proto::v1;
+
+use crate::base::failure::Failure;
+use crate::identity::Joined;
+use crate::identity::forming::Forming;
+
+#[derive(Default)]
+pub(super) enum Phase {
+    /// The data directory has not been read yet, or belongs to a removed node.
+    #[default]
+    Starting,
+    /// An operator must tell the node to create or join a cluster.
+    AwaitingCommand,
+    /// The node forms a cluster with its peers. A founder stays in this phase, to answer peers that are late.
+    Forming(Box<Forming>),
+    /// The node asks members to admit it.
+    Joining {
+        /// The formation that the node gave up for this. It still identifies the node, but accepts no record.
+        abandoned: Option<Box<Forming>>,
+    },
+    /// The node was admitted to a cluster that others formed.
+    Joined {
+        joined: Box<Joined>,
+        /// The node began by forming, so its peers may still propose records to it.
+        was_forming: bool,
+    },
+}
+
+impl Phase {
+    /// Stops forming, if the node was, in order to join an existing cluster.
+    pub(super) fn start_joining(&mut self) {
+        let abandoned = match std::mem::take(self) {
+            Self::Starting | Self::AwaitingCommand => None,
+            Self::Forming(forming) => Some(forming),
+            Self::Joining { .. } | Self::Joined { .. } => unreachable!("a node joins at most once"),
+        };
+        *self = Self::Joining { abandoned };
+    }
+
+    /// Records the node's admission, which must be durable.
+    pub(super) fn complete_join(&mut self, joined: Joined) {
+        *self = Self::Joined { joined: Box::new(joined), was_forming: self.has_begun_forming() };
+    }
+
+    /// Whether the node forms a cluster, or did before it started to join.
+    pub(super) fn has_begun_forming(&self) -> bool {
+        match self {
+            Self::Starting | Self::AwaitingCommand => false,
+            Self::Forming(_) => true,
+            Self::Joining { abandoned } => abandoned.is_some(),
+            Self::Joined { was_forming, .. } => *was_forming,
+        }
+    }
+
+    /// The formation protocol, while the node takes part in it.
+    pub(super) fn forming(&mut self) -> Option<&mut Forming> {
+        match self {
+            Self::Forming(forming) => Some(forming),
+            Self::Starting | Self::AwaitingCommand | Self::Joining { .. } | Self::Joined { .. } => None,
+        }
+    }
+
+    /// The response to `Identify`. `node` is this node's identity without a cluster.
+    pub(super) fn identify(&self, node: v1::NodeIdentity) -> Result<v1::IdentifyReply, Failure> {
+        match self {
+            Self::Starting | Self::AwaitingCommand | Self::Joining { abandoned: None } => {
+                Err(Failure::not_ready("the node is starting"))
+            }
+            Self::Forming(forming) | Self::Joining { abandoned: Some(forming) } => {
+                Ok(forming.on_identify(node.boot_id))
+            }
+            Self::Joined { joined, .. } => Ok(v1::IdentifyReply {
+                node: Some(v1::NodeIdentity {
+                    cluster_id: joined.record.cluster_id.to_bytes(),
+                    node_number: joined.number,
+                    ..node
+                }),
+                initial_peers: Vec::new(),
+                record: Some((&joined.record).into()),
+                formed: true,
+            }),
+        }
+    }
+}

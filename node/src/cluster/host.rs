@@ -1,0 +1,108 @@
+//! What the cluster components need from the rest of the node. The core implements these traits; unit tests fake them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use krita_engine::{LogError, ShardId, Store};
+use krita_proto::frame::RequestMessage;
+use krita_proto::v1;
+use krita_raft::Term;
+use krita_runtime::{CoreId, Instant, Runtime};
+
+use crate::base::failure::Failure;
+use crate::context::Serving;
+use crate::context::messages::{NodeRequest, Serve};
+use crate::meta::{Command, Effect, MetaState, Outcome};
+use crate::peers::cluster::Cluster;
+use crate::replica::Replica;
+use crate::replication::copies::Copies;
+
+/// This core's replica of shard 0, the meta group.
+pub(crate) trait MetaGroup {
+    /// The term and the applied state, if the replica is the leader.
+    fn leader_state(&self) -> Option<(Term, Arc<MetaState>)>;
+
+    /// The applied state in any role, and how responses identify the replica.
+    fn local_state(&self) -> Option<(Arc<MetaState>, v1::ServedBy)>;
+
+    /// Waits until the replica has applied every command that was acknowledged before this call.
+    async fn read_barrier(&self, deadline: Instant) -> Result<(), Failure>;
+
+    /// Proposes a command and waits until the replica has applied it.
+    ///
+    /// # Errors
+    /// The replica is not the leader, or the outcome is unknown.
+    async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure>;
+
+    /// Proposes a command and logs the outcome. Returns whether the state changed.
+    async fn try_command(&self, command: &Command) -> bool {
+        match self.propose_command(command).await {
+            Ok(Ok(effect)) => {
+                tracing::info!(?command, ?effect, "cluster metadata changed");
+                effect != Effect::Unchanged
+            }
+            Ok(Err(refusal)) => {
+                tracing::debug!(?command, %refusal, "rejected a metadata change");
+                false
+            }
+            Err(failure) => {
+                tracing::debug!(?command, reason = failure.message, "cannot propose a metadata change");
+                false
+            }
+        }
+    }
+}
+
+/// Sends requests to the leader of a shard on any node, with the node's own permissions and without retries.
+pub(crate) trait ShardRequests {
+    /// Sends a request of the native protocol, whose `timeout_ms` bounds the wait.
+    async fn send_request<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure>;
+
+    /// Makes every later version in a data shard greater than `floor`.
+    async fn advance_versions(&self, shard: u32, floor: u64, timeout: Duration) -> Result<(), Failure>;
+}
+
+/// Sends requests to the cores of this node, including the calling one.
+pub(crate) trait CoreRequests {
+    /// Returns `None` if the core fails the request or does not respond in time.
+    async fn query_core<M: prost::Message + Default>(&self, core: CoreId, request: NodeRequest) -> Option<M>;
+}
+
+/// Takes over when the bootstrap is complete.
+pub(crate) trait Startup {
+    /// Opens the logs of core 0 and starts its tasks.
+    fn start_serving(&self, serve: Arc<Serve>);
+}
+
+/// How the core acts on the cluster's membership.
+pub(crate) trait MembershipFollower {
+    /// Applies the state that was just stored in the core's [`crate::context::MetaView`].
+    fn on_new_metadata(&self);
+
+    /// Whether the core has learned that the cluster removed this node.
+    fn is_node_removed(&self) -> bool;
+}
+
+/// The health of replication, for status reports and metrics.
+pub(crate) trait ReplicationHealth<R: Runtime> {
+    /// The copies of a shard, if the replica is its leader.
+    fn shard_copies(&self, cluster: &Cluster, replica: &Replica<R>) -> Option<Copies>;
+
+    /// How many of the data shards that this core leads have too few copies.
+    fn under_replicated_shards(&self, serving: &Serving<R>) -> u32;
+}
+
+/// Writes checkpoints outside their schedule.
+pub(crate) trait Checkpoints<R: Runtime> {
+    /// Checkpoints a shard unless nothing has changed, after any checkpoint that is in progress.
+    async fn checkpoint_now(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError>;
+}
+
+/// What the front ends count outside the core's metrics.
+pub(crate) trait FrontEndMetrics {
+    /// The open client connections of this core.
+    fn open_connections(&self) -> u32;
+
+    /// The audit events of this node that could not be written.
+    fn audit_events_dropped(&self) -> u64;
+}

@@ -1,0 +1,64 @@
+//! A copy of the cluster metadata on disk, with which a node finds the other members after a restart. Used on core 0.
+//!
+//! A restarted node may have applied nothing yet and so know only the founders, and its configuration may name only
+//! those. If the founders never return, the other members could not find each other without this file.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use krita_runtime::Disk;
+
+use crate::meta::{META_BYTES_MAX, MetaState};
+use crate::peers::cluster::Cluster;
+
+/// In the data directory: a CRC-32, then the encoded state.
+const FILE: &str = "members";
+const CHECKSUM_BYTES: usize = 4;
+
+/// The numbers and addresses of the other members.
+type Members = Vec<(u32, String)>;
+
+/// Writes the file whenever the members have changed and are not just the founders.
+#[derive(Default)]
+pub(super) struct MemberCache {
+    /// The members at the previous update.
+    seen: Members,
+    written: Members,
+}
+
+impl MemberCache {
+    /// Saves the metadata once two updates in a row have seen the same members, because a new leader may not have
+    /// applied its whole log yet. After an error, the next update tries again.
+    pub(super) async fn update(&mut self, disk: &impl Disk, directory: &Path, cluster: &Cluster) {
+        let others: Members = cluster.others().map(|member| (member.number, member.address)).collect();
+        let is_founder = |(number, address): &(u32, String)| {
+            let mut founders = cluster.record.members.iter();
+            founders.any(|founder| (founder.number, &founder.address) == (*number, address))
+        };
+        if others.iter().all(is_founder) {
+            return;
+        }
+        let is_stable = self.seen == others;
+        self.seen.clone_from(&others);
+        if !is_stable || others == self.written {
+            return;
+        }
+        let state = cluster.state.encode();
+        let file = [&crc32fast::hash(&state).to_le_bytes()[..], &state].concat();
+        match disk.replace_small_file(&directory.join(FILE), &file).await {
+            Ok(()) => self.written = others,
+            Err(error) => tracing::warn!(
+                %error,
+                "cannot save the member list; this node may not find the other members after a restart"
+            ),
+        }
+    }
+}
+
+/// Reads the saved metadata. A corrupt file is treated as missing.
+pub(super) async fn load(disk: &impl Disk, directory: &Path) -> Option<Arc<MetaState>> {
+    let file = disk.read_small_file(&directory.join(FILE), CHECKSUM_BYTES + META_BYTES_MAX).await.ok()?;
+    let (checksum, state) = file.split_at_checked(CHECKSUM_BYTES)?;
+    let is_intact = crc32fast::hash(state).to_le_bytes() == checksum;
+    MetaState::decode(state).ok().filter(|_| is_intact).map(Arc::new)
+}

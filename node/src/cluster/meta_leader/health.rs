@@ -1,0 +1,191 @@
+//! Decides which members are up, have disk space and keep up with shard 0, as the leader of shard 0 sees them.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_raft::{FollowerStatus, Index, ReplicationMode};
+use krita_runtime::{Instant, Runtime};
+
+use crate::cluster::Handles;
+use crate::context::{MetaView, ReplicaSet};
+use crate::meta::{Command, META_SHARD, Member, MemberState, MetaState, NodeNumber, node_of};
+use crate::peers::Peers;
+use crate::peers::view::Standing;
+use crate::planner::NodeView;
+
+/// A node that gossip does not know is down after this much silence. A new leader reports no node as down before then.
+pub(crate) const DOWN_AFTER: Duration = Duration::from_secs(4);
+
+/// A replica of shard 0 keeps up if it lags by fewer entries than this.
+const LAG_ENTRIES_MAX: u64 = 100;
+
+/// A node whose disk has been stalled for this long is down.
+const STALL_MAX: Duration = Duration::from_secs(30);
+
+/// The health of the members. It omits those that a new leader has not heard from yet.
+pub(super) type Health = BTreeMap<NodeNumber, NodeView>;
+
+/// Combines gossip, the peer connections and Raft's progress into a [`Health`].
+pub(super) struct HealthMonitor<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    meta: Rc<MetaView>,
+    peers: Rc<Peers<R>>,
+}
+
+/// The nodes whose disks are stalled, and since when.
+#[derive(Default)]
+pub(super) struct StalledDisks(BTreeMap<NodeNumber, Instant>);
+
+impl<R: Runtime> HealthMonitor<R> {
+    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            replicas: handles.replicas.clone(),
+            meta: handles.meta.clone(),
+            peers: handles.peers.clone(),
+        }
+    }
+
+    /// The health of all members that are not retired.
+    pub(super) fn health(&self, state: &MetaState, leads_since: Instant) -> Health {
+        let Some(cluster) = self.replicas.cluster() else { return Health::new() };
+        let (now, view) = (self.runtime.now(), self.meta.gossip_view());
+        let status = self.replicas.inspect(META_SHARD.0, |replica| replica.raft.status());
+        let mut health = Health::new();
+        for member in state.members().filter(|member| member.state != MemberState::Retired) {
+            let number = member.number;
+            if number.0 == cluster.node_number {
+                let full = self.peers.own_room().is_full();
+                health.insert(number, NodeView { alive: true, full, follows_meta: true });
+                continue;
+            }
+            let alive = is_up(view.standing(member.node.node_uuid), is_heard(&self.peers, number, now));
+            if !alive && now < leads_since + DOWN_AFTER {
+                continue;
+            }
+            let full = self.peers.room_of(number.0, META_SHARD.0).is_full();
+            let follows_meta = status.as_ref().is_some_and(|status| {
+                let follower = status.followers.iter().find(|follower| node_of(follower.id) == number);
+                follower.is_some_and(|follower| keeps_up(follower, status.commit))
+            });
+            health.insert(number, NodeView { alive, full, follows_meta });
+        }
+        health
+    }
+
+    /// Whether another node reports that it cannot write although its disk is not full.
+    pub(super) fn is_disk_stalled(&self, node: NodeNumber) -> bool {
+        let is_own = self.replicas.cluster().is_some_and(|cluster| cluster.node_number == node.0);
+        !is_own && self.meta.gossip_view().is_failing(node.0) && !self.peers.is_full(node.0)
+    }
+}
+
+impl StalledDisks {
+    /// Marks a node as down once its disk has been stalled for [`STALL_MAX`]: it responds, but makes no progress.
+    pub(super) fn update(
+        &mut self,
+        health: &mut Health,
+        now: Instant,
+        is_failing: impl Fn(NodeNumber) -> bool,
+    ) {
+        // A full disk fails writes, but is not stalled.
+        let is_stalled = |node: NodeNumber, view: &NodeView| view.alive && !view.full && is_failing(node);
+        self.0.retain(|node, _| health.get(node).is_some_and(|view| is_stalled(*node, view)));
+        for (node, view) in health.iter_mut().filter(|(node, view)| is_stalled(**node, view)) {
+            let since = *self.0.entry(*node).or_insert(now);
+            view.alive = now < since + STALL_MAX;
+        }
+    }
+}
+
+/// Whether this core has received a message from a node within [`DOWN_AFTER`].
+pub(crate) fn is_heard<R: Runtime>(peers: &Peers<R>, node: NodeNumber, now: Instant) -> bool {
+    peers.heard_at(node.0).is_some_and(|at| now < at + DOWN_AFTER)
+}
+
+/// The commands that record which members have gone down or come back.
+pub(super) fn health_commands(state: &MetaState, health: &Health, now_ms: u64) -> Vec<Command> {
+    let report = |member: &Member, down_since_ms: u64| Command::ReportDown {
+        number: member.number,
+        expected: member.version,
+        down_since_ms,
+    };
+    let change = |member: &Member| match (health.get(&member.number)?.alive, member.down_since_ms) {
+        (true, down) if down != 0 => Some(report(member, 0)),
+        (false, 0) => Some(report(member, now_ms.max(1))),
+        (true | false, _) => None,
+    };
+    state.members().filter_map(change).collect()
+}
+
+/// Gossip takes precedence over the direct connection, because it probes through other nodes too.
+fn is_up(standing: Option<Standing>, is_heard: bool) -> bool {
+    standing.map_or(is_heard, |standing| standing.down_since().is_none())
+}
+
+fn keeps_up(follower: &FollowerStatus, commit: Index) -> bool {
+    let is_close =
+        follower.mode == ReplicationMode::Pipeline && follower.matched.0 + LAG_ENTRIES_MAX > commit.0;
+    // A suspect replica may have to wait for a voter that is gone.
+    (follower.is_caught_up || is_close) && !follower.suspect
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::Version;
+    use crate::meta::tests::{apply, formed};
+
+    fn view(alive: bool) -> NodeView {
+        NodeView { alive, full: false, follows_meta: true }
+    }
+
+    #[test]
+    fn gossip_takes_precedence_over_the_connection() {
+        let since = Instant::default();
+        for (standing, up) in [
+            (Standing::Up { since }, true),
+            (Standing::Suspect { since }, true),
+            (Standing::Dead { since }, false),
+            (Standing::Left { since }, false),
+        ] {
+            assert_eq!([true, false].map(|is_heard| is_up(Some(standing), is_heard)), [up; 2]);
+        }
+        assert_eq!([true, false].map(|is_heard| is_up(None, is_heard)), [true, false]);
+    }
+
+    #[test]
+    fn only_changes_are_reported() {
+        let mut state = formed(3, 8, 3);
+        let health = Health::from([(NodeNumber(1), view(true)), (NodeNumber(2), view(false))]);
+        let commands = health_commands(&state, &health, 500);
+        let down = Command::ReportDown { number: NodeNumber(2), expected: Version(0), down_since_ms: 500 };
+        assert_eq!(commands, [down], "the health of node 3 is unknown");
+        assert!(apply(&mut state, &commands[0]).is_ok());
+        assert_eq!(health_commands(&state, &health, 900), []);
+        let recovered = Health::from([(NodeNumber(2), view(true))]);
+        let commands = health_commands(&state, &recovered, 900);
+        assert!(apply(&mut state, &commands[0]).is_ok());
+        assert!(!state.member(NodeNumber(2)).expect("a member").is_down());
+    }
+
+    #[test]
+    fn a_long_disk_stall_marks_the_node_down() {
+        let (mut stalled, began) = (StalledDisks::default(), Instant::default());
+        let mut alive = |after: Duration, full: bool, fails: bool| {
+            let mut health =
+                Health::from([(NodeNumber(4), NodeView { alive: true, full, follows_meta: true })]);
+            stalled.update(&mut health, began + after, |_| fails);
+            health[&NodeNumber(4)].alive
+        };
+        let second = Duration::from_secs(1);
+        assert!(alive(second, false, true));
+        assert!(alive(STALL_MAX, false, true));
+        assert!(!alive(STALL_MAX + second, false, true));
+        assert!(alive(STALL_MAX + 2 * second, false, false), "the stall has ended");
+        assert!(alive(STALL_MAX + 3 * second, false, true));
+        assert!(alive(3 * STALL_MAX, true, true), "a full disk is not stalled");
+    }
+}

@@ -1,0 +1,171 @@
+//! The reconciliation loop of the leader of shard 0. It runs on core 0 of every node, and acts only on the leader.
+//!
+//! Each round records which nodes are down ([`health`]), raises the feature version, advances the running jobs
+//! ([`jobs`]) and starts new ones ([`planning`]). The loop has no durable state. Every proposal names the versions that
+//! it is based on, so a new leader can safely repeat it.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_raft::Term;
+use krita_runtime::{Instant, Runtime};
+
+use self::health::{DOWN_AFTER, HealthMonitor, StalledDisks, health_commands};
+use self::jobs::{JobCursor, JobDriver};
+use self::planning::{PlanSchedule, Rebalancer};
+use crate::cluster::Handles;
+use crate::cluster::host::{MetaGroup, ShardRequests};
+use crate::context::{Lifecycle, LogClock, MetaView};
+use crate::meta::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber};
+
+pub(super) mod health;
+mod jobs;
+pub(super) mod planning;
+
+/// The pause after a round that changed nothing, and after one that did.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) struct MetaLeader<R: Runtime, H> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    monitor: HealthMonitor<R>,
+    jobs: JobDriver,
+    rebalancer: Rebalancer<R>,
+    host: H,
+}
+
+/// What a leader remembers between rounds. Losing it costs only time.
+#[derive(Default)]
+struct Memory {
+    /// The term in which this node leads, and its first round in that term.
+    leading: Option<(Term, Instant)>,
+    stalled: StalledDisks,
+    cursor: JobCursor,
+    schedule: PlanSchedule,
+}
+
+impl<R: Runtime, H: MetaGroup + ShardRequests> MetaLeader<R, H> {
+    pub(crate) fn new(handles: &Handles<'_, R>, host: H) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            monitor: HealthMonitor::new(handles),
+            jobs: JobDriver::new(handles),
+            rebalancer: Rebalancer::new(handles),
+            host,
+        }
+    }
+
+    /// Runs until the node stops.
+    pub(crate) async fn run(self) {
+        let (mut memory, mut is_busy) = (Memory::default(), false);
+        while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
+            self.runtime.sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
+            match self.host.leader_state() {
+                Some((term, state)) => is_busy = self.round(term, &state, &mut memory).await,
+                None => (memory, is_busy) = (Memory::default(), false),
+            }
+        }
+    }
+
+    /// Returns whether anything changed.
+    async fn round(&self, term: Term, state: &MetaState, memory: &mut Memory) -> bool {
+        let now = self.runtime.now();
+        let leads_since = memory.leading.filter(|(known, _)| *known == term).map_or(now, |(_, since)| since);
+        memory.leading = Some((term, leads_since));
+        let mut health = self.monitor.health(state, leads_since);
+        memory.stalled.update(&mut health, now, |node| self.monitor.is_disk_stalled(node));
+        let view = self.meta.gossip_view();
+        let live_address = |member: &Member| view.live_address(member.node.node_uuid).map(str::to_owned);
+        let mut commands = health_commands(state, &health, self.clock.now_ms());
+        commands.extend(feature_command(state));
+        commands.extend(address_commands(state, live_address));
+        let mut is_busy = false;
+        for command in &commands {
+            is_busy |= self.host.try_command(command).await;
+        }
+        is_busy |= self.jobs.reconcile_map(&self.host, state, &mut memory.cursor).await;
+        let progress = self.jobs.drive_all(&self.host, state, &health, &mut memory.cursor).await;
+        is_busy |= progress.iter().any(|job| job.has_advanced);
+        memory.schedule.exclude(progress.iter().filter_map(|job| job.full_node), self.runtime.now());
+        // A new leader may just not have heard from a silent node yet.
+        if leads_since + DOWN_AFTER <= now {
+            is_busy |=
+                self.rebalancer.plan_if_due(&self.host, &health, leads_since, &mut memory.schedule).await;
+        }
+        is_busy
+    }
+}
+
+/// Releases the recorded address of a member that has moved, if another member is there now. Two members that swap
+/// addresses would otherwise block each other's updates permanently. The member soon reports its new address itself.
+fn address_commands(state: &MetaState, live_address: impl Fn(&Member) -> Option<String>) -> Vec<Command> {
+    let members = || state.members().filter(|member| member.state != MemberState::Retired);
+    let live: BTreeMap<NodeNumber, String> =
+        members().filter_map(|member| Some((member.number, live_address(member)?))).collect();
+    let must_release = |member: &&Member| {
+        let has_moved = live.get(&member.number).is_some_and(|address| *address != member.node.address);
+        has_moved && live.values().any(|address| *address == member.node.address)
+    };
+    let release = |member: &Member| {
+        let address = format!("moved-{}.invalid:1", member.number);
+        let node = NodeDescription { address, ..member.node.clone() };
+        Command::UpdateMember { number: member.number, expected: member.version, node }
+    };
+    members().filter(must_release).map(release).collect()
+}
+
+/// Raises the feature version to the highest that every member supports.
+fn feature_command(state: &MetaState) -> Option<Command> {
+    let (active, expected) = state.feature();
+    let members = state.members().filter(|member| member.state != MemberState::Retired);
+    let to = members.map(|member| member.node.feature_max).min()?.min(FEATURE_MAX);
+    (to > active).then_some(Command::RaiseFeature { to, expected })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::tests::{apply, description, formed};
+
+    #[test]
+    fn members_can_swap_addresses() {
+        let mut state = formed(3, 8, 3);
+        let address = |number| description(number).address;
+        // Nodes 1 and 2 have swapped addresses.
+        let live = [address(2), address(1), address(3)];
+        let live_address = |member: &Member| Some(live[member.number.0 as usize - 1].clone());
+        for command in address_commands(&state, live_address) {
+            apply(&mut state, &command).expect("the placeholder is unique");
+        }
+        for (number, address) in (1..).zip(&live) {
+            let node = NodeDescription { address: address.clone(), ..description(number) };
+            let expected = state.member(NodeNumber(number)).expect("a member").version;
+            let update = Command::UpdateMember { number: NodeNumber(number), expected, node };
+            apply(&mut state, &update).expect("its address is free");
+        }
+        assert_eq!(address_commands(&state, live_address), []);
+    }
+
+    #[test]
+    fn the_feature_version_rises_once_all_members_support_it() {
+        let mut state = formed(2, 8, 3);
+        for number in [1, 2] {
+            assert_eq!(feature_command(&state), None, "node {number} has not described itself");
+            let node = NodeDescription { feature_max: FEATURE_MAX, ..description(number) };
+            let expected = state.member(NodeNumber(number)).expect("a member").version;
+            let update = Command::UpdateMember { number: NodeNumber(number), expected, node };
+            apply(&mut state, &update).expect("accepted");
+        }
+        let raise = feature_command(&state).expect("all support it");
+        apply(&mut state, &raise).expect("accepted");
+        assert_eq!(state.feature().0, FEATURE_MAX);
+        assert_eq!(feature_command(&state), None);
+    }
+}

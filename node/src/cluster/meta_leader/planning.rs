@@ -1,0 +1,267 @@
+//! Runs the [`planner`] on the leader of shard 0 and starts the jobs that it proposes: periodically, and when an
+//! operator requests a rebalance.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+
+use super::health::{Health, HealthMonitor};
+use crate::base::failure::Failure;
+use crate::cluster::Handles;
+use crate::cluster::host::MetaGroup;
+use crate::context::{LocalNode, LogClock, MetaView, ReplicaSet};
+use crate::meta::{
+    Enters, META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version, node_of,
+};
+use crate::peers::Peers;
+use crate::planner::{self, Finding, Input, Plan, Step};
+
+/// How long a node receives no replicas after its disk filled up during a move.
+const FULL_NODE_BACKOFF: Duration = Duration::from_secs(600);
+
+/// The pause after a plan is at least the interval, and at least this multiple of the time that planning took.
+const PLAN_PAUSE_FACTOR: u32 = 20;
+const PLAN_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct Rebalancer<R: Runtime> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    peers: Rc<Peers<R>>,
+    monitor: HealthMonitor<R>,
+}
+
+/// The state of periodic planning between rounds.
+#[derive(Default)]
+pub(super) struct PlanSchedule {
+    next_at: Instant,
+    /// The applied index and the health for which the last plan was empty.
+    empty_for: Option<(u64, Health)>,
+    /// Those of the last plan, which have been logged.
+    findings: Vec<Finding>,
+    /// The nodes whose disks filled up during a move, and when. Cancelling the move frees the space, so the next plan
+    /// would repeat it.
+    full_nodes: BTreeMap<NodeNumber, Instant>,
+}
+
+impl PlanSchedule {
+    /// Treats these nodes as full for [`FULL_NODE_BACKOFF`].
+    pub(super) fn exclude(&mut self, nodes: impl Iterator<Item = NodeNumber>, now: Instant) {
+        self.full_nodes.extend(nodes.map(|node| (node, now)));
+    }
+
+    fn mark_excluded(&mut self, health: &mut Health, now: Instant) {
+        self.full_nodes.retain(|_, since| now.since(*since) < FULL_NODE_BACKOFF);
+        for node in self.full_nodes.keys() {
+            health.entry(*node).and_modify(|view| view.full = true);
+        }
+    }
+}
+
+impl<R: Runtime> Rebalancer<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            node: handles.node.clone(),
+            replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            peers: handles.peers.clone(),
+            monitor: HealthMonitor::new(handles),
+        }
+    }
+
+    /// Plans as if the `balance` setting were on, and starts the steps unless this is a dry run.
+    pub(crate) async fn rebalance(
+        &self,
+        group: &impl MetaGroup,
+        dry_run: bool,
+    ) -> Result<v1::ClusterChangeReply, Failure> {
+        let (_, state) =
+            group.leader_state().ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+        let mut health = self.monitor.health(&state, self.node.started_at());
+        self.mark_failing(&mut health);
+        let mut balanced = (*state).clone();
+        balanced.settings.set.insert(Setting::Balance, (1, Version(0)));
+        let plan = self.plan(&balanced, &health, self.node.started_at());
+        Ok(v1::ClusterChangeReply {
+            steps: plan.steps.iter().map(step_text).collect(),
+            findings: plan.findings.iter().map(finding_text).collect(),
+            changed: !dry_run && start(group, &plan.steps).await,
+            ..Default::default()
+        })
+    }
+
+    /// Plans if that is due, and starts the automatic steps. Returns whether any was started.
+    pub(super) async fn plan_if_due(
+        &self,
+        group: &impl MetaGroup,
+        health: &Health,
+        leads_since: Instant,
+        schedule: &mut PlanSchedule,
+    ) -> bool {
+        let began = self.runtime.now();
+        let Some((_, state)) = group.leader_state().filter(|_| schedule.next_at <= began) else {
+            return false;
+        };
+        let mut health = health.clone();
+        schedule.mark_excluded(&mut health, began);
+        self.mark_failing(&mut health);
+        // The plan depends on the time only while a member is down.
+        let is_any_down = state.members().any(|member| member.down_since_ms != 0);
+        let basis = (state.applied_index(), health.clone());
+        if !is_any_down && schedule.empty_for.as_ref() == Some(&basis) {
+            return false;
+        }
+        let mut plan = self.plan(&state, &health, leads_since);
+        let balances = state.settings().get(Setting::Balance) != 0;
+        plan.steps.retain(|step| is_automatic(step, balances));
+        let now = self.runtime.now();
+        schedule.next_at = now + PLAN_INTERVAL.max(now.since(began) * PLAN_PAUSE_FACTOR);
+        if plan.findings != schedule.findings {
+            log_findings(&plan.findings);
+            schedule.findings.clone_from(&plan.findings);
+        }
+        schedule.empty_for = plan.steps.is_empty().then_some(basis);
+        start(group, &plan.steps).await
+    }
+
+    /// Treats nodes that cannot write as full, because a replica that is moved there would never catch up.
+    fn mark_failing(&self, health: &mut Health) {
+        let gossip = self.meta.gossip_view();
+        for (_, view) in health.iter_mut().filter(|(node, _)| gossip.is_failing(node.0)) {
+            view.full = true;
+        }
+    }
+
+    fn plan(&self, state: &MetaState, health: &Health, leads_since: Instant) -> Plan {
+        let cluster = self.replicas.cluster();
+        let core_of = |shard: ShardNumber, node: NodeNumber| {
+            let cluster = cluster.as_ref()?;
+            match node.0 == cluster.node_number {
+                true => cluster.core_of(shard.0).map(|core| core.0),
+                false => self.peers.core_of_shard(node.0, shard.0),
+            }
+        };
+        // This node's clock may be behind that of an earlier leader.
+        let recorded_ms = state.members().map(|member| member.down_since_ms).max().unwrap_or(0);
+        planner::plan(&Input {
+            state,
+            nodes: health,
+            now_ms: self.clock.now_ms().max(recorded_ms),
+            watched_ms: self.runtime.now().since(leads_since).as_millis() as u64,
+            steps_max: usize::try_from(state.settings().get(Setting::MovesMax)).unwrap_or(usize::MAX),
+            core_of: Some(&core_of),
+        })
+    }
+}
+
+/// Proposes the steps in order. Returns whether any changed the metadata.
+async fn start(group: &impl MetaGroup, steps: &[Step]) -> bool {
+    let mut has_changed = false;
+    for step in steps {
+        has_changed |= group.try_command(&step.command()).await;
+    }
+    has_changed
+}
+
+/// Whether a step starts without a request. With the `balance` setting, all do. Without it, an operator may be placing
+/// replicas manually, so steps that only optimize or remove replicas of data shards wait for a rebalance.
+fn is_automatic(step: &Step, balances: bool) -> bool {
+    match step {
+        Step::Change(start) => match start.reason {
+            Reason::Repair | Reason::Leaving | Reason::MetaGroup | Reason::Operator => true,
+            // A missing replica is a risk; a surplus one is harmless.
+            Reason::ReplicationFactor => balances || start.leaves.is_none() || start.shard == META_SHARD,
+            Reason::Zones | Reason::Balance | Reason::Leftover => balances || start.shard == META_SHARD,
+        },
+        Step::PreferLeader { .. } | Step::Activate { .. } | Step::Remove { .. } => true,
+    }
+}
+
+fn step_text(step: &Step) -> String {
+    match step {
+        Step::Change(start) => {
+            let enters = match start.enters {
+                Enters::Nobody => String::new(),
+                Enters::NewOn(node) => format!(", to node {node}"),
+                Enters::Existing(id) => format!(", to node {}", node_of(id)),
+            };
+            let leaves = start.leaves.map(|id| format!(", from node {}", node_of(id)));
+            format!("shard {}{}{enters}: {:?}", start.shard, leaves.unwrap_or_default(), start.reason)
+        }
+        Step::PreferLeader { shard, replica, .. } => {
+            format!("transfer leadership of shard {shard} to node {}", node_of(*replica))
+        }
+        Step::Activate { number, .. } => format!("activate node {number}"),
+        Step::Remove { number, .. } => format!("remove node {number}"),
+    }
+}
+
+/// Warns if data is unavailable or under-replicated.
+fn log_findings(findings: &[Finding]) {
+    let text = findings.iter().map(finding_text).collect::<Vec<_>>().join("; ");
+    let is_serious =
+        |finding: &Finding| matches!(finding, Finding::WithoutQuorum { .. } | Finding::NoRoom { .. });
+    match findings {
+        [] => tracing::info!("all replica placement problems are resolved"),
+        findings if findings.iter().any(is_serious) => {
+            tracing::warn!("shards are unavailable or under-replicated: {text}");
+        }
+        _ => tracing::info!("replica placement cannot be improved: {text}"),
+    }
+}
+
+fn finding_text(finding: &Finding) -> String {
+    match finding {
+        Finding::WithoutQuorum { shards, first } => {
+            format!("{shards} shards have no quorum, including shard {first}")
+        }
+        Finding::NoRoom { shards, first } => {
+            format!("no node can take a new replica for {shards} shards, including shard {first}")
+        }
+        Finding::TooFewNodes { nodes, wanted } => {
+            format!("only {nodes} nodes hold data, but each shard should have {wanted} replicas")
+        }
+        Finding::Uneven { nodes } => {
+            format!("{nodes} nodes are unbalanced, and no single move would improve that")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::StartChange;
+    use crate::meta::tests::formed;
+
+    #[test]
+    fn missing_replicas_are_added_without_the_balance_setting() {
+        let state = formed(4, 8, 3);
+        let replica = state.map().shard(ShardNumber(1)).expect("shard 1").replicas[0].id;
+        let step = |enters, leaves, reason| {
+            let (shard, expected) = (ShardNumber(1), Version(0));
+            let (enters_as_learner, leaves_to_learner) = (false, false);
+            Step::Change(StartChange {
+                shard,
+                expected,
+                enters,
+                enters_as_learner,
+                leaves,
+                leaves_to_learner,
+                reason,
+            })
+        };
+        let new = Enters::NewOn(NodeNumber(4));
+        let starts = |step: Step| [false, true].map(|balances| is_automatic(&step, balances));
+        assert_eq!(starts(step(new, None, Reason::ReplicationFactor)), [true, true]);
+        assert_eq!(starts(step(Enters::Nobody, Some(replica), Reason::ReplicationFactor)), [false, true]);
+        assert_eq!(starts(step(new, Some(replica), Reason::Repair)), [true, true]);
+        assert_eq!(starts(step(new, Some(replica), Reason::Balance)), [false, true]);
+    }
+}

@@ -1,0 +1,283 @@
+//! Serves requests that read or change the cluster metadata. They are routed to the leader of shard 0 like writes to a
+//! data shard, so this runs on core 0.
+//!
+//! A change states its goal without versions. The leader derives a conditional command from its current state, and
+//! derives it again if the state changes before the command is applied.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::VALUE_BYTES_MAX;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+use prost::Message;
+
+use crate::base::auth::{TOKEN_RANDOM_BYTES, Token};
+use crate::base::failure::Failure;
+use crate::cluster::host::{MetaGroup, ShardRequests};
+use crate::cluster::meta_leader::planning::Rebalancer;
+use crate::cluster::{Handles, version_floor};
+use crate::context::{LogClock, MetaView};
+use crate::meta::change::MetaChange;
+use crate::meta::change_access::AccessChange;
+use crate::meta::permissions::Permissions;
+use crate::meta::{
+    Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights,
+};
+use crate::peers::view::View;
+
+/// How many version conflicts end a change.
+const ATTEMPTS_MAX: u32 = 5;
+
+/// A new cluster raises its feature version only once all members have described themselves. A change that needs a
+/// higher version is retried for this long, at this interval.
+const FEATURE_TIMEOUT: Duration = Duration::from_secs(4);
+const FEATURE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a change waits for a read barrier.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) struct MetaService<R: Runtime> {
+    runtime: R,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    rebalancer: Rebalancer<R>,
+    /// Nodes join one at a time, because the checks of each must see the effect of the previous one.
+    is_admitting: Cell<bool>,
+}
+
+impl<R: Runtime> MetaService<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            rebalancer: Rebalancer::new(handles),
+            is_admitting: Cell::new(false),
+        }
+    }
+
+    /// A linearizable read of the metadata.
+    pub(crate) async fn read(
+        &self,
+        group: &impl MetaGroup,
+        read: v1::ClusterRead,
+        deadline: Instant,
+    ) -> Result<v1::ClusterReadReply, Failure> {
+        group.read_barrier(deadline).await?;
+        let (state, served_by) = group
+            .local_state()
+            .ok_or_else(|| Failure::not_ready("shard 0 (cluster metadata) is not open on this node"))?;
+        let reply =
+            v1::ClusterReadReply { state: Some(visible_state(&state, read)), served_by: Some(served_by) };
+        if reply.encoded_len() > VALUE_BYTES_MAX {
+            let message = "the cluster metadata is too large for one response: request it without the shards";
+            return Err(Failure::new(ErrorCode::ResourceExhausted, message));
+        }
+        Ok(reply)
+    }
+
+    /// Executes a change, which is committed and applied on return.
+    pub(crate) async fn change(
+        &self,
+        host: &(impl MetaGroup + ShardRequests),
+        mut change: MetaChange,
+    ) -> Result<v1::ClusterChangeReply, Failure> {
+        let secret = self.generate_secret(&mut change);
+        let reply = match change {
+            MetaChange::Rebalance { dry_run } => self.rebalancer.rebalance(host, dry_run).await?,
+            MetaChange::AdvanceVersions(floor) => {
+                version_floor::advance(host, floor).await?;
+                reply_of(Effect::Changed)
+            }
+            MetaChange::Join(_) => self.admit(host, &change).await?,
+            change => self.commit(host, &change).await?,
+        };
+        let local = host.local_state();
+        Ok(v1::ClusterChangeReply {
+            applied_index: local.as_ref().map_or(0, |(state, _)| state.applied_index()),
+            served_by: local.map(|(_, served_by)| served_by),
+            secret: secret.map(|secret| secret.reveal().to_owned()).unwrap_or_default(),
+            ..reply
+        })
+    }
+
+    /// Executes a change that consists of one command.
+    pub(super) async fn commit(
+        &self,
+        group: &impl MetaGroup,
+        change: &MetaChange,
+    ) -> Result<v1::ClusterChangeReply, Failure> {
+        let mut last = Failure::unavailable("the cluster metadata changed concurrently too often: retry");
+        let feature_deadline = self.runtime.now() + FEATURE_TIMEOUT;
+        let (mut attempts, mut is_confirmed) = (0, false);
+        while attempts < ATTEMPTS_MAX {
+            let (_, state) = group
+                .leader_state()
+                .ok_or_else(|| Failure::unavailable("the leader of shard 0 has changed"))?;
+            // If the cluster name is wrong, the command's own refusal is the useful error.
+            if let MetaChange::Join(join) = change
+                && join.cluster_name == state.cluster_name()
+            {
+                check_no_live_duplicate(&state, &join.node, &self.meta.gossip_view())?;
+                check_no_quorum_loss(&state, &join.node)?;
+            }
+            let Some(command) = change.command(&state, self.clock.now_ms())? else {
+                // A new or deposed leader may have a stale state, in which a revoke finds nothing to remove.
+                if !is_confirmed {
+                    group.read_barrier(self.runtime.now() + BARRIER_TIMEOUT).await?;
+                    is_confirmed = true;
+                    continue;
+                }
+                return Ok(v1::ClusterChangeReply::default());
+            };
+            if matches!(change, MetaChange::Trial(..)) {
+                let apply = |()| MetaState::clone(&state).apply(state.applied_index() + 1, &command);
+                let tried = state.check_proposal(&command).and_then(apply);
+                return tried.map(|_| v1::ClusterChangeReply::default()).map_err(|refusal| refused(&refusal));
+            }
+            match group.propose_command(&command).await? {
+                Ok(effect) => return Ok(reply_of(effect)),
+                Err(refusal @ Refusal::Version { .. }) => {
+                    last = refused(&refusal);
+                    attempts += 1;
+                }
+                Err(Refusal::Feature { .. }) if self.runtime.now() < feature_deadline => {
+                    self.runtime.sleep(FEATURE_RETRY_INTERVAL).await;
+                }
+                Err(refusal) => return Err(refused(&refusal)),
+            }
+        }
+        Err(last)
+    }
+
+    async fn admit(
+        &self,
+        group: &impl MetaGroup,
+        join: &MetaChange,
+    ) -> Result<v1::ClusterChangeReply, Failure> {
+        if self.is_admitting.replace(true) {
+            return Err(Failure::unavailable("another node is joining the cluster: retry"));
+        }
+        let admitted = match group.read_barrier(self.runtime.now() + BARRIER_TIMEOUT).await {
+            Ok(()) => self.commit(group, join).await,
+            Err(failure) => Err(failure),
+        };
+        self.is_admitting.set(false);
+        admitted
+    }
+
+    /// Generates the secret of a token for which the client has sent no digest.
+    fn generate_secret(&self, change: &mut MetaChange) -> Option<Token> {
+        let MetaChange::Access(change) = change else { return None };
+        let digest = change.missing_digest()?;
+        let mut random = [0; TOKEN_RANDOM_BYTES];
+        for part in random.chunks_mut(size_of::<u64>()) {
+            part.copy_from_slice(&self.runtime.random_u64().to_le_bytes());
+        }
+        let secret = Token::generate(&random);
+        *digest = secret.digest().to_bytes();
+        Some(secret)
+    }
+}
+
+/// The part of the metadata that a read requests. A client that administers only some prefixes sees only the roles and
+/// tokens that it could delete, and no digests.
+fn visible_state(state: &MetaState, read: v1::ClusterRead) -> v1::MetaSnapshot {
+    let mut message = state.to_message();
+    if read.without_shards {
+        message.shards.clear();
+    }
+    let shows_digests = read.with_digests && read.access_view.is_none();
+    if let Some(view) = read.access_view {
+        let administered = view.key_prefixes.into_iter();
+        let administered: Vec<Grant> =
+            administered.map(|key_prefix| Grant { key_prefix, rights: Rights::ADMINISTER }).collect();
+        let viewer = Permissions::of(&administered);
+        let is_visible = |change: AccessChange| {
+            change.grants_at_stake(state).is_some_and(|grants| viewer.govern(grants.iter()))
+        };
+        message.roles.retain(|role| is_visible(AccessChange::DeleteRole(role.name.clone())));
+        message.tokens.retain(|token| is_visible(AccessChange::RevokeToken(token.name.clone())));
+    }
+    for token in message.tokens.iter_mut().filter(|_| !shows_digests) {
+        token.digest.clear();
+        token.previous_digest.clear();
+        token.earlier.iter_mut().for_each(|secret| secret.digest.clear());
+    }
+    message
+}
+
+fn refused(refusal: &Refusal) -> Failure {
+    let code = match refusal {
+        Refusal::Version { .. } | Refusal::RoleInUse(_) => ErrorCode::ConditionFailed,
+        _ => ErrorCode::InvalidArgument,
+    };
+    Failure::new(code, refusal.to_string())
+}
+
+/// A node with a member's name and address but a different data directory is taken to be that member after a wipe, and
+/// its old identity is retired. While the old identity still responds, two nodes share one configuration, and the wrong
+/// one would be retired.
+fn check_no_live_duplicate(state: &MetaState, node: &NodeDescription, view: &View) -> Result<(), Failure> {
+    let is_duplicate = |member: &&Member| {
+        let standing = view.standing(member.node.node_uuid);
+        member.state != MemberState::Retired
+            && (&member.node.node_id, &member.node.address) == (&node.node_id, &node.address)
+            && member.node.node_uuid != node.node_uuid
+            && standing.is_some_and(|standing| standing.down_since().is_none())
+    };
+    match state.members().find(is_duplicate) {
+        None => Ok(()),
+        Some(member) => Err(Failure::invalid(format!(
+            "member {} is also named \"{}\" at {} and is still responding: give this node a unique node_id and \
+             address. If this node is that member and has lost its data, it will be admitted within seconds",
+            member.number, node.node_id, node.address
+        ))),
+    }
+}
+
+/// Admitting a wiped node retires its old identity permanently. If that would cost a shard its quorum, the old disk
+/// must stay usable until an operator confirms the loss: it may only be unmounted.
+fn check_no_quorum_loss(state: &MetaState, node: &NodeDescription) -> Result<(), Failure> {
+    let is_itself = |number: NodeNumber| {
+        state.member(number).is_none_or(|member| member.node.node_uuid == node.node_uuid)
+    };
+    let old = match state.old_self(node) {
+        Ok(Some(old)) if !is_itself(old) => old,
+        // Rejected here, not when the command is applied: by then the holder of the name may have been reported as
+        // down, and would be mistaken for the old identity.
+        Err(ref refusal @ Refusal::DuplicateNodeId { holder, .. }) if !is_itself(holder) => {
+            return Err(refused(refusal));
+        }
+        Ok(_) | Err(_) => return Ok(()),
+    };
+    let loss = state.loss_with(old, |member| member.state == MemberState::Retired);
+    if loss.shards.is_empty() {
+        return Ok(());
+    }
+    let lost: Vec<String> = loss.nodes.iter().map(|number| format!("--lost {number}")).collect();
+    Err(Failure::invalid(format!(
+        "{} has an empty data directory, and without its old data {} shards would permanently lose their quorum. If \
+         the disk is just not mounted, mount it and restart the node; if the disk is lost, run kritactl shard recover \
+         {} to continue with the remaining replicas",
+        node.node_id,
+        loss.shards.len(),
+        lost.join(" "),
+    )))
+}
+
+fn reply_of(effect: Effect) -> v1::ClusterChangeReply {
+    let changed = v1::ClusterChangeReply { changed: true, ..Default::default() };
+    match effect {
+        Effect::Changed => changed,
+        Effect::Unchanged => v1::ClusterChangeReply::default(),
+        Effect::Joined { number, .. } => v1::ClusterChangeReply { node_number: number.0, ..changed },
+        Effect::AlreadyMember { number } => {
+            v1::ClusterChangeReply { node_number: number.0, ..Default::default() }
+        }
+        Effect::JobStarted { job, .. } => v1::ClusterChangeReply { job: job.0, ..changed },
+    }
+}

@@ -1,0 +1,97 @@
+//! Persists the longest election timeout on which a leader's lease may rely. Used on core 0.
+//!
+//! A voter that has received a leader's message promises not to vote for another node for one `election_timeout`. A
+//! node that restarts with a shorter timeout must still keep the promises that it made with the longer one. So the data
+//! directory stores the longest timeout that may still apply, in milliseconds.
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::lock::Mutex;
+use krita_runtime::Runtime;
+
+use crate::base::failure::NodeFailure;
+use crate::cluster::Handles;
+use crate::context::RunningConfig;
+use crate::peers::PROMISE_UNSAID;
+
+const FILE: &str = "promised-ms";
+const FILE_BYTES_MAX: usize = 64;
+
+pub(crate) struct Promises<R: Runtime> {
+    runtime: R,
+    running: Rc<RunningConfig>,
+    path: PathBuf,
+    /// The longest election timeout that this process has used.
+    longest: Cell<Duration>,
+    /// At most the value in the file; `None` until the file has been read. Locked while the file is written.
+    persisted: Mutex<Option<Duration>>,
+}
+
+impl<R: Runtime> Promises<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            running: handles.running.clone(),
+            path: handles.node.config().data_directory.join(FILE),
+            longest: Cell::default(),
+            persisted: Mutex::default(),
+        }
+    }
+
+    /// Returns the longest timeout of this run and earlier ones, once it is durable. Must precede the first promise.
+    pub(super) async fn recover(&self) -> Result<Duration, NodeFailure> {
+        let configured = self.running.config().election_timeout;
+        self.longest.set(configured.max(self.longest.get()));
+        let mut persisted = self.persisted.lock().await;
+        let stored = self.read().await;
+        let longest = stored.unwrap_or(PROMISE_UNSAID).max(configured);
+        if stored != Some(longest) {
+            self.write(longest).await?;
+        }
+        *persisted = Some(longest);
+        Ok(longest)
+    }
+
+    /// Persists a reloaded timeout if it is the longest. Must complete before the node uses that timeout.
+    pub(crate) async fn extend(&self, timeout: Duration) -> Result<(), NodeFailure> {
+        self.longest.set(timeout.max(self.longest.get()));
+        let mut persisted = self.persisted.lock().await;
+        if persisted.is_some_and(|stored| stored < timeout) {
+            self.write(timeout).await?;
+            *persisted = Some(timeout);
+        }
+        Ok(())
+    }
+
+    /// Waits until the promises of earlier runs have expired, then lowers the stored timeout to that of this run.
+    pub(crate) async fn expire_earlier(self: Rc<Self>) {
+        self.runtime.sleep(self.running.promised()).await;
+        let mut persisted = self.persisted.lock().await;
+        let longest = self.longest.get();
+        if persisted.is_some_and(|stored| longest < stored) {
+            // A write that fails may still have taken effect.
+            *persisted = Some(longest);
+            if self.write(longest).await.is_err() {
+                tracing::warn!(
+                    "cannot clear the previous election timeout on disk; after the next restart this node may wait \
+                     longer than necessary before it votes"
+                );
+            }
+        }
+    }
+
+    async fn read(&self) -> Option<Duration> {
+        let file = self.runtime.read_small_file(&self.path, FILE_BYTES_MAX).await.ok()?;
+        let milliseconds = std::str::from_utf8(&file).ok()?.trim().parse().ok()?;
+        Some(Duration::from_millis(milliseconds))
+    }
+
+    async fn write(&self, timeout: Duration) -> Result<(), NodeFailure> {
+        let text = format!("{}\n", timeout.as_millis());
+        let written = self.runtime.replace_small_file(&self.path, text.as_bytes()).await;
+        written.map_err(|error| NodeFailure(format!("cannot write {}: {error}", self.path.display())))
+    }
+}

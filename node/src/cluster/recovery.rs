@@ -1,0 +1,147 @@
+//! Forced recovery: a shard that has permanently lost its quorum continues with a single replica. It can lose data, so
+//! only an operator starts it. Runs on the core that owns the replica.
+//!
+//! It is safe only if no node ever receives a message from the lost replicas again (`krita_raft::Raft::recover_alone`).
+//! Nodes accept messages only from members, so the lost nodes must be retired first. If shard 0 itself is lost, its
+//! recovery request names the lost nodes, which must be down, and the recovered group retires them.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_proto::v1;
+use krita_proto::v1::OrderOutcome;
+use krita_raft::{Configuration, Index, ReplicaId};
+use krita_runtime::{Instant, Runtime};
+
+use crate::base::failure::Failure;
+use crate::cluster::Handles;
+use crate::cluster::host::MetaGroup;
+use crate::cluster::meta_leader::health::is_heard;
+use crate::cluster::meta_service::MetaService;
+use crate::context::{LogClock, ReplicaSet};
+use crate::meta::change::MetaChange;
+use crate::meta::recovery::Recovery;
+use crate::meta::{Command, MemberState, MetaState, NodeNumber, ShardNumber, node_of};
+use crate::peers::Peers;
+use crate::replica::{Replica, raft_time};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// This many entries may have been acknowledged without the surviving replica. Their indexes are skipped, so that a
+/// version that a client remembers never refers to a different value.
+const LOST_ENTRIES: u64 = 1_000;
+
+pub(crate) struct ShardRecovery<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
+    peers: Rc<Peers<R>>,
+    metadata: Rc<MetaService<R>>,
+}
+
+impl<R: Runtime> ShardRecovery<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>, metadata: Rc<MetaService<R>>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
+            peers: handles.peers.clone(),
+            metadata,
+        }
+    }
+
+    /// Makes the local replica the only member of its Raft group, and returns once it is the leader. Idempotent.
+    pub(crate) async fn recover(
+        &self,
+        group: &impl MetaGroup,
+        shard: u32,
+        recovery: &Recovery,
+        deadline: Instant,
+    ) -> Result<v1::ShardView, Failure> {
+        let closed = || Failure::unavailable("the shard is no longer open on this node");
+        let state = self.replicas.cluster().ok_or_else(closed)?.state.clone();
+        // Gossip is slow to declare a node dead when no other node can confirm it, so the connections decide.
+        let now = self.runtime.now();
+        if let Some(up) = recovery.lost_nodes.iter().find(|node| is_heard(&self.peers, **node, now)) {
+            return Err(Failure::invalid(format!("cannot declare node {up} lost: it is still up")));
+        }
+        let forced = self.replicas.with_replica(shard, |replica| force_group(replica, now, recovery, &state));
+        let index = forced.ok_or_else(closed)??;
+        tracing::warn!(
+            shard,
+            replica = recovery.replica.0,
+            last_index = recovery.last_index.0,
+            lost_nodes = ?recovery.lost_nodes,
+            "forced recovery with possible data loss: this replica is now the only member of its Raft group"
+        );
+        let view_if_done = |replica: &mut Replica<R>| {
+            let is_done = replica.is_leader() && replica.raft.applied_membership().set_by.index >= index;
+            is_done.then(|| replica.view(OrderOutcome::Done, String::new()))
+        };
+        let view = loop {
+            match self.replicas.with_replica(shard, view_if_done).ok_or_else(closed)? {
+                Some(view) => break view,
+                None if self.runtime.now() >= deadline => {
+                    return Err(Failure::unavailable(
+                        "recovery has started, but the replica is not the leader yet",
+                    ));
+                }
+                None => self.runtime.sleep(POLL_INTERVAL).await,
+            }
+        };
+        for node in &recovery.lost_nodes {
+            self.retire(group, *node).await?;
+        }
+        Ok(view)
+    }
+
+    /// Only a member that is down can be retired, and the recovered shard 0 has not recorded that yet.
+    async fn retire(&self, group: &impl MetaGroup, number: NodeNumber) -> Result<(), Failure> {
+        let (_, state) = group
+            .leader_state()
+            .ok_or_else(|| Failure::unavailable("another node is the leader of shard 0"))?;
+        if let Some(member) = state.member(number).filter(|member| !member.is_down()) {
+            let down_since_ms = self.clock.now_ms().max(1);
+            group.try_command(&Command::ReportDown { number, expected: member.version, down_since_ms }).await;
+        }
+        self.metadata.commit(group, &MetaChange::Member(number, MemberState::Retired)).await.map(drop)
+    }
+}
+
+/// Removes all other members from the replica's group, unless an earlier request has. Returns the index of that change.
+fn force_group<R: Runtime>(
+    replica: &mut Replica<R>,
+    now: Instant,
+    recovery: &Recovery,
+    state: &MetaState,
+) -> Result<Index, Failure> {
+    let (shard, membership) = (replica.shard, replica.raft.membership());
+    if membership.configuration == Configuration::new([replica.id], []) {
+        return Ok(membership.set_by.index);
+    }
+    if membership.configuration.voters.is_empty() {
+        let reason = "cannot recover from a new replica that has no data yet";
+        return Err(Failure::invalid(format!("shard {shard}: {reason}")));
+    }
+    let survives = |id: ReplicaId| !recovery.is_lost(state, node_of(id));
+    if membership.configuration.is_quorum(survives) {
+        let reason = "recovery is not needed, because the replicas on nodes that are not retired form a quorum: \
+                      start those nodes";
+        return Err(Failure::invalid(format!("shard {shard}: {reason}")));
+    }
+    let (last, seen) = (replica.raft.status().last, recovery.last_index);
+    if last != seen {
+        return Err(Failure::invalid(format!(
+            "the log of shard {shard} now ends at index {last}, not {seen}: inspect the replicas again"
+        )));
+    }
+    // The leader of a quiesced group has not noticed that it lost its quorum.
+    replica.raft.step_down(raft_time(now));
+    // The map orders configurations by their index, so the new one must follow the one that it knows.
+    let in_map = state.map().shard(ShardNumber(shard)).map_or(0, |shard| shard.configuration_index);
+    let beyond = Index(in_map.max(last.0 + LOST_ENTRIES));
+    replica
+        .raft
+        .recover_alone(raft_time(now), beyond)
+        .map_err(|error| Failure::unavailable(error.to_string()))
+}

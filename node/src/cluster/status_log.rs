@@ -1,0 +1,109 @@
+//! Samples the node's status every second, logs its changes and passes it to gossip. Runs on core 0.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_proto::condition;
+use krita_runtime::Runtime;
+
+use crate::cluster::Handles;
+use crate::cluster::gossip::GossipService;
+use crate::cluster::host::{CoreRequests, ReplicationHealth};
+use crate::cluster::status::StatusReporter;
+use crate::context::{Lifecycle, LocalNode};
+use crate::meta::META_SHARD;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// While the node does not serve, it warns once in this many samples.
+const WARN_EVERY_SAMPLES: u32 = 5;
+
+/// The maximum number of shard ranges in one log line.
+const RANGES_MAX: usize = 64;
+
+pub(crate) struct StatusLogger<R: Runtime, H> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    lifecycle: Rc<Lifecycle>,
+    status: Rc<StatusReporter<R>>,
+    gossip: Rc<GossipService<R>>,
+    host: H,
+}
+
+impl<R: Runtime, H: CoreRequests + ReplicationHealth<R>> StatusLogger<R, H> {
+    pub(crate) fn new(
+        handles: &Handles<'_, R>,
+        status: Rc<StatusReporter<R>>,
+        gossip: Rc<GossipService<R>>,
+        host: H,
+    ) -> Self {
+        let (node, lifecycle) = (handles.node.clone(), handles.lifecycle.clone());
+        Self { runtime: handles.runtime.clone(), node, lifecycle, status, gossip, host }
+    }
+
+    /// Runs until the core ends.
+    pub(crate) async fn run(self) {
+        let (mut last_state, mut last_led, mut repeats) = (String::new(), 0, 0);
+        let mut hint = Some(&self.node.input().hint).filter(|hint| !hint.is_empty());
+        while !self.lifecycle.is_ending() {
+            self.runtime.sleep(SAMPLE_INTERVAL).await;
+            let status = self.status.node_status(&self.host, false).await;
+            self.gossip.update_vitals(&status);
+            repeats = if status.state == last_state { repeats + 1 } else { 0 };
+            if status.state == condition::SERVING {
+                if repeats == 0 || status.shards_led != last_led {
+                    self.log_leaderships().await;
+                }
+                if repeats == 0 {
+                    let node = &self.node.identity().node_id;
+                    let address = self.node.config().advertised_address.replace("127.0.0.1:", "localhost:");
+                    let hint = hint.take().map(|hint| format!("; try: {hint}")).unwrap_or_default();
+                    tracing::info!("{node} serves on {address}{hint}");
+                }
+            } else if repeats == 0 {
+                // Every start passes through such states, so only one that lasts is a warning.
+                tracing::info!(problems = ?status.problems, "{}", status.state);
+            } else if repeats % WARN_EVERY_SAMPLES == 0 {
+                tracing::warn!(problems = ?status.problems, "{}", status.state);
+            }
+            (last_state, last_led) = (status.state, status.shards_led);
+        }
+    }
+
+    /// Logs one line for all shards, because a node may lead hundreds.
+    async fn log_leaderships(&self) {
+        let status = self.status.node_status(&self.host, true).await;
+        let data_shards = status.shards.iter().filter(|shard| shard.shard != META_SHARD.0);
+        let led: Vec<u32> = data_shards.filter(|it| it.role == "leader").map(|it| it.shard).collect();
+        let list = if led.is_empty() { String::new() } else { format!(": {}", format_ranges(&led)) };
+        tracing::info!("leads {} of {} shards{list}", led.len(), status.shards_total);
+    }
+}
+
+/// Formats ascending numbers as `1 to 4, 7`, truncated after [`RANGES_MAX`] ranges.
+fn format_ranges(numbers: &[u32]) -> String {
+    let ranges: Vec<&[u32]> = numbers.chunk_by(|one, next| one + 1 == *next).collect();
+    let text = |range: &&[u32]| match range {
+        [only] => only.to_string(),
+        [first, .., last] => format!("{first} to {last}"),
+        [] => String::new(),
+    };
+    let mut texts: Vec<String> = ranges.iter().take(RANGES_MAX).map(text).collect();
+    if ranges.len() > RANGES_MAX {
+        texts.push("...".to_owned());
+    }
+    texts.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consecutive_numbers_form_one_range() {
+        assert_eq!(format_ranges(&[]), "");
+        assert_eq!(format_ranges(&[1, 2, 3, 7, 9, 10]), "1 to 3, 7, 9 to 10");
+        let odd: Vec<u32> = (0..1000).map(|number| 2 * number + 1).collect();
+        assert!(format_ranges(&odd).ends_with("125, 127, ..."));
+    }
+}

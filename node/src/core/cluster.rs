@@ -1,0 +1,177 @@
+//! Builds the components of `crate::cluster` for one core, and implements the traits through which they reach the rest
+//! of the node.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use krita_engine::{LogError, ShardId, Store};
+use krita_net::MemoryBudget;
+use krita_proto::frame::RequestMessage;
+use krita_proto::v1;
+use krita_raft::Term;
+use krita_runtime::{Instant, Runtime};
+
+use crate::base::failure::Failure;
+use crate::cluster::Handles;
+use crate::cluster::admission::Admission;
+use crate::cluster::bootstrap::Bootstrap;
+use crate::cluster::compaction::Compactor;
+use crate::cluster::duplicates::DuplicateDetector;
+use crate::cluster::gossip::GossipService;
+use crate::cluster::host::{
+    Checkpoints, FrontEndMetrics, MembershipFollower, MetaGroup, ReplicationHealth, ShardRequests,
+};
+use crate::cluster::meta_service::MetaService;
+use crate::cluster::promise::Promises;
+use crate::cluster::readiness::ReadinessCheck;
+use crate::cluster::recovery::ShardRecovery;
+use crate::cluster::scrape::Scraper;
+use crate::cluster::status::StatusReporter;
+use crate::context::Serving;
+use crate::core::Core;
+use crate::core::callers::Caller;
+use crate::machine::command::step::TransactionId;
+use crate::meta::{Command, META_SHARD, MetaState, Outcome};
+use crate::peers::cluster::Cluster;
+use crate::replica::Replica;
+use crate::replica::views::Views;
+use crate::replication::copies::{Copies, copies, under_replicated};
+use crate::transaction::{send_step, step_message};
+
+/// How long a metadata command may take from its proposal until it is applied.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The cluster components that serve requests. The others are owned by their tasks.
+pub(crate) struct ClusterServices<R: Runtime> {
+    pub(crate) bootstrap: Rc<Bootstrap<R>>,
+    pub(crate) duplicates: Rc<DuplicateDetector<R>>,
+    pub(crate) admission: Rc<Admission<R>>,
+    pub(crate) gossip: Rc<GossipService<R>>,
+    pub(crate) promises: Rc<Promises<R>>,
+    pub(crate) metadata: Rc<MetaService<R>>,
+    pub(crate) recovery: ShardRecovery<R>,
+    pub(crate) readiness: Rc<ReadinessCheck<R>>,
+    pub(crate) status: Rc<StatusReporter<R>>,
+    pub(crate) scraper: Scraper<R>,
+    pub(crate) compactor: Rc<Compactor<R>>,
+}
+
+impl<R: Runtime> ClusterServices<R> {
+    pub(super) fn new(handles: &Handles<'_, R>, views: Rc<Views<R>>, memory: MemoryBudget) -> Self {
+        let duplicates = Rc::new(DuplicateDetector::new(handles));
+        let gossip = Rc::new(GossipService::new(handles));
+        let promises = Rc::new(Promises::new(handles));
+        let metadata = Rc::new(MetaService::new(handles));
+        let readiness = Rc::new(ReadinessCheck::new(handles));
+        Self {
+            bootstrap: Rc::new(Bootstrap::new(handles, duplicates.clone(), gossip.clone(), promises.clone())),
+            admission: Rc::new(Admission::new(handles)),
+            recovery: ShardRecovery::new(handles, metadata.clone()),
+            status: Rc::new(StatusReporter::new(handles, readiness.clone())),
+            scraper: Scraper::new(handles, views, memory),
+            compactor: Rc::new(Compactor::new(handles)),
+            duplicates,
+            gossip,
+            promises,
+            metadata,
+            readiness,
+        }
+    }
+}
+
+impl<R: Runtime> Core<R> {
+    /// For the constructors of the cluster components that run as tasks.
+    pub(crate) fn cluster_handles(&self) -> Handles<'_, R> {
+        let Self {
+            runtime,
+            node,
+            lifecycle,
+            replicas,
+            clock,
+            mesh,
+            meta,
+            running,
+            peers,
+            counters,
+            metrics,
+            ..
+        } = self;
+        Handles { runtime, node, lifecycle, replicas, clock, mesh, meta, running, peers, counters, metrics }
+    }
+}
+
+impl<R: Runtime> MetaGroup for Rc<Core<R>> {
+    fn leader_state(&self) -> Option<(Term, Arc<MetaState>)> {
+        self.replication.metadata.leader_state()
+    }
+
+    fn local_state(&self) -> Option<(Arc<MetaState>, v1::ServedBy)> {
+        let read = |replica: &Replica<R>| Some((replica.machine.meta_state()?.clone(), replica.served_by));
+        self.replicas.inspect(META_SHARD.0, read)?
+    }
+
+    async fn read_barrier(&self, deadline: Instant) -> Result<(), Failure> {
+        self.barrier(META_SHARD.0, deadline).await.map(drop)
+    }
+
+    async fn propose_command(&self, command: &Command) -> Result<Outcome, Failure> {
+        let now = self.runtime.now();
+        let outcome = self
+            .replicas
+            .with_replica(META_SHARD.0, |replica| replica.propose_meta(now, command, now + PROPOSE_TIMEOUT))
+            .ok_or_else(|| Failure::not_ready("shard 0 (cluster metadata) is not open on this node"))?;
+        outcome.await.unwrap_or_else(|_| {
+            Err(Failure::unknown_outcome("shard 0 (cluster metadata) was closed on this node"))
+        })
+    }
+}
+
+impl<R: Runtime> ShardRequests for Rc<Core<R>> {
+    async fn send_request<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure> {
+        self.ask(&Caller::Node, request).await
+    }
+
+    async fn advance_versions(&self, shard: u32, floor: u64, timeout: Duration) -> Result<(), Failure> {
+        let step = v1::transaction_step::Step::AdvanceClock(floor);
+        send_step(&self.transactions.host, step_message(shard, &TransactionId::default(), step, timeout))
+            .await
+            .map(drop)
+    }
+}
+
+impl<R: Runtime> MembershipFollower for Rc<Core<R>> {
+    fn on_new_metadata(&self) {
+        self.replication.metadata.reload(&**self);
+    }
+
+    fn is_node_removed(&self) -> bool {
+        self.replication.node_removal.is_removed()
+    }
+}
+
+impl<R: Runtime> ReplicationHealth<R> for Rc<Core<R>> {
+    fn shard_copies(&self, cluster: &Cluster, replica: &Replica<R>) -> Option<Copies> {
+        copies(&self.peers, &self.meta.gossip_view(), cluster, replica)
+    }
+
+    fn under_replicated_shards(&self, serving: &Serving<R>) -> u32 {
+        under_replicated(&self.peers, &self.meta.gossip_view(), serving)
+    }
+}
+
+impl<R: Runtime> Checkpoints<R> for Rc<Core<R>> {
+    async fn checkpoint_now(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError> {
+        self.replication.checkpointer.checkpoint_now(store, shard).await
+    }
+}
+
+impl<R: Runtime> FrontEndMetrics for Rc<Core<R>> {
+    fn open_connections(&self) -> u32 {
+        self.connections.get()
+    }
+
+    fn audit_events_dropped(&self) -> u64 {
+        self.auditing.dropped()
+    }
+}

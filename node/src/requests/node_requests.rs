@@ -1,0 +1,153 @@
+//! Routes requests that concern the node, not a shard, to the core and the component that serve them.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_runtime::{CoreId, Runtime, TaskClass, timeout};
+use prost::Message;
+
+use crate::base::failure::Failure;
+use crate::cluster::host::CoreRequests;
+use crate::context::messages::{CoreMessage, NodeRequest};
+use crate::core::Core;
+use crate::replica::responder::{ReplySink, Responder};
+use crate::requests::router::MeshSink;
+
+/// How long a core has to respond to another core.
+const CORE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Passes a response to a task of this core.
+struct LocalSink(RefCell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
+
+impl ReplySink for LocalSink {
+    fn reply(&self, _: u64, kind: FrameKind, body: Bytes) {
+        if let Some(sender) = self.0.borrow_mut().take() {
+            // The task may have timed out.
+            let _ = sender.send((kind, body));
+        }
+    }
+}
+
+impl<R: Runtime> Core<R> {
+    /// Has core 0 answer a request.
+    pub(crate) fn answer_node_request(self: &Rc<Self>, request: NodeRequest, responder: Responder) {
+        send(self, CoreId(0), request, responder);
+    }
+
+    /// Serves a request from another core.
+    pub(crate) fn on_node_request_from_core(
+        self: &Rc<Self>,
+        from: CoreId,
+        ticket: u64,
+        request: NodeRequest,
+    ) {
+        let sink = Rc::new(MeshSink { core: self.clone(), to: from });
+        serve(self, request, Responder::new(sink, ticket, false));
+    }
+
+    /// Answers `ClusterStatus`, which any core can serve.
+    pub(crate) fn answer_cluster_status(self: &Rc<Self>, responder: Responder) {
+        let core = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "cluster-status", async move {
+            responder.result(core.cluster.status.cluster_status(&core).await);
+        });
+    }
+
+    /// Starts or polls a manual compaction, which any core can serve.
+    pub(crate) fn answer_compaction(self: &Rc<Self>, request: v1::NodeCompact, responder: Responder) {
+        let core = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "compact", async move {
+            responder.result(core.cluster.compactor.on_node(&core, request).await.map(compaction_reply));
+        });
+    }
+}
+
+impl<R: Runtime> CoreRequests for Rc<Core<R>> {
+    async fn query_core<M: Message + Default>(&self, core: CoreId, request: NodeRequest) -> Option<M> {
+        let (sender, receiver) = oneshot::channel();
+        let sink = Rc::new(LocalSink(RefCell::new(Some(sender))));
+        send(self, core, request, Responder::new(sink, 0, false));
+        let (kind, body) = timeout(&self.runtime, CORE_TIMEOUT, receiver).await.ok()?.ok()?;
+        if kind == FrameKind::Error {
+            return None;
+        }
+        M::decode(body).ok()
+    }
+}
+
+/// Sends a request to a core, which may be this one.
+fn send<R: Runtime>(core: &Rc<Core<R>>, to: CoreId, request: NodeRequest, responder: Responder) {
+    let from = core.runtime.core();
+    if to == from {
+        serve(core, request, responder);
+    } else if let Some(ticket) = core.mesh.issue_ticket(responder) {
+        core.mesh.send(to, CoreMessage::NodeRequest { from, ticket, request: Box::new(request) });
+    }
+}
+
+fn serve<R: Runtime>(core: &Rc<Core<R>>, request: NodeRequest, responder: Responder) {
+    let cluster = &core.cluster;
+    match request {
+        NodeRequest::Identify => responder.result(cluster.bootstrap.identify()),
+        NodeRequest::Form { from, form } => cluster.bootstrap.answer_form(*from, *form, responder),
+        NodeRequest::Join { from, join } => cluster.admission.answer(core.clone(), &from, *join, responder),
+        NodeRequest::Order(order) => {
+            let executed = cluster.bootstrap.execute(*order, core.clone());
+            responder.result(executed.map(|()| v1::NodeOrderReply::default()));
+        }
+        NodeRequest::NodeStatus { shards, sees_keys } => {
+            let task = core.clone();
+            core.runtime.spawn(TaskClass::Foreground, "node-status", async move {
+                let mut status = task.cluster.status.node_status(&task, shards).await;
+                if !sees_keys {
+                    status.hot_keys.clear();
+                    status.slow_requests.iter_mut().for_each(|slow| slow.key.clear());
+                }
+                responder.message(&status);
+            });
+        }
+        NodeRequest::Scrub => {
+            let task = core.clone();
+            core.runtime.spawn(TaskClass::Foreground, "scrub", async move {
+                responder.result(scrub_all_cores(&task).await);
+            });
+        }
+        NodeRequest::CoreStatus { shards } => responder.message(&cluster.status.core_status(core, shards)),
+        NodeRequest::CoreLeaders => responder.message(&cluster.status.core_leaders()),
+        NodeRequest::CoreMetrics { shards } => {
+            respond_to_core(responder, &cluster.scraper.core_sample(core, shards));
+        }
+        NodeRequest::CoreReadiness => respond_to_core(responder, &cluster.readiness.core_report()),
+        NodeRequest::CoreCompact(request) => {
+            responder.result(cluster.compactor.on_core(core, &request).map(compaction_reply));
+        }
+        NodeRequest::CoreScrub if !core.replicas.is_serving() => responder.fail(&core.replicas.not_serving()),
+        NodeRequest::CoreScrub => responder.message(&core.begin_scrub()),
+    }
+}
+
+/// Responds with a message that is not part of the protocol. Between cores, any frame kind but an error will do.
+fn respond_to_core(responder: Responder, message: &impl Message) {
+    responder.body(FrameKind::NodeStatusReply, message.encode_to_vec().into());
+}
+
+fn compaction_reply(status: v1::CompactionStatus) -> v1::NodeOrderReply {
+    v1::NodeOrderReply { compaction: Some(status) }
+}
+
+/// Starts a scrub on every core. Fails if any core did not start one.
+async fn scrub_all_cores<R: Runtime>(core: &Rc<Core<R>>) -> Result<v1::ScrubReply, Failure> {
+    let mut result = Ok(v1::ScrubReply {});
+    for id in (0..core.mesh.cores()).map(CoreId) {
+        if core.query_core::<v1::ScrubReply>(id, NodeRequest::CoreScrub).await.is_none() {
+            let message = format!("cannot scrub {id}: it has not opened its logs, or did not respond");
+            result = Err(Failure::not_ready(message));
+        }
+    }
+    result
+}
