@@ -231,6 +231,7 @@ impl<R: Runtime> StatusReporter<R> {
             free_bytes: space.free_bytes,
             full: space.is_full(),
             values_repaired: self.counters.values_repaired.get(),
+            logs_scrubbing: self.counters.scrubs_running.get(),
             divergences: self.counters.divergences.get(),
             shards_suspect: serving
                 .replicas
@@ -241,7 +242,6 @@ impl<R: Runtime> StatusReporter<R> {
         };
         for log in &serving.logs {
             let statistics = log.store.statistics();
-            status.logs_scrubbing += u32::from(log.scrub.is_running.get());
             status.scrub_passes += statistics.scrub_passes;
             status.scrub_bytes += statistics.scrub_bytes;
             status.damages += statistics.damages;

@@ -1,12 +1,12 @@
 //! One log of a core, and the batch that accumulates for its next write; see `replication::group_commit`.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Batch, LogMark, ShardId, Store};
 use krita_raft::{Entry, HardState, Index, Message, ReadyNumber};
-use krita_runtime::{Instant, Notify, Runtime};
+use krita_runtime::{Instant, Runtime};
 
 use crate::base::wire::{self, Payload};
 use crate::context::compaction::ManualCompaction;
@@ -20,7 +20,6 @@ pub(crate) struct LogWriter<R: Runtime> {
     pub(crate) found: LogMark,
     /// Its files were corrupt or missing, and were recreated at this start.
     pub(crate) was_replaced: bool,
-    pub(crate) scrub: Scrub,
     pub(crate) compaction: Rc<RefCell<ManualCompaction>>,
     /// The records of the next write.
     batch: Batch,
@@ -67,7 +66,6 @@ impl<R: Runtime> LogWriter<R> {
             number,
             found,
             was_replaced,
-            scrub: Scrub::default(),
             compaction: Rc::default(),
             batch,
             contents: BatchContents::default(),
@@ -147,11 +145,4 @@ pub(crate) fn engine_hard_state(state: HardState) -> krita_engine::HardState {
         vote: state.vote.map(|vote| vote.0),
         commit: krita_engine::Index(state.commit.0),
     }
-}
-
-/// One log's scrubbing.
-#[derive(Default)]
-pub(crate) struct Scrub {
-    pub(crate) wanted: Notify,
-    pub(crate) is_running: Cell<bool>,
 }

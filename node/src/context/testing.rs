@@ -25,6 +25,7 @@ use crate::peers::cluster::{self, Cluster};
 use crate::replica::responder::{ReplySink, Responder};
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
+use crate::replication::suspects::SuspectTracker;
 use crate::storage::open::ReplicaOpener;
 
 /// The simulated time after which a test fails.
@@ -101,6 +102,16 @@ impl TestContext {
         self.meta.set(cluster.state.clone());
         self.peers.begin(&cluster);
         self.replicas.start_serving(serving);
+    }
+
+    /// A tracker for the suspect replicas of this core.
+    pub(crate) fn suspects(&self) -> Rc<SuspectTracker<SimRuntime>> {
+        Rc::new(SuspectTracker::new(
+            self.runtime.clone(),
+            self.lifecycle.clone(),
+            self.replicas.clone(),
+            self.peers.clone(),
+        ))
     }
 
     /// The store of the log that [`Self::serve`] opened.

@@ -32,6 +32,7 @@ use crate::core::transaction_host::TransactionHost;
 use crate::identity::Identity;
 use crate::metrics::CoreMetrics;
 use crate::peers::Peers;
+use crate::repair::Repair;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
 use crate::replication::{Handles, Replication};
@@ -60,6 +61,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) meta: Rc<MetaView>,
     pub(crate) running: Rc<RunningConfig>,
     pub(crate) replication: Replication<R>,
+    pub(crate) repair: Repair<R>,
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) callers: Callers,
     pub(crate) auditing: Auditing,
@@ -67,8 +69,6 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) cluster: ClusterServices<R>,
     pub(crate) counters: Rc<Counters>,
     pub(crate) metrics: Rc<CoreMetrics>,
-    /// What nodes have said of this one's logs before this core served, with their numbers.
-    pub(crate) early_memory: RefCell<Vec<(u32, krita_proto::v1::RememberedLogs)>>,
     pub(crate) opener: Rc<ReplicaOpener<R>>,
     pub(crate) connections: Cell<u32>,
     /// Bounds the bytes of requests and responses in flight.
@@ -120,7 +120,7 @@ impl<R: Runtime> Core<R> {
         let (replicas, meta) = (Rc::new(ReplicaSet::new()), Rc::<MetaView>::default());
         let clock = Rc::new(LogClock::new(runtime.clone(), &node));
         let mesh = Rc::new(CoreMesh::new(runtime.clone(), mesh, lifecycle.clone()));
-        let replication = Replication::new(&Handles {
+        let handles = Handles {
             runtime: &runtime,
             node: &node,
             lifecycle: &lifecycle,
@@ -132,7 +132,9 @@ impl<R: Runtime> Core<R> {
             metrics: &metrics,
             views: &views,
             opener: &opener,
-        });
+        };
+        let replication = Replication::new(&handles);
+        let repair = Repair::new(&handles, counters.clone(), &replication.suspects);
         let handles = crate::cluster::Handles {
             runtime: &runtime,
             node: &node,
@@ -162,6 +164,7 @@ impl<R: Runtime> Core<R> {
             mesh,
             meta,
             replication,
+            repair,
             runtime,
             node,
             lifecycle,
@@ -173,7 +176,6 @@ impl<R: Runtime> Core<R> {
             cluster,
             counters,
             metrics,
-            early_memory: RefCell::default(),
             opener,
             connections: Cell::new(0),
             memory,

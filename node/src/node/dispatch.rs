@@ -81,7 +81,9 @@ impl<R: Runtime> Core<R> {
                 self.peers.set_promise(node_number, election_timeout);
                 self.replication.timing.apply();
             }
-            CoreMessage::Remembered { from, remembered } => self.on_remembered(from, &remembered),
+            CoreMessage::Remembered { from, remembered } => {
+                self.repair.lost_writes.on_report(from, &remembered)
+            }
             CoreMessage::GossipView(view) => self.cluster.gossip.set_view(view),
             CoreMessage::Serve(serve) => self.begin_serving(serve),
             CoreMessage::Meta(state) => {

@@ -50,7 +50,7 @@ impl<R: Runtime> Core<R> {
         }
         let (logs, shards) = (serving.logs.len(), serving.replicas.len());
         tracing::info!(core = self.runtime.core().0, logs, shards, "serving");
-        self.recall_logs().await;
+        self.repair.lost_writes.load_positions().await;
         self.peers.begin(&serving.cluster);
         self.replicas.start_serving(serving);
         // The configuration may have changed while the logs were opened, and others may have promised less since the
@@ -60,7 +60,7 @@ impl<R: Runtime> Core<R> {
         // What another core's replica of shard 0 said before this core served, or what this one's knows from its disk.
         self.replication.metadata.reload(&**self);
         self.replication.metadata.publish(&**self);
-        self.hear_early_memory();
+        self.repair.lost_writes.check_early_reports();
         self.replication.group_commit.publish_log_marks();
         self.replicas.set_status(condition::SERVING.to_owned(), Vec::new());
         self.start_background();
@@ -77,10 +77,8 @@ impl<R: Runtime> Core<R> {
         });
         self.runtime.spawn(TaskClass::Background, "checkpoint", self.replication.checkpointer.clone().run());
         self.runtime.spawn(TaskClass::Foreground, "room", self.replication.disk_space.clone().run());
-        let core = self.clone();
-        self.runtime.spawn(TaskClass::Background, "memory", core.keep_memory());
-        let core = self.clone();
-        self.runtime.spawn(TaskClass::Background, "compare", core.compare_replicas());
+        self.runtime.spawn(TaskClass::Background, "memory", self.repair.lost_writes.clone().save_positions());
+        self.runtime.spawn(TaskClass::Background, "compare", self.repair.divergence.clone().run());
         self.runtime.spawn(
             TaskClass::Background,
             "ask-membership",
@@ -103,15 +101,16 @@ impl<R: Runtime> Core<R> {
                 self.cluster.promises.clone().expire_earlier(),
             );
         }
-        let guard = self.replicas.serving();
-        let logs = guard.as_ref().map(|serving| serving.logs.iter()).into_iter().flatten();
-        for (position, log) in logs.enumerate() {
-            let damages = self.clone().watch_damages(log.store.clone());
-            self.runtime.spawn(TaskClass::Background, "damages", damages);
-            let scrub = self.clone().scrub_log(log.store.clone(), position);
-            self.runtime.spawn(TaskClass::Background, "scrub", scrub);
+        if let Some(serving) = self.replicas.serving().as_ref() {
+            for log in &serving.logs {
+                self.runtime.spawn(
+                    TaskClass::Background,
+                    "damages",
+                    self.repair.repairer.clone().run(log.store.clone()),
+                );
+                self.repair.scrubber.start(log.store.clone(), serving.cluster.logs_total);
+            }
         }
-        drop(guard);
         self.runtime.spawn(TaskClass::Foreground, "balance", self.replication.leader_balancer.clone().run());
         // Replicas that may lead at once (a group of one) have something to do.
         let mut guard = self.replicas.serving_mut();

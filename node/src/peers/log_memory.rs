@@ -1,5 +1,5 @@
 //! What is remembered of the logs of other nodes: how far each said that it is durable. What for, says
-//! `repair::log_memory`.
+//! `repair::lost_writes`.
 
 use std::collections::BTreeMap;
 

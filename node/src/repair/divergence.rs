@@ -1,8 +1,8 @@
-//! Replicas of a shard compare themselves: each keeps the rolling hash of its state at some indexes, and the leader
-//! asks the others for theirs. Equal replicas have equal hashes at equal indexes.
+//! Detects replicas whose state has diverged. Every replica keeps a rolling hash of its state at recent log indexes,
+//! and each core periodically compares the hashes of the shards that it leads with those of their followers.
 //!
-//! A replica that differs from the majority is quarantined and gets a snapshot. Without a majority the difference is
-//! only reported.
+//! A replica that differs from the majority is quarantined until a snapshot replaces its state. Without a majority, the
+//! divergence is only reported.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -13,36 +13,41 @@ use krita_raft::{ReplicaId, Suspicion};
 use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
-use crate::core::Core;
+use crate::context::{Lifecycle, ReplicaSet};
 use crate::meta::node_of;
+use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::replica::responder::Responder;
+use crate::replica::source::Counters;
+use crate::replication::suspects::SuspectTracker;
 
-/// How often a leader compares all its shards: a difference is found within a few times this.
+/// How often a leader compares all its shards: divergence is found within a few intervals.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a peer has to answer, and how long a comparison on demand tries again.
+/// How long a peer has to respond.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The pause before a requested comparison asks again for missing hashes.
 const VERIFY_RETRY: Duration = Duration::from_millis(50);
 
-/// Shards that one message compares.
+/// The maximum number of shards in one comparison.
 const SHARDS_MAX: usize = 4096;
 
 /// The result of a comparison at one index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Verdict {
     Equal,
-    /// These differ from what a majority of the group has.
+    /// These replicas differ from `hash`, is_selected a majority has.
     Minority {
         hash: u64,
         replicas: Vec<ReplicaId>,
     },
-    /// They differ, and no majority agrees.
+    /// The hashes differ, and no majority agrees.
     Undecided,
 }
 
-/// Judges the hashes at one index of a group with these voters. A learner has no say: it has what its leader had.
-fn judge(hashes: &[(ReplicaId, u64)], voters: &[ReplicaId]) -> Verdict {
+/// Compares the hashes at one index. Only voters count: a learner has a copy of its leader's state.
+fn compare(hashes: &[(ReplicaId, u64)], voters: &[ReplicaId]) -> Verdict {
     if hashes.windows(2).all(|pair| pair[0].1 == pair[1].1) {
         return Verdict::Equal;
     }
@@ -59,26 +64,47 @@ fn judge(hashes: &[(ReplicaId, u64)], voters: &[ReplicaId]) -> Verdict {
     }
 }
 
-/// What the replicas of one shard said: by index, then the hashes there.
-type Said = BTreeMap<u64, Vec<(ReplicaId, u64)>>;
+/// The hashes that the replicas of one shard reported, by log index. The leader's comes first.
+type HashesByIndex = BTreeMap<u64, Vec<(ReplicaId, u64)>>;
 
-impl<R: Runtime> Core<R> {
-    /// Compares the replicas of every shard that this core leads, again and again.
-    pub(crate) async fn compare_replicas(self: Rc<Self>) {
+/// Compares the replicas of the shards that this core leads, and responds to the comparisons of other leaders.
+pub(crate) struct DivergenceChecker<R: Runtime> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    peers: Rc<Peers<R>>,
+    counters: Rc<Counters>,
+    suspects: Rc<SuspectTracker<R>>,
+}
+
+impl<R: Runtime> DivergenceChecker<R> {
+    pub(crate) fn new(
+        runtime: R,
+        lifecycle: Rc<Lifecycle>,
+        replicas: Rc<ReplicaSet<R>>,
+        peers: Rc<Peers<R>>,
+        counters: Rc<Counters>,
+        suspects: Rc<SuspectTracker<R>>,
+    ) -> Self {
+        Self { runtime, lifecycle, replicas, peers, counters, suspects }
+    }
+
+    /// Compares periodically until the core ends.
+    pub(crate) async fn run(self: Rc<Self>) {
         while !self.lifecycle.is_ending() {
             self.runtime.sleep(COMPARE_INTERVAL).await;
-            let led = self.led_points(|_| true);
-            for (shard, said) in self.ask_for_hashes(led).await {
-                self.act_on(shard, &said).await;
+            let led = self.leader_hashes(|_| true);
+            for (shard, reported) in self.collect_hashes(led).await {
+                self.handle_divergence(shard, &reported).await;
             }
         }
     }
 
-    /// The points of the shards that this core leads.
-    fn led_points(&self, which: impl Fn(u32) -> bool) -> BTreeMap<u32, Said> {
+    /// The local hashes of the selected shards that this core leads.
+    fn leader_hashes(&self, is_selected: impl Fn(u32) -> bool) -> BTreeMap<u32, HashesByIndex> {
         let guard = self.replicas.serving();
         let replicas = guard.as_ref().map(|serving| serving.replicas.values()).into_iter().flatten();
-        let led = replicas.filter(|replica| replica.is_leader() && which(replica.shard));
+        let led = replicas.filter(|replica| replica.is_leader() && is_selected(replica.shard));
         led.map(|replica| {
             let points = replica.hashes.points().into_iter();
             (replica.shard, points.map(|(index, hash)| (index, vec![(replica.id, hash)])).collect())
@@ -87,10 +113,13 @@ impl<R: Runtime> Core<R> {
         .collect()
     }
 
-    /// Adds what the other replicas have at these points, as far as they answer.
-    async fn ask_for_hashes(&self, mut said: BTreeMap<u32, Said>) -> BTreeMap<u32, Said> {
+    /// Adds the hashes at the same indexes from the other replicas that respond.
+    async fn collect_hashes(
+        &self,
+        mut reported: BTreeMap<u32, HashesByIndex>,
+    ) -> BTreeMap<u32, HashesByIndex> {
         let mut requests: BTreeMap<(u32, u16), (u32, v1::CompareHashes)> = BTreeMap::new();
-        for (shard, points) in &said {
+        for (shard, points) in &reported {
             for node in self.other_nodes(*shard) {
                 let core = self.peers.core_of_shard(node, *shard).unwrap_or(0);
                 let (_, request) = requests.entry((node, core)).or_insert((*shard, Default::default()));
@@ -102,20 +131,20 @@ impl<R: Runtime> Core<R> {
                 request.hashes.extend(points.iter().map(point));
             }
         }
-        let asked = requests.into_iter().map(|((node, _), (shard, request))| async move {
+        let replies = requests.into_iter().map(|((node, _), (shard, request))| async move {
             (node, self.peers.request(node, shard, &request, COMPARE_TIMEOUT).await)
         });
-        for (node, reply) in futures_util::future::join_all(asked).await {
+        for (node, reply) in futures_util::future::join_all(replies).await {
             let Ok(reply) = reply else { continue };
             for point in reply.hashes {
                 let Some(replica) = self.replica_on(point.shard, node) else { continue };
-                let at = said.get_mut(&point.shard).and_then(|said| said.get_mut(&point.index));
+                let at = reported.get_mut(&point.shard).and_then(|reported| reported.get_mut(&point.index));
                 if let Some(hashes) = at.filter(|hashes| hashes.iter().all(|(known, _)| *known != replica)) {
                     hashes.push((replica, point.state_hash));
                 }
             }
         }
-        said
+        reported
     }
 
     fn other_nodes(&self, shard: u32) -> Vec<u32> {
@@ -129,12 +158,12 @@ impl<R: Runtime> Core<R> {
         guard.as_ref()?.replicas.get(shard)?.member_on(node)
     }
 
-    async fn act_on(self: &Rc<Self>, shard: u32, said: &Said) {
+    async fn handle_divergence(&self, shard: u32, reported: &HashesByIndex) {
         let voters =
             self.replicas.inspect(shard, |replica| replica.raft.configuration().all_voters().collect());
         let Some(voters): Option<Vec<ReplicaId>> = voters else { return };
-        for (index, hashes) in said {
-            match judge(hashes, &voters) {
+        for (index, hashes) in reported {
+            match compare(hashes, &voters) {
                 Verdict::Equal => {}
                 Verdict::Undecided => {
                     self.count_divergence();
@@ -166,7 +195,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Quarantines the replicas that differ from the majority's hash.
-    async fn quarantine(self: &Rc<Self>, shard: u32, index: u64, hash: u64, replicas: &[ReplicaId]) {
+    async fn quarantine(&self, shard: u32, index: u64, hash: u64, replicas: &[ReplicaId]) {
         let Some(own) = self.replicas.inspect(shard, |replica| replica.id) else { return };
         let point = v1::AppliedHash { shard, index, state_hash: hash };
         for replica in replicas {
@@ -176,28 +205,28 @@ impl<R: Runtime> Core<R> {
                 let node = node_of(*replica).0;
                 let request = v1::CompareHashes { hashes: Vec::new(), diverged: vec![point] };
                 if let Err(error) = self.peers.request(node, shard, &request, COMPARE_TIMEOUT).await {
-                    // It will differ the next time, too.
+                    // The next comparison finds the same divergence.
                     tracing::warn!(shard, node, %error, "cannot notify a diverged replica");
                 }
             }
         }
     }
 
-    /// Called when the majority has another state than this replica.
-    fn on_divergence(self: &Rc<Self>, point: &v1::AppliedHash) {
+    /// Quarantines the local replica if it differs from the majority's hash.
+    fn on_divergence(&self, point: &v1::AppliedHash) {
         let differs =
             |replica: &Replica<R>| replica.hashes.at(point.index).is_some_and(|own| own != point.state_hash);
         self.replicas.with_replica(point.shard, |replica| {
             if differs(replica) {
                 let reason =
                     format!("the replica's state differs from the majority's at entry {}", point.index);
-                self.replication.suspects.suspect_replica(replica, Suspicion::NeedsSnapshot, &reason);
+                self.suspects.suspect_replica(replica, Suspicion::NeedsSnapshot, &reason);
             }
         });
     }
 
-    /// A leader compares: answers with the hashes that are known here, and takes in what it has found.
-    pub(crate) fn on_compare_hashes(self: &Rc<Self>, request: v1::CompareHashes, responder: Responder) {
+    /// Responds to a leader with the local hashes, after quarantining the replicas that it reports as diverged.
+    pub(crate) fn on_compare_hashes(&self, request: v1::CompareHashes, responder: Responder) {
         for point in &request.diverged {
             self.on_divergence(point);
         }
@@ -211,22 +240,22 @@ impl<R: Runtime> Core<R> {
         responder.message(&v1::CompareHashesReply { hashes });
     }
 
-    /// Compares the replicas of one shard that this core leads, at an index that as many as possible have.
+    /// Compares the replicas of one shard that this core leads, at the index that most of them have a hash for.
     pub(crate) async fn verify(self: Rc<Self>, shard: u32, deadline: Instant, responder: Responder) {
         let others = self.other_nodes(shard).len();
         let mut best: Option<(u64, Vec<(ReplicaId, u64)>)> = None;
         loop {
-            let said = self.ask_for_hashes(self.led_points(|led| led == shard)).await.remove(&shard);
-            let Some(said) = said else {
+            let reported = self.collect_hashes(self.leader_hashes(|led| led == shard)).await.remove(&shard);
+            let Some(reported) = reported else {
                 return responder.fail(&Failure::unavailable("the shard's leader has changed"));
             };
-            self.act_on(shard, &said).await;
-            let met = said.into_iter().max_by_key(|(index, hashes)| (hashes.len(), *index));
-            if met.as_ref().map(|met| met.1.len()) > best.as_ref().map(|best| best.1.len()) {
-                best = met;
+            self.handle_divergence(shard, &reported).await;
+            let common = reported.into_iter().max_by_key(|(index, hashes)| (hashes.len(), *index));
+            if common.as_ref().map(|common| common.1.len()) > best.as_ref().map(|best| best.1.len()) {
+                best = common;
             }
-            let is_whole = best.as_ref().is_some_and(|(_, hashes)| hashes.len() > others);
-            if is_whole || self.runtime.now() + VERIFY_RETRY >= deadline {
+            let is_complete = best.as_ref().is_some_and(|(_, hashes)| hashes.len() > others);
+            if is_complete || self.runtime.now() + VERIFY_RETRY >= deadline {
                 break;
             }
             self.runtime.sleep(VERIFY_RETRY).await;
@@ -245,31 +274,92 @@ impl<R: Runtime> Core<R> {
                 }
             })
             .collect();
-        let equal = judge(&hashes, &[]) == Verdict::Equal;
+        let equal = compare(&hashes, &[]) == Verdict::Equal;
         responder.message(&v1::VerifyReply { shard, index, replicas, equal });
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::error::ErrorCode;
+    use krita_runtime::Clock as _;
+    use krita_runtime::sim::SimRuntime;
+
     use super::*;
+    use crate::context::testing::{self, Responses, TestContext};
+
+    /// A checker whose replica of shard 1 is a follower with the hash 5 at index 1.
+    async fn checker(context: &TestContext) -> Rc<DivergenceChecker<SimRuntime>> {
+        context.serve(3).await;
+        context.replicas.with_replica(1, |replica| replica.hashes.reset(1, 5));
+        Rc::new(DivergenceChecker::new(
+            context.runtime.clone(),
+            context.lifecycle.clone(),
+            context.replicas.clone(),
+            context.peers.clone(),
+            context.counters.clone(),
+            context.suspects(),
+        ))
+    }
+
+    fn point(index: u64, state_hash: u64) -> v1::AppliedHash {
+        v1::AppliedHash { shard: 1, index, state_hash }
+    }
+
+    /// Sends a request for the hashes at indexes 1 and 2, and returns those in the response.
+    fn request(
+        checker: &DivergenceChecker<SimRuntime>,
+        diverged: Vec<v1::AppliedHash>,
+    ) -> Vec<v1::AppliedHash> {
+        let responses = Rc::new(Responses::default());
+        let request = v1::CompareHashes { hashes: vec![point(1, 0), point(2, 0)], diverged };
+        checker.on_compare_hashes(request, responses.responder());
+        responses.take::<v1::CompareHashesReply>().expect("a response").hashes
+    }
+
+    #[test]
+    fn a_replica_that_agrees_with_the_majority_reports_its_known_hashes() {
+        testing::run(async |context| {
+            assert_eq!(request(&*checker(&context).await, vec![point(1, 5)]), [point(1, 5)]);
+        });
+    }
+
+    #[test]
+    fn a_diverged_replica_is_quarantined_and_reports_no_hashes() {
+        testing::run(async |context| {
+            assert_eq!(request(&*checker(&context).await, vec![point(1, 6)]), []);
+            assert_eq!(context.replicas.inspect(1, |replica| replica.is_quarantined()), Some(true));
+        });
+    }
+
+    #[test]
+    fn a_follower_cannot_verify() {
+        testing::run(async |context| {
+            let responses = Rc::new(Responses::default());
+            checker(&context).await.verify(1, context.runtime.now(), responses.responder()).await;
+            assert_eq!(
+                responses.take::<v1::Error>().expect("a response").code,
+                ErrorCode::Unavailable as u32
+            );
+        });
+    }
 
     #[test]
     fn a_majority_decides_and_a_tie_does_not() {
-        let said = |hashes: &[u64]| {
+        let reported = |hashes: &[u64]| {
             let replicas = (1..).map(ReplicaId);
             replicas.zip(hashes.iter().copied()).collect::<Vec<_>>()
         };
         let voters = [1, 2, 3].map(ReplicaId);
-        assert_eq!(judge(&said(&[5, 5, 5]), &voters), Verdict::Equal);
-        assert_eq!(judge(&said(&[5]), &voters), Verdict::Equal, "the others do not answer");
+        assert_eq!(compare(&reported(&[5, 5, 5]), &voters), Verdict::Equal);
+        assert_eq!(compare(&reported(&[5]), &voters), Verdict::Equal, "the others do not answer");
         let minority = Verdict::Minority { hash: 5, replicas: vec![ReplicaId(2)] };
-        assert_eq!(judge(&said(&[5, 6, 5]), &voters), minority);
+        assert_eq!(compare(&reported(&[5, 6, 5]), &voters), minority);
         let with_learner = Verdict::Minority { hash: 6, replicas: vec![ReplicaId(1), ReplicaId(4)] };
-        assert_eq!(judge(&said(&[5, 6, 6, 5]), &voters), with_learner, "a learner has no say");
-        assert_eq!(judge(&said(&[5, 6]), &voters), Verdict::Undecided, "one does not answer");
-        assert_eq!(judge(&said(&[5, 6, 7]), &voters), Verdict::Undecided);
+        assert_eq!(compare(&reported(&[5, 6, 6, 5]), &voters), with_learner, "a learner does not count");
+        assert_eq!(compare(&reported(&[5, 6]), &voters), Verdict::Undecided, "one does not answer");
+        assert_eq!(compare(&reported(&[5, 6, 7]), &voters), Verdict::Undecided);
         let leader = Verdict::Minority { hash: 6, replicas: vec![ReplicaId(1)] };
-        assert_eq!(judge(&said(&[5, 6, 6]), &voters), leader, "the leader is not more right than others");
+        assert_eq!(compare(&reported(&[5, 6, 6]), &voters), leader, "the leader can be the minority");
     }
 }

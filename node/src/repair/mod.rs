@@ -1,6 +1,65 @@
-//! Damage: how it is found, and how it is mended from other replicas.
+//! Detects corrupt, diverged and truncated replicas on one core, and starts their repair from other replicas.
+//!
+//! | Component | Detects | Response |
+//! |---|---|---|
+//! | [`Scrubber`] | checksum errors in data that no request reads | the engine queues them for the [`Repairer`] |
+//! | [`Repairer`] | | fetches the value from a peer, checkpoints, or quarantines the replica |
+//! | [`DivergenceChecker`] | a replica whose state hash differs from the majority's | quarantines it |
+//! | [`LostWriteDetector`] | a log that ends before a position that it reported as durable | marks its replicas suspect |
 
-pub(crate) mod divergence;
-pub(crate) mod log_memory;
-pub(crate) mod mending;
-pub(crate) mod scrubbing;
+use std::rc::Rc;
+
+use krita_runtime::Runtime;
+
+use crate::replica::source::Counters;
+use crate::replication::Handles;
+use crate::replication::suspects::SuspectTracker;
+
+mod divergence;
+mod lost_writes;
+mod repairer;
+mod scrubber;
+
+pub(crate) use divergence::DivergenceChecker;
+pub(crate) use lost_writes::LostWriteDetector;
+pub(crate) use repairer::Repairer;
+pub(crate) use scrubber::Scrubber;
+
+/// The repair components of one core.
+pub(crate) struct Repair<R: Runtime> {
+    pub(crate) scrubber: Rc<Scrubber<R>>,
+    pub(crate) repairer: Rc<Repairer<R>>,
+    pub(crate) divergence: Rc<DivergenceChecker<R>>,
+    pub(crate) lost_writes: Rc<LostWriteDetector<R>>,
+}
+
+impl<R: Runtime> Repair<R> {
+    /// Builds the components. It starts no task.
+    pub(crate) fn new(
+        handles: &Handles<'_, R>,
+        counters: Rc<Counters>,
+        suspects: &Rc<SuspectTracker<R>>,
+    ) -> Self {
+        let runtime = || handles.runtime.clone();
+        let lifecycle = || handles.lifecycle.clone();
+        let replicas = || handles.replicas.clone();
+        let peers = || handles.peers.clone();
+        let (node, mesh) = (handles.node.clone(), handles.mesh.clone());
+        let divergence = DivergenceChecker::new(
+            runtime(),
+            lifecycle(),
+            replicas(),
+            peers(),
+            counters.clone(),
+            suspects.clone(),
+        );
+        let lost_writes =
+            LostWriteDetector::new(runtime(), node, lifecycle(), replicas(), mesh, peers(), suspects.clone());
+        Self {
+            scrubber: Rc::new(Scrubber::new(runtime(), lifecycle(), handles.running.clone(), counters)),
+            repairer: Rc::new(Repairer::new(runtime(), lifecycle(), replicas(), suspects.clone())),
+            divergence: Rc::new(divergence),
+            lost_writes: Rc::new(lost_writes),
+        }
+    }
+}

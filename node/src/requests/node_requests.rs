@@ -127,7 +127,10 @@ fn serve<R: Runtime>(core: &Rc<Core<R>>, request: NodeRequest, responder: Respon
             responder.result(cluster.compactor.on_core(core, &request).map(compaction_reply));
         }
         NodeRequest::CoreScrub if !core.replicas.is_serving() => responder.fail(&core.replicas.not_serving()),
-        NodeRequest::CoreScrub => responder.message(&core.begin_scrub()),
+        NodeRequest::CoreScrub => {
+            core.repair.scrubber.request_pass();
+            responder.message(&v1::ScrubReply {});
+        }
     }
 }
 

@@ -173,7 +173,7 @@ impl<R: Runtime> Core<R> {
         let core = self.clone();
         match operation {
             ShardOperation::Verify => {
-                let verify = core.verify(shard, deadline, responder);
+                let verify = self.repair.divergence.clone().verify(shard, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "verify", verify);
             }
             ShardOperation::Order(order) => {

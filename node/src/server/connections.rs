@@ -427,10 +427,14 @@ impl<R: Runtime> Core<R> {
                 });
             }
             FrameKind::FetchValue if self.member_number(session).is_some() => {
-                self.decode_and(frame, responder, Self::on_fetch_value);
+                self.decode_and(frame, responder, |core, request, responder| {
+                    core.repair.repairer.on_fetch_value(request, responder)
+                });
             }
             FrameKind::CompareHashes if self.member_number(session).is_some() => {
-                self.decode_and(frame, responder, Self::on_compare_hashes);
+                self.decode_and(frame, responder, |core, request, responder| {
+                    core.repair.divergence.on_compare_hashes(request, responder)
+                });
             }
             FrameKind::AskMembership if self.member_number(session).is_some() => {
                 self.decode_and(frame, responder, |core, message, responder| {
@@ -487,7 +491,7 @@ impl<R: Runtime> Core<R> {
             .as_ref()
             .is_some_and(|serving| serving.cluster.node_number == remembered.node_number);
         if let Some(from) = self.replicas.number_of(node).filter(|_| is_about_us) {
-            self.on_remembered(from, remembered);
+            self.repair.lost_writes.on_report(from, remembered);
         }
     }
 

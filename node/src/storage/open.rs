@@ -1,4 +1,4 @@
-//! Opens logs, and makes replicas from what is in them.
+//! Opens the logs of one core and restores the replicas that they contain.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ use crate::replica::{Replica, ReplicaParts, raft_time};
 use crate::storage::lost_logs;
 use crate::storage::ownership::{self, meta_marker};
 
-/// How a log of this node is opened.
+/// The engine options for a log of this node.
 pub(crate) fn log_options(config: &Config, log: u16, logs_total: u16) -> krita_engine::Options {
     let mut options = krita_engine::Options::new(log_directory(config, log), LogId(log));
     options.segment_bytes = u32::try_from(config.segment_bytes).expect("bounded by the configuration");
@@ -46,13 +46,13 @@ pub(crate) fn log_options(config: &Config, log: u16, logs_total: u16) -> krita_e
     options.reserve_bytes = config.disk_reserve_bytes;
     options.regions_of = Some(regions_of);
     options.checkpoint_after_bytes = config.checkpoint_after_bytes;
-    // Small segments want small batches, and a batch must hold two pieces and a block.
+    // Small segments need small batches, and a batch must hold two chunks and a block.
     options.batch_bytes_max = options.batch_bytes_max.min(options.segment_bytes / 4);
     options.piece_bytes = options.piece_bytes.min(options.batch_bytes_max / 4);
     options
 }
 
-/// A log's part of the memory whose size may change while the node runs.
+/// A log's share of the reloadable memory budgets.
 pub(crate) fn log_budgets(config: &Config, logs_total: u16) -> Budgets {
     Budgets {
         value_cache: share(config.value_cache_bytes, logs_total),
@@ -61,7 +61,7 @@ pub(crate) fn log_budgets(config: &Config, logs_total: u16) -> Budgets {
     }
 }
 
-/// One of so many equal parts.
+/// Divides a budget into equal parts.
 pub(crate) fn share(bytes: u64, parts: u16) -> usize {
     usize::try_from(bytes / u64::from(parts.max(1))).unwrap_or(usize::MAX)
 }
@@ -122,8 +122,8 @@ impl<R: Runtime> ReplicaOpener<R> {
         for log in (0..cluster.logs_total).filter(|log| cluster.core_of_log(*log) == here) {
             let (opened, shards) = self.open_log(&cluster, log).await?;
             for shard in shards {
-                let behind = memberships_behind(&opened.store, &shard.shard).await?;
-                let replica = self.restore(&cluster, &opened.store, logs.len(), shard, behind, timing())?;
+                let changes = read_membership_changes(&opened.store, &shard.shard).await?;
+                let replica = self.restore(&cluster, &opened.store, logs.len(), shard, changes, timing())?;
                 replicas.insert(replica.shard, replica);
             }
             logs.push(LogWriter::new(opened));
@@ -132,7 +132,7 @@ impl<R: Runtime> ReplicaOpener<R> {
         Ok(Serving { cluster, logs, replicas, notes, departed: BTreeMap::new() })
     }
 
-    /// Opens one log and makes its shards what the ownership says: new ones are created, foreign ones removed.
+    /// Opens one log, creates the shards that it should own but lacks, and removes those that it does not own.
     async fn open_log(
         &self,
         cluster: &Cluster,
@@ -141,20 +141,20 @@ impl<R: Runtime> ReplicaOpener<R> {
         let config = self.node.config();
         let (store, recovered, is_set_aside) = lost_logs::open(&self.runtime, config, cluster, log).await?;
         let found = store.found_mark();
-        let mut mine = BTreeMap::new();
+        let mut owned = BTreeMap::new();
         for shard in recovered {
             let number = shard.shard.0;
             let is_held = cluster.noted.held(number) == Some(ReplicaId(shard.replica.0));
             if cluster.log_of(number) == Some(log) && is_held {
-                mine.insert(number, Opened { shard, is_new: false });
+                owned.insert(number, Opened { shard, is_new: false });
             } else {
-                // Left over from a handoff to another log, which owns it now. Or from a replica that was removed, or
-                // was being made and has not said a word.
+                // The shard moved to another log, or its replica was removed, or its creation was interrupted before it
+                // sent any message.
                 tracing::info!(log, shard = number, "deleting a leftover replica that was moved or removed");
                 store.remove_shard(shard.shard).await.map_err(|error| failure(log, &error))?;
             }
         }
-        let missing: Vec<u32> = cluster.shards_of(log).filter(|shard| !mine.contains_key(shard)).collect();
+        let missing: Vec<u32> = cluster.shards_of(log).filter(|shard| !owned.contains_key(shard)).collect();
         let marker = ownership::marker(config, log);
         let is_marked = ownership::exists(&self.runtime, &marker).await;
         let gains_meta = log == META_LOG && !ownership::exists(&self.runtime, &meta_marker(config)).await;
@@ -166,40 +166,40 @@ impl<R: Runtime> ReplicaOpener<R> {
                 tracing::error!(log, ?missing, "{reason}; the replicas will be rebuilt from their leaders");
                 lost_logs::make_note(&self.runtime, config, log, &reason).await?;
             }
-            self.create_shards(cluster, log, &store, missing, &mut mine).await?;
+            self.create_shards(cluster, log, &store, missing, &mut owned).await?;
         }
         if !is_marked {
-            // Also if the shards were here: a start may have ended between creating them and this.
+            // Even if no shard was missing: an earlier process may have crashed after it created them.
             ownership::mark_created(&self.runtime, &marker).await?;
         }
         if gains_meta {
             ownership::mark_created(&self.runtime, &meta_marker(config)).await?;
         }
-        let shards = mine.values_mut().map(|opened| &mut opened.shard);
+        let shards = owned.values_mut().map(|opened| &mut opened.shard);
         lost_logs::act_on_note(&self.runtime, config, log, &store, shards).await?;
         let was_replaced = is_set_aside || (is_marked && lacks_shards);
-        Ok((OpenedLog { store, number: log, found, was_replaced }, mine.into_values().collect()))
+        Ok((OpenedLog { store, number: log, found, was_replaced }, owned.into_values().collect()))
     }
 
-    /// Creates the shards of a log at its very first opening, or those that were lost since: a replica that forgot
-    /// what it acknowledged must not vote, which is noted before.
+    /// Creates the shards of a new log, or shards that were lost. For lost shards the caller must first record the loss
+    /// durably: a replica that has lost acknowledged entries must not vote.
     async fn create_shards(
         &self,
         cluster: &Cluster,
         log: u16,
         store: &Store<R>,
         missing: Vec<u32>,
-        mine: &mut BTreeMap<u32, Opened>,
+        owned: &mut BTreeMap<u32, Opened>,
     ) -> Result<(), NodeFailure> {
         let held = missing.iter().filter_map(|shard| cluster.noted.held(*shard));
         let fresh: Vec<NewShard> = held.filter_map(|replica| new_shard(cluster, replica)).collect();
         for shard in &fresh {
-            mine.insert(shard.shard.0, Opened { shard: recovered_fresh(shard), is_new: true });
+            owned.insert(shard.shard.0, Opened { shard: recovered_fresh(shard), is_new: true });
         }
         store.create_shards(fresh).await.map_err(|error| failure(log, &error))
     }
 
-    /// Makes the replica of a shard that was opened.
+    /// Builds the replica of an opened shard. `log` is the position of its log among those of this core.
     pub(crate) fn restore(
         &self,
         cluster: &Cluster,
@@ -212,10 +212,10 @@ impl<R: Runtime> ReplicaOpener<R> {
         let Opened { shard: recovered, is_new } = opened;
         let shard = recovered.shard.0;
         let bad = |what: &str| NodeFailure(format!("the checkpoint of shard {shard} has no valid {what}"));
-        let doubt = recovered.suspect.as_deref();
-        let doubt = doubt.map(|reason| SuspectMark::restored(reason, recovered.state_damaged));
-        // A snapshot will replace the state, so it may be damaged.
-        let is_quarantined = doubt.as_ref().is_some_and(SuspectMark::is_quarantined);
+        let mark = recovered.suspect.as_deref();
+        let mark = mark.map(|reason| SuspectMark::restored(reason, recovered.state_damaged));
+        // A snapshot will replace the state, so it may be corrupt.
+        let is_quarantined = mark.as_ref().is_some_and(SuspectMark::is_quarantined);
         let membership = match Membership::decode(&recovered.checkpoint.configuration) {
             Some(membership) => membership,
             None if is_quarantined => first_membership(cluster, ReplicaId(recovered.replica.0)),
@@ -248,7 +248,7 @@ impl<R: Runtime> ReplicaOpener<R> {
             // An empty hard state proves nothing: a heartbeat is answered, and a lease rests on that answer,
             // before the term that came with it is durable.
             promised_before: (!is_new).then(|| self.running.promised()),
-            suspect: doubt.as_ref().map(SuspectMark::suspicion),
+            suspect: mark.as_ref().map(SuspectMark::suspicion),
         };
         let raft = Raft::new(config, restored, raft_time(self.runtime.now()))
             .map_err(|error| NodeFailure(format!("cannot start shard {shard}: {error}")))?;
@@ -279,21 +279,20 @@ impl<R: Runtime> ReplicaOpener<R> {
             applied,
             applied_term,
             generation: recovered.checkpoint.generation,
-            suspect_mark: doubt,
+            suspect_mark: mark,
             shard_count: cluster.shard_count(),
         }))
     }
 }
 
-/// What the configuration entries behind a shard's checkpoint set. They are few; the rest of the log is not read for
-/// them.
-async fn memberships_behind<R: Runtime>(
+/// Reads the membership changes that follow a shard's checkpoint, without reading the other log entries.
+async fn read_membership_changes<R: Runtime>(
     store: &Store<R>,
     recovered: &RecoveredShard,
 ) -> Result<Vec<Membership>, NodeFailure> {
     let mut memberships = Vec::new();
     if recovered.state_damaged {
-        // A snapshot replaces the log, and all that it sets.
+        // A snapshot replaces the log, including its membership changes.
         return Ok(memberships);
     }
     let kind = wire::kind_number(EntryKind::Configuration);
@@ -320,7 +319,7 @@ fn failure(log: u16, error: &krita_engine::LogError) -> NodeFailure {
     NodeFailure(format!("log {log}: {error}"))
 }
 
-/// A replica as it begins; `None`: there is no such shard.
+/// The initial state of a replica; `None` if there is no such shard.
 pub(crate) fn new_shard(cluster: &Cluster, replica: ReplicaId) -> Option<NewShard> {
     let shard = shard_of(replica).0;
     cluster.log_of(shard)?;
@@ -337,8 +336,7 @@ pub(crate) fn new_shard(cluster: &Cluster, replica: ReplicaId) -> Option<NewShar
     })
 }
 
-/// What a replica knows of its group when it begins: all, if it is one of those that the group was made with; one that
-/// came later knows nothing.
+/// The initial membership: complete for a founding replica of the group, and empty for one that was added later.
 fn first_membership(cluster: &Cluster, replica: ReplicaId) -> Membership {
     let founders = cluster.first_configuration(shard_of(replica).0);
     match founders.filter(|founders| founders.is_member(replica)) {
@@ -347,7 +345,7 @@ fn first_membership(cluster: &Cluster, replica: ReplicaId) -> Membership {
     }
 }
 
-/// A shard that was just created, as a start would find it.
+/// A new shard, as recovery would return it.
 pub(crate) fn recovered_fresh(shard: &NewShard) -> RecoveredShard {
     RecoveredShard {
         shard: shard.shard,
