@@ -19,6 +19,7 @@
 //! | `peers` | the other nodes: links, and what they said of themselves |
 //! | `replica` | one shard's replica, where Raft, the store and the state machine meet |
 //! | `core` | the state of one core, and the helpers that all features use |
+//! | `access` | authentication, authorization and auditing |
 //! | `storage` | logs on disk, and who owns them |
 //! | `replication` | drives Raft: `emit` ends each round with one write to the log and one burst to each peer |
 //! | `repair` | damage, and how it is mended |
@@ -30,12 +31,13 @@
 //!
 //! [`parsers`] stands beside the rooms: it lets tests reach what reads bytes from disks and other nodes.
 //!
-//! To follow a put, read `server::connections`, `requests::router`, `requests::writes`, `replica`, `core::emit`
+//! To follow a put, read `server::native`, `requests::router`, `requests::writes`, `replica`, `core::emit`
 //! and `replica::applying`.
 //!
 //! What is deliberately absent: clocks, threads, sockets and files (they come from the runtime), and any lock: what a
 //! core owns, only its thread touches.
 
+mod access;
 pub mod base;
 mod cluster;
 pub mod config;

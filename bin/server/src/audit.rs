@@ -242,7 +242,7 @@ mod tests {
     use std::os::fd::AsRawFd;
 
     use super::*;
-    use krita_node::audit::Deed;
+    use krita_node::audit::AuditEvent;
     use krita_runtime::WallTime;
 
     fn folder(name: &str) -> PathBuf {
@@ -318,7 +318,7 @@ mod tests {
             who: "admin".to_owned(),
             address: None,
             door: "native",
-            deed: Deed { keys: vec![("put", key.as_bytes().to_vec())], ..Deed::new("put", "") },
+            event: AuditEvent { keys: vec![("put", key.as_bytes().to_vec())], ..AuditEvent::new("put", "") },
             outcome: "OK",
             reason: String::new(),
         };

@@ -22,16 +22,16 @@ pub struct AuditRecord {
     /// `native` or `http`.
     pub door: &'static str,
     /// What was asked for.
-    pub deed: Deed,
+    pub event: AuditEvent,
     /// `OK`, or the name of the error.
     pub outcome: &'static str,
     /// Why it was refused, for people; empty: it was not.
     pub reason: String,
 }
 
-/// What somebody asked for.
+/// The request that a record is about.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Deed {
+pub struct AuditEvent {
     /// In the words of `kritaclient` and `kritactl`, or the method and path of a request that went no further.
     pub what: String,
     /// To whom or what; empty: that is clear.
@@ -42,7 +42,7 @@ pub struct Deed {
     pub keys_left_out: usize,
 }
 
-impl Deed {
+impl AuditEvent {
     /// Something that concerns no keys.
     pub fn new(what: impl Into<String>, details: impl Into<String>) -> Self {
         Self { what: what.into(), details: details.into(), ..Self::default() }
@@ -52,14 +52,14 @@ impl Deed {
 impl AuditRecord {
     /// About how much memory it takes.
     pub fn bytes(&self) -> usize {
-        let keys: usize = self.deed.keys.iter().map(|(_, key)| key.len() + 40).sum();
-        let texts = [&self.who, &self.deed.what, &self.deed.details, &self.reason];
+        let keys: usize = self.event.keys.iter().map(|(_, key)| key.len() + 40).sum();
+        let texts = [&self.who, &self.event.what, &self.event.details, &self.reason];
         size_of::<Self>() + texts.map(String::len).iter().sum::<usize>() + keys
     }
 
     /// The line, without its end. `time` is [`Self::at`] as people read it.
     pub fn to_json(&self, time: &str) -> String {
-        let Self { at: _, who, address, door, deed, outcome, reason } = self;
+        let Self { at: _, who, address, door, event, outcome, reason } = self;
         let mut line = Line::default();
         line.add("time", time);
         line.add("who", who);
@@ -67,11 +67,11 @@ impl AuditRecord {
             line.add("address", address);
         }
         line.add("door", door);
-        line.add("what", &deed.what);
-        if !deed.details.is_empty() {
-            line.add("details", &deed.details);
+        line.add("what", &event.what);
+        if !event.details.is_empty() {
+            line.add("details", &event.details);
         }
-        match &deed.keys[..] {
+        match &event.keys[..] {
             [] => {}
             [(_, key)] => line.add_bytes("key", key),
             keys => {
@@ -83,8 +83,8 @@ impl AuditRecord {
                 line.add_json("keys", &format!("[{}]", each.collect::<Vec<_>>().join(",")));
             }
         }
-        if deed.keys_left_out > 0 {
-            line.add("keys_left_out", &deed.keys_left_out);
+        if event.keys_left_out > 0 {
+            line.add("keys_left_out", &event.keys_left_out);
         }
         line.add("outcome", outcome);
         if !reason.is_empty() {
@@ -187,7 +187,7 @@ mod tests {
             who: "token:till".to_owned(),
             address: "10.0.0.7:5000".parse().ok(),
             door: "native",
-            deed: Deed { what: "put".to_owned(), keys, ..Deed::default() },
+            event: AuditEvent { what: "put".to_owned(), keys, ..AuditEvent::default() },
             outcome: "OK",
             reason: String::new(),
         }

@@ -12,6 +12,7 @@ use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
+use crate::access::Caller;
 use crate::base::failure::Failure;
 use crate::cluster::Handles;
 use crate::cluster::admission::Admission;
@@ -30,7 +31,6 @@ use crate::cluster::scrape::Scraper;
 use crate::cluster::status::StatusReporter;
 use crate::context::Serving;
 use crate::core::Core;
-use crate::core::callers::Caller;
 use crate::machine::command::step::TransactionId;
 use crate::meta::{Command, META_SHARD, MetaState, Outcome};
 use crate::peers::cluster::Cluster;
@@ -168,10 +168,10 @@ impl<R: Runtime> Checkpoints<R> for Rc<Core<R>> {
 
 impl<R: Runtime> FrontEndMetrics for Rc<Core<R>> {
     fn open_connections(&self) -> u32 {
-        self.connections.get()
+        self.metrics.connections_open.get()
     }
 
     fn audit_events_dropped(&self) -> u64 {
-        self.auditing.dropped()
+        self.auditor.dropped()
     }
 }

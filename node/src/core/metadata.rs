@@ -11,7 +11,7 @@ use crate::replication::metadata::MetadataObserver;
 
 impl<R: Runtime> MetadataObserver for Core<R> {
     fn on_state(&self, state: &Arc<MetaState>) {
-        self.callers.follow(state);
+        self.authorizer.follow(state);
     }
 
     fn on_cluster(&self, cluster: &Cluster) {

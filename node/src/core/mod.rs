@@ -11,22 +11,18 @@
 //! All tasks of a core run on one thread, so its state is in `RefCell`s, which are never borrowed across an await. A
 //! task that changes a replica marks it dirty; `emit` does the rest at the end of the round.
 
-use std::cell::{Cell, OnceCell};
-use std::rc::Rc;
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use krita_net::http::HttpServer;
 use krita_net::{MemoryBudget, TlsConfig};
 use krita_runtime::{Mesh, Runtime};
 
+use crate::access::{Auditor, Authorizer};
 use crate::base::failure::NodeFailure;
-use crate::base::log_throttle::LogThrottle;
-use crate::base::shares::ScanShares;
 use crate::config::input::NodeInput;
 use crate::context::messages::CoreMessage;
 use crate::context::{CoreMesh, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig};
-use crate::core::auditing::Auditing;
-use crate::core::callers::Callers;
 use crate::core::cluster::ClusterServices;
 use crate::core::transaction_host::TransactionHost;
 use crate::identity::Identity;
@@ -36,14 +32,12 @@ use crate::repair::Repair;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
 use crate::replication::{Handles, Replication};
-use crate::server::doors::Doors;
+use crate::server::executor::Executor;
+use crate::server::http::HttpFrontEnd;
 use crate::storage::open::ReplicaOpener;
 use crate::transaction::TransactionService;
 
-pub(crate) mod auditing;
-pub(crate) mod callers;
 mod cluster;
-pub(crate) mod deeds;
 mod emit;
 mod metadata;
 mod step;
@@ -63,21 +57,18 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) replication: Replication<R>,
     pub(crate) repair: Repair<R>,
     pub(crate) tls: Option<TlsConfig>,
-    pub(crate) callers: Callers,
-    pub(crate) auditing: Auditing,
+    pub(crate) authorizer: Rc<Authorizer>,
+    pub(crate) auditor: Rc<Auditor>,
+    pub(crate) executor: Rc<Executor<R>>,
     pub(crate) peers: Rc<Peers<R>>,
     pub(crate) cluster: ClusterServices<R>,
     pub(crate) counters: Rc<Counters>,
     pub(crate) metrics: Rc<CoreMetrics>,
     pub(crate) opener: Rc<ReplicaOpener<R>>,
-    pub(crate) connections: Cell<u32>,
     /// Bounds the bytes of requests and responses in flight.
     pub(crate) memory: MemoryBudget,
-    /// Rate-limits the log lines about rejected clients.
-    pub(crate) log_throttle: LogThrottle,
-    /// Serves HTTP connections; set when the core starts.
-    pub(crate) http: OnceCell<Rc<HttpServer<R, Doors<R>>>>,
-    pub(crate) scan_shares: ScanShares,
+    /// For the shutdown. It is weak because the front ends own their backend, which is this core.
+    pub(crate) http: RefCell<Weak<HttpFrontEnd<R>>>,
     pub(crate) transactions: TransactionService<TransactionHost<R>>,
     /// Views of this core's shards that scans read from.
     pub(crate) views: Rc<Views<R>>,
@@ -93,8 +84,6 @@ impl<R: Runtime> Core<R> {
         identity: Identity,
     ) -> Result<Rc<Self>, NodeFailure> {
         let running = Rc::new(RunningConfig::new(&input));
-        let callers = Callers::new(input.config.token_digest);
-        let auditing = Auditing::new(input.audit.clone(), &input.config);
         let tls = match &input.certificates {
             None => None,
             Some(set) => Some(
@@ -115,10 +104,26 @@ impl<R: Runtime> Core<R> {
             counters.clone(),
             views.clone(),
         ));
-        let clock = runtime.clone();
-        let metrics = CoreMetrics::new(move || clock.now());
-        let (replicas, meta) = (Rc::new(ReplicaSet::new()), Rc::<MetaView>::default());
         let clock = Rc::new(LogClock::new(runtime.clone(), &node));
+        let (replicas, meta) = (Rc::new(ReplicaSet::new()), Rc::<MetaView>::default());
+        let (log_clock, wall_clock, monotonic_clock) = (clock.clone(), runtime.clone(), runtime.clone());
+        let metrics = CoreMetrics::new(move || monotonic_clock.now());
+        let authorizer = Rc::new(Authorizer::new(input.config.token_digest, move || log_clock.now_ms()));
+        let auditor = Rc::new(Auditor::new(
+            input.audit.clone(),
+            &input.config.audit,
+            authorizer.clone(),
+            meta.clone(),
+            move || wall_clock.wall_clock(),
+        ));
+        let executor = Rc::new(Executor::new(
+            runtime.clone(),
+            running.clone(),
+            authorizer.clone(),
+            auditor.clone(),
+            metrics.clone(),
+            memory.clone(),
+        ));
         let mesh = Rc::new(CoreMesh::new(runtime.clone(), mesh, lifecycle.clone()));
         let handles = Handles {
             runtime: &runtime,
@@ -170,18 +175,16 @@ impl<R: Runtime> Core<R> {
             lifecycle,
             tls,
             running,
-            callers,
-            auditing,
+            authorizer,
+            auditor,
+            executor,
             peers,
             cluster,
             counters,
             metrics,
             opener,
-            connections: Cell::new(0),
             memory,
-            log_throttle: LogThrottle::default(),
-            http: OnceCell::new(),
-            scan_shares: ScanShares::default(),
+            http: RefCell::default(),
             views,
             fell_back_at: Cell::new(None),
         }))

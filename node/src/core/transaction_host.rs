@@ -10,11 +10,11 @@ use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
+use crate::access::Caller;
 use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
 use crate::context::{Lifecycle, LogClock, MetaView, ReplicaSet};
 use crate::core::Core;
-use crate::core::callers::Caller;
 use crate::machine::command::step::{Step, TransactionId};
 use crate::machine::{Machine, command};
 use crate::metrics::CoreMetrics;

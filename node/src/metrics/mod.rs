@@ -8,7 +8,7 @@
 //!   the engine, Raft and the runtime count for themselves: they know nothing of metrics.
 //! - [`text`]: the exposition format.
 //!
-//! Labels are bounded: kinds of requests, doors, error codes, cores, members, and shards only where they are asked for.
+//! Labels are bounded: kinds of requests, front ends, error codes, cores, members, and shards only where they are asked for.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -43,9 +43,9 @@ pub(crate) use text::CONTENT_TYPE;
 /// Slowest time that is told apart, in microseconds; slower ones count as this.
 const SLOWEST_US: u64 = 60_000_000;
 
-/// By which door a request came in.
+/// The front end that received a request: the metric label `door`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Door {
+pub(crate) enum FrontEnd {
     /// The native protocol.
     Native,
     /// gRPC and REST.
@@ -54,7 +54,7 @@ pub(crate) enum Door {
     Peer,
 }
 
-impl Door {
+impl FrontEnd {
     const ALL: [Self; 3] = [Self::Native, Self::Http, Self::Peer];
 
     fn name(self) -> &'static str {
@@ -166,14 +166,15 @@ impl Times {
 /// What one core counts itself.
 pub(crate) struct CoreMetrics {
     now: Box<dyn Fn() -> Instant>,
-    /// By operation, door and code.
-    requests: [[[Cell<u64>; CODES]; Door::ALL.len()]; OPERATIONS],
+    /// By operation, front end and code.
+    requests: [[[Cell<u64>; CODES]; FrontEnd::ALL.len()]; OPERATIONS],
     times: [Times; OPERATIONS],
     write_stages: [Times; stages::OF_WRITES.len()],
     read_stages: [Times; stages::OF_READS.len()],
     noteworthy: RefCell<Noteworthy>,
     in_flight: Cell<u64>,
     log_writes: Times,
+    pub(crate) connections_open: Cell<u32>,
     pub(crate) connections_accepted: Cell<u64>,
     pub(crate) connections_refused: Cell<u64>,
     limits: [Cell<u64>; Limit::ALL.len()],
@@ -200,6 +201,7 @@ impl CoreMetrics {
             noteworthy: RefCell::default(),
             in_flight: Cell::new(0),
             log_writes: Times::new(),
+            connections_open: Cell::new(0),
             connections_accepted: Cell::new(0),
             connections_refused: Cell::new(0),
             limits: Default::default(),
@@ -211,10 +213,15 @@ impl CoreMetrics {
     }
 
     /// A request has come in, with this body. `None` if it is of a kind that is not counted.
-    pub(crate) fn begin(self: &Rc<Self>, door: Door, kind: FrameKind, body: &Bytes) -> Option<Measured> {
+    pub(crate) fn begin(
+        self: &Rc<Self>,
+        front_end: FrontEnd,
+        kind: FrameKind,
+        body: &Bytes,
+    ) -> Option<Measured> {
         let operation = measured_operation(kind)?;
         count(&self.in_flight);
-        Some(Measured::new(self.clone(), Some(door), operation, Asked::new(operation, body)))
+        Some(Measured::new(self.clone(), Some(front_end), operation, Asked::new(operation, body)))
     }
 
     /// Another core of this node has passed on a request that it counts itself: only its time is of interest.
@@ -245,11 +252,11 @@ impl CoreMetrics {
     /// Adds what was counted.
     pub(crate) fn sample(&self, sample: &mut CoreSample) {
         for &operation in OperationKind::MEASURED {
-            for door in Door::ALL {
-                for (code, cell) in self.requests[operation as usize][door as usize].iter().enumerate() {
+            for front_end in FrontEnd::ALL {
+                for (code, cell) in self.requests[operation as usize][front_end as usize].iter().enumerate() {
                     // An error that never happened has no series; that all went well has one from the start.
                     if cell.get() > 0 || code == 0 {
-                        let labels = [operation_label(operation), door.name(), code_name(code)];
+                        let labels = [operation_label(operation), front_end.name(), code_name(code)];
                         sample.add(Id::Requests, &labels, cell.get());
                     }
                 }
@@ -310,7 +317,7 @@ pub(crate) struct Milestones {
 pub(crate) struct Measured {
     metrics: Rc<CoreMetrics>,
     /// `None`: another core counts it.
-    door: Option<Door>,
+    front_end: Option<FrontEnd>,
     operation: OperationKind,
     asked: Asked,
     began: Instant,
@@ -336,9 +343,14 @@ pub(crate) struct Place {
 }
 
 impl Measured {
-    fn new(metrics: Rc<CoreMetrics>, door: Option<Door>, operation: OperationKind, asked: Asked) -> Self {
+    fn new(
+        metrics: Rc<CoreMetrics>,
+        front_end: Option<FrontEnd>,
+        operation: OperationKind,
+        asked: Asked,
+    ) -> Self {
         let (began, stages) = ((metrics.now)(), v1::Stages::default());
-        Self { metrics, door, operation, asked, began, stages, answering: None, traced_at: None }
+        Self { metrics, front_end, operation, asked, began, stages, answering: None, traced_at: None }
     }
 
     /// A write that has passed these is applied now.
@@ -351,7 +363,7 @@ impl Measured {
             from = until;
             took
         });
-        if self.door.is_some() {
+        if self.front_end.is_some() {
             self.metrics.write_stages.iter().zip(took).for_each(|(times, took)| times.record(took));
         }
         let [queue_us, append_us, flush_us, replicate_us, apply_us] = took.map(stage_us);
@@ -367,7 +379,7 @@ impl Measured {
         }
         let now = at.unwrap_or_else(&self.metrics.now);
         let took = now.since(self.began);
-        if self.door.is_some() {
+        if self.front_end.is_some() {
             self.metrics.read_stages[0].record(took);
         }
         self.stages.confirm_us = stage_us(took);
@@ -389,7 +401,7 @@ impl Measured {
             took_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
             stages: Some(self.stages),
         });
-        if let Some(door) = self.door {
+        if let Some(front_end) = self.front_end {
             match self.answering {
                 Some(Answering::Write(since)) => {
                     self.metrics.write_stages[stages::OF_WRITES.len() - 1].record(now.since(since));
@@ -399,12 +411,12 @@ impl Measured {
                 }
                 None => {}
             }
-            self.count(door, took, kind, body);
+            self.count(front_end, took, kind, body);
         }
         step
     }
 
-    fn count(self, door: Door, took: Duration, kind: FrameKind, body: &Bytes) {
+    fn count(self, front_end: FrontEnd, took: Duration, kind: FrameKind, body: &Bytes) {
         let metrics = &self.metrics;
         let error = match kind {
             // Errors are few; their body says which one it is.
@@ -412,11 +424,11 @@ impl Measured {
             _ => 0,
         };
         let place = if kind == FrameKind::Error { place_of(ErrorCode::from_number(error)) } else { 0 };
-        count(&metrics.requests[self.operation as usize][door as usize][place]);
+        count(&metrics.requests[self.operation as usize][front_end as usize][place]);
         metrics.times[self.operation as usize].record(took);
         metrics.in_flight.set(metrics.in_flight.get().saturating_sub(1));
         // What another node forwards has its first arrival there.
-        if door != Door::Peer {
+        if front_end != FrontEnd::Peer {
             let at = self.began + took;
             let slow = Slow { operation: self.operation, took, at, error, stages: self.stages };
             metrics.noteworthy.borrow_mut().ended(slow, self.asked);
@@ -459,7 +471,7 @@ mod tests {
             Instant::from_nanoseconds(now.get())
         });
         for _ in 0..1_000_000 {
-            let measured = metrics.begin(Door::Native, FrameKind::Get, &Bytes::new());
+            let measured = metrics.begin(FrontEnd::Native, FrameKind::Get, &Bytes::new());
             measured.unwrap().end(FrameKind::GetReply, &Bytes::new());
         }
         let mut sample = CoreSample::default();
@@ -473,10 +485,10 @@ mod tests {
         let now = Rc::new(Cell::new(1_000));
         let clock = now.clone();
         let metrics = CoreMetrics::new(move || Instant::from_nanoseconds(clock.get()));
-        let put = || metrics.begin(Door::Native, FrameKind::Put, &Bytes::new());
+        let put = || metrics.begin(FrontEnd::Native, FrameKind::Put, &Bytes::new());
         let good = put().unwrap();
         let bad = put().unwrap();
-        assert!(metrics.begin(Door::Native, FrameKind::ClusterStatus, &Bytes::new()).is_none());
+        assert!(metrics.begin(FrontEnd::Native, FrameKind::ClusterStatus, &Bytes::new()).is_none());
         assert_eq!(metrics.in_flight.get(), 2);
         now.set(now.get() + 3_000_000);
         good.end(FrameKind::WriteReply, &Bytes::new());

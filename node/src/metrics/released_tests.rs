@@ -5,7 +5,7 @@
 use krita_proto::stages;
 
 use super::table::METRICS;
-use super::{Door, Limit, operation_label};
+use super::{FrontEnd, Limit, operation_label};
 use crate::operation::OperationKind;
 
 #[test]
@@ -24,7 +24,7 @@ fn released_label_values_still_exist() {
     let operations: Vec<&str> = OperationKind::MEASURED.iter().copied().map(operation_label).collect();
     let cases: [(&[&str], &str); 5] = [
         (&operations, "put delete get batch scan verify"),
-        (&Door::ALL.map(Door::name), "native http peer"),
+        (&FrontEnd::ALL.map(FrontEnd::name), "native http peer"),
         (
             &Limit::ALL.map(Limit::name),
             "connections connections_per_address handshakes_per_address wrong_tokens",

@@ -8,6 +8,7 @@ use krita_runtime::{Runtime, TaskClass};
 use crate::base::failure::NodeFailure;
 use crate::context::messages::CoreMessage;
 use crate::core::Core;
+use crate::node::front_ends::{self, FrontEnds};
 
 /// What to do where a node cannot listen.
 fn advice(kind: ErrorKind) -> &'static str {
@@ -29,15 +30,13 @@ impl<R: Runtime> Core<R> {
         let listener = self.runtime.listen(address).await.map_err(|error| {
             NodeFailure(format!("cannot listen on {address}: {error}; {}", advice(error.kind())))
         })?;
-        self.open_doors();
-        self.runtime.spawn(TaskClass::Background, "descriptors", self.clone().report_descriptors());
-        let core = self.clone();
-        self.runtime.spawn(TaskClass::Foreground, "accept", core.accept_connections(listener));
+        let front_ends = front_ends::start(self);
+        self.runtime.spawn(TaskClass::Foreground, "accept", front_ends.clone().accept_connections(listener));
         if let Some(address) = config.bind_address_ipv6 {
             match self.runtime.listen(address).await {
                 Ok(listener) => {
-                    let core = self.clone();
-                    self.runtime.spawn(TaskClass::Foreground, "accept", core.accept_connections(listener));
+                    let accept = front_ends.clone().accept_connections(listener);
+                    self.runtime.spawn(TaskClass::Foreground, "accept", accept);
                 }
                 // Many machines have no IPv6.
                 Err(error) if self.node.is_first_core() => {
@@ -49,22 +48,22 @@ impl<R: Runtime> Core<R> {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "emit", core.emit_rounds());
         let core = self.clone();
-        self.runtime.spawn(TaskClass::Foreground, "mesh", core.receive_from_cores());
+        self.runtime.spawn(TaskClass::Foreground, "mesh", core.receive_from_cores(front_ends));
         Ok(())
     }
 
-    async fn receive_from_cores(self: Rc<Self>) {
+    async fn receive_from_cores(self: Rc<Self>, front_ends: FrontEnds<R>) {
         while !self.lifecycle.is_ending() {
             let message = self.mesh.receive().await;
-            self.on_core_message(message);
+            self.on_core_message(&front_ends, message);
         }
     }
 
-    fn on_core_message(self: &Rc<Self>, message: CoreMessage<R::Handoff>) {
+    fn on_core_message(self: &Rc<Self>, front_ends: &FrontEnds<R>, message: CoreMessage<R::Handoff>) {
         match message {
             CoreMessage::Identity(_) => {}
             CoreMessage::Connection { handoff, prefix } => match self.runtime.attach(handoff) {
-                Ok(stream) => self.admit(stream, prefix),
+                Ok(stream) => front_ends.spawn_connection(stream, prefix),
                 Err(error) => tracing::warn!(%error, "lost a connection while moving it to another core"),
             },
             CoreMessage::Request(request) => self.on_request_from_core(*request),

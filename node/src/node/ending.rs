@@ -33,7 +33,10 @@ impl<R: Runtime> Core<R> {
             self.checkpoint_before_shutdown().await;
         }
         let limit = if self.lifecycle.has_failed() { GIVE_UP_MAX } else { HAND_OFF_MAX };
-        self.begin_closing_doors();
+        let http = self.http.borrow().upgrade();
+        if let Some(http) = &http {
+            http.close();
+        }
         self.cluster.gossip.leave();
         let deadline = self.runtime.now() + limit;
         let mut given = BTreeMap::new();
@@ -48,7 +51,9 @@ impl<R: Runtime> Core<R> {
         // Let the last answers leave.
         self.runtime.pause().await;
         self.runtime.sleep(Duration::from_millis(50)).await;
-        self.doors_closed().await;
+        if let Some(http) = &http {
+            http.closed().await;
+        }
         self.lifecycle.finish();
     }
 

@@ -19,6 +19,8 @@ use crate::identity::{self, Identity};
 
 mod dispatch;
 mod ending;
+mod front_ends;
+mod peer_frames;
 mod reloading;
 mod serving;
 

@@ -52,9 +52,9 @@ impl<R: Runtime> Core<R> {
         self.running.promise(self.running.config().election_timeout);
         self.replication.timing.apply();
         self.rebudget();
-        self.auditing.follow(&self.running.config());
+        self.auditor.configure(&self.running.config().audit);
         if differences.taken.contains(&"token_sha256") {
-            self.callers.replace_admin(self.running.config().token_digest);
+            self.authorizer.replace_admin(self.running.config().token_digest);
         }
         if self.node.is_first_core() {
             let certificates = if renewed.is_some() { "new" } else { "unchanged" };

@@ -86,7 +86,7 @@ impl<R: Runtime> Core<R> {
         );
         let core = self.clone();
         let reporter = Reporter::new(&self.cluster_handles(), self.clone());
-        let report = reporter.report_token_uses(move || core.callers.take_used());
+        let report = reporter.report_token_uses(move || core.authorizer.take_used());
         self.runtime.spawn(TaskClass::Background, "token-uses", report);
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "transactions", core.transactions.resolver.clone().run());

@@ -18,12 +18,12 @@ use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
 use crate::context::messages::{CoreMessage, RequestFromCore};
 use crate::core::Core;
-use crate::metrics::Place;
 use crate::replica::Replica;
 use crate::replica::reads::{self, PendingRead, Read};
 use crate::replica::request::{ShardOperation, ShardRequest};
 use crate::replica::responder::{ReplySink, Responder};
 use crate::requests::unconfirmed::Unconfirmed;
+use crate::server::backend::Backend as _;
 use crate::transaction::settle_write;
 
 /// The answer that a request of another core is owed: it goes back over the mesh.
@@ -79,17 +79,10 @@ impl<R: Runtime> Core<R> {
         let sink = Rc::new(MeshSink { core: self.clone(), to: from });
         let mut responder = Responder::new(sink, ticket, request.changes_data());
         if request.is_traced {
-            let place = self.place_in_trace(&request);
+            let place = self.trace_place();
             responder = responder.measured(self.metrics.follow(request.kind)).traced(place);
         }
         self.submit(request, responder);
-    }
-
-    /// Where the answer is to say that the request was, if it is traced.
-    pub(crate) fn place_in_trace(&self, request: &ShardRequest) -> Option<Place> {
-        let guard = self.replicas.serving();
-        let serving = guard.as_ref().filter(|_| request.is_traced)?;
-        Some(Place { node_number: serving.cluster.node_number, core: self.runtime.core().0 })
     }
 
     /// Hands the request to this core's replica, or on to the node that leads the shard.

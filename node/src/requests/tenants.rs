@@ -4,20 +4,7 @@ use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
 
 use crate::base::tenant::Tenant;
-use crate::core::callers::Caller;
 use crate::replica::request::{ShardOperation, ShardRequest};
-
-impl Caller {
-    /// Whose share the caller's requests use.
-    pub(crate) fn tenant(&self) -> Tenant {
-        match self {
-            Self::Node | Self::Stranger => Tenant::default(),
-            Self::Admin(_) => Tenant::ADMIN,
-            Self::Holder(digest) => Tenant::of_token(digest),
-            Self::Guest(guest) => guest.caller.tenant(),
-        }
-    }
-}
 
 impl ShardRequest {
     /// Attributes the request to a tenant.

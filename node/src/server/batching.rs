@@ -15,12 +15,11 @@ use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::{Clock, Runtime};
 use prost::Message as _;
 
+use crate::access::Caller;
+use crate::access::events::of_batch;
 use crate::base::failure::Failure;
-use crate::core::Core;
-use crate::core::callers::Caller;
-use crate::core::deeds::on_operations;
-use crate::metrics;
 use crate::server::deadline::Deadline;
+use crate::server::gateway::Gateway;
 use crate::server::settling::{atomic_id, home_of};
 
 /// Parts that are on their way at once; the gets of each may answer with an entry's worth of bytes.
@@ -33,25 +32,24 @@ const PARTS_WITH_GETS_AT_ONCE: usize = 8;
 /// A request that no shard has seen: malformed, or on a node that does not serve. What shards answer is in the reply;
 /// but where the batch is atomic over all shards, an error says that nothing was applied.
 pub(crate) async fn batch<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
-    let shard_count = core.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
-    let shard_count = shard_count.ok_or_else(|| core.replicas.not_serving())?;
+    let shard_count = gateway.shard_count()?;
     check(&request.operations, request.atomic)?;
-    let allowed = core.callers.allow_operations(caller, &request.operations, core.clock.now_ms());
-    core.judged(caller, || on_operations(&request.operations), allowed)?;
+    let allowed = gateway.authorizer().authorize_batch(caller, &request.operations);
+    gateway.auditor().record_if_denied(caller, || of_batch(&request.operations), allowed)?;
     match request.atomic {
-        true => together(core, caller, request, limit, shard_count).await,
-        false => one_by_one(core, caller, request, limit, shard_count).await,
+        true => together(gateway, caller, request, limit, shard_count).await,
+        false => one_by_one(gateway, caller, request, limit, shard_count).await,
     }
 }
 
 /// One transaction over all shards.
 async fn together<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
@@ -72,7 +70,7 @@ async fn together<R: Runtime>(
     let of_id = request_id.as_ref().map(|id| home_of(id, shard_count));
     let shard = of_id.or(scanned).or_else(of_first).unwrap_or(1);
     let request = v1::Transact { shard, operations, request_id, timeout_ms, trace: false };
-    let results = core.ask_within(caller, &request, limit).await?.results;
+    let results = gateway.execute_within(caller, &request, limit).await?.results;
     // Only gets have more to tell than that they were done.
     let mut results = results.into_iter().chain(std::iter::repeat_with(v1::OperationResult::default));
     let outcomes = shards.into_iter().map(|shard| {
@@ -84,7 +82,7 @@ async fn together<R: Runtime>(
 
 /// A batch for each shard.
 async fn one_by_one<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
@@ -102,16 +100,16 @@ async fn one_by_one<R: Runtime>(
         let batch = v1::Batch { shard, operations, request_id, timeout_ms, consistency, trace: false };
         (positions, batch)
     });
-    let deadline = Deadline::of(core, timeout_ms, limit);
-    let falls_back = core.replication.metadata.reads_fall_back();
+    let deadline = gateway.deadline(timeout_ms, limit);
+    let falls_back = gateway.backend().reads_fall_back();
     let ask = |batch: v1::Batch, left| async move {
         if batch.consistency != consistency {
-            metrics::count(&core.metrics.reads_fallen_back);
+            gateway.count_fallback_read();
         }
-        core.ask_within(caller, &batch, Some(left)).await
+        gateway.execute_within(caller, &batch, Some(left)).await
     };
     let parts = Parts { batches, at_once, falls_back };
-    let mut answers = Box::pin(ask_all(&core.runtime, deadline, parts, &ask));
+    let mut answers = Box::pin(ask_all(gateway.runtime(), deadline, parts, &ask));
     let mut bytes = OUTCOME_BYTES * outcomes.len();
     while let Some((shard, positions, answer)) = answers.next().await {
         let stale_at =

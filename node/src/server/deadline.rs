@@ -1,31 +1,34 @@
-//! The end of a request over HTTP for which this node asks several shards, or one of them twice. It is fixed once: each
-//! of them is given what is left, and after it none is asked.
+//! The deadline of an HTTP request that takes several shard requests. It is fixed once: each shard request gets the
+//! remaining time, and none starts after it.
 
 use std::time::Duration;
 
 use krita_proto::routing::TIMEOUT_MS_MAX;
-use krita_runtime::{Clock, Instant, Runtime};
+use krita_runtime::{Clock, Instant};
 
 use crate::base::failure::Failure;
-use crate::core::Core;
 
-/// When the caller wants its answer.
+/// When the client stops waiting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Deadline {
     until: Instant,
-    /// Reads that may do without a leader look for none after this: three quarters of the time.
+    /// Reads that may fall back to any replica stop waiting for a leader here, after three quarters of the time.
     search_until: Instant,
 }
 
 impl Deadline {
-    /// Counts from now. `timeout_ms` is what the request says (0 = the node's own limit), `limit` how long its caller
-    /// waits beside that.
-    pub(crate) fn of<R: Runtime>(core: &Core<R>, timeout_ms: u32, limit: Option<Duration>) -> Self {
+    /// Counts from now. `timeout_ms` is the request's own timeout (0 for `default`), and `limit` that of its transport.
+    pub(crate) fn of(
+        clock: &impl Clock,
+        timeout_ms: u32,
+        default: Duration,
+        limit: Option<Duration>,
+    ) -> Self {
         let stated = match timeout_ms {
-            0 => core.running.request_timeout(),
+            0 => default,
             milliseconds => Duration::from_millis(u64::from(milliseconds.min(TIMEOUT_MS_MAX))),
         };
-        Self::within(&core.runtime, limit.map_or(stated, |limit| limit.min(stated)))
+        Self::within(clock, limit.map_or(stated, |limit| limit.min(stated)))
     }
 
     /// So long from now.

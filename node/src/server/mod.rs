@@ -1,13 +1,53 @@
-//! The doors: connections of native clients and of other nodes, gRPC and REST.
+//! The front ends: the native protocol, gRPC and REST. Every core serves all of them on the node's one port.
+//!
+//! ```text
+//! listener ─┬─▶ native ────────────────────────────────────┬─▶ Backend
+//!           └─▶ http ─▶ grpc, rest ─▶ gateway ─▶ executor ─┘
+//! ```
+//!
+//! A front end authenticates its clients (`admission`), authorizes and audits each request (`access`), and passes it to
+//! a [`Backend`](backend::Backend). It knows nothing about replicas or routing, so its tests use a fake backend.
 
-pub(crate) mod audited;
-pub(crate) mod batching;
-pub(crate) mod connections;
-pub(crate) mod deadline;
-pub(crate) mod doors;
-pub(crate) mod grpc;
-pub(crate) mod guests;
+mod admission;
+pub(crate) mod backend;
+mod batching;
+mod deadline;
+pub(crate) mod executor;
+mod gateway;
+mod grpc;
+pub(crate) mod http;
 mod in_flight;
-pub(crate) mod rest;
-pub(crate) mod scanning;
-pub(crate) mod settling;
+pub(crate) mod listener;
+mod native;
+mod rest;
+mod scanning;
+mod settling;
+#[cfg(test)]
+mod testing;
+
+use std::rc::Rc;
+
+use krita_net::{MemoryBudget, TlsConfig};
+use krita_runtime::Runtime;
+
+use crate::access::{Auditor, Authorizer};
+use crate::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
+use crate::metrics::CoreMetrics;
+use crate::peers::Peers;
+
+/// The constructor arguments of a core's front ends. Each of them clones the handles that it needs.
+pub(crate) struct Handles<'a, R: Runtime> {
+    pub(crate) runtime: &'a R,
+    pub(crate) node: &'a Rc<LocalNode>,
+    pub(crate) lifecycle: &'a Rc<Lifecycle>,
+    pub(crate) running: &'a Rc<RunningConfig>,
+    pub(crate) meta: &'a Rc<MetaView>,
+    pub(crate) mesh: &'a Rc<CoreMesh<R>>,
+    pub(crate) peers: &'a Rc<Peers<R>>,
+    pub(crate) authorizer: &'a Rc<Authorizer>,
+    pub(crate) auditor: &'a Rc<Auditor>,
+    pub(crate) executor: &'a Rc<executor::Executor<R>>,
+    pub(crate) metrics: &'a Rc<CoreMetrics>,
+    pub(crate) memory: &'a MemoryBudget,
+    pub(crate) tls: Option<&'a TlsConfig>,
+}

@@ -9,11 +9,10 @@ use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
+use crate::access::Caller;
 use crate::base::failure::Failure;
-use crate::core::Core;
-use crate::core::callers::Caller;
 use crate::replica::request::check_key;
-use crate::server::deadline::Deadline;
+use crate::server::gateway::Gateway;
 
 /// Tells the sessions of atomic batches from those of other writes.
 const ATOMIC: u64 = 0x6b72_6974_615f_7478;
@@ -34,33 +33,32 @@ pub(crate) fn home_of(id: &v1::RequestId, shard_count: u32) -> u32 {
 /// Says whether a write was applied; if not, it never will be. The request names a shard, or one of the write's keys.
 /// `atomic` says whether it was an atomic batch, if that is known.
 pub(crate) async fn settle<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     caller: &Caller,
     request: v1::Settle,
     atomic: Option<bool>,
     limit: Option<Duration>,
 ) -> Result<v1::SettleReply, Failure> {
-    let shard_count = core.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
-    let shard_count = shard_count.ok_or_else(|| core.replicas.not_serving())?;
+    let shard_count = gateway.shard_count()?;
     let id = request.request_id.unwrap_or_default();
     if request.shard != 0 || id.session == 0 || atomic == Some(false) {
-        return core.ask_within(caller, &request, limit).await;
+        return gateway.execute_within(caller, &request, limit).await;
     }
     check_key(&request.key)?;
     let decided_as = atomic_id(id);
     let home = home_of(&decided_as, shard_count);
     let whole = v1::Settle { shard: home, request_id: Some(decided_as), ..request.clone() };
     if atomic == Some(true) {
-        return core.ask_within(caller, &whole, limit).await;
+        return gateway.execute_within(caller, &whole, limit).await;
     }
     let is_unknown = |failure: &Failure| failure.code == ErrorCode::UnknownOutcome;
-    let deadline = Deadline::of(core, request.timeout_ms, limit);
-    let own = core.ask_within(caller, &request, limit).await;
+    let deadline = gateway.deadline(request.timeout_ms, limit);
+    let own = gateway.execute_within(caller, &request, limit).await;
     if own.as_ref().map_or_else(|failure| !is_unknown(failure), |own| own.applied) {
         return own;
     }
-    let left = deadline.left(&core.runtime)?;
-    match core.ask_within(caller, &whole, Some(left)).await {
+    let left = deadline.left(gateway.runtime())?;
+    match gateway.execute_within(caller, &whole, Some(left)).await {
         Ok(whole) if whole.applied => Ok(whole),
         Ok(_) => own,
         Err(failure) if is_unknown(&failure) && own.is_ok() => Err(Failure::unknown_outcome(

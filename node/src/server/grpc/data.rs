@@ -30,7 +30,7 @@ pub(super) async fn native<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = only_message(call, body, BODY_BYTES_MAX).await?;
-    let answer = call.core.ask_encoded(&caller, kind, request, call.left()).await?;
+    let answer = call.gateway.execute_encoded(&caller, kind, request, call.left()).await?;
     Ok(unary(framed(&answer)))
 }
 
@@ -41,7 +41,7 @@ pub(super) async fn settle<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = only::<R, v1::Settle>(call, body, BODY_BYTES_MAX).await?;
-    let reply = settling::settle(&call.core, &caller, request, None, call.left()).await?;
+    let reply = settling::settle(&call.gateway, &caller, request, None, call.left()).await?;
     Ok(unary(frame(&reply)))
 }
 
@@ -53,7 +53,7 @@ pub(super) async fn batch<R: Runtime>(
     let caller = call.admit().await?;
     let request = only::<R, v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
-    let reply = batching::batch(&call.core, &caller, request, call.left()).await?;
+    let reply = batching::batch(&call.gateway, &caller, request, call.left()).await?;
     let mut response = unary(frame(&reply));
     if !only_reads {
         response.extensions_mut().insert(Done);
@@ -81,7 +81,7 @@ pub(super) async fn scan<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = only::<R, v1::KeyScan>(&call, body, BODY_BYTES_MAX).await?;
-    let (range, mark) = range(&request, call.core.runtime.random_u64())?;
+    let (range, mark) = range(&request, call.gateway.runtime().random_u64())?;
     let scan_id = range.scan.id;
     let items_max = match request.page_items as usize {
         0 => PAGE_ITEMS_DEFAULT,
@@ -89,13 +89,13 @@ pub(super) async fn scan<R: Runtime>(
     };
     let left = if request.limit == 0 { u64::MAX } else { request.limit };
     let bounds = (range.start.clone(), range.end.clone());
-    let scanner = Scanner::new(&call.core, caller, range)?;
+    let scanner = Scanner::new(&call.gateway, caller, range)?;
     let size = PageSize { items_max, bytes_max: PAGE_BYTES_MAX };
     let mut stream = Stream { call, scanner, mark, scan_id, size, left, bounds };
     // The first page before the answer begins: what refuses the whole scan shall be its only status.
     let first = stream.next().await?;
     let (sender, body) = OutgoingBody::channel();
-    let runtime = stream.call.core.runtime.clone();
+    let runtime = stream.call.gateway.runtime().clone();
     runtime.spawn(TaskClass::Foreground, "grpc-scan", stream.send_all(first, sender));
     Ok(framing::with_body(body))
 }
@@ -104,7 +104,7 @@ impl<R: Runtime> Stream<R> {
     async fn next(&mut self) -> Result<Page, Status> {
         let left = usize::try_from(self.left).unwrap_or(usize::MAX);
         let size = PageSize { items_max: self.size.items_max.min(left), ..self.size };
-        let runtime = self.call.core.runtime.clone();
+        let runtime = self.call.gateway.runtime().clone();
         let left = self.call.left();
         let next = self.scanner.next_page(size);
         let page = match left {
@@ -151,7 +151,7 @@ impl<R: Runtime> Stream<R> {
 
     async fn send(&self, sender: &mut BodySender, message: bytes::Bytes) -> Sent {
         let sent = match self.call.left() {
-            Some(left) => timeout(&self.call.core.runtime, left, sender.send(message)).await,
+            Some(left) => timeout(self.call.gateway.runtime(), left, sender.send(message)).await,
             None => Ok(sender.send(message).await),
         };
         match sent {

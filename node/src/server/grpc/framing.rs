@@ -132,7 +132,7 @@ pub(super) async fn only_message<R: Runtime>(
     let prefix = prefix.filter(|prefix| received.len() == PREFIX_BYTES + prefix.length);
     let prefix = prefix.ok_or_else(|| Failure::invalid("this method takes exactly one message"))?;
     received.advance(PREFIX_BYTES);
-    prefix.read(&call.core.runtime, call.encoding, received, bytes_max, &call.core.memory).await
+    prefix.read(call.gateway.runtime(), call.encoding, received, bytes_max, call.gateway.memory()).await
 }
 
 /// The only message of a request.

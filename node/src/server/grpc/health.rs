@@ -45,16 +45,16 @@ pub(super) async fn watch<R: Runtime>(
     let request = only::<R, HealthCheckRequest>(&call, body, REQUEST_BYTES_MAX).await?;
     let is_known = SERVICES.contains(&request.service.as_str());
     let (sender, body) = OutgoingBody::channel();
-    let runtime = call.core.runtime.clone();
+    let runtime = call.gateway.runtime().clone();
     runtime.spawn(TaskClass::Foreground, "grpc-watch", tell_changes(call, is_known, sender));
     Ok(with_body(body))
 }
 
 async fn tell_changes<R: Runtime>(call: Call<R>, is_known: bool, mut sender: BodySender) {
-    let core = &call.core;
+    let gateway = &call.gateway;
     let mut told = None;
     for round in 0u32.. {
-        let is_stopping = core.lifecycle.is_stopping() || core.lifecycle.is_ending();
+        let is_stopping = gateway.is_stopping();
         let state = match told {
             Some(told) if !is_stopping && round % STATE_EVERY != 0 => told,
             _ if is_known => state(&call).await,
@@ -73,14 +73,14 @@ async fn tell_changes<R: Runtime>(call: Call<R>, is_known: bool, mut sender: Bod
             return sender.finish(Some(Status::from(Failure::deadline()).trailers()));
         }
         let wait = call.left().map_or(WATCH_INTERVAL, |left| left.min(WATCH_INTERVAL));
-        if timeout(&core.runtime, wait, sender.reader_gone()).await.is_ok() {
+        if timeout(gateway.runtime(), wait, sender.reader_gone()).await.is_ok() {
             return;
         }
     }
 }
 
 async fn state<R: Runtime>(call: &Call<R>) -> ServingStatus {
-    match call.core.cluster.readiness.check(&call.core).await == Readiness::Ready {
+    match call.gateway.management().readiness().await == Readiness::Ready {
         true => ServingStatus::Serving,
         false => ServingStatus::NotServing,
     }

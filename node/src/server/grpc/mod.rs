@@ -26,13 +26,12 @@ use krita_runtime::{Instant, Runtime};
 
 use self::framing::Encoding;
 use self::status::Status;
-use crate::base::audit::Deed;
+use crate::access::{Caller, Origin};
+use crate::base::audit::AuditEvent;
 use crate::base::failure::Failure;
-use crate::core::Core;
-use crate::core::auditing::Origin;
-use crate::core::callers::Caller;
-use crate::server::doors::origin;
-use crate::server::guests::too_many;
+use crate::server::admission::too_many_connections;
+use crate::server::gateway::Gateway;
+use crate::server::http::origin;
 
 /// The name of Krita's own service.
 const KRITA_SERVICE: &str = "krita.v1.Krita";
@@ -45,7 +44,7 @@ const ON_THE_WAY: Duration = Duration::from_millis(50);
 
 /// What a call has beside its messages.
 struct Call<R: Runtime> {
-    core: Rc<Core<R>>,
+    gateway: Rc<Gateway<R>>,
     headers: HeaderMap,
     path: String,
     origin: Origin,
@@ -58,17 +57,18 @@ impl<R: Runtime> Call<R> {
     /// Who calls.
     async fn admit(&self) -> Result<Caller, Status> {
         if self.origin.is_surplus {
-            return Err(too_many().into());
+            return Err(too_many_connections().into());
         }
-        let admitted = self.core.admit_http(&self.headers, self.origin).await;
-        let (stranger, deed) = (Caller::Stranger.at(self.origin), || Deed::new(self.path.as_str(), ""));
-        Ok(self.core.judged(&stranger, deed, admitted)?.at(self.origin))
+        let admitted = self.gateway.authenticate(&self.headers, self.origin).await;
+        let (stranger, event) =
+            (Caller::Anonymous.at(self.origin), || AuditEvent::new(self.path.as_str(), ""));
+        Ok(self.gateway.auditor().record_if_denied(&stranger, event, admitted)?.at(self.origin))
     }
 
     /// How long the caller still waits, less the time for an answer to get there: otherwise its own library would end
     /// the call, and nobody could say what became of a write.
     fn left(&self) -> Option<Duration> {
-        let left = self.deadline?.since(self.core.runtime.now());
+        let left = self.deadline?.since(self.gateway.runtime().now());
         Some(left - (left / 10).min(ON_THE_WAY))
     }
 }
@@ -89,7 +89,7 @@ pub(crate) fn refused(failure: Failure) -> Response<OutgoingBody> {
 
 /// Answers one gRPC request.
 pub(crate) async fn serve<R: Runtime>(
-    core: Rc<Core<R>>,
+    gateway: Rc<Gateway<R>>,
     request: Request<IncomingBody>,
 ) -> Response<OutgoingBody> {
     let (head, body) = request.into_parts();
@@ -105,9 +105,9 @@ pub(crate) async fn serve<R: Runtime>(
     let outcome = async {
         framing::require_protobuf(&head.headers)?;
         let encoding = Encoding::of(&head.headers)?;
-        let deadline = framing::timeout(&head.headers)?.map(|timeout| core.runtime.now() + timeout);
+        let deadline = framing::timeout(&head.headers)?.map(|timeout| gateway.runtime().now() + timeout);
         let (path, origin) = (head.uri.path().to_owned(), origin(&head.extensions));
-        let call = Call { core, headers: head.headers, path, origin, encoding, deadline };
+        let call = Call { gateway, headers: head.headers, path, origin, encoding, deadline };
         answer(call, head.uri.path(), body).await
     };
     outcome.await.unwrap_or_else(|status: Status| status.trailers_only())

@@ -30,9 +30,9 @@ pub(super) fn answer<R: Runtime>(
     body: IncomingBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let (sender, outgoing) = OutgoingBody::channel();
-    let runtime = call.core.runtime.clone();
+    let runtime = call.gateway.runtime().clone();
     let messages = Messages::new(call.encoding, body);
-    call.core.runtime.spawn(TaskClass::Foreground, "grpc-reflection", async move {
+    call.gateway.runtime().spawn(TaskClass::Foreground, "grpc-reflection", async move {
         answer_all(&runtime, messages, sender).await;
     });
     Ok(with_body(outgoing))

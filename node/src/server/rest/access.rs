@@ -17,8 +17,8 @@ use super::changes::{absent, ask, carry_out, parse, state};
 use super::object::Object;
 use super::refusal::Refusal;
 use super::{Call, answer};
-use crate::core::Core;
 use crate::meta::access::{GRANTS_MAX, TOKEN_GRANTS_MAX, TOKEN_ROLES_MAX};
+use crate::server::gateway::Gateway;
 
 /// Rights on the keys with a prefix. Without one: on all keys.
 #[derive(Deserialize)]
@@ -112,10 +112,10 @@ fn grants_json(grants: &[v1::MetaGrant]) -> Value {
 
 /// `GET /v1/roles`.
 pub(crate) async fn roles<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let state = state(core, call).await?;
+    let state = state(gateway, call).await?;
     let roles =
         state.roles.iter().map(|role| json!({ "role": role.name, "grants": grants_json(&role.grants) }));
     Ok(answer::json(StatusCode::OK, &json!({ "roles": roles.collect::<Vec<Value>>() })))
@@ -123,11 +123,11 @@ pub(crate) async fn roles<R: Runtime>(
 
 /// What is named must be there: 404 otherwise.
 async fn find_roles<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     names: &[String],
 ) -> Result<(), Refusal> {
-    let state = state(core, call).await?;
+    let state = state(gateway, call).await?;
     let is_there = |name: &&String| state.roles.iter().any(|role| role.name == **name);
     match names.iter().find(|name| !is_there(name)) {
         Some(name) => Err(absent(format!("there is no role named {name:?}"))),
@@ -135,8 +135,12 @@ async fn find_roles<R: Runtime>(
     }
 }
 
-async fn find_token<R: Runtime>(core: &Rc<Core<R>>, call: &Call<'_>, name: &str) -> Result<(), Refusal> {
-    match state(core, call).await?.tokens.iter().any(|token| token.name == name) {
+async fn find_token<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    name: &str,
+) -> Result<(), Refusal> {
+    match state(gateway, call).await?.tokens.iter().any(|token| token.name == name) {
         true => Ok(()),
         false => Err(absent(format!("there is no token named {name:?}"))),
     }
@@ -144,44 +148,44 @@ async fn find_token<R: Runtime>(core: &Rc<Core<R>>, call: &Call<'_>, name: &str)
 
 /// `POST /v1/roles/{role}`.
 pub(crate) async fn create_role<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let name = call.named()?;
     let grants = parse::<RoleBody>(call, body).await?.into_wire()?;
-    carry_out(core, call, Change::CreateRole(v1::ClusterRole { name, grants })).await
+    carry_out(gateway, call, Change::CreateRole(v1::ClusterRole { name, grants })).await
 }
 
 /// `POST /v1/roles/{role}/grant` and `/revoke`.
 pub(crate) async fn change_role<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
     change: fn(v1::ClusterRole) -> Change,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let name = call.named()?;
     let grants = parse::<RoleBody>(call, body).await?.into_wire()?;
-    find_roles(core, call, std::slice::from_ref(&name)).await?;
-    carry_out(core, call, change(v1::ClusterRole { name, grants })).await
+    find_roles(gateway, call, std::slice::from_ref(&name)).await?;
+    carry_out(gateway, call, change(v1::ClusterRole { name, grants })).await
 }
 
 /// `DELETE /v1/roles/{role}`.
 pub(crate) async fn delete_role<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let name = call.named()?;
-    find_roles(core, call, std::slice::from_ref(&name)).await?;
-    carry_out(core, call, Change::DeleteRole(name)).await
+    find_roles(gateway, call, std::slice::from_ref(&name)).await?;
+    carry_out(gateway, call, Change::DeleteRole(name)).await
 }
 
 /// `GET /v1/tokens`.
 pub(crate) async fn tokens<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let state = state(core, call).await?;
+    let state = state(gateway, call).await?;
     let time = |milliseconds: u64| (milliseconds != 0).then_some(milliseconds);
     let tokens = state.tokens.iter().map(|token| {
         json!({
@@ -198,7 +202,7 @@ pub(crate) async fn tokens<R: Runtime>(
 
 /// `POST /v1/tokens/{token}`.
 pub(crate) async fn create_token<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
@@ -208,39 +212,39 @@ pub(crate) async fn create_token<R: Runtime>(
         return Err(Refusal::invalid("a token must have at most 16 roles and 8 direct grants"));
     }
     let grants = into_wire(grants)?;
-    find_roles(core, call, &roles).await?;
+    find_roles(gateway, call, &roles).await?;
     let token = v1::ClusterToken { name, digest: Bytes::new(), roles, grants, lifetime_ms };
-    tell_secret(core, call, Change::CreateToken(token)).await
+    tell_secret(gateway, call, Change::CreateToken(token)).await
 }
 
 /// `POST /v1/tokens/{token}/rotate`.
 pub(crate) async fn rotate_token<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let name = call.named()?;
     let RotationBody { keep_ms } = parse(call, body).await?;
-    find_token(core, call, &name).await?;
+    find_token(gateway, call, &name).await?;
     let rotation = v1::ClusterRotation { name, digest: Bytes::new(), keep_ms };
-    tell_secret(core, call, Change::RotateToken(rotation)).await
+    tell_secret(gateway, call, Change::RotateToken(rotation)).await
 }
 
 async fn tell_secret<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     change: Change,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let reply = ask(core, call, change).await?;
+    let reply = ask(gateway, call, change).await?;
     Ok(answer::json(StatusCode::OK, &json!({ "secret": reply.secret })))
 }
 
 /// `DELETE /v1/tokens/{token}`.
 pub(crate) async fn revoke_token<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let name = call.named()?;
-    find_token(core, call, &name).await?;
-    carry_out(core, call, Change::RevokeToken(name)).await
+    find_token(gateway, call, &name).await?;
+    carry_out(gateway, call, Change::RevokeToken(name)).await
 }

@@ -15,8 +15,8 @@ use super::kv::{JSON_BODY_BYTES_MAX, collect, require_json};
 use super::refusal::Refusal;
 use super::{Call, answer, conditions};
 use crate::base::failure::Failure;
-use crate::core::Core;
 use crate::server::batching;
+use crate::server::gateway::Gateway;
 
 /// What an operation asks, to read its result by.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,7 +30,7 @@ enum Asked {
 
 /// `POST /v1/batch`.
 pub(crate) async fn batch<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
@@ -44,7 +44,7 @@ pub(crate) async fn batch<R: Runtime>(
     let asked: Vec<Asked> =
         operations.iter().map(asked).map(|asked| if atomic { asked.together() } else { asked }).collect();
     let request = v1::KeyBatch { operations, request_id, timeout_ms, consistency, atomic };
-    let reply = batching::batch(core, &call.caller, request, None).await?;
+    let reply = batching::batch(gateway, &call.caller, request, None).await?;
     let mut response = write(&asked, &reply.outcomes)?;
     if asked.iter().any(|asked| *asked != Asked::Get) {
         response.extensions_mut().insert(Done);

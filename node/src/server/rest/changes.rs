@@ -18,8 +18,8 @@ use super::forms;
 use super::kv::{collect, require_json};
 use super::refusal::Refusal;
 use crate::base::failure::Failure;
-use crate::core::Core;
 use crate::meta::{Member, NodeNumber};
+use crate::server::gateway::Gateway;
 
 /// Longest body of a change, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -48,22 +48,22 @@ struct SettingBody {
 
 /// `POST /v1/nodes/{node}/drain`, `/decommission` and `/call-back`.
 pub(crate) async fn member<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     change: fn(u32) -> Change,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let number = number_of(&state(core, call).await?, &call.named()?)?;
-    carry_out(core, call, change(number)).await
+    let number = number_of(&state(gateway, call).await?, &call.named()?)?;
+    carry_out(gateway, call, change(number)).await
 }
 
 /// `POST /v1/nodes/{node}/retire`.
 pub(crate) async fn retire<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let number = number_of(&state(core, call).await?, &call.named()?)?;
+    let number = number_of(&state(gateway, call).await?, &call.named()?)?;
     let accepts_loss = call.query.switch("accept_data_loss")?;
-    let known = core.replicas.serving().as_ref().map(|serving| serving.cluster.state.clone());
+    let known = gateway.management().cluster().map(|cluster| cluster.state.clone());
     let loss = known.map(|state| state.loss_with(NodeNumber(number), Member::is_down)).unwrap_or_default();
     if !loss.shards.is_empty() && !accepts_loss {
         return Err(Refusal::invalid(format!(
@@ -72,42 +72,42 @@ pub(crate) async fn retire<R: Runtime>(
             loss.shards.len()
         )));
     }
-    carry_out(core, call, Change::Retire(number)).await
+    carry_out(gateway, call, Change::Retire(number)).await
 }
 
 /// `POST /v1/shards/{shard}/move`.
 pub(crate) async fn move_replica<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let shard = call.number()?;
     let MoveBody { from, to } = parse(call, body).await?;
-    let state = state(core, call).await?;
+    let state = state(gateway, call).await?;
     let number = |named: Option<String>| named.map_or(Ok(0), |named| number_of(&state, &named));
     let (from_node, to_node) = (number(from)?, number(to)?);
-    carry_out(core, call, Change::Move(v1::ClusterMove { shard, from_node, to_node })).await
+    carry_out(gateway, call, Change::Move(v1::ClusterMove { shard, from_node, to_node })).await
 }
 
 /// `POST /v1/shards/{shard}/transfer-leader`.
 pub(crate) async fn transfer_leader<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let shard = call.number()?;
     let TransferLeaderBody { to } = parse(call, body).await?;
-    let node = number_of(&state(core, call).await?, &to)?;
-    carry_out(core, call, Change::Lead(v1::ClusterLead { shard, node })).await
+    let node = number_of(&state(gateway, call).await?, &to)?;
+    carry_out(gateway, call, Change::Lead(v1::ClusterLead { shard, node })).await
 }
 
 /// `POST /v1/cluster/rebalance`.
 pub(crate) async fn rebalance<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let dry_run = call.query.switch("dry_run")?;
-    let reply = ask(core, call, Change::Rebalance(v1::ClusterRebalance { dry_run })).await?;
+    let reply = ask(gateway, call, Change::Rebalance(v1::ClusterRebalance { dry_run })).await?;
     let body = json!({
         "dry_run": dry_run, "steps": reply.steps, "findings": reply.findings, "job": job_number(&reply),
     });
@@ -116,10 +116,10 @@ pub(crate) async fn rebalance<R: Runtime>(
 
 /// `GET /v1/cluster/settings`.
 pub(crate) async fn settings<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let state = state(core, call).await?;
+    let state = state(gateway, call).await?;
     let settings = SETTINGS.iter().map(|row| {
         let value = row.value_in(&state);
         json!({ "name": row.name, "value": value, "default": row.default, "least": row.least, "most": row.most })
@@ -129,46 +129,46 @@ pub(crate) async fn settings<R: Runtime>(
 
 /// `PUT /v1/cluster/settings/{setting}`.
 pub(crate) async fn set<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let name = call.named()?;
     let row = SettingRow::named(&name).ok_or_else(|| absent(format!("there is no setting {name:?}")))?;
     let SettingBody { value } = parse(call, body).await?;
-    carry_out(core, call, Change::Setting(v1::ClusterSetting { setting: row.number, value })).await
+    carry_out(gateway, call, Change::Setting(v1::ClusterSetting { setting: row.number, value })).await
 }
 
 /// `GET /v1/jobs`.
 pub(crate) async fn jobs<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let state = state(core, call).await?;
+    let state = state(gateway, call).await?;
     let jobs: Vec<Value> = state.jobs.iter().map(|job| job_json(&state, job)).collect();
     Ok(answer::json(StatusCode::OK, &json!({ "jobs": jobs })))
 }
 
 /// `GET /v1/jobs/{job}`.
 pub(crate) async fn job<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let (number, state) = (u64::from(call.number()?), state(core, call).await?);
+    let (number, state) = (u64::from(call.number()?), state(gateway, call).await?);
     let job = state.jobs.iter().find(|job| job.job == number).ok_or_else(|| no_job(number))?;
     Ok(answer::json(StatusCode::OK, &job_json(&state, job)))
 }
 
 /// `DELETE /v1/jobs/{job}`.
 pub(crate) async fn cancel<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let number = u64::from(call.number()?);
-    if !state(core, call).await?.jobs.iter().any(|job| job.job == number) {
+    if !state(gateway, call).await?.jobs.iter().any(|job| job.job == number) {
         return Err(no_job(number));
     }
-    carry_out(core, call, Change::CancelJob(number)).await
+    carry_out(gateway, call, Change::CancelJob(number)).await
 }
 
 pub(crate) async fn parse<T: DeserializeOwned>(
@@ -181,30 +181,30 @@ pub(crate) async fn parse<T: DeserializeOwned>(
 
 /// The cluster's own state, without its shards.
 pub(crate) async fn state<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<v1::MetaSnapshot, Refusal> {
     let read = v1::ClusterRead { without_shards: true, ..Default::default() };
-    let reply = core.ask_retrying(&call.caller, &read).await?;
+    let reply = gateway.execute(&call.caller, &read).await?;
     reply
         .state
         .ok_or_else(|| Failure::unavailable("the response from shard 0 has no cluster metadata").into())
 }
 
 pub(crate) async fn ask<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     change: Change,
 ) -> Result<v1::ClusterChangeReply, Failure> {
-    core.ask_retrying(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0 }).await
+    gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0 }).await
 }
 
 pub(crate) async fn carry_out<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     change: Change,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let reply = ask(core, call, change).await?;
+    let reply = ask(gateway, call, change).await?;
     let body = json!({ "changed": reply.changed, "job": job_number(&reply) });
     Ok(answer::json(StatusCode::OK, &body))
 }

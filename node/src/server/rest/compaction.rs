@@ -19,9 +19,9 @@ use super::management_routes::{CHANGE_ERRORS, NODE};
 use super::refusal::Refusal;
 use super::routes::{Access, Answer, Endpoint, Kind, Location, Operation, Parameter};
 use super::{Call, answer};
+use crate::access::events::of_compaction;
 use crate::base::failure::Failure;
-use crate::core::Core;
-use crate::core::deeds::of_compaction;
+use crate::server::gateway::Gateway;
 
 /// How long another node has to respond. It does not wait for the compaction.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,31 +86,35 @@ pub(super) fn properties() -> Value {
 
 /// `POST /v1/nodes/{node}/compact`.
 pub(super) async fn start<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let shard = call.query.number("shard", 0, SHARD_MAX)?;
-    serve(core, call, v1::NodeCompact { start: true, shard }).await
+    serve(gateway, call, v1::NodeCompact { start: true, shard }).await
 }
 
 /// `GET /v1/nodes/{node}/compact`.
 pub(super) async fn show<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    serve(core, call, v1::NodeCompact::default()).await
+    serve(gateway, call, v1::NodeCompact::default()).await
 }
 
 async fn serve<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     request: v1::NodeCompact,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let named = call.named()?;
     let described = || of_compaction(&request, Some(&named));
-    core.judged(&call.caller, || described().deed, core.allow_other(&call.caller, FrameKind::NodeOrder))?;
-    let cluster = core.replicas.serving().as_ref().map(|serving| serving.cluster.clone());
-    let cluster = cluster.ok_or_else(|| core.replicas.not_serving())?;
+    gateway.auditor().record_if_denied(
+        &call.caller,
+        || described().event,
+        gateway.authorizer().authorize_node_request(&call.caller, FrameKind::NodeOrder),
+    )?;
+    let cluster = gateway.management().cluster();
+    let cluster = cluster.ok_or_else(|| gateway.backend().not_serving())?;
     let by_name =
         cluster.members().filter(|member| member.node_id == named).max_by_key(|member| member.number);
     let member = by_name.or_else(|| cluster.members().find(|member| named.parse() == Ok(member.number)));
@@ -120,15 +124,15 @@ async fn serve<R: Runtime>(
         return Err(absent(format!("there is no shard {shard}; see /v1/shards")));
     }
     // In a task of its own, so that the request is audited even if the client disconnects.
-    let (task, caller, name, described) = (core.clone(), call.caller.clone(), node.clone(), described());
+    let (task, caller, name, described) = (gateway.clone(), call.caller.clone(), node.clone(), described());
     let (sender, receiver) = oneshot::channel();
-    core.runtime.spawn(TaskClass::Foreground, "compact", async move {
+    gateway.runtime().spawn(TaskClass::Foreground, "compact", async move {
         let outcome = match is_local {
-            true => task.cluster.compactor.on_node(&task, request).await,
+            true => task.management().compact(request).await,
             false => forward(&task, member.number, &name, request).await,
         };
-        if task.auditing.watches(FrameKind::NodeOrder) {
-            task.audit(&caller, described, outcome.as_ref().err());
+        if task.auditor().records_all(FrameKind::NodeOrder) {
+            task.auditor().record(&caller, described, outcome.as_ref().err());
         }
         // An error means that the client has disconnected.
         let _ = sender.send(outcome);
@@ -141,7 +145,7 @@ async fn serve<R: Runtime>(
 }
 
 async fn forward<R: Runtime>(
-    core: &Core<R>,
+    gateway: &Gateway<R>,
     number: u32,
     node: &str,
     request: v1::NodeCompact,
@@ -150,7 +154,7 @@ async fn forward<R: Runtime>(
     let too_old = || {
         Failure::invalid(format!("cannot compact {node}: its version has no manual compaction; upgrade it"))
     };
-    match core.peers.request(number, 0, &order, PEER_TIMEOUT).await {
+    match gateway.peers().request(number, 0, &order, PEER_TIMEOUT).await {
         Ok(reply) => reply.compaction.ok_or_else(too_old),
         Err(RequestError::Refused(error)) => {
             let failure = Failure::from_wire(*error);

@@ -12,17 +12,17 @@ use super::management::{MemberState, member_json, member_states, own_state};
 use super::refusal::Refusal;
 use super::{Call, answer};
 use crate::cluster::readiness::Readiness;
-use crate::core::Core;
+use crate::server::gateway::Gateway;
 
 /// `GET /livez`: this core answers, that is all.
 pub(crate) fn live<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let mut body = Map::from_iter([("healthy".to_owned(), json!(true))]);
     if call.query.switch("verbose")? {
         body.insert("version".to_owned(), json!(env!("CARGO_PKG_VERSION")));
-        let uptime = core.runtime.now().since(core.node.started_at());
+        let uptime = gateway.runtime().now().since(gateway.node().started_at());
         body.insert("uptime_ms".to_owned(), json!(uptime.as_millis() as u64));
     }
     Ok(answer::json(StatusCode::OK, &Value::Object(body)))
@@ -30,11 +30,11 @@ pub(crate) fn live<R: Runtime>(
 
 /// `GET /readyz`: whether to send requests to this node.
 pub(crate) async fn ready<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let verbose = call.query.switch("verbose")?;
-    let (readiness, own) = join(core.cluster.readiness.check(core), own_state(core)).await;
+    let (readiness, own) = join(gateway.management().readiness(), own_state(gateway)).await;
     let mut body = readiness_json(readiness, &own);
     if verbose {
         body.insert("checks".to_owned(), checks(&own));
@@ -45,11 +45,11 @@ pub(crate) async fn ready<R: Runtime>(
 
 /// `GET /healthcheck`: the same as `/readyz`, with the node's name and problems.
 pub(crate) async fn node<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let verbose = call.query.switch("verbose")?;
-    let (readiness, own) = join(core.cluster.readiness.check(core), own_state(core)).await;
+    let (readiness, own) = join(gateway.management().readiness(), own_state(gateway)).await;
     let mut body = readiness_json(readiness, &own);
     body.insert("node_id".to_owned(), json!(own.node_id));
     if verbose {
@@ -72,12 +72,12 @@ fn readiness_json(readiness: Readiness, own: &MemberState) -> Map<String, Value>
 
 /// `GET /healthz`, `GET /cluster/healthcheck`: every member's state.
 pub(crate) async fn cluster<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let verbose = call.query.switch("verbose")?;
-    let states = member_states(core).await;
-    let is_formed = core.replicas.is_serving();
+    let states = member_states(gateway).await;
+    let is_formed = gateway.management().cluster().is_some();
     let healthy = is_formed && states.iter().all(is_healthy);
     let members: Vec<Value> = states
         .iter()

@@ -18,7 +18,7 @@ use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::forms::{self, Item, PutBody};
 use super::refusal::Refusal;
 use crate::base::failure::Failure;
-use crate::core::Core;
+use crate::server::gateway::Gateway;
 use crate::server::settling;
 
 /// Most bytes of a body in JSON: parsing one keeps the core from everything else.
@@ -29,7 +29,7 @@ const JSON_VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// `GET` and `HEAD /v1/kv/{key}`.
 pub(crate) async fn get<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let consistency = call.query.consistency()? as i32;
@@ -39,7 +39,7 @@ pub(crate) async fn get<R: Runtime>(
     let request =
         v1::Get { key: key.clone(), timeout_ms: call.query.timeout_ms()?, consistency, trace: false };
     let v1::GetReply { found, value, version, stale, applied_index, .. } =
-        core.ask_retrying(&call.caller, &request).await?;
+        gateway.execute(&call.caller, &request).await?;
     // A key may be present at no version below 1.
     let found_version = if found { version } else { 0 };
     let mut response = match conditions.judge(found_version) {
@@ -75,7 +75,7 @@ fn json_item(key: &[u8], value: &[u8], version: u64) -> Result<Response<Outgoing
 
 /// `POST /v1/settle`.
 pub(crate) async fn settle<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let key = call.query.key("key")?.ok_or_else(|| {
@@ -87,7 +87,7 @@ pub(crate) async fn settle<R: Runtime>(
     })?);
     let atomic = call.query.text("atomic")?.is_some().then(|| call.query.switch("atomic")).transpose()?;
     let request = v1::Settle { shard: 0, key, request_id, age_ms: 0, timeout_ms: call.query.timeout_ms()? };
-    let settled = settling::settle(core, &call.caller, request, atomic, None).await?;
+    let settled = settling::settle(gateway, &call.caller, request, atomic, None).await?;
     // The keys of an atomic batch may have several.
     let version = (settled.version > 0).then_some(settled.version);
     Ok(answer::json(StatusCode::OK, &json!({ "applied": settled.applied, "version": version })))
@@ -95,7 +95,7 @@ pub(crate) async fn settle<R: Runtime>(
 
 /// `PUT /v1/kv/{key}`.
 pub(crate) async fn put<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
@@ -124,7 +124,7 @@ pub(crate) async fn put<R: Runtime>(
         }
     };
     let request = v1::Put { key, value, condition, request_id, timeout_ms, trace: false };
-    let reply = core.ask_retrying(&call.caller, &request).await?;
+    let reply = gateway.execute(&call.caller, &request).await?;
     let mut response = answer::json(StatusCode::OK, &json!({ "version": reply.version }));
     response.headers_mut().insert(header::ETAG, answer::etag(reply.version));
     Ok(response)
@@ -132,7 +132,7 @@ pub(crate) async fn put<R: Runtime>(
 
 /// `DELETE /v1/kv/{key}`.
 pub(crate) async fn delete<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let request = v1::Delete {
@@ -142,7 +142,7 @@ pub(crate) async fn delete<R: Runtime>(
         timeout_ms: call.query.timeout_ms()?,
         trace: false,
     };
-    let reply = core.ask_retrying(&call.caller, &request).await?;
+    let reply = gateway.execute(&call.caller, &request).await?;
     Ok(answer::json(StatusCode::OK, &json!({ "existed": reply.existed, "version": reply.version })))
 }
 

@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 
 use super::answer;
 use super::refusal::Refusal;
-use crate::core::Core;
-use crate::core::callers::Caller;
+use crate::server::gateway::Gateway;
 
 /// How long a member has to say how it is. All are asked at once.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -41,8 +40,8 @@ impl MemberState {
 }
 
 /// `GET /v1/cluster`.
-pub(crate) async fn cluster<R: Runtime>(core: &Rc<Core<R>>) -> Result<Response<OutgoingBody>, Refusal> {
-    let status = core.ask(&Caller::Node, &v1::ClusterStatus {}).await?;
+pub(crate) async fn cluster<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
+    let status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
     let members = status.members.iter().map(|member| {
         json!({ "node_number": member.node_number, "node_id": member.node_id, "address": member.address })
     });
@@ -58,9 +57,9 @@ pub(crate) async fn cluster<R: Runtime>(core: &Rc<Core<R>>) -> Result<Response<O
 }
 
 /// `GET /v1/shards`.
-pub(crate) async fn shards<R: Runtime>(core: &Rc<Core<R>>) -> Result<Response<OutgoingBody>, Refusal> {
-    let mut status = core.ask(&Caller::Node, &v1::ClusterStatus {}).await?;
-    ask_for_leaders(core, &mut status).await;
+pub(crate) async fn shards<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
+    let mut status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
+    ask_for_leaders(gateway, &mut status).await;
     let shards = status.shards.iter().map(|place| {
         json!({
             "shard": place.shard,
@@ -75,16 +74,16 @@ pub(crate) async fn shards<R: Runtime>(core: &Rc<Core<R>>) -> Result<Response<Ou
 
 /// A node knows who leads the shards that it has replicas of. For the others, this asks those that have; takes
 /// [`MEMBER_TIMEOUT`] at most.
-async fn ask_for_leaders<R: Runtime>(core: &Rc<Core<R>>, status: &mut v1::ClusterStatusReply) {
+async fn ask_for_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::ClusterStatusReply) {
     let unknown = status.shards.iter().filter(|place| place.leader_node == 0);
     let holders: BTreeSet<u32> = unknown.flat_map(|place| place.nodes.iter().copied()).collect();
-    let others: Vec<u32> = match core.replicas.serving().as_ref() {
+    let others: Vec<u32> = match gateway.management().cluster() {
         None => return,
-        Some(serving) => serving.cluster.others().map(|member| member.number).collect(),
+        Some(cluster) => cluster.others().map(|member| member.number).collect(),
     };
     let asking = others.into_iter().filter(|node| holders.contains(node)).map(|node| async move {
-        let answer = core.peers.request(node, 0, &v1::ClusterStatus {}, MEMBER_TIMEOUT);
-        let answer = timeout(&core.runtime, MEMBER_TIMEOUT, answer).await.ok()?.ok()?;
+        let answer = gateway.peers().request(node, 0, &v1::ClusterStatus {}, MEMBER_TIMEOUT);
+        let answer = timeout(gateway.runtime(), MEMBER_TIMEOUT, answer).await.ok()?.ok()?;
         Some((node, answer.shards))
     });
     let answers = join_all(asking).await;
@@ -106,8 +105,8 @@ async fn ask_for_leaders<R: Runtime>(core: &Rc<Core<R>>, status: &mut v1::Cluste
 }
 
 /// `GET /v1/nodes`.
-pub(crate) async fn nodes<R: Runtime>(core: &Rc<Core<R>>) -> Result<Response<OutgoingBody>, Refusal> {
-    let members = member_states(core).await;
+pub(crate) async fn nodes<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
+    let members = member_states(gateway).await;
     let nodes: Vec<Value> = members.iter().map(member_json).collect();
     Ok(answer::json(StatusCode::OK, &json!({ "nodes": nodes })))
 }
@@ -182,30 +181,28 @@ fn storage_json(storage: &v1::StorageStatus) -> Value {
 
 /// Asks every member, this node first, how it is; takes [`MEMBER_TIMEOUT`] at most. A node that knows of no cluster yet
 /// answers for itself alone.
-pub(crate) async fn member_states<R: Runtime>(core: &Rc<Core<R>>) -> Vec<MemberState> {
-    let others: Vec<(u32, String, String)> = match core.replicas.serving().as_ref() {
+pub(crate) async fn member_states<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<MemberState> {
+    let others: Vec<(u32, String, String)> = match gateway.management().cluster() {
         None => Vec::new(),
-        Some(serving) => serving
-            .cluster
+        Some(cluster) => cluster
             .others()
             .map(|member| (member.number, member.node_id.clone(), member.address.clone()))
             .collect(),
     };
     let asking = others.into_iter().map(|(node_number, node_id, address)| async move {
         let request = v1::NodeStatus { shards: false };
-        let answer = core.peers.request(node_number, 0, &request, MEMBER_TIMEOUT);
-        let status = match timeout(&core.runtime, MEMBER_TIMEOUT, answer).await {
+        let answer = gateway.peers().request(node_number, 0, &request, MEMBER_TIMEOUT);
+        let status = match timeout(gateway.runtime(), MEMBER_TIMEOUT, answer).await {
             Ok(Ok(status)) => Ok(status),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err(no_answer()),
         };
         MemberState { node_number, node_id, address, status, sighting: None }
     });
-    let (own, mut members) = futures_util::future::join(own_state(core), join_all(asking)).await;
+    let (own, mut members) = futures_util::future::join(own_state(gateway), join_all(asking)).await;
     members.push(own);
-    let sightings =
-        core.replicas.serving().as_ref().map(|serving| core.cluster.status.sightings(&serving.cluster));
-    for sighting in sightings.into_iter().flatten().filter(|sighting| sighting.node_number != 0) {
+    let sightings = gateway.management().sightings();
+    for sighting in sightings.into_iter().filter(|sighting| sighting.node_number != 0) {
         if let Some(member) = members.iter_mut().find(|member| member.node_number == sighting.node_number) {
             member.sighting = Some(sighting);
         }
@@ -215,15 +212,15 @@ pub(crate) async fn member_states<R: Runtime>(core: &Rc<Core<R>>) -> Vec<MemberS
 }
 
 /// This node's own state.
-pub(crate) async fn own_state<R: Runtime>(core: &Rc<Core<R>>) -> MemberState {
+pub(crate) async fn own_state<R: Runtime>(gateway: &Rc<Gateway<R>>) -> MemberState {
     let asked = v1::NodeStatus { shards: false };
-    let status = match timeout(&core.runtime, MEMBER_TIMEOUT, core.ask(&Caller::Node, &asked)).await {
+    let status = match timeout(gateway.runtime(), MEMBER_TIMEOUT, gateway.execute_as_node(&asked)).await {
         Ok(Ok(status)) => Ok(status),
         Ok(Err(failure)) => Err(failure.message),
         Err(_) => Err(no_answer()),
     };
     let identity = status.as_ref().ok().and_then(|status| status.node.clone());
-    let identity = identity.unwrap_or_else(|| core.node.bare_identity());
+    let identity = identity.unwrap_or_else(|| gateway.node().bare_identity());
     MemberState {
         node_number: identity.node_number,
         node_id: identity.node_id,

@@ -8,12 +8,12 @@ use krita_runtime::Runtime;
 
 use super::refusal::Refusal;
 use super::{Call, answer};
-use crate::core::Core;
 use crate::metrics::CONTENT_TYPE;
+use crate::server::gateway::Gateway;
 
 /// `GET /metrics`.
 pub(crate) async fn metrics<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let shards = match call.query.text("detail")? {
@@ -23,6 +23,6 @@ pub(crate) async fn metrics<R: Runtime>(
             return Err(Refusal::invalid(format!("detail must be shards or omitted, not {other:?}")));
         }
     };
-    let text = core.cluster.scraper.render(core, shards).await;
+    let text = gateway.management().metrics_text(shards).await;
     Ok(answer::bytes(StatusCode::OK, CONTENT_TYPE, Bytes::from(text)))
 }

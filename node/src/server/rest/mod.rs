@@ -1,7 +1,7 @@
 //! The REST face of a node: `/v1/...` and the health pages, over the same request path as the native protocol.
 //!
 //! A request is matched against the table in `routes`, let in, its query checked against the same table, and then
-//! turned into the message that a native client would send (`Core::ask_retrying`): limits, routing, conditions and
+//! turned into the message that a native client would send (`Gateway::execute`): limits, routing, conditions and
 //! exactly-once are decided where they are for everyone. What this face adds is form:
 //!
 //! - `query`, `conditions`: what stands in the target and in the headers. `forms`: data as JSON.
@@ -25,14 +25,13 @@ use krita_runtime::{Runtime, TaskClass, timeout};
 use self::query::{Plus, Query, percent_decode};
 use self::refusal::Refusal;
 use self::routes::{Access, Endpoint, Matched, Operation};
-use crate::base::audit::Deed;
+use crate::access::{Caller, Origin};
+use crate::base::audit::AuditEvent;
 use crate::base::failure::Failure;
-use crate::core::Core;
-use crate::core::auditing::Origin;
-use crate::core::callers::Caller;
 use crate::meta::Rights;
-use crate::server::doors::{TOKEN_HEADER, origin};
-use crate::server::guests::too_many;
+use crate::server::admission::too_many_connections;
+use crate::server::gateway::{Gateway, TOKEN_HEADER};
+use crate::server::http::origin;
 
 mod access;
 mod access_routes;
@@ -100,14 +99,14 @@ const DRAINED_OF_STRANGERS_BYTES_MAX: u64 = 64 * 1024;
 
 /// Answers one request that is not gRPC.
 pub(crate) async fn serve<R: Runtime>(
-    core: Rc<Core<R>>,
+    gateway: Rc<Gateway<R>>,
     request: Request<IncomingBody>,
 ) -> Response<OutgoingBody> {
     let (head, body) = request.into_parts();
     let mut body = Some(body);
     let origin = origin(&head.extensions);
     let asked = Asked { method: &head.method, uri: &head.uri, headers: &head.headers, origin };
-    let mut response = match answer_request(&core, asked, &mut body).await {
+    let mut response = match answer_request(&gateway, asked, &mut body).await {
         Ok(response) => response,
         Err(refusal) => refusal.response(),
     };
@@ -117,7 +116,7 @@ pub(crate) async fn serve<R: Runtime>(
     }
     let is_read = match body {
         Some(body) if head.version == Version::HTTP_2 => {
-            drain_beside(&core, body);
+            drain_beside(&gateway, body);
             true
         }
         Some(body) => {
@@ -154,12 +153,12 @@ async fn drain(mut body: IncomingBody, headers: &HeaderMap, bytes_max: u64) -> b
 
 /// Reads what nobody wants while the answer goes out already, and throws it away. Over HTTP/2 a body that is let go of
 /// is a stream that is reset, and whoever still sends would be told of that instead of the answer.
-fn drain_beside<R: Runtime>(core: &Rc<Core<R>>, body: IncomingBody) {
+fn drain_beside<R: Runtime>(gateway: &Rc<Gateway<R>>, body: IncomingBody) {
     if body.is_end() {
         return;
     }
-    let runtime = core.runtime.clone();
-    core.runtime.spawn(TaskClass::Background, "rest-drain", async move {
+    let runtime = gateway.runtime().clone();
+    gateway.runtime().spawn(TaskClass::Background, "rest-drain", async move {
         // Nothing of it is file I/O. Whoever has not noticed the answer by then is cut off.
         let _ = timeout(&runtime, DRAINED_WITHIN, body.discard()).await;
     });
@@ -181,13 +180,13 @@ struct Asked<'a> {
 
 impl Asked<'_> {
     /// For the audit log. The query stays out: somebody may have put a token there.
-    fn deed(&self) -> Deed {
-        Deed::new(format!("{} {}", self.method, self.uri.path()), "")
+    fn event(&self) -> AuditEvent {
+        AuditEvent::new(format!("{} {}", self.method, self.uri.path()), "")
     }
 }
 
 async fn answer_request<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     asked: Asked<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
@@ -195,16 +194,16 @@ async fn answer_request<R: Runtime>(
     let Matched { operation, path_text } = routes::find(uri.path(), method.as_str())?;
     // Whoever asks whether the node is well may do so all the same.
     if origin.is_surplus && operation.access != Access::Open {
-        return Err(too_many().into());
+        return Err(too_many_connections().into());
     }
-    let stranger = Caller::Stranger.at(origin);
-    core.judged(&stranger, || asked.deed(), refuse_foreign_pages(&asked))?;
-    let admitted = admit(core, operation, headers, origin).await;
-    let caller = core.judged(&stranger, || asked.deed(), admitted)?.at(origin);
-    let monitors = core.callers.allow_everywhere(&caller, Rights::MONITOR, core.clock.now_ms());
+    let stranger = Caller::Anonymous.at(origin);
+    gateway.auditor().record_if_denied(&stranger, || asked.event(), refuse_foreign_pages(&asked))?;
+    let admitted = admit(gateway, operation, headers, origin).await;
+    let caller = gateway.auditor().record_if_denied(&stranger, || asked.event(), admitted)?.at(origin);
+    let monitors = gateway.authorizer().authorize_everywhere(&caller, Rights::MONITOR);
     let may_monitor = monitors.is_ok();
     if operation.access == Access::Monitor {
-        core.judged(&caller, || asked.deed(), monitors)?;
+        gateway.auditor().record_if_denied(&caller, || asked.event(), monitors)?;
     }
     if !operation.body.is_empty() {
         conditions::require_no_coding(headers)?;
@@ -214,44 +213,44 @@ async fn answer_request<R: Runtime>(
     unused::reject_body(body, operation).await?;
     let call = Call { headers, query, path_text, caller, may_monitor };
     match operation.endpoint {
-        Endpoint::GetKey => kv::get(core, &call).await,
-        Endpoint::PutKey => kv::put(core, &call, body).await,
-        Endpoint::DeleteKey => kv::delete(core, &call).await,
-        Endpoint::Scan => scan::scan(core, &call).await,
-        Endpoint::Batch => batch::batch(core, &call, body).await,
-        Endpoint::Settle => kv::settle(core, &call).await,
-        Endpoint::Cluster => management::cluster(core).await,
-        Endpoint::Nodes => management::nodes(core).await,
-        Endpoint::Shards => management::shards(core).await,
-        Endpoint::Drain => changes::member(core, &call, Change::Drain).await,
-        Endpoint::Decommission => changes::member(core, &call, Change::Decommission).await,
-        Endpoint::CallBack => changes::member(core, &call, Change::CallBack).await,
-        Endpoint::Retire => changes::retire(core, &call).await,
-        Endpoint::StartCompaction => compaction::start(core, &call).await,
-        Endpoint::GetCompaction => compaction::show(core, &call).await,
-        Endpoint::MoveReplica => changes::move_replica(core, &call, body).await,
-        Endpoint::TransferLeader => changes::transfer_leader(core, &call, body).await,
-        Endpoint::Rebalance => changes::rebalance(core, &call).await,
-        Endpoint::GetSettings => changes::settings(core, &call).await,
-        Endpoint::PutSetting => changes::set(core, &call, body).await,
-        Endpoint::Jobs => changes::jobs(core, &call).await,
-        Endpoint::GetJob => changes::job(core, &call).await,
-        Endpoint::CancelJob => changes::cancel(core, &call).await,
-        Endpoint::GetRoles => access::roles(core, &call).await,
-        Endpoint::CreateRole => access::create_role(core, &call, body).await,
-        Endpoint::GrantToRole => access::change_role(core, &call, body, Change::Grant).await,
-        Endpoint::RevokeFromRole => access::change_role(core, &call, body, Change::Revoke).await,
-        Endpoint::DeleteRole => access::delete_role(core, &call).await,
-        Endpoint::GetTokens => access::tokens(core, &call).await,
-        Endpoint::CreateToken => access::create_token(core, &call, body).await,
-        Endpoint::RotateToken => access::rotate_token(core, &call, body).await,
-        Endpoint::RevokeToken => access::revoke_token(core, &call).await,
+        Endpoint::GetKey => kv::get(gateway, &call).await,
+        Endpoint::PutKey => kv::put(gateway, &call, body).await,
+        Endpoint::DeleteKey => kv::delete(gateway, &call).await,
+        Endpoint::Scan => scan::scan(gateway, &call).await,
+        Endpoint::Batch => batch::batch(gateway, &call, body).await,
+        Endpoint::Settle => kv::settle(gateway, &call).await,
+        Endpoint::Cluster => management::cluster(gateway).await,
+        Endpoint::Nodes => management::nodes(gateway).await,
+        Endpoint::Shards => management::shards(gateway).await,
+        Endpoint::Drain => changes::member(gateway, &call, Change::Drain).await,
+        Endpoint::Decommission => changes::member(gateway, &call, Change::Decommission).await,
+        Endpoint::CallBack => changes::member(gateway, &call, Change::CallBack).await,
+        Endpoint::Retire => changes::retire(gateway, &call).await,
+        Endpoint::StartCompaction => compaction::start(gateway, &call).await,
+        Endpoint::GetCompaction => compaction::show(gateway, &call).await,
+        Endpoint::MoveReplica => changes::move_replica(gateway, &call, body).await,
+        Endpoint::TransferLeader => changes::transfer_leader(gateway, &call, body).await,
+        Endpoint::Rebalance => changes::rebalance(gateway, &call).await,
+        Endpoint::GetSettings => changes::settings(gateway, &call).await,
+        Endpoint::PutSetting => changes::set(gateway, &call, body).await,
+        Endpoint::Jobs => changes::jobs(gateway, &call).await,
+        Endpoint::GetJob => changes::job(gateway, &call).await,
+        Endpoint::CancelJob => changes::cancel(gateway, &call).await,
+        Endpoint::GetRoles => access::roles(gateway, &call).await,
+        Endpoint::CreateRole => access::create_role(gateway, &call, body).await,
+        Endpoint::GrantToRole => access::change_role(gateway, &call, body, Change::Grant).await,
+        Endpoint::RevokeFromRole => access::change_role(gateway, &call, body, Change::Revoke).await,
+        Endpoint::DeleteRole => access::delete_role(gateway, &call).await,
+        Endpoint::GetTokens => access::tokens(gateway, &call).await,
+        Endpoint::CreateToken => access::create_token(gateway, &call, body).await,
+        Endpoint::RotateToken => access::rotate_token(gateway, &call, body).await,
+        Endpoint::RevokeToken => access::revoke_token(gateway, &call).await,
         Endpoint::OpenApi => Ok(openapi::answer()),
-        Endpoint::Metrics => metrics::metrics(core, &call).await,
-        Endpoint::Live => health::live(core, &call),
-        Endpoint::Ready => health::ready(core, &call).await,
-        Endpoint::NodeHealth => health::node(core, &call).await,
-        Endpoint::ClusterHealth => health::cluster(core, &call).await,
+        Endpoint::Metrics => metrics::metrics(gateway, &call).await,
+        Endpoint::Live => health::live(gateway, &call),
+        Endpoint::Ready => health::ready(gateway, &call).await,
+        Endpoint::NodeHealth => health::node(gateway, &call).await,
+        Endpoint::ClusterHealth => health::cluster(gateway, &call).await,
     }
 }
 
@@ -278,19 +277,19 @@ fn refuse_foreign_pages(asked: &Asked<'_>) -> Result<(), Failure> {
 /// Lets the caller in. Whoever shows a token wants it looked at: a bad one is an error everywhere, and no sign of ill
 /// health.
 async fn admit<R: Runtime>(
-    core: &Core<R>,
+    gateway: &Gateway<R>,
     operation: &Operation,
     headers: &HeaderMap,
     origin: Origin,
 ) -> Result<Caller, Failure> {
-    let failure = match core.admit_http(headers, origin).await {
+    let failure = match gateway.authenticate(headers, origin).await {
         Ok(caller) => return Ok(caller),
         Err(failure) => failure,
     };
     let shows_token = headers.contains_key(header::AUTHORIZATION) || headers.contains_key(TOKEN_HEADER);
     let is_stranger = failure.code == ErrorCode::Unauthenticated && !shows_token;
     match operation.access == Access::Open && is_stranger {
-        true => Ok(Caller::Stranger),
+        true => Ok(Caller::Anonymous),
         false => Err(failure),
     }
 }

@@ -21,7 +21,7 @@ use super::forms::{CheckedRange, Item};
 use super::query::{BASE64_URL, Query};
 use super::refusal::Refusal;
 use super::{Call, answer, conditions};
-use crate::core::Core;
+use crate::server::gateway::Gateway;
 use crate::server::scanning::{Page, PageSize, ScanName, ScanRange, Scanner};
 
 /// Keys and values of one page, in bytes, after which it ends early; a single item may exceed it.
@@ -116,7 +116,7 @@ struct Listing {
 
 /// `GET /v1/scan`.
 pub(crate) async fn scan<R: Runtime>(
-    core: &Rc<Core<R>>,
+    gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let consistency = call.query.consistency()?;
@@ -125,7 +125,7 @@ pub(crate) async fn scan<R: Runtime>(
     let range = Range::of(&call.query)?;
     let wanted = Listing {
         scan: ScanName {
-            id: range.resumed.unwrap_or_else(|| core.runtime.random_u64()),
+            id: range.resumed.unwrap_or_else(|| gateway.runtime().random_u64()),
             is_resumed: range.resumed.is_some(),
             // Each page in JSON is a request of its own, and the caller asks for the next when it likes.
             keeps: form == JSON,
@@ -143,18 +143,18 @@ pub(crate) async fn scan<R: Runtime>(
         scan: wanted.scan,
         limit: if form == JSON { wanted.page_size(0).items_max } else { wanted.limit.unwrap_or(0) },
     };
-    let mut scanner = Scanner::new(core, call.caller.clone(), scan)?;
+    let mut scanner = Scanner::new(gateway, call.caller.clone(), scan)?;
     // The first page before the answer begins: what refuses the whole scan shall be its status.
     let first = scanner.next_page(wanted.page_size(0)).await?;
     if form == JSON {
         if !first.more {
             scanner.release();
         }
-        return page(&core.runtime, &wanted, &first).await;
+        return page(gateway.runtime(), &wanted, &first).await;
     }
     let (sender, body) = OutgoingBody::channel();
-    let streaming = stream(core.clone(), scanner, wanted, first, sender);
-    core.runtime.spawn(TaskClass::Foreground, "rest-scan", streaming);
+    let streaming = stream(gateway.clone(), scanner, wanted, first, sender);
+    gateway.runtime().spawn(TaskClass::Foreground, "rest-scan", streaming);
     Ok(answer::with_body(StatusCode::OK, NDJSON, body))
 }
 
@@ -232,7 +232,7 @@ async fn page<R: Runtime>(
 
 /// Sends the items of all pages as lines, and then a line that says how the scan ended: a stream without one was cut.
 async fn stream<R: Runtime>(
-    core: Rc<Core<R>>,
+    gateway: Rc<Gateway<R>>,
     mut scanner: Scanner<R>,
     wanted: Listing,
     first: Page,
@@ -256,7 +256,7 @@ async fn stream<R: Runtime>(
         if wanted.limit.is_some_and(|limit| sent >= limit) {
             break json!({ "end": { "items": sent, "cursor": cursor, "versions": versions } });
         }
-        core.runtime.pause().await;
+        gateway.runtime().pause().await;
         page = match scanner.next_page(wanted.page_size(sent)).await {
             Ok(page) => page,
             Err(failure) => {

@@ -17,21 +17,19 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use krita_net::Lane;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
 use krita_proto::merge::{Fetch, Merge, MergeOptions, Merged};
-use krita_proto::routing::{KEY_BYTES_MAX, PAGE_BYTES_MAX, RangeDigest};
+use krita_proto::routing::{KEY_BYTES_MAX, RangeDigest};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::base::audit::Deed;
+use crate::access::{Caller, events};
 use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanSlot};
-use crate::core::Core;
-use crate::core::callers::Caller;
-use crate::metrics::Limit;
+use crate::operation::{KeyAccess, OperationKind};
 use crate::replica::request::{RESUMED, RESUMED_SINCE};
+use crate::server::gateway::Gateway;
 
 /// What the pages of one scan may hold in memory. Beyond it those that are needed last are dropped, and fetched again.
 const BYTES_MAX: usize = 8 << 20;
@@ -104,7 +102,7 @@ type Fetching = Pin<Box<dyn Future<Output = (u32, Result<v1::ScanReply, Failure>
 
 /// A running scan.
 pub(crate) struct Scanner<R: Runtime> {
-    core: Rc<Core<R>>,
+    gateway: Rc<Gateway<R>>,
     caller: Caller,
     range: ScanRange,
     shard_count: u32,
@@ -123,24 +121,19 @@ impl<R: Runtime> Scanner<R> {
     /// # Errors
     /// A bound that is longer than a key can be; keys that the caller may not read; a node that does not serve yet, or
     /// has too many scans.
-    pub(crate) fn new(core: &Rc<Core<R>>, caller: Caller, range: ScanRange) -> Result<Self, Failure> {
+    pub(crate) fn new(gateway: &Rc<Gateway<R>>, caller: Caller, range: ScanRange) -> Result<Self, Failure> {
         if range.start.len() > KEY_BYTES_MAX + 1 || range.end.len() > KEY_BYTES_MAX + 1 {
             return Err(Failure::invalid(
                 "the start and end of a scan must not be longer than the maximum key size",
             ));
         }
-        let allowed = core.callers.allow_scan(&caller, &range.start, &range.end, core.clock.now_ms());
-        let scan = || Deed { keys: vec![("scan", range.start.to_vec())], ..Deed::new("scan", "") };
-        core.judged(&caller, scan, allowed)?;
-        let shard_count = core.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
-        let shard_count = shard_count.ok_or_else(|| core.replicas.not_serving())?;
-        let memory = scan_memory(core);
-        let Some(slot) = core.scan_shares.admit(caller.tenant(), memory) else {
-            core.metrics.count_limit(Limit::ScansPerToken);
-            let message =
-                "cannot start the scan: this token has too many scans in progress; finish some and retry";
-            return Err(Failure::overloaded(message));
-        };
+        let access = KeyAccess::range(OperationKind::Scan, &range.start, &range.end);
+        let allowed = gateway.authorizer().authorize_access(&caller, access);
+        let scan = || events::of_key(access.kind, access.key);
+        gateway.auditor().record_if_denied(&caller, scan, allowed)?;
+        let shard_count = gateway.shard_count()?;
+        let memory = gateway.scan_memory();
+        let slot = gateway.admit_scan(&caller, memory)?;
         let is_empty = !range.end.is_empty() && range.start >= range.end;
         let options = MergeOptions {
             start: range.start.clone(),
@@ -151,7 +144,7 @@ impl<R: Runtime> Scanner<R> {
         };
         let merge = Merge::new(if is_empty { 0 } else { shard_count }, &options);
         Ok(Self {
-            core: core.clone(),
+            gateway: gateway.clone(),
             caller,
             range,
             shard_count,
@@ -190,11 +183,11 @@ impl<R: Runtime> Scanner<R> {
 
     /// Ends the scan for good: nobody will resume it, and the shards need hold nothing.
     pub(crate) fn release(self) {
-        let Self { core, range, shard_count, .. } = self;
+        let Self { gateway, range, shard_count, .. } = self;
         if range.scan.id == 0 {
             return;
         }
-        crate::transaction::release_scan(&core.transactions.host, range.scan.id, shard_count);
+        gateway.backend().release_scan(range.scan.id, shard_count);
     }
 
     async fn next_item(&mut self) -> Result<Option<v1::ScanItem>, Failure> {
@@ -212,7 +205,7 @@ impl<R: Runtime> Scanner<R> {
                     "the scan is waiting for a page that was never requested",
                 ));
             };
-            self.memory = scan_memory(&self.core);
+            self.memory = self.gateway.scan_memory();
             self.merge
                 .page(shard, reply?)
                 .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
@@ -225,10 +218,10 @@ impl<R: Runtime> Scanner<R> {
         while self.fetching.len() < at_once
             && let Some(Fetch { shard, start, applied_index }) = self.merge.next_fetch()
         {
-            let (core, caller) = (self.core.clone(), self.caller.clone());
+            let (gateway, caller) = (self.gateway.clone(), self.caller.clone());
             // Older releases interpret `RESUMED` as a log index.
             let is_resumed =
-                applied_index == 0 && self.range.scan.is_resumed && core.meta.feature() >= RESUMED_SINCE;
+                applied_index == 0 && self.range.scan.is_resumed && gateway.feature() >= RESUMED_SINCE;
             let applied_index = if is_resumed { RESUMED } else { applied_index };
             let request = v1::Scan {
                 shard,
@@ -244,14 +237,7 @@ impl<R: Runtime> Scanner<R> {
                 consistency: self.range.consistency as i32,
                 ..v1::Scan::default()
             };
-            self.fetching.push(Box::pin(async move { (shard, core.ask_retrying(&caller, &request).await) }));
+            self.fetching.push(Box::pin(async move { (shard, gateway.execute(&caller, &request).await) }));
         }
-    }
-}
-
-fn scan_memory<R: Runtime>(core: &Core<R>) -> ScanMemory {
-    match core.memory.has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
-        true => ScanMemory::Available,
-        false => ScanMemory::Exhausted,
     }
 }

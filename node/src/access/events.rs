@@ -1,5 +1,5 @@
-//! What a request asks for, in words for the audit log: the keys that it names, or what an operator wants. Never a
-//! value or a secret.
+//! Turns a request into an audit event: its operation and keys, or the admin command in the words of `kritactl`. An
+//! event never contains a value or a secret. Pure functions.
 
 use bytes::Bytes;
 use krita_proto::frame::FrameKind;
@@ -9,16 +9,16 @@ use krita_proto::v1::node_order::Order;
 use krita_proto::v1::shard_order::Action;
 use prost::{DecodeError, Message as _};
 
-use crate::base::audit::Deed;
+use crate::base::audit::AuditEvent;
 use crate::meta::{MetaState, NodeNumber, Rights, Setting};
 use crate::operation::{Audit, KeyAccess, OperationKind};
 
-/// Most bytes of keys in one record.
+/// The maximum total size of the keys in one event.
 const KEYS_BYTES_MAX: usize = 1 << 20;
 
-/// What is asked for, and whether it would change anything.
+/// An audit event, and whether its request would change anything.
 pub(crate) struct Described {
-    pub(crate) deed: Deed,
+    pub(crate) event: AuditEvent,
     pub(crate) changes: bool,
 }
 
@@ -31,48 +31,54 @@ pub(super) fn describe(kind: FrameKind, body: &Bytes, state: Option<&MetaState>)
 fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Result<Described, DecodeError> {
     let (name, body) = (kind.event_name(), body.clone());
     Ok(match kind {
-        OperationKind::Batch => on_keys(name, &v1::Batch::decode(body)?.operations),
-        OperationKind::Transact => on_keys(name, &v1::Transact::decode(body)?.operations),
+        OperationKind::Batch => of_operations(name, &v1::Batch::decode(body)?.operations),
+        OperationKind::Transact => of_operations(name, &v1::Transact::decode(body)?.operations),
         OperationKind::ClusterChange => of_change(v1::ClusterChange::decode(body)?.change, state),
-        OperationKind::NodeOrder => of_order(v1::NodeOrder::decode(body)?.order),
-        OperationKind::ShardOrder => of_shard_order(&v1::ShardOrder::decode(body)?),
+        OperationKind::NodeOrder => of_node_command(v1::NodeOrder::decode(body)?.order),
+        OperationKind::ShardOrder => of_shard_command(&v1::ShardOrder::decode(body)?),
         OperationKind::ClusterRead => match v1::ClusterRead::decode(body)?.with_digests {
             true => changing("token export", ""),
             false => reading(changing("cluster settings, roles and jobs", "")),
         },
         // The table describes the rest, so a new operation needs no arm here.
         _ => {
-            let keys = kind.decode_key(&body)?.map(|key| (name, key.to_vec())).into_iter().collect();
-            Described { deed: Deed { keys, ..Deed::new(name, "") }, changes: kind.audit() != Audit::Read }
+            let event =
+                kind.decode_key(&body)?.map_or_else(|| AuditEvent::new(name, ""), |key| of_key(kind, &key));
+            Described { event, changes: kind.audit() != Audit::Read }
         }
     })
 }
 
-/// Operations on keys, of one request.
-pub(crate) fn on_operations(operations: &[v1::Operation]) -> Deed {
-    on_keys(OperationKind::Batch.event_name(), operations).deed
+/// The event of a batch.
+pub(crate) fn of_batch(operations: &[v1::Operation]) -> AuditEvent {
+    of_operations(OperationKind::Batch.event_name(), operations).event
+}
+
+/// The event of an operation on one key, or on the range that starts there.
+pub(crate) fn of_key(kind: OperationKind, key: &[u8]) -> AuditEvent {
+    AuditEvent { keys: vec![(kind.event_name(), key.to_vec())], ..AuditEvent::new(kind.event_name(), "") }
 }
 
 fn changing(what: &str, details: impl Into<String>) -> Described {
-    Described { deed: Deed::new(what, details), changes: true }
+    Described { event: AuditEvent::new(what, details), changes: true }
 }
 
 fn reading(described: Described) -> Described {
     Described { changes: false, ..described }
 }
 
-fn on_keys(what: &str, operations: &[v1::Operation]) -> Described {
-    let mut deed = Deed::new(what, "");
+fn of_operations(what: &str, operations: &[v1::Operation]) -> Described {
+    let mut event = AuditEvent::new(what, "");
     let (mut bytes, mut changes) = (0, false);
     for KeyAccess { kind, key, .. } in operations.iter().filter_map(KeyAccess::of_wire) {
         changes |= kind.audit() != Audit::Read;
         bytes += key.len();
         match bytes <= KEYS_BYTES_MAX {
-            true => deed.keys.push((kind.event_name(), key.to_vec())),
-            false => deed.keys_left_out += 1,
+            true => event.keys.push((kind.event_name(), key.to_vec())),
+            false => event.keys_left_out += 1,
         }
     }
-    Described { deed, changes }
+    Described { event, changes }
 }
 
 fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
@@ -124,30 +130,30 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         }
         Some(Change::AdvanceVersions(floor)) => changing("advance versions", floor.to_string()),
         Some(Change::RecordBackup(_)) => changing("backup create", ""),
-        // Nodes say these of themselves.
+        // Only nodes send these.
         Some(Change::Describe(_) | Change::Join(_) | Change::TokenUsed(_)) | None => {
             reading(changing("change between nodes", ""))
         }
     }
 }
 
-/// A name, and what is granted to it.
+/// The name of a role or token, followed by its grants.
 fn with_grants(name: &str, grants: &[v1::MetaGrant]) -> String {
-    const RIGHTS: [(Rights, &str); 4] = [
+    const PERMISSIONS: [(Rights, &str); 4] = [
         (Rights::READ, "read"),
         (Rights::WRITE, "write"),
         (Rights::ADMINISTER, "admin"),
         (Rights::MONITOR, "monitor"),
     ];
     let one = |grant: &v1::MetaGrant| {
-        let held = RIGHTS.iter().filter(|(right, _)| grant.rights & right.bits() != 0);
+        let held = PERMISSIONS.iter().filter(|(right, _)| grant.rights & right.bits() != 0);
         let names: Vec<&str> = held.map(|(_, name)| *name).collect();
         format!(", {} {:?}", names.join("+"), String::from_utf8_lossy(&grant.key_prefix))
     };
     name.chars().chain(grants.iter().map(one).collect::<String>().chars()).collect()
 }
 
-fn of_order(order: Option<Order>) -> Described {
+fn of_node_command(order: Option<Order>) -> Described {
     match order {
         Some(Order::Create(nodes)) => changing("cluster create", nodes.addresses.join(" ")),
         Some(Order::Join(nodes)) => changing("node join", nodes.addresses.join(" ")),
@@ -164,7 +170,7 @@ pub(crate) fn of_compaction(request: &v1::NodeCompact, node: Option<&str>) -> De
     Described { changes: request.start, ..changing("compact", details.join(" ")) }
 }
 
-fn of_shard_order(order: &v1::ShardOrder) -> Described {
+fn of_shard_command(order: &v1::ShardOrder) -> Described {
     let what = match order.action {
         Some(Action::Recover(_)) => "shard recover",
         Some(Action::AddLearner(_) | Action::Swap(_) | Action::RemoveLearner(_)) => "shard move",
@@ -182,16 +188,16 @@ mod tests {
 
     fn described(change: Change) -> (String, String, bool) {
         let change = v1::ClusterChange { change: Some(change), timeout_ms: 0 };
-        let Described { deed, changes } =
+        let Described { event, changes } =
             describe(FrameKind::ClusterChange, &change.encode_to_vec().into(), None);
-        (deed.what, deed.details, changes)
+        (event.what, event.details, changes)
     }
 
     #[test]
-    fn keys_are_told_and_values_are_not() {
+    fn events_have_keys_but_no_values() {
         let put = v1::Put { key: "order/1".into(), value: "4711 euros".into(), ..Default::default() };
         let put = describe(FrameKind::Put, &put.encode_to_vec().into(), None);
-        assert!(put.changes && put.deed.keys == [("put", b"order/1".to_vec())]);
+        assert!(put.changes && put.event.keys == [("put", b"order/1".to_vec())]);
         let one = |kind| v1::Operation { operation: Some(kind) };
         let operations = vec![
             one(Kind::Get(v1::OperationGet { key: "a".into() })),
@@ -203,22 +209,22 @@ mod tests {
         ];
         let batch = v1::Batch { operations: operations.clone(), ..Default::default() };
         let batch = describe(FrameKind::Batch, &batch.encode_to_vec().into(), None);
-        assert!(batch.changes && !format!("{:?}", batch.deed).contains("4711"));
-        assert_eq!(batch.deed.keys, [("get", b"a".to_vec()), ("put", b"b".to_vec())]);
+        assert!(batch.changes && !format!("{:?}", batch.event).contains("4711"));
+        assert_eq!(batch.event.keys, [("get", b"a".to_vec()), ("put", b"b".to_vec())]);
         let reads = v1::Batch { operations: operations[..1].to_vec(), ..Default::default() };
         assert!(!describe(FrameKind::Batch, &reads.encode_to_vec().into(), None).changes);
     }
 
     #[test]
-    fn many_long_keys_are_counted_beyond_a_bound() {
+    fn keys_beyond_the_size_limit_are_only_counted() {
         let key = Bytes::from(vec![b'k'; 4096]);
         let delete = Kind::Delete(v1::OperationDelete { key, ..Default::default() });
-        let deed = on_operations(&vec![v1::Operation { operation: Some(delete) }; 300]);
-        assert_eq!((deed.keys.len(), deed.keys_left_out), (256, 44));
+        let event = of_batch(&vec![v1::Operation { operation: Some(delete) }; 300]);
+        assert_eq!((event.keys.len(), event.keys_left_out), (256, 44));
     }
 
     #[test]
-    fn changes_are_told_in_the_words_of_operators() {
+    fn admin_commands_are_named_as_in_kritactl() {
         let text = |text: &str| text.to_owned();
         assert_eq!(
             described(Change::Setting(v1::ClusterSetting { setting: 9, value: 0 })),

@@ -1,0 +1,84 @@
+//! Builds the front ends of a core, and gives their management routes access to the node's state.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+use krita_proto::v1;
+use krita_runtime::{Runtime, TaskClass};
+
+use crate::base::failure::Failure;
+use crate::cluster::readiness::Readiness;
+use crate::core::Core;
+use crate::peers::cluster::Cluster;
+use crate::server::Handles;
+use crate::server::backend::Management;
+use crate::server::listener::Listener;
+
+/// Descriptors of one core that do not depend on the data: its rings, manifests, and files being written.
+const DESCRIPTORS_PER_CORE: u64 = 16;
+
+/// Connections between a core and one core of another node: a regular and an express link in each direction.
+const DESCRIPTORS_PER_PEER_CORE: u64 = 4;
+
+/// The front ends with a core as their backend.
+pub(super) type FrontEnds<R> = Rc<Listener<R, Rc<Core<R>>>>;
+
+/// Builds the front ends, and starts the task that withholds file descriptors from their clients.
+pub(super) fn start<R: Runtime>(core: &Rc<Core<R>>) -> FrontEnds<R> {
+    let handles = Handles {
+        runtime: &core.runtime,
+        node: &core.node,
+        lifecycle: &core.lifecycle,
+        running: &core.running,
+        meta: &core.meta,
+        mesh: &core.mesh,
+        peers: &core.peers,
+        authorizer: &core.authorizer,
+        auditor: &core.auditor,
+        executor: &core.executor,
+        metrics: &core.metrics,
+        memory: &core.memory,
+        tls: core.tls.as_ref(),
+    };
+    let front_ends = Listener::new(&handles, core.clone());
+    core.http.replace(Rc::downgrade(front_ends.http()));
+    let counted = core.clone();
+    let reserve = front_ends.clone().reserve_descriptors(move || descriptors_needed(&counted));
+    core.runtime.spawn(TaskClass::Background, "descriptors", reserve);
+    front_ends
+}
+
+/// How many file descriptors the core's storage and peer connections need.
+fn descriptors_needed<R: Runtime>(core: &Core<R>) -> u64 {
+    let guard = core.replicas.serving();
+    let Some(serving) = guard.as_ref() else { return DESCRIPTORS_PER_CORE };
+    let statistics = serving.logs.iter().map(|log| log.store.statistics());
+    let files: u64 = statistics.map(|statistics| statistics.segments + statistics.runs).sum();
+    let cores_of = |number| core.peers.cores_of(number).unwrap_or(core.mesh.cores());
+    let peer_cores: u64 = serving.cluster.others().map(|member| u64::from(cores_of(member.number))).sum();
+    DESCRIPTORS_PER_CORE + files + peer_cores * DESCRIPTORS_PER_PEER_CORE
+}
+
+impl<R: Runtime> Management for Rc<Core<R>> {
+    fn cluster(&self) -> Option<Arc<Cluster>> {
+        self.replicas.serving().as_ref().map(|serving| serving.cluster.clone())
+    }
+
+    fn sightings(&self) -> Vec<v1::NodeSighting> {
+        Management::cluster(self).map(|cluster| self.cluster.status.sightings(&cluster)).unwrap_or_default()
+    }
+
+    fn readiness(&self) -> LocalBoxFuture<'_, Readiness> {
+        self.cluster.readiness.check(self).boxed_local()
+    }
+
+    fn metrics_text(&self, per_shard: bool) -> LocalBoxFuture<'_, String> {
+        self.cluster.scraper.render(self, per_shard).boxed_local()
+    }
+
+    fn compact(&self, request: v1::NodeCompact) -> LocalBoxFuture<'_, Result<v1::CompactionStatus, Failure>> {
+        self.cluster.compactor.on_node(self, request).boxed_local()
+    }
+}

@@ -1,0 +1,158 @@
+//! Passes what other nodes send to the components of this core, and builds the reply to a hello.
+
+use std::rc::Rc;
+
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::{BODY_BYTES_MAX, Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
+use krita_proto::v1;
+use krita_proto::v1::node_order::Order;
+use krita_runtime::Runtime;
+
+use crate::base::failure::Failure;
+use crate::base::wire;
+use crate::context::messages::NodeRequest;
+use crate::core::Core;
+use crate::identity::NodeUuid;
+use crate::peers::PeerCore;
+use crate::replica::responder::Responder;
+use crate::server::backend::{Backend as _, PeerHandler, unexpected_frame};
+
+impl<R: Runtime> PeerHandler for Rc<Core<R>> {
+    fn on_peer_hello(&self, peer: &v1::NodeIdentity) {
+        if self.node.is_first_core() {
+            self.cluster.duplicates.check_peer(peer);
+        }
+    }
+
+    fn validate_peer(&self, peer: &v1::NodeIdentity) -> Result<(), Failure> {
+        match self.replicas.serving().as_ref().map(|serving| serving.cluster.record.cluster_id.to_bytes()) {
+            Some(ours) if !peer.cluster_id.is_empty() && peer.cluster_id != ours => Err(Failure::new(
+                ErrorCode::WrongCluster,
+                format!("node {} belongs to a different cluster with the same name", peer.node_id),
+            )),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn on_remembered_logs(&self, peer: &v1::NodeIdentity, remembered: &v1::RememberedLogs) {
+        let own_number = self.replicas.serving().as_ref().map(|serving| serving.cluster.node_number);
+        if let Some(from) =
+            self.replicas.number_of(peer).filter(|_| own_number == Some(remembered.node_number))
+        {
+            self.repair.lost_writes.on_report(from, remembered);
+        }
+    }
+
+    fn hello_reply(&self, peer: Option<&v1::NodeIdentity>) -> v1::HelloReply {
+        let guard = self.replicas.serving();
+        let cluster = guard.as_ref().map(|serving| &serving.cluster);
+        let uuid = peer.and_then(|peer| NodeUuid::from_bytes(&peer.node_uuid));
+        let replicas = guard.iter().flat_map(|serving| serving.replicas.values());
+        let latest_logged_ms = replicas.map(|replica| replica.machine.log_time_ms()).max().unwrap_or(0);
+        v1::HelloReply {
+            protocol_version: PROTOCOL_VERSION,
+            node: Some(cluster.map_or_else(|| self.node.bare_identity(), |cluster| cluster.identity())),
+            core: u32::from(self.runtime.core().0),
+            cores: u32::from(self.mesh.cores()),
+            // No shard of this core is past this time. A client derives its session's registration deadline from it.
+            log_time_ms: latest_logged_ms.max(self.clock.now_ms()),
+            shard_cores: cluster
+                .filter(|_| peer.is_some())
+                .map(|cluster| cluster.shard_cores())
+                .unwrap_or_default(),
+            frame_bytes_max: u32::try_from(BODY_BYTES_MAX).unwrap_or(u32::MAX),
+            removed: cluster.zip(uuid).is_some_and(|(cluster, uuid)| cluster.state.has_left(uuid)),
+        }
+    }
+
+    #[inline]
+    fn member_number(&self, peer: &v1::NodeIdentity, last_known: Option<u32>) -> Option<u32> {
+        last_known.filter(|number| self.replicas.is_member(*number)).or_else(|| self.replicas.number_of(peer))
+    }
+
+    fn on_raft_burst(&self, node_number: u32, frame: Frame) {
+        let (facts, messages) = match wire::read_burst(&frame.body) {
+            Ok(burst) => burst,
+            Err(error) => {
+                return tracing::warn!(node_number, %error, "dropped a malformed batch of Raft messages");
+            }
+        };
+        let core = u16::try_from(facts.from_core).unwrap_or(u16::MAX);
+        let peer = PeerCore { node_number, core };
+        let news = self.peers.on_heard(peer, &facts);
+        if let Some(election_timeout) = news.promise {
+            self.replication.timing.on_promise(node_number, election_timeout);
+        }
+        if news.has_restarted {
+            self.on_peer_restart(peer);
+        }
+        self.step_messages(node_number, messages);
+    }
+
+    fn on_gossip(&self, peer: &v1::NodeIdentity, frame: Frame) {
+        self.cluster.gossip.receive(peer, frame);
+    }
+
+    fn on_peer_request(
+        &self,
+        peer: &v1::NodeIdentity,
+        node_number: Option<u32>,
+        frame: Frame,
+        responder: Responder,
+    ) {
+        let from = || Box::new(peer.clone());
+        match (frame.kind, node_number) {
+            (FrameKind::Identify, _) => self.execute_on_node(NodeRequest::Identify, responder),
+            (FrameKind::Form, _) => decode_then(frame, responder, |form, responder| {
+                self.execute_on_node(NodeRequest::Form { from: from(), form: Box::new(form) }, responder);
+            }),
+            (FrameKind::Join, _) => decode_then(frame, responder, |join, responder| {
+                self.execute_on_node(NodeRequest::Join { from: from(), join: Box::new(join) }, responder);
+            }),
+            (FrameKind::SnapshotBegin, Some(_)) => {
+                decode_then(frame, responder, |begin, responder| {
+                    self.replication.snapshot_receiver.on_begin(begin, responder)
+                });
+            }
+            (FrameKind::SnapshotChunk, Some(_)) => {
+                decode_then(frame, responder, |chunk, responder| {
+                    self.replication.snapshot_receiver.on_chunk(chunk, responder)
+                });
+            }
+            (FrameKind::FetchValue, Some(_)) => {
+                decode_then(frame, responder, |fetch, responder| {
+                    self.repair.repairer.on_fetch_value(fetch, responder)
+                });
+            }
+            (FrameKind::CompareHashes, Some(_)) => {
+                decode_then(frame, responder, |hashes, responder| {
+                    self.repair.divergence.on_compare_hashes(hashes, responder)
+                });
+            }
+            (FrameKind::AskMembership, Some(_)) => {
+                decode_then(frame, responder, |query, responder| {
+                    self.replication.membership.on_query(query, responder)
+                });
+            }
+            (FrameKind::NodeOrder, Some(_)) => {
+                decode_then(frame, responder, |order, responder| match order {
+                    v1::NodeOrder { order: Some(Order::Compact(_)) } => {
+                        self.execute_on_node(NodeRequest::Order(Box::new(order)), responder);
+                    }
+                    v1::NodeOrder { .. } => {
+                        responder.fail(&Failure::invalid("a node may forward only compactions"))
+                    }
+                })
+            }
+            (kind, _) => responder.fail(&unexpected_frame(kind)),
+        }
+    }
+}
+
+/// Passes the frame's message to `handle`, or rejects a malformed one.
+fn decode_then<M: FrameMessage>(frame: Frame, responder: Responder, handle: impl FnOnce(M, Responder)) {
+    match frame.decode() {
+        Ok(message) => handle(message, responder),
+        Err(error) => responder.fail(&Failure::invalid(error.to_string())),
+    }
+}

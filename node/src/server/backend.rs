@@ -1,0 +1,99 @@
+//! What the front ends need from the rest of their core. The node implements these traits, and tests fake them.
+
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use krita_proto::frame::{Frame, FrameKind};
+use krita_proto::v1;
+
+use crate::base::failure::Failure;
+use crate::cluster::readiness::Readiness;
+use crate::context::messages::NodeRequest;
+use crate::metrics::Place;
+use crate::peers::cluster::Cluster;
+use crate::replica::request::ShardRequest;
+use crate::replica::responder::Responder;
+
+/// Executes requests that have been authorized. No method blocks: the response goes to the [`Responder`], at once or
+/// later.
+pub(crate) trait Backend {
+    /// The number of data shards. `None`: the core does not serve yet.
+    fn shard_count(&self) -> Option<u32>;
+
+    /// The error for a request that arrives while the core does not serve.
+    fn not_serving(&self) -> Failure;
+
+    /// Executes a request on the shard's leader, wherever that is.
+    fn execute(&self, request: ShardRequest, responder: Responder);
+
+    /// Executes a request that concerns this node instead of a shard.
+    fn execute_on_node(&self, request: NodeRequest, responder: Responder);
+
+    /// Responds with the members and the shard map.
+    fn cluster_status(&self, responder: Responder);
+
+    /// This core's place in the trace of a request. `None`: the core does not serve yet.
+    fn trace_place(&self) -> Option<Place>;
+
+    /// Unpins the views of a finished scan on all shards, in the background.
+    fn release_scan(&self, scan_id: u64, shard_count: u32);
+
+    /// The cluster setting `read_fallback`: any replica may serve a read that no leader confirms.
+    fn reads_fall_back(&self) -> bool;
+}
+
+/// The state of the node and its cluster, for the health, metrics and management routes.
+pub(crate) trait Management {
+    /// The members and the shard map. `None`: the core does not serve yet.
+    fn cluster(&self) -> Option<Arc<Cluster>>;
+
+    /// What gossip reports about each member.
+    fn sightings(&self) -> Vec<v1::NodeSighting>;
+
+    /// Whether a load balancer should send requests to this node.
+    fn readiness(&self) -> LocalBoxFuture<'_, Readiness>;
+
+    /// The metrics of all cores in Prometheus's text format, optionally with a series per shard.
+    fn metrics_text(&self, per_shard: bool) -> LocalBoxFuture<'_, String>;
+
+    /// Starts or polls a manual compaction of this node.
+    fn compact(&self, request: v1::NodeCompact) -> LocalBoxFuture<'_, Result<v1::CompactionStatus, Failure>>;
+}
+
+/// Handles the handshake of the native protocol, and the frames that only nodes send.
+pub(crate) trait PeerHandler {
+    /// A node has sent its hello, which has not been validated yet.
+    fn on_peer_hello(&self, peer: &v1::NodeIdentity);
+
+    /// Rejects a node that belongs to a different cluster with the same name.
+    fn validate_peer(&self, peer: &v1::NodeIdentity) -> Result<(), Failure>;
+
+    /// An accepted node reports what it remembers of this node's logs. This precedes all of its frames.
+    fn on_remembered_logs(&self, peer: &v1::NodeIdentity, remembered: &v1::RememberedLogs);
+
+    /// The reply to an accepted hello: of a node if `peer` is set, otherwise of a client.
+    fn hello_reply(&self, peer: Option<&v1::NodeIdentity>) -> v1::HelloReply;
+
+    /// The node's number, if it is a member. `last_known` is the previous result, which is cheaper to confirm.
+    fn member_number(&self, peer: &v1::NodeIdentity, last_known: Option<u32>) -> Option<u32>;
+
+    /// A member has sent a batch of Raft messages.
+    fn on_raft_burst(&self, node_number: u32, frame: Frame);
+
+    /// A node has sent gossip.
+    fn on_gossip(&self, peer: &v1::NodeIdentity, frame: Frame);
+
+    /// A node has sent a request that the [`Backend`] does not execute. `node_number` is set if it is a member.
+    fn on_peer_request(
+        &self,
+        peer: &v1::NodeIdentity,
+        node_number: Option<u32>,
+        frame: Frame,
+        responder: Responder,
+    );
+}
+
+/// The error for a frame that its connection may not send.
+pub(crate) fn unexpected_frame(kind: FrameKind) -> Failure {
+    Failure::invalid(format!("{kind} is not a request that this connection may send"))
+}

@@ -1,0 +1,201 @@
+//! The interface that gRPC and REST handlers are written against: authenticate a request, then authorize and execute
+//! it as the message that a native client would send. Each core has one gateway.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_net::http::{HeaderMap, header};
+use krita_net::{Lane, MemoryBudget};
+use krita_proto::frame::{FrameKind, RequestMessage};
+use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_runtime::Runtime;
+
+use crate::access::{Auditor, Authorizer, Caller, Origin};
+use crate::base::failure::Failure;
+use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
+use crate::context::{Lifecycle, LocalNode, MetaView};
+use crate::metrics::{self, CoreMetrics, Limit};
+use crate::peers::Peers;
+use crate::server::Handles;
+use crate::server::admission::Admission;
+use crate::server::backend::{Backend, Management};
+use crate::server::deadline::Deadline;
+use crate::server::executor::{Executor, decode_reply};
+
+/// The header (or gRPC metadata) that carries a token without `authorization: Bearer`.
+pub(super) const TOKEN_HEADER: &str = "token";
+
+/// The header (or gRPC metadata) in which a client may name the cluster that it expects.
+const CLUSTER_HEADER: &str = "krita-cluster";
+
+/// What the HTTP handlers of one core share.
+pub(crate) struct Gateway<R: Runtime> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    lifecycle: Rc<Lifecycle>,
+    meta: Rc<MetaView>,
+    peers: Rc<Peers<R>>,
+    admission: Rc<Admission<R>>,
+    authorizer: Rc<Authorizer>,
+    auditor: Rc<Auditor>,
+    executor: Rc<Executor<R>>,
+    metrics: Rc<CoreMetrics>,
+    memory: MemoryBudget,
+    /// Each token's share of the scans in progress.
+    scan_shares: ScanShares,
+    backend: Box<dyn Backend>,
+    management: Box<dyn Management>,
+}
+
+impl<R: Runtime> Gateway<R> {
+    pub(super) fn new(
+        handles: &Handles<'_, R>,
+        admission: Rc<Admission<R>>,
+        backend: impl Backend + Management + Clone + 'static,
+    ) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            node: handles.node.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            meta: handles.meta.clone(),
+            peers: handles.peers.clone(),
+            admission,
+            authorizer: handles.authorizer.clone(),
+            auditor: handles.auditor.clone(),
+            executor: handles.executor.clone(),
+            metrics: handles.metrics.clone(),
+            memory: handles.memory.clone(),
+            scan_shares: ScanShares::default(),
+            backend: Box::new(backend.clone()),
+            management: Box::new(backend),
+        }
+    }
+
+    /// Authenticates a request by the rules of the native hello. The token is in `authorization: Bearer` or `token`.
+    pub(super) async fn authenticate(&self, headers: &HeaderMap, origin: Origin) -> Result<Caller, Failure> {
+        if let Some(name) = headers.get(CLUSTER_HEADER) {
+            self.admission.check_cluster_name(name.as_bytes())?;
+        }
+        self.admission.authenticate(token(headers).unwrap_or_default(), origin.address).await
+    }
+
+    /// Authorizes, executes and audits a request; see [`Executor::execute_with_retries`].
+    pub(super) async fn execute<M: RequestMessage>(
+        &self,
+        caller: &Caller,
+        request: &M,
+    ) -> Result<M::Reply, Failure> {
+        self.execute_within(caller, request, None).await
+    }
+
+    /// As [`Self::execute`], for a client that waits no longer than `limit`.
+    pub(super) async fn execute_within<M: RequestMessage>(
+        &self,
+        caller: &Caller,
+        request: &M,
+        limit: Option<Duration>,
+    ) -> Result<M::Reply, Failure> {
+        decode_reply(self.execute_encoded(caller, M::KIND, request.encode_to_vec().into(), limit).await?)
+    }
+
+    /// As [`Self::execute_within`], with an encoded request and an encoded response.
+    pub(super) async fn execute_encoded(
+        &self,
+        caller: &Caller,
+        kind: FrameKind,
+        body: Bytes,
+        limit: Option<Duration>,
+    ) -> Result<Bytes, Failure> {
+        self.executor.execute_with_retries(self.backend(), caller, kind, body, limit).await
+    }
+
+    /// Executes a request once, with the node's own permissions. The handler must have authorized its client.
+    pub(super) async fn execute_as_node<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure> {
+        self.executor.execute(self.backend(), &Caller::Node, request).await
+    }
+
+    /// The number of data shards, or an error if the core does not serve yet.
+    pub(super) fn shard_count(&self) -> Result<u32, Failure> {
+        self.backend.shard_count().ok_or_else(|| self.backend.not_serving())
+    }
+
+    /// The deadline of a request that starts now. `timeout_ms` is the request's own timeout (0 for the default), and
+    /// `limit` that of its transport.
+    pub(super) fn deadline(&self, timeout_ms: u32, limit: Option<Duration>) -> Deadline {
+        Deadline::of(&self.runtime, timeout_ms, self.executor.default_timeout(), limit)
+    }
+
+    /// Whether the core's memory budget has capacity for another page of a scan.
+    pub(super) fn scan_memory(&self) -> ScanMemory {
+        match self.memory.has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
+            true => ScanMemory::Available,
+            false => ScanMemory::Exhausted,
+        }
+    }
+
+    /// Counts a scan against its token's share, until the result is dropped.
+    pub(super) fn admit_scan(&self, caller: &Caller, memory: ScanMemory) -> Result<ScanSlot, Failure> {
+        self.scan_shares.admit(caller.tenant(), memory).ok_or_else(|| {
+            self.metrics.count_limit(Limit::ScansPerToken);
+            Failure::overloaded(
+                "cannot start the scan: this token has too many scans in progress; finish some and retry",
+            )
+        })
+    }
+
+    /// Counts a read that the gateway downgraded because it found no leader in time.
+    pub(super) fn count_fallback_read(&self) {
+        metrics::count(&self.metrics.reads_fallen_back);
+    }
+
+    /// The cluster's feature version.
+    pub(super) fn feature(&self) -> u32 {
+        self.meta.feature()
+    }
+
+    /// Whether the node is shutting down.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.lifecycle.is_stopping() || self.lifecycle.is_ending()
+    }
+
+    pub(super) fn runtime(&self) -> &R {
+        &self.runtime
+    }
+
+    pub(super) fn node(&self) -> &LocalNode {
+        &self.node
+    }
+
+    pub(super) fn peers(&self) -> &Peers<R> {
+        &self.peers
+    }
+
+    pub(super) fn memory(&self) -> &MemoryBudget {
+        &self.memory
+    }
+
+    pub(super) fn authorizer(&self) -> &Authorizer {
+        &self.authorizer
+    }
+
+    pub(super) fn auditor(&self) -> &Auditor {
+        &self.auditor
+    }
+
+    pub(super) fn backend(&self) -> &dyn Backend {
+        &*self.backend
+    }
+
+    pub(super) fn management(&self) -> &dyn Management {
+        &*self.management
+    }
+}
+
+fn token(headers: &HeaderMap) -> Option<&str> {
+    let bearer = headers.get(header::AUTHORIZATION).and_then(|value| {
+        let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
+    });
+    bearer.or_else(|| headers.get(TOKEN_HEADER)?.to_str().ok())
+}

@@ -1,0 +1,267 @@
+//! Runs the front ends on the simulated runtime against a fake backend, for unit tests.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use futures_util::{AsyncReadExt as _, AsyncWriteExt as _, FutureExt as _};
+use krita_net::{ConnectError, ConnectOptions, Connection, ConnectionOptions, MemoryBudget, connect};
+use krita_proto::frame::{Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
+use krita_proto::v1;
+use krita_runtime::sim::SimRuntime;
+use krita_runtime::{Clock as _, Network as _, Spawn as _, TaskClass, WallTime};
+
+use crate::access::testing::{Records, audit_log, encode, state_with_tokens};
+use crate::access::{Auditor, Authorizer, Caller, Origin};
+use crate::base::auth::TokenDigest;
+use crate::base::failure::Failure;
+use crate::cluster::readiness::Readiness;
+use crate::context::messages::NodeRequest;
+use crate::context::testing::{TestContext, run_with_config};
+use crate::meta::Rights;
+use crate::metrics::{CoreMetrics, Place};
+use crate::peers::Peers;
+use crate::peers::cluster::Cluster;
+use crate::replica::request::ShardRequest;
+use crate::replica::responder::Responder;
+use crate::server::Handles;
+use crate::server::backend::{Backend, Management, PeerHandler};
+use crate::server::executor::Executor;
+use crate::server::listener::Listener;
+
+pub(super) const ADMIN_TOKEN: &str = "admin";
+
+/// May read the keys that begin with `shop/`.
+pub(super) const READER_TOKEN: &str = "reader";
+
+/// The only node that the fake backend accepts as a member.
+pub(super) const MEMBER: &str = "member";
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The handles of front ends that audit every write.
+pub(super) struct TestServer {
+    pub(super) backend: Rc<FakeBackend>,
+    pub(super) records: Records,
+    pub(super) authorizer: Rc<Authorizer>,
+    pub(super) executor: Rc<Executor<SimRuntime>>,
+    pub(super) metrics: Rc<CoreMetrics>,
+    context: TestContext,
+    auditor: Rc<Auditor>,
+    peers: Rc<Peers<SimRuntime>>,
+    memory: MemoryBudget,
+    address: String,
+}
+
+/// Runs a test against listening front ends. `settings` holds additional lines of the configuration file.
+pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) {
+    let settings = format!("audit_file: /audit.log\naudit_writes: true\n{settings}");
+    run_with_config(&settings, async move |context| {
+        let runtime = context.runtime.clone();
+        let authorizer = Rc::new(Authorizer::new(Some(TokenDigest::of(ADMIN_TOKEN)), || 0));
+        authorizer.follow(&state_with_tokens(&[(READER_TOKEN, "shop/", Rights::READ)]));
+        let ((log, records), config) = (audit_log(), context.node.config());
+        let auditor =
+            Rc::new(Auditor::new(log, &config.audit, authorizer.clone(), context.meta.clone(), || {
+                WallTime(0)
+            }));
+        let clock = runtime.clone();
+        let (metrics, memory) =
+            (CoreMetrics::new(move || clock.now()), MemoryBudget::new(config.in_flight_bytes(1)));
+        let executor = Executor::new(
+            runtime.clone(),
+            context.running.clone(),
+            authorizer.clone(),
+            auditor.clone(),
+            metrics.clone(),
+            memory.clone(),
+        );
+        let socket = runtime.listen(config.bind_address).await.unwrap();
+        let server = TestServer {
+            backend: Rc::new(FakeBackend { shard_count: Cell::new(Some(4)), ..FakeBackend::default() }),
+            peers: Rc::new(Peers::new(&runtime, context.node.input(), None, memory.clone())),
+            executor: Rc::new(executor),
+            address: format!("node1:{}", config.bind_address.port()),
+            records,
+            authorizer,
+            metrics,
+            context,
+            auditor,
+            memory,
+        };
+        let listener = Listener::new(&server.handles(), server.backend.clone());
+        runtime.spawn(TaskClass::Foreground, "accept", listener.accept_connections(socket));
+        test(server).await;
+    });
+}
+
+impl TestServer {
+    pub(super) fn runtime(&self) -> &SimRuntime {
+        &self.context.runtime
+    }
+
+    pub(super) fn handles(&self) -> Handles<'_, SimRuntime> {
+        let TestContext { runtime, node, lifecycle, running, meta, mesh, .. } = &self.context;
+        let Self { peers, authorizer, auditor, executor, metrics, memory, .. } = self;
+        Handles {
+            runtime,
+            node,
+            lifecycle,
+            running,
+            meta,
+            mesh,
+            peers,
+            authorizer,
+            auditor,
+            executor,
+            metrics,
+            memory,
+            tls: None,
+        }
+    }
+
+    /// A client with the admin token.
+    pub(super) fn admin(&self) -> Caller {
+        Caller::Admin(TokenDigest::of(ADMIN_TOKEN)).at(Origin::native(None))
+    }
+
+    /// Opens a native connection.
+    pub(super) async fn connect(&self, hello: v1::Hello) -> Result<Connection<SimRuntime>, ConnectError> {
+        let options = ConnectOptions {
+            address: self.address.clone(),
+            core: None,
+            tls: None,
+            timeout: CONNECT_TIMEOUT,
+            connection: ConnectionOptions::default(),
+        };
+        Ok(connect(self.runtime(), &options, hello).await?.0)
+    }
+
+    /// Sends an HTTP/1.1 request without a body, such as `GET /livez`, and returns the whole response.
+    pub(super) async fn http(&self, request: &str, token: &str) -> String {
+        let mut stream = self.runtime().connect(&self.address, CONNECT_TIMEOUT).await.unwrap();
+        let head =
+            format!("{request} HTTP/1.1\r\nhost: node1\r\ntoken: {token}\r\nconnection: close\r\n\r\n");
+        stream.write_all(head.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
+    }
+}
+
+/// Records requests, and replies with scripted responses. Without one, it never replies.
+#[derive(Default)]
+pub(super) struct FakeBackend {
+    shard_count: Cell<Option<u32>>,
+    responses: RefCell<VecDeque<(FrameKind, Bytes)>>,
+    requests: RefCell<Vec<ShardRequest>>,
+    pending: RefCell<Vec<Responder>>,
+}
+
+impl FakeBackend {
+    /// Queues the response to a later request.
+    pub(super) fn respond<M: FrameMessage>(&self, message: &M) {
+        self.responses.borrow_mut().push_back((M::KIND, encode(message)));
+    }
+
+    /// The kinds of the shard requests so far.
+    pub(super) fn executed(&self) -> Vec<FrameKind> {
+        self.requests.borrow().iter().map(|request| request.kind).collect()
+    }
+
+    pub(super) fn set_shard_count(&self, count: Option<u32>) {
+        self.shard_count.set(count);
+    }
+
+    fn reply(&self, responder: Responder) {
+        match self.responses.borrow_mut().pop_front() {
+            Some((kind, body)) => responder.body(kind, body),
+            None => self.pending.borrow_mut().push(responder),
+        }
+    }
+}
+
+impl Backend for Rc<FakeBackend> {
+    fn shard_count(&self) -> Option<u32> {
+        self.shard_count.get()
+    }
+
+    fn not_serving(&self) -> Failure {
+        Failure::not_ready("starting")
+    }
+
+    fn execute(&self, request: ShardRequest, responder: Responder) {
+        self.requests.borrow_mut().push(request);
+        self.reply(responder);
+    }
+
+    fn execute_on_node(&self, _: NodeRequest, responder: Responder) {
+        self.reply(responder);
+    }
+
+    fn cluster_status(&self, responder: Responder) {
+        self.reply(responder);
+    }
+
+    fn trace_place(&self) -> Option<Place> {
+        None
+    }
+
+    fn release_scan(&self, _: u64, _: u32) {}
+
+    fn reads_fall_back(&self) -> bool {
+        false
+    }
+}
+
+impl Management for Rc<FakeBackend> {
+    fn cluster(&self) -> Option<Arc<Cluster>> {
+        None
+    }
+
+    fn sightings(&self) -> Vec<v1::NodeSighting> {
+        Vec::new()
+    }
+
+    fn readiness(&self) -> LocalBoxFuture<'_, Readiness> {
+        async { Readiness::Ready }.boxed_local()
+    }
+
+    fn metrics_text(&self, _: bool) -> LocalBoxFuture<'_, String> {
+        async { String::new() }.boxed_local()
+    }
+
+    fn compact(&self, _: v1::NodeCompact) -> LocalBoxFuture<'_, Result<v1::CompactionStatus, Failure>> {
+        async { Err(self.not_serving()) }.boxed_local()
+    }
+}
+
+impl PeerHandler for Rc<FakeBackend> {
+    fn on_peer_hello(&self, _: &v1::NodeIdentity) {}
+
+    fn validate_peer(&self, _: &v1::NodeIdentity) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn on_remembered_logs(&self, _: &v1::NodeIdentity, _: &v1::RememberedLogs) {}
+
+    fn hello_reply(&self, _: Option<&v1::NodeIdentity>) -> v1::HelloReply {
+        v1::HelloReply { protocol_version: PROTOCOL_VERSION, ..Default::default() }
+    }
+
+    fn member_number(&self, peer: &v1::NodeIdentity, _: Option<u32>) -> Option<u32> {
+        (peer.node_id == MEMBER).then_some(2)
+    }
+
+    fn on_raft_burst(&self, _: u32, _: Frame) {}
+
+    fn on_gossip(&self, _: &v1::NodeIdentity, _: Frame) {}
+
+    fn on_peer_request(&self, _: &v1::NodeIdentity, _: Option<u32>, _: Frame, responder: Responder) {
+        self.reply(responder);
+    }
+}
