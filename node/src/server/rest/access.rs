@@ -2,113 +2,17 @@
 
 use std::rc::Rc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
-use krita_proto::admin;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
+use super::bodies::access::{RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens};
 use super::changes::{absent, ask, carry_out, parse, state};
-use super::object::Object;
 use super::refusal::Refusal;
 use super::{Call, answer};
-use crate::meta::access::{GRANTS_MAX, TOKEN_GRANTS_MAX, TOKEN_ROLES_MAX};
 use crate::server::gateway::Gateway;
-
-/// Rights on the keys with a prefix. Without one: on all keys.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct GrantBody {
-    prefix: Option<String>,
-    prefix_base64: Option<String>,
-    rights: Vec<String>,
-}
-
-/// What a role grants.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RoleBody {
-    grants: Vec<Object<GrantBody>>,
-}
-
-/// A new token.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TokenBody {
-    #[serde(default)]
-    roles: Vec<String>,
-    #[serde(default)]
-    grants: Vec<Object<GrantBody>>,
-    #[serde(default)]
-    lifetime_ms: u64,
-}
-
-/// How long a secret that is replaced stays good.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RotationBody {
-    #[serde(default)]
-    keep_ms: u64,
-}
-
-impl GrantBody {
-    fn into_wire(self) -> Result<v1::MetaGrant, Refusal> {
-        let key_prefix = match (self.prefix, self.prefix_base64) {
-            (Some(_), Some(_)) => {
-                return Err(Refusal::invalid("a grant cannot have both prefix and prefix_base64"));
-            }
-            (Some(text), None) => Bytes::from(text),
-            (None, Some(base64)) => {
-                let bytes = STANDARD.decode(base64);
-                bytes.map_err(|_| Refusal::invalid("prefix_base64 is not valid base64"))?.into()
-            }
-            (None, None) => Bytes::new(),
-        };
-        if self.rights.is_empty() {
-            return Err(Refusal::invalid("a grant must list at least one permission in rights"));
-        }
-        let mut rights = 0;
-        for name in &self.rights {
-            let unknown = || {
-                format!(
-                    "unknown permission {name:?}: expected one of {}",
-                    admin::RIGHTS.map(|right| right.0).join(", ")
-                )
-            };
-            rights |= admin::right_named(name).ok_or_else(|| Refusal::invalid(unknown()))?;
-        }
-        Ok(v1::MetaGrant { key_prefix, rights })
-    }
-}
-
-impl RoleBody {
-    fn into_wire(self) -> Result<Vec<v1::MetaGrant>, Refusal> {
-        match self.grants.len() {
-            1..=GRANTS_MAX => into_wire(self.grants),
-            _ => Err(Refusal::invalid("a role must have 1 to 64 grants")),
-        }
-    }
-}
-
-fn into_wire(grants: Vec<Object<GrantBody>>) -> Result<Vec<v1::MetaGrant>, Refusal> {
-    grants.into_iter().map(|Object(grant)| grant.into_wire()).collect()
-}
-
-fn grants_json(grants: &[v1::MetaGrant]) -> Value {
-    let grant = |grant: &v1::MetaGrant| {
-        json!({
-            "prefix": std::str::from_utf8(&grant.key_prefix).ok(),
-            "prefix_base64": STANDARD.encode(&grant.key_prefix),
-            "rights": admin::rights_names(grant.rights),
-        })
-    };
-    grants.iter().map(grant).collect()
-}
 
 /// `GET /v1/roles`.
 pub(crate) async fn roles<R: Runtime>(
@@ -116,9 +20,7 @@ pub(crate) async fn roles<R: Runtime>(
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let state = state(gateway, call).await?;
-    let roles =
-        state.roles.iter().map(|role| json!({ "role": role.name, "grants": grants_json(&role.grants) }));
-    Ok(answer::json(StatusCode::OK, &json!({ "roles": roles.collect::<Vec<Value>>() })))
+    Ok(answer::json(StatusCode::OK, &Roles::from_wire(&state)))
 }
 
 /// What is named must be there: 404 otherwise.
@@ -186,18 +88,7 @@ pub(crate) async fn tokens<R: Runtime>(
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let state = state(gateway, call).await?;
-    let time = |milliseconds: u64| (milliseconds != 0).then_some(milliseconds);
-    let tokens = state.tokens.iter().map(|token| {
-        json!({
-            "token": token.name,
-            "roles": token.roles,
-            "grants": grants_json(&token.grants),
-            "created_ms": time(token.created_ms),
-            "expires_ms": time(token.expires_ms),
-            "last_used_ms": time(token.last_used_ms),
-        })
-    });
-    Ok(answer::json(StatusCode::OK, &json!({ "tokens": tokens.collect::<Vec<Value>>() })))
+    Ok(answer::json(StatusCode::OK, &Tokens::from_wire(&state)))
 }
 
 /// `POST /v1/tokens/{token}`.
@@ -207,13 +98,8 @@ pub(crate) async fn create_token<R: Runtime>(
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let name = call.named()?;
-    let TokenBody { roles, grants, lifetime_ms } = parse(call, body).await?;
-    if roles.len() > TOKEN_ROLES_MAX || grants.len() > TOKEN_GRANTS_MAX {
-        return Err(Refusal::invalid("a token must have at most 16 roles and 8 direct grants"));
-    }
-    let grants = into_wire(grants)?;
-    find_roles(gateway, call, &roles).await?;
-    let token = v1::ClusterToken { name, digest: Bytes::new(), roles, grants, lifetime_ms };
+    let token = parse::<TokenBody>(call, body).await?.into_wire(name)?;
+    find_roles(gateway, call, &token.roles).await?;
     tell_secret(gateway, call, Change::CreateToken(token)).await
 }
 
@@ -236,7 +122,7 @@ async fn tell_secret<R: Runtime>(
     change: Change,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let reply = ask(gateway, call, change).await?;
-    Ok(answer::json(StatusCode::OK, &json!({ "secret": reply.secret })))
+    Ok(answer::json(StatusCode::OK, &Secret { secret: reply.secret }))
 }
 
 /// `DELETE /v1/tokens/{token}`.

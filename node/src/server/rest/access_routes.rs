@@ -1,7 +1,8 @@
 //! The rows of the table of routes that are about roles and tokens.
 
+use super::bodies::access::{RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens};
 use super::management_routes::{CHANGED, CLUSTER, DRAIN};
-use super::routes::{Answer, Endpoint, Kind, Location, Operation, Parameter, Route};
+use super::routes::{Answer, Content, Endpoint, Kind, Location, Operation, Parameter, Route};
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/roles", allow: "GET, HEAD", operations: &[GET_ROLES] },
@@ -31,7 +32,7 @@ const TOKEN: Parameter = Parameter {
 const SECRET: &[Answer] = &[Answer {
     status: 200,
     description: "The token's secret. It is returned only once and is not stored.",
-    forms: &[("application/json", "Secret")],
+    content: &[Content::json::<Secret>()],
     has_etag: false,
 }];
 
@@ -43,7 +44,7 @@ const GET_ROLES: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The roles.",
-        forms: &[("application/json", "Roles")],
+        content: &[Content::json::<Roles<'_>>()],
         has_etag: false,
     }],
     ..CLUSTER
@@ -55,7 +56,7 @@ const CREATE_ROLE: Operation = Operation {
     summary: "Create a role",
     description: "Tokens with this role get the permissions that it grants.",
     parameters: &[ROLE],
-    body: &[("application/json", "RoleBody")],
+    body: &[Content::json::<RoleBody>()],
     answers: CHANGED,
     ..DRAIN
 };
@@ -95,7 +96,7 @@ const GET_TOKENS: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The tokens.",
-        forms: &[("application/json", "Tokens")],
+        content: &[Content::json::<Tokens<'_>>()],
         has_etag: false,
     }],
     ..CLUSTER
@@ -107,7 +108,7 @@ const CREATE_TOKEN: Operation = Operation {
     summary: "Create a token",
     description: "The token gets the permissions of its roles and of its direct grants.",
     parameters: &[TOKEN],
-    body: &[("application/json", "TokenBody")],
+    body: &[Content::json::<TokenBody>()],
     answers: SECRET,
     ..DRAIN
 };
@@ -117,7 +118,7 @@ const ROTATE_TOKEN: Operation = Operation {
     id: "rotateToken",
     summary: "Rotate a token's secret",
     description: "The previous secret stays valid for keep_ms, so that applications can switch to the new one.",
-    body: &[("application/json", "RotationBody")],
+    body: &[Content::json::<RotationBody>()],
     ..CREATE_TOKEN
 };
 

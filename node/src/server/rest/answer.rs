@@ -2,35 +2,30 @@
 
 use bytes::Bytes;
 use krita_net::http::{HeaderMap, HeaderValue, OutgoingBody, Response, StatusCode, header};
-use krita_proto::error::ErrorCode;
 use serde::Serialize;
-use serde_json::Value;
-
-use super::refusal::Refusal;
-use crate::base::failure::Failure;
 
 /// The media types that REST speaks.
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const BYTES: &str = "application/octet-stream";
 pub(crate) const NDJSON: &str = "application/x-ndjson";
 
-/// An answer in JSON, ended by a line feed for people at terminals.
-pub(crate) fn json(status: StatusCode, value: &Value) -> Response<OutgoingBody> {
-    let mut text = value.to_string();
-    text.push('\n');
+/// A JSON response. It ends with a line feed, for people at terminals.
+pub(crate) fn json<T: Serialize>(status: StatusCode, body: &T) -> Response<OutgoingBody> {
+    let mut text = Vec::with_capacity(128);
+    write_line(&mut text, body);
     bytes(status, JSON, Bytes::from(text))
 }
 
-/// An answer in JSON, written straight from a form that may be large.
-pub(crate) fn serialized<T: Serialize>(
-    status: StatusCode,
-    form: &T,
-) -> Result<Response<OutgoingBody>, Refusal> {
-    let mut text = serde_json::to_vec(form).map_err(|error| {
-        Failure::new(ErrorCode::Internal, format!("cannot encode the response as JSON: {error}"))
-    })?;
-    text.push(b'\n');
-    Ok(bytes(status, JSON, Bytes::from(text)))
+/// Appends `value` as JSON, followed by a line feed.
+pub(crate) fn write_line<T: Serialize>(out: &mut Vec<u8>, value: &T) {
+    write_json(out, value);
+    out.push(b'\n');
+}
+
+/// Appends `value` as JSON.
+pub(crate) fn write_json<T: Serialize>(out: &mut Vec<u8>, value: &T) {
+    serde_json::to_writer(out, value)
+        .expect("bodies have only string keys, and writing to memory cannot fail");
 }
 
 /// An answer whose length is known, and said also where only the head is asked for.

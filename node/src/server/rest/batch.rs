@@ -8,24 +8,36 @@ use krita_net::http::{Done, IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX};
 use krita_proto::v1;
 use krita_runtime::Runtime;
-use serde::Serialize;
 
-use super::forms::{self, BatchBody, GetResult, Stale, Value};
+use super::bodies::batch::{BatchBody, BatchResults, OperationResult, Shard};
+use super::bodies::kv::Version;
 use super::kv::{JSON_BODY_BYTES_MAX, collect, require_json};
 use super::refusal::Refusal;
-use super::{Call, answer, conditions};
+use super::{Call, answer, bodies, conditions};
 use crate::base::failure::Failure;
 use crate::server::batching;
 use crate::server::gateway::Gateway;
 
-/// What an operation asks, to read its result by.
+/// Which kind of result an operation has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Asked {
+enum ResultKind {
     Put,
     Delete,
     Get,
-    /// A change or a check of a batch that is applied whole: that it was is all that there is to tell.
-    Whole,
+    /// A write or a check in an atomic batch: the result says only that it was committed.
+    Committed,
+}
+
+impl ResultKind {
+    fn of(operation: &v1::Operation, is_atomic: bool) -> Self {
+        use v1::operation::Operation as Kind;
+        match operation.operation {
+            Some(Kind::Put(_)) if !is_atomic => Self::Put,
+            Some(Kind::Delete(_)) if !is_atomic => Self::Delete,
+            Some(Kind::Put(_) | Kind::Delete(_) | Kind::Check(_) | Kind::CheckRange(_)) => Self::Committed,
+            Some(Kind::Get(_)) | None => Self::Get,
+        }
+    }
 }
 
 /// `POST /v1/batch`.
@@ -38,35 +50,18 @@ pub(crate) async fn batch<R: Runtime>(
     let request_id = conditions::request_id(call.headers)?;
     let timeout_ms = call.query.timeout_ms()?;
     let consistency = call.query.consistency()? as i32;
-    let body: BatchBody = forms::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, "")?;
+    let body: BatchBody = bodies::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, "")?;
     let atomic = body.atomic;
     let operations = check(body)?;
-    let asked: Vec<Asked> =
-        operations.iter().map(asked).map(|asked| if atomic { asked.together() } else { asked }).collect();
+    let kinds: Vec<ResultKind> =
+        operations.iter().map(|operation| ResultKind::of(operation, atomic)).collect();
     let request = v1::KeyBatch { operations, request_id, timeout_ms, consistency, atomic };
     let reply = batching::batch(gateway, &call.caller, request, None).await?;
-    let mut response = write(&asked, &reply.outcomes)?;
-    if asked.iter().any(|asked| *asked != Asked::Get) {
+    let mut response = respond(&kinds, &reply.outcomes);
+    if kinds.iter().any(|kind| *kind != ResultKind::Get) {
         response.extensions_mut().insert(Done);
     }
     Ok(response)
-}
-
-impl Asked {
-    /// The same as part of what is applied whole.
-    fn together(self) -> Self {
-        if self == Self::Get { Self::Get } else { Self::Whole }
-    }
-}
-
-fn asked(operation: &v1::Operation) -> Asked {
-    use v1::operation::Operation as Kind;
-    match operation.operation {
-        Some(Kind::Put(_)) => Asked::Put,
-        Some(Kind::Delete(_)) => Asked::Delete,
-        Some(Kind::Check(_) | Kind::CheckRange(_)) => Asked::Whole,
-        Some(Kind::Get(_)) | None => Asked::Get,
-    }
 }
 
 /// Everything that could make a shard refuse its part as malformed, found before any shard is asked.
@@ -81,7 +76,7 @@ fn check(body: BatchBody) -> Result<Vec<v1::Operation>, Refusal> {
     for (position, operation) in body.operations.into_iter().enumerate() {
         let at = |message: &str| Refusal::invalid(format!("operation {position}: {message}"));
         let (key, operation) =
-            operation.into_operation(body.atomic).map_err(|refusal| at(&refusal.failure.message))?;
+            operation.into_wire(body.atomic).map_err(|refusal| at(&refusal.failure.message))?;
         operations.push(operation);
         let Some(key) = key else { continue };
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
@@ -94,56 +89,30 @@ fn check(body: BatchBody) -> Result<Vec<v1::Operation>, Refusal> {
     Ok(operations)
 }
 
-/// The answer's body.
-#[derive(Serialize)]
-struct Results<'a> {
-    /// Everything was done.
-    complete: bool,
-    results: Vec<ResultForm<'a>>,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum ResultForm<'a> {
-    Put { shard: u32, version: u64 },
-    Delete { shard: u32, existed: bool },
-    Whole { shard: u32 },
-    Get(GetResult<'a>),
-    Failed { shard: u32, error: serde_json::Value },
-}
-
-fn write(asked: &[Asked], outcomes: &[v1::KeyOutcome]) -> Result<Response<OutgoingBody>, Refusal> {
-    use v1::key_outcome::Outcome;
-    let mut results = Vec::with_capacity(asked.len());
-    for (asked, v1::KeyOutcome { shard, outcome, stale_at }) in asked.iter().zip(outcomes) {
-        let shard = *shard;
-        results.push(match (asked, outcome) {
-            (Asked::Put, Some(Outcome::Result(result))) => ResultForm::Put { shard, version: result.version },
-            (Asked::Delete, Some(Outcome::Result(result))) => {
-                ResultForm::Delete { shard, existed: result.existed }
-            }
-            (Asked::Whole, Some(Outcome::Result(_))) => ResultForm::Whole { shard },
-            (Asked::Get, Some(Outcome::Result(result))) => ResultForm::Get(GetResult {
-                shard,
-                found: result.existed,
-                version: result.version,
-                value: result.existed.then(|| Value::new(&result.value)),
-                stale: Stale::at(*stale_at),
-            }),
-            (_, Some(Outcome::Error(error))) => {
-                let error = Refusal::from(Failure::from_wire(error.clone())).to_json();
-                ResultForm::Failed { shard, error }
-            }
-            // The shard answered fewer operations than it was asked: whether they were done is not known.
-            (_, None) => {
-                let failure = Failure::unknown_outcome("the shard returned no result for this operation");
-                ResultForm::Failed { shard, error: Refusal::from(failure).to_json() }
-            }
-        });
-    }
-    let complete = !results.iter().any(|result| matches!(result, ResultForm::Failed { .. }));
+fn respond(kinds: &[ResultKind], outcomes: &[v1::KeyOutcome]) -> Response<OutgoingBody> {
+    let results: Vec<_> = kinds.iter().zip(outcomes).map(|(kind, outcome)| result(*kind, outcome)).collect();
+    let complete = !results.iter().any(|result| matches!(result, OperationResult::Failed { .. }));
     let status = if complete { StatusCode::OK } else { StatusCode::MULTI_STATUS };
-    answer::serialized(status, &Results { complete, results })
+    answer::json(status, &BatchResults { complete, results })
+}
+
+fn result(kind: ResultKind, outcome: &v1::KeyOutcome) -> OperationResult<'_> {
+    use v1::key_outcome::Outcome;
+    let shard = Shard(outcome.shard);
+    let failure = match &outcome.outcome {
+        Some(Outcome::Result(result)) => {
+            return match kind {
+                ResultKind::Put => OperationResult::Put { shard, version: Version(result.version) },
+                ResultKind::Delete => OperationResult::Delete { shard, existed: result.existed },
+                ResultKind::Get => OperationResult::of_get(shard, result, outcome.stale_at),
+                ResultKind::Committed => OperationResult::Committed { shard: outcome.shard },
+            };
+        }
+        Some(Outcome::Error(error)) => Failure::from_wire(error.clone()),
+        // The shard returned fewer results than it received operations.
+        None => Failure::unknown_outcome("the shard returned no result for this operation"),
+    };
+    OperationResult::Failed { shard, error: Refusal::from(failure).detail() }
 }
 
 #[cfg(test)]
@@ -153,7 +122,7 @@ mod tests {
     use krita_proto::error::ErrorCode;
 
     fn parse(text: &str) -> Result<Vec<v1::Operation>, Refusal> {
-        forms::parse::<BatchBody>(text.as_bytes(), "").and_then(check)
+        bodies::parse::<BatchBody>(text.as_bytes(), "").and_then(check)
     }
 
     #[test]
@@ -173,8 +142,8 @@ mod tests {
         let failure = Failure { operation: 2, ..Failure::new(ErrorCode::ConditionFailed, "no") };
         let of = |outcome| v1::KeyOutcome { shard: 1, outcome: Some(outcome), stale_at: 0 };
         let done = [of(v1::key_outcome::Outcome::Result(result))];
-        assert_eq!(write(&[Asked::Get], &done).unwrap().status(), StatusCode::OK);
+        assert_eq!(respond(&[ResultKind::Get], &done).status(), StatusCode::OK);
         let failed = [v1::KeyOutcome::default(), of(v1::key_outcome::Outcome::Error(failure.to_wire()))];
-        assert_eq!(write(&[Asked::Put, Asked::Get], &failed).unwrap().status(), StatusCode::MULTI_STATUS);
+        assert_eq!(respond(&[ResultKind::Put, ResultKind::Get], &failed).status(), StatusCode::MULTI_STATUS);
     }
 }

@@ -1,20 +1,20 @@
 //! What changes who is where, and the jobs that do it: as `kritactl` has it, for programs. Every node takes these; the
 //! leader of shard 0 carries them out.
 
+use std::num::NonZeroU64;
 use std::rc::Rc;
 
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
-use krita_proto::admin::{JobAim, SETTINGS, SettingRow, find_member, job_state};
+use krita_proto::admin::{SettingRow, find_member};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 
 use super::Call;
 use super::answer;
-use super::forms;
+use super::bodies;
+use super::bodies::admin::{Changed, Job, Jobs, MoveBody, Plan, SettingBody, Settings, TransferLeaderBody};
 use super::kv::{collect, require_json};
 use super::refusal::Refusal;
 use crate::base::failure::Failure;
@@ -23,28 +23,6 @@ use crate::server::gateway::Gateway;
 
 /// Longest body of a change, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
-
-/// Who gives a replica up, and who takes one.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct MoveBody {
-    from: Option<String>,
-    to: Option<String>,
-}
-
-/// Who is to lead.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TransferLeaderBody {
-    to: String,
-}
-
-/// A setting's new value.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SettingBody {
-    value: u64,
-}
 
 /// `POST /v1/nodes/{node}/drain`, `/decommission` and `/call-back`.
 pub(crate) async fn member<R: Runtime>(
@@ -108,9 +86,8 @@ pub(crate) async fn rebalance<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let dry_run = call.query.switch("dry_run")?;
     let reply = ask(gateway, call, Change::Rebalance(v1::ClusterRebalance { dry_run })).await?;
-    let body = json!({
-        "dry_run": dry_run, "steps": reply.steps, "findings": reply.findings, "job": job_number(&reply),
-    });
+    let body =
+        Plan { dry_run, steps: reply.steps, findings: reply.findings, job: NonZeroU64::new(reply.job) };
     Ok(answer::json(StatusCode::OK, &body))
 }
 
@@ -120,11 +97,7 @@ pub(crate) async fn settings<R: Runtime>(
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let state = state(gateway, call).await?;
-    let settings = SETTINGS.iter().map(|row| {
-        let value = row.value_in(&state);
-        json!({ "name": row.name, "value": value, "default": row.default, "least": row.least, "most": row.most })
-    });
-    Ok(answer::json(StatusCode::OK, &json!({ "settings": settings.collect::<Vec<Value>>() })))
+    Ok(answer::json(StatusCode::OK, &Settings::from_wire(&state)))
 }
 
 /// `PUT /v1/cluster/settings/{setting}`.
@@ -145,8 +118,8 @@ pub(crate) async fn jobs<R: Runtime>(
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let state = state(gateway, call).await?;
-    let jobs: Vec<Value> = state.jobs.iter().map(|job| job_json(&state, job)).collect();
-    Ok(answer::json(StatusCode::OK, &json!({ "jobs": jobs })))
+    let jobs = state.jobs.iter().map(|job| Job::from_wire(&state, job)).collect();
+    Ok(answer::json(StatusCode::OK, &Jobs { jobs }))
 }
 
 /// `GET /v1/jobs/{job}`.
@@ -156,7 +129,7 @@ pub(crate) async fn job<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let (number, state) = (u64::from(call.number()?), state(gateway, call).await?);
     let job = state.jobs.iter().find(|job| job.job == number).ok_or_else(|| no_job(number))?;
-    Ok(answer::json(StatusCode::OK, &job_json(&state, job)))
+    Ok(answer::json(StatusCode::OK, &Job::from_wire(&state, job)))
 }
 
 /// `DELETE /v1/jobs/{job}`.
@@ -176,7 +149,7 @@ pub(crate) async fn parse<T: DeserializeOwned>(
     body: &mut Option<IncomingBody>,
 ) -> Result<T, Refusal> {
     require_json(call.headers)?;
-    forms::parse(&collect(body, BODY_BYTES_MAX).await?, "")
+    bodies::parse(&collect(body, BODY_BYTES_MAX).await?, "")
 }
 
 /// The cluster's own state, without its shards.
@@ -205,12 +178,8 @@ pub(crate) async fn carry_out<R: Runtime>(
     change: Change,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let reply = ask(gateway, call, change).await?;
-    let body = json!({ "changed": reply.changed, "job": job_number(&reply) });
+    let body = Changed { changed: reply.changed, job: NonZeroU64::new(reply.job) };
     Ok(answer::json(StatusCode::OK, &body))
-}
-
-fn job_number(reply: &v1::ClusterChangeReply) -> Option<u64> {
-    (reply.job != 0).then_some(reply.job)
 }
 
 pub(crate) fn absent(message: String) -> Refusal {
@@ -226,21 +195,4 @@ fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, Refusal> {
     member.ok_or_else(|| {
         absent(format!("there is no member named {named:?}; GET /v1/cluster lists all members"))
     })
-}
-
-fn job_json(state: &v1::MetaSnapshot, job: &v1::MetaJob) -> Value {
-    let mut value = match JobAim::of(state, job) {
-        JobAim::Move { shard, from, to, reason } => {
-            json!({ "kind": "move", "shard": shard, "from": from, "to": to, "reason": reason })
-        }
-        JobAim::Drain(node) => json!({ "kind": "drain", "node": node }),
-        JobAim::Decommission(node) => json!({ "kind": "decommission", "node": node }),
-        JobAim::Unknown => json!({ "kind": "unknown" }),
-    };
-    value["job"] = job.job.into();
-    value["state"] = job_state(job).into();
-    value["done"] = job.done.into();
-    value["total"] = job.total.into();
-    value["failure"] = job.failure.clone().into();
-    value
 }

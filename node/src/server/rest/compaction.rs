@@ -12,12 +12,12 @@ use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
 use krita_runtime::{Runtime, TaskClass};
-use serde_json::{Value, json};
 
+use super::bodies::admin::Compaction;
 use super::changes::absent;
 use super::management_routes::{CHANGE_ERRORS, NODE};
 use super::refusal::Refusal;
-use super::routes::{Access, Answer, Endpoint, Kind, Location, Operation, Parameter};
+use super::routes::{Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter};
 use super::{Call, answer};
 use crate::access::events::of_compaction;
 use crate::base::failure::Failure;
@@ -51,7 +51,7 @@ pub(super) const START: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The progress of the node's current or last compaction.",
-        forms: &[("application/json", "Compaction")],
+        content: &[Content::json::<Compaction<'_>>()],
         has_etag: false,
     }],
     errors: CHANGE_ERRORS,
@@ -67,22 +67,6 @@ pub(super) const SHOW: Operation = Operation {
     parameters: &[NODE],
     ..START
 };
-
-/// The properties of the response, for the OpenAPI document.
-pub(super) fn properties() -> Value {
-    let number = |description: &str| json!({ "type": "integer", "minimum": 0, "description": description });
-    json!({
-        "node": { "type": "string" },
-        "state": { "enum": ["not_started", "running", "done", "failed"] },
-        "shards_total": number("Replicas to compact."),
-        "shards_done": number("Replicas that were compacted or have failed."),
-        "run_bytes_before": number("Size of the node's sorted runs when the compaction started."),
-        "run_bytes_after": number("Their size when it ended, or now while it is running."),
-        "log_bytes_before": number("Size of the node's log segments when the compaction started."),
-        "log_bytes_after": number("Their size when it ended, or now while it is running."),
-        "problems": { "type": "array", "items": { "type": "string" }, "description": "Error messages." },
-    })
-}
 
 /// `POST /v1/nodes/{node}/compact`.
 pub(super) async fn start<R: Runtime>(
@@ -141,7 +125,7 @@ async fn serve<R: Runtime>(
     if let Some(shard) = request.shard.filter(|_| status.shards_total == 0) {
         return Err(absent(format!("{node} has no replica of shard {shard}; see /v1/shards")));
     }
-    Ok(answer::json(StatusCode::OK, &body(&node, &status)))
+    Ok(answer::json(StatusCode::OK, &Compaction::from_wire(&node, &status)))
 }
 
 async fn forward<R: Runtime>(
@@ -163,24 +147,4 @@ async fn forward<R: Runtime>(
         }
         Err(error) => Err(Failure::unavailable(format!("cannot reach {node}: {error}"))),
     }
-}
-
-fn body(node: &str, status: &v1::CompactionStatus) -> Value {
-    let state = match (status.started, status.running, status.problems.is_empty()) {
-        (false, _, _) => "not_started",
-        (true, true, _) => "running",
-        (true, false, true) => "done",
-        (true, false, false) => "failed",
-    };
-    json!({
-        "node": node,
-        "state": state,
-        "shards_total": status.shards_total,
-        "shards_done": status.shards_done,
-        "run_bytes_before": status.run_bytes_before,
-        "run_bytes_after": status.run_bytes_after,
-        "log_bytes_before": status.log_bytes_before,
-        "log_bytes_after": status.log_bytes_after,
-        "problems": status.problems,
-    })
 }

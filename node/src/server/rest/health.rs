@@ -6,9 +6,10 @@ use std::rc::Rc;
 use futures_util::future::join;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_runtime::Runtime;
-use serde_json::{Map, Value, json};
 
-use super::management::{MemberState, member_json, member_states, own_state};
+use super::bodies::cluster::{Gossip, Member};
+use super::bodies::health::{Check, Health, Process, ShardCounts};
+use super::management::{MemberState, member_states, own_state};
 use super::refusal::Refusal;
 use super::{Call, answer};
 use crate::cluster::readiness::Readiness;
@@ -19,13 +20,13 @@ pub(crate) fn live<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let mut body = Map::from_iter([("healthy".to_owned(), json!(true))]);
+    let mut body = Health { healthy: true, ..Health::default() };
     if call.query.switch("verbose")? {
-        body.insert("version".to_owned(), json!(env!("CARGO_PKG_VERSION")));
         let uptime = gateway.runtime().now().since(gateway.node().started_at());
-        body.insert("uptime_ms".to_owned(), json!(uptime.as_millis() as u64));
+        body.process =
+            Some(Process { version: env!("CARGO_PKG_VERSION"), uptime_ms: uptime.as_millis() as u64 });
     }
-    Ok(answer::json(StatusCode::OK, &Value::Object(body)))
+    Ok(respond(&body))
 }
 
 /// `GET /readyz`: whether to send requests to this node.
@@ -35,12 +36,12 @@ pub(crate) async fn ready<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let verbose = call.query.switch("verbose")?;
     let (readiness, own) = join(gateway.management().readiness(), own_state(gateway)).await;
-    let mut body = readiness_json(readiness, &own);
+    let mut body = readiness_body(readiness, &own);
     if verbose {
-        body.insert("checks".to_owned(), checks(&own));
-        tell_problems(&own, call, &mut body);
+        body.checks = checks(&own);
+        body.problems = call.may_monitor.then(|| own.problems());
     }
-    Ok(answer::json(status(readiness == Readiness::Ready), &Value::Object(body)))
+    Ok(respond(&body))
 }
 
 /// `GET /healthcheck`: the same as `/readyz`, with the node's name and problems.
@@ -50,24 +51,19 @@ pub(crate) async fn node<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let verbose = call.query.switch("verbose")?;
     let (readiness, own) = join(gateway.management().readiness(), own_state(gateway)).await;
-    let mut body = readiness_json(readiness, &own);
-    body.insert("node_id".to_owned(), json!(own.node_id));
+    let mut body = readiness_body(readiness, &own);
+    body.node_id = Some(&own.node_id);
     if verbose {
-        body.insert("checks".to_owned(), checks(&own));
+        body.checks = checks(&own);
     }
-    tell_problems(&own, call, &mut body);
-    Ok(answer::json(status(readiness == Readiness::Ready), &Value::Object(body)))
+    body.problems = call.may_monitor.then(|| own.problems());
+    Ok(respond(&body))
 }
 
-fn readiness_json(readiness: Readiness, own: &MemberState) -> Map<String, Value> {
-    let mut body = Map::from_iter([
-        ("healthy".to_owned(), json!(readiness == Readiness::Ready)),
-        ("state".to_owned(), json!(public_state(own))),
-    ]);
-    if readiness != Readiness::Ready {
-        body.insert("reason".to_owned(), json!(readiness.to_string()));
-    }
-    body
+fn readiness_body(readiness: Readiness, own: &MemberState) -> Health<'_> {
+    let healthy = readiness == Readiness::Ready;
+    let reason = (!healthy).then(|| readiness.to_string());
+    Health { healthy, state: Some(public_state(own)), reason, ..Health::default() }
 }
 
 /// `GET /healthz`, `GET /cluster/healthcheck`: every member's state.
@@ -79,23 +75,16 @@ pub(crate) async fn cluster<R: Runtime>(
     let states = member_states(gateway).await;
     let is_formed = gateway.management().cluster().is_some();
     let healthy = is_formed && states.iter().all(is_healthy);
-    let members: Vec<Value> = states
-        .iter()
-        .map(|member| {
-            let mut value = if call.may_monitor { member_json(member) } else { public_member_json(member) };
-            value["healthy"] = json!(is_healthy(member));
-            value
-        })
-        .collect();
-    let mut body = json!({ "healthy": healthy, "members": members });
-    if verbose {
-        let told = || states.iter().filter_map(|member| member.status.as_ref().ok());
-        body["shards"] = json!({
-            "led": told().map(|status| status.shards_led).sum::<u32>(),
-            "under_replicated": told().map(|status| status.shards_under_replicated).sum::<u32>(),
-        });
-    }
-    Ok(answer::json(status(healthy), &body))
+    let members = states.iter().map(|member| {
+        let body = if call.may_monitor { member.detailed() } else { public_member(member) };
+        Member { healthy: Some(is_healthy(member)), ..body }
+    });
+    let reachable = || states.iter().filter_map(|member| member.status.as_ref().ok());
+    let shards = verbose.then(|| ShardCounts {
+        led: reachable().map(|status| status.shards_led).sum(),
+        under_replicated: reachable().map(|status| status.shards_under_replicated).sum(),
+    });
+    Ok(respond(&Health { healthy, members: members.collect(), shards, ..Health::default() }))
 }
 
 /// Whether a member serves and reports no problem, such as a full disk or an expired certificate. `kritactl status`
@@ -104,19 +93,19 @@ fn is_healthy(member: &MemberState) -> bool {
     member.is_well() && member.status.as_ref().is_ok_and(|status| status.problems.is_empty())
 }
 
-fn public_member_json(member: &MemberState) -> Value {
-    json!({
-        "node_id": member.node_id,
-        "reachable": member.status.is_ok(),
-        "state": public_state(member),
-        "gossip": member.sighting.as_ref().map(|sighting| json!({
-            "state": sighting.state, "for_ms": sighting.for_ms,
-        })),
-    })
+fn public_member(member: &MemberState) -> Member<'_> {
+    Member {
+        node_id: &member.node_id,
+        reachable: member.status.is_ok(),
+        state: public_state(member),
+        healthy: None,
+        details: None,
+        gossip: member.sighting.as_ref().map(Gossip::public),
+    }
 }
 
-fn status(is_well: bool) -> StatusCode {
-    if is_well { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+fn respond(body: &Health<'_>) -> Response<OutgoingBody> {
+    answer::json(if body.healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, body)
 }
 
 /// A state without what only forming nodes add to it (names and addresses of those whom they wait for).
@@ -126,45 +115,33 @@ fn public_state(member: &MemberState) -> &str {
     &state[..end]
 }
 
-/// What was looked at.
-fn checks(own: &MemberState) -> Value {
+/// The individual checks of a verbose response.
+fn checks(own: &MemberState) -> Vec<Check> {
+    let check = |name, ok, detail: &str| Check { name, ok, detail: detail.to_owned() };
     let Ok(status) = &own.status else {
-        return json!([{ "name": "node", "ok": false, "detail": "the node's cores did not respond" }]);
+        return vec![check("node", false, "the node's cores did not respond")];
     };
     let is_formed = status.node.as_ref().is_some_and(|node| node.node_number != 0);
     let connected = status.peers.iter().filter(|peer| peer.connected).count();
     let members = status.peers.len() + 1;
     let storage = status.storage.unwrap_or_default();
-    json!([
-        { "name": "formed", "ok": is_formed, "detail": if is_formed { "formed" } else { "not formed yet" } },
-        {
-            "name": "quorum",
-            "ok": is_formed && (connected + 1) * 2 > members,
-            "detail": format!("{} of {members} members", connected + 1),
-        },
-        {
-            "name": "leaders",
-            "ok": is_formed && status.shards_with_leader == status.shards_total,
-            "detail": format!("{} of {} shards have a leader", status.shards_with_leader, status.shards_total),
-        },
-        { "name": "disk", "ok": !storage.full, "detail": if storage.full { "full" } else { "not full" } },
-        {
-            "name": "data",
-            "ok": storage.shards_suspect == 0,
-            "detail": format!("{} replicas are waiting for repair", storage.shards_suspect),
-        },
-    ])
-}
-
-fn tell_problems(own: &MemberState, call: &Call<'_>, body: &mut Map<String, Value>) {
-    if !call.may_monitor {
-        return;
-    }
-    let problems = match &own.status {
-        Ok(status) => status.problems.clone(),
-        Err(problem) => vec![problem.clone()],
-    };
-    body.insert("problems".to_owned(), json!(problems));
+    let (with_leader, total, suspect) =
+        (status.shards_with_leader, status.shards_total, storage.shards_suspect);
+    vec![
+        check("formed", is_formed, if is_formed { "formed" } else { "not formed yet" }),
+        check(
+            "quorum",
+            is_formed && (connected + 1) * 2 > members,
+            &format!("{} of {members} members", connected + 1),
+        ),
+        check(
+            "leaders",
+            is_formed && with_leader == total,
+            &format!("{with_leader} of {total} shards have a leader"),
+        ),
+        check("disk", !storage.full, if storage.full { "full" } else { "not full" }),
+        check("data", suspect == 0, &format!("{suspect} replicas are waiting for repair")),
+    ]
 }
 
 #[cfg(test)]

@@ -10,13 +10,12 @@ use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
 use krita_runtime::Runtime;
-use serde_json::json;
 
-use super::Call;
 use super::answer::{self, BYTES, JSON};
+use super::bodies::kv::{Deleted, Item, PutBody, Settled, Version, Written};
 use super::conditions::{self, ReadConditions, ReadVerdict};
-use super::forms::{self, Item, PutBody};
 use super::refusal::Refusal;
+use super::{Call, bodies};
 use crate::base::failure::Failure;
 use crate::server::gateway::Gateway;
 use crate::server::settling;
@@ -70,7 +69,7 @@ fn json_item(key: &[u8], value: &[u8], version: u64) -> Result<Response<Outgoing
         );
         return Err(Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message));
     }
-    answer::serialized(StatusCode::OK, &Item::new(key, Some(value), version))
+    Ok(answer::json(StatusCode::OK, &Item::new(key, Some(value), version)))
 }
 
 /// `POST /v1/settle`.
@@ -90,7 +89,7 @@ pub(crate) async fn settle<R: Runtime>(
     let settled = settling::settle(gateway, &call.caller, request, atomic, None).await?;
     // The keys of an atomic batch may have several.
     let version = (settled.version > 0).then_some(settled.version);
-    Ok(answer::json(StatusCode::OK, &json!({ "applied": settled.applied, "version": version })))
+    Ok(answer::json(StatusCode::OK, &Settled { applied: settled.applied, version }))
 }
 
 /// `PUT /v1/kv/{key}`.
@@ -113,7 +112,7 @@ pub(crate) async fn put<R: Runtime>(
         false => (collect(body, VALUE_BYTES_MAX).await?, condition),
         true => {
             let advice = "; to store a JSON document as the value, send it with Content-Type: application/octet-stream";
-            let parsed: PutBody = forms::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, advice)?;
+            let parsed: PutBody = bodies::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, advice)?;
             let (value, stated) = parsed.into_parts()?;
             if condition.is_some() && stated.is_some() {
                 return Err(Refusal::invalid(
@@ -125,7 +124,7 @@ pub(crate) async fn put<R: Runtime>(
     };
     let request = v1::Put { key, value, condition, request_id, timeout_ms, trace: false };
     let reply = gateway.execute(&call.caller, &request).await?;
-    let mut response = answer::json(StatusCode::OK, &json!({ "version": reply.version }));
+    let mut response = answer::json(StatusCode::OK, &Written { version: Version(reply.version) });
     response.headers_mut().insert(header::ETAG, answer::etag(reply.version));
     Ok(response)
 }
@@ -143,7 +142,7 @@ pub(crate) async fn delete<R: Runtime>(
         trace: false,
     };
     let reply = gateway.execute(&call.caller, &request).await?;
-    Ok(answer::json(StatusCode::OK, &json!({ "existed": reply.existed, "version": reply.version })))
+    Ok(answer::json(StatusCode::OK, &Deleted { existed: reply.existed, version: Version(reply.version) }))
 }
 
 /// The whole body, or the status that says why not.

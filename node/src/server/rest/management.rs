@@ -8,9 +8,9 @@ use futures_util::future::join_all;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_proto::{condition, v1};
 use krita_runtime::{Runtime, timeout};
-use serde_json::{Value, json};
 
 use super::answer;
+use super::bodies::cluster::{Cluster, Gossip, Member, MemberDetails, MemberStatus, Nodes, Shards};
 use super::refusal::Refusal;
 use crate::server::gateway::Gateway;
 
@@ -37,39 +37,41 @@ impl MemberState {
     pub(crate) fn state(&self) -> &str {
         self.status.as_ref().map_or("unreachable", |status| &status.state)
     }
+
+    /// The problems that the member reports, or why it is unreachable.
+    pub(crate) fn problems(&self) -> &[String] {
+        self.status.as_ref().map_or_else(std::slice::from_ref, |status| &status.problems)
+    }
+
+    /// All fields of the member, for callers with the monitor permission.
+    pub(crate) fn detailed(&self) -> Member<'_> {
+        Member {
+            node_id: &self.node_id,
+            reachable: self.status.is_ok(),
+            state: self.state(),
+            healthy: None,
+            details: Some(MemberDetails {
+                node_number: self.node_number,
+                address: &self.address,
+                problems: self.problems(),
+                status: self.status.as_ref().ok().map(MemberStatus::from_wire),
+            }),
+            gossip: self.sighting.as_ref().map(Gossip::detailed),
+        }
+    }
 }
 
 /// `GET /v1/cluster`.
 pub(crate) async fn cluster<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
     let status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
-    let members = status.members.iter().map(|member| {
-        json!({ "node_number": member.node_number, "node_id": member.node_id, "address": member.address })
-    });
-    let body = json!({
-        "cluster_name": status.cluster_name,
-        "cluster_id": hexadecimal(&status.cluster_id),
-        "epoch": status.epoch,
-        "log_time_ms": status.log_time_ms,
-        "shards": status.shards.len(),
-        "members": members.collect::<Vec<Value>>(),
-    });
-    Ok(answer::json(StatusCode::OK, &body))
+    Ok(answer::json(StatusCode::OK, &Cluster::from_wire(&status)))
 }
 
 /// `GET /v1/shards`.
 pub(crate) async fn shards<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
     let mut status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
     ask_for_leaders(gateway, &mut status).await;
-    let shards = status.shards.iter().map(|place| {
-        json!({
-            "shard": place.shard,
-            "nodes": place.nodes,
-            "leader_node": (place.leader_node != 0).then_some(place.leader_node),
-            "leader_core": place.leader_core_plus_one.checked_sub(1),
-        })
-    });
-    let body = json!({ "epoch": status.epoch, "shards": shards.collect::<Vec<Value>>() });
-    Ok(answer::json(StatusCode::OK, &body))
+    Ok(answer::json(StatusCode::OK, &Shards::from_wire(&status)))
 }
 
 /// A node knows who leads the shards that it has replicas of. For the others, this asks those that have; takes
@@ -107,76 +109,8 @@ async fn ask_for_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::
 /// `GET /v1/nodes`.
 pub(crate) async fn nodes<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
     let members = member_states(gateway).await;
-    let nodes: Vec<Value> = members.iter().map(member_json).collect();
-    Ok(answer::json(StatusCode::OK, &json!({ "nodes": nodes })))
-}
-
-/// All that is known of a member, for those who hold a token.
-pub(crate) fn member_json(member: &MemberState) -> Value {
-    let status = match &member.status {
-        Ok(status) => status,
-        Err(problem) => {
-            return json!({
-                "node_number": member.node_number,
-                "node_id": member.node_id,
-                "address": member.address,
-                "reachable": false,
-                "state": member.state(),
-                "problems": [problem],
-                "gossip": member.sighting.as_ref().map(sighting_json),
-            });
-        }
-    };
-    json!({
-        "node_number": member.node_number,
-        "node_id": member.node_id,
-        "address": member.address,
-        "reachable": true,
-        "state": status.state,
-        "problems": status.problems,
-        "version": status.version,
-        "uptime_ms": status.uptime_ms,
-        "cores": status.cores,
-        "shards_total": status.shards_total,
-        "shards_led": status.shards_led,
-        "shards_with_leader": status.shards_with_leader,
-        "storage": status.storage.as_ref().map(storage_json),
-        "gossip": member.sighting.as_ref().map(sighting_json),
-    })
-}
-
-fn sighting_json(sighting: &v1::NodeSighting) -> Value {
-    json!({
-        "state": sighting.state,
-        "for_ms": sighting.for_ms,
-        // Not every reader of JSON keeps 64 bits.
-        "incarnation": sighting.incarnation.to_string(),
-        "zone": sighting.zone,
-        "capacity": sighting.capacity,
-        "version": sighting.version,
-        "feature_version": sighting.feature_version,
-        "load_per_mille": sighting.load_per_mille,
-        "stored_bytes": sighting.stored_bytes,
-        "health": sighting.health,
-        "shard_map_epoch": sighting.shard_map_epoch,
-        "settings_epoch": sighting.settings_epoch,
-        "unreached_ms": sighting.unreached_ms,
-    })
-}
-
-fn storage_json(storage: &v1::StorageStatus) -> Value {
-    json!({
-        // All ones: not known.
-        "free_bytes": (storage.free_bytes != u64::MAX).then_some(storage.free_bytes),
-        "full": storage.full,
-        "stored_bytes": storage.stored_bytes,
-        "logs_scrubbing": storage.logs_scrubbing,
-        "scrub_passes": storage.scrub_passes,
-        "damages": storage.damages,
-        "values_repaired": storage.values_repaired,
-        "divergences": storage.divergences,
-        "shards_suspect": storage.shards_suspect,
-    })
+    let nodes = members.iter().map(MemberState::detailed).collect();
+    Ok(answer::json(StatusCode::OK, &Nodes { nodes }))
 }
 
 /// Asks every member, this node first, how it is; takes [`MEMBER_TIMEOUT`] at most. A node that knows of no cluster yet
@@ -232,8 +166,4 @@ pub(crate) async fn own_state<R: Runtime>(gateway: &Rc<Gateway<R>>) -> MemberSta
 
 fn no_answer() -> String {
     format!("no response within {} ms", MEMBER_TIMEOUT.as_millis())
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -2,8 +2,12 @@
 
 use krita_proto::admin::SETTINGS;
 
+use super::bodies::admin::{Changed, Job, Jobs, MoveBody, Plan, SettingBody, Settings, TransferLeaderBody};
+use super::bodies::cluster::{Cluster, Nodes, Shards};
 use super::compaction;
-use super::routes::{Access, Answer, Endpoint, Kind, Location, Operation, Parameter, READ_ERRORS, Route};
+use super::routes::{
+    Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter, READ_ERRORS, Route,
+};
 
 /// Statuses of what changes the cluster; 404 where the path names what is not there.
 pub(super) const CHANGE_ERRORS: &[u16] =
@@ -59,7 +63,7 @@ pub(super) const CHANGED: &[Answer] = &[Answer {
     status: 200,
     description: "The change was made, or a job was started to make it. changed is false if there was nothing to \
                   change.",
-    forms: &[("application/json", "Change")],
+    content: &[Content::json::<Changed>()],
     has_etag: false,
 }];
 
@@ -75,7 +79,7 @@ pub(super) const CLUSTER: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The cluster.",
-        forms: &[("application/json", "Cluster")],
+        content: &[Content::json::<Cluster<'_>>()],
         has_etag: false,
     }],
     errors: READ_ERRORS,
@@ -89,7 +93,7 @@ const NODES: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The status of every member.",
-        forms: &[("application/json", "Nodes")],
+        content: &[Content::json::<Nodes<'_>>()],
         has_etag: false,
     }],
     access: Access::Monitor,
@@ -104,7 +108,7 @@ const SHARDS: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "All shards.",
-        forms: &[("application/json", "Shards")],
+        content: &[Content::json::<Shards<'_>>()],
         has_etag: false,
     }],
     ..CLUSTER
@@ -167,7 +171,7 @@ const MOVE: Operation = Operation {
     description: "Moves a replica from one node to another. With only `to`, adds a replica; with only `from`, removes \
                   one.",
     parameters: &[SHARD],
-    body: &[("application/json", "MoveBody")],
+    body: &[Content::json::<MoveBody>()],
     ..DRAIN
 };
 
@@ -176,7 +180,7 @@ const TRANSFER_LEADER: Operation = Operation {
     id: "transferLeader",
     summary: "Transfer leadership of a shard",
     description: "Makes the replica on the given node the leader. It stays the preferred leader while it is healthy.",
-    body: &[("application/json", "TransferLeaderBody")],
+    body: &[Content::json::<TransferLeaderBody>()],
     ..MOVE
 };
 
@@ -195,7 +199,7 @@ const REBALANCE: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The plan.",
-        forms: &[("application/json", "Plan")],
+        content: &[Content::json::<Plan>()],
         has_etag: false,
     }],
     ..DRAIN
@@ -209,7 +213,7 @@ const GET_SETTINGS: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "All settings.",
-        forms: &[("application/json", "Settings")],
+        content: &[Content::json::<Settings>()],
         has_etag: false,
     }],
     ..CLUSTER
@@ -238,7 +242,7 @@ const PUT_SETTING: Operation = Operation {
         kind: Kind::OneOf(&SETTING_NAMES),
         description: "Name of the setting.",
     }],
-    body: &[("application/json", "SettingBody")],
+    body: &[Content::json::<SettingBody>()],
     ..DRAIN
 };
 
@@ -251,7 +255,7 @@ const JOBS: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The jobs.",
-        forms: &[("application/json", "Jobs")],
+        content: &[Content::json::<Jobs<'_>>()],
         has_etag: false,
     }],
     ..CLUSTER
@@ -266,7 +270,7 @@ const GET_JOB: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The job.",
-        forms: &[("application/json", "Job")],
+        content: &[Content::json::<Job<'_>>()],
         has_etag: false,
     }],
     errors: FIND_ERRORS,

@@ -4,8 +4,8 @@
 //! turned into the message that a native client would send (`Gateway::execute`): limits, routing, conditions and
 //! exactly-once are decided where they are for everyone. What this face adds is form:
 //!
-//! - `query`, `conditions`: what stands in the target and in the headers. `forms`: data as JSON.
-//! - `object`, `unused`: reject requests that would be misread or partly ignored.
+//! - `query`, `conditions`: what stands in the target and in the headers. `bodies`: the JSON types.
+//! - `unused`: rejects requests that would be partly ignored.
 //! - `kv`, `batch`, `scan`: data. `management`, `changes`, `health`, `metrics`: the cluster. `access`: who may do what.
 //! - `answer`, `refusal`: what goes out. `openapi`: the table as a document.
 
@@ -37,16 +37,15 @@ mod access;
 mod access_routes;
 mod answer;
 mod batch;
+mod bodies;
 mod changes;
 mod compaction;
 mod conditions;
-mod forms;
 mod health;
 mod kv;
 mod management;
 mod management_routes;
 mod metrics;
-mod object;
 mod openapi;
 mod query;
 mod refusal;

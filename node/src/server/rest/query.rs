@@ -1,12 +1,15 @@
 //! What stands in a request's target: the path's key and the query's parameters, percent-decoded strictly. A
 //! parameter that the operation does not know, or that comes twice, is an error: a misspelt one must not be ignored.
 
+use std::borrow::Cow;
+
 use base64::Engine as _;
 use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::v1;
+use percent_encoding::percent_decode_str;
 
 use super::refusal::Refusal;
 use super::routes::{Location, Operation};
@@ -150,27 +153,17 @@ pub(crate) enum Plus {
 
 /// Decodes `%41` to `A`. A percent sign without two hexadecimal digits is an error, not itself.
 pub(crate) fn percent_decode(text: &str, plus: Plus) -> Result<Vec<u8>, Refusal> {
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        decoded.push(match byte {
-            b'%' => {
-                let mut digit = || char::from(bytes.next()?).to_digit(16);
-                match (digit(), digit()) {
-                    // Two hexadecimal digits fit a byte.
-                    (Some(high), Some(low)) => (high << 4 | low) as u8,
-                    _ => {
-                        return Err(Refusal::invalid(
-                            "invalid percent-encoding: % must be followed by two hexadecimal digits",
-                        ));
-                    }
-                }
-            }
-            b'+' if plus == Plus::IsSpace => b' ',
-            other => other,
-        });
+    // The library would pass a malformed escape through, and the request would then use a different key.
+    let is_escape =
+        |rest: &[u8]| rest.get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+    if !text.as_bytes().split(|byte| *byte == b'%').skip(1).all(is_escape) {
+        return Err(Refusal::invalid(
+            "invalid percent-encoding: % must be followed by two hexadecimal digits",
+        ));
     }
-    Ok(decoded)
+    let decode = |text: &str| Cow::from(percent_decode_str(text)).into_owned();
+    let has_spaces = plus == Plus::IsSpace && text.contains('+');
+    Ok(if has_spaces { decode(&text.replace('+', " ")) } else { decode(text) })
 }
 
 #[cfg(test)]

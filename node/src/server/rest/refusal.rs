@@ -3,9 +3,9 @@
 
 use krita_net::http::{HeaderValue, OutgoingBody, Response, StatusCode, header};
 use krita_proto::error::ErrorCode;
-use serde_json::{Map, Value, json};
 
 use super::answer;
+use super::bodies::error::{ErrorBody, ErrorDetail};
 use crate::base::failure::Failure;
 
 /// What stands in place of the table's name where a read finds no key: nothing went wrong, so the table has no row
@@ -75,44 +75,35 @@ impl Refusal {
         self.status.unwrap_or_else(|| of_row().unwrap_or(StatusCode::INTERNAL_SERVER_ERROR))
     }
 
-    /// The value of `error` in the answer's body, and of results within answers.
-    pub(crate) fn to_json(&self) -> Value {
-        let Failure { code, message, retry_after_ms, current_version, operation, hint, log_time_ms } =
-            &self.failure;
-        let row = code.row();
-        let mut error = Map::new();
-        let (number, name, action) = match self.is_absent_key {
+    /// The `error` field of a response body, a batch result or the last line of a stream.
+    pub(crate) fn detail(&self) -> ErrorDetail {
+        let failure = &self.failure;
+        let row = failure.code.row();
+        let (code, name, action) = match self.is_absent_key {
             true => (0, NOT_FOUND, "check the key, or create it with a put"),
-            false => (*code as u32, row.name, row.advice),
+            false => (failure.code as u32, row.name, row.advice),
         };
-        if self.stale_at > 0 {
-            error.insert("stale".to_owned(), json!(true));
-            error.insert("applied_index".to_owned(), json!(self.stale_at));
+        let is_condition = failure.code == ErrorCode::ConditionFailed;
+        let has_log_time = failure.code == ErrorCode::UnknownOutcome && failure.log_time_ms > 0;
+        ErrorDetail {
+            code,
+            name,
+            message: failure.message.clone(),
+            action,
+            retry_after_ms: (failure.retry_after_ms > 0).then_some(failure.retry_after_ms),
+            current_version: is_condition.then_some(failure.current_version),
+            operation: is_condition.then_some(failure.operation),
+            leader_node: failure.hint.map(|hint| hint.node_number),
+            stale: self.stale_at > 0,
+            applied_index: (self.stale_at > 0).then_some(self.stale_at),
+            log_time_ms: has_log_time.then_some(failure.log_time_ms),
         }
-        error.insert("code".to_owned(), json!(number));
-        error.insert("name".to_owned(), json!(name));
-        error.insert("message".to_owned(), json!(message));
-        error.insert("action".to_owned(), json!(action));
-        if *retry_after_ms > 0 {
-            error.insert("retry_after_ms".to_owned(), json!(retry_after_ms));
-        }
-        if *code == ErrorCode::ConditionFailed {
-            error.insert("current_version".to_owned(), json!(current_version));
-            error.insert("operation".to_owned(), json!(operation));
-        }
-        if let Some(hint) = hint {
-            error.insert("leader_node".to_owned(), json!(hint.node_number));
-        }
-        if *code == ErrorCode::UnknownOutcome && *log_time_ms > 0 {
-            error.insert("log_time_ms".to_owned(), json!(log_time_ms));
-        }
-        Value::Object(error)
     }
 
     /// The answer.
     pub(crate) fn response(&self) -> Response<OutgoingBody> {
         let status = self.status();
-        let mut response = answer::json(status, &json!({ "error": self.to_json() }));
+        let mut response = answer::json(status, &ErrorBody { error: self.detail() });
         let headers = response.headers_mut();
         if self.stale_at > 0 {
             answer::mark_stale(headers, self.stale_at);
@@ -147,10 +138,10 @@ mod tests {
         for row in &ERRORS {
             let refusal = Refusal::from(Failure::new(row.code, "why"));
             assert_eq!(refusal.response().status().as_u16(), row.http, "{}", row.name);
-            let error = refusal.to_json();
-            assert_eq!(error["code"], row.code as u32);
-            assert_eq!(error["name"], row.name);
-            assert_eq!(error["action"], row.advice);
+            let error = refusal.detail();
+            assert_eq!(error.code, row.code as u32);
+            assert_eq!(error.name, row.name);
+            assert_eq!(error.action, row.advice);
         }
     }
 
@@ -166,9 +157,9 @@ mod tests {
         assert_eq!(Refusal::coding().response().headers()[header::ACCEPT_ENCODING], "identity");
         let failure = Failure { current_version: 7, ..Failure::new(ErrorCode::ConditionFailed, "no") };
         assert_eq!(Refusal::from(failure).response().headers()[header::ETAG], "\"7\"");
-        assert_eq!(Refusal::absent_key(None).to_json()["name"], NOT_FOUND);
+        assert_eq!(Refusal::absent_key(None).detail().name, NOT_FOUND);
         let stale = Refusal::absent_key(Some(7));
-        assert_eq!(stale.to_json()["stale"], true);
+        assert!(stale.detail().stale);
         assert_eq!(stale.response().headers()["krita-stale"], "true");
     }
 

@@ -2,7 +2,14 @@
 //! against it, and the OpenAPI document is made from it, so that none of them can say something else.
 
 use krita_proto::routing::{KEY_BYTES_MAX, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 
+use super::answer::{BYTES, JSON, NDJSON};
+use super::bodies::batch::{BatchBody, BatchResults};
+use super::bodies::health::Health;
+use super::bodies::kv::{Deleted, Item, PutBody, Settled, Written};
+use super::bodies::scan::Page;
+use super::openapi::Document;
 use super::refusal::Refusal;
 use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
 use super::{access_routes, management_routes};
@@ -96,13 +103,32 @@ pub(crate) struct Parameter {
     pub(crate) description: &'static str,
 }
 
+/// One media type of a request or response body.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Content {
+    pub(crate) media_type: &'static str,
+    /// Registers the body's schema and returns a reference to it. `None` for raw bytes.
+    pub(crate) schema: Option<fn(&mut SchemaGenerator) -> Schema>,
+}
+
+impl Content {
+    /// A JSON body of type `T`.
+    pub(crate) const fn json<T: JsonSchema>() -> Self {
+        Self { media_type: JSON, schema: Some(SchemaGenerator::subschema_for::<T>) }
+    }
+
+    const fn raw(media_type: &'static str) -> Self {
+        Self { media_type, schema: None }
+    }
+}
+
 /// An answer that is no error.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
     pub(crate) description: &'static str,
-    /// Each media type with the name of its schema.
-    pub(crate) forms: &'static [(&'static str, &'static str)],
+    /// The media types in which the body is available.
+    pub(crate) content: &'static [Content],
     /// It carries the version as an entity tag.
     pub(crate) has_etag: bool,
 }
@@ -117,8 +143,8 @@ pub(crate) struct Operation {
     pub(crate) description: &'static str,
     pub(crate) access: Access,
     pub(crate) parameters: &'static [Parameter],
-    /// Each media type of the request's body with the name of its schema.
-    pub(crate) body: &'static [(&'static str, &'static str)],
+    /// The media types that the request body may have; empty if there is no body.
+    pub(crate) body: &'static [Content],
     pub(crate) answers: &'static [Answer],
     /// Statuses that come with the error shape.
     pub(crate) errors: &'static [u16],
@@ -261,13 +287,13 @@ const GET_KEY: Operation = Operation {
         Answer {
             status: 200,
             description: "The value.",
-            forms: &[("application/octet-stream", "Bytes"), ("application/json", "Item")],
+            content: &[Content::raw(BYTES), Content::json::<Item<'_>>()],
             has_etag: true,
         },
         Answer {
             status: 304,
             description: "Not modified: the key's version matches If-None-Match.",
-            forms: &[],
+            content: &[],
             has_etag: true,
         },
     ],
@@ -280,11 +306,11 @@ const HEAD_KEY: Operation = Operation {
     summary: "Check whether a key exists",
     description: "Same as GET, without the value.",
     answers: &[
-        Answer { status: 200, description: "The key exists.", forms: &[], has_etag: true },
+        Answer { status: 200, description: "The key exists.", content: &[], has_etag: true },
         Answer {
             status: 304,
             description: "Not modified: the key's version matches If-None-Match.",
-            forms: &[],
+            content: &[],
             has_etag: true,
         },
     ],
@@ -301,11 +327,11 @@ const PUT_KEY: Operation = Operation {
                   shard's replicas before the response is sent.",
     access: Access::Token,
     parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, REQUEST_ID],
-    body: &[("application/octet-stream", "Bytes"), ("application/json", "PutBody")],
+    body: &[Content::raw(BYTES), Content::json::<PutBody>()],
     answers: &[Answer {
         status: 200,
         description: "The key was written; the response has its new version.",
-        forms: &[("application/json", "Written")],
+        content: &[Content::json::<Written>()],
         has_etag: true,
     }],
     errors: WRITE_ERRORS,
@@ -322,7 +348,7 @@ const DELETE_KEY: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The key no longer exists.",
-        forms: &[("application/json", "Deleted")],
+        content: &[Content::json::<Deleted>()],
         has_etag: false,
     }],
     ..PUT_KEY
@@ -393,7 +419,7 @@ const SCAN: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "A page or a stream of items.",
-        forms: &[("application/json", "Page"), ("application/x-ndjson", "Bytes")],
+        content: &[Content::json::<Page<'_>>(), Content::raw(NDJSON)],
         has_etag: false,
     }],
     errors: SCAN_ERRORS,
@@ -409,18 +435,18 @@ const BATCH: Operation = Operation {
                   shard succeeds or fails independently.",
     access: Access::Token,
     parameters: &[CONSISTENCY, TIMEOUT, REQUEST_ID],
-    body: &[("application/json", "BatchBody")],
+    body: &[Content::json::<BatchBody>()],
     answers: &[
         Answer {
             status: 200,
             description: "Every operation succeeded.",
-            forms: &[("application/json", "BatchResults")],
+            content: &[Content::json::<BatchResults<'_>>()],
             has_etag: false,
         },
         Answer {
             status: 207,
             description: "Some operations failed or have an unknown outcome: check each result.",
-            forms: &[("application/json", "BatchResults")],
+            content: &[Content::json::<BatchResults<'_>>()],
             has_etag: false,
         },
     ],
@@ -457,7 +483,7 @@ const SETTLE: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The final outcome of the write.",
-        forms: &[("application/json", "Settled")],
+        content: &[Content::json::<Settled>()],
         has_etag: false,
     }],
     errors: SETTLE_ERRORS,
@@ -475,7 +501,7 @@ const OPEN_API: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The document.",
-        forms: &[("application/json", "Anything")],
+        content: &[Content::json::<Document>()],
         has_etag: false,
     }],
     errors: OPEN_ERRORS,
@@ -498,7 +524,7 @@ const METRICS: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The metrics.",
-        forms: &[("text/plain", "Bytes")],
+        content: &[Content::raw("text/plain")],
         has_etag: false,
     }],
     errors: READ_ERRORS,
@@ -519,7 +545,7 @@ const LIVE: Operation = Operation {
     answers: &[Answer {
         status: 200,
         description: "The process is alive.",
-        forms: &[("application/json", "Health")],
+        content: &[Content::json::<Health<'_>>()],
         has_etag: false,
     }],
     errors: OPEN_ERRORS,
@@ -530,13 +556,13 @@ const HEALTH_ANSWERS: &[Answer] = &[
     Answer {
         status: 200,
         description: "Healthy.",
-        forms: &[("application/json", "Health")],
+        content: &[Content::json::<Health<'_>>()],
         has_etag: false,
     },
     Answer {
         status: 503,
         description: "Unhealthy.",
-        forms: &[("application/json", "Health")],
+        content: &[Content::json::<Health<'_>>()],
         has_etag: false,
     },
 ];

@@ -13,14 +13,13 @@ use krita_proto::keys::{prefix_end, successor};
 use krita_proto::routing::{KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
-use serde::Serialize;
-use serde_json::json;
 
-use super::answer::{JSON, NDJSON};
-use super::forms::{CheckedRange, Item};
+use super::answer::{JSON, NDJSON, write_json, write_line};
+use super::bodies::kv::Item;
+use super::bodies::scan::{CheckedRange, EndLine, ShardVersion, StreamEnd};
 use super::query::{BASE64_URL, Query};
 use super::refusal::Refusal;
-use super::{Call, answer, conditions};
+use super::{Call, answer, bodies, conditions};
 use crate::server::gateway::Gateway;
 use crate::server::scanning::{Page, PageSize, ScanName, ScanRange, Scanner};
 
@@ -29,6 +28,9 @@ const PAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Bytes of lines that are sent together.
 const PIECE_BYTES: usize = 32 * 1024;
+
+/// The JSON text of a page up to its first item.
+const PAGE_START: &[u8] = br#"{"items":["#;
 
 /// First byte of a cursor.
 const CURSOR_VERSION: u8 = 2;
@@ -166,34 +168,7 @@ impl Listing {
     }
 }
 
-/// A page around its items, which are written one by one before it.
-#[derive(Serialize)]
-struct PageEnd {
-    cursor: Option<String>,
-    versions: Vec<VersionForm>,
-    /// The page as an operation of an atomic batch that depends on it.
-    check_range: CheckedRange,
-}
-
-/// What the items of one shard are as of.
-#[derive(Serialize)]
-struct VersionForm {
-    shard: u32,
-    applied_index: u64,
-    /// Items of earlier pages are as of an earlier entry.
-    newer: bool,
-    /// No quorum confirmed it.
-    stale: bool,
-}
-
-impl VersionForm {
-    fn of(version: &v1::ShardVersion) -> Self {
-        let v1::ShardVersion { shard, applied_index, newer, stale, .. } = *version;
-        Self { shard, applied_index, newer, stale }
-    }
-}
-
-fn item_form(item: &v1::ScanItem, keys_only: bool) -> Item<'_> {
+fn item_body(item: &v1::ScanItem, keys_only: bool) -> Item<'_> {
     Item::new(&item.key, (!keys_only).then_some(&item.value[..]), item.version)
 }
 
@@ -204,29 +179,28 @@ async fn page<R: Runtime>(
     page: &Page,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let last = page.items.last().filter(|_| page.more);
-    let end = PageEnd {
+    let empty = bodies::scan::Page {
+        items: Vec::new(),
         cursor: last.map(|last| wanted.range.cursor_behind(wanted.scan.id, &last.key)),
-        versions: page.versions.iter().map(VersionForm::of).collect(),
-        check_range: CheckedRange::of(&page.check_range(&wanted.range.start, &wanted.range.end)),
+        versions: page.versions.iter().map(ShardVersion::from_wire).collect(),
+        check_range: CheckedRange::from_wire(&page.check_range(&wanted.range.start, &wanted.range.end)),
     };
-    let mut json = br#"{"items":["#.to_vec();
+    let mut json = Vec::new();
+    write_line(&mut json, &empty);
+    assert!(json.starts_with(PAGE_START), "the items are the first field of a page");
+    let page_end = json.split_off(PAGE_START.len());
     let mut rested = 0;
     for (place, item) in page.items.iter().enumerate() {
         if place > 0 {
             json.push(b',');
         }
-        write_json(&mut json, &item_form(item, wanted.keys_only));
+        write_json(&mut json, &item_body(item, wanted.keys_only));
         if json.len() - rested >= PIECE_BYTES {
             rested = json.len();
             runtime.pause().await;
         }
     }
-    json.extend_from_slice(b"],");
-    let mut rest = Vec::new();
-    write_json(&mut rest, &end);
-    // An object with members: what follows its brace ends the page.
-    json.extend_from_slice(&rest[1..]);
-    json.push(b'\n');
+    json.extend_from_slice(&page_end);
     Ok(answer::bytes(StatusCode::OK, JSON, Bytes::from(json)))
 }
 
@@ -242,31 +216,28 @@ async fn stream<R: Runtime>(
     let mut sent: usize = 0;
     let mut last = None;
     let mut versions = Vec::new();
-    let end = loop {
+    let (cursor, error) = loop {
         if send_items(&page, wanted.keys_only, &mut sender).await.is_err() {
             return;
         }
         sent += page.items.len();
-        versions.extend(page.versions.iter().map(VersionForm::of));
+        versions.extend(page.versions.iter().map(ShardVersion::from_wire));
         last = page.items.pop().map(|item| item.key).or(last);
         let cursor = last.as_ref().map(|last| wanted.range.cursor_behind(wanted.scan.id, last));
         if !page.more {
-            break json!({ "end": { "items": sent, "cursor": null, "versions": versions } });
+            break (None, None);
         }
         if wanted.limit.is_some_and(|limit| sent >= limit) {
-            break json!({ "end": { "items": sent, "cursor": cursor, "versions": versions } });
+            break (cursor, None);
         }
         gateway.runtime().pause().await;
         page = match scanner.next_page(wanted.page_size(sent)).await {
             Ok(page) => page,
-            Err(failure) => {
-                let error = Refusal::from(failure).to_json();
-                break json!({ "end": { "items": sent, "cursor": cursor, "versions": versions, "error": error } });
-            }
+            Err(failure) => break (cursor, Some(Refusal::from(failure).detail())),
         };
     };
     let mut line = Vec::new();
-    write_line(&mut line, &end);
+    write_line(&mut line, &EndLine { end: StreamEnd { items: sent, cursor, versions, error } });
     if sender.send(Bytes::from(line)).await.is_ok() {
         sender.finish(None);
     }
@@ -275,21 +246,12 @@ async fn stream<R: Runtime>(
 async fn send_items(page: &Page, keys_only: bool, sender: &mut BodySender) -> Result<(), ReaderGone> {
     let mut piece = Vec::new();
     for item in &page.items {
-        write_line(&mut piece, &item_form(item, keys_only));
+        write_line(&mut piece, &item_body(item, keys_only));
         if piece.len() >= PIECE_BYTES {
             sender.send(Bytes::from(std::mem::take(&mut piece))).await?;
         }
     }
     sender.send(Bytes::from(piece)).await
-}
-
-fn write_line<T: Serialize>(out: &mut Vec<u8>, form: &T) {
-    write_json(out, form);
-    out.push(b'\n');
-}
-
-fn write_json<T: Serialize>(out: &mut Vec<u8>, form: &T) {
-    serde_json::to_writer(out, form).expect("forms with names for keys are JSON, and memory takes it");
 }
 
 #[cfg(test)]

@@ -6,13 +6,15 @@
 use std::fmt;
 use std::marker::PhantomData;
 
+use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-/// A `T` that was written as a JSON object.
-#[derive(Debug)]
-pub(crate) struct Object<T>(pub(crate) T);
+// A `T` that was written as a JSON object. A doc comment here would be published as the description of `T`.
+#[derive(JsonSchema, Debug)]
+#[schemars(transparent)]
+pub(super) struct Object<T>(pub(super) T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

@@ -1,0 +1,185 @@
+//! The bodies of the admin commands: replica moves, settings, jobs and compactions.
+
+use std::num::NonZeroU64;
+
+use krita_proto::admin::{JobAim, SETTINGS, job_state};
+use krita_proto::v1;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(extend("minProperties" = 1))]
+pub(crate) struct MoveBody {
+    #[schemars(length(min = 1, max = 128))]
+    pub(crate) from: Option<String>,
+    #[schemars(length(min = 1, max = 128))]
+    pub(crate) to: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TransferLeaderBody {
+    #[schemars(length(min = 1, max = 128))]
+    pub(crate) to: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SettingBody {
+    #[schemars(range(max = u64::MAX))]
+    pub(crate) value: u64,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Change", deny_unknown_fields)]
+pub(crate) struct Changed {
+    pub(crate) changed: bool,
+    pub(crate) job: Option<NonZeroU64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Plan {
+    pub(crate) dry_run: bool,
+    pub(crate) steps: Vec<String>,
+    pub(crate) findings: Vec<String>,
+    pub(crate) job: Option<NonZeroU64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Settings {
+    settings: Vec<Setting>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline, deny_unknown_fields)]
+struct Setting {
+    name: &'static str,
+    value: u64,
+    default: u64,
+    least: u64,
+    most: u64,
+}
+
+impl Settings {
+    pub(crate) fn from_wire(state: &v1::MetaSnapshot) -> Self {
+        let settings = SETTINGS.iter().map(|row| Setting {
+            name: row.name,
+            value: row.value_in(state),
+            default: row.default,
+            least: row.least,
+            most: row.most,
+        });
+        Self { settings: settings.collect() }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Jobs<'a> {
+    pub(crate) jobs: Vec<Job<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Job<'a> {
+    job: u64,
+    kind: JobKind,
+    #[schemars(extend("enum" = ["running", "cancelling", "done", "cancelled", "failed", "unknown"]))]
+    state: &'static str,
+    done: u64,
+    total: u64,
+    failure: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    node: Option<String>,
+    #[serde(flatten)]
+    replica: Option<ReplicaMove>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(inline)]
+enum JobKind {
+    Move,
+    Drain,
+    Decommission,
+    Unknown,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ReplicaMove {
+    shard: u32,
+    from: Option<String>,
+    to: Option<String>,
+    reason: &'static str,
+}
+
+impl<'a> Job<'a> {
+    pub(crate) fn from_wire(state: &v1::MetaSnapshot, job: &'a v1::MetaJob) -> Self {
+        let (kind, node, replica) = match JobAim::of(state, job) {
+            JobAim::Move { shard, from, to, reason } => {
+                (JobKind::Move, None, Some(ReplicaMove { shard, from, to, reason }))
+            }
+            JobAim::Drain(node) => (JobKind::Drain, Some(node), None),
+            JobAim::Decommission(node) => (JobKind::Decommission, Some(node), None),
+            JobAim::Unknown => (JobKind::Unknown, None, None),
+        };
+        let (done, total) = (job.done, job.total);
+        Self { job: job.job, kind, state: job_state(job), done, total, failure: &job.failure, node, replica }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Compaction<'a> {
+    node: &'a str,
+    state: CompactionState,
+    /// Replicas to compact.
+    shards_total: u32,
+    /// Replicas that were compacted or have failed.
+    shards_done: u32,
+    /// Size of the node's sorted runs when the compaction started.
+    run_bytes_before: u64,
+    /// Their size when it ended, or now while it is running.
+    run_bytes_after: u64,
+    /// Size of the node's log segments when the compaction started.
+    log_bytes_before: u64,
+    /// Their size when it ended, or now while it is running.
+    log_bytes_after: u64,
+    /// Error messages.
+    problems: &'a [String],
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(inline)]
+enum CompactionState {
+    NotStarted,
+    Running,
+    Done,
+    Failed,
+}
+
+impl<'a> Compaction<'a> {
+    pub(crate) fn from_wire(node: &'a str, status: &'a v1::CompactionStatus) -> Self {
+        let state = match (status.started, status.running, status.problems.is_empty()) {
+            (false, _, _) => CompactionState::NotStarted,
+            (true, true, _) => CompactionState::Running,
+            (true, false, true) => CompactionState::Done,
+            (true, false, false) => CompactionState::Failed,
+        };
+        Self {
+            node,
+            state,
+            shards_total: status.shards_total,
+            shards_done: status.shards_done,
+            run_bytes_before: status.run_bytes_before,
+            run_bytes_after: status.run_bytes_after,
+            log_bytes_before: status.log_bytes_before,
+            log_bytes_after: status.log_bytes_after,
+            problems: &status.problems,
+        }
+    }
+}

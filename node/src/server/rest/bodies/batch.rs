@@ -1,0 +1,367 @@
+//! The bodies of `/v1/batch`: the operations, and one result for each.
+
+use std::fmt;
+
+use bytes::Bytes;
+use krita_proto::routing::BATCH_OPERATIONS_MAX;
+use krita_proto::v1;
+use schemars::{JsonSchema, Schema};
+use serde::de::{self, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Map, Value, json};
+
+use super::condition::{Conditions, Field, Nulls};
+use super::encoding::{self, Base64, EncodedValue};
+use super::error::ErrorDetail;
+use super::kv::Version;
+use super::object::Object;
+use super::rules;
+use super::scan::CheckedRange;
+use crate::server::rest::refusal::Refusal;
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct BatchBody {
+    /// Run the batch as one transaction across all shards: either every operation is applied or none is. Gets cannot be
+    /// mixed with other operations.
+    #[serde(default)]
+    pub(crate) atomic: bool,
+    #[schemars(length(min = 1, max = BATCH_OPERATIONS_MAX))]
+    pub(crate) operations: Vec<OperationBody>,
+}
+
+/// One operation, written as `{"put": {...}}` or as `{"op": "put", ...}`. A key must not appear twice in a batch. A
+/// check changes nothing: the atomic batch is applied only if its condition holds. In an atomic batch, a condition must
+/// not be null.
+#[derive(JsonSchema, Debug)]
+#[schemars(rename = "Operation", rename_all = "snake_case", transform = add_flat_forms)]
+pub(crate) enum OperationBody {
+    Put(BatchPut),
+    Delete(ConditionalKey),
+    Get(BatchGet),
+    Check(ConditionalKey),
+    // Inlined, so that its flat form can be derived from it.
+    #[schemars(schema_with = "CheckedRange::json_schema")]
+    CheckRange(CheckedRange),
+}
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline, transform = rules::key, transform = rules::value, transform = rules::condition)]
+pub(crate) struct BatchPut {
+    key: Option<String>,
+    key_base64: Option<Base64<String>>,
+    value: Option<String>,
+    value_base64: Option<Base64<String>>,
+    #[serde(default)]
+    if_absent: bool,
+    #[serde(default)]
+    #[schemars(range(max = u64::MAX))]
+    if_version: Field<u64>,
+    #[serde(default)]
+    if_value: Field<String>,
+    #[serde(default)]
+    if_value_base64: Field<Base64<String>>,
+}
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline, transform = rules::key, transform = rules::condition)]
+pub(crate) struct ConditionalKey {
+    key: Option<String>,
+    key_base64: Option<Base64<String>>,
+    #[serde(default)]
+    if_absent: bool,
+    #[serde(default)]
+    #[schemars(range(max = u64::MAX))]
+    if_version: Field<u64>,
+    #[serde(default)]
+    if_value: Field<String>,
+    #[serde(default)]
+    if_value_base64: Field<Base64<String>>,
+}
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline, transform = rules::key)]
+pub(crate) struct BatchGet {
+    key: Option<String>,
+    key_base64: Option<Base64<String>>,
+}
+
+impl OperationBody {
+    /// Returns the operation's key (a range check has none) and its wire message.
+    pub(crate) fn into_wire(self, is_atomic: bool) -> Result<(Option<Bytes>, v1::Operation), Refusal> {
+        use v1::operation::Operation as Kind;
+        let nulls = if is_atomic { Nulls::Reject } else { Nulls::Ignore };
+        let (key, operation) = match self {
+            Self::Put(put) => {
+                let put = put.into_wire(nulls)?;
+                (Some(put.key.clone()), Kind::Put(put))
+            }
+            Self::Delete(delete) => {
+                let (key, condition) = delete.into_parts(nulls)?;
+                (Some(key.clone()), Kind::Delete(v1::OperationDelete { key, condition }))
+            }
+            Self::Check(check) => {
+                let (key, condition) = check.into_parts(nulls)?;
+                (Some(key.clone()), Kind::Check(v1::OperationCheck { key, condition }))
+            }
+            Self::Get(get) => {
+                let key = encoding::decode("key", get.key, get.key_base64)?;
+                (Some(key.clone()), Kind::Get(v1::OperationGet { key }))
+            }
+            Self::CheckRange(range) => (None, Kind::CheckRange(range.into_wire()?)),
+        };
+        Ok((key, v1::Operation { operation: Some(operation) }))
+    }
+
+    /// Deserializes the fields of the operation `name`. Returns `None`, without calling `fields`, for an unknown name.
+    fn deserialize_named<'de, F: Fields<'de>>(name: &str, fields: F) -> Option<Result<Self, F::Error>> {
+        Some(match name {
+            "put" => fields.parse().map(Self::Put),
+            "delete" => fields.parse().map(Self::Delete),
+            "get" => fields.parse().map(Self::Get),
+            "check" => fields.parse().map(Self::Check),
+            "check_range" => fields.parse().map(Self::CheckRange),
+            _ => return None,
+        })
+    }
+}
+
+impl BatchPut {
+    fn into_wire(self, nulls: Nulls) -> Result<v1::OperationPut, Refusal> {
+        let Self { key, key_base64, value, value_base64, if_absent, if_version, if_value, if_value_base64 } =
+            self;
+        Ok(v1::OperationPut {
+            key: encoding::decode("key", key, key_base64)?,
+            value: encoding::decode("value", value, value_base64)?,
+            condition: Conditions { if_absent, if_version, if_value, if_value_base64 }.into_wire(nulls)?,
+        })
+    }
+}
+
+impl ConditionalKey {
+    fn into_parts(self, nulls: Nulls) -> Result<(Bytes, Option<v1::Condition>), Refusal> {
+        let Self { key, key_base64, if_absent, if_version, if_value, if_value_base64 } = self;
+        let conditions = Conditions { if_absent, if_version, if_value, if_value_base64 };
+        Ok((encoding::decode("key", key, key_base64)?, conditions.into_wire(nulls)?))
+    }
+}
+
+/// The source of an operation's fields, in either of its two forms.
+trait Fields<'de> {
+    type Error;
+
+    fn parse<T: Deserialize<'de>>(self) -> Result<T, Self::Error>;
+}
+
+/// `{"put": {...}}`: the fields are the next value of the map.
+impl<'de, A: MapAccess<'de>> Fields<'de> for &mut A {
+    type Error = A::Error;
+
+    fn parse<T: Deserialize<'de>>(self) -> Result<T, A::Error> {
+        self.next_value().map(|Object(fields)| fields)
+    }
+}
+
+/// `{"op": "put", ...}`: the fields were buffered, because `op` can come last.
+impl<'de> Fields<'de> for Map<String, Value> {
+    type Error = serde_json::Error;
+
+    fn parse<T: Deserialize<'de>>(self) -> Result<T, serde_json::Error> {
+        T::deserialize(Value::Object(self))
+    }
+}
+
+// Not derived: an untagged enum of the two forms would report every mistake as "did not match any variant".
+impl<'de> Deserialize<'de> for OperationBody {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(OperationVisitor)
+    }
+}
+
+struct OperationVisitor;
+
+const NO_OPERATION: &str = "an operation must have one of the fields put, delete, get, check or check_range, or an op \
+                            field with one of these names";
+
+impl<'de> Visitor<'de> for OperationVisitor {
+    type Value = OperationBody;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an operation as a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OperationBody, A::Error> {
+        let first: String = map.next_key()?.ok_or_else(|| de::Error::custom(NO_OPERATION))?;
+        let Some(operation) = OperationBody::deserialize_named(&first, &mut map).transpose()? else {
+            return visit_flat_form(first, map);
+        };
+        match map.next_key::<String>()? {
+            None => Ok(operation),
+            Some(second) => Err(de::Error::custom(format!(
+                "unexpected field `{second}` next to an operation: put each operation in its own object, with its \
+                 fields inside it"
+            ))),
+        }
+    }
+}
+
+/// Reads the rest of `{"op": "put", ...}`, whose `first` field name has been read.
+fn visit_flat_form<'de, A: MapAccess<'de>>(first: String, mut map: A) -> Result<OperationBody, A::Error> {
+    let mut fields = Map::from_iter([(first, map.next_value()?)]);
+    while let Some((field, value)) = map.next_entry::<String, _>()? {
+        if fields.contains_key(&field) {
+            return Err(de::Error::custom(format!("duplicate field `{field}`")));
+        }
+        fields.insert(field, value);
+    }
+    let name = fields.remove("op");
+    let name = name.as_ref().and_then(Value::as_str);
+    let operation = name.and_then(|name| OperationBody::deserialize_named(name, fields));
+    operation.ok_or_else(|| de::Error::custom(NO_OPERATION))?.map_err(de::Error::custom)
+}
+
+/// Adds `{"op": NAME, ...}` to the schema for each `{NAME: {...}}` that was derived.
+fn add_flat_forms(schema: &mut Schema) {
+    let forms = schema.get_mut("oneOf").and_then(Value::as_array_mut).expect("an enum's schema is a oneOf");
+    let nested = forms.iter().filter_map(|form| form["properties"].as_object()).flatten();
+    let flat = nested.map(|(name, fields)| {
+        let mut flat = fields.clone();
+        flat["properties"]["op"] = json!({ "const": name });
+        let required = fields["required"].as_array().into_iter().flatten().cloned();
+        flat["required"] = std::iter::once(json!("op")).chain(required).collect();
+        flat
+    });
+    let flat: Vec<Value> = flat.collect();
+    forms.extend(flat);
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct BatchResults<'a> {
+    /// Whether every operation succeeded.
+    pub(crate) complete: bool,
+    /// One result per operation, in request order.
+    pub(crate) results: Vec<OperationResult<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(untagged)]
+#[schemars(rename = "Result", deny_unknown_fields)]
+pub(crate) enum OperationResult<'a> {
+    Put {
+        shard: Shard,
+        version: Version,
+    },
+    // A write or a check in an atomic batch.
+    Committed {
+        /// Shard of the key; 0 for a range check, which covers all shards.
+        shard: u32,
+    },
+    Delete {
+        shard: Shard,
+        existed: bool,
+    },
+    NotFound {
+        shard: Shard,
+        #[schemars(extend("const" = false))]
+        found: bool,
+        version: Version,
+        #[serde(flatten)]
+        stale: Option<Stale>,
+    },
+    Found {
+        shard: Shard,
+        #[schemars(extend("const" = true))]
+        found: bool,
+        version: Version,
+        #[serde(flatten)]
+        value: EncodedValue<'a>,
+        #[serde(flatten)]
+        stale: Option<Stale>,
+    },
+    Failed {
+        shard: Shard,
+        error: ErrorDetail,
+    },
+}
+
+impl<'a> OperationResult<'a> {
+    /// The result of a get. `stale_at` is the log index of a read that no quorum confirmed, and otherwise 0.
+    pub(crate) fn of_get(shard: Shard, result: &'a v1::OperationResult, stale_at: u64) -> Self {
+        let version = Version(result.version);
+        let stale = (stale_at != 0).then_some(Stale { stale: true, applied_index: stale_at });
+        match result.existed {
+            true => {
+                Self::Found { shard, found: true, version, value: EncodedValue::new(&result.value), stale }
+            }
+            false => Self::NotFound { shard, found: false, version, stale },
+        }
+    }
+}
+
+// The number of a shard that stores keys.
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(crate) struct Shard(#[schemars(range(min = 1))] pub(crate) u32);
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Stale {
+    /// The read was not confirmed by a quorum and may be stale.
+    #[schemars(extend("const" = true))]
+    stale: bool,
+    /// Index of the last entry in the shard's log that the read reflects.
+    #[schemars(range(min = 1))]
+    applied_index: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::rest::bodies::parse;
+
+    fn read(text: &str) -> Result<Vec<(Option<Bytes>, v1::Operation)>, Refusal> {
+        let body: BatchBody = parse(text.as_bytes(), "")?;
+        body.operations.into_iter().map(|operation| operation.into_wire(true)).collect()
+    }
+
+    #[test]
+    fn nested_and_flat_operations_are_equivalent() {
+        let nested = r#"{"operations": [{"put": {"key": "a", "value": "1", "if_version": 0}}, {"get": {"key": "b"}}]}"#;
+        let flat = r#"{"operations": [{"key": "a", "op": "put", "value": "1", "if_absent": true},
+                       {"op": "get", "key": "b"}]}"#;
+        assert_eq!(read(nested).unwrap(), read(flat).unwrap());
+    }
+
+    #[test]
+    fn malformed_operations_are_rejected() {
+        for wrong in [
+            r#"{"operations": [{}]}"#,
+            r#"{"operations": [{"get": ["a", null]}]}"#,
+            r#"{"operations": [{"op": "put", "key": "a", "valeu": "1"}]}"#,
+            r#"{"operations": [{"op": "get", "key": "a", "if_version": 1}]}"#,
+            r#"{"operations": [{"op": "put", "key": "a", "value": "1", "if_version": null}]}"#,
+            r#"{"operations": [{"put": {"key": "a", "value": "1", "if_version": null}}]}"#,
+            r#"{"operations": [{"op": "put", "key": "a", "value": "1", "if_absent": true, "if_version": 1}]}"#,
+            r#"{"operations": [{"put": {"key": "a", "value": "1"}, "if_version": 1}]}"#,
+            r#"{"operations": [{"op": "put", "key": "a", "value": "1", "if_version": 7, "if_version": 0}]}"#,
+        ] {
+            assert!(read(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn every_operation_in_the_schema_is_deserialized() {
+        let schema = schemars::schema_for!(OperationBody);
+        let forms = schema.get("oneOf").and_then(Value::as_array).unwrap();
+        let names: Vec<&str> =
+            forms.iter().filter_map(|form| form["properties"]["op"]["const"].as_str()).collect();
+        assert_eq!(names.len() * 2, forms.len());
+        for name in names {
+            assert!(OperationBody::deserialize_named(name, Map::new()).is_some(), "{name}");
+            assert!(NO_OPERATION.contains(name), "{name}");
+        }
+    }
+}

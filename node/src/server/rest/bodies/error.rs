@@ -1,0 +1,48 @@
+//! The body of every error response. `refusal` fills it in.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Error", deny_unknown_fields)]
+pub(crate) struct ErrorBody {
+    pub(crate) error: ErrorDetail,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct ErrorDetail {
+    /// Stable error code; 0 = NOT_FOUND (the key does not exist).
+    pub(crate) code: u32,
+    /// Stable error name.
+    pub(crate) name: &'static str,
+    /// Human-readable description. The wording may change between releases.
+    pub(crate) message: String,
+    /// Suggested next step.
+    pub(crate) action: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u32", range(min = 1))]
+    pub(crate) retry_after_ms: Option<u32>,
+    /// CONDITION_FAILED: the key's current version; 0 = the key does not exist.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub(crate) current_version: Option<u64>,
+    /// CONDITION_FAILED: zero-based position of the operation that failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u32")]
+    pub(crate) operation: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u32", range(min = 1))]
+    pub(crate) leader_node: Option<u32>,
+    /// NOT_FOUND: the read was not confirmed by a quorum.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) stale: bool,
+    /// With stale: the log index that the read reflects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub(crate) applied_index: Option<u64>,
+    /// UNKNOWN_OUTCOME: this attempt was not applied; an earlier one may have been.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64", range(min = 1))]
+    pub(crate) log_time_ms: Option<u64>,
+}

@@ -1,0 +1,58 @@
+//! Schema transforms for the rules that span several fields of a request, which a Rust type cannot express.
+//! `encoding` and `condition` enforce these rules. A field that is null counts as omitted.
+
+use krita_proto::routing::KEY_BYTES_MAX;
+use schemars::Schema;
+use serde_json::{Value, json};
+
+/// Exactly one of `key` and `key_base64` is set, and the key has a valid length.
+pub(super) fn key(schema: &mut Schema) {
+    exactly_one(schema, "key");
+    // Lengths are in characters, so a key with multi-byte characters can be too long without exceeding the limit here.
+    for (name, min, max) in [("key", 1, KEY_BYTES_MAX), ("key_base64", 4, KEY_BYTES_MAX.div_ceil(3) * 4)] {
+        let field = &mut schema.ensure_object()["properties"][name];
+        field["minLength"] = min.into();
+        field["maxLength"] = max.into();
+    }
+}
+
+/// Exactly one of `value` and `value_base64` is set.
+pub(super) fn value(schema: &mut Schema) {
+    exactly_one(schema, "value");
+}
+
+/// At most one condition is set. `if_absent: false` is not a condition.
+pub(super) fn condition(schema: &mut Schema) {
+    let names = ["if_version", "if_value", "if_value_base64"];
+    for [first, second] in [[0, 1], [0, 2], [1, 2]] {
+        not_both(schema, is_set(names[first]), is_set(names[second]));
+    }
+    if schema.pointer("/properties/if_absent").is_some() {
+        let is_absent =
+            json!({ "required": ["if_absent"], "properties": { "if_absent": { "const": true } } });
+        not_both(schema, is_absent, json!({ "anyOf": names.map(is_set) }));
+    }
+}
+
+/// Each bound of a range is set as text, as base64 or not at all.
+pub(super) fn bounds(schema: &mut Schema) {
+    not_both(schema, is_set("start"), is_set("start_base64"));
+    not_both(schema, is_set("end"), is_set("end_base64"));
+}
+
+fn exactly_one(schema: &mut Schema, name: &str) {
+    add_rule(schema, json!({ "oneOf": [is_set(name), is_set(&format!("{name}_base64"))] }));
+}
+
+fn not_both(schema: &mut Schema, first: Value, second: Value) {
+    add_rule(schema, json!({ "not": { "allOf": [first, second] } }));
+}
+
+fn is_set(name: &str) -> Value {
+    json!({ "required": [name], "properties": { name: { "type": ["string", "integer"] } } })
+}
+
+fn add_rule(schema: &mut Schema, rule: Value) {
+    let rules = schema.ensure_object().entry("allOf").or_insert_with(|| json!([]));
+    rules.as_array_mut().expect("allOf is an array").push(rule);
+}
