@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use krita_tests::process::{Cluster, Ending, Stopwatch, wait_until};
 use krita_tests::rest::{Response, Rest, is_late};
+use krita_tests::run_scenarios;
 use serde_json::{Value, json};
 
 /// How long a busy machine may take for what is done within seconds: only what never comes exceeds it.
@@ -21,22 +22,25 @@ const PATIENCE: Duration = Duration::from_secs(60);
 fn rest_keeps_its_promises() {
     let mut cluster = Cluster::start(3);
     let nodes: Vec<Rest> = cluster.numbers().map(|node| Rest::of(&cluster, node)).collect();
-    keys_are_written_read_and_removed(&nodes);
-    binary_keys_and_values_stay_what_they_are(&nodes);
-    conditions_are_compare_and_swap(&nodes);
-    races_lose_no_increment(&nodes);
-    a_retry_applies_once(&nodes);
-    an_atomic_batch_is_one_by_whatever_key(&nodes);
-    handovers_leave_no_outcome_unknown(&nodes);
-    scans_page_in_order_under_writes(&nodes);
-    scans_never_go_back(&nodes);
-    batches_answer_each_operation(&nodes);
-    bad_input_is_told_and_disturbs_nobody(&nodes);
-    strangers_are_refused_and_learn_nothing(&nodes);
-    the_cluster_is_shown(&nodes);
-    document::the_server_is_what_it_says(&cluster, &nodes[0]);
-    the_cluster_is_changed(&nodes);
-    health_follows_the_members(&mut cluster, &nodes);
+    run_scenarios! {
+        keys_are_written_read_and_removed(&nodes);
+        binary_keys_and_values_stay_what_they_are(&nodes);
+        conditions_are_compare_and_swap(&nodes);
+        races_lose_no_increment(&nodes);
+        a_retry_applies_once(&nodes);
+        an_atomic_batch_is_one_by_whatever_key(&nodes);
+        handovers_leave_no_outcome_unknown(&nodes);
+        scans_page_in_order_under_writes(&nodes);
+        scans_never_go_back(&nodes);
+        batches_answer_each_operation(&nodes);
+        bad_input_is_told_and_disturbs_nobody(&nodes);
+        strangers_are_refused_and_learn_nothing(&nodes);
+        the_cluster_is_shown(&nodes);
+        document::the_server_is_what_it_says(&cluster, &nodes[0]);
+        // These two come last, because they drain and kill nodes.
+        the_cluster_is_changed(&nodes);
+        health_follows_the_members(&mut cluster, &nodes);
+    }
 }
 
 fn keys_are_written_read_and_removed(nodes: &[Rest]) {
@@ -353,10 +357,11 @@ fn scans_never_go_back(nodes: &[Rest]) {
 }
 
 fn batches_answer_each_operation(nodes: &[Rest]) {
+    nodes[0].put("/v1/kv/batch/existing", &[], b"4").expect(200);
     let all = json!({ "operations": [
         { "put": { "key": "batch/a", "value": "1" } },
         { "put": { "key_base64": "YmF0Y2gv/w==", "value_base64": "AP8=", "if_version": 0 } },
-        { "get": { "key": "account" } },
+        { "get": { "key": "batch/existing" } },
         { "get": { "key": "batch/none" } },
         { "delete": { "key": "batch/none-either" } },
     ] });
@@ -568,6 +573,7 @@ fn well(node: &Rest, target: &str) -> Response {
 /// Every member is shown, also one that has gone; and what needs no quorum goes on without one.
 fn health_follows_the_members(cluster: &mut Cluster, nodes: &[Rest]) {
     assert_eq!(well(&nodes[0], "/healthz").json()["healthy"], true);
+    nodes[0].put("/v1/kv/survivor", &[], b"4").expect(200);
     cluster.kill(3);
     let sick = wait_until("the loss of a node shows", PATIENCE, || {
         let watch = Stopwatch::start();
@@ -596,7 +602,7 @@ fn health_follows_the_members(cluster: &mut Cluster, nodes: &[Rest]) {
     nodes[0].get("/v1/openapi.json").expect(200);
     let unavailable = nodes[0].connect().expect("the node takes connections").call(
         "GET",
-        "/v1/kv/account?timeout_ms=1000",
+        "/v1/kv/survivor?timeout_ms=1000",
         &[],
         b"",
     );
@@ -605,7 +611,7 @@ fn health_follows_the_members(cluster: &mut Cluster, nodes: &[Rest]) {
     cluster.start_node(2);
     cluster.start_node(3);
     cluster.await_health(PATIENCE);
-    assert_eq!(nodes[0].get("/v1/kv/account").expect(200).body, b"4");
+    assert_eq!(nodes[0].get("/v1/kv/survivor").expect(200).body, b"4");
 }
 
 /// The one shape of errors.

@@ -3,6 +3,7 @@
 
 use krita_tests::process::Cluster;
 use krita_tests::rest::Rest;
+use krita_tests::run_scenarios;
 
 const JSON: (&str, &str) = ("Content-Type", "application/json");
 
@@ -15,12 +16,13 @@ fn rest_rejects_what_it_would_misread() {
     node.call("POST", "/v1/roles/reader", &[JSON], role).expect(200);
     node.call("POST", "/v1/tokens/app", &[JSON], br#"{"roles": ["reader"]}"#).expect(200);
 
-    arrays_are_not_objects(&node);
-    unused_bodies_are_rejected(&node);
-    unused_headers_are_rejected(&node);
-    assert_eq!(node.get("/v1/kv/owner").expect(200).body, b"bob");
-
-    placeholder_bodies_are_accepted(&node);
+    run_scenarios! {
+        arrays_are_not_objects(&node);
+        unused_bodies_are_rejected(&node);
+        unused_headers_are_rejected(&node);
+        rejected_requests_changed_nothing(&node);
+        placeholder_bodies_are_accepted(&node);
+    }
 }
 
 fn assert_rejected(node: &Rest, request: &str, headers: &[(&str, &str)], body: &str, reason: &str) {
@@ -77,7 +79,12 @@ fn unused_headers_are_rejected(node: &Rest) {
     }
 }
 
+fn rejected_requests_changed_nothing(node: &Rest) {
+    assert_eq!(node.get("/v1/kv/owner").expect(200).body, b"bob");
+}
+
 fn placeholder_bodies_are_accepted(node: &Rest) {
+    node.put("/v1/kv/spare", &[], b"1").expect(200);
     node.call("POST", "/v1/cluster/rebalance?dry_run=true", &[JSON], b"{}").expect(200);
-    assert_eq!(node.call("DELETE", "/v1/kv/owner", &[JSON], b"null").expect(200).json()["existed"], true);
+    assert_eq!(node.call("DELETE", "/v1/kv/spare", &[JSON], b"null").expect(200).json()["existed"], true);
 }
