@@ -1,41 +1,43 @@
-//! What a node is: shards on cores, requests on their way to them, and the life of the node around them.
+//! A Krita database node: it hosts Raft replicas of shards, and routes client requests to them.
 //!
-//! A node runs [`run_core`] once on each of its cores. Everything is ordinary async code, generic over
-//! [`krita_runtime::Runtime`]: the same code runs over io_uring and, a whole cluster at a time, in the simulator.
+//! A node runs [`run_core`] once on each of its cores. All code is generic over [`krita_runtime::Runtime`], so it runs
+//! unchanged on io_uring and in the simulator. Time, tasks, sockets and files come only from the runtime. Only a core's
+//! own thread accesses its state, so there are no locks.
 //!
-//! The folders are rooms. Each uses only those above it; `tests/tests/source/rooms.rs` holds that, and names the few
-//! exceptions.
+//! A *component* owns its state in private fields and receives the handles of `context` that it needs. It calls upwards
+//! through a narrow trait, so its unit tests need no cluster. `Core` holds the components of one core and implements
+//! those traits; only the last three modules know it.
 //!
-//! | room | holds |
+//! Each module uses only the modules listed before it. `tests/tests/source/node_layers.rs` enforces this.
+//!
+//! | Module | Contents |
 //! |---|---|
-//! | `base` | small things that all use: failures, budgets, tokens, the log's time, messages between nodes as bytes |
-//! | [`machine`] | a shard's state machine: commands, conditions, sessions |
-//! | [`identity`] | who a node is, and how nodes agree to form a cluster |
-//! | [`meta`] | what shard 0 replicates: members, shard map, settings, jobs |
-//! | [`planner`] | what the leader of shard 0 does next |
-//! | [`config`] | settings, and all else that a node is started with |
-//! | `operation` | the table of client operations: permission, audit event and metric label |
-//! | `metrics` | what a core counts |
-//! | `peers` | the other nodes: links, and what they said of themselves |
-//! | `replica` | one shard's replica, where Raft, the store and the state machine meet |
-//! | `core` | the state of one core, and the helpers that all features use |
-//! | `access` | authentication, authorization and auditing |
-//! | `storage` | logs on disk, and who owns them |
-//! | `replication` | drives Raft: `emit` ends each round with one write to the log and one burst to each peer |
-//! | `repair` | damage, and how it is mended |
-//! | `transaction` | two-phase commit and cluster-wide snapshots |
-//! | `requests` | a request's way to its shard |
-//! | `cluster` | forming, joining, leading, gossip, status |
-//! | `server` | connections, gRPC, REST |
-//! | `node` | start, what comes from other cores, end |
+//! | [`base`] | Utilities: errors, budgets, tokens, log time, and the encoding of Raft messages |
+//! | [`machine`] | A shard's state machine: commands, conditions, sessions and transaction records |
+//! | [`identity`] | A node's identity, and the protocol that forms a cluster |
+//! | [`meta`] | The metadata that shard 0 replicates: members, shard map, settings and jobs |
+//! | [`planner`] | Decides which replicas and leaderships to move |
+//! | [`config`] | The configuration, and the other input of a node |
+//! | `operation` | The table of client operations: permission, audit event and metric label |
+//! | `metrics` | A core's counters and histograms |
+//! | `peers` | Connections to other nodes, and what is known about them |
+//! | `replica` | One replica: its Raft instance, store and state machine |
+//! | `context` | The handles that components share: lifecycle, replica set, clock, mesh, metadata |
+//! | `access` | Authentication, authorization and auditing |
+//! | `storage` | Assigns shards to logs, opens the logs and restores their replicas |
+//! | `replication` | Group commit, checkpoints, snapshot transfer and replica membership |
+//! | `repair` | Scrubbing, divergence checks and the repair of corruption |
+//! | `transaction` | Two-phase commit and cluster-wide snapshots |
+//! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
+//! | `server` | The front ends: the native protocol, gRPC and REST |
+//! | `core` | Builds the components, and drives the replicas: step, tick and emit |
+//! | `requests` | Routes a request to its shard's leader |
+//! | `node` | Startup, messages from other cores, configuration reload and shutdown |
 //!
-//! [`parsers`] stands beside the rooms: it lets tests reach what reads bytes from disks and other nodes.
+//! [`parsers`] is outside this order: it exposes the decoders of disk and peer data to the fuzz tests.
 //!
 //! To follow a put, read `server::native`, `requests::router`, `requests::writes`, `replica`, `core::emit`
 //! and `replica::applying`.
-//!
-//! What is deliberately absent: clocks, threads, sockets and files (they come from the runtime), and any lock: what a
-//! core owns, only its thread touches.
 
 mod access;
 pub mod base;

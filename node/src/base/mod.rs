@@ -1,4 +1,4 @@
-//! Small things that all rooms use: failures, budgets, tokens, time for the log, and messages between nodes as bytes.
+//! Utilities for all other modules: errors, budgets, tokens, log time, and the encoding of Raft messages.
 
 pub mod addresses;
 pub mod audit;

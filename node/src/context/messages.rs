@@ -1,4 +1,4 @@
-//! What the cores of one node say to each other.
+//! The messages between the cores of one node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use crate::replica::request::ShardRequest;
 /// One message between cores. `H` is a connection on its way to the core that its client wants.
 #[derive(Debug)]
 pub enum CoreMessage<H> {
-    /// From core 0, first of all: who this node is.
+    /// The node's identity: the first message from core 0.
     Identity(Identity),
-    /// A socket for this core, with the bytes that were read to learn so.
+    /// A socket for this core, with the bytes that were read to find its core.
     Connection {
         /// The detached stream.
         handoff: H,
@@ -32,20 +32,20 @@ pub enum CoreMessage<H> {
     Request(Box<RequestFromCore>),
     /// A request on the node or on another core's part of it; answered by [`CoreMessage::Reply`].
     NodeRequest {
-        /// Who asks.
+        /// The requesting core.
         from: CoreId,
-        /// The asker's number for it.
+        /// Identifies the request on that core.
         ticket: u64,
-        /// What is asked.
+        /// The request.
         request: Box<NodeRequest>,
     },
-    /// The answer to a request.
+    /// The response to a request.
     Reply {
-        /// The asker's number for the request.
+        /// The ticket of the request.
         ticket: u64,
-        /// The frame kind of the answer.
+        /// The frame kind of the response.
         kind: FrameKind,
-        /// The answer's body.
+        /// The response's body.
         body: Bytes,
     },
     /// Raft messages for shards of this core that arrived at another.
@@ -55,35 +55,35 @@ pub enum CoreMessage<H> {
         /// The messages.
         messages: Vec<GroupMessage>,
     },
-    /// A node goes by another election time-out.
+    /// A peer has changed its election timeout.
     Promise {
         /// The node.
         node_number: u32,
-        /// Its time-out.
+        /// Its timeout.
         election_timeout: Duration,
     },
-    /// What another node remembers of logs of this core.
+    /// A peer's report of the durable positions of this core's logs.
     Remembered {
-        /// The node that does.
+        /// The peer.
         from: u32,
-        /// What it remembers.
+        /// The positions.
         remembered: Box<v1::RememberedLogs>,
     },
-    /// What gossip says of the cluster now.
+    /// The current gossip view.
     GossipView(Arc<View>),
     /// The cluster is formed and this node's shards have their logs: open them and serve.
     Serve(Arc<Serve>),
     /// The state of the meta group that core 0 has applied.
     Meta(Arc<MetaState>),
-    /// Files of the node have changed.
+    /// The configuration or the certificates have changed.
     Reload(Arc<Reload>),
     /// The node ends before it ever served.
     Finish,
-    /// How forming goes, for whoever asks this core.
+    /// The progress of the bootstrap, for this core's status responses.
     FormingStatus {
         /// One line.
         state: String,
-        /// With whom this node cannot talk, and why.
+        /// Which peers this node cannot reach, and why.
         problems: Vec<String>,
     },
 }
@@ -99,27 +99,27 @@ pub struct RequestFromCore {
 /// A request that concerns no shard's data.
 #[derive(Clone, Debug)]
 pub enum NodeRequest {
-    /// Forming: who are you? For core 0.
+    /// Bootstrap: requests this node's identity. For core 0.
     Identify,
-    /// Forming: accept this. For core 0.
+    /// Bootstrap: proposes a cluster record. For core 0.
     Form {
-        /// Who asks, as its hello said.
+        /// The sender, as identified by its hello.
         from: Box<v1::NodeIdentity>,
-        /// What it asks.
+        /// The request.
         form: Box<v1::Form>,
     },
     /// A node wants to be a member. For core 0.
     Join {
-        /// Who asks, as its hello said.
+        /// The sender, as identified by its hello.
         from: Box<v1::NodeIdentity>,
-        /// What it asks.
+        /// The request.
         join: Box<v1::Join>,
     },
     /// The node's state, all cores together. For core 0.
     NodeStatus {
         /// With each shard, slow requests and hot keys.
         shards: bool,
-        /// Keys may be told.
+        /// The caller may see keys.
         sees_keys: bool,
     },
     /// One core's part of the node's state.
@@ -127,16 +127,16 @@ pub enum NodeRequest {
         /// With each shard.
         shards: bool,
     },
-    /// What one core has counted.
+    /// One core's metrics.
     CoreMetrics {
         /// With each shard.
         shards: bool,
     },
     /// One core's part of the readiness check.
     CoreReadiness,
-    /// What an operator orders of this node. For core 0.
+    /// An admin command for this node. For core 0.
     Order(Box<v1::NodeOrder>),
-    /// Begin to read and check all that is stored, on every core. For core 0.
+    /// Starts a scrub on every core. For core 0.
     Scrub,
     /// The same for one core.
     CoreScrub,
@@ -150,6 +150,6 @@ pub enum NodeRequest {
 #[derive(Debug)]
 pub struct Serve {
     pub(crate) cluster: Cluster,
-    /// For how long leaders may rely on what this node promised in earlier lives.
+    /// The longest election timeout of an earlier process of this node on which leases may still rely.
     pub(crate) promised: Duration,
 }

@@ -1,4 +1,4 @@
-//! What counts of a node's configuration now, on one core: it may change while the node runs.
+//! The configuration in effect on one core, which a reload can change while the node runs.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -9,21 +9,22 @@ use krita_proto::v1;
 use crate::config::input::{Certificates, NodeInput};
 use crate::config::{Config, Differences};
 
+/// The current configuration and certificates, and the outcome of the last reload.
 pub(crate) struct RunningConfig {
     config: RefCell<Arc<Config>>,
     certificates: RefCell<Option<Certificates>>,
-    /// Keys that wait for the next start.
+    /// Changed keys that take effect only after a restart.
     waiting: RefCell<Vec<&'static str>>,
-    /// Why the files as they are now are not taken up; empty: they are.
+    /// Why the last reload was rejected; empty if it was accepted.
     refused: RefCell<String>,
-    /// How often something was taken up.
+    /// The number of accepted reloads.
     changes: Cell<u32>,
-    /// The longest election time-out of this node on which leaders may rely; see `cluster::promise`.
+    /// The longest election timeout of this node on which leaders may rely; see `cluster::promise`.
     promised: Cell<Duration>,
 }
 
 impl RunningConfig {
-    /// What the node is started with.
+    /// The configuration at startup.
     pub(crate) fn new(input: &NodeInput) -> Self {
         Self {
             config: RefCell::new(Arc::new(input.config.clone())),
@@ -35,38 +36,38 @@ impl RunningConfig {
         }
     }
 
-    /// The configuration as it counts now.
+    /// The configuration in effect.
     pub(crate) fn config(&self) -> Arc<Config> {
         self.config.borrow().clone()
     }
 
-    /// The longest election time-out on which leaders may rely.
+    /// The longest election timeout on which leaders may rely.
     pub(crate) fn promised(&self) -> Duration {
         self.promised.get()
     }
 
-    /// Notes a longer one.
+    /// Raises [`Self::promised`]; it never falls.
     pub(crate) fn promise(&self, promised: Duration) {
         self.promised.set(promised.max(self.promised.get()));
     }
 
-    /// How long a request may take that names no time-out.
+    /// The timeout of a request that specifies none.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.config.borrow().request_timeout
     }
 
-    /// When the node's certificate runs out, in seconds since 1970, if that is known.
+    /// When the node's certificate expires, in seconds since 1970, if that is known.
     pub(crate) fn certificate_expiry(&self) -> Option<u64> {
         self.certificates.borrow().as_ref().and_then(|set| set.expiry)
     }
 
-    /// Whether these are other certificates than those in use.
-    pub(crate) fn differs(&self, certificates: &Certificates) -> bool {
+    /// Whether these certificates differ from those in use.
+    pub(crate) fn certificates_differ(&self, certificates: &Certificates) -> bool {
         self.certificates.borrow().as_ref() != Some(certificates)
     }
 
-    /// Takes up what can be, and says which keys have changed.
-    pub(crate) fn take_up(&self, config: &Config, certificates: Option<&Certificates>) -> Differences {
+    /// Applies the reloadable settings, and returns which keys have changed.
+    pub(crate) fn reload(&self, config: &Config, certificates: Option<&Certificates>) -> Differences {
         let (taken, differences) = self.config().with_running(config);
         *self.config.borrow_mut() = Arc::new(taken);
         if let Some(certificates) = certificates {
@@ -78,17 +79,17 @@ impl RunningConfig {
         differences
     }
 
-    /// The files are refused as they are.
-    pub(crate) fn refuse(&self, reason: &str) {
+    /// Records that a reload was rejected.
+    pub(crate) fn reject(&self, reason: &str) {
         reason.clone_into(&mut self.refused.borrow_mut());
     }
 
-    /// Whether the files as they are now are not taken up.
+    /// Whether the last reload was rejected.
     pub(crate) fn is_refused(&self) -> bool {
         !self.refused.borrow().is_empty()
     }
 
-    /// For an operator.
+    /// The reload state for status reports.
     pub(crate) fn status(&self) -> v1::ConfigStatus {
         v1::ConfigStatus {
             changes: self.changes.get(),

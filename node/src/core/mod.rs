@@ -1,9 +1,11 @@
-//! The state of one core of a node, and the helpers that all features use.
+//! `Core` builds the components of one core, connects them, and drives its replicas.
+//!
+//! `requests` adds request routing to it, and `node` adds startup and shutdown. New state belongs in a component.
 //!
 //! ```text
-//! connections ─▶ router ─▶ replica (raft + machine) ─▶ store
+//! front ends ──▶ router ─▶ replica (raft + machine) ─▶ store
 //!     ▲             │          │      ▲ durable          │
-//!     └─ answers    ▼          ▼      │                  ▼
+//!     └─ responses  ▼          ▼      │                  ▼
 //!               mesh to     peers   emit: one log write, one burst to each peer
 //!              other cores
 //! ```
@@ -44,7 +46,7 @@ mod step;
 mod tick;
 mod transaction_host;
 
-/// The state of one core.
+/// The handles and components of one core.
 pub(crate) struct Core<R: Runtime> {
     pub(crate) runtime: R,
     pub(crate) node: Rc<LocalNode>,
@@ -62,7 +64,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) executor: Rc<Executor<R>>,
     pub(crate) peers: Rc<Peers<R>>,
     pub(crate) cluster: ClusterServices<R>,
-    pub(crate) counters: Rc<Counters>,
+    counters: Rc<Counters>,
     pub(crate) metrics: Rc<CoreMetrics>,
     pub(crate) opener: Rc<ReplicaOpener<R>>,
     /// Bounds the bytes of requests and responses in flight.
@@ -72,7 +74,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) transactions: TransactionService<TransactionHost<R>>,
     /// Views of this core's shards that scans read from.
     pub(crate) views: Rc<Views<R>>,
-    /// When the log last said that a read was answered without a quorum.
+    /// When a read without a quorum was last logged.
     pub(crate) fell_back_at: Cell<Option<krita_runtime::Instant>>,
 }
 

@@ -1,4 +1,4 @@
-//! Starts a core, and passes on messages from the other cores of its node.
+//! Starts a core's listeners and main tasks, and dispatches the messages from the other cores of its node.
 
 use std::io::ErrorKind;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use crate::context::messages::CoreMessage;
 use crate::core::Core;
 use crate::node::front_ends::{self, FrontEnds};
 
-/// What to do where a node cannot listen.
+/// What the operator can do about a failure to listen.
 fn advice(kind: ErrorKind) -> &'static str {
     match kind {
         // Behind NAT, as in most clouds, a machine does not have the address by which others know it.
@@ -24,7 +24,7 @@ fn advice(kind: ErrorKind) -> &'static str {
 
 impl<R: Runtime> Core<R> {
     /// Starts the tasks that run until the core ends.
-    pub(crate) async fn start(self: &Rc<Self>) -> Result<(), NodeFailure> {
+    pub(super) async fn start(self: &Rc<Self>) -> Result<(), NodeFailure> {
         let config = self.node.config();
         let address = config.bind_address;
         let listener = self.runtime.listen(address).await.map_err(|error| {
@@ -86,14 +86,14 @@ impl<R: Runtime> Core<R> {
             CoreMessage::GossipView(view) => self.cluster.gossip.set_view(view),
             CoreMessage::Serve(serve) => self.begin_serving(serve),
             CoreMessage::Meta(state) => {
-                // One that had to wait for room may be overtaken by the next.
+                // A message that waited for a full queue can arrive after a newer one.
                 let known = self.meta.applied_index();
                 if state.applied_index() >= known {
                     self.meta.set(state);
                     self.replication.metadata.reload(&**self);
                 }
             }
-            CoreMessage::Reload(reload) => self.take_up(&reload),
+            CoreMessage::Reload(reload) => self.apply_reload(&reload),
             CoreMessage::Finish => self.lifecycle.finish(),
             CoreMessage::FormingStatus { state, problems } => {
                 self.replicas.set_status(state, problems);

@@ -1,7 +1,7 @@
-//! Starts a node: takes its data directory, and runs its cores.
+//! Starts and stops a node: claims its data directory, and runs its cores.
 //!
-//! Core 0 locks the data directory, gets the node into its cluster, and says which core owns which shards. All cores
-//! listen from the beginning, so that a node can say that it is not ready yet.
+//! Core 0 locks the data directory, forms or joins the cluster, and assigns shards to cores. All cores listen from the
+//! start, so that the node can report that it is not ready yet.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,25 +18,25 @@ use crate::core::Core;
 use crate::identity::{self, Identity};
 
 mod dispatch;
-mod ending;
 mod front_ends;
 mod peer_frames;
-mod reloading;
+mod reload;
 mod serving;
+mod shutdown;
 
 /// How long a start waits for the lock of the data directory, and how often it tries.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(15);
 const LOCK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A data directory that belongs to this process until it ends, and who the node is by it.
+/// A data directory that belongs to this process until it ends, and the node identity that it stores.
 #[derive(Debug)]
 pub struct Claimed(Identity);
 
-/// Runs one core of a node until it is told to stop or cannot go on. Every core of the node calls this with the same
+/// Runs one core of a node until it is stopped or fails. Every core of the node calls this with the same
 /// input.
 ///
 /// # Errors
-/// The node cannot start or must not go on; the process must exit with a failure, whatever the other cores do.
+/// The node cannot start or cannot continue safely; the process must exit with a failure, whatever the other cores do.
 pub async fn run_core<R: Runtime>(
     runtime: R,
     mesh: R::Mesh<CoreMessage<R::Handoff>>,
@@ -55,7 +55,7 @@ pub async fn run_core<R: Runtime>(
     }
 }
 
-/// Runs core 0 with a directory that [`claim_directory`] has taken. `reloads` brings what changes while the node runs.
+/// Runs core 0 with a directory that [`claim_directory`] has taken. `reloads` yields configuration changes.
 /// `on_started` is called once the node listens and has accepted its data directory; it may still lack a quorum.
 ///
 /// # Errors
@@ -100,18 +100,18 @@ async fn run_other_core<R: Runtime>(
     core.lifecycle.ended().await
 }
 
-/// Takes the data directory for this process, and learns or decides who the node is. Nothing that another process may
-/// use is to be touched before.
+/// Locks the data directory for this process, and loads or creates the node's identity. Call it before touching
+/// anything that another process may be using.
 ///
 /// # Errors
-/// The directory is another's, or cannot be used.
+/// The directory belongs to another node or program, or cannot be used.
 pub async fn claim_directory<R: Runtime>(runtime: &R, input: &NodeInput) -> Result<Claimed, NodeFailure> {
     let directory = &input.config.data_directory;
     let bad = |what: String| NodeFailure(format!("data directory {}: {what}", directory.display()));
     runtime.create_directory(directory).await.map_err(|error| {
         bad(format!("cannot create it: {error}; choose another with KRITA_DATA_DIRECTORY"))
     })?;
-    // The directory itself must survive a power cut, or all that is in it goes with it.
+    // The directory itself must survive a power cut, or its contents are lost.
     if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         match runtime.sync_directory(parent).await {
             Err(error) if !takes_no_flush(&error) => {
@@ -120,7 +120,7 @@ pub async fn claim_directory<R: Runtime>(runtime: &R, input: &NodeInput) -> Resu
             Ok(()) | Err(_) => {}
         }
     }
-    // Somebody else's directory is refused before the lock leaves a file in it.
+    // Reject a foreign directory before the lock creates a file in it.
     let (node_id, config) = (&input.config.node_id, &input.config);
     let logs: Vec<&Path> =
         [&config.log_file, &config.audit.file].into_iter().filter_map(Option::as_deref).collect();
@@ -138,16 +138,16 @@ pub async fn claim_directory<R: Runtime>(runtime: &R, input: &NodeInput) -> Resu
     identity.map(Claimed).map_err(|error| NodeFailure(error.to_string()))
 }
 
-/// Locks the data directory. A process that was killed keeps its lock until the disk has done with what it had asked
-/// for: so a held lock is waited for, within a bound.
+/// Locks the data directory. A killed process holds its lock until its pending disk I/O completes, so this waits for
+/// a bounded time.
 async fn lock_directory<R: Runtime>(runtime: &R, directory: &Path) -> std::io::Result<()> {
     let until = runtime.now() + LOCK_WAIT_MAX;
-    let mut told = false;
+    let mut has_warned = false;
     loop {
         match runtime.lock_directory(directory).await {
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock && runtime.now() < until => {
-                if !told {
-                    told = true;
+                if !has_warned {
+                    has_warned = true;
                     tracing::warn!(
                         directory = %directory.display(),
                         wait_max = ?LOCK_WAIT_MAX,

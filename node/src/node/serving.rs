@@ -24,8 +24,8 @@ impl<R: Runtime> Startup for Rc<Core<R>> {
 }
 
 impl<R: Runtime> Core<R> {
-    /// Opens this core's logs and starts to take part, in a task of its own.
-    pub(crate) fn begin_serving(self: &Rc<Self>, serve: Arc<Serve>) {
+    /// Spawns a task that opens this core's logs and starts serving.
+    pub(super) fn begin_serving(self: &Rc<Self>, serve: Arc<Serve>) {
         self.running.promise(serve.promised);
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "open", async move {
@@ -36,7 +36,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Opens the logs of this core, and starts its replicas and their background work.
-    pub(crate) async fn open(self: &Rc<Self>, cluster: Arc<Cluster>) -> Result<(), NodeFailure> {
+    async fn open(self: &Rc<Self>, cluster: Arc<Cluster>) -> Result<(), NodeFailure> {
         let serving = self.opener.open_logs(cluster, || self.replication.timing.current()).await?;
         for replica in serving.replicas.values() {
             if let Some(mark) = replica.lifecycle().suspect_mark() {
@@ -53,11 +53,11 @@ impl<R: Runtime> Core<R> {
         self.repair.lost_writes.load_positions().await;
         self.peers.begin(&serving.cluster);
         self.replicas.start_serving(serving);
-        // The configuration may have changed while the logs were opened, and others may have promised less since the
-        // first replicas were restored.
-        self.rebudget();
+        // The configuration may have changed while the logs were opened, and a peer may have reported a shorter
+        // election timeout since the first replicas were restored.
+        self.apply_memory_budgets();
         self.replication.timing.reapply();
-        // What another core's replica of shard 0 said before this core served, or what this one's knows from its disk.
+        // Apply the metadata that core 0 has already sent or, on core 0, publish what was restored from disk.
         self.replication.metadata.reload(&**self);
         self.replication.metadata.publish(&**self);
         self.repair.lost_writes.check_early_reports();
@@ -72,7 +72,7 @@ impl<R: Runtime> Core<R> {
         self.runtime.spawn(TaskClass::Foreground, "tick", async move {
             core.clone().tick().await;
             if !core.lifecycle.is_ending() {
-                core.hand_off_and_finish().await;
+                core.shut_down().await;
             }
         });
         self.runtime.spawn(TaskClass::Background, "checkpoint", self.replication.checkpointer.clone().run());
@@ -112,7 +112,7 @@ impl<R: Runtime> Core<R> {
             }
         }
         self.runtime.spawn(TaskClass::Foreground, "balance", self.replication.leader_balancer.clone().run());
-        // Replicas that may lead at once (a group of one) have something to do.
+        // The only replica of a group becomes its leader immediately, so it already has output.
         let mut guard = self.replicas.serving_mut();
         if let Some(serving) = guard.as_mut() {
             for replica in serving.replicas.values_mut() {

@@ -1,6 +1,6 @@
 //! What every core of a node knows of its cluster: members, where each shard's replicas are, and which core and log of
 //! this node own them. An immutable value; when shard 0 has applied a change, another takes its place on every core
-//! (`Core::publish_meta_state`). A node that follows late knows an older state: a shard's own configuration rules, and
+//! (`replication::metadata`). A node that follows late knows an older state: a shard's own configuration rules, and
 //! whatever is done by the map is checked there.
 //!
 //! Shard 0, the meta group, always lives in log 0, and so on core 0, which speaks for the node: whoever looks for it

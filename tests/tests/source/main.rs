@@ -3,7 +3,7 @@
 mod features;
 mod layers;
 mod minimum_rust;
+mod node_layers;
 mod planted;
 mod python;
-mod rooms;
 mod tidy;

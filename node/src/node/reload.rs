@@ -1,4 +1,4 @@
-//! Takes up changed files while the node runs: core 0 hears of them and tells the others.
+//! Applies a reloaded configuration and certificates. Core 0 receives each reload and sends it to the other cores.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -14,18 +14,18 @@ use crate::core::Core;
 use crate::storage::open::{log_budgets, share};
 
 impl<R: Runtime> Core<R> {
-    /// Core 0: passes on what comes, for as long as the core lives.
+    /// Applies each reload on all cores. Runs on core 0.
     pub(super) async fn follow_reloads(self: Rc<Self>, reloads: impl Stream<Item = Reload>) {
         let mut reloads = pin!(reloads);
         while let Some(reload) = reloads.next().await {
-            let reload = Arc::new(self.promised(reload).await);
+            let reload = Arc::new(self.persist_election_timeout(reload).await);
             self.mesh.broadcast(|| CoreMessage::Reload(reload.clone()));
-            self.take_up(&reload);
+            self.apply_reload(&reload);
         }
     }
 
-    /// The same, or a refusal where the node cannot write down what it promises by the new configuration.
-    async fn promised(&self, reload: Reload) -> Reload {
+    /// Persists the new election timeout, on which leases will rely. Rejects the reload if that fails.
+    async fn persist_election_timeout(&self, reload: Reload) -> Reload {
         let Reload::Accepted { config, .. } = &reload else { return reload };
         match self.cluster.promises.extend(config.election_timeout).await {
             Ok(()) => reload,
@@ -33,25 +33,25 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    /// Has this core go by changed files.
-    pub(super) fn take_up(&self, reload: &Reload) {
+    /// Passes a reload to the components of this core.
+    pub(super) fn apply_reload(&self, reload: &Reload) {
         let (config, certificates) = match reload {
             Reload::Accepted { config, certificates } => (config, certificates.as_ref()),
             Reload::Refused(reason) => {
                 if self.node.is_first_core() {
                     tracing::error!("rejected the changed configuration and kept the previous one: {reason}");
                 }
-                return self.running.refuse(reason);
+                return self.running.reject(reason);
             }
         };
-        let renewed = certificates.filter(|set| self.running.differs(set));
-        if let Some(reason) = renewed.and_then(|set| self.renew(set).err()) {
-            return self.take_up(&Reload::Refused(reason));
+        let renewed = certificates.filter(|set| self.running.certificates_differ(set));
+        if let Some(reason) = renewed.and_then(|set| self.replace_certificates(set).err()) {
+            return self.apply_reload(&Reload::Refused(reason));
         }
-        let differences = self.running.take_up(config, renewed);
+        let differences = self.running.reload(config, renewed);
         self.running.promise(self.running.config().election_timeout);
         self.replication.timing.apply();
-        self.rebudget();
+        self.apply_memory_budgets();
         self.auditor.configure(&self.running.config().audit);
         if differences.taken.contains(&"token_sha256") {
             self.authorizer.replace_admin(self.running.config().token_digest);
@@ -63,8 +63,8 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    /// Gives this core's logs and scans the memory that they may have now.
-    pub(super) fn rebudget(&self) {
+    /// Applies the configured memory limits to this core's requests, scans and logs.
+    pub(super) fn apply_memory_budgets(&self) {
         let config = self.running.config();
         self.memory.set_limit(config.in_flight_bytes(self.mesh.cores()));
         self.views.set_memtable_bytes(share(config.memtable_bytes, self.mesh.cores()));
@@ -74,8 +74,8 @@ impl<R: Runtime> Core<R> {
         }
     }
 
-    /// Shows these certificates on all new connections. Those that are open stay.
-    fn renew(&self, set: &Certificates) -> Result<(), String> {
+    /// Uses these certificates for new connections. Open connections are unaffected.
+    fn replace_certificates(&self, set: &Certificates) -> Result<(), String> {
         let Some(tls) = &self.tls else { return Ok(()) };
         let newer = TlsConfig::from_pem(&set.ca, &set.certificate, &set.key);
         tls.replace(&newer.map_err(|error| format!("cannot use the certificates: {error}"))?);

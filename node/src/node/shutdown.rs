@@ -20,35 +20,35 @@ const CHECKPOINTS_MAX: Duration = Duration::from_millis(2_500);
 /// How often the replicas are ticked during a shutdown.
 const TICK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a stopping node tries to hand over its leaderships.
-const HAND_OFF_MAX: Duration = Duration::from_secs(3);
+/// How long a stopping node tries to transfer its leaderships.
+const TRANSFER_MAX: Duration = Duration::from_secs(3);
 
-/// The same for a node whose log failed: others elect soon anyway, and nothing here can be promised any more.
-const GIVE_UP_MAX: Duration = Duration::from_millis(500);
+/// The same limit after a fatal error: the other replicas will soon elect new leaders anyway.
+const TRANSFER_AFTER_FAILURE_MAX: Duration = Duration::from_millis(500);
 
 impl<R: Runtime> Core<R> {
-    /// Hands over every leadership, within a time limit, and ends the core.
-    pub(crate) async fn hand_off_and_finish(self: &Rc<Self>) {
+    /// Transfers every leadership, within a time limit, and ends the core.
+    pub(super) async fn shut_down(self: &Rc<Self>) {
         if self.node.input().stop.is_clean() {
             self.checkpoint_before_shutdown().await;
         }
-        let limit = if self.lifecycle.has_failed() { GIVE_UP_MAX } else { HAND_OFF_MAX };
+        let limit = if self.lifecycle.has_failed() { TRANSFER_AFTER_FAILURE_MAX } else { TRANSFER_MAX };
         let http = self.http.borrow().upgrade();
         if let Some(http) = &http {
             http.close();
         }
         self.cluster.gossip.leave();
         let deadline = self.runtime.now() + limit;
-        let mut given = BTreeMap::new();
+        let mut transferred = BTreeMap::new();
         while self.runtime.now() < deadline && !self.lifecycle.is_ending() {
-            if self.hand_off(self.runtime.now(), &mut given) == 0 {
+            if self.transfer_leaderships(self.runtime.now(), &mut transferred) == 0 {
                 break;
             }
             self.runtime.sleep(TICK_INTERVAL).await;
             self.tick_replicas(self.runtime.now(), false);
         }
         self.cluster.gossip.wait_until_left().await;
-        // Let the last answers leave.
+        // Let the last responses be sent.
         self.runtime.pause().await;
         self.runtime.sleep(Duration::from_millis(50)).await;
         if let Some(http) = &http {
@@ -70,14 +70,14 @@ impl<R: Runtime> Core<R> {
                 self.tick_replicas(self.runtime.now(), true);
             }
         };
-        // The store writes checkpoints in tasks of its own, so giving up the wait drops no I/O.
+        // The store writes checkpoints in tasks of its own, so abandoning the wait drops no I/O.
         select(pin!(self.replication.checkpointer.before_shutdown()), pin!(tick)).await;
     }
 
-    /// Starts a transfer of each leadership that can be given away; returns how many shards are still held, or owe
-    /// answers that their next leader is about to settle. One that comes back stays: where all nodes end at once, they
-    /// would hand it round and round. `given` holds the term in which each was first given away.
-    fn hand_off(&self, now: Instant, given: &mut BTreeMap<u32, Term>) -> usize {
+    /// Starts every possible leadership transfer. Returns how many shards are being transferred, or have responses
+    /// pending that their next leader will resolve. `transferred` holds the term of each shard's first transfer: a
+    /// leadership that returns is not transferred again, or nodes that stop together would pass it around forever.
+    fn transfer_leaderships(&self, now: Instant, transferred: &mut BTreeMap<u32, Term>) -> usize {
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return 0 };
         let mut unfinished = 0;
@@ -87,7 +87,7 @@ impl<R: Runtime> Core<R> {
                 continue;
             }
             let status = replica.raft.status();
-            if given.get(&replica.shard).is_some_and(|term| *term != status.term) {
+            if transferred.get(&replica.shard).is_some_and(|term| *term != status.term) {
                 continue;
             }
             let best = status
@@ -99,8 +99,8 @@ impl<R: Runtime> Core<R> {
                 .max_by_key(|follower| follower.matched);
             if let Some(best) = best {
                 unfinished += 1;
-                given.insert(replica.shard, status.term);
-                // Already under way is as good.
+                transferred.insert(replica.shard, status.term);
+                // An error means that a transfer is already in progress.
                 let _ = replica.raft.transfer_leadership(raft_time(now), best.id);
                 self.replicas.mark_dirty(replica);
             }

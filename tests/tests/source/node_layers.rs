@@ -1,0 +1,205 @@
+//! The layers of `krita-node`: each folder uses only earlier ones, and only the last three know `Core`.
+//!
+//! The checks read the source text: the imports of a file, and its calls to methods of `Core` and `Replica`, whose
+//! `impl` blocks can be in several folders.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use krita_tests::source::{SourceFile, assert_none, files};
+
+/// From the lowest to the highest. `node/src/lib.rs` describes them.
+const LAYERS: [&str; 21] = [
+    "base",
+    "machine",
+    "identity",
+    "meta",
+    "planner",
+    "config",
+    "operation",
+    "metrics",
+    "peers",
+    "replica",
+    "context",
+    "access",
+    "storage",
+    "replication",
+    "repair",
+    "transaction",
+    "cluster",
+    "server",
+    "core",
+    "requests",
+    "node",
+];
+
+/// The layers that implement `Core`. All others consist of components.
+const WIRING: [&str; 3] = ["core", "requests", "node"];
+
+/// A file, what it may use from higher layers, and why.
+const EXCEPTIONS: [(&str, &[&str], &str); 2] = [
+    ("core/cluster.rs", &["ask", "barrier"], "the cluster components send requests through the router"),
+    (
+        "core/transaction_host.rs",
+        &["requests::ask"],
+        "the transaction components send steps through the router",
+    ),
+];
+
+const NODE: &str = "node/src/";
+
+/// Source text by path below `node/src`.
+type Sources = BTreeMap<String, String>;
+
+#[test]
+fn every_folder_is_a_layer() {
+    let sources = sources();
+    let folders: BTreeSet<&str> = sources.keys().map(|path| folder(path)).collect();
+    assert_eq!(folders, BTreeSet::from(LAYERS), "update LAYERS and the table in {NODE}lib.rs");
+}
+
+#[test]
+fn layers_use_only_lower_layers() {
+    let is_excepted = |path: &str, name: &str| {
+        EXCEPTIONS.iter().any(|(file, names, _)| *file == path && names.contains(&name))
+    };
+    let findings: Vec<String> = upward_uses(&sources())
+        .iter()
+        .filter(|(path, name)| !is_excepted(path, name))
+        .map(|(path, name)| format!("{NODE}{path} uses {name}, which belongs to a higher layer"))
+        .collect();
+    assert_none(&findings);
+}
+
+#[test]
+fn every_exception_is_needed() {
+    let uses = upward_uses(&sources());
+    let unused: Vec<String> = EXCEPTIONS
+        .iter()
+        .flat_map(|(path, names, _)| names.iter().map(|name| (path.to_string(), name.to_string())))
+        .filter(|exception| !uses.contains(exception))
+        .map(|(path, name)| format!("{NODE}{path} no longer uses {name}: remove the exception"))
+        .collect();
+    assert_none(&unused);
+}
+
+#[test]
+fn components_do_not_name_core() {
+    let findings: Vec<String> = sources()
+        .iter()
+        .filter(|(path, code)| !WIRING.contains(&folder(path)) && names_core(code))
+        .map(|(path, _)| {
+            format!("{NODE}{path} names Core: pass it the handles that it needs, or define a trait")
+        })
+        .collect();
+    assert_none(&findings);
+}
+
+/// Fails if the headers of the `impl` blocks change so that the parser misses them.
+#[test]
+fn the_parser_finds_every_impl_block() {
+    for (path, code) in sources() {
+        for header in code.lines().filter(|line| line.starts_with("impl") && !line.contains(" for ")) {
+            let is_relevant = header.contains(" Core<") || header.contains(" Replica<");
+            assert!(!is_relevant || IMPL_HEADERS.contains(&header), "{NODE}{path}: cannot parse `{header}`");
+        }
+    }
+}
+
+#[test]
+fn the_parser_finds_planted_violations() {
+    let block = |method: &str| format!("\nimpl<R: Runtime> Core<R> {{\n    fn {method}\n}}");
+    let sources = Sources::from([
+        ("base/a.rs".to_owned(), "use crate::meta::Command;\nuse crate::{peers, base};".to_owned()),
+        ("core/b.rs".to_owned(), block("low(&self) { self.high() }")),
+        ("node/c.rs".to_owned(), block("high(&self) { crate::base::a(self.low()) }")),
+    ]);
+    let expected = [("base/a.rs", "crate::{...}"), ("base/a.rs", "meta::Command"), ("core/b.rs", "high")];
+    assert_eq!(upward_uses(&sources), expected.map(|(path, name)| (path.to_owned(), name.to_owned())).into());
+    assert!(names_core("core: Rc<Core<R>>,"));
+    assert!(!names_core("mesh: CoreMesh<R>, request: RequestFromCore<R>,"));
+}
+
+const IMPL_HEADERS: [&str; 2] = ["impl<R: Runtime> Core<R> {", "impl<R: Runtime> Replica<R> {"];
+
+/// The files of all layers, without comments, tests and test helpers.
+fn sources() -> Sources {
+    let code = |file: &SourceFile| {
+        let path = file.path.strip_prefix(NODE)?.to_owned();
+        let is_test = path.ends_with("tests.rs") || path.ends_with("/testing.rs") || path.contains("/tests/");
+        let lines = file.product_code().into_iter().map(|(_, line)| line);
+        (path.contains('/') && !is_test).then(|| (path, lines.collect::<Vec<_>>().join("\n")))
+    };
+    files(&[".rs"]).iter().filter_map(code).collect()
+}
+
+fn folder(path: &str) -> &str {
+    path.split('/').next().unwrap_or_default()
+}
+
+fn rank(layer: &str) -> Option<usize> {
+    LAYERS.iter().position(|known| *known == layer)
+}
+
+fn is_identifier(letter: char) -> bool {
+    letter.is_alphanumeric() || letter == '_'
+}
+
+fn names_core(code: &str) -> bool {
+    code.match_indices("Core<").any(|(at, _)| !code[..at].ends_with(is_identifier))
+}
+
+/// The identifier after each occurrence of `prefix`.
+fn names_after<'code>(code: &'code str, prefix: &str) -> Vec<&'code str> {
+    let name = |rest: &'code str| rest.split(|letter| !is_identifier(letter)).next().unwrap_or_default();
+    code.match_indices(prefix).map(|(at, _)| name(&code[at + prefix.len()..])).collect()
+}
+
+/// The methods of `Core` and `Replica`, with the ranks of the layers that define a method of that name.
+fn methods(sources: &Sources) -> BTreeMap<&str, BTreeSet<usize>> {
+    let mut methods: BTreeMap<&str, BTreeSet<usize>> = BTreeMap::new();
+    for (path, code) in sources {
+        for block in IMPL_HEADERS.iter().flat_map(|header| code.split(header).skip(1)) {
+            for name in names_after(block.split("\n}").next().unwrap_or_default(), " fn ") {
+                methods.entry(name).or_default().extend(rank(folder(path)));
+            }
+        }
+    }
+    methods
+}
+
+/// Each file that uses a higher layer, with the module or method that it uses.
+fn upward_uses(sources: &Sources) -> BTreeSet<(String, String)> {
+    let methods = methods(sources);
+    let mut uses = BTreeSet::new();
+    for (path, code) in sources {
+        let Some(own) = rank(folder(path)) else { continue };
+        let mut report = |name: String| uses.insert((path.clone(), name));
+        // A grouped import would hide its layers from this parser.
+        if code.contains("crate::{") {
+            report("crate::{...}".to_owned());
+        }
+        for layer in names_after(code, "crate::").into_iter().filter(|layer| rank(layer) > Some(own)) {
+            for item in names_after(code, &format!("crate::{layer}::")) {
+                report(format!("{layer}::{item}"));
+            }
+        }
+        // In a component, `self` and `core` are other types, whose methods may have the same names.
+        let receivers: &[&str] = match folder(path) {
+            layer if WIRING.contains(&layer) => {
+                &["self.", "core.", "replica.", "self.clone().", "core.clone()."]
+            }
+            "replica" => &["self.", "replica."],
+            _ => &["replica."],
+        };
+        for receiver in receivers {
+            for name in names_after(code, receiver) {
+                let is_higher =
+                    methods.get(name).is_some_and(|layers| layers.iter().all(|layer| *layer > own));
+                if is_higher && code.contains(&format!("{receiver}{name}(")) {
+                    report(name.to_owned());
+                }
+            }
+        }
+    }
+    uses
+}
