@@ -5,7 +5,8 @@
 //! must agree on to find a key. `docs/internals/wire_protocol.md` describes all three for readers. `cargo xtask proto`
 //! generates `generated/` again.
 //!
-//! Logic that both clients and nodes need is also defined here: [`batch`], [`keys`], [`merge`] and [`text`].
+//! Logic that both clients and nodes need is also defined here: [`batch`], [`keys`], [`merge`], [`text`] and
+//! [`yaml`].
 
 pub mod admin;
 pub mod batch;
@@ -17,6 +18,7 @@ pub mod merge;
 pub mod routing;
 pub mod stages;
 pub mod text;
+pub mod yaml;
 
 /// The messages of package `krita.v1`, generated from `proto/krita/v1/*.proto`.
 #[allow(missing_docs, clippy::all, reason = "generated; the .proto files carry the documentation")]

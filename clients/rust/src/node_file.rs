@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use krita_proto::text::decode;
-use serde_yaml::Value;
+use krita_proto::yaml;
+use serde_json::Value;
+use serde_saphyr::DuplicateKeyPolicy;
 
 use crate::profile::{DEFAULT_PORT, DEMO_FOLDER};
 
@@ -34,7 +36,7 @@ impl NodeFile {
             std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         let text =
             decode(&bytes).map_err(|_| format!("{} is not UTF-8: save it as UTF-8", path.display()))?;
-        let keys: Value = serde_yaml::from_str(&text)
+        let keys: Value = yaml::parse(&text, DuplicateKeyPolicy::Error)
             .map_err(|error| format!("{} is not valid YAML: {error}", path.display()))?;
         Ok(Self { path: path.to_owned(), keys })
     }
@@ -45,7 +47,7 @@ impl NodeFile {
             Value::String(text) => Some(text.clone()),
             Value::Number(number) => Some(number.to_string()),
             Value::Bool(truth) => Some(truth.to_string()),
-            Value::Null | Value::Sequence(_) | Value::Mapping(_) | Value::Tagged(_) => None,
+            Value::Null | Value::Array(_) | Value::Object(_) => None,
         }
     }
 
@@ -78,7 +80,7 @@ impl NodeFile {
     fn addresses(&self, key: &str) -> Vec<String> {
         let address = |line: &Value| line.get("address").unwrap_or(line).as_str().map(str::to_owned);
         match self.keys.get(key) {
-            Some(Value::Sequence(lines)) => lines.iter().filter_map(address).collect(),
+            Some(Value::Array(lines)) => lines.iter().filter_map(address).collect(),
             Some(Value::String(text)) => text
                 .split(',')
                 .map(str::trim)
@@ -131,7 +133,7 @@ mod tests {
     fn addresses_are_read_in_any_form_that_a_node_takes() {
         let file = |text: &str| NodeFile {
             path: PathBuf::new(),
-            keys: serde_yaml::from_str(text).expect("it is YAML"),
+            keys: serde_saphyr::from_str(text).expect("it is YAML"),
         };
         let lists = ["[\"a:1\", \"b:2\"]", "[{address: \"a:1\"}, {address: \"b:2\"}]", "\"a:1, b:2,\""];
         for list in lists {

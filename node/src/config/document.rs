@@ -1,11 +1,13 @@
-//! `krita.yaml` as a text and as keys with their places, which people need in messages, and which the parser tells with
-//! errors alone.
+//! Reads `krita.yaml` as text, and as top-level entries with their positions for error messages.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use krita_proto::text::{self, InvalidText};
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
-use serde_yaml::{Error, Location, Value};
+use krita_proto::yaml;
+use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
+use serde_json::Value;
+use serde_saphyr::{DuplicateKeyPolicy, Error, Spanned};
 
 /// The text of a file, as editors and shells of any system save it: in UTF-8 or UTF-16, with any ends of lines.
 ///
@@ -29,78 +31,45 @@ pub fn text_of(bytes: &[u8]) -> Result<String, String> {
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
-/// The outermost keys with their values, in their order, each as often as it is there. `None`: there are no keys, but
-/// something else.
-pub(super) fn entries(text: &str) -> Result<Option<Vec<(Value, Value)>>, Error> {
-    // What is within a value must be sound as well, and is judged first.
-    let whole: Result<Value, Error> = serde_yaml::from_str(text);
-    match whole {
-        Ok(Value::Null) => return Ok(Some(Vec::new())),
-        Ok(Value::Mapping(_)) | Err(_) => {}
-        Ok(_) => return Ok(None),
+/// A top-level key with its position, and its value.
+pub(super) type Entry = (Spanned<Value>, Value);
+
+/// Returns the top-level entries in order, including duplicates, or `None` if the document is not a mapping.
+pub(super) fn entries(text: &str) -> Result<Option<Vec<Entry>>, Error> {
+    match yaml::parse(text, DuplicateKeyPolicy::PassThrough)? {
+        Value::Null => return Ok(Some(Vec::new())),
+        Value::Object(_) => {}
+        Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => return Ok(None),
     }
-    Top(None).deserialize(serde_yaml::Deserializer::from_str(text)).map(Some)
+    let Entries(entries) = yaml::parse(text, DuplicateKeyPolicy::PassThrough)?;
+    // The caller reports duplicate top-level keys together with other mistakes. The parser reports nested ones.
+    let names: BTreeSet<String> = entries.iter().map(|(name, _)| name.value.to_string()).collect();
+    if names.len() == entries.len() {
+        yaml::parse::<Value>(text, DuplicateKeyPolicy::Error)?;
+    }
+    Ok(Some(entries))
 }
 
-/// Where the outermost key with this number stands.
-pub(super) fn place(text: &str, number: usize) -> Option<Location> {
-    Top(Some(number)).deserialize(serde_yaml::Deserializer::from_str(text)).err()?.location()
-}
+struct Entries(Vec<Entry>);
 
-/// Reads the outermost keys; fails at the one with the given number.
-struct Top(Option<usize>);
-
-impl<'de> DeserializeSeed<'de> for Top {
-    type Value = Vec<(Value, Value)>;
-
-    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Self::Value, D::Error> {
-        from.deserialize_map(self)
+impl<'de> Deserialize<'de> for Entries {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_map(Self(Vec::new()))
     }
 }
 
-impl<'de> Visitor<'de> for Top {
-    type Value = Vec<(Value, Value)>;
+impl<'de> Visitor<'de> for Entries {
+    type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a mapping of keys to values")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut entries = Vec::new();
-        loop {
-            if self.0 == Some(entries.len()) {
-                map.next_key_seed(Here)?;
-            }
-            let Some(key) = map.next_key()? else { return Ok(entries) };
-            let value = match self.0 {
-                None => map.next_value()?,
-                Some(_) => map.next_value::<IgnoredAny>().map(|_| Value::Null)?,
-            };
-            entries.push((key, value));
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(entry) = map.next_entry()? {
+            self.0.push(entry);
         }
-    }
-}
-
-/// A key at which reading fails.
-struct Here;
-
-impl<'de> DeserializeSeed<'de> for Here {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
-        from.deserialize_str(self)
-    }
-}
-
-impl Visitor<'_> for Here {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a place")
-    }
-
-    fn visit_str<E: serde::de::Error>(self, _: &str) -> Result<(), E> {
-        Err(E::custom("here"))
+        Ok(self)
     }
 }
 
@@ -139,14 +108,49 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_places() {
-        let text = "# first\na: 1\n\"b\":\n  a: 2\na: 3\n";
-        let place = |text: &str, number| place(text, number).map(|at| (at.line(), at.column()));
-        assert_eq!([0, 1, 2].map(|number| place(text, number)), [Some((2, 1)), Some((3, 1)), Some((5, 1))]);
-        assert_eq!(place("{a: 1, b: 2}", 1), Some((1, 8)));
-        assert_eq!(entries(text).unwrap().unwrap().len(), 3, "a key that is there twice is there twice");
-        assert_eq!(entries("# nothing\n").unwrap(), Some(Vec::new()));
-        assert_eq!(entries("a text").unwrap(), None);
-        assert!(entries("a: [").is_err() && entries("a: {b: 1, b: 2}").is_err());
+    fn keys_have_positions() {
+        let positions = |text: &str| -> Vec<(u64, u64)> {
+            let entries = entries(text).unwrap().unwrap();
+            entries.iter().map(|(name, _)| (name.referenced.line(), name.referenced.column())).collect()
+        };
+        assert_eq!(positions("# first\na: 1\n\"b\":\n  a: 2\na: 3\n"), [(2, 1), (3, 1), (5, 1)]);
+        assert_eq!(positions("{a: 1, b: 2}"), [(1, 2), (1, 8)]);
+        assert_eq!(positions("# nothing\n"), []);
+    }
+
+    #[test]
+    fn scalar_document_has_no_entries() {
+        assert!(entries("a text").unwrap().is_none());
+    }
+
+    #[test]
+    fn nested_duplicate_key_is_rejected() {
+        assert!(entries("a: {b: 1, b: 2}").is_err());
+    }
+
+    #[test]
+    fn values_keep_their_released_meaning() {
+        use serde_json::json;
+        for (text, expected) in [
+            ("007", json!("007")),
+            ("1_000", json!("1_000")),
+            ("yes", json!("yes")),
+            ("off", json!("off")),
+            ("12:30", json!("12:30")),
+            ("0X1F", json!("0X1F")),
+            ("123e45678901 # an id", json!("123e45678901")),
+            ("[ü]# comment", json!(["ü"])),
+            ("0x1F", json!(31)),
+            ("True", json!(true)),
+            ("", json!(null)),
+            ("[\n\"a:1\",\nb:2\n]", json!(["a:1", "b:2"])),
+            ("\"one\ntwo\"", json!("one two")),
+            ("\tone\t# comment", json!("one")),
+            ("\"one\"# comment", json!("one")),
+        ] {
+            let entries =
+                entries(&format!("key: {text}\n")).unwrap_or_else(|error| panic!("{text:?}: {error}"));
+            assert_eq!(entries.unwrap()[0].1, expected, "{text:?}");
+        }
     }
 }

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use serde_yaml::Value;
+use serde_json::Value;
 
 use super::Sources;
-use super::document::{entries, place};
+use super::document::entries;
 use super::keys::{KEYS, Key, Kind, nearest};
 use super::syntax::explained;
 
@@ -100,12 +100,9 @@ impl Merger {
             )]);
         };
         let mut seen = BTreeMap::new();
-        for (number, (name, value)) in found.iter().enumerate() {
-            let at = match place(text, number) {
-                Some(at) => format!("{shown}:{}:{}", at.line(), at.column()),
-                None => shown.to_string(),
-            };
-            let Value::String(name) = name else {
+        for (name, value) in &found {
+            let at = format!("{shown}:{}:{}", name.referenced.line(), name.referenced.column());
+            let Value::String(name) = &name.value else {
                 self.errors.push(format!("{at}: a key must be a string, such as port"));
                 continue;
             };
@@ -237,7 +234,7 @@ fn hint(name: &str) -> String {
 
 /// What to do about keys that stand within another one, as other programs have them.
 fn keys_within(value: &Value) -> Option<String> {
-    let names = value.as_mapping()?.keys().filter_map(Value::as_str);
+    let names = value.as_object()?.keys().map(String::as_str);
     let known: Vec<&str> = names.filter(|name| Key::by_name(name).is_some()).collect();
     match known[..] {
         [] => None,
@@ -251,12 +248,12 @@ fn text_of(key: &Key, value: &Value) -> Result<String, String> {
     let quoted = |taken_for| format!("a string; quote the value, because YAML reads it as {taken_for}");
     let lines = || "a list with items of the form - address: \"host:port\"".to_owned();
     match (key.kind, value) {
-        (Kind::Addresses, Value::Sequence(items)) => {
+        (Kind::Addresses, Value::Array(items)) => {
             let texts: Option<Vec<&str>> = items.iter().map(address_of).collect();
             let texts = texts.filter(|texts| texts.iter().all(|text| !text.contains(',')));
             texts.map(|texts| texts.join(",")).ok_or_else(lines)
         }
-        (Kind::Addresses, Value::Mapping(_)) => Err(lines()),
+        (Kind::Addresses, Value::Object(_)) => Err(lines()),
         (Kind::Addresses, Value::Null) => Ok(String::new()),
         (_, Value::String(text)) => Ok(text.clone()),
         // A name such as 1.10 or 007 would silently become another one.
@@ -273,7 +270,7 @@ fn text_of(key: &Key, value: &Value) -> Result<String, String> {
         (_, Value::Number(number)) => Ok(number.to_string()),
         (_, Value::Bool(boolean)) => Ok(boolean.to_string()),
         (_, Value::Null) if key.optional => Ok(String::new()),
-        (_, Value::Null | Value::Sequence(_) | Value::Mapping(_) | Value::Tagged(_)) => Err(key.wanted()),
+        (_, Value::Null | Value::Array(_) | Value::Object(_)) => Err(key.wanted()),
     }
 }
 
@@ -281,7 +278,7 @@ fn text_of(key: &Key, value: &Value) -> Result<String, String> {
 fn address_of(item: &Value) -> Option<&str> {
     match item {
         Value::String(text) => Some(text),
-        Value::Mapping(mapping) if mapping.len() == 1 => mapping.get("address")?.as_str(),
+        Value::Object(mapping) if mapping.len() == 1 => mapping.get("address")?.as_str(),
         _ => None,
     }
 }

@@ -183,7 +183,7 @@ one lost heartbeat could start an election: lower it or raise election_timeout_m
 
 #[test]
 fn mistakes_are_named_with_their_place_and_a_remedy() {
-    refused("shards: [", &["/etc/krita/krita.yaml:1", "invalid YAML"]);
+    refused("shards: [", &["/etc/krita/krita.yaml:9:9", "invalid YAML"]);
     refused("port: 8081", &["krita.yaml:9:1: duplicate key port, first set at /etc/krita/krita.yaml:8:1"]);
     refused("prot: 1", &["/etc/krita/krita.yaml:9:1", "unknown key prot", "did you mean port?"]);
     refused("replication-factor: 1", &["did you mean replication_factor?"]);

@@ -484,7 +484,7 @@ fn every_client_command_has_every_format(world: &World) {
     assert_eq!(listed("raw").stdout, b"fruit-1\0fruit-2\0fruit-3\0");
     let json: Vec<Value> =
         listed("json").text().lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    let yaml: Vec<Value> = serde_yaml::from_str(&listed("yaml").text()).expect("YAML");
+    let yaml: Vec<Value> = serde_saphyr::from_str(&listed("yaml").text()).expect("YAML");
     assert_eq!(json, yaml);
     assert_eq!(listed("table").text().lines().count(), 4);
 }
@@ -633,7 +633,7 @@ fn changes_that_cannot_be_are_refused(world: &World) {
 
 fn doctor_looks_at_everything(world: &World) {
     let doctor = healthy(&mut world.command("kritactl", &["doctor", "-o", "yaml"]));
-    let checks: Vec<Value> = serde_yaml::from_str(&doctor.text()).expect("YAML");
+    let checks: Vec<Value> = serde_saphyr::from_str(&doctor.text()).expect("YAML");
     for name in
         ["kernel", "io_uring", "memlock", "open files", "disk", "clock", "certificates", "token", "peer"]
     {

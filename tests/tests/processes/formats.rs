@@ -20,7 +20,8 @@ pub(crate) fn is_in_format(name: &str, format: &str, answer: &Answer) {
             serde_json::from_str::<Value>(line).unwrap_or_else(|error| panic!("{error}: {what}"));
         }),
         "yaml" => {
-            let value: Value = serde_yaml::from_str(&text).unwrap_or_else(|error| panic!("{error}: {what}"));
+            let value: Value =
+                serde_saphyr::from_str(&text).unwrap_or_else(|error| panic!("{error}: {what}"));
             assert!(value.is_object() || value.is_array(), "{what}");
         }
         "table" => {

@@ -169,7 +169,7 @@ mod tests {
         let json: Vec<Value> =
             printed(Output::Json, &values).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(json, values);
-        let yaml: Vec<Value> = serde_yaml::from_str(&printed(Output::Yaml, &values)).unwrap();
+        let yaml: Vec<Value> = serde_saphyr::from_str(&printed(Output::Yaml, &values)).unwrap();
         assert_eq!(yaml, values);
         assert_eq!(printed(Output::Text, &values), "text\ntext\n");
         assert_eq!(printed(Output::Table, &values), "KEY        VERSION\na          1\nb\\n\\x1b    20\n");
