@@ -19,6 +19,7 @@ mod production;
 mod servers;
 mod simulate;
 mod steps;
+mod table;
 mod test;
 
 use std::path::{Path, PathBuf};

@@ -110,10 +110,10 @@ struct Row {
 pub(crate) fn run(root: &Path, options: Options) -> bool {
     match run_all(root, &options) {
         Ok(rows) => {
-            println!("\n{:<46} {:<14} {:>8}  bug", "patch", "caught by", "seconds");
-            for Row { name, header, outcome, seconds } in &rows {
-                println!("{name:<46} {:<14} {seconds:>8.0}  {}", outcome.text(), header.bug);
-            }
+            let cells = rows.iter().map(|Row { name, header, outcome, seconds }| {
+                vec![name.clone(), outcome.text().to_string(), format!("{seconds:.0}"), header.bug.clone()]
+            });
+            println!("\n{}", crate::table::format(&["patch", "caught by", "seconds", "bug"], cells));
             let caught = rows.iter().filter(|row| row.outcome.is_caught()).count();
             println!("{caught} of {} planted bugs caught", rows.len());
             caught == rows.len()

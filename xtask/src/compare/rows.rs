@@ -78,22 +78,21 @@ pub(crate) fn json(rows: &[Row]) -> Value {
 
 /// The rows for people.
 pub(crate) fn print_table(rows: &[Row]) {
-    print!("{:<10} {:>7} {:<10}", "operation", "clients", "target");
-    for (_, head, _) in FIGURES {
-        print!(" {head:>11}");
-    }
-    println!(" {:>7}", "errors");
-    for row in rows {
-        print!("{:<10} {:>7} {:<10}", row.operation, row.clients, row.target.name());
+    let figures = FIGURES.map(|(_, head, _)| head);
+    let header = [&["operation", "clients", "target"][..], &figures, &["errors"]].concat();
+    let cells = rows.iter().map(|row| {
+        let mut cells = vec![row.operation.clone(), row.clients.to_string(), row.target.name().to_owned()];
         for ((name, _, digits), values) in FIGURES.iter().zip(&row.figures) {
             let figure = median(values).map(|figure| match *name {
                 "server_memory_bytes" => figure / f64::from(1 << 20),
                 _ => figure,
             });
-            print!(" {:>11}", figure.map_or_else(|| "-".to_owned(), |figure| format!("{figure:.digits$}")));
+            cells.push(figure.map_or_else(|| "-".to_owned(), |figure| format!("{figure:.digits$}")));
         }
-        println!(" {:>7}", row.errors);
-    }
+        cells.push(row.errors.to_string());
+        cells
+    });
+    println!("{}", crate::table::format(&header, cells));
 }
 
 #[cfg(test)]

@@ -64,8 +64,7 @@ impl Steady {
 
 /// For people.
 pub(super) fn print_table(all: &[Steady]) {
-    println!(
-        "{:<10} {:>7} {:<10} {:>9} {:>9} {:>9} {:>6} {:>12} {:>12} {:>11}",
+    let header = [
         "operation",
         "clients",
         "target",
@@ -75,24 +74,24 @@ pub(super) fn print_table(all: &[Steady]) {
         "kept",
         "p99 us first",
         "last",
-        "disk/user B"
-    );
-    for steady in all {
+        "disk/user B",
+    ];
+    let cells = all.iter().map(|steady| {
         let (first, last) = steady.ends();
-        println!(
-            "{:<10} {:>7} {:<10} {:>9.0} {:>9.0} {:>9.0} {:>5.0}% {:>12.0} {:>12.0} {:>11.1}",
-            steady.operation,
-            steady.clients,
-            steady.target.name(),
-            steady.mean(|stretch| stretch.per_second),
-            first.per_second,
-            last.per_second,
-            100.0 * last.per_second / first.per_second,
-            first.p99_us,
-            last.p99_us,
-            steady.mean(|stretch| stretch.disk_bytes),
-        );
-    }
+        vec![
+            steady.operation.clone(),
+            steady.clients.to_string(),
+            steady.target.name().to_owned(),
+            format!("{:.0}", steady.mean(|stretch| stretch.per_second)),
+            format!("{:.0}", first.per_second),
+            format!("{:.0}", last.per_second),
+            format!("{:.0}%", 100.0 * last.per_second / first.per_second),
+            format!("{:.0}", first.p99_us),
+            format!("{:.0}", last.p99_us),
+            format!("{:.1}", steady.mean(|stretch| stretch.disk_bytes)),
+        ]
+    });
+    println!("{}", crate::table::format(&header, cells));
 }
 
 /// Every stretch, for a program or a plot.

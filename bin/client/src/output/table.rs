@@ -1,7 +1,8 @@
 //! Tables and raw lines, made from the JSON values of results.
 //!
 //! A list may have millions of rows: the first ones decide the widths of the columns, later ones that are wider push
-//! their line out. One that has a field of its own gets another heading.
+//! their line out. One that has a field of its own gets another heading. Table libraries need all rows in memory and
+//! wrap or truncate wide cells, so none is used here.
 
 use std::io::{self, Write};
 
