@@ -1,5 +1,4 @@
-//! Writes whose outcome this client could not learn. It remembers their request ids by what their errors say, so that
-//! they can be settled.
+//! The writes whose outcome this client does not know, by id, so that `Client::settle` can resolve them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -30,7 +29,7 @@ impl Clocks {
     }
 }
 
-/// One of them.
+/// A write with an unknown outcome.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Unsettled {
     pub(crate) shard: u32,
@@ -39,26 +38,53 @@ pub(crate) struct Unsettled {
     pub(crate) sent_at: Clocks,
 }
 
-/// All of them, the newest last.
+/// Identifies a write among all writes of a client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct WriteId {
+    session: u64,
+    sequence: u64,
+}
+
+impl WriteId {
+    fn of(write: &Unsettled) -> Self {
+        Self { session: write.id.session, sequence: write.id.sequence }
+    }
+
+    fn attach_to(self, detail: &mut Detail) {
+        detail.message += &format!(" (write {} of session {:016x})", self.sequence, self.session);
+    }
+
+    /// Compatibility: reads back what [`WriteId::attach_to`] wrote, and ignores the rest of the message. The id cannot
+    /// be a field, because released programs construct and destructure [`Detail`].
+    fn attached_to(detail: &Detail) -> Option<Self> {
+        let (_, id) = detail.message.rsplit_once(" (write ")?;
+        let (sequence, session) = id.split_once(')')?.0.split_once(" of session ")?;
+        Some(Self { session: u64::from_str_radix(session, 16).ok()?, sequence: sequence.parse().ok()? })
+    }
+}
+
+/// The most recent writes with an unknown outcome.
 #[derive(Default)]
 pub(crate) struct UnsettledWrites {
-    by_message: VecDeque<(String, Unsettled)>,
+    /// Each write with the message of its first error, oldest first.
+    writes: VecDeque<(String, Unsettled)>,
 }
 
 impl UnsettledWrites {
-    /// Has the error name its write, and remembers it.
+    /// Records a write, and attaches its id to its error.
     pub(crate) fn add(&mut self, mut detail: Detail, write: Unsettled) -> Detail {
-        detail.message += &format!(" (write {} of session {:016x})", write.id.sequence, write.id.session);
-        if self.by_message.len() == WRITES_MAX {
-            self.by_message.pop_front();
+        WriteId::of(&write).attach_to(&mut detail);
+        if self.writes.len() == WRITES_MAX {
+            self.writes.pop_front();
         }
-        self.by_message.push_back((detail.message.clone(), write));
+        self.writes.push_back((detail.message.clone(), write));
         detail
     }
 
-    /// The write that an error is about, with its first error. A later one says more, behind the same.
+    /// Returns the write that an error refers to, with the message of its first error.
     pub(crate) fn find(&self, detail: &Detail) -> Option<&(String, Unsettled)> {
-        self.by_message.iter().rev().find(|(message, _)| detail.message.starts_with(message))
+        let id = WriteId::attached_to(detail)?;
+        self.writes.iter().rev().find(|(_, write)| WriteId::of(write) == id)
     }
 }
 
@@ -91,7 +117,8 @@ mod tests {
             (0..=WRITES_MAX as u64).map(|number| writes.add(error.detail().clone(), write(number))).collect();
         assert_eq!(details[7].message, "no answer (write 7 of session 000000000000feed)");
         assert_eq!(writes.find(&details[7]).map(|(_, write)| write), Some(&write(7)));
-        let later = Error::new(ErrorCode::UnknownOutcome, format!("{}; still", details[7].message));
+        let later =
+            Error::new(ErrorCode::UnknownOutcome, format!("cannot pay: {}; still", details[7].message));
         assert_eq!(writes.find(later.detail()), writes.find(&details[7]));
         assert_eq!(writes.find(&details[0]), None, "forgotten");
         assert_eq!(writes.find(error.detail()), None, "another client's");

@@ -48,7 +48,7 @@ fn try_out(client: &Client, change: Trial) -> Result<(), Error> {
     }
 }
 
-/// Whether this is how a release answers that does not know what was asked of it.
+/// Compatibility: whether a release without trials rejected the request. It sends no other sign than this text.
 fn knows_no_trials(error: &Error) -> bool {
     let answer = "the change is empty or not known to this node";
     matches!(error, Error::InvalidRequest(detail) if detail.message == answer)
