@@ -545,33 +545,40 @@ fn leaderships_spread_over_cores() {
 /// With more cores than a node holds shards, most of its cores own none of them.
 #[test]
 fn cores_without_a_shard_are_counted_as_leading_none() {
-    for shards in 2..12 {
-        for cores in [3, 8, 40] {
-            let mut cluster = Cluster::new(5, shards, 3);
-            cluster.settle();
-            let core_of = |shard: ShardNumber, node: NodeNumber| {
-                Some((super::score::mix(u64::from(shard.0) << 32 | u64::from(node.0)) % cores) as u16)
-            };
-            for _ in 0..50 {
-                let (state, nodes, now_ms) = (&cluster.state, &cluster.views, cluster.now_ms);
-                let plan = plan(&Input {
-                    state,
-                    nodes,
-                    now_ms,
-                    watched_ms: u64::MAX,
-                    steps_max: 64,
-                    core_of: Some(&core_of),
-                });
-                if plan.steps.is_empty() {
-                    break;
-                }
-                for step in &plan.steps {
-                    let index = cluster.state.applied_index() + 1;
-                    cluster.state.apply(index, &step.command()).expect("safe");
-                }
+    let mut improved = 0;
+    for (shards, cores) in (2..12).flat_map(|shards| [(shards, 3), (shards, 8), (shards, 40)]) {
+        let mut cluster = Cluster::new(5, shards, 3);
+        cluster.settle();
+        let core_of = |shard: ShardNumber, node: NodeNumber| {
+            Some((super::score::mix(u64::from(shard.0) << 32 | u64::from(node.0)) % cores) as u16)
+        };
+        // Only a transfer to a core that leads nothing reduces this number.
+        let shared_leaderships = |cluster: &Cluster| {
+            let leading_cores = cluster.state.map().shards().skip(1).map(|(number, shard)| {
+                let node = crate::meta::node_of(shard.preferred_leader);
+                (node.0, core_of(number, node))
+            });
+            shards as usize - leading_cores.collect::<std::collections::BTreeSet<_>>().len()
+        };
+        let led_by_nodes = |cluster: &Cluster| (1..=5).map(|node| cluster.led(node)).collect::<Vec<_>>();
+        let (shared_before, led_before) = (shared_leaderships(&cluster), led_by_nodes(&cluster));
+        let converges = (0..50).any(|_| {
+            let (state, nodes, now_ms) = (&cluster.state, &cluster.views, cluster.now_ms);
+            let core_of: Option<&dyn Fn(_, _) -> _> = Some(&core_of);
+            let plan = plan(&Input { state, nodes, now_ms, watched_ms: u64::MAX, steps_max: 64, core_of });
+            for step in &plan.steps {
+                let index = cluster.state.applied_index() + 1;
+                cluster.state.apply(index, &step.command()).expect("safe");
             }
-        }
+            plan.steps.is_empty()
+        });
+        let case = format!("{shards} shards on {cores} cores");
+        assert!(converges, "{case}");
+        assert_eq!(led_by_nodes(&cluster), led_before, "{case}");
+        assert!(shared_leaderships(&cluster) <= shared_before, "{case}");
+        improved += shared_before - shared_leaderships(&cluster);
     }
+    assert!(improved > 0, "no leadership moved to an idle core");
 }
 
 #[test]

@@ -4,18 +4,16 @@
 #![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
 
 mod files;
+mod formats;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use krita_tests::process::{Answer, Cluster, TestDirectory, command_path, free_ports, run, wait_until};
+use krita_tests::run_scenarios;
 use serde_json::{Value, json};
-
-use crate::certificates::COMMANDS as CERTIFICATES;
-use crate::formats::{FORMATS, is_in_format};
 
 const OK: i32 = 0;
 const FAILED: i32 = 1;
@@ -93,23 +91,37 @@ fn commands_do_what_they_say_on_a_cluster() {
     for number in 1..=3 {
         world.client(&["put", &format!("fruit-{number}"), &format!("value {number}")]).expect(OK);
     }
-    conditions_and_values(&world);
-    dry_runs_change_nothing(&world);
-    a_call_tells_where_its_time_went(&world);
-    what_is_exported_is_imported(&world);
-    a_table_comes_in_and_goes_out(&world);
-    an_interrupted_import_goes_on(&world);
-    an_interrupted_delete_goes_on(&world);
-    files::all_of_it(&world);
-    nobody_is_asked_where_nobody_is(&world);
-    exit_codes_follow_the_table(&world);
-    the_shell_runs_lines(&world);
-    input_is_read_as_it_was_saved(&world);
-    variables_do_no_harm(&world);
-    colour_is_for_terminals(&world);
-    every_client_command_has_every_format(&world);
-    every_control_command_has_every_format(&world);
-    a_lost_node_is_told_of(&mut world);
+    run_scenarios! {
+        conditions_and_values(&world);
+        dry_runs_change_nothing(&world);
+        a_call_tells_where_its_time_went(&world);
+        what_is_exported_is_imported(&world);
+        a_table_comes_in_and_goes_out(&world);
+        an_interrupted_import_goes_on(&world);
+        an_interrupted_delete_goes_on(&world);
+        files::rows_with_one_key_are_not_lost(&world);
+        files::a_note_that_cannot_be_written_is_all_that_is_lost(&world);
+        files::an_import_that_cannot_note_how_far_it_is_does_not_begin(&world);
+        files::nothing_goes_on_in_another_cluster(&world);
+        files::two_exports_do_not_write_one_file(&world);
+        files::an_export_replaces_a_file_and_nothing_else(&world);
+        files::a_script_in_the_shell_does_not_wait_for_itself(&world);
+        files::a_shell_that_prints_to_a_file_asks_the_person(&world);
+        files::what_was_not_run_is_said_where_nobody_reads(&world);
+        nobody_is_asked_where_nobody_is(&world);
+        exit_codes_follow_the_table(&world);
+        the_shell_runs_lines(&world);
+        input_is_read_as_it_was_saved(&world);
+        variables_do_no_harm(&world);
+        colour_is_for_terminals(&world);
+        formats::every_client_command_has_every_format(&world);
+        formats::every_control_command_has_every_format(&world);
+        doctor_looks_at_everything(&world);
+        formats::jobs_are_listed_and_cancelled_in_every_format(&world);
+        formats::leadership_commands_have_every_format(&world);
+        changes_that_cannot_be_are_refused(&world);
+        a_lost_node_is_told_of(&mut world);
+    }
 }
 
 fn a_call_tells_where_its_time_went(world: &World) {
@@ -416,199 +428,6 @@ fn colour_is_for_terminals(world: &World) {
     assert!(!coloured(&[]), "a pipe is no terminal");
     assert!(coloured(&[("CLICOLOR_FORCE", "1")]));
     assert!(!coloured(&[("CLICOLOR_FORCE", "1"), ("NO_COLOR", "1")]));
-}
-
-/// What each command is run with, and its exit code. The names are those of the man pages.
-type Row<'a> = (&'static str, Vec<&'a str>, &'a [u8], i32);
-
-/// Runs each command in each format, and looks whether the format is one and the exit code as it should be.
-fn in_every_format(world: &World, program: &str, rows: &[Row<'_>]) {
-    for (name, arguments, input, code) in rows {
-        let run_in = |format: &str| {
-            let arguments = [arguments, &["-o", format][..]].concat();
-            let answer = run(&mut world.command(program, &arguments), input);
-            assert!(!answer.stdout.contains(&0x1b), "{name} -o {format}: colour in a pipe");
-            is_in_format(name, format, &answer);
-            answer.code
-        };
-        // A leadership that moves changes what is said of the cluster for a moment.
-        let mut codes = FORMATS.map(|_| None);
-        let ended = wait_until("each format has the right exit code", PATIENCE, || {
-            codes = FORMATS.map(run_in);
-            codes.iter().all(|it| *it == Some(*code)).then_some(())
-        });
-        ended.unwrap_or_else(|error| panic!("{name}: {error}: {codes:?} instead of {code}"));
-    }
-}
-
-/// Looks whether these are all commands that there are, by the man pages.
-fn no_command_is_left_out(world: &World, program: &str, rows: &[&[Row<'_>]], others: &[&str]) {
-    run(&mut bare(program, &["manual", &world.file("manual")]), &[]).expect(OK);
-    let pages = fs::read_dir(world.file("manual")).expect("the manual was written");
-    let names = pages.map(|page| page.expect("it can be listed").file_name().to_string_lossy().into_owned());
-    let names: BTreeSet<String> = names
-        .filter_map(|name| Some(name.strip_prefix(&format!("{program}-"))?.strip_suffix(".1")?.to_owned()))
-        // Commands that only hold others.
-        .filter(|name| {
-            !["backup", "cert", "cluster", "config", "debug", "job", "node", "role", "shard", "token"]
-                .contains(&name.as_str())
-        })
-        .collect();
-    let tried = rows.iter().flat_map(|rows| rows.iter()).map(|row| row.0).chain(others.iter().copied());
-    let tried: BTreeSet<String> = tried.map(str::to_owned).collect();
-    assert_eq!(names, tried, "each command is tried in each format");
-}
-
-fn every_client_command_has_every_format(world: &World) {
-    let (export, manual) = (world.file("format.jsonl"), world.file("pages"));
-    world.client(&["export", &export, "--prefix", "fruit-"]).expect(OK);
-    let batch = b"{\"op\":\"get\",\"key\":\"fruit-1\"}\n{\"op\":\"get\",\"key\":\"absent\"}\n";
-    let rows: [Row<'_>; 13] = [
-        ("put", vec!["put", "format", "v"], b"", OK),
-        ("get", vec!["get", "format"], b"", OK),
-        ("delete", vec!["delete", "format-gone"], b"", OK),
-        ("list-keys", vec!["list-keys", "fruit-"], b"", OK),
-        ("scan", vec!["scan", "fruit-"], b"", OK),
-        ("batch", vec!["batch"], batch, OK),
-        ("export", vec!["export", &export, "--prefix", "fruit-", "--restart"], b"", OK),
-        ("import", vec!["import", &export], b"", OK),
-        ("health-check", vec!["health-check", "--all"], b"", OK),
-        ("shell", vec!["shell"], b"get fruit-1\n", OK),
-        ("proto", vec!["proto", "proto"], b"", OK),
-        ("completions", vec!["completions", "bash"], b"", OK),
-        ("manual", vec!["manual", &manual], b"", OK),
-    ];
-    no_command_is_left_out(world, "kritaclient", &[&rows], &[]);
-    in_every_format(world, "kritaclient", &rows);
-    let listed = |format| world.client(&["list-keys", "fruit-", "-o", format]).expect(OK);
-    assert_eq!(listed("raw").stdout, b"fruit-1\0fruit-2\0fruit-3\0");
-    let json: Vec<Value> =
-        listed("json").text().lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    let yaml: Vec<Value> = serde_saphyr::from_str(&listed("yaml").text()).expect("YAML");
-    assert_eq!(json, yaml);
-    assert_eq!(listed("table").text().lines().count(), 4);
-}
-
-fn every_control_command_has_every_format(world: &World) {
-    let log = world.cluster.data_directory(1).join("log-000");
-    let file = |prefix: &str| {
-        let names = fs::read_dir(&log).expect("the node has a log");
-        let names = names.map(|name| name.expect("it can be listed").path());
-        let mut names: Vec<PathBuf> = names
-            .filter(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix)))
-            .collect();
-        names.sort();
-        names.first().unwrap_or(&log.join(prefix)).display().to_string()
-    };
-    // Files of a running node: what it writes meanwhile may look like damage, so only those that it wrote once.
-    let (manifest, segment) = (file("manifest-"), file("segment-"));
-    let (log, manual) = (log.display().to_string(), world.file("pages"));
-    // These are refused alike in every format, for the node is running: see tests/inspector.rs for what they print.
-    for arguments in
-        [["debug", "log", &log], ["debug", "segment", &segment], ["debug", "manifest", &manifest]]
-    {
-        for format in FORMATS {
-            let answer = world.ctl(&[&arguments[..], &["-o", format]].concat()).expect(FAILED);
-            assert!(answer.stderr.contains("--force"), "{answer:?}");
-        }
-    }
-    world.ctl(&["role", "create", "listed", "--read", "a"]).expect(OK);
-    world.ctl(&["token", "create", "listed", "--role", "listed"]).expect(OK);
-    let config = world.profile().join("node1/krita.yaml").display().to_string();
-    let backups = world.file("backups");
-    let backup = json_of(&world.ctl(&["backup", "create", &backups, "-o", "json"]).expect(OK));
-    let backup = backup["backup"].as_str().expect("its folder").to_owned();
-    let rows: [Row<'_>; 44] = [
-        ("status", vec!["status"], b"", OK),
-        ("doctor", vec!["doctor"], b"", OK),
-        ("slow", vec!["slow"], b"", OK),
-        ("top", vec!["top"], b"", OK),
-        ("node-list", vec!["node", "list"], b"", OK),
-        ("node-status", vec!["node", "status"], b"", OK),
-        ("node-may-stop", vec!["node", "may-stop", "node3"], b"", OK),
-        ("node-drain", vec!["node", "drain", "node3", "--dry-run"], b"", OK),
-        // Refused alike, as the commands themselves would be: three replicas want three nodes, and node2 runs.
-        ("node-decommission", vec!["node", "decommission", "3", "--dry-run"], b"", FAILED),
-        ("node-retire", vec!["node", "retire", "node2", "--dry-run"], b"", FAILED),
-        // Two of three are a majority: nothing would be done.
-        ("shard-recover", vec!["shard", "recover", "--lost", "node3"], b"", OK),
-        ("cluster-rebalance", vec!["cluster", "rebalance", "--dry-run"], b"", OK),
-        ("cluster-status", vec!["cluster", "status"], b"", OK),
-        ("cluster-destroy", vec!["cluster", "destroy", "--dry-run"], b"", OK),
-        ("cluster-settings", vec!["cluster", "settings"], b"", OK),
-        ("cluster-set", vec!["cluster", "set", "moves_max", "8", "--dry-run"], b"", OK),
-        ("shard-list", vec!["shard", "list"], b"", OK),
-        ("shard-show", vec!["shard", "show", "1"], b"", OK),
-        // Refused alike: each of the three nodes has a replica already.
-        ("shard-move", vec!["shard", "move", "1", "--from", "node1", "--to", "node2"], b"", FAILED),
-        ("verify", vec!["verify", "--shard", "1"], b"", OK),
-        ("scrub", vec!["scrub", "--dry-run"], b"", OK),
-        ("debug-log", vec!["debug", "log", &log, "--force"], b"", OK),
-        ("debug-segment", vec!["debug", "segment", &segment, "--force"], b"", OK),
-        ("debug-manifest", vec!["debug", "manifest", &manifest, "--force"], b"", OK),
-        // A manifest is neither a run nor a checkpoint.
-        ("debug-run", vec!["debug", "run", &manifest, "--force"], b"", DAMAGED),
-        ("debug-checkpoint", vec!["debug", "checkpoint", &manifest, "--force"], b"", DAMAGED),
-        ("completions", vec!["completions", "zsh"], b"", OK),
-        ("manual", vec!["manual", &manual], b"", OK),
-        ("config-check", vec!["config", "check", &config], b"", OK),
-        ("config-status", vec!["config", "status"], b"", OK),
-        ("backup-create", vec!["backup", "create", &backups], b"", OK),
-        ("backup-list", vec!["backup", "list", &backups], b"", OK),
-        ("backup-verify", vec!["backup", "verify", &backups], b"", OK),
-        ("backup-restore", vec!["backup", "restore", &backup, "--mix", "--dry-run"], b"", OK),
-        ("role-list", vec!["role", "list"], b"", OK),
-        ("token-list", vec!["token", "list"], b"", OK),
-        // Refused alike: there is neither.
-        ("role-show", vec!["role", "show", "nothing"], b"", FAILED),
-        ("role-grant", vec!["role", "grant", "nothing", "--read", "a"], b"", FAILED),
-        ("role-revoke", vec!["role", "revoke", "nothing", "--read", "a"], b"", FAILED),
-        ("role-delete", vec!["role", "delete", "nothing", "--yes"], b"", FAILED),
-        ("token-rotate", vec!["token", "rotate", "nothing"], b"", FAILED),
-        ("token-revoke", vec!["token", "revoke", "nothing", "--yes"], b"", FAILED),
-        // Once made, it is so already.
-        ("role-create", vec!["role", "create", "reader", "--read", "a"], b"", OK),
-        // A node that serves already is called back for nothing.
-        ("node-recommission", vec!["node", "recommission", "node3"], b"", OK),
-    ];
-    // Behind all that asks how the cluster is: from here on leaderships move.
-    let moving: [Row<'_>; 3] = [
-        ("job-list", vec!["job", "list"], b"", OK),
-        ("job-show", vec!["job", "show", "1"], b"", OK),
-        ("shard-transfer-leader", vec!["shard", "transfer-leader", "1", "--to", "node2"], b"", OK),
-    ];
-    // What only fresh nodes obey is tried in by_hand.rs, and each token is made once: see rights.rs.
-    let elsewhere = ["job-cancel", "cluster-create", "node-join", "token-create", "compact"];
-    let elsewhere = [&elsewhere[..], &CERTIFICATES.map(|it| it.0)].concat();
-    no_command_is_left_out(world, "kritactl", &[&rows, &moving], &elsewhere);
-    in_every_format(world, "kritactl", &rows);
-    doctor_looks_at_everything(world);
-    jobs_are_listed_and_cancelled_in_every_format(world);
-    in_every_format(world, "kritactl", &moving);
-    changes_that_cannot_be_are_refused(world);
-}
-
-fn jobs_are_listed_and_cancelled_in_every_format(world: &World) {
-    let listed = |format| world.ctl(&["job", "list", "-o", format]).expect(OK).text();
-    assert_eq!(["text", "table", "json", "yaml"].map(listed), ["no jobs", "", "", "[]"]);
-    for (number, format) in (1..).zip(FORMATS) {
-        // Nobody can take what the node holds, so the job does not end by itself.
-        let drain = json_of(&world.ctl(&["node", "drain", "node3", "--yes", "-o", "json"]).expect(OK));
-        assert_eq!((&drain["changed"], &drain["job"]), (&json!(true), &json!(number)));
-        let job = json_of(&world.ctl(&["job", "show", &number.to_string(), "-o", "json"]).expect(OK));
-        assert_eq!(
-            (&job["kind"], &job["node"], &job["state"]),
-            (&json!("drain"), &json!("node3"), &json!("running"))
-        );
-        let cancelled = world.ctl(&["job", "cancel", &number.to_string(), "-o", format]).expect(OK);
-        is_in_format("job-cancel", format, &cancelled);
-        let again = world.ctl(&["job", "cancel", &number.to_string(), "-o", format]).expect(FAILED);
-        assert!(again.stderr.contains("is not running"), "{again:?}");
-    }
-    let jobs = listed("json");
-    let jobs: Vec<Value> = jobs.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    assert_eq!(jobs.len(), FORMATS.len());
-    assert!(jobs.iter().all(|job| job["state"] == "cancelled"), "{jobs:?}");
 }
 
 fn changes_that_cannot_be_are_refused(world: &World) {

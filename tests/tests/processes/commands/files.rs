@@ -12,20 +12,8 @@ use serde_json::{Value, json};
 
 use super::{FAILED, OK, PATIENCE, USAGE, World, json_of};
 
-pub(super) fn all_of_it(world: &World) {
-    rows_with_one_key_are_not_lost(world);
-    a_note_that_cannot_be_written_is_all_that_is_lost(world);
-    an_import_that_cannot_note_how_far_it_is_does_not_begin(world);
-    nothing_goes_on_in_another_cluster(world);
-    two_exports_do_not_write_one_file(world);
-    an_export_replaces_a_file_and_nothing_else(world);
-    a_script_in_the_shell_does_not_wait_for_itself(world);
-    a_shell_that_prints_to_a_file_asks_the_person(world);
-    what_was_not_run_is_said_where_nobody_reads(world);
-}
-
 /// A column that is the key of several rows is mostly the wrong one.
-fn rows_with_one_key_are_not_lost(world: &World) {
+pub(super) fn rows_with_one_key_are_not_lost(world: &World) {
     let (file, table) = (world.file("customers.csv"), "id,country\n1,twice/DE\n2,twice/FR\n3,twice/DE\n");
     fs::write(&file, table).expect("it is writable");
     let import = ["import", &file, "--key-column", "country"];
@@ -45,7 +33,7 @@ fn rows_with_one_key_are_not_lost(world: &World) {
     assert_eq!(world.client(&["get", "twice/FR"]).expect(OK).text(), "2");
 }
 
-fn a_note_that_cannot_be_written_is_all_that_is_lost(world: &World) {
+pub(super) fn a_note_that_cannot_be_written_is_all_that_is_lost(world: &World) {
     let file = world.file("noted.jsonl");
     fs::write(&file, "{\"key\":\"noted\",\"value\":\"1\"}\n{\"key\":\"noted\",\"value\":\"2\"}\n")
         .expect("it is writable");
@@ -56,7 +44,7 @@ fn a_note_that_cannot_be_written_is_all_that_is_lost(world: &World) {
     assert_eq!(world.client(&["get", "noted"]).expect(OK).text(), "2");
 }
 
-fn an_import_that_cannot_note_how_far_it_is_does_not_begin(world: &World) {
+pub(super) fn an_import_that_cannot_note_how_far_it_is_does_not_begin(world: &World) {
     let file = world.file("unnoted.jsonl");
     fs::write(&file, "{\"key\":\"unnoted\",\"value\":\"\"}\n").expect("it is writable");
     // No file can be made in its place, whoever runs this.
@@ -73,7 +61,7 @@ fn an_import_that_cannot_note_how_far_it_is_does_not_begin(world: &World) {
 }
 
 /// Clusters of one name are told apart also by a token that may not see how the cluster is.
-fn nothing_goes_on_in_another_cluster(world: &World) {
+pub(super) fn nothing_goes_on_in_another_cluster(world: &World) {
     let token = world.ctl(&["token", "create", "mover", "--read=", "--write="]).expect(OK).text();
     let (file, part) = (world.file("moved.jsonl"), world.file("moved.jsonl.part"));
     let header = world.client(&["export", "-", "--prefix", "moved/"]).expect(OK).text();
@@ -104,7 +92,7 @@ fn nothing_goes_on_in_another_cluster(world: &World) {
     assert_eq!(world.count("moved/"), 1, "the first was put before");
 }
 
-fn two_exports_do_not_write_one_file(world: &World) {
+pub(super) fn two_exports_do_not_write_one_file(world: &World) {
     let file = world.file("nightly");
     let part = format!("{file}.part");
     fs::write(&part, "last night's").expect("it is writable");
@@ -122,7 +110,7 @@ fn two_exports_do_not_write_one_file(world: &World) {
     world.client(&["export", &file, "--prefix", "fruit-", "--restart"]).expect(OK);
 }
 
-fn an_export_replaces_a_file_and_nothing_else(world: &World) {
+pub(super) fn an_export_replaces_a_file_and_nothing_else(world: &World) {
     let (file, link, device) = (world.file("replaced"), world.file("latest"), world.file("device"));
     fs::write(&file, "old").expect("it is writable");
     fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("it is ours");
@@ -139,7 +127,7 @@ fn an_export_replaces_a_file_and_nothing_else(world: &World) {
     }
 }
 
-fn a_script_in_the_shell_does_not_wait_for_itself(world: &World) {
+pub(super) fn a_script_in_the_shell_does_not_wait_for_itself(world: &World) {
     for line in ["put itself -", "put itself --file /dev/stdin", "batch", "import -"] {
         let script = format!("get fruit-1\n{line}\nput itself x\n");
         let refused = world.client_with_input(&["shell"], script.as_bytes()).expect(USAGE);
@@ -152,7 +140,7 @@ fn a_script_in_the_shell_does_not_wait_for_itself(world: &World) {
 }
 
 /// With results in a file and a person at the terminal, a command may ask, and take what is typed.
-fn a_shell_that_prints_to_a_file_asks_the_person(world: &World) {
+pub(super) fn a_shell_that_prints_to_a_file_asks_the_person(world: &World) {
     let mut shell = Command::new("script");
     shell.args(["-qec", "$KRITA shell > typed.out", "/dev/null"]).current_dir(world.files.path());
     shell.env("KRITA", command_path("kritaclient")).env("KRITA_PROFILE", world.profile());
@@ -176,7 +164,7 @@ fn unheard(world: &World, command: &str, input: &str) -> (Option<i32>, String) {
     (ended.expect("it ends").code(), fs::read_to_string(&errors).expect("it was written"))
 }
 
-fn what_was_not_run_is_said_where_nobody_reads(world: &World) {
+pub(super) fn what_was_not_run_is_said_where_nobody_reads(world: &World) {
     let (code, said) =
         unheard(world, "shell", "put unheard/1 x\n\n# more\nput unheard/2 x\nput unheard/3 x\n");
     assert_eq!((code, world.count("unheard/")), (Some(FAILED), 1), "{said}");
