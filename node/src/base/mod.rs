@@ -7,6 +7,7 @@ pub(crate) mod budget;
 pub(crate) mod by_shard;
 pub(crate) mod clock;
 pub mod descriptors;
+pub mod events;
 pub(crate) mod failure;
 pub(crate) mod log_throttle;
 pub(crate) mod shares;

@@ -16,6 +16,7 @@ use krita_raft::{Change as RaftChange, Entry, Index, Raft, Ready, ReadyNumber, T
 use krita_runtime::{Instant, Notify, Runtime};
 
 use crate::base::clock::LogTime;
+use crate::base::events;
 use crate::base::failure::Failure;
 use crate::base::wire::Payload;
 use crate::machine::command::step::Step;
@@ -471,7 +472,7 @@ impl<R: Runtime> Replica<R> {
     fn on_change(&mut self, now: Instant, change: RaftChange) {
         match change {
             RaftChange::BecameLeader { term } => {
-                tracing::debug!(shard = self.shard, term = term.0, "became leader");
+                tracing::debug!(name: events::BECAME_LEADER, shard = self.shard, term = term.0, "became leader");
                 self.leader = Some(self.id);
                 self.log_time.leads(now);
                 self.is_newly_elected = true;

@@ -18,6 +18,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
 use crate::base::budget::Share;
+use crate::base::events;
 use crate::base::failure::Failure;
 use crate::machine::command::step::KeyRange;
 use crate::replica::request::Scan;
@@ -524,7 +525,7 @@ fn index_failure(error: &ReadError) -> Failure {
 pub(crate) fn read_failure(error: &ReadError) -> Failure {
     match error {
         ReadError::Corruption(corruption) => {
-            tracing::error!(%corruption, "a read found corruption");
+            tracing::error!(name: events::CORRUPT_VALUE_READ, %corruption, "a read found corruption");
             Failure::new(
                 ErrorCode::Corruption,
                 "the value failed its checksum, and no other replica has an intact copy",

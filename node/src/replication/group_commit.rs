@@ -11,6 +11,7 @@ use krita_proto::v1;
 use krita_raft::{EntryKind, Message, Ready};
 use krita_runtime::{Runtime, TaskClass};
 
+use crate::base::events;
 use crate::base::wire::{GroupMessage, Payload};
 use crate::context::log_writer::{BatchContents, LogWriter, PendingReady};
 use crate::context::{Lifecycle, ReplicaSet};
@@ -83,6 +84,7 @@ impl<R: Runtime> GroupCommit<R> {
         }
         if let Some(index) = ready.truncate_after {
             tracing::info!(
+                name: events::LOG_TRUNCATED,
                 shard = replica.shard(),
                 after = index.0,
                 "truncating uncommitted log entries from a previous leader"

@@ -28,6 +28,7 @@ use krita_proto::v1;
 use krita_raft::{Body, ReplicaId};
 use krita_runtime::{Runtime, TaskClass};
 
+use crate::base::events;
 use crate::base::failure::Failure;
 use crate::base::wire::GroupMessage;
 use crate::context::{Lifecycle, LocalNode, ReplicaSet, Serving};
@@ -167,7 +168,7 @@ impl<R: Runtime> ReplicaMembership<R> {
             .opener
             .restore(&cluster, &store, position, opened, Vec::new(), self.timing.current())
             .map_err(|failure| failure.0)?;
-        tracing::info!(shard, replica = id.0, "created a new, empty replica");
+        tracing::info!(name: events::REPLICA_CREATED, shard, replica = id.0, "created a new, empty replica");
         if let Some(serving) = self.replicas.serving_mut().as_mut() {
             serving.replicas.insert(shard, replica);
         }
@@ -225,7 +226,7 @@ impl<R: Runtime> ReplicaMembership<R> {
         self.runtime.spawn(TaskClass::Foreground, "drop-replica", async move {
             if membership.delete(shard, id).await.is_some() {
                 membership.changing.borrow_mut().remove(&shard);
-                tracing::info!(shard, replica = id.0, "deleted the removed replica");
+                tracing::info!(name: events::REPLICA_DELETED, shard, replica = id.0, "deleted the removed replica");
             }
         });
     }
@@ -337,7 +338,8 @@ impl<R: Runtime> ReplicaMembership<R> {
     fn on_removal_confirmed(self: &Rc<Self>, removed: &v1::RemovedReplica) {
         let now = self.runtime.now();
         self.replicas.with_replica(removed.shard, |replica| {
-            if replica.accepts_removal(now, removed) {
+            if replica.accepts_removal(now, removed) && !replica.lifecycle().is_removing() {
+                tracing::debug!(name: events::REMOVAL_MISSED, shard = removed.shard, "this replica missed its removal");
                 self.remove(replica, "it was removed from its Raft group while it was unreachable");
             }
         });

@@ -14,6 +14,7 @@ use krita_proto::v1;
 use krita_raft::{Index, Membership, Position, ReplicaId, SnapshotMeta, Term};
 use krita_runtime::{Instant, Runtime, TaskClass};
 
+use crate::base::events;
 use crate::base::failure::Failure;
 use crate::context::ReplicaSet;
 use crate::context::log_writer::engine_hard_state;
@@ -256,7 +257,7 @@ impl<R: Runtime> SnapshotReceiver<R> {
         }
         let now = raft_time(self.runtime.now());
         self.replicas.with_replica(shard, |replica| replica.finish_install(now, machine, meta));
-        tracing::info!(shard, index = index.0, items, "installed a snapshot");
+        tracing::info!(name: events::SNAPSHOT_INSTALLED, shard, index = index.0, items, "installed a snapshot");
         Ok(v1::SnapshotReply { accepted: next_sequence, installed: true })
     }
 

@@ -40,6 +40,7 @@ use krita_engine::{
 };
 use krita_runtime::Runtime;
 
+use crate::base::events;
 use crate::base::failure::NodeFailure;
 use crate::base::twin_files;
 use crate::config::Config;
@@ -295,6 +296,7 @@ async fn hand_off<R: Runtime>(
 ) -> Result<(), NodeFailure> {
     let handoffs = ownership.handoffs(logs_total, has_replica);
     tracing::info!(
+        name: events::LOGS_ADDED,
         from = ownership.logs_total,
         to = logs_total,
         shards = handoffs.len(),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use krita_node::base::events;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Subscriber};
@@ -71,18 +72,16 @@ impl Heard {
 }
 
 impl Counts {
-    fn take(&mut self, fields: &Fields) {
-        match fields.message.as_str() {
-            "became leader" => *self.leads.entry((fields.shard, fields.term)).or_default() += 1,
-            "installed a snapshot" => self.snapshots_installed += 1,
-            "truncating uncommitted log entries from a previous leader" => self.conflicts += 1,
-            "the node has more cores than logs; moving shards to new logs" => self.handoffs += 1,
-            "a read found corruption" => self.corruptions += 1,
-            "created a new, empty replica" => *self.opened.entry(fields.replica).or_default() += 1,
-            "deleted the removed replica" => self.dropped += 1,
-            "removing this replica" => {
-                self.told_removed += u64::from(fields.reason.contains("was unreachable"))
-            }
+    fn take(&mut self, name: &str, fields: &Fields) {
+        match name {
+            events::BECAME_LEADER => *self.leads.entry((fields.shard, fields.term)).or_default() += 1,
+            events::SNAPSHOT_INSTALLED => self.snapshots_installed += 1,
+            events::LOG_TRUNCATED => self.conflicts += 1,
+            events::LOGS_ADDED => self.handoffs += 1,
+            events::CORRUPT_VALUE_READ => self.corruptions += 1,
+            events::REPLICA_CREATED => *self.opened.entry(fields.replica).or_default() += 1,
+            events::REPLICA_DELETED => self.dropped += 1,
+            events::REMOVAL_MISSED => self.told_removed += 1,
             _ => {}
         }
     }
@@ -91,11 +90,9 @@ impl Counts {
 /// The fields that are looked at.
 #[derive(Default)]
 struct Fields {
-    message: String,
     shard: u64,
     term: u64,
     replica: u64,
-    reason: String,
 }
 
 impl Visit for Fields {
@@ -108,17 +105,7 @@ impl Visit for Fields {
         }
     }
 
-    fn record_str(&mut self, field: &Field, value: &str) {
-        if field.name() == "reason" {
-            value.clone_into(&mut self.reason);
-        }
-    }
-
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        if field.name() == "message" {
-            self.message = format!("{value:?}");
-        }
-    }
+    fn record_debug(&mut self, _: &Field, _: &dyn fmt::Debug) {}
 }
 
 struct Counter(Heard);
@@ -127,16 +114,16 @@ impl<S: Subscriber> Layer<S> for Counter {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut fields = Fields::default();
         event.record(&mut fields);
-        self.0.lock().take(&fields);
+        self.0.lock().take(event.metadata().name(), &fields);
     }
 }
 
 /// Runs `body` and counts what the nodes say in it. `shown`: prints their log, filtered by `RUST_LOG`; each line says
 /// which host, core and task speaks, and when.
 pub(crate) fn listen<T>(heard: &Heard, shown: bool, body: impl FnOnce() -> T) -> T {
-    // Who leads a shard is for those who look closer.
-    let wanted =
-        Targets::new().with_default(LevelFilter::INFO).with_target("krita_node::replica", LevelFilter::DEBUG);
+    // Elections and missed removals are logged at debug level.
+    let debug = ["krita_node::replica", "krita_node::replication"].map(|target| (target, LevelFilter::DEBUG));
+    let wanted = Targets::new().with_default(LevelFilter::INFO).with_targets(debug);
     let counter = Counter(heard.clone()).with_filter(wanted);
     let counting = tracing_subscriber::registry().with(counter);
     if !shown {

@@ -1,0 +1,18 @@
+//! The names of the log events that the simulator counts. A name is not printed, so the message can be reworded freely.
+
+/// A replica won an election. Fields: `shard`, `term`.
+pub const BECAME_LEADER: &str = "became_leader";
+/// A replica installed a Raft snapshot.
+pub const SNAPSHOT_INSTALLED: &str = "snapshot_installed";
+/// A follower truncated entries that conflict with its leader's.
+pub const LOG_TRUNCATED: &str = "log_truncated";
+/// A node moves shards to the logs of new cores.
+pub const LOGS_ADDED: &str = "logs_added";
+/// A read found a corrupt value.
+pub const CORRUPT_VALUE_READ: &str = "corrupt_value_read";
+/// An empty replica was created. Field: `replica`.
+pub const REPLICA_CREATED: &str = "replica_created";
+/// A replica learned from a peer that it had missed its removal.
+pub const REMOVAL_MISSED: &str = "removal_missed";
+/// The data of a removed replica was deleted.
+pub const REPLICA_DELETED: &str = "replica_deleted";
