@@ -193,7 +193,9 @@ fn was_founded_by(node: &Identity, reply: Option<&v1::IdentifyReply>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::tests::run;
     use crate::identity::ClusterId;
+    use crate::meta::tests::{record, uuid};
 
     #[test]
     fn only_another_formed_cluster_with_the_same_name_is_a_duplicate() {
@@ -215,5 +217,31 @@ mod tests {
         assert!(!is_duplicate(&own, Some(&reply(record("bank", 1), true))));
         assert!(!is_duplicate(&own, Some(&reply(record("shop", 2), true))));
         assert!(!is_duplicate(&own, None));
+    }
+
+    #[test]
+    fn a_founder_is_recognized_by_its_name_and_a_different_data_directory() {
+        let reply = v1::IdentifyReply { record: Some((&record(3, 8, 3)).into()), ..Default::default() };
+        let matches = |name: &str, node_uuid| {
+            was_founded_by(&Identity { node_id: name.to_owned(), node_uuid }, Some(&reply))
+        };
+        assert!(matches("n1", uuid(9)));
+        assert!(!matches("n1", uuid(1)) && !matches("n9", uuid(9)));
+    }
+
+    #[test]
+    fn the_probation_continues_after_a_restart_until_it_expires() {
+        run(async |fixture| {
+            let record = fixture.cluster(1).record.clone();
+            let founder = DuplicateDetector::new(&fixture.handles());
+            founder.start_probation();
+            founder.check_formed(&record).await.unwrap();
+            fixture.pass_seconds(PROBATION.as_secs() - 10).await;
+            let restarted = DuplicateDetector::new(&fixture.handles());
+            restarted.check_formed(&record).await.unwrap();
+            assert!(restarted.is_on_probation());
+            fixture.pass_seconds(20).await;
+            assert!(!restarted.is_on_probation());
+        });
     }
 }

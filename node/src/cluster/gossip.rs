@@ -398,3 +398,34 @@ fn health_of(status: &v1::NodeStatusReply, storage: &v1::StorageStatus) -> Healt
         Health::Well
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::tests::run;
+
+    #[test]
+    fn the_load_is_the_average_of_all_logs_since_the_previous_sample() {
+        let mut meter = LoadMeter { sampled_at: Instant::default(), log_writes_ms: 0 };
+        let mut sample = |seconds, log_writes_ms| {
+            let storage = v1::StorageStatus { logs: 2, log_writes_ms, ..Default::default() };
+            meter.sample(Instant::default() + Duration::from_secs(seconds), &storage)
+        };
+        assert_eq!([sample(1, 500), sample(2, 500), sample(4, 4_500)], [250, 0, 1_000]);
+    }
+
+    #[test]
+    fn the_least_recently_used_connection_is_evicted() {
+        run(async |fixture| {
+            let gossip = Rc::new(GossipService::new(&fixture.handles()));
+            gossip.start(&fixture.cluster(1)).unwrap();
+            let mut guard = gossip.active.borrow_mut();
+            let active = guard.as_mut().unwrap();
+            for (at, node) in (0..).zip((0..LINKS_MAX).chain([0, LINKS_MAX])) {
+                active.link(&fixture.peers, &format!("node{node}:1"), Instant::from_nanoseconds(at));
+            }
+            assert_eq!(active.links.len(), LINKS_MAX);
+            assert!(active.links.contains_key("node0:1") && !active.links.contains_key("node1:1"));
+        });
+    }
+}

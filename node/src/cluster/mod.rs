@@ -47,6 +47,8 @@ pub(crate) mod reports;
 pub(crate) mod scrape;
 pub(crate) mod status;
 pub(crate) mod status_log;
+#[cfg(test)]
+mod tests;
 mod version_floor;
 
 /// The argument of the components' constructors. Each component stores only the handles that it uses.

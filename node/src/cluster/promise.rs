@@ -95,3 +95,49 @@ impl<R: Runtime> Promises<R> {
         written.map_err(|error| NodeFailure(format!("cannot write {}: {error}", self.path.display())))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::tests::run_with_config;
+
+    const CONFIGURED: &str = "election_timeout_ms: 1000";
+
+    fn ms(milliseconds: u64) -> Duration {
+        Duration::from_millis(milliseconds)
+    }
+
+    #[test]
+    fn a_longer_timeout_of_an_earlier_run_applies_until_it_expires() {
+        run_with_config(CONFIGURED, async |fixture| {
+            let promises = Rc::new(Promises::new(&fixture.handles()));
+            promises.write(ms(2000)).await.unwrap();
+            assert_eq!(promises.recover().await.unwrap(), ms(2000));
+            assert_eq!(promises.read().await, Some(ms(2000)));
+            promises.clone().expire_earlier().await;
+            assert_eq!(promises.read().await, Some(ms(1000)));
+        });
+    }
+
+    #[test]
+    fn the_file_keeps_the_longest_timeout_of_this_run() {
+        run_with_config(CONFIGURED, async |fixture| {
+            let promises = Rc::new(Promises::new(&fixture.handles()));
+            promises.recover().await.unwrap();
+            promises.extend(ms(3000)).await.unwrap();
+            promises.extend(ms(400)).await.unwrap();
+            promises.clone().expire_earlier().await;
+            assert_eq!(promises.read().await, Some(ms(3000)));
+        });
+    }
+
+    #[test]
+    fn a_reload_before_recovery_does_not_overwrite_the_file() {
+        run_with_config(CONFIGURED, async |fixture| {
+            let promises = Promises::new(&fixture.handles());
+            promises.write(ms(2000)).await.unwrap();
+            promises.extend(ms(200)).await.unwrap();
+            assert_eq!(promises.read().await, Some(ms(2000)));
+        });
+    }
+}

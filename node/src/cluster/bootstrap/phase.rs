@@ -91,3 +91,43 @@ impl Phase {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::Identity;
+    use crate::identity::forming::FormingOptions;
+    use crate::meta::tests::{record, uuid};
+
+    fn forming() -> Phase {
+        let options = FormingOptions {
+            cluster_name: "colours".to_owned(),
+            advertised_address: "n4:8080".to_owned(),
+            initial_peers: Vec::new(),
+            shard_count: 8,
+            replication_factor: 3,
+        };
+        let identity = Identity { node_id: "n4".to_owned(), node_uuid: uuid(4) };
+        Phase::Forming(Box::new(Forming::new(options, identity, None).unwrap()))
+    }
+
+    #[test]
+    fn a_node_that_abandons_forming_identifies_itself_but_accepts_no_record() {
+        let mut phase = forming();
+        assert!(phase.forming().is_some());
+        phase.start_joining();
+        assert!(phase.forming().is_none() && phase.has_begun_forming());
+        assert!(!phase.identify(v1::NodeIdentity::default()).unwrap().formed);
+    }
+
+    #[test]
+    fn a_node_that_has_joined_identifies_its_cluster() {
+        for (mut phase, was_forming) in [(forming(), true), (Phase::AwaitingCommand, false)] {
+            phase.start_joining();
+            phase.complete_join(Joined { number: 4, record: record(3, 8, 3) });
+            let reply = phase.identify(v1::NodeIdentity::default()).unwrap();
+            assert_eq!((reply.formed, reply.node.unwrap().node_number), (true, 4));
+            assert_eq!(phase.has_begun_forming(), was_forming);
+        }
+    }
+}

@@ -203,8 +203,8 @@ mod tests {
     use crate::meta::{Enters, Reason, StartChange};
     use crate::planner::NodeView;
 
-    #[test]
-    fn every_shard_is_looked_at_in_turn_but_those_with_a_job_that_may_end() {
+    /// Job 1 moves a replica of shard 7 to the returned node.
+    fn state_with_a_move() -> (MetaState, NodeNumber) {
         let mut state = formed(4, 40, 3);
         let shard = state.map().shard(ShardNumber(7)).expect("shard 7");
         let to =
@@ -219,13 +219,23 @@ mod tests {
             reason: Reason::Operator,
         });
         apply(&mut state, &start).expect("accepted");
+        (state, to)
+    }
+
+    #[test]
+    fn a_move_that_waits_for_a_full_disk_is_detected() {
+        let (state, to) = state_with_a_move();
         let job = state.job(JobNumber(1)).expect("it runs");
         let view = |full| NodeView { alive: true, full, follows_meta: true };
         let waits = Next::Wait(Waiting::ForCatchUp);
         assert_eq!(full_destination(&waits, job, &[(to, view(false))].into()), None);
         assert_eq!(full_destination(&waits, job, &[(to, view(true))].into()), Some(to));
         assert_eq!(full_destination(&Next::Wait(Waiting::ForLeader), job, &[(to, view(true))].into()), None);
+    }
 
+    #[test]
+    fn shards_without_a_job_and_running_jobs_are_visited_in_turn() {
+        let (state, _) = state_with_a_move();
         let mut cursor = JobCursor::default();
         let mut seen: BTreeMap<ShardNumber, usize> = BTreeMap::new();
         for _ in 0..41 {
@@ -233,7 +243,7 @@ mod tests {
             assert!(shards.len() <= RECONCILED_MAX);
             shards.into_iter().for_each(|shard| *seen.entry(shard).or_default() += 1);
         }
-        assert_eq!(seen.len(), 40, "all but shard 7, the meta group among them");
+        assert_eq!(seen.len(), 40, "all but shard 7, including shard 0");
         assert!(seen.values().all(|times| *times == RECONCILED_MAX));
         assert_eq!(cursor.next_jobs(&state), [JobNumber(1)]);
         assert_eq!(cursor.next_jobs(&state), [JobNumber(1)]);

@@ -264,4 +264,18 @@ mod tests {
         assert_eq!(starts(step(new, Some(replica), Reason::Repair)), [true, true]);
         assert_eq!(starts(step(new, Some(replica), Reason::Balance)), [false, true]);
     }
+
+    #[test]
+    fn a_node_that_filled_up_is_excluded_for_a_while() {
+        let (mut schedule, start) = (PlanSchedule::default(), Instant::default());
+        schedule.exclude([NodeNumber(2)].into_iter(), start);
+        let mut is_full = |now| {
+            let view = planner::NodeView { alive: true, full: false, follows_meta: true };
+            let mut health = Health::from([(NodeNumber(2), view)]);
+            schedule.mark_excluded(&mut health, now);
+            health[&NodeNumber(2)].full
+        };
+        assert!(is_full(start + FULL_NODE_BACKOFF / 2));
+        assert!(!is_full(start + FULL_NODE_BACKOFF));
+    }
 }

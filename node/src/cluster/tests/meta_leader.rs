@@ -1,0 +1,89 @@
+//! The reconciliation loop of the leader of shard 0.
+
+use super::{Fixture, run};
+use crate::cluster::meta_leader::MetaLeader;
+use crate::identity::NodeUuid;
+use crate::meta::tests::description;
+use crate::meta::{Command, JobKind, META_SHARD, NodeDescription, NodeNumber, node_of};
+
+fn start(fixture: &Fixture) {
+    fixture.spawn(MetaLeader::new(&fixture.handles(), fixture.host.clone()).run());
+}
+
+fn down_nodes(fixture: &Fixture) -> Vec<u32> {
+    fixture.host.state().members().filter(|member| member.is_down()).map(|member| member.number.0).collect()
+}
+
+#[test]
+fn a_follower_does_nothing() {
+    run(async |fixture| {
+        fixture.serve(3).await;
+        start(&fixture);
+        fixture.pass_seconds(30).await;
+        assert_eq!((fixture.host.proposals.get(), fixture.host.requests.borrow().len()), (0, 0));
+    });
+}
+
+#[test]
+fn a_silent_node_is_marked_down_after_a_grace_period_and_up_when_it_returns() {
+    run(async |fixture| {
+        fixture.lead(3).await;
+        fixture.set_alive(&[2]);
+        start(&fixture);
+        fixture.pass_seconds(4).await;
+        assert_eq!(down_nodes(&fixture), [0; 0]);
+        fixture.pass_seconds(3).await;
+        assert_eq!(down_nodes(&fixture), [3]);
+        fixture.set_alive(&[2, 3]);
+        fixture.pass_seconds(2).await;
+        assert_eq!(down_nodes(&fixture), [0; 0]);
+    });
+}
+
+#[test]
+fn the_grace_period_restarts_with_each_leadership() {
+    run(async |fixture| {
+        fixture.lead(3).await;
+        start(&fixture);
+        fixture.pass_seconds(3).await;
+        let state = fixture.host.led.take();
+        fixture.pass_seconds(3).await;
+        fixture.host.led.replace(state);
+        fixture.pass_seconds(3).await;
+        assert_eq!(down_nodes(&fixture), [0; 0]);
+        fixture.pass_seconds(4).await;
+        assert_eq!(down_nodes(&fixture), [2, 3]);
+    });
+}
+
+#[test]
+fn a_healthy_cluster_needs_no_proposals() {
+    run(async |fixture| {
+        fixture.lead(3).await;
+        fixture.set_alive(&[2, 3]);
+        start(&fixture);
+        fixture.pass_seconds(30).await;
+        assert_eq!(fixture.host.proposals.get(), 0);
+        assert!(!fixture.host.requests.borrow().is_empty(), "the shards are compared with the map");
+    });
+}
+
+#[test]
+fn a_node_that_joins_is_added_to_shard_0() {
+    run(async |fixture| {
+        fixture.lead(1).await;
+        let node = NodeDescription { node_uuid: NodeUuid([2; 16]), ..description(2) };
+        fixture.host.apply(&Command::Join(super::join(node))).unwrap();
+        fixture.set_alive(&[2]);
+        start(&fixture);
+        fixture.pass_seconds(10).await;
+        let state = fixture.host.state();
+        let adds_node = |kind| match kind {
+            JobKind::Change(change) => {
+                change.shard == META_SHARD && change.enters.map(node_of) == Some(NodeNumber(2))
+            }
+            JobKind::Drain(_) | JobKind::Decommission(_) => false,
+        };
+        assert!(state.jobs().any(|job| adds_node(job.kind)));
+    });
+}

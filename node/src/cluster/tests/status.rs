@@ -1,0 +1,129 @@
+//! The reports that combine all cores of a node: status, readiness, metrics and manual compaction.
+
+use std::rc::Rc;
+
+use krita_engine::ShardId;
+use krita_net::MemoryBudget;
+use krita_proto::error::ErrorCode;
+use krita_proto::{condition, v1};
+use krita_runtime::CoreId;
+use krita_runtime::sim::SimRuntime;
+
+use super::{Fixture, run};
+use crate::cluster::compaction::Compactor;
+use crate::cluster::readiness::{Readiness, ReadinessCheck};
+use crate::cluster::scrape::Scraper;
+use crate::cluster::status::StatusReporter;
+
+fn reporter(fixture: &Fixture) -> StatusReporter<SimRuntime> {
+    StatusReporter::new(&fixture.handles(), Rc::new(ReadinessCheck::new(&fixture.handles())))
+}
+
+/// Serves as one of three nodes, and cannot reach the others.
+async fn serve_isolated(fixture: &Fixture) {
+    fixture.serve(3).await;
+    fixture.replicas.set_status(condition::SERVING.to_owned(), Vec::new());
+}
+
+#[test]
+fn a_bootstrapping_node_reports_its_problems() {
+    run(async |fixture| {
+        fixture.replicas.set_status("forming".to_owned(), vec!["node2 is down".to_owned()]);
+        let status = reporter(&fixture).node_status(&fixture.host, false).await;
+        assert_eq!(status.state, "forming");
+        assert!(status.problems.contains(&"node2 is down".to_owned()));
+        assert_eq!(
+            reporter(&fixture).cluster_status(&fixture.host).await.unwrap_err().code,
+            ErrorCode::NotReady
+        );
+    });
+}
+
+#[test]
+fn the_status_adds_up_all_cores() {
+    run(async |fixture| {
+        serve_isolated(&fixture).await;
+        let reporter = reporter(&fixture);
+        let own = reporter.core_status(&fixture.host, true);
+        fixture.host.set_core_reply(1, &v1::NodeStatusReply { shards_total: 5, ..own.clone() });
+        let status = reporter.node_status(&fixture.host, true).await;
+        assert_eq!((own.shards_total, status.shards_total, status.storage.unwrap().logs), (2, 7, 2));
+        assert_eq!(status.problems.len(), own.problems.len(), "duplicates are removed");
+        assert_eq!(status.state, format!("{} 1/3", condition::WAITING));
+    });
+}
+
+#[test]
+fn an_unresponsive_core_is_a_problem() {
+    run(async |fixture| {
+        serve_isolated(&fixture).await;
+        let status = reporter(&fixture).node_status(&fixture.host, false).await;
+        assert!(status.problems.contains(&condition::silent(CoreId(1))));
+    });
+}
+
+#[test]
+fn the_cluster_status_has_the_leaders_that_the_cores_know() {
+    run(async |fixture| {
+        serve_isolated(&fixture).await;
+        let shards = vec![v1::ShardPlace { shard: 2, leader_node: 3, ..Default::default() }];
+        fixture.host.set_core_reply(1, &v1::ClusterStatusReply { shards, ..Default::default() });
+        let status = reporter(&fixture).cluster_status(&fixture.host).await.unwrap();
+        let leaders: Vec<_> = status.shards.iter().map(|place| (place.shard, place.leader_node)).collect();
+        assert_eq!((leaders, status.members.len()), (vec![(1, 0), (2, 3)], 3));
+    });
+}
+
+#[test]
+fn an_isolated_node_is_not_ready() {
+    run(async |fixture| {
+        serve_isolated(&fixture).await;
+        let readiness = ReadinessCheck::new(&fixture.handles());
+        fixture.host.set_core_reply(0, &readiness.core_report());
+        assert_eq!(readiness.check(&fixture.host).await, Readiness::NotRunning, "core 1 does not respond");
+        fixture.host.set_core_reply(1, &readiness.core_report());
+        assert_eq!(readiness.check(&fixture.host).await, Readiness::Unavailable { available: 0, total: 4 });
+    });
+}
+
+#[test]
+fn a_scrape_has_the_series_of_the_cores_that_respond() {
+    run(async |fixture| {
+        serve_isolated(&fixture).await;
+        let scraper = Scraper::new(&fixture.handles(), fixture.views.clone(), MemoryBudget::new(1 << 20));
+        let followers = "krita_shards{role=\"follower\"}";
+        let value = async |series: &str| {
+            let text = scraper.render(&fixture.host, false).await;
+            text.lines().find_map(|line| line.strip_prefix(series)?.trim().parse::<u32>().ok())
+        };
+        assert_eq!((value("krita_node_serving").await, value(followers).await), (Some(1), None));
+        for core in 0..2 {
+            fixture.host.set_core_reply(core, &scraper.core_sample(&fixture.host, false));
+        }
+        assert_eq!(value(followers).await, Some(6));
+    });
+}
+
+#[test]
+fn a_compaction_reports_the_shard_that_failed() {
+    run(async |fixture| {
+        fixture.serve(1).await;
+        let compactor = Rc::new(Compactor::new(&fixture.handles()));
+        let request =
+            |start| compactor.on_core(&fixture.host, &v1::NodeCompact { start, shard: Some(2) }).unwrap();
+        assert!(request(true).running);
+        fixture.pass_seconds(1).await;
+        let status = request(false);
+        assert_eq!((status.running, status.shards_done, status.problems.len()), (false, 1, 1));
+        assert_eq!(fixture.host.checkpoints.take(), [ShardId(2)]);
+    });
+}
+
+#[test]
+fn a_compaction_fails_if_a_core_does_not_respond() {
+    run(async |fixture| {
+        fixture.host.set_core_reply(0, &v1::NodeOrderReply { compaction: Some(Default::default()) });
+        let result = Compactor::new(&fixture.handles()).on_node(&fixture.host, Default::default()).await;
+        assert_eq!(result.unwrap_err().code, ErrorCode::Unavailable);
+    });
+}
