@@ -139,11 +139,6 @@ impl Auditor {
         });
     }
 
-    /// How many records the node has dropped since it started.
-    pub(crate) fn dropped(&self) -> u64 {
-        self.log.dropped()
-    }
-
     #[inline]
     fn is_enabled(&self) -> bool {
         self.level.get() != Level::Off

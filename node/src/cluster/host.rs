@@ -10,12 +10,8 @@ use krita_raft::Term;
 use krita_runtime::{CoreId, Instant, Runtime};
 
 use crate::base::failure::Failure;
-use crate::context::Serving;
 use crate::context::messages::{NodeRequest, Serve};
 use crate::meta::{Command, Effect, MetaState, Outcome};
-use crate::peers::cluster::Cluster;
-use crate::replica::Replica;
-use crate::replication::copies::Copies;
 
 /// This core's replica of shard 0, the meta group.
 pub(crate) trait MetaGroup {
@@ -83,26 +79,8 @@ pub(crate) trait MembershipFollower {
     fn is_node_removed(&self) -> bool;
 }
 
-/// The health of replication, for status reports and metrics.
-pub(crate) trait ReplicationHealth<R: Runtime> {
-    /// The copies of a shard, if the replica is its leader.
-    fn shard_copies(&self, cluster: &Cluster, replica: &Replica<R>) -> Option<Copies>;
-
-    /// How many of the data shards that this core leads have too few copies.
-    fn under_replicated_shards(&self, serving: &Serving<R>) -> u32;
-}
-
 /// Writes checkpoints outside their schedule.
 pub(crate) trait Checkpoints<R: Runtime> {
     /// Checkpoints a shard unless nothing has changed, after any checkpoint that is in progress.
     async fn checkpoint_now(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError>;
-}
-
-/// What the front ends count outside the core's metrics.
-pub(crate) trait FrontEndMetrics {
-    /// The open client connections of this core.
-    fn open_connections(&self) -> u32;
-
-    /// The audit events of this node that could not be written.
-    fn audit_events_dropped(&self) -> u64;
 }

@@ -75,7 +75,7 @@ impl<R: Runtime> ShardRecovery<R> {
             "forced recovery with possible data loss: this replica is now the only member of its Raft group"
         );
         let view_if_done = |replica: &mut Replica<R>| {
-            let is_done = replica.is_leader() && replica.raft.applied_membership().set_by.index >= index;
+            let is_done = replica.is_leader() && replica.raft().applied_membership().set_by.index >= index;
             is_done.then(|| replica.view(OrderOutcome::Done, String::new()))
         };
         let view = loop {
@@ -115,8 +115,8 @@ fn force_group<R: Runtime>(
     recovery: &Recovery,
     state: &MetaState,
 ) -> Result<Index, Failure> {
-    let (shard, membership) = (replica.shard, replica.raft.membership());
-    if membership.configuration == Configuration::new([replica.id], []) {
+    let (shard, membership) = (replica.shard(), replica.raft().membership());
+    if membership.configuration == Configuration::new([replica.id()], []) {
         return Ok(membership.set_by.index);
     }
     if membership.configuration.voters.is_empty() {
@@ -129,19 +129,19 @@ fn force_group<R: Runtime>(
                       start those nodes";
         return Err(Failure::invalid(format!("shard {shard}: {reason}")));
     }
-    let (last, seen) = (replica.raft.status().last, recovery.last_index);
+    let (last, seen) = (replica.raft().status().last, recovery.last_index);
     if last != seen {
         return Err(Failure::invalid(format!(
             "the log of shard {shard} now ends at index {last}, not {seen}: inspect the replicas again"
         )));
     }
     // The leader of a quiesced group has not noticed that it lost its quorum.
-    replica.raft.step_down(raft_time(now));
+    replica.raft_mut().step_down(raft_time(now));
     // The map orders configurations by their index, so the new one must follow the one that it knows.
     let in_map = state.map().shard(ShardNumber(shard)).map_or(0, |shard| shard.configuration_index);
     let beyond = Index(in_map.max(last.0 + LOST_ENTRIES));
     replica
-        .raft
+        .raft_mut()
         .recover_alone(raft_time(now), beyond)
         .map_err(|error| Failure::unavailable(error.to_string()))
 }

@@ -11,9 +11,9 @@ use krita_runtime::{CoreId, Runtime};
 
 use crate::base::clock::median_ahead_ms;
 use crate::cluster::Handles;
-use crate::cluster::host::{CoreRequests, FrontEndMetrics, ReplicationHealth};
+use crate::cluster::host::CoreRequests;
 use crate::context::messages::NodeRequest;
-use crate::context::{LocalNode, ReplicaSet, RunningConfig, Serving};
+use crate::context::{LocalNode, MetaView, ReplicaSet, RunningConfig, Serving};
 use crate::metrics::sample::CoreSample;
 use crate::metrics::table::Id;
 use crate::metrics::{CoreMetrics, text};
@@ -21,6 +21,7 @@ use crate::peers::Peers;
 use crate::replica::Replica;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
+use crate::replication::copies::under_replicated;
 
 /// An upper bound on the size of the files that are read from `/proc`.
 const PROCESS_FILE_BYTES_MAX: usize = 64 << 10;
@@ -33,6 +34,7 @@ pub(crate) struct Scraper<R: Runtime> {
     cores: u16,
     node: Rc<LocalNode>,
     replicas: Rc<ReplicaSet<R>>,
+    meta: Rc<MetaView>,
     running: Rc<RunningConfig>,
     peers: Rc<Peers<R>>,
     counters: Rc<Counters>,
@@ -48,6 +50,7 @@ impl<R: Runtime> Scraper<R> {
             cores: handles.mesh.cores(),
             node: handles.node.clone(),
             replicas: handles.replicas.clone(),
+            meta: handles.meta.clone(),
             running: handles.running.clone(),
             peers: handles.peers.clone(),
             counters: handles.counters.clone(),
@@ -58,32 +61,29 @@ impl<R: Runtime> Scraper<R> {
     }
 
     /// All metrics of the node in the Prometheus text format. `shards` adds series for each replica.
-    pub(crate) async fn render(&self, host: &(impl CoreRequests + FrontEndMetrics), shards: bool) -> String {
+    pub(crate) async fn render(&self, cores: &impl CoreRequests, shards: bool) -> String {
         let mut total = CoreSample::default();
         for core in (0..self.cores).map(CoreId) {
-            let part: Option<CoreSample> = host.query_core(core, NodeRequest::CoreMetrics { shards }).await;
+            let part: Option<CoreSample> = cores.query_core(core, NodeRequest::CoreMetrics { shards }).await;
             // The series of a core that does not respond are absent, which an alert can detect.
             total.merge(part.unwrap_or_default());
         }
         let mut node = CoreSample::default();
-        self.sample_node(host, &mut node);
+        self.sample_node(&mut node);
         self.sample_process(&mut node).await;
         total.merge(node);
         text::render(&total)
     }
 
     /// This core's part of [`Self::render`].
-    pub(crate) fn core_sample(
-        &self,
-        host: &(impl ReplicationHealth<R> + FrontEndMetrics),
-        shards: bool,
-    ) -> CoreSample {
+    pub(crate) fn core_sample(&self, shards: bool) -> CoreSample {
         let mut sample = CoreSample::default();
         self.metrics.sample(&mut sample);
-        self.sample_core(host, &mut sample);
+        self.sample_core(&mut sample);
         if let Some(serving) = self.replicas.serving().as_ref() {
             sample_shards(serving, shards, &mut sample);
-            sample.add(Id::ShardsUnderReplicated, &[], u64::from(host.under_replicated_shards(serving)));
+            let lacking = under_replicated(&self.peers, &self.meta.gossip_view(), serving);
+            sample.add(Id::ShardsUnderReplicated, &[], u64::from(lacking));
             for log in &serving.logs {
                 sample_storage(&log.store.statistics(), &mut sample);
             }
@@ -91,14 +91,14 @@ impl<R: Runtime> Scraper<R> {
         sample
     }
 
-    fn sample_core(&self, front_ends: &impl FrontEndMetrics, sample: &mut CoreSample) {
+    fn sample_core(&self, sample: &mut CoreSample) {
         let core = self.runtime.core().0.to_string();
         let usage = self.runtime.core_figures();
         sample.add_fraction(Id::CoreBusy, &[&core], usage.busy.as_secs_f64());
         sample.add(Id::CoreTasks, &[&core], usage.task_polls);
         sample.add(Id::CoreStalls, &[&core], usage.stalls);
         sample.add_fraction(Id::CoreStallLongest, &[&core], usage.stall_longest.as_secs_f64());
-        sample.add(Id::Connections, &[&core], u64::from(front_ends.open_connections()));
+        sample.add(Id::Connections, &[&core], u64::from(self.metrics.connections_open.get()));
         sample.add(Id::ScanViews, &[], self.views.count() as u64);
         sample.add(Id::ScanViewsEvicted, &[], self.views.evicted());
         for lane in krita_net::Lane::ALL {
@@ -117,7 +117,7 @@ impl<R: Runtime> Scraper<R> {
         }
     }
 
-    fn sample_node(&self, front_ends: &impl FrontEndMetrics, sample: &mut CoreSample) {
+    fn sample_node(&self, sample: &mut CoreSample) {
         let config = self.node.config();
         let space = self.peers.own_room();
         let guard = self.replicas.serving();
@@ -146,7 +146,7 @@ impl<R: Runtime> Scraper<R> {
         if let Some(bytes) = config.machine_memory_bytes {
             sample.add(Id::MemoryLimit, &[], bytes);
         }
-        sample.add(Id::AuditDropped, &[], front_ends.audit_events_dropped());
+        sample.add(Id::AuditDropped, &[], self.node.input().audit.dropped());
         sample.add(Id::ConfigurationRefused, &[], u64::from(self.running.is_refused()));
         let uptime = self.runtime.now().since(self.node.started_at());
         sample.add(Id::Cores, &[], u64::from(self.cores));
@@ -202,13 +202,13 @@ fn sample_shards<R: Runtime>(serving: &Serving<R>, detail: bool, sample: &mut Co
     let mut roles = [0; ROLES.len()];
     let (mut terms, mut uncommitted, mut unapplied) = (0, 0, 0);
     for replica in serving.replicas.values() {
-        let status = replica.raft.status();
+        let status = replica.raft().status();
         for ((role, _), count) in ROLES.iter().zip(&mut roles) {
             *count += u64::from(*role == status.role);
         }
         terms += status.term.0;
         uncommitted += status.last.0.saturating_sub(status.commit.0);
-        unapplied += status.commit.0.saturating_sub(replica.applied.0);
+        unapplied += status.commit.0.saturating_sub(replica.applied().0);
         if detail {
             sample_replica(replica, sample);
         }
@@ -217,7 +217,7 @@ fn sample_shards<R: Runtime>(serving: &Serving<R>, detail: bool, sample: &mut Co
         sample.add(Id::Shards, &[role], count);
     }
     let count = |is: fn(&Replica<R>) -> bool| serving.replicas.values().filter(|it| is(it)).count() as u64;
-    sample.add(Id::ShardsWithoutLeader, &[], count(|replica| replica.leader.is_none()));
+    sample.add(Id::ShardsWithoutLeader, &[], count(|replica| replica.leader().is_none()));
     sample.add(Id::ShardsSuspect, &[], count(|replica| replica.lifecycle().is_suspect()));
     sample.add(Id::ShardsStopped, &[], count(|replica| replica.lifecycle().is_stopped()));
     sample.add(Id::RaftTerms, &[], terms);
@@ -226,13 +226,13 @@ fn sample_shards<R: Runtime>(serving: &Serving<R>, detail: bool, sample: &mut Co
 }
 
 fn sample_replica<R: Runtime>(replica: &Replica<R>, sample: &mut CoreSample) {
-    let status = replica.raft.status();
-    let shard = replica.shard.to_string();
+    let status = replica.raft().status();
+    let shard = replica.shard().to_string();
     sample.add(Id::ShardLeader, &[&shard], u64::from(replica.is_leader()));
     sample.add(Id::ShardTerm, &[&shard], status.term.0);
     sample.add(Id::ShardCommit, &[&shard], status.commit.0);
-    sample.add(Id::ShardApplied, &[&shard], replica.applied.0);
-    sample.add(Id::ShardKeys, &[&shard], replica.store.keys_estimate(replica.engine_shard()));
+    sample.add(Id::ShardApplied, &[&shard], replica.applied().0);
+    sample.add(Id::ShardKeys, &[&shard], replica.store().keys_estimate(replica.engine_shard()));
 }
 
 /// Adds the metrics of one log. The pattern is exhaustive, so that a new counter of the engine cannot be overlooked.

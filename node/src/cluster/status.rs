@@ -10,7 +10,7 @@ use krita_runtime::{CoreId, Runtime};
 
 use crate::base::failure::Failure;
 use crate::cluster::Handles;
-use crate::cluster::host::{CoreRequests, ReplicationHealth};
+use crate::cluster::host::CoreRequests;
 use crate::cluster::readiness::ReadinessCheck;
 use crate::context::messages::NodeRequest;
 use crate::context::{Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig, Serving};
@@ -21,7 +21,7 @@ use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
 use crate::replica::Replica;
 use crate::replica::source::Counters;
-use crate::replication::copies::Copies;
+use crate::replication::copies::{Copies, copies, under_replicated};
 
 /// A disk is stalled if a write has been in flight for this long.
 pub(super) const DISK_STALL_MS: u64 = 2_000;
@@ -105,7 +105,7 @@ impl<R: Runtime> StatusReporter<R> {
         let guard = self.replicas.serving();
         let replicas = guard.iter().flat_map(|serving| serving.replicas.values());
         let shards = replicas.map(|replica| v1::ShardPlace {
-            shard: replica.shard,
+            shard: replica.shard(),
             leader_node: replica.leader_node().unwrap_or(0),
             ..Default::default()
         });
@@ -113,15 +113,11 @@ impl<R: Runtime> StatusReporter<R> {
     }
 
     /// The status of all cores together. `shards` adds each replica, the slow requests and the hot keys.
-    pub(crate) async fn node_status(
-        &self,
-        host: &(impl CoreRequests + ReplicationHealth<R>),
-        shards: bool,
-    ) -> v1::NodeStatusReply {
-        let (mut status, mut has_opened_all) = (self.core_status(host, shards), true);
+    pub(crate) async fn node_status(&self, cores: &impl CoreRequests, shards: bool) -> v1::NodeStatusReply {
+        let (mut status, mut has_opened_all) = (self.core_status(shards), true);
         for core in (0..self.cores).map(CoreId).filter(|core| *core != self.runtime.core()) {
             let part: Option<v1::NodeStatusReply> =
-                host.query_core(core, NodeRequest::CoreStatus { shards }).await;
+                cores.query_core(core, NodeRequest::CoreStatus { shards }).await;
             let Some(part) = part else {
                 status.problems.push(condition::silent(core));
                 continue;
@@ -153,11 +149,7 @@ impl<R: Runtime> StatusReporter<R> {
     }
 
     /// This core's part of [`Self::node_status`].
-    pub(crate) fn core_status(
-        &self,
-        replication: &impl ReplicationHealth<R>,
-        shards: bool,
-    ) -> v1::NodeStatusReply {
+    pub(crate) fn core_status(&self, shards: bool) -> v1::NodeStatusReply {
         let guard = self.replicas.serving();
         let now = self.runtime.now();
         let mut reply = v1::NodeStatusReply {
@@ -192,20 +184,21 @@ impl<R: Runtime> StatusReporter<R> {
             reply.problems.push(format!("a disk write has been stalled for {seconds} s"));
         }
         reply.storage = Some(storage);
-        reply.shards_under_replicated = replication.under_replicated_shards(serving);
+        let gossip = self.meta.gossip_view();
+        reply.shards_under_replicated = under_replicated(&self.peers, &gossip, serving);
         for replica in serving.replicas.values() {
             // The counts cover only data shards.
-            if replica.shard != META_SHARD.0 {
+            if replica.shard() != META_SHARD.0 {
                 reply.shards_total += 1;
                 reply.shards_led += u32::from(replica.is_leader());
                 // A replica that is not a voter does not need a leader.
-                let is_voter = replica.raft.configuration().is_voter(replica.id);
+                let is_voter = replica.raft().configuration().is_voter(replica.id());
                 reply.shards_with_leader += u32::from(replica.is_led(now) || !is_voter);
             }
             reply.problems.extend(replica.lifecycle().stop_reason().map(str::to_owned));
             reply.problems.extend(replica.suspect_problem());
             if shards {
-                let copies = replication.shard_copies(&serving.cluster, replica).unwrap_or_default();
+                let copies = copies(&self.peers, &gossip, &serving.cluster, replica).unwrap_or_default();
                 reply.shards.push(shard_status(self.runtime.core(), replica, copies));
             }
         }
@@ -283,10 +276,10 @@ fn election_state(status: &v1::NodeStatusReply) -> String {
 }
 
 fn shard_status<R: Runtime>(core: CoreId, replica: &Replica<R>, copies: Copies) -> v1::ShardStatus {
-    let status = replica.raft.status();
-    let checkpoint = replica.store.checkpoint_meta(replica.engine_shard());
+    let status = replica.raft().status();
+    let checkpoint = replica.store().checkpoint_meta(replica.engine_shard());
     v1::ShardStatus {
-        shard: replica.shard,
+        shard: replica.shard(),
         core: u32::from(core.0),
         role: match status.role {
             RoleKind::Follower => "follower",
@@ -300,12 +293,12 @@ fn shard_status<R: Runtime>(core: CoreId, replica: &Replica<R>, copies: Copies) 
         first_index: status.first.0,
         last_index: status.last.0,
         commit_index: status.commit.0,
-        applied_index: replica.applied.0,
+        applied_index: replica.applied().0,
         checkpoint_index: checkpoint.map_or(0, |meta| meta.applied.0),
-        state_hash: replica.machine.state_hash(),
-        keys: replica.store.keys_estimate(replica.engine_shard()),
+        state_hash: replica.machine().state_hash(),
+        keys: replica.store().keys_estimate(replica.engine_shard()),
         last_term: status.last_term.0,
-        replica_id: replica.id.0,
+        replica_id: replica.id().0,
         suspect: status.suspect.is_some(),
         copies: copies.current,
         copies_wanted: copies.wanted,

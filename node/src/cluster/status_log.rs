@@ -8,7 +8,7 @@ use krita_runtime::Runtime;
 
 use crate::cluster::Handles;
 use crate::cluster::gossip::GossipService;
-use crate::cluster::host::{CoreRequests, ReplicationHealth};
+use crate::cluster::host::CoreRequests;
 use crate::cluster::status::StatusReporter;
 use crate::context::{Lifecycle, LocalNode};
 use crate::meta::META_SHARD;
@@ -30,7 +30,7 @@ pub(crate) struct StatusLogger<R: Runtime, H> {
     host: H,
 }
 
-impl<R: Runtime, H: CoreRequests + ReplicationHealth<R>> StatusLogger<R, H> {
+impl<R: Runtime, H: CoreRequests> StatusLogger<R, H> {
     pub(crate) fn new(
         handles: &Handles<'_, R>,
         status: Rc<StatusReporter<R>>,

@@ -20,23 +20,18 @@ use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::compaction::Compactor;
 use crate::cluster::duplicates::DuplicateDetector;
 use crate::cluster::gossip::GossipService;
-use crate::cluster::host::{
-    Checkpoints, FrontEndMetrics, MembershipFollower, MetaGroup, ReplicationHealth, ShardRequests,
-};
+use crate::cluster::host::{Checkpoints, MembershipFollower, MetaGroup, ShardRequests};
 use crate::cluster::meta_service::MetaService;
 use crate::cluster::promise::Promises;
 use crate::cluster::readiness::ReadinessCheck;
 use crate::cluster::recovery::ShardRecovery;
 use crate::cluster::scrape::Scraper;
 use crate::cluster::status::StatusReporter;
-use crate::context::Serving;
 use crate::core::Core;
 use crate::machine::command::step::TransactionId;
 use crate::meta::{Command, META_SHARD, MetaState, Outcome};
-use crate::peers::cluster::Cluster;
 use crate::replica::Replica;
 use crate::replica::views::Views;
-use crate::replication::copies::{Copies, copies, under_replicated};
 use crate::transaction::{send_step, step_message};
 
 /// How long a metadata command may take from its proposal until it is applied.
@@ -107,7 +102,7 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
     }
 
     fn local_state(&self) -> Option<(Arc<MetaState>, v1::ServedBy)> {
-        let read = |replica: &Replica<R>| Some((replica.machine.meta_state()?.clone(), replica.served_by));
+        let read = |replica: &Replica<R>| Some((replica.machine().meta_state()?.clone(), replica.served_by));
         self.replicas.inspect(META_SHARD.0, read)?
     }
 
@@ -150,28 +145,8 @@ impl<R: Runtime> MembershipFollower for Rc<Core<R>> {
     }
 }
 
-impl<R: Runtime> ReplicationHealth<R> for Rc<Core<R>> {
-    fn shard_copies(&self, cluster: &Cluster, replica: &Replica<R>) -> Option<Copies> {
-        copies(&self.peers, &self.meta.gossip_view(), cluster, replica)
-    }
-
-    fn under_replicated_shards(&self, serving: &Serving<R>) -> u32 {
-        under_replicated(&self.peers, &self.meta.gossip_view(), serving)
-    }
-}
-
 impl<R: Runtime> Checkpoints<R> for Rc<Core<R>> {
     async fn checkpoint_now(&self, store: &Store<R>, shard: ShardId) -> Result<(), LogError> {
         self.replication.checkpointer.checkpoint_now(store, shard).await
-    }
-}
-
-impl<R: Runtime> FrontEndMetrics for Rc<Core<R>> {
-    fn open_connections(&self) -> u32 {
-        self.metrics.connections_open.get()
-    }
-
-    fn audit_events_dropped(&self) -> u64 {
-        self.auditor.dropped()
     }
 }

@@ -117,10 +117,10 @@ fn serve<R: Runtime>(core: &Rc<Core<R>>, request: NodeRequest, responder: Respon
                 responder.result(scrub_all_cores(&task).await);
             });
         }
-        NodeRequest::CoreStatus { shards } => responder.message(&cluster.status.core_status(core, shards)),
+        NodeRequest::CoreStatus { shards } => responder.message(&cluster.status.core_status(shards)),
         NodeRequest::CoreLeaders => responder.message(&cluster.status.core_leaders()),
         NodeRequest::CoreMetrics { shards } => {
-            respond_to_core(responder, &cluster.scraper.core_sample(core, shards));
+            respond_to_core(responder, &cluster.scraper.core_sample(shards));
         }
         NodeRequest::CoreReadiness => respond_to_core(responder, &cluster.readiness.core_report()),
         NodeRequest::CoreCompact(request) => {

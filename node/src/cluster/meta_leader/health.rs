@@ -52,7 +52,7 @@ impl<R: Runtime> HealthMonitor<R> {
     pub(super) fn health(&self, state: &MetaState, leads_since: Instant) -> Health {
         let Some(cluster) = self.replicas.cluster() else { return Health::new() };
         let (now, view) = (self.runtime.now(), self.meta.gossip_view());
-        let status = self.replicas.inspect(META_SHARD.0, |replica| replica.raft.status());
+        let status = self.replicas.inspect(META_SHARD.0, |replica| replica.raft().status());
         let mut health = Health::new();
         for member in state.members().filter(|member| member.state != MemberState::Retired) {
             let number = member.number;

@@ -17,12 +17,8 @@ use krita_runtime::{Clock as _, CoreId, Disk as _, Instant, Spawn as _, TaskClas
 use prost::Message;
 
 use super::Handles;
-use super::host::{
-    Checkpoints, CoreRequests, FrontEndMetrics, MembershipFollower, MetaGroup, ReplicationHealth,
-    ShardRequests, Startup,
-};
+use super::host::{Checkpoints, CoreRequests, MembershipFollower, MetaGroup, ShardRequests, Startup};
 use crate::base::failure::Failure;
-use crate::context::Serving;
 use crate::context::messages::{NodeRequest, Serve};
 use crate::context::testing::{self, TestContext};
 use crate::identity::NodeUuid;
@@ -31,8 +27,6 @@ use crate::meta::{Command, Join, MetaState, NodeDescription, Outcome};
 use crate::metrics::CoreMetrics;
 use crate::peers::cluster::Cluster;
 use crate::peers::view::{Sighting, Standing, View};
-use crate::replica::Replica;
-use crate::replication::copies::Copies;
 
 mod bootstrap;
 mod membership;
@@ -240,25 +234,5 @@ impl Checkpoints<SimRuntime> for Rc<FakeHost> {
     async fn checkpoint_now(&self, _: &Store<SimRuntime>, shard: ShardId) -> Result<(), LogError> {
         self.checkpoints.borrow_mut().push(shard);
         Err(LogError::Refused("the replica is busy".to_owned()))
-    }
-}
-
-impl ReplicationHealth<SimRuntime> for Rc<FakeHost> {
-    fn shard_copies(&self, _: &Cluster, _: &Replica<SimRuntime>) -> Option<Copies> {
-        None
-    }
-
-    fn under_replicated_shards(&self, _: &Serving<SimRuntime>) -> u32 {
-        0
-    }
-}
-
-impl FrontEndMetrics for Rc<FakeHost> {
-    fn open_connections(&self) -> u32 {
-        0
-    }
-
-    fn audit_events_dropped(&self) -> u64 {
-        0
     }
 }

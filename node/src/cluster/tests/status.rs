@@ -44,7 +44,7 @@ fn the_status_adds_up_all_cores() {
     run(async |fixture| {
         serve_isolated(&fixture).await;
         let reporter = reporter(&fixture);
-        let own = reporter.core_status(&fixture.host, true);
+        let own = reporter.core_status(true);
         fixture.host.set_core_reply(1, &v1::NodeStatusReply { shards_total: 5, ..own.clone() });
         let status = reporter.node_status(&fixture.host, true).await;
         assert_eq!((own.shards_total, status.shards_total, status.storage.unwrap().logs), (2, 7, 2));
@@ -98,7 +98,7 @@ fn a_scrape_has_the_series_of_the_cores_that_respond() {
         };
         assert_eq!((value("krita_node_serving").await, value(followers).await), (Some(1), None));
         for core in 0..2 {
-            fixture.host.set_core_reply(core, &scraper.core_sample(&fixture.host, false));
+            fixture.host.set_core_reply(core, &scraper.core_sample(false));
         }
         assert_eq!(value(followers).await, Some(6));
     });
