@@ -85,7 +85,7 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
             backend: Rc::new(FakeBackend { shard_count: Cell::new(Some(4)), ..FakeBackend::default() }),
             peers: Rc::new(Peers::new(&runtime, context.node.input(), None, memory.clone())),
             executor: Rc::new(executor),
-            address: format!("node1:{}", config.bind_address.port()),
+            address: config.bind_address.to_string(),
             records,
             authorizer,
             metrics,
