@@ -39,6 +39,8 @@ pub(crate) mod node_removal;
 pub(crate) mod snapshot_receiver;
 pub(crate) mod snapshot_sender;
 pub(crate) mod suspects;
+#[cfg(test)]
+mod tests;
 pub(crate) mod timing;
 
 /// The replication components of one core.

@@ -1,0 +1,465 @@
+//! Tests of the replication components on one simulated core. No other node runs and no task drives the round, so each
+//! test supplies the messages and the time itself.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_engine::{Headroom, ShardId, value_checksum};
+use krita_proto::error::ErrorCode;
+use krita_proto::v1;
+use krita_raft::{Body, Index, Message, ReplicaId, Round, Suspicion, Term};
+use krita_runtime::sim::SimRuntime;
+use krita_runtime::{Clock as _, Disk as _, Mesh as _, Spawn as _, TaskClass};
+
+use super::*;
+use crate::base::wire::{GroupMessage, Payload};
+use crate::context::messages::CoreMessage;
+use crate::context::testing::{self, Responses, TestContext};
+use crate::meta::driver::ShardAction;
+use crate::meta::order::Order;
+use crate::meta::{MetaState, NodeNumber, ShardNumber, replica_id};
+use crate::peers::cluster::Cluster;
+use crate::peers::room::Room;
+use crate::replica::request::{Action, KeyOperation};
+use crate::replica::{Replica, raft_time};
+use crate::replication::metadata::MetadataObserver;
+use crate::replication::node_removal::REMOVED_FILE;
+
+const SHARD: u32 = 1;
+const SNAPSHOT_INDEX: u64 = 50;
+
+/// Node 1 of a new cluster.
+struct Fixture {
+    context: TestContext,
+    replication: Replication<SimRuntime>,
+    responses: Rc<Responses>,
+}
+
+fn run(nodes: u8, test: impl AsyncFnOnce(Fixture) + 'static) {
+    testing::run(async move |context| {
+        context.serve(nodes).await;
+        let clock = context.runtime.clone();
+        let replication = Replication::new(&Handles {
+            runtime: &context.runtime,
+            node: &context.node,
+            lifecycle: &context.lifecycle,
+            running: &context.running,
+            replicas: &context.replicas,
+            mesh: &context.mesh,
+            meta: &context.meta,
+            peers: &context.peers,
+            metrics: &CoreMetrics::new(move || clock.now()),
+            views: &context.views,
+            opener: &context.opener,
+        });
+        test(Fixture { context, replication, responses: Rc::default() }).await;
+    });
+}
+
+fn id(node: u32, generation: u32) -> ReplicaId {
+    replica_id(ShardNumber(SHARD), NodeNumber(node), generation)
+}
+
+/// A heartbeat from the replica on node 2.
+fn heartbeat(to: ReplicaId) -> Message<Payload> {
+    let body = Body::Heartbeat { commit: Index(0), round: Round(1) };
+    Message { from: id(2, 0), to, term: Term(1), body, marks: Default::default() }
+}
+
+impl Fixture {
+    fn replica<T>(&self, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
+        self.context.replicas.with_replica(SHARD, change).expect("the replica exists")
+    }
+
+    fn now(&self) -> krita_raft::Time {
+        raft_time(self.context.runtime.now())
+    }
+
+    /// Advances simulated time until spawned tasks have completed their I/O.
+    async fn settle(&self) {
+        self.context.runtime.sleep(Duration::from_secs(2)).await;
+    }
+
+    /// Passes the replica's output to the group commit, and applies what is committed.
+    fn emit(&self) {
+        let mut guard = self.context.replicas.serving_mut();
+        let serving = guard.as_mut().expect("the core serves");
+        let (replica, log) = (serving.replicas.get_mut(SHARD).expect("it exists"), &mut serving.logs[0]);
+        while let Some(mut ready) = replica.ready(self.context.runtime.now()) {
+            self.replication.group_commit.append(replica, log, &mut ready);
+        }
+        replica.apply();
+        self.replication.group_commit.start_write(log, 0);
+    }
+
+    /// Makes the only replica of its group the leader, and applies its first entry.
+    async fn elect(&self) {
+        for _ in 0..4 {
+            self.replica(|replica| replica.raft_mut().tick(self.now()));
+            self.emit();
+            self.settle().await;
+        }
+        assert!(self.replica(|replica| replica.is_leader() && replica.applied() == Index(1)));
+    }
+
+    fn error(&self) -> ErrorCode {
+        ErrorCode::from_number(self.responses.take::<v1::Error>().expect("a response").code)
+    }
+
+    fn snapshot_reply(&self) -> v1::SnapshotReply {
+        self.responses.take().expect("a response")
+    }
+
+    async fn offer_snapshot(&self, to: ReplicaId) {
+        self.replica(|replica| replica.raft_mut().step(self.now(), heartbeat(id(1, 0))));
+        self.emit();
+        let meta = self.replica(|replica| replica.checkpoint_meta());
+        let begin = v1::SnapshotBegin {
+            shard: SHARD,
+            from: id(2, 0).0,
+            to: to.0,
+            term: 1,
+            snapshot: 7,
+            index: SNAPSHOT_INDEX,
+            index_term: 1,
+            configuration: meta.configuration,
+            machine: meta.machine,
+            machine_bytes: 0,
+        };
+        self.replication.snapshot_receiver.on_begin(begin, self.responses.responder());
+        self.settle().await;
+    }
+
+    async fn begin_snapshot(&self) {
+        self.offer_snapshot(id(1, 0)).await;
+        assert!(!self.snapshot_reply().installed && self.is_installing());
+    }
+
+    /// Sends a chunk with the key `k`, or the last, empty chunk if the total is given.
+    async fn send_chunk(&self, sequence: u64, items_total: Option<u64>) {
+        let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"v"));
+        let item = v1::SnapshotItem { checksum: value_checksum(&key, &value), key, value, version: 9 };
+        let chunk = v1::SnapshotChunk {
+            snapshot: 7,
+            sequence,
+            items: items_total.map_or(vec![item], |_| Vec::new()),
+            last: items_total.is_some(),
+            items_total: items_total.unwrap_or(0),
+            machine: Bytes::new(),
+        };
+        self.replication.snapshot_receiver.on_chunk(chunk, self.responses.responder());
+        self.settle().await;
+    }
+
+    fn is_installing(&self) -> bool {
+        self.replica(|replica| replica.lifecycle().snapshot_sender().is_some())
+    }
+
+    /// Delivers a heartbeat for a replica that the core does not have, and returns the shard's replica afterwards.
+    async fn contact(&self, from_node: u32, to: ReplicaId) -> Option<ReplicaId> {
+        let message = GroupMessage { shard: SHARD, message: heartbeat(to) };
+        if let Some(serving) = self.context.replicas.serving_mut().as_mut() {
+            self.replication.membership.on_message_for_unknown(serving, from_node, &message);
+        }
+        self.settle().await;
+        self.context.replicas.inspect(SHARD, Replica::id)
+    }
+
+    async fn execute(&self, command: Order) {
+        let deadline = self.context.runtime.now() + Duration::from_secs(1);
+        self.replication
+            .admin_commands
+            .clone()
+            .execute(SHARD, command, deadline, self.responses.responder())
+            .await;
+    }
+
+    fn checkpointed(&self) -> u64 {
+        self.context.store().checkpoint_meta(ShardId(SHARD)).expect("the shard exists").applied.0
+    }
+}
+
+#[test]
+fn ready_is_durable_only_after_its_write() {
+    run(3, async |node| {
+        node.replica(|replica| replica.raft_mut().step(node.now(), heartbeat(id(1, 0))));
+        let before = node.context.store().log_mark();
+        node.emit();
+        assert!(node.replica(|replica| replica.has_pending_writes()), "the new term must be written");
+        node.settle().await;
+        assert!(!node.replica(|replica| replica.has_pending_writes()));
+        assert!(node.context.store().log_mark().sequence > before.sequence);
+    });
+}
+
+#[test]
+fn readies_accumulate_while_a_write_is_in_flight() {
+    run(3, async |node| {
+        for term in 1..=3 {
+            let message = Message { term: Term(term), ..heartbeat(id(1, 0)) };
+            node.replica(|replica| replica.raft_mut().step(node.now(), message));
+            node.emit();
+        }
+        node.settle().await;
+        assert!(node.replica(|replica| replica.has_pending_writes()), "only the first was written");
+        node.emit();
+        node.settle().await;
+        assert!(!node.replica(|replica| replica.has_pending_writes()), "one write covers both others");
+    });
+}
+
+#[test]
+fn suspect_mark_is_saved() {
+    run(3, async |node| {
+        node.replication.suspects.suspect(SHARD, Suspicion::NeedsSnapshot, "bad block");
+        assert!(node.replica(|replica| !replica.lifecycle().may_serve() && replica.is_using_store()));
+        node.settle().await;
+        assert_eq!(node.context.store().suspect(ShardId(SHARD)).as_deref(), Some("damaged: bad block"));
+        assert!(!node.replica(|replica| replica.is_using_store()));
+    });
+}
+
+#[test]
+fn sole_replica_reports_its_loss_and_keeps_serving() {
+    run(1, async |node| {
+        node.replication.suspects.suspect(SHARD, Suspicion::NeedsSnapshot, "bad block");
+        node.settle().await;
+        assert!(
+            node.replica(|replica| replica.lifecycle().may_serve() && replica.suspect_problem().is_some())
+        );
+        assert_eq!(node.context.store().suspect(ShardId(SHARD)), None);
+    });
+}
+
+#[test]
+fn shorter_election_timeout_of_a_peer_shortens_leases_on_all_cores() {
+    run(3, async |node| {
+        let before = node.replication.timing.current();
+        let shorter = before.election_timeout / 4;
+        node.replication.timing.on_promise(2, shorter);
+        let after = node.replication.timing.current();
+        assert!(after.lease.expect("leases are on") < shorter && Some(shorter) < before.lease);
+        assert_eq!(after.election_timeout, before.election_timeout);
+        let message = node.context.other_core.receive().await;
+        assert!(
+            matches!(message, CoreMessage::Promise { node_number: 2, election_timeout } if election_timeout == shorter)
+        );
+    });
+}
+
+#[test]
+fn snapshot_replaces_the_state() {
+    run(3, async |node| {
+        node.begin_snapshot().await;
+        node.send_chunk(0, None).await;
+        assert!(!node.snapshot_reply().installed);
+        node.send_chunk(1, Some(1)).await;
+        assert!(node.snapshot_reply().installed && !node.is_installing());
+        assert_eq!(node.replica(|replica| replica.applied()), Index(SNAPSHOT_INDEX));
+        let slot = node.context.store().get(ShardId(SHARD), b"k").await.expect("the disk works");
+        assert_eq!(slot.expect("the key exists").version.0, 9);
+    });
+}
+
+#[test]
+fn resent_chunk_is_acknowledged_but_not_added_again() {
+    run(3, async |node| {
+        node.begin_snapshot().await;
+        for _ in 0..2 {
+            node.send_chunk(0, None).await;
+            assert_eq!(node.snapshot_reply().accepted, 1);
+        }
+        node.send_chunk(1, Some(1)).await;
+        assert!(node.snapshot_reply().installed);
+    });
+}
+
+#[test]
+fn chunk_out_of_order_aborts_the_snapshot() {
+    run(3, async |node| {
+        node.begin_snapshot().await;
+        node.send_chunk(1, None).await;
+        assert_eq!(node.error(), ErrorCode::InvalidArgument);
+        assert!(!node.is_installing());
+    });
+}
+
+#[test]
+fn snapshot_with_missing_items_is_not_installed() {
+    run(3, async |node| {
+        node.begin_snapshot().await;
+        node.send_chunk(0, Some(1)).await;
+        assert_eq!(node.error(), ErrorCode::InvalidArgument);
+        assert!(!node.is_installing() && node.checkpointed() == 0);
+    });
+}
+
+#[test]
+fn snapshot_for_another_replica_is_rejected() {
+    run(3, async |node| {
+        node.offer_snapshot(id(1, 1)).await;
+        assert_eq!(node.error(), ErrorCode::Unavailable);
+        assert!(!node.is_installing());
+    });
+}
+
+#[test]
+fn idle_snapshot_is_aborted() {
+    run(3, async |node| {
+        node.begin_snapshot().await;
+        let receiver = &node.replication.snapshot_receiver;
+        node.context.runtime.sleep(Duration::from_secs(20)).await;
+        receiver.abort_stale(node.context.runtime.now(), &[]);
+        assert!(node.is_installing(), "its sender may still resume");
+        node.context.runtime.sleep(Duration::from_secs(5)).await;
+        receiver.abort_stale(node.context.runtime.now(), &[]);
+        assert!(!node.is_installing());
+    });
+}
+
+#[test]
+fn newer_replica_replaces_the_older_one() {
+    run(3, async |node| {
+        assert_eq!(node.contact(2, id(1, 1)).await, None);
+        assert!(!node.context.store().shards().contains(&ShardId(SHARD)));
+        assert_eq!(node.contact(2, id(1, 1)).await, Some(id(1, 1)));
+        assert!(node.replica(|replica| replica.raft().configuration().members().is_empty()));
+    });
+}
+
+#[test]
+fn removed_replica_is_never_reopened() {
+    run(3, async |node| {
+        assert_eq!(node.contact(2, id(1, 1)).await, None);
+        assert_eq!(node.contact(2, id(1, 0)).await, None);
+    });
+}
+
+#[test]
+fn misrouted_message_removes_no_replica() {
+    run(3, async |node| {
+        assert_eq!(node.contact(3, id(1, 1)).await, Some(id(1, 0)), "its sender is not on node 3");
+        assert_eq!(node.contact(2, id(3, 1)).await, Some(id(1, 0)), "it is for another node");
+    });
+}
+
+#[test]
+fn removal_is_confirmed_only_by_a_replica_that_has_applied_enough() {
+    run(3, async |node| {
+        let query = |replica: ReplicaId, configuration_index| v1::MembershipQuestion {
+            shard: SHARD,
+            replica_id: replica.0,
+            configuration_index,
+            is_member: true,
+        };
+        let questions = vec![query(id(2, 0), 0), query(id(4, 0), 0), query(id(5, 1), 10)];
+        node.replication.membership.on_query(v1::AskMembership { questions }, node.responses.responder());
+        let reply: v1::AskMembershipReply = node.responses.take().expect("a response");
+        assert_eq!(reply.removed.iter().map(|removed| removed.replica_id).collect::<Vec<_>>(), [id(4, 0).0]);
+    });
+}
+
+#[test]
+fn checkpoint_covers_the_applied_entries() {
+    run(1, async |node| {
+        node.elect().await;
+        assert_eq!(node.checkpointed(), 0);
+        let store = node.context.store();
+        node.replication.checkpointer.checkpoint_now(&store, ShardId(SHARD)).await.expect("the disk works");
+        assert_eq!(node.checkpointed(), 1);
+    });
+}
+
+#[test]
+fn full_disk_rejects_puts_but_not_deletes() {
+    run(3, async |node| {
+        let rejection = |action| {
+            let operation = KeyOperation { key: Bytes::from_static(b"k"), action, condition: None };
+            let failure = node
+                .replica(|replica| node.replication.disk_space.rejection(replica, [&operation].into_iter()));
+            failure.map(|failure| failure.code)
+        };
+        assert_eq!(rejection(Action::Put(Bytes::new())), None);
+        node.context.peers.set_own_room(Room { headroom: Headroom::Full, free_bytes: 0 });
+        assert_eq!(rejection(Action::Put(Bytes::new())), Some(ErrorCode::ResourceExhausted));
+        assert_eq!(rejection(Action::Delete), None);
+    });
+}
+
+#[test]
+fn only_preferred_leaders_campaign_at_startup() {
+    run(3, async |node| {
+        node.context.runtime.spawn(
+            TaskClass::Foreground,
+            "balance",
+            node.replication.leader_balancer.clone().run(),
+        );
+        node.settle().await;
+        let mut guard = node.context.replicas.serving_mut();
+        let serving = guard.as_mut().expect("the core serves");
+        let (mut preferred, mut campaigning) = (Vec::new(), Vec::new());
+        for replica in serving.replicas.values_mut() {
+            preferred.push(serving.cluster.preferred_leader(replica.shard()) == Some(replica.id()));
+            let ready = replica.ready(node.context.runtime.now());
+            campaigning
+                .push(ready.is_some_and(|ready| ready.messages.len() + ready.messages_after.len() > 0));
+        }
+        assert!(preferred.contains(&true) && preferred.contains(&false));
+        assert_eq!(campaigning, preferred);
+    });
+}
+
+#[test]
+fn follower_rejects_an_admin_command() {
+    run(3, async |node| {
+        node.execute(Order::Act { configuration_index: 0, action: ShardAction::TransferLeader(id(2, 0)) })
+            .await;
+        assert_eq!(node.error(), ErrorCode::Unavailable);
+    });
+}
+
+#[test]
+fn admin_command_for_another_configuration_is_stale() {
+    run(1, async |node| {
+        node.elect().await;
+        node.execute(Order::Act { configuration_index: 5, action: ShardAction::AddLearner(id(2, 1)) }).await;
+        let view: v1::ShardView = node.responses.take().expect("a response");
+        assert_eq!((view.outcome(), view.members.len()), (v1::OrderOutcome::Stale, 1));
+    });
+}
+
+#[test]
+fn recorded_node_removal_is_found_at_startup() {
+    run(3, async |node| {
+        let removal = &node.replication.node_removal;
+        assert_eq!(removal.recorded_reason().await.expect("the disk works"), None);
+        let path = node.context.node.config().data_directory.join(REMOVED_FILE);
+        node.context.runtime.replace_small_file(&path, b"removed").await.expect("the disk works");
+        assert_eq!(removal.recorded_reason().await.expect("the disk works").as_deref(), Some("removed"));
+    });
+}
+
+/// Counts the states that it is given.
+#[derive(Default)]
+struct StateCounter(Cell<u32>);
+
+impl MetadataObserver for StateCounter {
+    fn on_state(&self, _: &Arc<MetaState>) {
+        self.0.set(self.0.get() + 1);
+    }
+
+    fn on_cluster(&self, _: &Cluster) {}
+}
+
+#[test]
+fn unchanged_metadata_is_not_published_again() {
+    run(3, async |node| {
+        let observer = StateCounter::default();
+        node.replication.metadata.reload(&observer);
+        assert_eq!(observer.0.get(), 1);
+        node.replication.metadata.publish(&observer);
+        assert_eq!(observer.0.get(), 1);
+    });
+}
