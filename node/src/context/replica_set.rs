@@ -109,9 +109,8 @@ impl<R: Runtime> ReplicaSet<R> {
 
     /// Records that a replica may have output, and requests a round.
     pub(crate) fn mark_dirty(&self, replica: &mut Replica<R>) {
-        if !replica.is_dirty {
-            replica.is_dirty = true;
-            self.dirty.borrow_mut().push(replica.shard);
+        if replica.set_dirty() {
+            self.dirty.borrow_mut().push(replica.shard());
             self.round.notify();
         }
     }

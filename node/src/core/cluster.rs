@@ -102,7 +102,8 @@ impl<R: Runtime> MetaGroup for Rc<Core<R>> {
     }
 
     fn local_state(&self) -> Option<(Arc<MetaState>, v1::ServedBy)> {
-        let read = |replica: &Replica<R>| Some((replica.machine().meta_state()?.clone(), replica.served_by));
+        let read =
+            |replica: &Replica<R>| Some((replica.machine().meta_state()?.clone(), replica.served_by()));
         self.replicas.inspect(META_SHARD.0, read)?
     }
 

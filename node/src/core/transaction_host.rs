@@ -140,7 +140,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
     }
 
     async fn digest_ranges(&self, shard: u32, ranges: &[ScannedRange]) -> Result<Vec<RangeDigest>, Failure> {
-        let source = self.replicas.inspect(shard, |replica| replica.source.clone());
+        let source = self.replicas.inspect(shard, |replica| replica.source().clone());
         let source = source.ok_or_else(|| Failure::unavailable("the shard has moved; retry"))?;
         let as_of = AsOf::now(&source);
         let mut digests = Vec::with_capacity(ranges.len());
@@ -179,17 +179,17 @@ struct DataShard<'a, R: Runtime> {
 
 impl<'a, R: Runtime> DataShard<'a, R> {
     fn of(replica: &'a Replica<R>) -> Option<Self> {
-        Some(Self { replica, machine: replica.machine.data()? })
+        Some(Self { replica, machine: replica.machine().data()? })
     }
 }
 
 impl<R: Runtime> Shard for DataShard<'_, R> {
     fn served_by(&self) -> v1::ServedBy {
-        self.replica.served_by
+        self.replica.served_by()
     }
 
     fn shard_count(&self) -> u32 {
-        self.replica.shard_count
+        self.replica.shard_count()
     }
 
     fn is_leader(&self) -> bool {

@@ -48,7 +48,7 @@ impl<R: Runtime> PeerHandler for Rc<Core<R>> {
         let cluster = guard.as_ref().map(|serving| &serving.cluster);
         let uuid = peer.and_then(|peer| NodeUuid::from_bytes(&peer.node_uuid));
         let replicas = guard.iter().flat_map(|serving| serving.replicas.values());
-        let latest_logged_ms = replicas.map(|replica| replica.machine.log_time_ms()).max().unwrap_or(0);
+        let latest_logged_ms = replicas.map(|replica| replica.machine().log_time_ms()).max().unwrap_or(0);
         v1::HelloReply {
             protocol_version: PROTOCOL_VERSION,
             node: Some(cluster.map_or_else(|| self.node.bare_identity(), |cluster| cluster.identity())),

@@ -86,22 +86,22 @@ impl<R: Runtime> Core<R> {
                 unfinished += usize::from(replica.owes_answers());
                 continue;
             }
-            let status = replica.raft.status();
-            if transferred.get(&replica.shard).is_some_and(|term| *term != status.term) {
+            let status = replica.raft().status();
+            if transferred.get(&replica.shard()).is_some_and(|term| *term != status.term) {
                 continue;
             }
             let best = status
                 .followers
                 .iter()
                 .filter(|follower| follower.mode == ReplicationMode::Pipeline)
-                .filter(|follower| replica.raft.configuration().voters.contains(&follower.id))
+                .filter(|follower| replica.raft().configuration().voters.contains(&follower.id))
                 .filter(|follower| self.peers.is_connected(node_of(follower.id).0))
                 .max_by_key(|follower| follower.matched);
             if let Some(best) = best {
                 unfinished += 1;
-                transferred.insert(replica.shard, status.term);
+                transferred.insert(replica.shard(), status.term);
                 // An error means that a transfer is already in progress.
-                let _ = replica.raft.transfer_leadership(raft_time(now), best.id);
+                let _ = replica.raft_mut().transfer_leadership(raft_time(now), best.id);
                 self.replicas.mark_dirty(replica);
             }
         }

@@ -104,10 +104,10 @@ impl<R: Runtime> DivergenceChecker<R> {
     fn leader_hashes(&self, is_selected: impl Fn(u32) -> bool) -> BTreeMap<u32, HashesByIndex> {
         let guard = self.replicas.serving();
         let replicas = guard.as_ref().map(|serving| serving.replicas.values()).into_iter().flatten();
-        let led = replicas.filter(|replica| replica.is_leader() && is_selected(replica.shard));
+        let led = replicas.filter(|replica| replica.is_leader() && is_selected(replica.shard()));
         led.map(|replica| {
-            let points = replica.hashes.points().into_iter();
-            (replica.shard, points.map(|(index, hash)| (index, vec![(replica.id, hash)])).collect())
+            let points = replica.hashes().points().into_iter();
+            (replica.shard(), points.map(|(index, hash)| (index, vec![(replica.id(), hash)])).collect())
         })
         .take(SHARDS_MAX)
         .collect()
@@ -150,7 +150,7 @@ impl<R: Runtime> DivergenceChecker<R> {
     fn other_nodes(&self, shard: u32) -> Vec<u32> {
         let guard = self.replicas.serving();
         let replica = guard.as_ref().and_then(|serving| serving.replicas.get(shard));
-        replica.map(|replica| replica.source.others.borrow().clone()).unwrap_or_default()
+        replica.map(|replica| replica.source().others.borrow().clone()).unwrap_or_default()
     }
 
     fn replica_on(&self, shard: u32, node: u32) -> Option<ReplicaId> {
@@ -160,7 +160,7 @@ impl<R: Runtime> DivergenceChecker<R> {
 
     async fn handle_divergence(&self, shard: u32, reported: &HashesByIndex) {
         let voters =
-            self.replicas.inspect(shard, |replica| replica.raft.configuration().all_voters().collect());
+            self.replicas.inspect(shard, |replica| replica.raft().configuration().all_voters().collect());
         let Some(voters): Option<Vec<ReplicaId>> = voters else { return };
         for (index, hashes) in reported {
             match compare(hashes, &voters) {
@@ -196,7 +196,7 @@ impl<R: Runtime> DivergenceChecker<R> {
 
     /// Quarantines the replicas that differ from the majority's hash.
     async fn quarantine(&self, shard: u32, index: u64, hash: u64, replicas: &[ReplicaId]) {
-        let Some(own) = self.replicas.inspect(shard, |replica| replica.id) else { return };
+        let Some(own) = self.replicas.inspect(shard, |replica| replica.id()) else { return };
         let point = v1::AppliedHash { shard, index, state_hash: hash };
         for replica in replicas {
             if *replica == own {
@@ -214,8 +214,9 @@ impl<R: Runtime> DivergenceChecker<R> {
 
     /// Quarantines the local replica if it differs from the majority's hash.
     fn on_divergence(&self, point: &v1::AppliedHash) {
-        let differs =
-            |replica: &Replica<R>| replica.hashes.at(point.index).is_some_and(|own| own != point.state_hash);
+        let differs = |replica: &Replica<R>| {
+            replica.hashes().at(point.index).is_some_and(|own| own != point.state_hash)
+        };
         self.replicas.with_replica(point.shard, |replica| {
             if differs(replica) {
                 let reason =
@@ -233,7 +234,7 @@ impl<R: Runtime> DivergenceChecker<R> {
         let guard = self.replicas.serving();
         let own = |point: &v1::AppliedHash| {
             let replica = guard.as_ref()?.replicas.get(point.shard)?;
-            let known = replica.hashes.at(point.index).filter(|_| !replica.is_quarantined())?;
+            let known = replica.hashes().at(point.index).filter(|_| !replica.is_quarantined())?;
             Some(v1::AppliedHash { state_hash: known, ..*point })
         };
         let hashes = request.hashes.iter().filter_map(own).collect();
@@ -261,7 +262,7 @@ impl<R: Runtime> DivergenceChecker<R> {
             self.runtime.sleep(VERIFY_RETRY).await;
         }
         let (index, hashes) = best.unwrap_or_default();
-        let members = self.replicas.inspect(shard, |replica| replica.raft.configuration().members());
+        let members = self.replicas.inspect(shard, |replica| replica.raft().configuration().members());
         let members = members.unwrap_or_default();
         let replicas: Vec<v1::ReplicaHash> = members
             .iter()
@@ -291,7 +292,7 @@ mod tests {
     /// A checker whose replica of shard 1 is a follower with the hash 5 at index 1.
     async fn checker(context: &TestContext) -> Rc<DivergenceChecker<SimRuntime>> {
         context.serve(3).await;
-        context.replicas.with_replica(1, |replica| replica.hashes.reset(1, 5));
+        context.replicas.with_replica(1, |replica| replica.hashes_mut().reset(1, 5));
         Rc::new(DivergenceChecker::new(
             context.runtime.clone(),
             context.lifecycle.clone(),

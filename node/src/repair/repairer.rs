@@ -57,7 +57,7 @@ impl<R: Runtime> Repairer<R> {
         let shard = ShardId(request.shard);
         let store = self.replicas.inspect(request.shard, |replica| {
             // Applied entries are committed, so a version identifies one value. A corrupt state must not spread.
-            (!replica.is_quarantined()).then(|| replica.store.clone())
+            (!replica.is_quarantined()).then(|| replica.store().clone())
         });
         let Some(store) = store.flatten() else {
             return responder.fail(&Failure::not_ready("this node has no usable replica of the shard"));
@@ -82,7 +82,7 @@ impl<R: Runtime> Repairer<R> {
     async fn repair(&self, store: &Store<R>, damage: Damage) {
         match damage {
             Damage::Value { shard, key, slot, corruption } => {
-                let source = self.replicas.inspect(shard.0, |replica| replica.source.clone());
+                let source = self.replicas.inspect(shard.0, |replica| replica.source().clone());
                 if let Some(source) = source {
                     source.mend(&key, &slot, &corruption).await;
                 }
@@ -94,7 +94,7 @@ impl<R: Runtime> Repairer<R> {
                 tracing::error!(%shard, ?entries, %corruption, "a part of the log is corrupt");
                 let last = entries.map_or(Index(0), |(_, last)| last);
                 let meta = self.replicas.with_replica(shard.0, |replica| {
-                    if last.0 > replica.applied.0 {
+                    if last.0 > replica.applied().0 {
                         self.suspects.suspect_replica(
                             replica,
                             Suspicion::NeedsSnapshot,

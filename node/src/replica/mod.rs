@@ -39,6 +39,7 @@ use crate::replica::source::Source;
 use crate::replica::startup::Startup;
 use crate::replica::suspect::SuspectMark;
 
+mod accessors;
 pub(crate) mod admin;
 pub(crate) mod applying;
 pub(crate) mod blocked;
@@ -57,6 +58,7 @@ pub(crate) mod source;
 mod startup;
 pub(crate) mod suspect;
 pub(crate) mod transaction;
+pub(crate) mod unconfirmed;
 mod view_shares;
 pub(crate) mod views;
 
@@ -67,26 +69,26 @@ const HANDOVER_MAX: Duration = Duration::from_secs(1);
 ///
 /// Invariant: `applied <= apply_through`, and both only grow.
 pub(crate) struct Replica<R: Runtime> {
-    pub(crate) shard: u32,
-    pub(crate) id: krita_raft::ReplicaId,
+    shard: u32,
+    id: krita_raft::ReplicaId,
     /// Position among the logs of this core.
-    pub(crate) log: usize,
-    pub(crate) raft: Raft<Payload>,
-    pub(crate) machine: ShardMachine,
-    pub(crate) store: Store<R>,
+    log: usize,
+    raft: Raft<Payload>,
+    machine: ShardMachine,
+    store: Store<R>,
     /// Where values are read.
-    pub(crate) source: Rc<Source<R>>,
+    source: Rc<Source<R>>,
     /// Recent hashes of the applied state.
-    pub(crate) hashes: Hashes,
+    hashes: Hashes,
     lifecycle: ReplicaLifecycle,
     removal_watch: RemovalWatch,
-    /// This node and core, for answers.
-    pub(crate) served_by: v1::ServedBy,
-    pub(crate) leader: Option<krita_raft::ReplicaId>,
+    /// This node and core, for replies.
+    served_by: v1::ServedBy,
+    leader: Option<krita_raft::ReplicaId>,
     /// When the last leader was lost.
     led_until: Option<Instant>,
-    pub(crate) applied: Index,
-    pub(crate) applied_term: Term,
+    applied: Index,
+    applied_term: Term,
     apply_through: Index,
     /// Applying waits for entries or versions that are being read.
     apply_paused: bool,
@@ -97,7 +99,7 @@ pub(crate) struct Replica<R: Runtime> {
     /// Versions that were read for the next entry.
     fetched_versions: Option<FetchedVersions>,
     /// Number of shards of the cluster.
-    pub(crate) shard_count: u32,
+    shard_count: u32,
     startup: Startup,
     log_time: LogTime,
     proposals: Proposals,
@@ -109,13 +111,13 @@ pub(crate) struct Replica<R: Runtime> {
     /// Keys were freed since `blocked` was looked at.
     has_freed_keys: bool,
     next_token: u64,
-    /// The core's list of replicas with output has it.
-    pub(crate) is_dirty: bool,
+    /// It is on the core's list of replicas that may have output.
+    is_dirty: bool,
     /// Notified when `unflushed` reaches 0.
     flushed: Notify,
     /// The number of readies that wait for a log write.
     unflushed: usize,
-    pub(crate) generation: u64,
+    generation: u64,
     /// No automatic leadership transfer starts before this.
     next_transfer_at: Instant,
     /// Became leader since the last check.
@@ -203,59 +205,6 @@ impl<R: Runtime> Replica<R> {
         replica
     }
 
-    pub(crate) fn shard(&self) -> u32 {
-        self.shard
-    }
-
-    pub(crate) fn id(&self) -> krita_raft::ReplicaId {
-        self.id
-    }
-
-    /// The position of the replica's log among the logs of this core.
-    pub(crate) fn log(&self) -> usize {
-        self.log
-    }
-
-    pub(crate) fn raft(&self) -> &Raft<Payload> {
-        &self.raft
-    }
-
-    /// For input to Raft. The caller must mark the replica dirty; output is taken only through [`Self::ready`].
-    pub(crate) fn raft_mut(&mut self) -> &mut Raft<Payload> {
-        &mut self.raft
-    }
-
-    pub(crate) fn machine(&self) -> &ShardMachine {
-        &self.machine
-    }
-
-    pub(crate) fn store(&self) -> &Store<R> {
-        &self.store
-    }
-
-    pub(crate) fn source(&self) -> &Rc<Source<R>> {
-        &self.source
-    }
-
-    pub(crate) fn leader(&self) -> Option<krita_raft::ReplicaId> {
-        self.leader
-    }
-
-    /// The index of the last applied entry.
-    pub(crate) fn applied(&self) -> Index {
-        self.applied
-    }
-
-    /// The generation of the shard's assignment to its log, which checkpoints record.
-    pub(crate) fn generation(&self) -> u64 {
-        self.generation
-    }
-
-    /// Records that the core has taken the replica off its list of dirty replicas.
-    pub(crate) fn clear_dirty(&mut self) {
-        self.is_dirty = false;
-    }
-
     /// The metadata of a checkpoint at the applied index.
     pub(crate) fn checkpoint_meta(&self) -> CheckpointMeta {
         CheckpointMeta {
@@ -309,10 +258,6 @@ impl<R: Runtime> Replica<R> {
     /// See [`LogTime::is_even_since`].
     pub(crate) fn has_even_time_since(&self, then: Instant) -> bool {
         self.log_time.is_even_since(then)
-    }
-
-    pub(crate) fn lifecycle(&self) -> &ReplicaLifecycle {
-        &self.lifecycle
     }
 
     /// See [`ReplicaLifecycle::is_quarantined`].

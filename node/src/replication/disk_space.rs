@@ -72,7 +72,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         Some(disk_full(&nodes, self.node.config().disk_reserve_bytes))
     }
 
-    /// Whether values that a leader has already accepted, and that have waited this long for space, may use the reserve.
+    /// Whether values that a leader has already accepted may use the reserve, after waiting this long for space.
     pub(crate) async fn may_use_reserve(&self, waited: Duration) -> bool {
         let free_bytes = self.runtime.available_bytes(&self.node.config().data_directory).await;
         let Config { disk_reserve_bytes, segment_bytes, .. } = *self.node.config();

@@ -1,8 +1,8 @@
 //! A request's way to its shard: on this core, on another core, or on another node.
 
 pub(crate) mod ask;
+pub(crate) mod fallback;
 mod node_requests;
 pub(crate) mod router;
 mod tenants;
-pub(crate) mod unconfirmed;
 pub(crate) mod writes;

@@ -22,7 +22,7 @@ use crate::replica::Replica;
 use crate::replica::reads::{self, PendingRead, Read};
 use crate::replica::request::{ShardOperation, ShardRequest};
 use crate::replica::responder::{ReplySink, Responder};
-use crate::requests::unconfirmed::Unconfirmed;
+use crate::replica::unconfirmed::Unconfirmed;
 use crate::server::backend::Backend as _;
 use crate::transaction::settle_write;
 
@@ -104,7 +104,7 @@ impl<R: Runtime> Core<R> {
         let may_skip_quorum = request.consistency == v1::Consistency::Any
             || matches!(request.operation, ShardOperation::Scan(_));
         let request = match may_skip_quorum && request.is_read() {
-            true => match self.answer_unconfirmed(replica, request) {
+            true => match replica.answer_unconfirmed(request) {
                 Unconfirmed::No(request) => request,
                 Unconfirmed::Held(scan) => return replica.serve_held(scan, responder),
                 Unconfirmed::Released => return responder.message(&v1::ScanReply::default()),
@@ -121,9 +121,9 @@ impl<R: Runtime> Core<R> {
             false => request,
         };
         if let ShardOperation::Recover(recovery) = &request.operation
-            && recovery.replica == replica.id
+            && recovery.replica == replica.id()
         {
-            let (core, shard, recovery) = (self.clone(), replica.shard, recovery.clone());
+            let (core, shard, recovery) = (self.clone(), replica.shard(), recovery.clone());
             let recover = async move {
                 responder.result(core.cluster.recovery.recover(&core, shard, &recovery, deadline).await);
             };
@@ -150,7 +150,7 @@ impl<R: Runtime> Core<R> {
                 self.submit_write(replica, write, deadline, responder);
                 self.replicas.mark_dirty(replica);
             }
-            other => self.begin_task(request.tenant, replica.shard, other, deadline, responder),
+            other => self.begin_task(request.tenant, replica.shard(), other, deadline, responder),
         }
     }
 

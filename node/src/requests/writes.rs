@@ -46,7 +46,7 @@ impl<R: Runtime> Core<R> {
         let has_value_condition =
             write.operations.iter().any(|operation| matches!(operation.condition, Some(Condition::Value(_))));
         if has_value_condition || !write.changes_data() {
-            let (core, shard) = (self.clone(), replica.shard);
+            let (core, shard) = (self.clone(), replica.shard());
             self.runtime.spawn(TaskClass::Foreground, "resolve-write", async move {
                 core.resolve_and_propose(shard, write, deadline, responder).await;
             });
@@ -69,7 +69,7 @@ impl<R: Runtime> Core<R> {
             Err(failure) => return responder.fail(&failure),
         };
         if !write.changes_data() {
-            self.replicas.with_replica(shard, |replica| match as_of.check(&replica.source) {
+            self.replicas.with_replica(shard, |replica| match as_of.check(replica.source()) {
                 Ok(()) => replica.answer_reads(write, responder),
                 Err(failure) => responder.fail(&failure),
             });
@@ -107,7 +107,7 @@ impl<R: Runtime> Core<R> {
     ) -> Result<(), Failure> {
         let source = self
             .replicas
-            .inspect(shard, |replica| replica.source.clone())
+            .inspect(shard, |replica| replica.source().clone())
             .ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
         for (position, operation) in write.operations.iter_mut().enumerate() {
             let Some(Condition::Value(wanted)) = &operation.condition else { continue };
@@ -134,7 +134,7 @@ impl<R: Runtime> Core<R> {
 
     /// Waits until no transaction is about to write the key: it may have been decided.
     async fn not_kept(&self, shard: u32, key: &[u8], deadline: Instant) -> Result<(), Failure> {
-        while self.replicas.inspect(shard, |replica| replica.machine.is_written(key)) == Some(true) {
+        while self.replicas.inspect(shard, |replica| replica.machine().is_written(key)) == Some(true) {
             if self.runtime.now() > deadline {
                 return Err(Failure::deadline());
             }

@@ -124,7 +124,7 @@ impl<R: Runtime> ReplicaOpener<R> {
             for shard in shards {
                 let changes = read_membership_changes(&opened.store, &shard.shard).await?;
                 let replica = self.restore(&cluster, &opened.store, logs.len(), shard, changes, timing())?;
-                replicas.insert(replica.shard, replica);
+                replicas.insert(replica.shard(), replica);
             }
             logs.push(LogWriter::new(opened));
         }
