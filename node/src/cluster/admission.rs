@@ -14,9 +14,8 @@ use krita_proto::v1::cluster_change::Change;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::failure::Failure;
-use crate::cluster::Handles;
 use crate::cluster::host::ShardRequests;
-use crate::context::ReplicaSet;
+use crate::context::{Handles, ReplicaSet};
 use crate::identity::NodeUuid;
 use crate::meta::wire::join_from_wire;
 use crate::peers::cluster::Cluster;

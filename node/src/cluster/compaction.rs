@@ -12,11 +12,10 @@ use krita_proto::v1;
 use krita_runtime::{CoreId, Runtime, TaskClass};
 
 use crate::base::failure::Failure;
-use crate::cluster::Handles;
 use crate::cluster::host::{Checkpoints, CoreRequests};
 use crate::context::compaction::ManualCompaction;
 use crate::context::messages::NodeRequest;
-use crate::context::{Lifecycle, ReplicaSet};
+use crate::context::{Handles, Lifecycle, ReplicaSet};
 
 pub(crate) struct Compactor<R: Runtime> {
     runtime: R,

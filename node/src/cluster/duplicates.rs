@@ -17,8 +17,8 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::base::failure::NodeFailure;
 use crate::cluster::links::NodeLinks;
-use crate::cluster::{Handles, member_cache};
-use crate::context::{Lifecycle, LocalNode, ReplicaSet};
+use crate::cluster::member_cache;
+use crate::context::{Handles, Lifecycle, LocalNode, ReplicaSet};
 use crate::identity::{ClusterRecord, Identity, NodeUuid};
 use crate::peers::Peers;
 use crate::replication::node_removal::REMOVED_FILE;

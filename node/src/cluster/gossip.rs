@@ -22,11 +22,10 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::base::clock::milliseconds;
 use crate::base::failure::NodeFailure;
-use crate::cluster::Handles;
 use crate::cluster::status::DISK_STALL_MS;
 use crate::config::Config;
 use crate::context::messages::CoreMessage;
-use crate::context::{CoreMesh, Lifecycle, LocalNode, MetaView, ReplicaSet};
+use crate::context::{CoreMesh, Handles, Lifecycle, LocalNode, MetaView, ReplicaSet};
 use crate::identity::NodeUuid;
 use crate::peers::Peers;
 use crate::peers::cluster::Cluster;

@@ -8,10 +8,9 @@ use std::time::Duration;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::cluster::Handles;
 use crate::cluster::links::NodeLinks;
 use crate::cluster::reports::describe;
-use crate::context::ReplicaSet;
+use crate::context::{Handles, ReplicaSet};
 use crate::identity::{ClusterRecord, Joined};
 use crate::meta::wire::node_to_wire;
 use crate::meta::{MetaState, NodeDescription};

@@ -15,17 +15,8 @@
 //! | [`status`], [`status_log`], [`readiness`], [`scrape`] | every core | report on the node |
 //! | [`compaction`] | every core | runs a manual compaction |
 //!
-//! A component takes what it needs from [`Handles`] when it is built. It reaches the rest of the node through the
+//! A component takes what it needs from `context::Handles` when it is built. It reaches the rest of the node through the
 //! traits in [`host`]. Those are arguments of its methods, because their implementation owns the component.
-
-use std::rc::Rc;
-
-use krita_runtime::Runtime;
-
-use crate::context::{CoreMesh, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig};
-use crate::metrics::CoreMetrics;
-use crate::peers::Peers;
-use crate::replica::source::Counters;
 
 pub(crate) mod admission;
 pub(crate) mod bootstrap;
@@ -50,18 +41,3 @@ pub(crate) mod status_log;
 #[cfg(test)]
 mod tests;
 mod version_floor;
-
-/// The argument of the components' constructors. Each component stores only the handles that it uses.
-pub(crate) struct Handles<'a, R: Runtime> {
-    pub(crate) runtime: &'a R,
-    pub(crate) node: &'a Rc<LocalNode>,
-    pub(crate) lifecycle: &'a Rc<Lifecycle>,
-    pub(crate) replicas: &'a Rc<ReplicaSet<R>>,
-    pub(crate) clock: &'a Rc<LogClock<R>>,
-    pub(crate) mesh: &'a Rc<CoreMesh<R>>,
-    pub(crate) meta: &'a Rc<MetaView>,
-    pub(crate) running: &'a Rc<RunningConfig>,
-    pub(crate) peers: &'a Rc<Peers<R>>,
-    pub(crate) counters: &'a Rc<Counters>,
-    pub(crate) metrics: &'a Rc<CoreMetrics>,
-}

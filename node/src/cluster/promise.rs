@@ -13,8 +13,7 @@ use futures_util::lock::Mutex;
 use krita_runtime::Runtime;
 
 use crate::base::failure::NodeFailure;
-use crate::cluster::Handles;
-use crate::context::RunningConfig;
+use crate::context::{Handles, RunningConfig};
 use crate::peers::PROMISE_UNSAID;
 
 const FILE: &str = "promised-ms";

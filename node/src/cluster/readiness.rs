@@ -13,10 +13,9 @@ use std::rc::Rc;
 use krita_proto::condition;
 use krita_runtime::{CoreId, Runtime};
 
-use crate::cluster::Handles;
 use crate::cluster::host::CoreRequests;
 use crate::context::messages::NodeRequest;
-use crate::context::{Lifecycle, LocalNode, MetaView, ReplicaSet, Serving};
+use crate::context::{Handles, Lifecycle, LocalNode, MetaView, ReplicaSet, Serving};
 use crate::meta::FEATURE_MIN;
 use crate::peers::Peers;
 

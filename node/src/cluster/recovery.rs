@@ -14,11 +14,10 @@ use krita_raft::{Configuration, Index, ReplicaId};
 use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
-use crate::cluster::Handles;
 use crate::cluster::host::MetaGroup;
 use crate::cluster::meta_leader::health::is_heard;
 use crate::cluster::meta_service::MetaService;
-use crate::context::{LogClock, ReplicaSet};
+use crate::context::{Handles, LogClock, ReplicaSet};
 use crate::meta::change::MetaChange;
 use crate::meta::recovery::Recovery;
 use crate::meta::{Command, MemberState, MetaState, NodeNumber, ShardNumber, node_of};

@@ -11,14 +11,13 @@ use std::time::Duration;
 
 use krita_runtime::Runtime;
 
-use crate::cluster::Handles;
 use crate::cluster::downgrade_guard::DowngradeGuard;
 use crate::cluster::host::MembershipFollower;
 use crate::cluster::joining::JoinClient;
 use crate::cluster::links::NodeLinks;
 use crate::cluster::member_cache::{self, MemberCache};
 use crate::context::messages::CoreMessage;
-use crate::context::{CoreMesh, Lifecycle, LocalNode, MetaView, ReplicaSet};
+use crate::context::{CoreMesh, Handles, Lifecycle, LocalNode, MetaView, ReplicaSet};
 use crate::meta::{META_SHARD, MetaState};
 use crate::peers::Peers;
 

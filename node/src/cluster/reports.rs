@@ -8,9 +8,8 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 
-use crate::cluster::Handles;
 use crate::cluster::host::ShardRequests;
-use crate::context::{Lifecycle, MetaView, ReplicaSet};
+use crate::context::{Handles, Lifecycle, MetaView, ReplicaSet};
 use crate::meta::wire::node_to_wire;
 use crate::meta::{FEATURE_MIN, NodeDescription, NodeNumber};
 

@@ -10,10 +10,9 @@ use krita_raft::RoleKind;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::base::clock::median_ahead_ms;
-use crate::cluster::Handles;
 use crate::cluster::host::CoreRequests;
 use crate::context::messages::NodeRequest;
-use crate::context::{LocalNode, MetaView, ReplicaSet, RunningConfig, Serving};
+use crate::context::{Handles, LocalNode, MetaView, ReplicaSet, RunningConfig, Serving};
 use crate::metrics::sample::CoreSample;
 use crate::metrics::table::Id;
 use crate::metrics::{CoreMetrics, text};
@@ -44,7 +43,7 @@ pub(crate) struct Scraper<R: Runtime> {
 }
 
 impl<R: Runtime> Scraper<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>, views: Rc<Views<R>>, memory: MemoryBudget) -> Self {
+    pub(crate) fn new(handles: &Handles<'_, R>, memory: MemoryBudget) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             cores: handles.mesh.cores(),
@@ -55,7 +54,7 @@ impl<R: Runtime> Scraper<R> {
             peers: handles.peers.clone(),
             counters: handles.counters.clone(),
             metrics: handles.metrics.clone(),
-            views,
+            views: handles.views.clone(),
             memory,
         }
     }

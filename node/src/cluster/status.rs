@@ -9,11 +9,10 @@ use krita_raft::RoleKind;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::base::failure::Failure;
-use crate::cluster::Handles;
 use crate::cluster::host::CoreRequests;
 use crate::cluster::readiness::ReadinessCheck;
 use crate::context::messages::NodeRequest;
-use crate::context::{Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig, Serving};
+use crate::context::{Handles, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig, Serving};
 use crate::identity::Member;
 use crate::meta::META_SHARD;
 use crate::metrics::CoreMetrics;

@@ -6,11 +6,10 @@ use std::time::Duration;
 use krita_proto::condition;
 use krita_runtime::Runtime;
 
-use crate::cluster::Handles;
 use crate::cluster::gossip::GossipService;
 use crate::cluster::host::CoreRequests;
 use crate::cluster::status::StatusReporter;
-use crate::context::{Lifecycle, LocalNode};
+use crate::context::{Handles, Lifecycle, LocalNode};
 use crate::meta::META_SHARD;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,6 +5,15 @@
 //!
 //! All tasks of a core run on one thread, so the handles use `Cell` and `RefCell`. No borrow is held across an await.
 
+use std::rc::Rc;
+
+use krita_runtime::Runtime;
+
+use crate::metrics::CoreMetrics;
+use crate::peers::Peers;
+use crate::replica::source::Counters;
+use crate::replica::views::Views;
+
 pub(crate) mod compaction;
 mod lifecycle;
 mod local_node;
@@ -25,3 +34,19 @@ pub(crate) use mesh::CoreMesh;
 pub(crate) use meta_view::MetaView;
 pub(crate) use replica_set::{ReplicaSet, Serving};
 pub(crate) use running_config::RunningConfig;
+
+/// The argument of the components' constructors. Each component stores only the handles that it uses.
+pub(crate) struct Handles<'a, R: Runtime> {
+    pub(crate) runtime: &'a R,
+    pub(crate) node: &'a Rc<LocalNode>,
+    pub(crate) lifecycle: &'a Rc<Lifecycle>,
+    pub(crate) replicas: &'a Rc<ReplicaSet<R>>,
+    pub(crate) clock: &'a Rc<LogClock<R>>,
+    pub(crate) mesh: &'a Rc<CoreMesh<R>>,
+    pub(crate) meta: &'a Rc<MetaView>,
+    pub(crate) running: &'a Rc<RunningConfig>,
+    pub(crate) peers: &'a Rc<Peers<R>>,
+    pub(crate) counters: &'a Rc<Counters>,
+    pub(crate) views: &'a Rc<Views<R>>,
+    pub(crate) metrics: &'a Rc<CoreMetrics>,
+}

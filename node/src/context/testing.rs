@@ -12,14 +12,17 @@ use krita_net::MemoryBudget;
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_raft::Timing;
 use krita_runtime::sim::{HostId, SimHandoff, SimMesh, SimRuntime, Simulation, SimulationOptions};
-use krita_runtime::{CoreId, Disk as _, Runtime as _, Spawn as _, TaskClass};
+use krita_runtime::{Clock as _, CoreId, Disk as _, Runtime as _, Spawn as _, TaskClass};
 
 use crate::config::input::NodeInput;
 use crate::config::{Sources, load};
 use crate::context::messages::CoreMessage;
-use crate::context::{CoreMesh, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig};
+use crate::context::{
+    CoreMesh, Handles, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig,
+};
 use crate::identity::{ClusterId, ClusterRecord, Identity, Member, NodeUuid};
 use crate::meta::MetaState;
+use crate::metrics::CoreMetrics;
 use crate::peers::Peers;
 use crate::peers::cluster::{self, Cluster};
 use crate::replica::responder::{ReplySink, Responder};
@@ -34,7 +37,6 @@ const TEST_DURATION_MAX: Duration = Duration::from_secs(3600);
 type Endpoint = SimMesh<CoreMessage<SimHandoff>>;
 
 /// The handles of core 0 of a node with two cores, which does not serve yet.
-#[allow(dead_code, reason = "each test uses only some of the handles")]
 pub(crate) struct TestContext {
     pub(crate) simulation: Simulation,
     pub(crate) host: HostId,
@@ -49,12 +51,45 @@ pub(crate) struct TestContext {
     pub(crate) peers: Rc<Peers<SimRuntime>>,
     pub(crate) counters: Rc<Counters>,
     pub(crate) views: Rc<Views<SimRuntime>>,
+    pub(crate) metrics: Rc<CoreMetrics>,
     pub(crate) opener: Rc<ReplicaOpener<SimRuntime>>,
     /// The endpoint of core 1, to receive what core 0 sends.
     pub(crate) other_core: Endpoint,
 }
 
 impl TestContext {
+    pub(crate) fn handles(&self) -> Handles<'_, SimRuntime> {
+        let Self {
+            runtime,
+            node,
+            lifecycle,
+            replicas,
+            clock,
+            mesh,
+            meta,
+            running,
+            peers,
+            counters,
+            views,
+            metrics,
+            ..
+        } = self;
+        Handles {
+            runtime,
+            node,
+            lifecycle,
+            replicas,
+            clock,
+            mesh,
+            meta,
+            running,
+            peers,
+            counters,
+            views,
+            metrics,
+        }
+    }
+
     /// A new cluster in which this is node 1. Every node has a replica of shard 0 and of the data shards 1 and 2; here
     /// they are all in log 0, on core 0. The other nodes do not run.
     pub(crate) fn cluster(&self, nodes: u8) -> Arc<Cluster> {
@@ -177,6 +212,7 @@ pub(crate) fn run_with_config(settings: &str, test: impl AsyncFnOnce(TestContext
         counters.clone(),
         views.clone(),
     ));
+    let metrics_clock = runtime.clone();
     let context = TestContext {
         simulation: simulation.clone(),
         host,
@@ -189,6 +225,7 @@ pub(crate) fn run_with_config(settings: &str, test: impl AsyncFnOnce(TestContext
         peers,
         counters,
         views,
+        metrics: CoreMetrics::new(move || metrics_clock.now()),
         opener,
         node,
         lifecycle,

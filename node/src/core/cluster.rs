@@ -14,7 +14,6 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::access::Caller;
 use crate::base::failure::Failure;
-use crate::cluster::Handles;
 use crate::cluster::admission::Admission;
 use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::compaction::Compactor;
@@ -27,11 +26,11 @@ use crate::cluster::readiness::ReadinessCheck;
 use crate::cluster::recovery::ShardRecovery;
 use crate::cluster::scrape::Scraper;
 use crate::cluster::status::StatusReporter;
+use crate::context::Handles;
 use crate::core::Core;
 use crate::machine::command::step::TransactionId;
 use crate::meta::{Command, META_SHARD, MetaState, Outcome};
 use crate::replica::Replica;
-use crate::replica::views::Views;
 use crate::transaction::{send_step, step_message};
 
 /// How long a metadata command may take from its proposal until it is applied.
@@ -53,7 +52,7 @@ pub(crate) struct ClusterServices<R: Runtime> {
 }
 
 impl<R: Runtime> ClusterServices<R> {
-    pub(super) fn new(handles: &Handles<'_, R>, views: Rc<Views<R>>, memory: MemoryBudget) -> Self {
+    pub(super) fn new(handles: &Handles<'_, R>, memory: MemoryBudget) -> Self {
         let duplicates = Rc::new(DuplicateDetector::new(handles));
         let gossip = Rc::new(GossipService::new(handles));
         let promises = Rc::new(Promises::new(handles));
@@ -64,7 +63,7 @@ impl<R: Runtime> ClusterServices<R> {
             admission: Rc::new(Admission::new(handles)),
             recovery: ShardRecovery::new(handles, metadata.clone()),
             status: Rc::new(StatusReporter::new(handles, readiness.clone())),
-            scraper: Scraper::new(handles, views, memory),
+            scraper: Scraper::new(handles, memory),
             compactor: Rc::new(Compactor::new(handles)),
             duplicates,
             gossip,
@@ -72,27 +71,6 @@ impl<R: Runtime> ClusterServices<R> {
             metadata,
             readiness,
         }
-    }
-}
-
-impl<R: Runtime> Core<R> {
-    /// For the constructors of the cluster components that run as tasks.
-    pub(crate) fn cluster_handles(&self) -> Handles<'_, R> {
-        let Self {
-            runtime,
-            node,
-            lifecycle,
-            replicas,
-            clock,
-            mesh,
-            meta,
-            running,
-            peers,
-            counters,
-            metrics,
-            ..
-        } = self;
-        Handles { runtime, node, lifecycle, replicas, clock, mesh, meta, running, peers, counters, metrics }
     }
 }
 

@@ -24,7 +24,9 @@ use crate::access::{Auditor, Authorizer};
 use crate::base::failure::NodeFailure;
 use crate::config::input::NodeInput;
 use crate::context::messages::CoreMessage;
-use crate::context::{CoreMesh, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig};
+use crate::context::{
+    CoreMesh, Handles, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig,
+};
 use crate::core::cluster::ClusterServices;
 use crate::core::transaction_host::TransactionHost;
 use crate::identity::Identity;
@@ -33,7 +35,7 @@ use crate::peers::Peers;
 use crate::repair::Repair;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
-use crate::replication::{Handles, Replication};
+use crate::replication::Replication;
 use crate::server::executor::Executor;
 use crate::server::http::HttpFrontEnd;
 use crate::storage::open::ReplicaOpener;
@@ -138,24 +140,12 @@ impl<R: Runtime> Core<R> {
             peers: &peers,
             metrics: &metrics,
             views: &views,
-            opener: &opener,
-        };
-        let replication = Replication::new(&handles);
-        let repair = Repair::new(&handles, counters.clone(), &replication.suspects);
-        let handles = crate::cluster::Handles {
-            runtime: &runtime,
-            node: &node,
-            lifecycle: &lifecycle,
-            replicas: &replicas,
             clock: &clock,
-            mesh: &mesh,
-            meta: &meta,
-            running: &running,
-            peers: &peers,
             counters: &counters,
-            metrics: &metrics,
         };
-        let cluster = ClusterServices::new(&handles, views.clone(), memory.clone());
+        let replication = Replication::new(&handles, opener.clone());
+        let repair = Repair::new(&handles, &replication.suspects);
+        let cluster = ClusterServices::new(&handles, memory.clone());
         Ok(Rc::new_cyclic(|core| Self {
             transactions: TransactionService::new(TransactionHost {
                 runtime: runtime.clone(),
@@ -190,5 +180,38 @@ impl<R: Runtime> Core<R> {
             views,
             fell_back_at: Cell::new(None),
         }))
+    }
+
+    /// For the constructors of the components that run as tasks.
+    pub(crate) fn handles(&self) -> Handles<'_, R> {
+        let Self {
+            runtime,
+            node,
+            lifecycle,
+            replicas,
+            clock,
+            mesh,
+            meta,
+            running,
+            peers,
+            counters,
+            views,
+            metrics,
+            ..
+        } = self;
+        Handles {
+            runtime,
+            node,
+            lifecycle,
+            replicas,
+            clock,
+            mesh,
+            meta,
+            running,
+            peers,
+            counters,
+            views,
+            metrics,
+        }
     }
 }

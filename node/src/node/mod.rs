@@ -83,7 +83,7 @@ pub async fn run_first_core<R: Runtime>(
     }
     on_started();
     let (status, gossip) = (core.cluster.status.clone(), core.cluster.gossip.clone());
-    let logger = StatusLogger::new(&core.cluster_handles(), status, gossip, core.clone());
+    let logger = StatusLogger::new(&core.handles(), status, gossip, core.clone());
     core.runtime.spawn(TaskClass::Background, "status-log", logger.run());
     core.lifecycle.ended().await
 }

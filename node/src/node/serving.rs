@@ -18,7 +18,7 @@ use crate::peers::cluster::Cluster;
 impl<R: Runtime> Startup for Rc<Core<R>> {
     fn start_serving(&self, serve: Arc<Serve>) {
         self.begin_serving(serve);
-        let refresher = MembershipRefresher::new(&self.cluster_handles(), self.clone());
+        let refresher = MembershipRefresher::new(&self.handles(), self.clone());
         self.runtime.spawn(TaskClass::Background, "refresh-membership", refresher.run());
     }
 }
@@ -85,15 +85,15 @@ impl<R: Runtime> Core<R> {
             self.replication.membership.clone().query_removals(),
         );
         let core = self.clone();
-        let reporter = Reporter::new(&self.cluster_handles(), self.clone());
+        let reporter = Reporter::new(&self.handles(), self.clone());
         let report = reporter.report_token_uses(move || core.authorizer.take_used());
         self.runtime.spawn(TaskClass::Background, "token-uses", report);
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "transactions", core.transactions.resolver.clone().run());
         if self.node.is_first_core() {
-            let leader = MetaLeader::new(&self.cluster_handles(), self.clone());
+            let leader = MetaLeader::new(&self.handles(), self.clone());
             self.runtime.spawn(TaskClass::Foreground, "lead", leader.run());
-            let reporter = Reporter::new(&self.cluster_handles(), self.clone());
+            let reporter = Reporter::new(&self.handles(), self.clone());
             self.runtime.spawn(TaskClass::Background, "describe", reporter.report_description());
             self.runtime.spawn(
                 TaskClass::Background,

@@ -11,8 +11,7 @@ use std::rc::Rc;
 
 use krita_runtime::Runtime;
 
-use crate::replica::source::Counters;
-use crate::replication::Handles;
+use crate::context::Handles;
 use crate::replication::suspects::SuspectTracker;
 
 mod divergence;
@@ -35,16 +34,12 @@ pub(crate) struct Repair<R: Runtime> {
 
 impl<R: Runtime> Repair<R> {
     /// Builds the components. It starts no task.
-    pub(crate) fn new(
-        handles: &Handles<'_, R>,
-        counters: Rc<Counters>,
-        suspects: &Rc<SuspectTracker<R>>,
-    ) -> Self {
+    pub(crate) fn new(handles: &Handles<'_, R>, suspects: &Rc<SuspectTracker<R>>) -> Self {
         let runtime = || handles.runtime.clone();
         let lifecycle = || handles.lifecycle.clone();
         let replicas = || handles.replicas.clone();
         let peers = || handles.peers.clone();
-        let (node, mesh) = (handles.node.clone(), handles.mesh.clone());
+        let (node, mesh, counters) = (handles.node.clone(), handles.mesh.clone(), handles.counters.clone());
         let divergence = DivergenceChecker::new(
             runtime(),
             lifecycle(),

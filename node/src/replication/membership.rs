@@ -31,7 +31,7 @@ use krita_runtime::{Runtime, TaskClass};
 use crate::base::events;
 use crate::base::failure::Failure;
 use crate::base::wire::GroupMessage;
-use crate::context::{Lifecycle, LocalNode, ReplicaSet, Serving};
+use crate::context::{Handles, Lifecycle, LocalNode, ReplicaSet, Serving};
 use crate::meta::{JobKind, ShardNumber, node_of, shard_of};
 use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
@@ -39,7 +39,6 @@ use crate::peers::replica_notes::Note;
 use crate::replica::responder::Responder;
 use crate::replica::views::Views;
 use crate::replica::{Replica, raft_time};
-use crate::replication::Handles;
 use crate::replication::snapshot_receiver::SnapshotReceiver;
 use crate::replication::timing::RaftTiming;
 use crate::storage::open::{Opened, ReplicaOpener, new_shard, recovered_fresh};
@@ -87,6 +86,7 @@ pub(crate) struct ReplicaMembership<R: Runtime> {
 impl<R: Runtime> ReplicaMembership<R> {
     pub(super) fn new(
         handles: &Handles<'_, R>,
+        opener: Rc<ReplicaOpener<R>>,
         timing: Rc<RaftTiming<R>>,
         snapshot_receiver: Rc<SnapshotReceiver<R>>,
     ) -> Self {
@@ -97,7 +97,7 @@ impl<R: Runtime> ReplicaMembership<R> {
             replicas: handles.replicas.clone(),
             peers: handles.peers.clone(),
             views: handles.views.clone(),
-            opener: handles.opener.clone(),
+            opener,
             timing,
             snapshot_receiver,
             changing: RefCell::default(),

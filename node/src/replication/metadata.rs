@@ -9,11 +9,10 @@ use krita_raft::Term;
 use krita_runtime::Runtime;
 
 use crate::context::messages::CoreMessage;
-use crate::context::{CoreMesh, Lifecycle, LocalNode, MetaView, ReplicaSet};
+use crate::context::{CoreMesh, Handles, Lifecycle, LocalNode, MetaView, ReplicaSet};
 use crate::meta::{META_SHARD, MetaState, Setting};
 use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
-use crate::replication::Handles;
 use crate::replication::node_removal::NodeRemoval;
 use crate::replication::snapshot_sender::SnapshotSender;
 use crate::replication::timing::RaftTiming;

@@ -7,10 +7,7 @@ use std::rc::Rc;
 
 use krita_runtime::Runtime;
 
-use crate::context::{CoreMesh, Lifecycle, LocalNode, MetaView, ReplicaSet, RunningConfig};
-use crate::metrics::CoreMetrics;
-use crate::peers::Peers;
-use crate::replica::views::Views;
+use crate::context::Handles;
 use crate::replication::admin_commands::AdminCommands;
 use crate::replication::checkpointer::Checkpointer;
 use crate::replication::disk_space::DiskSpaceMonitor;
@@ -60,24 +57,9 @@ pub(crate) struct Replication<R: Runtime> {
     pub(crate) timing: Rc<RaftTiming<R>>,
 }
 
-/// The arguments of [`Replication::new`].
-pub(crate) struct Handles<'a, R: Runtime> {
-    pub(crate) runtime: &'a R,
-    pub(crate) node: &'a Rc<LocalNode>,
-    pub(crate) lifecycle: &'a Rc<Lifecycle>,
-    pub(crate) running: &'a Rc<RunningConfig>,
-    pub(crate) replicas: &'a Rc<ReplicaSet<R>>,
-    pub(crate) mesh: &'a Rc<CoreMesh<R>>,
-    pub(crate) meta: &'a Rc<MetaView>,
-    pub(crate) peers: &'a Rc<Peers<R>>,
-    pub(crate) metrics: &'a Rc<CoreMetrics>,
-    pub(crate) views: &'a Rc<Views<R>>,
-    pub(crate) opener: &'a Rc<ReplicaOpener<R>>,
-}
-
 impl<R: Runtime> Replication<R> {
     /// Builds the components. It starts no task.
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+    pub(crate) fn new(handles: &Handles<'_, R>, opener: Rc<ReplicaOpener<R>>) -> Self {
         let runtime = || handles.runtime.clone();
         let node = || handles.node.clone();
         let lifecycle = || handles.lifecycle.clone();
@@ -103,7 +85,12 @@ impl<R: Runtime> Replication<R> {
             group_commit: Rc::new(group_commit),
             leader_balancer: Rc::new(leader_balancer),
             log_reader: Rc::new(LogReader::new(runtime(), replicas(), suspects.clone())),
-            membership: Rc::new(ReplicaMembership::new(handles, timing.clone(), snapshot_receiver.clone())),
+            membership: Rc::new(ReplicaMembership::new(
+                handles,
+                opener,
+                timing.clone(),
+                snapshot_receiver.clone(),
+            )),
             metadata: MetadataPublisher::new(
                 handles,
                 timing.clone(),

@@ -40,20 +40,7 @@ struct Fixture {
 fn run(nodes: u8, test: impl AsyncFnOnce(Fixture) + 'static) {
     testing::run(async move |context| {
         context.serve(nodes).await;
-        let clock = context.runtime.clone();
-        let replication = Replication::new(&Handles {
-            runtime: &context.runtime,
-            node: &context.node,
-            lifecycle: &context.lifecycle,
-            running: &context.running,
-            replicas: &context.replicas,
-            mesh: &context.mesh,
-            meta: &context.meta,
-            peers: &context.peers,
-            metrics: &CoreMetrics::new(move || clock.now()),
-            views: &context.views,
-            opener: &context.opener,
-        });
+        let replication = Replication::new(&context.handles(), context.opener.clone());
         test(Fixture { context, replication, responses: Rc::default() }).await;
     });
 }

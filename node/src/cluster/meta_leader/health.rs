@@ -7,8 +7,7 @@ use std::time::Duration;
 use krita_raft::{FollowerStatus, Index, ReplicationMode};
 use krita_runtime::{Instant, Runtime};
 
-use crate::cluster::Handles;
-use crate::context::{MetaView, ReplicaSet};
+use crate::context::{Handles, MetaView, ReplicaSet};
 use crate::meta::{Command, META_SHARD, Member, MemberState, MetaState, NodeNumber, node_of};
 use crate::peers::Peers;
 use crate::peers::view::Standing;

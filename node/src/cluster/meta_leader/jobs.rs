@@ -13,9 +13,8 @@ use krita_runtime::Runtime;
 
 use super::health::Health;
 use crate::base::failure::Failure;
-use crate::cluster::Handles;
 use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::context::MetaView;
+use crate::context::{Handles, MetaView};
 use crate::meta::driver::{self, Next, ShardOrder, ShardView, Waiting};
 use crate::meta::order::{Order, to_wire, view_of};
 use crate::meta::{

@@ -14,9 +14,8 @@ use krita_runtime::{Instant, Runtime};
 use self::health::{DOWN_AFTER, HealthMonitor, StalledDisks, health_commands};
 use self::jobs::{JobCursor, JobDriver};
 use self::planning::{PlanSchedule, Rebalancer};
-use crate::cluster::Handles;
 use crate::cluster::host::{MetaGroup, ShardRequests};
-use crate::context::{Lifecycle, LogClock, MetaView};
+use crate::context::{Handles, Lifecycle, LogClock, MetaView};
 use crate::meta::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber};
 
 pub(super) mod health;

@@ -10,9 +10,8 @@ use krita_runtime::{Instant, Runtime};
 
 use super::health::{Health, HealthMonitor};
 use crate::base::failure::Failure;
-use crate::cluster::Handles;
 use crate::cluster::host::MetaGroup;
-use crate::context::{LocalNode, LogClock, MetaView, ReplicaSet};
+use crate::context::{Handles, LocalNode, LogClock, MetaView, ReplicaSet};
 use crate::meta::{
     Enters, META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version, node_of,
 };

@@ -16,7 +16,6 @@ use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, CoreId, Disk as _, Instant, Spawn as _, TaskClass};
 use prost::Message;
 
-use super::Handles;
 use super::host::{Checkpoints, CoreRequests, MembershipFollower, MetaGroup, ShardRequests, Startup};
 use crate::base::failure::Failure;
 use crate::context::messages::{NodeRequest, Serve};
@@ -24,7 +23,6 @@ use crate::context::testing::{self, TestContext};
 use crate::identity::NodeUuid;
 use crate::meta::tests::{apply, description};
 use crate::meta::{Command, Join, MetaState, NodeDescription, Outcome};
-use crate::metrics::CoreMetrics;
 use crate::peers::cluster::Cluster;
 use crate::peers::view::{Sighting, Standing, View};
 
@@ -38,7 +36,6 @@ mod status;
 /// Core 0 of node 1, whose data directory is empty.
 pub(super) struct Fixture {
     context: TestContext,
-    metrics: Rc<CoreMetrics>,
     host: Rc<FakeHost>,
 }
 
@@ -50,9 +47,7 @@ pub(super) fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
 pub(super) fn run_with_config(settings: &str, test: impl AsyncFnOnce(Fixture) + 'static) {
     testing::run_with_config(settings, async |context| {
         context.runtime.create_directory(&context.node.config().data_directory).await.unwrap();
-        let runtime = context.runtime.clone();
-        let metrics = CoreMetrics::new(move || runtime.now());
-        test(Fixture { context, metrics, host: Rc::default() }).await;
+        test(Fixture { context, host: Rc::default() }).await;
     });
 }
 
@@ -65,24 +60,6 @@ impl Deref for Fixture {
 }
 
 impl Fixture {
-    pub(super) fn handles(&self) -> Handles<'_, SimRuntime> {
-        let TestContext {
-            runtime,
-            node,
-            lifecycle,
-            replicas,
-            clock,
-            mesh,
-            meta,
-            running,
-            peers,
-            counters,
-            ..
-        } = &self.context;
-        let metrics = &self.metrics;
-        Handles { runtime, node, lifecycle, replicas, clock, mesh, meta, running, peers, counters, metrics }
-    }
-
     /// Lets the other tasks run for this much simulated time.
     pub(super) async fn pass_seconds(&self, seconds: u64) {
         self.runtime.sleep(Duration::from_secs(seconds)).await;

@@ -90,7 +90,7 @@ fn an_isolated_node_is_not_ready() {
 fn a_scrape_has_the_series_of_the_cores_that_respond() {
     run(async |fixture| {
         serve_isolated(&fixture).await;
-        let scraper = Scraper::new(&fixture.handles(), fixture.views.clone(), MemoryBudget::new(1 << 20));
+        let scraper = Scraper::new(&fixture.handles(), MemoryBudget::new(1 << 20));
         let followers = "krita_shards{role=\"follower\"}";
         let value = async |series: &str| {
             let text = scraper.render(&fixture.host, false).await;
