@@ -32,6 +32,7 @@ CATEGORIES = {
         "A temporary failure, such as no leader, overload, a full disk or a timeout. Retry later.",
     ),
     "Failed": ("FailedError", "NotApplied", "Data corruption or a bug. Check the node's log."),
+    "Add": ("AddFailed", "NotApplied", "An add violated a bound, overflowed, or found a value that is not an integer."),
 }
 
 #: Rows whose class is not simply the row's name in another case.
@@ -101,6 +102,13 @@ CONDITION = '''
         self.operation = operation
 '''
 
+ADD = '''
+    def __init__(self, message: str = "", *, retry_after: float | None = None, operation: int = 0) -> None:
+        super().__init__(message, retry_after=retry_after)
+        #: The zero-based index of the add in a batch.
+        self.operation = operation
+'''
+
 UNKNOWN = '''
     #: The client that sent the write, if it is a synchronous client.
     client: Any = None
@@ -155,6 +163,8 @@ def _from_code(code: int, message: str, retry_after: float | None, current_versi
     error_class = BY_CODE.get(code, @LAST@)
     if issubclass(error_class, ConditionFailed):
         return error_class(message, retry_after=retry_after, current_version=current_version, operation=operation)
+    if issubclass(error_class, AddFailed):
+        return error_class(message, retry_after=retry_after, operation=operation)
     return error_class(message, retry_after=retry_after)
 '''
 
@@ -197,6 +207,8 @@ def generate() -> str:
         tree.append(f"     |    +-- {base}")
         tree += [f"     |    |    +-- {class_name(row[1])}" for row in members]
         classes.append(f'\n\nclass {base}({parents}):\n    """{meaning}"""\n')
+        if category == "Add":
+            classes.append(ADD)
         classes += [row_class(row, base) for row in members]
     for row in rows:
         if row[4] == "Condition":

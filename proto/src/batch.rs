@@ -41,6 +41,7 @@ impl v1::Operation {
             Kind::Delete(delete) => Some(&delete.key),
             Kind::Get(get) => Some(&get.key),
             Kind::Check(check) => Some(&check.key),
+            Kind::Add(add) => Some(&add.key),
             Kind::CheckRange(_) => None,
         }
     }

@@ -37,6 +37,12 @@ pub enum ErrorCode {
     Internal = 14,
     /// The snapshot has expired or was released. Nothing was read.
     SnapshotEnded = 15,
+    /// The sum of an add would violate one of its bounds. Nothing was applied.
+    OutOfBounds = 16,
+    /// The sum of an add does not fit in a signed 64-bit integer. Nothing was applied.
+    IntegerOverflow = 17,
+    /// The value to which an add applies is not a signed 64-bit integer in decimal text. Nothing was applied.
+    NotAnInteger = 18,
 }
 
 /// One row of the error table.
@@ -62,7 +68,7 @@ use ErrorCode as E;
 
 /// All error codes, in numeric order.
 #[rustfmt::skip]
-pub const ERRORS: [ErrorRow; 15] = [
+pub const ERRORS: [ErrorRow; 18] = [
     row(E::InvalidArgument,   "INVALID_ARGUMENT",    3, 400, 1, false, "correct the request; docs/reference/limits.md lists the limits"),
     row(E::WrongCluster,      "WRONG_CLUSTER",       9, 421, 1, false, "check --cluster-name and the address"),
     row(E::Unauthenticated,   "UNAUTHENTICATED",    16, 401, 4, false, "pass a valid token with --token or KRITA_TOKEN"),
@@ -78,6 +84,9 @@ pub const ERRORS: [ErrorRow; 15] = [
     row(E::NotReady,          "NOT_READY",          14, 503, 5, true,  "retry when the node is ready"),
     row(E::Internal,          "INTERNAL",           13, 500, 1, false, "report this as a bug and include the node's log"),
     row(E::SnapshotEnded,     "SNAPSHOT_ENDED",     10, 410, 1, false, "open a new snapshot and read again"),
+    row(E::OutOfBounds,       "OUT_OF_BOUNDS",      11, 409, 1, false, "the sum would violate a bound; change the amount or the bound"),
+    row(E::IntegerOverflow,   "INTEGER_OVERFLOW",   11, 409, 1, false, "the sum must fit in a signed 64-bit integer; reset the counter"),
+    row(E::NotAnInteger,      "NOT_AN_INTEGER",      9, 409, 1, false, "store a signed 64-bit integer as decimal text, or delete the key"),
 ];
 
 const fn row(

@@ -199,6 +199,10 @@ kinds! {
     Moment = 40, Request;
     /// Answers a moment.
     MomentReply = 41, Reply;
+    /// Lists the locks of all shards.
+    ListLocks = 42, Request;
+    /// Answers a list locks.
+    ListLocksReply = 43, Reply;
     /// Raft messages of many groups, from one core to another.
     RaftBurst = 64, OneWay;
     /// Which nodes exist, and how they are doing.
@@ -301,6 +305,7 @@ requests! {
     Transact => TransactReply,
     Settle => SettleReply,
     Moment => MomentReply,
+    ListLocks => ListLocksReply,
     TransactionStep => TransactionStepReply,
 }
 

@@ -3,7 +3,11 @@
 //!
 //! All of it is part of the protocol, so any change needs a new protocol version.
 
+use bytes::Bytes;
 use twox_hash::XxHash3_64;
+
+use crate::v1;
+use crate::v1::operation::Operation;
 
 /// Longest key, in bytes; the shortest has one.
 pub const KEY_BYTES_MAX: usize = 4 * 1024;
@@ -63,6 +67,34 @@ pub fn shard_of(key: &[u8], shard_count: u32) -> u32 {
     let scaled = u128::from(ring_position(key)) * u128::from(shard_count);
     // The quotient is below `shard_count`, so it fits.
     1 + (scaled >> 64) as u32
+}
+
+/// The key whose shard should coordinate a transaction: that of [`preferred_add_key`], else the start of the first
+/// range (transactions that scanned the same range then queue on one shard), else the first key.
+///
+/// The choice depends only on the operations, so a retry reaches the session of the first attempt.
+pub fn coordinator_key(operations: &[v1::Operation]) -> Option<&Bytes> {
+    let first_range_start = || {
+        operations.iter().find_map(|operation| match &operation.operation {
+            Some(Operation::CheckRange(range)) => Some(&range.start),
+            _ => None,
+        })
+    };
+    preferred_add_key(operations)
+        .or_else(first_range_start)
+        .or_else(|| operations.iter().find_map(v1::Operation::key))
+}
+
+/// The key of the add that is most likely to be contended: the first with a positive delta and no bounds (a counter,
+/// or the payee of a transfer), else the first. The coordinator does not lock its keys, so adds to them do not
+/// serialize.
+pub fn preferred_add_key(operations: &[v1::Operation]) -> Option<&Bytes> {
+    let mut adds = operations.iter().filter_map(|operation| match &operation.operation {
+        Some(Operation::Add(add)) => Some(add),
+        _ => None,
+    });
+    let increment = adds.clone().find(|add| add.delta > 0 && add.at_least.is_none() && add.at_most.is_none());
+    increment.or_else(|| adds.next()).map(|add| &add.key)
 }
 
 /// The checksum of a key and its value, made where they enter the cluster and checked before the value is ever
@@ -185,6 +217,27 @@ mod tests {
         assert_eq!(seen, of_parts);
         assert_ne!(seen, of(&[(b"a", 2), (b"b", 1), (&long, 3)]));
         assert_eq!(of(&[(b"a", 1)]).digest, XxHash3_64::oneshot(b"\x01\0\0\0\0\0\0\0a"));
+    }
+
+    #[test]
+    fn coordinator_prefers_an_increment_then_an_add_then_a_range_then_the_first_key() {
+        let add = |key: &'static str, delta, at_least| {
+            Operation::Add(v1::OperationAdd { key: key.into(), delta, at_least, ..Default::default() })
+        };
+        let operations = [
+            Operation::Put(v1::OperationPut { key: "put".into(), ..Default::default() }),
+            Operation::CheckRange(v1::OperationCheckRange { start: "range".into(), ..Default::default() }),
+            add("decrement", -1, None),
+            add("bounded", 1, Some(0)),
+            add("increment", 1, None),
+            add("second increment", 1, None),
+        ]
+        .map(|operation| v1::Operation { operation: Some(operation) });
+        let expected = ["put", "range", "decrement", "decrement", "increment", "increment"];
+        for (last, expected) in expected.into_iter().enumerate() {
+            assert_eq!(coordinator_key(&operations[..=last]).unwrap(), expected);
+        }
+        assert_eq!(coordinator_key(&[]), None);
     }
 
     #[test]

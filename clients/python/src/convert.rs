@@ -130,6 +130,7 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
     let retry_after = detail.retry_after.map(|pause| pause.as_secs_f64());
     let (current_version, operation) = match error {
         Error::ConditionFailed { current_version, operation, .. } => (*current_version, *operation),
+        Error::AddFailed { operation, .. } => (0, *operation),
         _others => (0, 0),
     };
     make.call1((detail.code as u32, detail.message.as_str(), retry_after, current_version, operation))
@@ -239,6 +240,7 @@ fn category(error: &Error) -> &'static str {
         Error::Configuration(_) => "Configuration",
         Error::Denied(_) => "Denied",
         Error::ConditionFailed { .. } => "Condition",
+        Error::AddFailed { .. } => "Add",
         Error::Unavailable(_) => "Unavailable",
         Error::UnknownOutcome(_) => "Unknown",
         Error::SnapshotEnded(_) => "Snapshot",

@@ -498,6 +498,7 @@ async fn send_whole(cluster: &Cluster, group: &Group, options: ReadOptions) -> R
         request_id: None,
         timeout_ms: 0,
         consistency: options.consistency.to_wire(),
+        lock: None,
         trace: false,
     });
     match cluster.run(call, kind, *shard, request).await? {

@@ -572,6 +572,7 @@ pub(crate) fn more_telling(first: Option<Error>, second: Error) -> Error {
         Error::Failed(_)
         | Error::UnknownOutcome(_)
         | Error::SnapshotEnded(_)
+        | Error::AddFailed { .. }
         | Error::ConditionFailed { .. } => 1,
         Error::Unavailable(_) => 0,
     };

@@ -33,6 +33,14 @@ pub enum Error {
         /// The error's code and message.
         detail: Detail,
     },
+    /// An add violated a bound, overflowed, or found a value that is not an integer. Nothing was applied.
+    #[error("{detail}")]
+    AddFailed {
+        /// The zero-based index of the add in the batch or transaction, or 0 for a single add.
+        operation: usize,
+        /// The error's code and message.
+        detail: Detail,
+    },
     /// A temporary failure: no leader, overload, a full disk, an expired node certificate, or a timeout before the
     /// request was processed. Retry later. Nothing was applied.
     #[error("{0}")]
@@ -78,6 +86,9 @@ impl Error {
             ErrorCode::WrongCluster => Self::Configuration(detail),
             ErrorCode::Unauthenticated | ErrorCode::PermissionDenied => Self::Denied(detail),
             ErrorCode::ConditionFailed => Self::ConditionFailed { current_version: 0, operation: 0, detail },
+            ErrorCode::OutOfBounds | ErrorCode::IntegerOverflow | ErrorCode::NotAnInteger => {
+                Self::AddFailed { operation: 0, detail }
+            }
             ErrorCode::NotLeader
             | ErrorCode::Unavailable
             | ErrorCode::Overloaded
@@ -101,6 +112,7 @@ impl Error {
             | Self::Configuration(detail)
             | Self::Denied(detail)
             | Self::ConditionFailed { detail, .. }
+            | Self::AddFailed { detail, .. }
             | Self::Unavailable(detail)
             | Self::UnknownOutcome(detail)
             | Self::SnapshotEnded(detail)

@@ -241,7 +241,7 @@ impl Client {
         let Some(first) = keys.first().cloned() else { return Ok(Vec::new()) };
         keys.iter().try_for_each(|key| check_key(key))?;
         let count = keys.len();
-        let get = |key| v1::Operation { operation: Some(Wire::Get(v1::OperationGet { key })) };
+        let get = |key| v1::Operation { operation: Some(Wire::Get(v1::OperationGet { key, shared: false })) };
         let operations = keys.into_iter().map(get).collect();
         let reply = self.run_together(&first, operations, CallKind::Read).await?;
         if reply.results.len() != count {
@@ -321,6 +321,7 @@ fn key_of(operation: &v1::Operation) -> Option<&Bytes> {
         Wire::Delete(delete) => Some(&delete.key),
         Wire::Check(check) => Some(&check.key),
         Wire::Get(get) => Some(&get.key),
+        Wire::Add(add) => Some(&add.key),
         Wire::CheckRange(_) => None,
     }
 }
@@ -347,7 +348,7 @@ fn together(checks: Vec<(Bytes, u64)>, operations: Vec<Operation>) -> Result<Vec
             let condition = match changed.operation.as_mut() {
                 Some(Wire::Put(put)) => &mut put.condition,
                 Some(Wire::Delete(delete)) => &mut delete.condition,
-                Some(Wire::Get(_) | Wire::Check(_) | Wire::CheckRange(_)) | None => {
+                Some(Wire::Get(_) | Wire::Check(_) | Wire::CheckRange(_) | Wire::Add(_)) | None => {
                     unreachable!("a write is a put or a delete")
                 }
             };
@@ -396,7 +397,7 @@ mod tests {
                 Wire::Put(put) => ("put", put.condition.clone()),
                 Wire::Delete(delete) => ("delete", delete.condition.clone()),
                 Wire::Check(check) => ("check", check.condition.clone()),
-                Wire::Get(_) | Wire::CheckRange(_) => ("another", None),
+                Wire::Get(_) | Wire::CheckRange(_) | Wire::Add(_) => ("another", None),
             })
             .collect();
         assert_eq!(conditions, [("put", if_version(3)), ("delete", None), ("check", if_version(0))]);

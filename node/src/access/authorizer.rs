@@ -419,7 +419,7 @@ mod tests {
     #[test]
     fn denied_batch_names_the_operation() {
         let get = |key: &'static str| v1::Operation {
-            operation: Some(Operation::Get(v1::OperationGet { key: key.into() })),
+            operation: Some(Operation::Get(v1::OperationGet { key: key.into(), shared: false })),
         };
         let authorizer = authorizer();
         let reader = authorizer.authenticate("reader").unwrap();

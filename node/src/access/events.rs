@@ -200,7 +200,7 @@ mod tests {
         assert!(put.changes && put.event.keys == [("put", b"order/1".to_vec())]);
         let one = |kind| v1::Operation { operation: Some(kind) };
         let operations = vec![
-            one(Kind::Get(v1::OperationGet { key: "a".into() })),
+            one(Kind::Get(v1::OperationGet { key: "a".into(), shared: false })),
             one(Kind::Put(v1::OperationPut {
                 key: "b".into(),
                 value: "4711 euros".into(),

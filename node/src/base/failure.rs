@@ -20,6 +20,8 @@ pub(crate) struct Failure {
     pub(crate) hint: Option<v1::ServedBy>,
     /// The shard's log time in milliseconds since 1970, for a client whose session was refused; 0 = not told.
     pub(crate) log_time_ms: u64,
+    /// The request failed while it waited for a lock on the key or range of `operation`.
+    pub(crate) contended: bool,
 }
 
 impl Failure {
@@ -33,6 +35,7 @@ impl Failure {
             operation: 0,
             hint: None,
             log_time_ms: 0,
+            contended: false,
         }
     }
 
@@ -81,6 +84,9 @@ impl Failure {
             | ErrorCode::UnknownOutcome
             | ErrorCode::Corruption
             | ErrorCode::SnapshotEnded
+            | ErrorCode::OutOfBounds
+            | ErrorCode::IntegerOverflow
+            | ErrorCode::NotAnInteger
             | ErrorCode::Internal => false,
         }
     }
@@ -101,6 +107,7 @@ impl Failure {
             operation: error.operation,
             hint: error.hint,
             log_time_ms: error.log_time_ms,
+            contended: error.contended,
         }
     }
 
@@ -114,6 +121,7 @@ impl Failure {
             operation: self.operation,
             hint: self.hint,
             log_time_ms: self.log_time_ms,
+            contended: self.contended,
             trace: Vec::new(),
         }
     }

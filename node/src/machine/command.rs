@@ -89,6 +89,9 @@ pub const STEP_DIGESTS_SINCE: u32 = 8;
 /// The feature version at which all members take versions from a clock; see [`crate::machine::versions`].
 pub const CLOCK_VERSIONS_SINCE: u32 = 10;
 
+/// The feature version at which all members support adds, reads for update and lock listing.
+pub const CONTENTION_SINCE: u32 = 11;
+
 /// Most operations in one command.
 pub const OPERATIONS_MAX: usize = BATCH_OPERATIONS_MAX;
 

@@ -34,8 +34,8 @@ pub(crate) const FAILURE_BYTES_MAX: usize = 256;
 /// several shards; jobs end whose new replica was to stand on a node that is gone. 6: shards can be frozen. 7: logs
 /// keep small values beside their keys; what a write asked for is remembered with its outcome; transactions check
 /// ranges. 8: so is what a transaction asked for. 9: several earlier secrets of a token may be good. 10: versions
-/// come from a clock; the time of the last backup is recorded.
-pub const FEATURE_MAX: u32 = 10;
+/// come from a clock; the time of the last backup is recorded. 11: atomic adds; reads for update; lock listing.
+pub const FEATURE_MAX: u32 = 11;
 
 /// The feature version from which on no member is replaced by a release that cannot read runs with values.
 pub const VALUES_BESIDE_KEYS_SINCE: u32 = 7;

@@ -89,12 +89,14 @@ operations! {
     Scan:          frame Scan,          "scan",          Read,  READ,       Some("scan");
     Verify:        frame Verify,        "verify",        Read,  ADMINISTER, Some("verify");
     Check:                              "check",         Read,  READ,       None;
+    Add:                                "add",           Write, WRITE,      None;
     Transact:      frame Transact,      "atomic batch",  Write, None,       None;
     Settle:        frame Settle,        "settle",        Write, WRITE,      None;
     Snapshot:      frame Moment,        "Moment",        Read,  READ,       None;
     // Every client needs the shard map.
     ClusterStatus: frame ClusterStatus, "ClusterStatus", Read,  None,       None;
     NodeStatus:    frame NodeStatus,    "node status",   Read,  MONITOR,    None;
+    ListLocks:     frame ListLocks,     "lock list",     Read,  MONITOR,    None;
     // The authorizer also lets the admin of a prefix read and manage the roles and tokens of that prefix.
     ClusterRead:   frame ClusterRead,   "ClusterRead",   Read,  MONITOR,    None;
     ClusterChange: frame ClusterChange, "ClusterChange", Admin, ADMINISTER, None;
@@ -130,6 +132,8 @@ impl OperationKind {
             Self::Batch
             | Self::Verify
             | Self::Check
+            | Self::Add
+            | Self::ListLocks
             | Self::Transact
             | Self::Snapshot
             | Self::ClusterStatus
@@ -177,6 +181,10 @@ impl<'a> KeyAccess<'a> {
         Some(match operation.operation.as_ref()? {
             Operation::Put(put) => write(OperationKind::Put, &put.key, &put.condition),
             Operation::Delete(delete) => write(OperationKind::Delete, &delete.key, &delete.condition),
+            Operation::Add(add) => {
+                let reveals_value = add.return_value || add.at_least.is_some() || add.at_most.is_some();
+                Self { reveals_value, ..Self::key(OperationKind::Add, &add.key) }
+            }
             Operation::Get(get) => Self::key(OperationKind::Get, &get.key),
             Operation::Check(check) => Self::key(OperationKind::Check, &check.key),
             Operation::CheckRange(range) => Self::range(OperationKind::Scan, &range.start, &range.end),

@@ -244,6 +244,8 @@ pub(crate) fn complete_batch<R: Runtime>(
             }
         }
         responder.message(&v1::BatchReply {
+            lock_owner: None,
+            waited: false,
             results,
             served_by: Some(served_by),
             stale: confirmed.is_stale(),

@@ -460,7 +460,7 @@ pub(super) fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failu
                 "checks are allowed only in a transaction, not in a single-shard batch",
             ));
         }
-        None => {
+        Some(Kind::Add(_)) | None => {
             return Err(Failure::invalid("an operation in the batch is empty or not supported by this node"));
         }
     };

@@ -141,6 +141,7 @@ pub(super) fn decode_step(body: &Bytes, shard_count: u32) -> Decoded {
         Step::Settle(true) => StepAction::Settle(IfUndecided::Abort),
         Step::Settle(false) => StepAction::Settle(IfUndecided::Report),
         Step::Freeze(_) => StepAction::Freeze,
+        Step::ListLocks(_) => return Err(unknown()),
     };
     let operation = ShardOperation::Step(Box::new(StepRequest { transaction, action }));
     Ok(Checked::new(message.shard, operation, message.timeout_ms))

@@ -69,7 +69,7 @@ async fn together<R: Runtime>(
     let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
     let of_id = request_id.as_ref().map(|id| home_of(id, shard_count));
     let shard = of_id.or(scanned).or_else(of_first).unwrap_or(1);
-    let request = v1::Transact { shard, operations, request_id, timeout_ms, trace: false };
+    let request = v1::Transact { shard, operations, request_id, timeout_ms, ..Default::default() };
     let results = gateway.execute_within(caller, &request, limit).await?.results;
     // Only gets have more to tell than that they were done.
     let mut results = results.into_iter().chain(std::iter::repeat_with(v1::OperationResult::default));
@@ -77,7 +77,7 @@ async fn together<R: Runtime>(
         let outcome = results.next().map(Outcome::Result);
         v1::KeyOutcome { shard, outcome, stale_at: 0 }
     });
-    Ok(v1::KeyBatchReply { outcomes: outcomes.collect() })
+    Ok(v1::KeyBatchReply { outcomes: outcomes.collect(), lock_owner: None })
 }
 
 /// A batch for each shard.
@@ -97,7 +97,8 @@ async fn one_by_one<R: Runtime>(
     });
     let batches = parts.into_iter().map(|(shard, part)| {
         let Part { positions, operations } = part;
-        let batch = v1::Batch { shard, operations, request_id, timeout_ms, consistency, trace: false };
+        let batch =
+            v1::Batch { shard, operations, request_id, timeout_ms, consistency, ..Default::default() };
         (positions, batch)
     });
     let deadline = gateway.deadline(timeout_ms, limit);
@@ -116,7 +117,7 @@ async fn one_by_one<R: Runtime>(
             answer.as_ref().map_or(0, |answer| if answer.stale { answer.applied_index } else { 0 });
         place(&mut outcomes, (shard, stale_at), &positions, answer.map(|answer| bounded(answer, &mut bytes)));
     }
-    Ok(v1::KeyBatchReply { outcomes })
+    Ok(v1::KeyBatchReply { outcomes, lock_owner: None })
 }
 
 /// What is asked of the shards.
@@ -244,7 +245,7 @@ mod tests {
 
     #[test]
     fn only_reads_do_without_a_leader() {
-        let get = Kind::Get(v1::OperationGet { key: "a".into() });
+        let get = Kind::Get(v1::OperationGet { key: "a".into(), shared: false });
         let delete = Kind::Delete(v1::OperationDelete { key: "b".into(), condition: None });
         let may = |kinds: &[&Kind], consistency: v1::Consistency, by_default| {
             let operations = kinds.iter().map(|&kind| v1::Operation { operation: Some(kind.clone()) });

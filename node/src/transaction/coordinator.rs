@@ -102,7 +102,7 @@ impl<H: Host> Coordinator<H> {
                     turn.commit();
                 }
                 let served_by = self.host.inspect(request.shard, |shard| shard.served_by());
-                responder.message(&v1::TransactReply { served_by, results, trace: Vec::new() });
+                responder.message(&v1::TransactReply { served_by, results, ..Default::default() });
             }
             Err(AttemptError::Retry(failure) | AttemptError::Fatal(failure)) => {
                 responder.fail(&describe_range_failure(transaction, failure));

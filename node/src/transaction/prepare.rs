@@ -79,7 +79,8 @@ pub(super) async fn prepare_all(
     let requests = parts.iter().map(|(shard, part)| {
         let operations = part.iter().map(|(_, operation)| operation_to_wire(operation)).collect();
         let ranges = ranges.iter().map(|(_, range)| range_to_wire(range)).collect();
-        let step = v1::transaction_step::Step::Prepare(v1::TransactionPart { operations, ranges });
+        let step =
+            v1::transaction_step::Step::Prepare(v1::TransactionPart { operations, ranges, read_only: false });
         send_step(host, step_message(*shard, &id, step, STEP_TIMEOUT))
     });
     let replies = join_all(requests).await;

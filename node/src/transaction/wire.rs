@@ -30,7 +30,7 @@ pub(crate) fn step_message(
         transaction: Some(id_to_wire(transaction)),
         step: Some(step),
         timeout_ms: timeout_ms(timeout),
-        commit_version: 0,
+        ..Default::default()
     }
 }
 
@@ -72,7 +72,7 @@ pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
         Action::Put(value) => Wire::Put(v1::OperationPut { key, value, condition }),
         Action::Delete => Wire::Delete(v1::OperationDelete { key, condition }),
         Action::Check => Wire::Check(v1::OperationCheck { key, condition }),
-        Action::Get => Wire::Get(v1::OperationGet { key }),
+        Action::Get => Wire::Get(v1::OperationGet { key, shared: false }),
     };
     v1::Operation { operation: Some(operation) }
 }

@@ -260,12 +260,61 @@ pub struct Batch {
     /// Applies only to a batch of gets; a batch with writes must be linearizable.
     #[prost(enumeration = "Consistency", tag = "5")]
     pub consistency: i32,
+    /// Read for update: wait for locks on all keys of the batch and on `lock.ranges`, then return the current values.
+    /// The batch must be linearizable and contain only gets; it may be empty if `lock` has ranges or is a release.
+    #[prost(message, optional, tag = "6")]
+    pub lock: ::core::option::Option<LockRequest>,
     #[prost(bool, tag = "15")]
     pub trace: bool,
 }
+/// Identifies the holder of for-update locks: one attempt of a client's transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockOwner {
+    /// The transaction's priority: a lower value is older and wins conflicts. Send 0 in the transaction's first lock
+    /// request, and send that request alone. In all later requests and attempts, send the value from
+    /// `BatchReply.lock_owner`. Clients never compute it.
+    #[prost(uint64, tag = "1")]
+    pub began_ms: u64,
+    /// A random nonzero number, new for each attempt; 0 = the node chooses.
+    #[prost(fixed64, tag = "2")]
+    pub id: u64,
+}
+/// A key range on which a read for update takes a shared lock.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockRange {
+    /// First key, inclusive; empty = from the first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// End of the range, exclusive; empty = to the last key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+}
+/// Takes or releases for-update locks on one shard. Locking needs read and write permission on everything that it
+/// locks; a release needs none.
+///
+/// The locks are advisory and exist only in the leader's memory. Other writes to the keys wait for them; plain reads
+/// do not. A commit still validates versions, so losing a lock costs only a retry. An owner's locks on a shard end
+/// with a Transact that carries the owner and has an operation on that shard (whatever its outcome), with `release`,
+/// or when the lease expires.
+///
+/// Wound-wait prevents deadlocks: an older transaction takes a lock from a younger holder, and a younger one waits.
+/// Keys may be locked in any order, but ascending shard order wastes the least work.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LockRequest {
+    #[prost(message, optional, tag = "1")]
+    pub owner: ::core::option::Option<LockOwner>,
+    /// The locks expire this many milliseconds after the owner's last grant on the shard. 0 = 1,000; at most 6,000.
+    #[prost(uint32, tag = "2")]
+    pub lease_ms: u32,
+    #[prost(message, repeated, tag = "3")]
+    pub ranges: ::prost::alloc::vec::Vec<LockRange>,
+    /// Release all of the owner's locks on the shard, and read nothing.
+    #[prost(bool, tag = "4")]
+    pub release: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Operation {
-    #[prost(oneof = "operation::Operation", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "operation::Operation", tags = "1, 2, 3, 4, 5, 6")]
     pub operation: ::core::option::Option<operation::Operation>,
 }
 /// Nested message and enum types in `Operation`.
@@ -283,6 +332,8 @@ pub mod operation {
         Check(super::OperationCheck),
         #[prost(message, tag = "5")]
         CheckRange(super::OperationCheckRange),
+        #[prost(message, tag = "6")]
+        Add(super::OperationAdd),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -305,6 +356,28 @@ pub struct OperationDelete {
 pub struct OperationGet {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
+    /// With `lock`: take a shared lock on the key instead of an exclusive one.
+    #[prost(bool, tag = "2")]
+    pub shared: bool,
+}
+/// Atomically adds to a signed 64-bit integer that is stored as decimal text. An absent key counts as 0. If the add
+/// fails with OUT_OF_BOUNDS, INTEGER_OVERFLOW or NOT_AN_INTEGER, nothing in the request is applied.
+///
+/// An add needs write permission; with a bound or `return_value`, it also needs read permission.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationAdd {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(sint64, tag = "2")]
+    pub delta: i64,
+    /// Inclusive bounds on the sum. `at_least` must not be greater than `at_most`.
+    #[prost(sint64, optional, tag = "3")]
+    pub at_least: ::core::option::Option<i64>,
+    #[prost(sint64, optional, tag = "4")]
+    pub at_most: ::core::option::Option<i64>,
+    /// Return the sum in `OperationResult.value`. Not allowed in a transaction.
+    #[prost(bool, tag = "5")]
+    pub return_value: bool,
 }
 /// Changes nothing. The transaction commits only if the condition holds.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -348,6 +421,9 @@ pub struct Transact {
     pub request_id: ::core::option::Option<RequestId>,
     #[prost(uint32, tag = "4")]
     pub timeout_ms: u32,
+    /// The owner of the for-update locks that this transaction uses and releases.
+    #[prost(message, optional, tag = "5")]
+    pub lock_owner: ::core::option::Option<LockOwner>,
     #[prost(bool, tag = "15")]
     pub trace: bool,
 }
@@ -359,6 +435,9 @@ pub struct TransactReply {
     /// For a transaction of gets: one result per get, in order.
     #[prost(message, repeated, tag = "2")]
     pub results: ::prost::alloc::vec::Vec<OperationResult>,
+    /// The positions of the operations that waited for a lock.
+    #[prost(uint32, repeated, tag = "3")]
+    pub contended: ::prost::alloc::vec::Vec<u32>,
     #[prost(message, repeated, tag = "15")]
     pub trace: ::prost::alloc::vec::Vec<TraceStep>,
 }
@@ -402,19 +481,25 @@ pub struct BatchReply {
     pub stale: bool,
     #[prost(uint64, tag = "4")]
     pub applied_index: u64,
+    /// With `Batch.lock`: the owner that holds the locks. If it is not set, the node or the cluster does not support
+    /// read for update and did a plain read.
+    #[prost(message, optional, tag = "5")]
+    pub lock_owner: ::core::option::Option<LockOwner>,
+    /// With `Batch.lock`: whether the request waited for another holder.
+    #[prost(bool, tag = "6")]
+    pub waited: bool,
     #[prost(message, repeated, tag = "15")]
     pub trace: ::prost::alloc::vec::Vec<TraceStep>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OperationResult {
-    /// Put, Get: the key's version (0 = the key does not exist). Delete: 0.
+    /// Put, Add, Get: the key's version (0 = the key does not exist). Delete: 0.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// Get: whether the key was found. Delete: whether it existed. Put: always false, because a put does not read the
-    /// key.
+    /// Get: whether the key was found. Delete: whether it existed. Put, Add: always false.
     #[prost(bool, tag = "2")]
     pub existed: bool,
-    /// Get: the value.
+    /// Get: the value. Add with `return_value`: the sum, as decimal text.
     #[prost(bytes = "bytes", tag = "3")]
     pub value: ::prost::bytes::Bytes,
 }
@@ -559,10 +644,10 @@ pub struct Error {
     /// Suggested delay before a retry, in milliseconds; 0 = no suggestion.
     #[prost(uint32, tag = "3")]
     pub retry_after_ms: u32,
-    /// CONDITION_FAILED: the key's current version (0 = the key does not exist), and the zero-based position of the
-    /// operation that failed.
+    /// CONDITION_FAILED: the key's current version (0 = the key does not exist).
     #[prost(uint64, tag = "4")]
     pub current_version: u64,
+    /// The zero-based position of the operation whose condition or add failed, or that was `contended`.
     #[prost(uint32, tag = "5")]
     pub operation: u32,
     /// The shard's leader, if this node knows it.
@@ -573,8 +658,64 @@ pub struct Error {
     /// session. If 0, this attempt may have been applied.
     #[prost(uint64, tag = "7")]
     pub log_time_ms: u64,
+    /// DEADLINE_EXCEEDED or OVERLOADED: the request failed while it waited for a lock on the key or range of
+    /// `operation`. Nothing was applied.
+    #[prost(bool, tag = "8")]
+    pub contended: bool,
     #[prost(message, repeated, tag = "15")]
     pub trace: ::prost::alloc::vec::Vec<TraceStep>,
+}
+/// Lists the locks of all shards, oldest first. Any node serves it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLocks {
+    /// Maximum number of rows; 0 = the server's default.
+    #[prost(uint32, tag = "1")]
+    pub limit: u32,
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+    /// List only transactions that have this shard as their coordinator or as one of their `participants`.
+    #[prost(uint32, optional, tag = "3")]
+    pub involving_shard: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLocksReply {
+    #[prost(message, repeated, tag = "1")]
+    pub locks: ::prost::alloc::vec::Vec<LockInfo>,
+    /// The shards that did not respond; their locks are missing.
+    #[prost(uint32, repeated, tag = "2")]
+    pub unreachable_shards: ::prost::alloc::vec::Vec<u32>,
+    /// Rows were omitted because of the limit.
+    #[prost(bool, tag = "3")]
+    pub truncated: bool,
+}
+/// The locks of one transaction on one shard.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockInfo {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(enumeration = "LockKind", tag = "2")]
+    pub kind: i32,
+    /// The transaction's random number; for FOR_UPDATE, the id of the lock owner.
+    #[prost(fixed64, tag = "3")]
+    pub transaction: u64,
+    /// 0 for FOR_UPDATE, which has no coordinator.
+    #[prost(uint32, tag = "4")]
+    pub coordinator_shard: u32,
+    #[prost(uint64, tag = "5")]
+    pub age_ms: u64,
+    /// The transaction's first written key on the shard, or else its first read key. Not set if there is none, or if
+    /// the caller may not read it.
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    pub key: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The number of locked keys.
+    #[prost(uint32, tag = "7")]
+    pub keys: u32,
+    /// The number of requests that wait for these locks.
+    #[prost(uint32, tag = "8")]
+    pub waiters: u32,
+    /// COMMITTED: the transaction's participant shards.
+    #[prost(uint32, repeated, tag = "9")]
+    pub participants: ::prost::alloc::vec::Vec<u32>,
 }
 /// Compares the state hashes of a shard's replicas at a log index that all of them have applied.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1138,6 +1279,53 @@ impl Consistency {
             "CONSISTENCY_LINEARIZABLE" => Some(Self::Linearizable),
             "CONSISTENCY_ANY" => Some(Self::Any),
             "CONSISTENCY_AVAILABLE" => Some(Self::Available),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LockKind {
+    Unspecified = 0,
+    /// A prepared transaction that writes keys on the shard.
+    Write = 1,
+    /// A prepared transaction that only reads or checks keys on the shard.
+    Read = 2,
+    /// A prepared transaction that checks ranges.
+    Range = 3,
+    /// A snapshot is being opened, and blocks all writes to the shard.
+    Snapshot = 4,
+    /// Advisory locks of a read for update.
+    ForUpdate = 5,
+    /// Not a lock: the coordinator has committed, and not all `participants` have finished.
+    Committed = 6,
+}
+impl LockKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LOCK_KIND_UNSPECIFIED",
+            Self::Write => "LOCK_KIND_WRITE",
+            Self::Read => "LOCK_KIND_READ",
+            Self::Range => "LOCK_KIND_RANGE",
+            Self::Snapshot => "LOCK_KIND_SNAPSHOT",
+            Self::ForUpdate => "LOCK_KIND_FOR_UPDATE",
+            Self::Committed => "LOCK_KIND_COMMITTED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LOCK_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "LOCK_KIND_WRITE" => Some(Self::Write),
+            "LOCK_KIND_READ" => Some(Self::Read),
+            "LOCK_KIND_RANGE" => Some(Self::Range),
+            "LOCK_KIND_SNAPSHOT" => Some(Self::Snapshot),
+            "LOCK_KIND_FOR_UPDATE" => Some(Self::ForUpdate),
+            "LOCK_KIND_COMMITTED" => Some(Self::Committed),
             _ => None,
         }
     }
@@ -2638,7 +2826,10 @@ pub struct TransactionStep {
     /// With `commit`: the version of the transaction's writes; 0 = the participant assigns its next version.
     #[prost(uint64, tag = "9")]
     pub commit_version: u64,
-    #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7, 8")]
+    /// The id of the owner of the for-update locks that the transaction uses and releases; 0 = none.
+    #[prost(fixed64, tag = "11")]
+    pub lock_owner: u64,
+    #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7, 8, 10")]
     pub step: ::core::option::Option<transaction_step::Step>,
 }
 /// Nested message and enum types in `TransactionStep`.
@@ -2659,6 +2850,9 @@ pub mod transaction_step {
         /// Makes every later version of the shard greater than this one. The transaction is ignored.
         #[prost(uint64, tag = "8")]
         AdvanceClock(u64),
+        /// Return at most this many of the shard's locks, oldest first. There is no transaction.
+        #[prost(uint32, tag = "10")]
+        ListLocks(u32),
     }
 }
 /// A transaction's operations on one shard.
@@ -2670,8 +2864,11 @@ pub struct TransactionPart {
     /// contents.
     #[prost(message, repeated, tag = "2")]
     pub ranges: ::prost::alloc::vec::Vec<OperationCheckRange>,
+    /// The transaction writes nothing on any shard, so its locks may expire without the coordinator's decision.
+    #[prost(bool, tag = "3")]
+    pub read_only: bool,
 }
-/// A failed condition is returned as an Error instead.
+/// A failed condition or add is returned as an Error instead.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactionStepReply {
     #[prost(enumeration = "TransactionState", tag = "1")]
@@ -2682,6 +2879,18 @@ pub struct TransactionStepReply {
     /// Prepared: the participant's version, which the commit version must exceed. Committed: the commit version.
     #[prost(uint64, tag = "3")]
     pub version: u64,
+    /// The result of `list_locks`.
+    #[prost(message, repeated, tag = "4")]
+    pub locks: ::prost::alloc::vec::Vec<LockInfo>,
+    /// The position, in the TransactionPart, of an operation that waited for a lock.
+    #[prost(uint32, optional, tag = "5")]
+    pub contended: ::core::option::Option<u32>,
+    /// The position, in the TransactionPart, of an operation that expects a superseded version.
+    #[prost(uint32, optional, tag = "6")]
+    pub stale: ::core::option::Option<u32>,
+    /// With `contended`: the coordinator shard of the lock's holder; 0 = it has none.
+    #[prost(uint32, tag = "7")]
+    pub blocking_shard: u32,
 }
 /// `keys` and `digest` as in OperationCheckRange, for one shard's keys. Counting stops at one more than the expected
 /// total for all shards.
@@ -2737,6 +2946,31 @@ impl TransactionState {
         }
     }
 }
+/// The fields are as in OperationAdd and Put.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyAdd {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(sint64, tag = "2")]
+    pub delta: i64,
+    #[prost(sint64, optional, tag = "3")]
+    pub at_least: ::core::option::Option<i64>,
+    #[prost(sint64, optional, tag = "4")]
+    pub at_most: ::core::option::Option<i64>,
+    #[prost(message, optional, tag = "5")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(uint32, tag = "6")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyAddReply {
+    /// The sum.
+    #[prost(sint64, tag = "1")]
+    pub value: i64,
+    /// The key's new version.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeyBatch {
     /// Each key may appear only once.
@@ -2757,12 +2991,27 @@ pub struct KeyBatch {
     /// Key checks and range checks are allowed only in an atomic batch.
     #[prost(bool, tag = "5")]
     pub atomic: bool,
+    /// Read for update, as in Batch. The keys may be on any shards, which are locked in ascending order. In a release,
+    /// the gets only name the shards.
+    #[prost(message, optional, tag = "6")]
+    pub lock: ::core::option::Option<LockRequest>,
+    /// With `atomic`: the owner of the for-update locks that the transaction uses and releases.
+    #[prost(message, optional, tag = "7")]
+    pub lock_owner: ::core::option::Option<LockOwner>,
+    /// With `atomic`: the key whose shard coordinates the transaction. It must be a key of the request, and the same in
+    /// every retry. Name the most contended key, because the coordinator does not lock its keys. Empty = the node
+    /// chooses, and prefers an add.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub coordinator_key: ::prost::bytes::Bytes,
 }
 /// One outcome per operation, in order.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeyBatchReply {
     #[prost(message, repeated, tag = "1")]
     pub outcomes: ::prost::alloc::vec::Vec<KeyOutcome>,
+    /// As in BatchReply.
+    #[prost(message, optional, tag = "2")]
+    pub lock_owner: ::core::option::Option<LockOwner>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeyOutcome {
@@ -2782,7 +3031,7 @@ pub mod key_outcome {
     pub enum Outcome {
         #[prost(message, tag = "2")]
         Result(super::OperationResult),
-        /// For CONDITION_FAILED, `operation` is the position in this request of the operation whose condition failed.
+        /// For a failed condition or add, `operation` is that operation's position in this request.
         #[prost(message, tag = "3")]
         Error(super::Error),
     }

@@ -292,7 +292,7 @@ pub fn grpc_examples() -> Vec<Vec<u8>> {
     let put = v1::Put { key: key(), value: "3".into(), ..Default::default() };
     let batch = v1::KeyBatch {
         operations: vec![v1::Operation {
-            operation: Some(v1::operation::Operation::Get(v1::OperationGet { key: key() })),
+            operation: Some(v1::operation::Operation::Get(v1::OperationGet { key: key(), shared: false })),
         }],
         ..Default::default()
     };

@@ -242,7 +242,7 @@ async fn audit(bank: &Bank, worker: &mut Worker) -> bool {
 
 /// The same by one request that reads all accounts.
 async fn audit_together(bank: &Bank, worker: &mut Worker) -> bool {
-    let get = |number| Wire::Get(v1::OperationGet { key: account(number) });
+    let get = |number| Wire::Get(v1::OperationGet { key: account(number), shared: false });
     let operations = (0..ACCOUNTS).map(|number| v1::Operation { operation: Some(get(number)) }).collect();
     let shard = shard_of(&account(0), bank.shards);
     let request = Request::Transact(v1::Transact { shard, operations, ..v1::Transact::default() });

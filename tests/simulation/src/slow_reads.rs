@@ -110,7 +110,8 @@ async fn end(alone: &Alone, awaited: Awaited) -> Response {
 pub fn a_batch_has_what_was_there_at_first(seed: u64) {
     with_a_node(seed, |mut alone, disk| async move {
         disk.slow(DISK_DELAY);
-        let gets = batch((0..KEYS).map(|number| Wire::Get(v1::OperationGet { key: key(number) })));
+        let gets =
+            batch((0..KEYS).map(|number| Wire::Get(v1::OperationGet { key: key(number), shared: false })));
         let gets = begin(&alone, gets).await;
         // It has looked by then, and has read few of the values.
         alone.runtime.sleep(10 * DISK_DELAY).await;

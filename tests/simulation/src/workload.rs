@@ -517,7 +517,7 @@ impl Part {
         use v1::operation::Operation as Wire;
         let (key, condition) = (self.key.clone(), self.wish.to_wire());
         let operation = match &self.change {
-            Change::Get => Wire::Get(v1::OperationGet { key }),
+            Change::Get => Wire::Get(v1::OperationGet { key, shared: false }),
             Change::Put(value) => Wire::Put(v1::OperationPut { key, value: value.clone(), condition }),
             Change::Delete => Wire::Delete(v1::OperationDelete { key, condition }),
         };

@@ -109,7 +109,7 @@ pub(super) fn put(shard: u32) -> Wire {
 }
 
 fn get(shard: u32) -> Wire {
-    Wire::Get(v1::OperationGet { key: key(shard) })
+    Wire::Get(v1::OperationGet { key: key(shard), shared: false })
 }
 
 pub(super) fn transact(home: u32, operations: impl IntoIterator<Item = Wire>) -> Request {

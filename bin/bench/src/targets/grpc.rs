@@ -142,7 +142,7 @@ impl KritaGrpc {
                 self.batch(worker, pairs.into_iter().map(put).collect()).await.map(|_| Answer::Done)
             }
             Request::GetMany(keys) => {
-                let get = |key| Kind::Get(v1::OperationGet { key });
+                let get = |key| Kind::Get(v1::OperationGet { key, shared: false });
                 let results = self.batch(worker, keys.into_iter().map(get).collect()).await?;
                 let value = |result: v1::OperationResult| result.existed.then_some(result.value);
                 Ok(Answer::Values(results.into_iter().map(value).collect()))

@@ -374,7 +374,8 @@ impl Native {
             keys,
             |key| key,
             |shard, keys| async move {
-                let get = |key| operation(v1::operation::Operation::Get(v1::OperationGet { key }));
+                let get =
+                    |key| operation(v1::operation::Operation::Get(v1::OperationGet { key, shared: false }));
                 let operations = keys.into_iter().map(get).collect();
                 let batch = v1::Batch {
                     shard,
@@ -468,6 +469,9 @@ pub(super) fn problem(error: &ServerError) -> Problem {
         | ErrorCode::DeadlineExceeded
         | ErrorCode::Corruption
         | ErrorCode::SnapshotEnded
+        | ErrorCode::OutOfBounds
+        | ErrorCode::IntegerOverflow
+        | ErrorCode::NotAnInteger
         | ErrorCode::NotReady => false,
     };
     Problem { name: error.code.name().to_owned(), is_unknown }

@@ -23,6 +23,10 @@ the deadline whether the write was applied. The client retries internally, and r
      |    +-- FailedError
      |    |    +-- Corruption
      |    |    +-- Internal
+     |    +-- AddFailed
+     |    |    +-- OutOfBounds
+     |    |    +-- IntegerOverflow
+     |    |    +-- NotAnInteger
      |    +-- ConditionFailed
      |    +-- SnapshotEnded
      +-- OutcomeUnknown
@@ -204,6 +208,45 @@ class Internal(FailedError):
     exit_code = 1
 
 
+class AddFailed(NotApplied):
+    """An add violated a bound, overflowed, or found a value that is not an integer."""
+
+    def __init__(self, message: str = "", *, retry_after: float | None = None, operation: int = 0) -> None:
+        super().__init__(message, retry_after=retry_after)
+        #: The zero-based index of the add in a batch.
+        self.operation = operation
+
+
+class OutOfBounds(AddFailed):
+    """The sum would violate a bound; change the amount or the bound."""
+
+    code = 16
+    name = "OUT_OF_BOUNDS"
+    advice = "the sum would violate a bound; change the amount or the bound"
+    retryable = False
+    exit_code = 1
+
+
+class IntegerOverflow(AddFailed):
+    """The sum must fit in a signed 64-bit integer; reset the counter."""
+
+    code = 17
+    name = "INTEGER_OVERFLOW"
+    advice = "the sum must fit in a signed 64-bit integer; reset the counter"
+    retryable = False
+    exit_code = 1
+
+
+class NotAnInteger(AddFailed):
+    """Store a signed 64-bit integer as decimal text, or delete the key."""
+
+    code = 18
+    name = "NOT_AN_INTEGER"
+    advice = "store a signed 64-bit integer as decimal text, or delete the key"
+    retryable = False
+    exit_code = 1
+
+
 class ConditionFailed(NotApplied):
     """Read the key again, then retry if the write still applies."""
 
@@ -304,6 +347,9 @@ BY_CODE: dict[int, type[KritaError]] = {
     13: NotReady,
     14: Internal,
     15: SnapshotEnded,
+    16: OutOfBounds,
+    17: IntegerOverflow,
+    18: NotAnInteger,
 }
 
 
@@ -312,4 +358,6 @@ def _from_code(code: int, message: str, retry_after: float | None, current_versi
     error_class = BY_CODE.get(code, Internal)
     if issubclass(error_class, ConditionFailed):
         return error_class(message, retry_after=retry_after, current_version=current_version, operation=operation)
+    if issubclass(error_class, AddFailed):
+        return error_class(message, retry_after=retry_after, operation=operation)
     return error_class(message, retry_after=retry_after)

@@ -238,7 +238,7 @@ pub(crate) fn to_wire(operation: &Operation) -> Result<v1::Operation> {
         Operation::Delete { key, condition } => {
             Wire::Delete(v1::OperationDelete { key: key.clone(), condition: condition_to_wire(condition)? })
         }
-        Operation::Get { key } => Wire::Get(v1::OperationGet { key: key.clone() }),
+        Operation::Get { key } => Wire::Get(v1::OperationGet { key: key.clone(), shared: false }),
     };
     Ok(v1::Operation { operation: Some(wire) })
 }
@@ -247,7 +247,7 @@ pub(crate) fn to_wire(operation: &Operation) -> Result<v1::Operation> {
 pub fn outcome(operation: &v1::Operation, result: v1::OperationResult) -> OperationOutcome {
     use v1::operation::Operation as Wire;
     match &operation.operation {
-        Some(Wire::Put(_)) => OperationOutcome::Put(Written { version: result.version }),
+        Some(Wire::Put(_) | Wire::Add(_)) => OperationOutcome::Put(Written { version: result.version }),
         Some(Wire::Delete(_)) => OperationOutcome::Deleted { existed: result.existed },
         Some(Wire::Get(_) | Wire::Check(_) | Wire::CheckRange(_)) | None => OperationOutcome::Got(
             result.existed.then(|| Entry { value: detached(result.value), version: result.version }),

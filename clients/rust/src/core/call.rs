@@ -180,6 +180,7 @@ impl Call {
                     | Error::ConditionFailed { .. }
                     | Error::UnknownOutcome(_)
                     | Error::SnapshotEnded(_)
+                    | Error::AddFailed { .. }
                     | Error::Failed(_) => true,
                 };
                 self.last = Some(error.clone());
@@ -242,6 +243,10 @@ impl Call {
             | ErrorCode::PermissionDenied
             | ErrorCode::SnapshotEnded
             | ErrorCode::Corruption => self.end(error.to_error()),
+            // The session records these errors, so they are the outcome of every attempt.
+            ErrorCode::OutOfBounds | ErrorCode::IntegerOverflow | ErrorCode::NotAnInteger => {
+                Next::Fail(error.to_error())
+            }
             ErrorCode::ConditionFailed => match self.kind {
                 // Remembered under the id: the answer to every attempt.
                 CallKind::Write { condition_is_remembered: true } => Next::Fail(error.to_error()),

@@ -346,6 +346,9 @@ impl ServerError {
                 operation: self.message.operation as usize,
                 detail,
             },
+            Error::AddFailed { detail, .. } => {
+                Error::AddFailed { operation: self.message.operation as usize, detail }
+            }
             other => other,
         }
     }

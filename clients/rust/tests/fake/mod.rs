@@ -308,6 +308,7 @@ impl World {
             Wire::Delete(delete) => (&delete.key, delete.condition.is_some()),
             Wire::Get(get) => (&get.key, false),
             Wire::Check(check) => (&check.key, true),
+            Wire::Add(add) => (&add.key, false),
             Wire::CheckRange(_) => unreachable!("it is for transactions"),
         });
         let keys: Vec<_> = keys.collect();
@@ -336,6 +337,7 @@ impl World {
                     v1::OperationResult { version: 0, existed, value: Bytes::new() }
                 }
                 Wire::Check(_) | Wire::CheckRange(_) => unreachable!("its condition does not hold"),
+                Wire::Add(_) => unreachable!("no test sends an add"),
                 Wire::Get(get) => match self.data.get(&get.key).cloned() {
                     Some((value, version)) => v1::OperationResult { version, existed: true, value },
                     None => v1::OperationResult::default(),

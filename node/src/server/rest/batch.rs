@@ -32,9 +32,11 @@ impl ResultKind {
     fn of(operation: &v1::Operation, is_atomic: bool) -> Self {
         use v1::operation::Operation as Kind;
         match operation.operation {
-            Some(Kind::Put(_)) if !is_atomic => Self::Put,
+            Some(Kind::Put(_) | Kind::Add(_)) if !is_atomic => Self::Put,
             Some(Kind::Delete(_)) if !is_atomic => Self::Delete,
-            Some(Kind::Put(_) | Kind::Delete(_) | Kind::Check(_) | Kind::CheckRange(_)) => Self::Committed,
+            Some(Kind::Put(_) | Kind::Delete(_) | Kind::Add(_) | Kind::Check(_) | Kind::CheckRange(_)) => {
+                Self::Committed
+            }
             Some(Kind::Get(_)) | None => Self::Get,
         }
     }
@@ -55,7 +57,8 @@ pub(crate) async fn batch<R: Runtime>(
     let operations = check(body)?;
     let kinds: Vec<ResultKind> =
         operations.iter().map(|operation| ResultKind::of(operation, atomic)).collect();
-    let request = v1::KeyBatch { operations, request_id, timeout_ms, consistency, atomic };
+    let request =
+        v1::KeyBatch { operations, request_id, timeout_ms, consistency, atomic, ..Default::default() };
     let reply = batching::batch(gateway, &call.caller, request, None).await?;
     let mut response = respond(&kinds, &reply.outcomes);
     if kinds.iter().any(|kind| *kind != ResultKind::Get) {

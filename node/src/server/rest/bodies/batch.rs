@@ -109,7 +109,7 @@ impl OperationBody {
             }
             Self::Get(get) => {
                 let key = encoding::decode("key", get.key, get.key_base64)?;
-                (Some(key.clone()), Kind::Get(v1::OperationGet { key }))
+                (Some(key.clone()), Kind::Get(v1::OperationGet { key, shared: false }))
             }
             Self::CheckRange(range) => (None, Kind::CheckRange(range.into_wire()?)),
         };
