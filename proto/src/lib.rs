@@ -11,6 +11,7 @@
 pub mod admin;
 pub mod batch;
 pub mod condition;
+pub mod counter;
 pub mod error;
 pub mod frame;
 pub mod keys;
