@@ -45,10 +45,12 @@ use krita_proto::routing::{
 };
 
 pub(crate) mod digest;
+mod operation;
 mod reader;
 mod regions;
 pub mod step;
 
+pub use operation::{Action, Condition, Operation, PutValue};
 pub(super) use reader::Reader;
 pub use regions::{is_sound_put, regions_of};
 use step::Step;
@@ -137,103 +139,6 @@ pub struct RequestId {
     pub lowest_unacknowledged: u64,
     /// An unknown session is registered only up to this log time, in milliseconds; 0 = never.
     pub register_until_ms: u64,
-}
-
-/// What must hold of a key for the command to apply.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Condition {
-    /// Nothing.
-    None,
-    /// The key's version must be this; 0 = the key must be absent.
-    IfVersion(u64),
-}
-
-/// One change of one key, with its condition.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Operation {
-    /// The key: 1 to [`KEY_BYTES_MAX`] bytes.
-    pub key: Bytes,
-    /// Must hold, or nothing of the whole command is applied.
-    pub condition: Condition,
-    /// What to do.
-    pub action: Action,
-}
-
-/// What an operation does to its key.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Action {
-    /// Sets the value.
-    Put(PutValue),
-    /// Removes the key; an absent key stays absent.
-    Delete,
-    /// Leaves it: a transaction has read it, and depends on its version.
-    Check,
-}
-
-/// A value, and where its bytes lie in the encoded command.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PutValue {
-    /// The value: 0 to [`VALUE_BYTES_MAX`] bytes.
-    pub value: Bytes,
-    /// The checksum of (key, value), made where the value entered the cluster.
-    pub checksum: u32,
-    payload_offset: u32,
-}
-
-impl PutValue {
-    /// Where the region `[checksum u32][value]` begins in the encoded command, in bytes. Meaningful once the
-    /// operation is part of a [`WriteCommand`].
-    pub fn payload_offset(&self) -> u32 {
-        self.payload_offset
-    }
-
-    /// The length of that region in bytes: the value's and four.
-    pub fn payload_length(&self) -> u32 {
-        // At most VALUE_BYTES_MAX + 4, which the constructor of WriteCommand has checked.
-        (CHECKSUM_BYTES + self.value.len()) as u32
-    }
-}
-
-impl Operation {
-    /// Sets `key` to `value`; makes the checksum that stays with the value from here on.
-    pub fn put(key: Bytes, value: Bytes, condition: Condition) -> Self {
-        let checksum = value_checksum(&key, &value);
-        Self { key, condition, action: Action::Put(PutValue { value, checksum, payload_offset: 0 }) }
-    }
-
-    /// Removes `key`.
-    pub fn delete(key: Bytes, condition: Condition) -> Self {
-        Self { key, condition, action: Action::Delete }
-    }
-
-    /// Leaves `key`, which must have this version.
-    pub fn check(key: Bytes, version: u64) -> Self {
-        Self { key, condition: Condition::IfVersion(version), action: Action::Check }
-    }
-
-    /// The same without a condition, and with bytes of its own: these keep no frame in memory.
-    #[must_use]
-    pub(crate) fn kept(&self) -> Self {
-        let action = match &self.action {
-            Action::Put(put) => {
-                let value = Bytes::copy_from_slice(&put.value);
-                Action::Put(PutValue { value, checksum: put.checksum, payload_offset: 0 })
-            }
-            Action::Delete => Action::Delete,
-            Action::Check => Action::Check,
-        };
-        Self { key: Bytes::copy_from_slice(&self.key), condition: Condition::None, action }
-    }
-
-    /// Bytes that this operation takes in the encoding.
-    fn encoded_bytes(&self) -> usize {
-        OPERATION_HEADER_BYTES
-            + self.key.len()
-            + match &self.action {
-                Action::Put(put) => VALUE_LENGTH_BYTES + CHECKSUM_BYTES + put.value.len(),
-                Action::Delete | Action::Check => 0,
-            }
-    }
 }
 
 /// Why bytes are no command, or operations cannot become one.
@@ -488,7 +393,7 @@ impl WriteCommand {
         out.put_u64_le(self.request.register_until_ms);
         out.put_u16_le(self.operations.len() as u16);
         for operation in &self.operations {
-            encode_operation(operation, &mut out);
+            operation.encode(&mut out);
         }
         if let Some(step) = &self.step {
             step.encode(&mut out);
@@ -528,7 +433,7 @@ impl WriteCommand {
         let capacity = count.min(payload.len() / OPERATION_HEADER_BYTES);
         let mut operations = Vec::with_capacity(capacity);
         for operation in 0..count {
-            operations.push(decode_operation(&mut reader, operation)?);
+            operations.push(Operation::decode(&mut reader, operation)?);
         }
         let step = if kind == KIND_STEP { Some(Box::new(Step::decode(&mut reader)?)) } else { None };
         let has_digest = step.is_some() && format >= FORMAT_STEP_HAS_DIGEST;
@@ -548,11 +453,9 @@ impl WriteCommand {
     /// [`CommandError::Checksum`] for the first value that differs.
     pub fn verify_values(&self) -> Result<(), CommandError> {
         for (operation, entry) in self.operations.iter().enumerate() {
-            match &entry.action {
-                Action::Put(put) if value_checksum(&entry.key, &put.value) != put.checksum => {
-                    return Err(CommandError::Checksum { operation });
-                }
-                Action::Put(_) | Action::Delete | Action::Check => {}
+            if entry.action.value().is_some_and(|put| value_checksum(&entry.key, &put.value) != put.checksum)
+            {
+                return Err(CommandError::Checksum { operation });
             }
         }
         Ok(())
@@ -577,6 +480,7 @@ fn check_limits(operations: &[Operation], step: Option<&Step>) -> Result<(), Com
             Action::Check if step.is_none() => {
                 return Err(CommandError::UnknownOperation { operation, kind: OPERATION_CHECK });
             }
+            Action::Get => unreachable!("a get is answered from the index and never logged"),
             Action::Put(_) | Action::Delete | Action::Check => {}
         }
         length_sum += entry.encoded_bytes();
@@ -598,58 +502,6 @@ fn check_distinct(operations: &[Operation]) -> Result<(), CommandError> {
         Some(pair) => Err(CommandError::KeyTwice { operation: pair[1] }),
         None => Ok(()),
     }
-}
-
-fn encode_operation(operation: &Operation, out: &mut BytesMut) {
-    out.put_u8(match operation.action {
-        Action::Put(_) => OPERATION_PUT,
-        Action::Delete => OPERATION_DELETE,
-        Action::Check => OPERATION_CHECK,
-    });
-    let (condition, version) = match operation.condition {
-        Condition::None => (CONDITION_NONE, 0),
-        Condition::IfVersion(version) => (CONDITION_IF_VERSION, version),
-    };
-    out.put_u8(condition);
-    out.put_u64_le(version);
-    out.put_u16_le(operation.key.len() as u16);
-    out.put_slice(&operation.key);
-    match &operation.action {
-        Action::Put(put) => {
-            out.put_u32_le(put.value.len() as u32);
-            debug_assert_eq!(out.len(), put.payload_offset as usize);
-            out.put_u32_le(put.checksum);
-            out.put_slice(&put.value);
-        }
-        Action::Delete | Action::Check => {}
-    }
-}
-
-fn decode_operation(reader: &mut Reader<'_>, operation: usize) -> Result<Operation, CommandError> {
-    let kind = reader.u8("operation kind")?;
-    let condition = reader.u8("condition")?;
-    let version = reader.u64("condition's version")?;
-    let condition = match condition {
-        CONDITION_NONE if version != 0 => return Err(CommandError::StrayVersion(operation)),
-        CONDITION_NONE => Condition::None,
-        CONDITION_IF_VERSION => Condition::IfVersion(version),
-        condition => return Err(CommandError::UnknownCondition { operation, condition }),
-    };
-    let key_length = usize::from(reader.u16("key length")?);
-    let key = reader.slice(key_length, "key")?;
-    let action = match kind {
-        OPERATION_PUT => {
-            let length = reader.u32("value length")? as usize;
-            let payload_offset =
-                u32::try_from(reader.position()).map_err(|_| CommandError::EntryLength(reader.position()))?;
-            let checksum = reader.u32("checksum")?;
-            Action::Put(PutValue { value: reader.slice(length, "value")?, checksum, payload_offset })
-        }
-        OPERATION_DELETE => Action::Delete,
-        OPERATION_CHECK => Action::Check,
-        kind => return Err(CommandError::UnknownOperation { operation, kind }),
-    };
-    Ok(Operation { key, condition, action })
 }
 
 #[cfg(test)]

@@ -183,9 +183,9 @@ impl Machine {
         match evaluate(self.version(), version, operations, versions) {
             Ok(results) => {
                 let ended = operations.iter().zip(&results);
-                let mut changes = SmallVec::with_capacity(operations.len());
+                let mut changes = SmallVec::<[Change; 1]>::with_capacity(operations.len());
                 changes.extend(ended.filter_map(|(operation, result)| change(operation, *result)));
-                self.mix_changes(operations, &results);
+                changes.iter().for_each(|change| self.mix_change(version, change));
                 Applied { outcome: Outcome::Applied(results), changes, version }
             }
             Err(outcome) => outcome.alone(),
@@ -289,16 +289,10 @@ impl Machine {
         Ok(Self { applied_index, log_time_ms, state_hash, clock, sessions, transactions })
     }
 
-    fn mix_changes(&mut self, operations: &[Operation], results: &[OperationOutcome]) {
-        for (operation, result) in operations.iter().zip(results) {
-            if result.version != 0 {
-                let what = match &operation.action {
-                    Action::Put(put) => 1 << 32 | u64::from(put.checksum),
-                    Action::Delete => 2 << 32,
-                    Action::Check => continue,
-                };
-                self.mix(result.version, what, &operation.key);
-            }
+    fn mix_change(&mut self, version: u64, change: &Change) {
+        match change {
+            Change::Put { key, checksum, .. } => self.mix(version, 1 << 32 | u64::from(*checksum), key),
+            Change::Delete { key } => self.mix(version, 2 << 32, key),
         }
     }
 
@@ -318,7 +312,7 @@ impl Machine {
 pub fn needs_version(operation: &Operation) -> bool {
     match (operation.condition, &operation.action) {
         (Condition::IfVersion(_), _) | (Condition::None, Action::Delete) => true,
-        (Condition::None, Action::Put(_) | Action::Check) => false,
+        (Condition::None, Action::Put(_) | Action::Check | Action::Get) => false,
     }
 }
 
@@ -349,7 +343,7 @@ fn evaluate(
             // Never told, also where a condition has made it known: a put's answer must not depend on that.
             Action::Put(_) => OperationOutcome { version, existed: false },
             Action::Delete => OperationOutcome { version: if existed { version } else { 0 }, existed },
-            Action::Check => OperationOutcome { version: 0, existed: false },
+            Action::Check | Action::Get => OperationOutcome { version: 0, existed: false },
         });
     }
     Ok(results)
@@ -367,7 +361,7 @@ fn change(operation: &Operation, result: OperationOutcome) -> Option<Change> {
             is_wanted: true,
         }),
         Action::Delete if result.existed => Some(Change::Delete { key }),
-        Action::Delete | Action::Check => None,
+        Action::Delete | Action::Check | Action::Get => None,
     }
 }
 

@@ -590,15 +590,11 @@ pub(crate) fn command_operation(operation: KeyOperation) -> Option<command::Oper
         Some(Condition::Version(version)) => command::Condition::IfVersion(version),
         Some(Condition::Value(_)) => unreachable!("conditions on values are resolved before proposing"),
     };
-    match operation.action {
-        Action::Put(value) => Some(command::Operation::put(operation.key, value, condition)),
-        Action::Delete => Some(command::Operation::delete(operation.key, condition)),
-        // Without a condition it would check nothing.
-        Action::Check => {
-            Some(command::Operation { key: operation.key, condition, action: command::Action::Check })
-        }
-        Action::Get => None,
+    if matches!(operation.action, Action::Get) {
+        return None;
     }
+    let action = operation.action.map_value(|value| command::PutValue::new(&operation.key, value));
+    Some(command::Operation { key: operation.key, condition, action })
 }
 
 /// Puts the results of the writes in the places of their operations; gets are filled in later.

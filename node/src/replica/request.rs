@@ -23,7 +23,7 @@ use crate::operation::{KeyAccess, OperationKind};
 use crate::replica::transaction::{self, StepRequest, Transaction};
 
 /// Room in an entry for the command's own header, beyond keys and values.
-pub(super) const OPERATION_OVERHEAD_BYTES: usize = 64;
+const OPERATION_OVERHEAD_BYTES: usize = 64;
 
 /// A checked request for one shard, with the frame it came in (for forwarding). Cheap to send to another core.
 #[derive(Clone, Debug)]
@@ -88,10 +88,9 @@ const LARGE_BYTES: usize = 1 << 20;
 
 impl Write {
     pub(crate) fn is_large(&self) -> bool {
-        self.operations.iter().any(|operation| match &operation.action {
-            Action::Put(value) => value.len() >= LARGE_BYTES,
-            Action::Get | Action::Delete | Action::Check => false,
-        })
+        self.operations
+            .iter()
+            .any(|operation| operation.action.value().is_some_and(|value| value.len() >= LARGE_BYTES))
     }
 
     pub(crate) fn request(&self) -> ClientRequest {
@@ -99,15 +98,18 @@ impl Write {
     }
 }
 
-/// One operation of a write.
-#[derive(Clone, Debug)]
-pub(crate) struct KeyOperation {
-    pub(crate) key: Bytes,
-    pub(crate) action: Action,
-    pub(crate) condition: Option<Condition>,
-}
+/// An operation as the client sent it: the value has no checksum yet, and the condition may be on the value.
+pub(crate) type KeyOperation = command::Operation<Bytes, Option<Condition>>;
+
+/// What a [`KeyOperation`] does.
+pub(crate) type Action = command::Action<Bytes>;
 
 impl KeyOperation {
+    /// An upper bound on the bytes that it takes in a log entry.
+    pub(crate) fn entry_bytes(&self) -> usize {
+        self.key.len() + self.action.value().map_or(0, Bytes::len) + OPERATION_OVERHEAD_BYTES
+    }
+
     /// The operation as the authorizer sees it.
     pub(crate) fn access(&self) -> KeyAccess<'_> {
         let kind = match self.action {
@@ -131,7 +133,10 @@ pub(crate) struct ClientRequest {
 
 impl ClientRequest {
     pub(crate) fn new<'a>(id: &v1::RequestId, operations: impl Iterator<Item = &'a KeyOperation>) -> Self {
-        let digest = if id.session == 0 { 0 } else { digest_of(operations) };
+        let digest = match id.session {
+            0 => 0,
+            _ => digest::of_operations(operations, |key, value| value_checksum(key, value)),
+        };
         Self { id: request_id(id), digest }
     }
 }
@@ -143,25 +148,6 @@ pub(crate) fn request_id(id: &v1::RequestId) -> command::RequestId {
         lowest_unacknowledged: id.lowest_unacknowledged,
         register_until_ms: id.register_until_ms,
     }
-}
-
-/// As [`command::WriteCommand::digest`].
-fn digest_of<'a>(operations: impl Iterator<Item = &'a KeyOperation>) -> u32 {
-    digest::of_write(operations.filter_map(|operation| match &operation.action {
-        Action::Put(value) => Some(value_checksum(&operation.key, value)),
-        Action::Delete | Action::Check => Some(digest::of_delete(&operation.key)),
-        Action::Get => None,
-    }))
-}
-
-/// What happens to the key.
-#[derive(Clone, Debug)]
-pub(crate) enum Action {
-    Put(Bytes),
-    Delete,
-    Get,
-    /// Nothing: the condition is all. Only in transactions.
-    Check,
 }
 
 /// What must hold for the whole write to be applied.
@@ -415,10 +401,7 @@ fn decode_batch(body: &Bytes, shard_count: u32) -> Decoded {
                 batch.shard
             )));
         }
-        entry_bytes += operation.key.len() + OPERATION_OVERHEAD_BYTES;
-        if let Action::Put(value) = &operation.action {
-            entry_bytes += value.len();
-        }
+        entry_bytes += operation.entry_bytes();
         operations.push(operation);
     }
     if entry_bytes > ENTRY_BYTES_MAX {

@@ -11,8 +11,8 @@ use prost::Message as _;
 use crate::base::failure::Failure;
 use crate::machine::command::step::{Decision, KeyRange, TransactionId};
 use crate::replica::request::{
-    Action, Checked, ClientRequest, Decoded, KeyOperation, OPERATION_OVERHEAD_BYTES, ShardOperation,
-    batch_operation, check_distinct, check_range, check_shard, malformed,
+    Action, Checked, ClientRequest, Decoded, KeyOperation, ShardOperation, batch_operation, check_distinct,
+    check_range, check_shard, malformed,
 };
 
 /// Changes to keys of any shards, all or none.
@@ -104,7 +104,7 @@ pub(super) fn decode(body: &Bytes, shard_count: u32) -> Decoded {
         return Err(Failure::invalid("a check must have a condition"));
     }
     let is_on = |operation: &KeyOperation| shard_of(&operation.key, shard_count) == message.shard;
-    let bytes: usize = operations.iter().map(bytes_of).sum();
+    let bytes: usize = operations.iter().map(KeyOperation::entry_bytes).sum();
     if bytes > TRANSACTION_BYTES_MAX && !(ranges.is_empty() && operations.iter().all(is_on)) {
         return Err(Failure::invalid(format!(
             "a transaction that checks a range or has keys outside its coordinator shard must have at most \
@@ -184,14 +184,6 @@ fn operations_of(wire: Vec<v1::Operation>) -> Result<Vec<KeyOperation>, Failure>
     }
     check_distinct(&operations)?;
     Ok(operations)
-}
-
-fn bytes_of(operation: &KeyOperation) -> usize {
-    let value = match &operation.action {
-        Action::Put(value) => value.len(),
-        Action::Delete | Action::Get | Action::Check => 0,
-    };
-    operation.key.len() + value + OPERATION_OVERHEAD_BYTES
 }
 
 /// A transaction's name on the wire.

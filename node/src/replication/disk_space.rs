@@ -19,7 +19,7 @@ use crate::context::{Lifecycle, LocalNode, ReplicaSet};
 use crate::meta::node_of;
 use crate::peers::Peers;
 use crate::peers::room::Room;
-use crate::replica::request::{Action, KeyOperation};
+use crate::replica::request::KeyOperation;
 use crate::replica::{Replica, raft_time};
 
 /// How often free space is measured while it is low, and while it is ample.
@@ -56,7 +56,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         replica: &Replica<R>,
         mut operations: impl Iterator<Item = &'a KeyOperation>,
     ) -> Option<Failure> {
-        let puts_something = operations.any(|operation| matches!(operation.action, Action::Put(_)));
+        let puts_something = operations.any(|operation| operation.action.stores_value());
         if !puts_something || !(self.local_space(replica).is_full() || self.peers.is_any_full()) {
             return None;
         }

@@ -12,7 +12,7 @@ use crate::base::failure::Failure;
 use crate::machine::command::CLOCK_VERSIONS_SINCE;
 use crate::machine::command::step::TransactionId;
 use crate::machine::transactions::ATTEMPT_TTL_MS;
-use crate::replica::request::{Action, KeyOperation};
+use crate::replica::request::KeyOperation;
 use crate::replica::transaction::ScannedRange;
 use crate::transaction::host::{Host, HostExt as _};
 use crate::transaction::wire::{STEP_TIMEOUT, operation_to_wire, range_to_wire, send_step, step_message};
@@ -144,8 +144,5 @@ pub(super) fn position_of(part: &Part, index: usize) -> usize {
 }
 
 pub(super) fn is_write(operation: &KeyOperation) -> bool {
-    match operation.action {
-        Action::Put(_) | Action::Delete => true,
-        Action::Get | Action::Check => false,
-    }
+    operation.action.is_write()
 }

@@ -1,14 +1,14 @@
-//! What a write changes, in four bytes: a request id that comes again with another digest names two writes.
+//! A four-byte digest of what a write changes. It detects a request id that is reused for a different write.
 //!
-//! A put's part is its value's checksum, which has the key in it and is there anyhow. Conditions do not count, since
-//! one on a value becomes one on a version, perhaps another in each attempt.
+//! A put contributes its value's checksum, which covers the key. Conditions are left out, because one on a value is
+//! resolved to a version that may differ between attempts.
 
 use krita_proto::routing::value_checksum;
 
-use super::{Action, FORMAT_HAS_DIGEST, WriteCommand};
+use super::{Action, FORMAT_HAS_DIGEST, Operation, WriteCommand};
 
 impl WriteCommand {
-    /// The digest of what the client asked for. 0: that is not told, as in commands of earlier formats.
+    /// The digest of the client's request; 0 = unknown, as in commands of earlier formats.
     pub fn digest(&self) -> u32 {
         if self.step.is_some() {
             return self.request_digest;
@@ -16,19 +16,19 @@ impl WriteCommand {
         if self.format < FORMAT_HAS_DIGEST || self.request.session == 0 {
             return 0;
         }
-        of_write(self.operations.iter().map(|operation| match &operation.action {
-            Action::Put(put) => put.checksum,
-            Action::Delete | Action::Check => of_delete(&operation.key),
-        }))
+        of_operations(self.operations.iter(), |_, put| put.checksum)
     }
 }
 
-/// The digest of a write with these parts, in their order; never 0.
-pub(crate) fn of_write(parts: impl Iterator<Item = u32>) -> u32 {
+/// The digest of these operations, in their order; never 0. `checksum` returns that of a key and its value.
+pub(crate) fn of_operations<'a, V: 'a, C: 'a>(
+    operations: impl Iterator<Item = &'a Operation<V, C>>,
+    checksum: impl Fn(&[u8], &V) -> u32,
+) -> u32 {
+    let parts = operations.filter_map(|Operation { key, action, .. }| match action {
+        Action::Put(value) => Some(checksum(key, value)),
+        Action::Delete | Action::Check => Some(!value_checksum(key, &[])),
+        Action::Get => None,
+    });
     parts.fold(0, |digest: u32, part| digest.rotate_left(5) ^ part).max(1)
-}
-
-/// The part of an operation that deletes this key.
-pub(crate) fn of_delete(key: &[u8]) -> u32 {
-    !value_checksum(key, &[])
 }
