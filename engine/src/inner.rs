@@ -85,6 +85,8 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) wants_room: Cell<bool>,
     /// Values up to this length are kept beside their keys; `None` if all go to the log.
     beside_bytes: Cell<Option<usize>>,
+    /// A [`crate::Change::Computed`] was applied, so checkpoints need the format with inline values.
+    pub(crate) has_computed_values: Cell<bool>,
     /// The last handle was dropped.
     pub(crate) closed: Cell<bool>,
     /// Tasks that may still change files of this log; `task_ended` is notified when one ends.
@@ -153,6 +155,7 @@ impl<R: Runtime> Inner<R> {
             installing: RefCell::default(),
             wants_room: Cell::new(false),
             beside_bytes: Cell::new(beside_bytes),
+            has_computed_values: Cell::new(false),
             closed: Cell::new(false),
             tasks: Cell::new(0),
             task_ended: Notify::new(),

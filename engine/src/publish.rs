@@ -222,6 +222,10 @@ pub(crate) async fn write_meta<R: Runtime>(
 /// Writes and publishes the checkpoint.
 pub(crate) async fn run<R: Runtime>(inner: &Rc<Inner<R>>, started: Started) -> Result<(), LogError> {
     let shard = started.shard;
+    // A new log can apply computed values before its node has converted it.
+    if inner.has_computed_values.get() && !inner.manifest.allows_values() {
+        inner.keep_values_beside_keys().await?;
+    }
     // A merge may replace these meanwhile, but it adds no key.
     let mut below = inner.shards.borrow().get(&shard).map_or(Vec::new(), |state| state.index.runs().to_vec());
     let mut new_runs = Vec::new();

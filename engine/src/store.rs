@@ -329,6 +329,11 @@ impl<R: Runtime> Store<R> {
                     };
                     shard.index.put(&key, Slot { version, checksum, held });
                 }
+                Change::Computed { key, checksum, value } => {
+                    assert!(key.len() <= KEY_BYTES_MAX && value.len() <= BESIDE_BYTES_MAX);
+                    self.inner.has_computed_values.set(true);
+                    shard.index.put(&key, Slot { version, checksum, held: Held::Here(value[..].into()) });
+                }
                 Change::Delete { key } => shard.index.delete(&key, version),
             }
         }
@@ -341,6 +346,11 @@ impl<R: Runtime> Store<R> {
             Some(slot) => Ok(slot),
             None => self.noting(shard, self.view(shard)?.get(key).await),
         }
+    }
+
+    /// A key's slot, if the key exists and finding it needs no I/O.
+    pub fn slot_now(&self, shard: ShardId, key: &[u8]) -> Option<Slot> {
+        self.with(shard, |shard| known_slot(shard.get_now(key)))??
     }
 
     /// Reports damage that an index lookup has found, so that it is repaired.

@@ -322,6 +322,16 @@ pub enum Change {
         /// It may soon be read here, so it should be in the cache.
         is_wanted: bool,
     },
+    /// The key now has a value that was computed when the entry was applied. It is not in the payload, so it is always
+    /// stored inline. Until the next checkpoint, only replaying the entry restores it.
+    Computed {
+        /// The key.
+        key: Bytes,
+        /// See [`value_checksum`].
+        checksum: u32,
+        /// The value: at most [`BESIDE_BYTES_MAX`] bytes.
+        value: Bytes,
+    },
     /// The key is deleted.
     Delete {
         /// The key.
@@ -426,6 +436,15 @@ impl Slot {
         match &self.held {
             Held::Here(value) => value.len() as u64,
             Held::InLog(region) => region.length() - u64::from(VALUE_CHECKSUM_BYTES),
+        }
+    }
+
+    /// The value, if it is inline and matches its checksum. [`crate::Store::value`] reads any value, and reports
+    /// corruption.
+    pub fn inline_value(&self, key: &[u8]) -> Option<&[u8]> {
+        match &self.held {
+            Held::Here(value) if value_checksum(key, value) == self.checksum => Some(value),
+            Held::Here(_) | Held::InLog(_) => None,
         }
     }
 

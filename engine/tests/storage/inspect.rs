@@ -25,7 +25,7 @@ fn small() -> Options {
     Options { segment_bytes: 64 << 10, batch_bytes_max: 36 << 10, ..crate::common::options() }
 }
 
-fn image(world: &World) -> Image {
+pub(crate) fn image(world: &World) -> Image {
     let disk = world.simulation.disk(world.host);
     let files = disk.files().into_iter().filter(|path| path.starts_with(crate::common::DIRECTORY));
     let named = files.filter_map(|path| {

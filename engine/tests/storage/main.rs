@@ -2,6 +2,7 @@
 
 mod common;
 mod compaction;
+mod computed;
 mod damage;
 mod deletes;
 mod disks;

@@ -138,7 +138,7 @@ pub fn regions_of(_kind: u8, payload: &[u8]) -> Vec<KeyRegion> {
             let key_offset = payload_offset - 4 - key_length;
             Some(KeyRegion { key_offset, key_length, offset: payload_offset, length: payload_length })
         }
-        Change::Delete { .. } => None,
+        Change::Computed { .. } | Change::Delete { .. } => None,
     };
     puts.into_iter().filter_map(region).collect()
 }
