@@ -64,6 +64,14 @@ impl Failure {
         Self { retry_after_ms: 100, ..Self::new(ErrorCode::NotReady, message) }
     }
 
+    /// The cluster's feature version is too low for `features`, a plural noun.
+    pub(crate) fn needs_upgrade(features: &str) -> Self {
+        Self::not_ready(format!(
+            "{features} are not available until every node supports them: the cluster is being upgraded or has just \
+             started"
+        ))
+    }
+
     /// The deadline passed before anything was proposed or read.
     pub(crate) fn deadline() -> Self {
         Self::new(ErrorCode::DeadlineExceeded, "deadline exceeded; nothing was applied")

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use krita_net::MemoryBudget;
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_raft::Timing;
-use krita_runtime::sim::{SimHandoff, SimMesh, SimRuntime, Simulation, SimulationOptions};
+use krita_runtime::sim::{HostId, SimHandoff, SimMesh, SimRuntime, Simulation, SimulationOptions};
 use krita_runtime::{Clock as _, CoreId, Disk as _, Runtime as _, Spawn as _, TaskClass};
 
 use crate::config::input::NodeInput;
@@ -38,6 +38,8 @@ type Endpoint = SimMesh<CoreMessage<SimHandoff>>;
 
 /// The handles of core 0 of a node with two cores, which does not serve yet.
 pub(crate) struct TestContext {
+    pub(crate) simulation: Simulation,
+    pub(crate) host: HostId,
     pub(crate) runtime: SimRuntime,
     pub(crate) node: Rc<LocalNode>,
     pub(crate) lifecycle: Rc<Lifecycle>,
@@ -212,6 +214,8 @@ pub(crate) fn run_with_config(settings: &str, test: impl AsyncFnOnce(TestContext
     ));
     let metrics_clock = runtime.clone();
     let context = TestContext {
+        simulation: simulation.clone(),
+        host,
         runtime: runtime.clone(),
         replicas: Rc::new(ReplicaSet::new()),
         clock: Rc::new(LogClock::new(runtime.clone(), &node)),

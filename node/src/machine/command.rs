@@ -24,7 +24,8 @@
 //!      -     -  of a step: what it is (see `step`); from format 4 on then 4 bytes, the digest of the whole request
 //!
 //! operation:
-//!      0     1  kind: 1 = put, 2 = delete, 3 = check: nothing but the condition (in steps alone)
+//!      0     1  kind: 1 = put, 2 = delete, 3 = check: nothing but the condition (in steps alone);
+//!               since feature version 11: 4 = add
 //!      1     1  condition: 0 = none, 1 = if_version
 //!      2     8  if_version (0 = the key must be absent); without a condition zero
 //!     10     2  key length, 1 to 4,096
@@ -33,6 +34,10 @@
 //!      0     4  value length, 0 to 16 MiB
 //!      4     4  checksum of (key, value)   \ the region that the
 //!      8     -  value                      / storage index points to
+//!  for an add only, all signed:
+//!      0     8  delta
+//!      8     8  lowest allowed sum
+//!     16     8  highest allowed sum
 //! ```
 //!
 //! A command holds no key twice, so the order of its operations has no meaning. An unknown format version, kind
@@ -51,8 +56,9 @@ mod regions;
 pub mod step;
 
 pub use operation::{Action, Condition, Operation, PutValue};
+pub(super) use operation::{decode_add_error, encode_add_error};
 pub(super) use reader::Reader;
-pub use regions::{is_sound_put, regions_of};
+pub use regions::{is_sound_put, regions_of, stores_values};
 use step::Step;
 
 /// The format of every command until the cluster is at [`MAKES_ROOM_SINCE`].
@@ -102,6 +108,7 @@ const KIND_STEP: u8 = 2;
 const OPERATION_PUT: u8 = 1;
 const OPERATION_DELETE: u8 = 2;
 const OPERATION_CHECK: u8 = 3;
+const OPERATION_ADD: u8 = 4;
 const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_VERSION: u8 = 1;
 
@@ -109,6 +116,7 @@ const HEADER_BYTES: usize = 1 + 1 + 8 + 4 * 8 + 2;
 const OPERATION_HEADER_BYTES: usize = 1 + 1 + 8 + 2;
 const VALUE_LENGTH_BYTES: usize = 4;
 const CHECKSUM_BYTES: usize = 4;
+const ADDITION_BYTES: usize = 3 * 8;
 const DIGEST_BYTES: usize = 4;
 
 const _: () = {
@@ -169,6 +177,9 @@ pub enum CommandError {
     /// A newer version of Krita wrote this.
     #[error("transaction step {0} is unknown to this version")]
     UnknownStep(u8),
+    /// A newer version of Krita wrote this.
+    #[error("add error {0} is unknown to this version")]
+    UnknownAddError(u8),
     /// More shards, transactions or ranges than one step may name.
     #[error("a transaction step has too many shards, transactions or ranges: {0}")]
     StepCount(usize),
@@ -230,6 +241,7 @@ impl CommandError {
             Self::UnknownFormat(_)
             | Self::UnknownKind(_)
             | Self::UnknownStep(_)
+            | Self::UnknownAddError(_)
             | Self::UnknownOperation { .. }
             | Self::UnknownCondition { .. } => true,
             Self::StepCount(_)
@@ -481,7 +493,7 @@ fn check_limits(operations: &[Operation], step: Option<&Step>) -> Result<(), Com
                 return Err(CommandError::UnknownOperation { operation, kind: OPERATION_CHECK });
             }
             Action::Get => unreachable!("a get is answered from the index and never logged"),
-            Action::Put(_) | Action::Delete | Action::Check => {}
+            Action::Put(_) | Action::Delete | Action::Check | Action::Add { .. } => {}
         }
         length_sum += entry.encoded_bytes();
     }

@@ -2,8 +2,8 @@
 //!
 //! Every replica of a shard applies the same entries in the same order and must come to the same state, so nothing
 //! here knows a clock, a disk or a random number. Time is the log time that entries carry. Keys and values live in
-//! the storage engine; the machine asks for versions ([`KeyVersions`]) and answers with the [`Change`]s that the
-//! engine's index must take up. What it keeps itself is small: sessions (see [`crate::machine::sessions`]), log time,
+//! the storage engine; the machine asks for versions and counters ([`KeyVersions`]) and returns the [`Change`]s for
+//! the engine's index. What it keeps itself is small: sessions (see [`crate::machine::sessions`]), log time,
 //! the clock for [`versions`], and a rolling hash by which replicas compare themselves. That is its part of a
 //! checkpoint and of a snapshot.
 //!
@@ -14,6 +14,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
+use krita_proto::counter::{self, AddError};
+use krita_proto::routing::value_checksum;
 use smallvec::SmallVec;
 use twox_hash::XxHash3_64;
 
@@ -45,11 +47,15 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES + CLOCK_BYTES + SESSIONS_BYTES
 
 const _: () = assert!(MACHINE_BYTES_MAX <= krita_proto::routing::VALUE_BYTES_MAX, "a frame has room for it");
 
-/// What the machine asks of the storage index: versions, never values, and those only of keys of which
-/// [`needs_version`] holds. Everything else is applied blindly, without a look at what was there.
+/// What the machine reads from the storage index, in the order of a command's operations, and only for operations
+/// for which [`needs_version`] is true. All others are blind writes.
 pub trait KeyVersions {
     /// The key's version, `None` if it is absent.
     fn version(&self, key: &[u8]) -> Option<u64>;
+
+    /// The value of an existing key to which the command adds; `None` if it is not a counter. A value that cannot be
+    /// read is not `None`: the caller must not apply the command then, or the replicas would diverge.
+    fn counter(&self, key: &[u8]) -> Option<i64>;
 }
 
 /// The state of one shard that is not keys and values.
@@ -87,6 +93,13 @@ pub enum Outcome {
         operation: u16,
         /// Its key's version; 0 = absent.
         current_version: u64,
+    },
+    /// An add failed; nothing was applied.
+    AddFailed {
+        /// Which operation, from 0.
+        operation: u16,
+        /// Why.
+        error: AddError,
     },
     /// The session is unknown or its result forgotten: this copy was not applied, an earlier one may have been.
     SessionUnknown,
@@ -127,6 +140,8 @@ pub struct OperationOutcome {
     pub version: u64,
     /// Of a delete: the key was there before. Of a put always false: nobody looked.
     pub existed: bool,
+    /// Of an add: the key's new value.
+    pub sum: Option<i64>,
 }
 
 impl Machine {
@@ -167,8 +182,7 @@ impl Machine {
 
     /// The same where no other transaction keeps a key of it.
     fn write_unlocked(&mut self, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
-        let (request, operations) = (command.request(), command.operations());
-        let asked = Asked { request, operations: operations.len(), digest: command.digest() };
+        let (asked, operations) = (Asked::of(command), command.operations());
         match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
             Admission::Apply => {}
             Admission::Answer(outcome) => return outcome.alone(),
@@ -291,7 +305,9 @@ impl Machine {
 
     fn mix_change(&mut self, version: u64, change: &Change) {
         match change {
-            Change::Put { key, checksum, .. } => self.mix(version, 1 << 32 | u64::from(*checksum), key),
+            Change::Put { key, checksum, .. } | Change::Computed { key, checksum, .. } => {
+                self.mix(version, 1 << 32 | u64::from(*checksum), key)
+            }
             Change::Delete { key } => self.mix(version, 2 << 32, key),
         }
     }
@@ -308,15 +324,15 @@ impl Machine {
 }
 
 /// Whether applying the operation depends on the version that its key has: a condition does, and so does a delete, of
-/// which the client is told whether the key was there. An unconditional put is blind.
+/// which the client is told whether the key was there. An add reads the key. An unconditional put is blind.
 pub fn needs_version(operation: &Operation) -> bool {
     match (operation.condition, &operation.action) {
-        (Condition::IfVersion(_), _) | (Condition::None, Action::Delete) => true,
+        (Condition::IfVersion(_), _) | (Condition::None, Action::Delete | Action::Add { .. }) => true,
         (Condition::None, Action::Put(_) | Action::Check | Action::Get) => false,
     }
 }
 
-/// Checks every condition, then says how each operation ends; an error is the first condition that fails.
+/// Computes the result of each operation. An error is the first condition or add that fails.
 /// `command_version` is the version of the command that is being applied, `version` the one that the changes get.
 fn evaluate(
     command_version: u64,
@@ -330,20 +346,27 @@ fn evaluate(
         let is_earlier = |current| (1..command_version).contains(&current);
         assert!(current.is_none_or(is_earlier), "a key's version comes from an earlier command");
         let current_version = current.unwrap_or(0);
+        let position = || u16::try_from(position).expect("a command has at most OPERATIONS_MAX operations");
         match operation.condition {
             Condition::IfVersion(wanted) if wanted != current_version => {
-                let position =
-                    u16::try_from(position).expect("a command has at most OPERATIONS_MAX operations");
-                return Err(Outcome::ConditionFailed { operation: position, current_version });
+                return Err(Outcome::ConditionFailed { operation: position(), current_version });
             }
             Condition::IfVersion(_) | Condition::None => {}
         }
         let existed = current.is_some();
         results.push(match &operation.action {
             // Never told, also where a condition has made it known: a put's answer must not depend on that.
-            Action::Put(_) => OperationOutcome { version, existed: false },
-            Action::Delete => OperationOutcome { version: if existed { version } else { 0 }, existed },
-            Action::Check | Action::Get => OperationOutcome { version: 0, existed: false },
+            Action::Put(_) => OperationOutcome { version, existed: false, sum: None },
+            Action::Delete => {
+                OperationOutcome { version: if existed { version } else { 0 }, existed, sum: None }
+            }
+            Action::Add { addition, .. } => {
+                let before = if existed { versions.counter(&operation.key) } else { Some(0) };
+                let sum = before.ok_or(AddError::NotAnInteger).and_then(|before| addition.apply(before));
+                let sum = sum.map_err(|error| Outcome::AddFailed { operation: position(), error })?;
+                OperationOutcome { version, existed: false, sum: Some(sum) }
+            }
+            Action::Check | Action::Get => OperationOutcome { version: 0, existed: false, sum: None },
         });
     }
     Ok(results)
@@ -360,6 +383,10 @@ fn change(operation: &Operation, result: OperationOutcome) -> Option<Change> {
             value: put.value.clone(),
             is_wanted: true,
         }),
+        Action::Add { .. } => {
+            let value = counter::format(result.sum.expect("an add has a sum"));
+            Some(Change::Computed { checksum: value_checksum(&key, &value), key, value })
+        }
         Action::Delete if result.existed => Some(Change::Delete { key }),
         Action::Delete | Action::Check | Action::Get => None,
     }

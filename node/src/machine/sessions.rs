@@ -40,8 +40,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, BytesMut};
+use krita_proto::counter::AddError;
 
-use crate::machine::command::{OPERATIONS_MAX, RequestId};
+use crate::machine::command::{OPERATIONS_MAX, RequestId, WriteCommand, decode_add_error, encode_add_error};
 use crate::machine::{MachineError, OperationOutcome, Outcome};
 
 /// A session may be registered only up to this long after the log time that its client was told.
@@ -72,18 +73,24 @@ const EXPIRED_PER_COMMAND: usize = 16;
 const SESSION_BYTES: usize = 8 + 8 + 8 + 4;
 const RESULT_BYTES: usize = 8 + 1 + 8 + 2;
 const DIGEST_BYTES: usize = 4;
+const SUM_BYTES: usize = 8;
+const ADD_FAILED_BYTES: usize = 8 + 1 + 2 + 1;
 const RESULT_APPLIED: u8 = 1;
 const RESULT_CONDITION_FAILED: u8 = 2;
+const RESULT_ADD_FAILED: u8 = 5;
 /// Added to the kind of an outcome that has a digest.
 const HAS_DIGEST: u8 = 2;
 const FLAG_EXISTED: u8 = 1;
 const FLAG_CHANGED: u8 = 2;
+const FLAG_SUM: u8 = 4;
 
 const _: () = {
     assert!(IDLE_MS > REGISTER_WINDOW_MAX_MS, "the proof above stands on this");
     assert!(SESSION_TTL_MS > IDLE_MS);
     assert!(EXPIRED_PER_COMMAND >= 2);
-    assert!(RESULT_BYTES + DIGEST_BYTES + OPERATIONS_MAX <= RESULT_BYTES_MAX, "the largest outcome fits");
+    let largest = RESULT_BYTES + DIGEST_BYTES + OPERATIONS_MAX * (1 + SUM_BYTES);
+    assert!(largest <= RESULT_BYTES_MAX, "the largest outcome fits");
+    assert!(ADD_FAILED_BYTES <= RESULT_BYTES, "admission reserves enough for a failed add");
 };
 
 /// The sessions of one shard. Deterministic: equal commands in equal order make equal tables.
@@ -111,11 +118,20 @@ struct Session {
 /// A command, as far as sessions are concerned.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asked {
-    pub(crate) request: RequestId,
-    /// How many operations it has.
-    pub(crate) operations: usize,
-    /// See [`crate::machine::command::WriteCommand::digest`].
-    pub(crate) digest: u32,
+    request: RequestId,
+    /// The bytes that the results of its operations take if it is applied.
+    operation_bytes: usize,
+    /// See [`WriteCommand::digest`].
+    digest: u32,
+}
+
+impl Asked {
+    pub(crate) fn of(command: &WriteCommand) -> Self {
+        let operations = command.operations();
+        let adds = operations.iter().filter(|operation| operation.action.is_add()).count();
+        let operation_bytes = operations.len() + adds * SUM_BYTES;
+        Self { request: command.request(), operation_bytes, digest: command.digest() }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -127,13 +143,15 @@ struct Remembered {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Ended {
-    Applied { version: u64, flags: Flags },
+    Applied { version: u64, results: Results },
     ConditionFailed { operation: u16, current_version: u64 },
+    AddFailed { operation: u16, error: AddError },
 }
 
-/// One byte for each operation; nearly every write has one, which then needs no allocation.
+/// The results of a write's operations as they are encoded: a flag byte for each, and after it the sum if it is an add.
+/// Nearly every write is one put, which needs no allocation.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Flags {
+enum Results {
     One([u8; 1]),
     Many(Box<[u8]>),
 }
@@ -216,17 +234,9 @@ impl Sessions {
             return;
         }
         let ended = match outcome {
-            Outcome::Applied(operations) => {
-                let flag = |operation: &OperationOutcome| {
-                    let existed = if operation.existed { FLAG_EXISTED } else { 0 };
-                    let changed = if operation.version != 0 { FLAG_CHANGED } else { 0 };
-                    existed | changed
-                };
-                let flags = match operations.as_slice() {
-                    [operation] => Flags::One([flag(operation)]),
-                    operations => Flags::Many(operations.iter().map(flag).collect()),
-                };
-                Ended::Applied { version, flags }
+            Outcome::Applied(operations) => Ended::Applied { version, results: Results::of(operations) },
+            Outcome::AddFailed { operation, error } => {
+                Ended::AddFailed { operation: *operation, error: *error }
             }
             Outcome::ConditionFailed { operation, current_version } => {
                 Ended::ConditionFailed { operation: *operation, current_version: *current_version }
@@ -258,7 +268,7 @@ impl Sessions {
             true => self.admit_known(asked, now_ms),
             false => self.admit_unknown(asked.request, now_ms),
         };
-        let result_bytes = RESULT_BYTES + digest_bytes(asked.digest) + asked.operations;
+        let result_bytes = RESULT_BYTES + digest_bytes(asked.digest) + asked.operation_bytes;
         match admission {
             Admission::Apply if self.result_bytes + result_bytes > RESULT_BYTES_MAX => {
                 Admission::Answer(Outcome::SessionsFull)
@@ -347,8 +357,9 @@ impl Sessions {
     /// Appends the table: a count (u32), then each session by rising id:
     /// `id u64, last used u64, watermark u64, outcomes u32`, then each outcome by rising sequence:
     /// `sequence u64, kind u8`, and for kind 1 (applied) `version u64, operations u16`, one flag byte for each
-    /// operation (bit 0: the key existed, bit 1: it was changed); for kind 2 (condition failed)
-    /// `operation u16, current version u64`. Kinds 3 and 4 are the same with the write's digest (u32) behind the kind.
+    /// operation (bit 0: the key existed, bit 1: it was changed, bit 2: its `sum i64` follows); for kind 2 (condition
+    /// failed) `operation u16, current version u64`; for kind 5 (add failed) `operation u16, error code u8`. Kinds 3, 4
+    /// and 7 are the same with the write's digest (u32) after the kind. Only adds produce bit 2 and kinds 5 and 7.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         out.put_u32_le(self.by_id.len() as u32);
         for (id, session) in &self.by_id {
@@ -434,13 +445,56 @@ impl Session {
     }
 }
 
-impl Flags {
+impl Results {
+    fn of(operations: &[OperationOutcome]) -> Self {
+        let flags = |operation: &OperationOutcome| {
+            let existed = if operation.existed { FLAG_EXISTED } else { 0 };
+            let changed = if operation.version != 0 { FLAG_CHANGED } else { 0 };
+            existed | changed
+        };
+        if let [operation @ OperationOutcome { sum: None, .. }] = operations {
+            return Self::One([flags(operation)]);
+        }
+        let mut bytes = Vec::with_capacity(operations.len());
+        for operation in operations {
+            match operation.sum {
+                None => bytes.push(flags(operation)),
+                Some(sum) => {
+                    bytes.push(flags(operation) | FLAG_SUM);
+                    bytes.put_i64_le(sum);
+                }
+            }
+        }
+        Self::Many(bytes.into())
+    }
+
     fn as_slice(&self) -> &[u8] {
         match self {
-            Self::One(flag) => flag,
-            Self::Many(flags) => flags,
+            Self::One(bytes) => bytes,
+            Self::Many(bytes) => bytes,
         }
     }
+
+    /// The operations' outcomes, if the write had this version.
+    fn outcomes(&self, version: u64) -> impl Iterator<Item = OperationOutcome> {
+        let mut rest = self.as_slice();
+        std::iter::from_fn(move || {
+            (!rest.is_empty()).then(|| take_result(&mut rest, version).expect("encoded by `Results::of`"))
+        })
+    }
+}
+
+/// Takes one operation's result off `bytes`.
+fn take_result(bytes: &mut &[u8], version: u64) -> Result<OperationOutcome, MachineError> {
+    let [flags] = take(bytes)?;
+    if flags & !(FLAG_EXISTED | FLAG_CHANGED | FLAG_SUM) != 0 {
+        return Err(MachineError("a stored session result has an unknown flag"));
+    }
+    Ok(OperationOutcome {
+        version: if flags & FLAG_CHANGED == 0 { 0 } else { version },
+        existed: flags & FLAG_EXISTED != 0,
+        sum: if flags & FLAG_SUM == 0 { None } else { Some(i64::from_le_bytes(take(bytes)?)) },
+    })
 }
 
 fn digest_bytes(digest: u32) -> usize {
@@ -449,11 +503,11 @@ fn digest_bytes(digest: u32) -> usize {
 
 impl Remembered {
     fn encoded_bytes(&self) -> usize {
-        RESULT_BYTES
-            + digest_bytes(self.digest)
+        digest_bytes(self.digest)
             + match &self.ended {
-                Ended::Applied { flags, .. } => flags.as_slice().len(),
-                Ended::ConditionFailed { .. } => 0,
+                Ended::Applied { results, .. } => RESULT_BYTES + results.as_slice().len(),
+                Ended::ConditionFailed { .. } => RESULT_BYTES,
+                Ended::AddFailed { .. } => ADD_FAILED_BYTES,
             }
     }
 
@@ -476,7 +530,7 @@ impl Remembered {
 
     fn decode(bytes: &mut &[u8]) -> Result<Self, MachineError> {
         let [kind] = take::<1>(bytes)?;
-        if kind <= HAS_DIGEST {
+        if kind <= HAS_DIGEST || kind == RESULT_ADD_FAILED {
             return Ok(Self { digest: 0, ended: Ended::decode(kind, bytes)? });
         }
         let digest = take_u32(bytes)?;
@@ -492,17 +546,15 @@ impl Ended {
         match self {
             Self::Applied { .. } => RESULT_APPLIED,
             Self::ConditionFailed { .. } => RESULT_CONDITION_FAILED,
+            Self::AddFailed { .. } => RESULT_ADD_FAILED,
         }
     }
 
     fn outcome(&self) -> Outcome {
         match self {
-            Self::Applied { version, flags } => {
-                let of_flag = |flag: &u8| OperationOutcome {
-                    version: if flag & FLAG_CHANGED == 0 { 0 } else { *version },
-                    existed: flag & FLAG_EXISTED != 0,
-                };
-                Outcome::Applied(flags.as_slice().iter().map(of_flag).collect())
+            Self::Applied { version, results } => Outcome::Applied(results.outcomes(*version).collect()),
+            Self::AddFailed { operation, error } => {
+                Outcome::AddFailed { operation: *operation, error: *error }
             }
             Self::ConditionFailed { operation, current_version } => {
                 Outcome::ConditionFailed { operation: *operation, current_version: *current_version }
@@ -512,10 +564,14 @@ impl Ended {
 
     fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Applied { version, flags } => {
+            Self::Applied { version, results } => {
                 out.put_u64_le(*version);
-                out.put_u16_le(flags.as_slice().len() as u16);
-                out.put_slice(flags.as_slice());
+                out.put_u16_le(results.outcomes(*version).count() as u16);
+                out.put_slice(results.as_slice());
+            }
+            Self::AddFailed { operation, error } => {
+                out.put_u16_le(*operation);
+                out.put_u8(encode_add_error(*error));
             }
             Self::ConditionFailed { operation, current_version } => {
                 out.put_u16_le(*operation);
@@ -533,18 +589,18 @@ impl Ended {
                 if count > OPERATIONS_MAX {
                     return Err(MachineError("a stored session result has too many operations"));
                 }
-                let (flags, rest) = bytes
-                    .split_at_checked(count)
-                    .ok_or(MachineError("a stored session result is truncated"))?;
-                *bytes = rest;
-                if flags.iter().any(|flag| flag & !(FLAG_EXISTED | FLAG_CHANGED) != 0) {
-                    return Err(MachineError("a stored session result has an unknown flag"));
-                }
-                let flags = match flags {
-                    [flag] => Flags::One([*flag]),
-                    flags => Flags::Many(flags.into()),
+                let start = *bytes;
+                (0..count).try_for_each(|_| take_result(bytes, version).map(drop))?;
+                let results = match &start[..start.len() - bytes.len()] {
+                    [flags] => Results::One([*flags]),
+                    encoded => Results::Many(encoded.into()),
                 };
-                Ok(Self::Applied { version, flags })
+                Ok(Self::Applied { version, results })
+            }
+            RESULT_ADD_FAILED => {
+                let (operation, [code]) = (u16::from_le_bytes(take(bytes)?), take(bytes)?);
+                let unknown = MachineError("a stored session result has an unknown error");
+                Ok(Self::AddFailed { operation, error: decode_add_error(code).ok_or(unknown)? })
             }
             RESULT_CONDITION_FAILED => Ok(Self::ConditionFailed {
                 operation: u16::from_le_bytes(take(bytes)?),

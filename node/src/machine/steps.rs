@@ -1,9 +1,13 @@
 //! Applies the log entries of two-phase commit to a shard's state machine. [`super::transactions`] explains the protocol.
 
+use std::borrow::Cow;
+
+use krita_proto::counter;
+
 use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::machine::command::{Operation, WriteCommand};
 use crate::machine::sessions::{Admission, Asked};
-use crate::machine::{Applied, KeyVersions, Machine, Outcome, evaluate};
+use crate::machine::{Applied, KeyVersions, Machine, OperationOutcome, Outcome, evaluate};
 
 impl Machine {
     pub(super) fn apply_step(
@@ -39,17 +43,11 @@ impl Machine {
                 self.decide(index, *transaction, others, command, versions)
             }
             Step::AdvanceClock(_) => Outcome::Finished.alone(),
-            Step::Refuse { operation, current_version } => {
-                let request = command.request();
-                let asked = Asked { request, operations: 0, digest: command.digest() };
-                match self.sessions.admit(asked, now_ms, command.makes_room()) {
-                    Admission::Apply => {}
-                    Admission::Answer(outcome) => return outcome.alone(),
-                }
-                let outcome =
-                    Outcome::ConditionFailed { operation: *operation, current_version: *current_version };
-                self.sessions.remember(asked, 0, &outcome);
-                outcome.alone()
+            &Step::Refuse { operation, current_version } => {
+                self.refuse(command, Outcome::ConditionFailed { operation, current_version }).alone()
+            }
+            &Step::RefuseAdd { operation, error } => {
+                self.refuse(command, Outcome::AddFailed { operation, error }).alone()
             }
             Step::Settle(transaction) => {
                 if let Some(commit) = self.transactions.commit_of(transaction) {
@@ -66,6 +64,18 @@ impl Machine {
                 transactions.iter().for_each(|transaction| self.transactions.forget(transaction));
                 Outcome::Finished.alone()
             }
+        }
+    }
+
+    /// Records the failure in the session, unless the request already has an outcome.
+    fn refuse(&mut self, command: &WriteCommand, failure: Outcome) -> Outcome {
+        let asked = Asked::of(command);
+        match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
+            Admission::Apply => {
+                self.sessions.remember(asked, 0, &failure);
+                failure
+            }
+            Admission::Answer(outcome) => outcome,
         }
     }
 
@@ -128,10 +138,11 @@ impl Machine {
         if let Some(holder) = self.transactions.locks().conflict(operations) {
             return Outcome::Locked(holder);
         }
-        if let Err(refused) = evaluate(version, version, operations, versions) {
-            return refused;
-        }
-        if !self.transactions.prepare(transaction, step, operations) {
+        let operations = match evaluate(version, version, operations, versions) {
+            Ok(results) => adds_as_puts(operations, &results),
+            Err(refused) => return refused,
+        };
+        if !self.transactions.prepare(transaction, step, &operations) {
             return Outcome::NoRoom;
         }
         self.mix_step(index, &transaction, true);
@@ -141,4 +152,16 @@ impl Machine {
     fn mix_step(&mut self, index: u64, transaction: &TransactionId, commits: bool) {
         self.mix(index, if commits { 3 << 32 } else { 4 << 32 }, &transaction.number.to_le_bytes());
     }
+}
+
+/// Replaces each add with a put of its sum. The lock keeps the sum valid, and the commit then cannot fail.
+fn adds_as_puts<'a>(operations: &'a [Operation], results: &[OperationOutcome]) -> Cow<'a, [Operation]> {
+    let mut operations = Cow::Borrowed(operations);
+    for (position, result) in results.iter().enumerate() {
+        if let Some(sum) = result.sum {
+            let add = &mut operations.to_mut()[position];
+            *add = Operation::put(add.key.clone(), counter::format(sum), add.condition);
+        }
+    }
+    operations
 }

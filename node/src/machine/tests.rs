@@ -11,6 +11,8 @@ use crate::machine::sessions::{
     IDLE_MS, REGISTER_WINDOW_MAX_MS, RESULT_BYTES_MAX, SEQUENCE_WINDOW, SESSION_TTL_MS, SESSIONS_MAX,
 };
 
+mod adds;
+
 /// A storage index in miniature.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Index(BTreeMap<Bytes, (u64, Bytes)>);
@@ -18,6 +20,10 @@ struct Index(BTreeMap<Bytes, (u64, Bytes)>);
 impl KeyVersions for Index {
     fn version(&self, key: &[u8]) -> Option<u64> {
         self.0.get(key).map(|(version, _)| *version)
+    }
+
+    fn counter(&self, key: &[u8]) -> Option<i64> {
+        counter::parse(&self.0[key].1)
     }
 }
 
@@ -34,7 +40,9 @@ impl Shard {
         let applied = self.machine.apply(at, command, &self.index);
         for change in &applied.changes {
             match change {
-                Change::Put { key, value, .. } => self.index.0.insert(key.clone(), (at, value.clone())),
+                Change::Put { key, value, .. } | Change::Computed { key, value, .. } => {
+                    self.index.0.insert(key.clone(), (at, value.clone()))
+                }
                 Change::Delete { key } => self.index.0.remove(key),
             };
         }
@@ -64,7 +72,7 @@ fn put(at_ms: u64, request: RequestId, key: &str) -> WriteCommand {
 }
 
 fn applied(version: u64, existed: bool) -> Outcome {
-    Outcome::Applied(vec![OperationOutcome { version, existed }])
+    Outcome::Applied(vec![OperationOutcome { version, existed, sum: None }])
 }
 
 #[test]
@@ -112,6 +120,10 @@ impl KeyVersions for Only<'_> {
         assert_eq!(key, self.0, "a blind put asks nothing");
         self.1
     }
+
+    fn counter(&self, _: &[u8]) -> Option<i64> {
+        panic!("only an add reads a value")
+    }
 }
 
 #[test]
@@ -124,12 +136,15 @@ fn only_conditions_and_deletes_look_at_what_was_there() {
     let command = WriteCommand::new(NOW, RequestId::default(), operations).expect("valid");
     let mut machine = Machine { applied_index: 8, ..Machine::new() };
     let applied = machine.apply(9, &command, &Only(b"asked", Some(3)));
-    let put = OperationOutcome { version: 9, existed: false };
+    let put = OperationOutcome { version: 9, existed: false, sum: None };
     assert_eq!(applied.outcome, Outcome::Applied(vec![put, put]), "a put never says what was there");
     let delete =
         WriteCommand::new(NOW, RequestId::default(), vec![Operation::delete(key(b"asked"), Condition::None)]);
     let applied = machine.apply(10, &delete.expect("valid"), &Only(b"asked", Some(9)));
-    assert_eq!(applied.outcome, Outcome::Applied(vec![OperationOutcome { version: 10, existed: true }]));
+    assert_eq!(
+        applied.outcome,
+        Outcome::Applied(vec![OperationOutcome { version: 10, existed: true, sum: None }])
+    );
 }
 
 #[test]
@@ -155,7 +170,7 @@ fn conditions_of_a_batch_hold_together_or_nothing_is_applied() {
     let holding = WriteCommand::new(NOW, request(7, 1), batch(1)).expect("valid");
     assert_eq!(shard.apply(&holding).outcome, failed);
     let holding = WriteCommand::new(NOW, request(7, 2), batch(1)).expect("valid");
-    let outcome = |version, existed| OperationOutcome { version, existed };
+    let outcome = |version, existed| OperationOutcome { version, existed, sum: None };
     let applied = shard.apply(&holding);
     assert_eq!(
         applied.outcome,

@@ -1,23 +1,19 @@
 //! Applies entries that are committed and durable here: in order, through the state machine, into the index.
 //!
-//! The machine needs the versions of some keys, which may be on the disk alone. Applying does not wait for the disk:
-//! it stops before the entry, and `emit` has the store read the versions for all next entries at once, while other
-//! shards carry on.
+//! Applying never waits for the disk. It stops before an entry that needs key state from there, and resumes once
+//! [`super::read_ahead`] has it. Other shards continue meanwhile.
 
-use std::cell::Cell;
-
-use bytes::Bytes;
-use krita_engine::{Change, ShardId, Store, VersionNow};
+use krita_engine::Change;
 use krita_raft::{Entry, EntryKind, Index};
 use krita_runtime::Runtime;
 
 use crate::base::wire::Payload;
 use crate::machine::command::WriteCommand;
 use crate::machine::command::step::Step;
-use crate::machine::{KeyVersions, needs_version};
 use crate::meta::replicated::command_of;
 use crate::replica::Replica;
 use crate::replica::proposals::Answer;
+use crate::replica::read_ahead::{Fetched, Wanted};
 use crate::replica::shard_machine::ShardMachine;
 
 /// Entries applied before other work of the core gets its turn.
@@ -25,14 +21,6 @@ const APPLY_SLICE: usize = 512;
 
 /// Capacity that a replica keeps between rounds, in entries.
 const APPLYING_KEPT: usize = 16;
-
-/// How far ahead versions are read from the disk: entries, and about so many bytes of keys.
-const WINDOW_ENTRIES_MAX: usize = 256;
-const WINDOW_KEY_BYTES_MAX: usize = 1 << 20;
-
-/// After so many attempts the versions for the next entry are read and kept here, since they may not fit into the
-/// store's memory for them.
-const ATTEMPTS_MAX: u32 = 2;
 
 /// How applying ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,46 +33,6 @@ pub(crate) enum Applied {
     Load { from: Index, through: Index },
     /// The disk must be asked first.
     Wait(Wanted),
-}
-
-/// Versions that must come from the disk.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Wanted {
-    /// The store should read those of these keys, for the next entries.
-    Learn(Vec<Bytes>),
-    /// All keys of the next entry, whose versions are kept for it. Sorted.
-    Fetch(Vec<Bytes>),
-}
-
-/// Versions that were fetched for one entry. Nothing is applied between the fetching and the entry, so they are those
-/// before it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct FetchedVersions {
-    pub(crate) index: Index,
-    /// By key, sorted.
-    pub(crate) versions: Vec<(Bytes, Option<u64>)>,
-}
-
-impl FetchedVersions {
-    fn of(&self, key: &[u8]) -> Option<Option<u64>> {
-        let position = self.versions.binary_search_by(|(known, _)| known[..].cmp(key)).ok()?;
-        Some(self.versions[position].1)
-    }
-}
-
-/// The versions that one command's operations need, in the order in which the machine asks for them.
-struct Known<'a> {
-    versions: Vec<(&'a [u8], Option<u64>)>,
-    next: Cell<usize>,
-}
-
-impl KeyVersions for Known<'_> {
-    fn version(&self, key: &[u8]) -> Option<u64> {
-        let next = self.next.replace(self.next.get() + 1);
-        let (known, version) = self.versions[next];
-        assert_eq!(known, key, "the machine asks in the order of the operations");
-        version
-    }
 }
 
 impl<R: Runtime> Replica<R> {
@@ -117,7 +65,7 @@ impl<R: Runtime> Replica<R> {
     }
 
     /// Applies these entries, which follow the last applied one and are committed and durable here. Stops early at one
-    /// that needs versions from the disk, and says which.
+    /// that needs key state from the disk, and returns what to read.
     pub(crate) fn apply_entries(&mut self, entries: &[Entry<Payload>]) -> Option<Wanted> {
         let mut waits_for = None;
         let mut applied = 0;
@@ -127,7 +75,11 @@ impl<R: Runtime> Replica<R> {
             match self.apply_entry(entry) {
                 Ok(true) => {}
                 Ok(false) => {
-                    waits_for = Some(self.wanted_versions(&entries[position..]));
+                    let commands =
+                        entries[position..].iter().filter(|entry| entry.kind == EntryKind::Command);
+                    let payloads = commands.map(|entry| &entry.payload.0);
+                    let shard = self.engine_shard();
+                    waits_for = Some(self.read_ahead.plan(&self.store, shard, payloads));
                     break;
                 }
                 Err(reason) => {
@@ -144,9 +96,11 @@ impl<R: Runtime> Replica<R> {
             self.applied = entry.index;
             self.applied_term = entry.term;
             self.hashes.note(entry.index.0, self.machine.state_hash());
-            self.prefetches = 0;
-            self.fetched_versions = None;
+            self.read_ahead.entry_applied();
             applied += 1;
+        }
+        if waits_for.is_none() {
+            self.read_ahead.release_counters();
         }
         if applied > 0 {
             self.raft.applied(self.applied);
@@ -155,7 +109,7 @@ impl<R: Runtime> Replica<R> {
         waits_for
     }
 
-    /// Returns false if a version must be read first; nothing was applied then.
+    /// Returns false if key state must be read first; nothing was applied then.
     fn apply_entry(&mut self, entry: &Entry<Payload>) -> Result<bool, String> {
         let shard = self.engine_shard();
         let index = krita_engine::Index(entry.index.0);
@@ -166,8 +120,7 @@ impl<R: Runtime> Replica<R> {
         let outcome = match (entry.kind, &mut self.machine) {
             (EntryKind::Command, ShardMachine::Keys(machine)) => {
                 let command = WriteCommand::decode(payload).map_err(|error| unknown(&error))?;
-                let fetched = self.fetched_versions.as_ref().filter(|fetched| fetched.index == entry.index);
-                let Some(versions) = known_versions(&self.store, shard, &command, fetched) else {
+                let Some(versions) = self.read_ahead.state_for(&self.store, shard, &command) else {
                     return Ok(false);
                 };
                 let frees = match command.step() {
@@ -210,76 +163,10 @@ impl<R: Runtime> Replica<R> {
         Ok(true)
     }
 
-    /// The versions that entries need and the index does not know: those of a whole window, since one trip to the disk
-    /// serves them all; or of the first entry alone, if that has been tried before.
-    fn wanted_versions(&mut self, entries: &[Entry<Payload>]) -> Wanted {
-        self.prefetches += 1;
-        let is_alone = self.prefetches > ATTEMPTS_MAX;
-        let window = if is_alone { 1 } else { WINDOW_ENTRIES_MAX };
-        let mut keys: Vec<Bytes> = Vec::new();
-        let mut bytes = 0;
-        for entry in entries.iter().take(window).filter(|entry| entry.kind == EntryKind::Command) {
-            if bytes > WINDOW_KEY_BYTES_MAX {
-                break;
-            }
-            // The machine deals with entries that do not decode when their turn comes.
-            let Ok(command) = WriteCommand::decode(&entry.payload.0) else { break };
-            for operation in command.operations().iter().filter(|operation| needs_version(operation)) {
-                let known = self.store.version_now(self.engine_shard(), &operation.key);
-                if is_alone || known == VersionNow::Unknown {
-                    bytes += operation.key.len();
-                    keys.push(operation.key.clone());
-                }
-            }
+    /// Stores what was read for the entries from `index` on, unless that entry is no longer the next.
+    pub(crate) fn set_fetched(&mut self, index: Index, fetched: Fetched) {
+        if self.applied.next() == index {
+            self.read_ahead.set_fetched(fetched);
         }
-        keys.sort_unstable();
-        keys.dedup();
-        match is_alone {
-            true => Wanted::Fetch(keys),
-            false => Wanted::Learn(keys),
-        }
-    }
-}
-
-/// The versions that the machine needs for this command; `None` if some must be read from the disk.
-fn known_versions<'a, R: Runtime>(
-    store: &Store<R>,
-    shard: ShardId,
-    command: &'a WriteCommand,
-    fetched: Option<&FetchedVersions>,
-) -> Option<Known<'a>> {
-    let asked = command.operations().iter().filter(|operation| needs_version(operation));
-    let versions = asked.map(|operation| {
-        let key = &operation.key[..];
-        if let Some(version) = fetched.and_then(|fetched| fetched.of(key)) {
-            return Some((key, version));
-        }
-        match store.version_now(shard, key) {
-            VersionNow::Known(version) => Some((key, version.map(|version| version.0))),
-            VersionNow::Unknown => None,
-        }
-    });
-    Some(Known { versions: versions.collect::<Option<_>>()?, next: Cell::new(0) })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fetched_versions_tell_absent_keys_from_unknown_ones() {
-        let key = Bytes::from_static;
-        let versions = vec![(key(b"a"), Some(3)), (key(b"c"), None)];
-        let fetched = FetchedVersions { index: Index(9), versions };
-        assert_eq!(fetched.of(b"a"), Some(Some(3)));
-        assert_eq!(fetched.of(b"c"), Some(None), "absent");
-        assert_eq!(fetched.of(b"b"), None, "not asked for");
-    }
-
-    #[test]
-    fn the_machine_is_told_what_was_known_in_the_order_of_its_questions() {
-        let versions = vec![(&b"a"[..], Some(3)), (&b"b"[..], None)];
-        let known = Known { versions, next: Cell::new(0) };
-        assert_eq!((known.version(b"a"), known.version(b"b")), (Some(3), None));
     }
 }

@@ -63,7 +63,7 @@ impl<R: Runtime> Replica<R> {
         self.applied = meta.position.index;
         self.applied_term = meta.position.term;
         // Versions that are being fetched for the next entry come from the old state.
-        (self.prefetches, self.fetched_versions) = (0, None);
+        self.read_ahead = Default::default();
         self.apply_through = self.apply_through.max(self.applied);
         self.has_freed_keys = true;
         self.hashes.reset(self.applied.0, self.machine.state_hash());

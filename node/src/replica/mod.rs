@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{CheckpointMeta, ShardId, Store};
+use krita_proto::counter;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_raft::{Change as RaftChange, Entry, Index, Raft, Ready, ReadyNumber, Term, Time};
@@ -25,12 +26,12 @@ use crate::machine::{self, Outcome};
 use crate::meta;
 use crate::meta::node_of;
 use crate::meta::replicated::entry_of;
-use crate::replica::applying::FetchedVersions;
 use crate::replica::blocked::Blocked;
 use crate::replica::hashes::Hashes;
 use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::membership::RemovalWatch;
-use crate::replica::proposals::{Answer, AnswerShape, Proposals, Stamp, Waiter};
+use crate::replica::proposals::{Answer, AnswerShape, BatchAdd, Proposals, Stamp, Waiter};
+use crate::replica::read_ahead::ReadAhead;
 use crate::replica::reads::PendingRead;
 use crate::replica::request::{Action, ClientRequest, Condition, KeyOperation, Write, request_id};
 use crate::replica::responder::Responder;
@@ -49,6 +50,7 @@ pub(crate) mod lifecycle;
 mod linearizable;
 mod membership;
 pub(crate) mod proposals;
+pub(crate) mod read_ahead;
 pub(crate) mod reads;
 pub(crate) mod refusals;
 pub(crate) mod request;
@@ -94,10 +96,7 @@ pub(crate) struct Replica<R: Runtime> {
     apply_paused: bool,
     /// Memory for the entries that are being applied, kept between rounds.
     applying: Vec<Entry<Payload>>,
-    /// How often versions were read from the disk since the last entry was applied.
-    prefetches: u32,
-    /// Versions that were read for the next entry.
-    fetched_versions: Option<FetchedVersions>,
+    read_ahead: ReadAhead,
     /// Number of shards of the cluster.
     shard_count: u32,
     startup: Startup,
@@ -184,8 +183,7 @@ impl<R: Runtime> Replica<R> {
             apply_through: applied,
             apply_paused: false,
             applying: Vec::new(),
-            prefetches: 0,
-            fetched_versions: None,
+            read_ahead: ReadAhead::default(),
             shard_count,
             log_time: LogTime::default(),
             proposals: Proposals::default(),
@@ -390,13 +388,6 @@ impl<R: Runtime> Replica<R> {
         self.apply_paused = false;
     }
 
-    /// Stores the key versions that were read for the entry at `index`, unless a snapshot has been installed since.
-    pub(crate) fn set_fetched_versions(&mut self, index: Index, versions: Option<FetchedVersions>) {
-        if self.applied.next() == index && self.prefetches > 0 {
-            self.fetched_versions = versions;
-        }
-    }
-
     /// Returns what Raft wants done, if anything, and does what concerns only this replica.
     pub(crate) fn ready(&mut self, now: Instant) -> Option<Ready<Payload>> {
         let ready = self.raft.ready()?;
@@ -497,8 +488,8 @@ impl<R: Runtime> Replica<R> {
                 let (version, existed, served_by) = (result.version, result.existed, Some(self.served_by));
                 responder.message(&v1::WriteReply { version, existed, served_by, trace: Vec::new() });
             }
-            AnswerShape::Batch { operations, gets } => {
-                let results = batch_results(operations, &gets, results);
+            AnswerShape::Batch { operations, gets, adds } => {
+                let results = batch_results(operations, &gets, &adds, results);
                 self.serve_gets(reads::BatchGets { results, gets, responder });
             }
         }
@@ -565,9 +556,13 @@ fn answer_shape(write: &Write) -> AnswerShape {
     let gets =
         write.operations.iter().enumerate().filter_map(|(position, operation)| match operation.action {
             Action::Get => Some((position, operation.key.clone())),
-            Action::Put(_) | Action::Delete | Action::Check => None,
+            Action::Put(_) | Action::Delete | Action::Add { .. } | Action::Check => None,
         });
-    AnswerShape::Batch { operations: write.operations.len(), gets: gets.collect() }
+    let adds = write.operations.iter().enumerate().filter_map(|(position, operation)| {
+        let Action::Add { return_value, .. } = operation.action else { return None };
+        Some(BatchAdd { position, key: operation.key.clone(), return_value })
+    });
+    AnswerShape::Batch { operations: write.operations.len(), gets: gets.collect(), adds: adds.collect() }
 }
 
 fn build_command(
@@ -601,9 +596,10 @@ pub(crate) fn command_operation(operation: KeyOperation) -> Option<command::Oper
 fn batch_results(
     operations: usize,
     gets: &[(usize, Bytes)],
+    adds: &[BatchAdd],
     written: &[machine::OperationOutcome],
 ) -> Vec<v1::OperationResult> {
-    let mut written = written.iter();
+    let (mut written, mut adds) = (written.iter(), adds.iter());
     let mut gets = gets.iter().map(|(position, _)| *position).peekable();
     (0..operations)
         .map(|position| {
@@ -613,7 +609,10 @@ fn batch_results(
             written.next().map_or_else(v1::OperationResult::default, |result| v1::OperationResult {
                 version: result.version,
                 existed: result.existed,
-                value: Bytes::new(),
+                value: match result.sum {
+                    Some(sum) if adds.next().is_some_and(|add| add.return_value) => counter::format(sum),
+                    Some(_) | None => Bytes::new(),
+                },
             })
         })
         .collect()

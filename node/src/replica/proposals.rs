@@ -92,16 +92,29 @@ pub(crate) enum AnswerShape {
     /// By a WriteReply.
     Single,
     /// By a BatchReply with this many results; the gets among them by position.
-    Batch { operations: usize, gets: Vec<(usize, Bytes)> },
+    Batch { operations: usize, gets: Vec<(usize, Bytes)>, adds: Box<[BatchAdd]> },
+}
+
+/// What the response needs to know about an add.
+pub(crate) struct BatchAdd {
+    pub(crate) position: usize,
+    pub(crate) key: Bytes,
+    pub(crate) return_value: bool,
 }
 
 impl AnswerShape {
+    /// The key of the add at this position of the request.
+    pub(crate) fn add_key(&self, position: usize) -> Option<&Bytes> {
+        let Self::Batch { adds, .. } = self else { return None };
+        adds.iter().find(|add| add.position == position).map(|add| &add.key)
+    }
+
     /// The position of a write among all operations of the request. The command numbers only writes, since gets are
     /// not part of it.
     pub(crate) fn position(&self, write: u32) -> u32 {
         match self {
             Self::Single => write,
-            Self::Batch { operations, gets } => {
+            Self::Batch { operations, gets, .. } => {
                 let is_write =
                     |position: &usize| gets.binary_search_by_key(position, |(get, _)| *get).is_err();
                 let position = (0..*operations).filter(is_write).nth(write as usize);

@@ -1,5 +1,7 @@
 //! Why this replica does not do what it is asked: in the words and codes that callers get.
 
+use bytes::Bytes;
+use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -20,6 +22,21 @@ pub(crate) fn was_settled() -> Failure {
     )
 }
 
+/// The error of the add at `position`. The shard does not record its key: [`name_add_key`] completes the message.
+pub(crate) fn add_failed(position: usize, error: AddError) -> Failure {
+    let operation = u32::try_from(position).unwrap_or(u32::MAX);
+    Failure { operation, ..Failure::new(error.code(), "an add failed; nothing was applied") }
+}
+
+/// Names the key in the message of a failed add. `key_at` returns the key at a position of the request.
+pub(crate) fn name_add_key<'a>(failure: Failure, key_at: impl FnOnce(usize) -> Option<&'a Bytes>) -> Failure {
+    let Some(error) = AddError::from_code(failure.code) else { return failure };
+    match key_at(failure.operation as usize) {
+        Some(key) => Failure { message: error.message(key), ..failure },
+        None => failure,
+    }
+}
+
 /// The error for a command that was not applied, on a shard with this log time.
 pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
     let failure = match outcome {
@@ -33,6 +50,7 @@ pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
                 format!("the key's current version is {current_version}; nothing was applied"),
             )
         },
+        Outcome::AddFailed { operation, error } => add_failed(usize::from(*operation), *error),
         Outcome::SessionUnknown => Failure::unknown_outcome(
             "the shard does not know this session or no longer has this request's result; this attempt was not \
                  applied",
@@ -62,8 +80,11 @@ pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
 impl<R: Runtime> Replica<R> {
     pub(super) fn refusal(&self, outcome: &Outcome, shape: &AnswerShape) -> Failure {
         let failure = refusal_of(outcome, self.machine.log_time_ms());
-        match failure.code == ErrorCode::ConditionFailed {
-            true => Failure { operation: shape.position(failure.operation), ..failure },
+        match failure.code == ErrorCode::ConditionFailed || matches!(outcome, Outcome::AddFailed { .. }) {
+            true => {
+                let failure = Failure { operation: shape.position(failure.operation), ..failure };
+                name_add_key(failure, |position| shape.add_key(position))
+            }
             false => failure,
         }
     }

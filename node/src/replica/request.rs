@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::counter::Addition;
 use krita_proto::frame::FrameKind;
 use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX,
@@ -116,9 +117,11 @@ impl KeyOperation {
             Action::Put(_) => OperationKind::Put,
             Action::Delete => OperationKind::Delete,
             Action::Get => OperationKind::Get,
+            Action::Add { .. } => OperationKind::Add,
             Action::Check => OperationKind::Check,
         };
-        let reveals_value = matches!(self.condition, Some(Condition::Value(_)));
+        let reveals_value = matches!(self.condition, Some(Condition::Value(_)))
+            || matches!(self.action, Action::Add { addition, return_value } if return_value || addition.is_bounded());
         KeyAccess { reveals_value, ..KeyAccess::key(kind, &self.key) }
     }
 }
@@ -443,7 +446,15 @@ pub(super) fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failu
                 "checks are allowed only in a transaction, not in a single-shard batch",
             ));
         }
-        Some(Kind::Add(_)) | None => {
+        Some(Kind::Add(add)) => {
+            let addition = Addition::new(add.delta, add.at_least, add.at_most);
+            if addition.at_least > addition.at_most {
+                return Err(Failure::invalid("at_least must not be greater than at_most"));
+            }
+            let action = Action::Add { addition, return_value: add.return_value };
+            KeyOperation { key: add.key, action, condition: None }
+        }
+        None => {
             return Err(Failure::invalid("an operation in the batch is empty or not supported by this node"));
         }
     };

@@ -35,6 +35,15 @@ pub(crate) struct ScannedRange {
 }
 
 impl Transaction {
+    pub(crate) fn has_adds(&self) -> bool {
+        self.operations.iter().any(|(_, operation)| operation.action.is_add())
+    }
+
+    /// The key of the operation at this position of the request.
+    pub(crate) fn key_at(&self, position: usize) -> Option<&Bytes> {
+        self.operations.iter().find(|(at, _)| *at == position).map(|(_, operation)| &operation.key)
+    }
+
     /// False for an atomic read.
     pub(crate) fn changes_data(&self) -> bool {
         self.operations.iter().any(|(_, operation)| !matches!(operation.action, Action::Get))
@@ -102,6 +111,9 @@ pub(super) fn decode(body: &Bytes, shard_count: u32) -> Decoded {
         |operation: &KeyOperation| matches!(operation.action, Action::Check) && operation.condition.is_none();
     if operations.iter().any(checks_nothing) {
         return Err(Failure::invalid("a check must have a condition"));
+    }
+    if operations.iter().any(|operation| matches!(operation.action, Action::Add { return_value: true, .. })) {
+        return Err(Failure::invalid("an add in a transaction cannot return its sum: unset return_value"));
     }
     let is_on = |operation: &KeyOperation| shard_of(&operation.key, shard_count) == message.shard;
     let bytes: usize = operations.iter().map(KeyOperation::entry_bytes).sum();

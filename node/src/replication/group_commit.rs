@@ -94,8 +94,8 @@ impl<R: Runtime> GroupCommit<R> {
         let is_ample = self.peers.own_room().headroom == Headroom::Ample;
         for entry in std::mem::take(&mut ready.entries) {
             // The entry is inspected only when space is low.
-            let has_values = is_ample
-                || (entry.kind == EntryKind::Command && !command::regions_of(&entry.payload.0).is_empty());
+            let has_values =
+                is_ample || (entry.kind == EntryKind::Command && command::stores_values(&entry.payload.0));
             log.add_entry(
                 shard,
                 entry,

@@ -4,14 +4,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use krita_engine::{ReadError, ShardId, Store};
 use krita_raft::{Entry, Index, LogLoad, Suspicion, Term};
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::wire::{self, Payload};
 use crate::context::ReplicaSet;
-use crate::replica::applying::{FetchedVersions, Wanted};
+use crate::replica::read_ahead::Wanted;
 use crate::replica::{Replica, raft_time};
 use crate::replication::suspects::SuspectTracker;
 
@@ -73,25 +72,21 @@ impl<R: Runtime> LogReader<R> {
         });
     }
 
-    /// Reads key versions, and then resumes applying. If the store has evicted them by then, because the shard's runs
+    /// Reads key state, and then resumes applying. If the store has evicted them by then, because the shard's runs
     /// changed, the replica asks again.
     pub(crate) fn fetch_to_apply(self: &Rc<Self>, replica: &mut Replica<R>, wanted: Wanted) {
         replica.pause_applying();
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         let from = replica.applied().next();
         self.runtime.spawn(TaskClass::Foreground, "fetch-to-apply", async move {
-            let engine_shard = ShardId(shard);
-            let fetched = match wanted {
-                Wanted::Learn(keys) => store.prefetch(engine_shard, keys).await.map(|()| None),
-                Wanted::Fetch(keys) => versions_of(&store, engine_shard, keys, from).await.map(Some),
-            };
+            let fetched = wanted.read(&store, ShardId(shard)).await;
             if let Err(error) = &fetched {
                 reader.back_off_if_transient(error).await;
             }
             reader.replicas.with_replica(shard, |replica| {
                 replica.resume_applying();
                 match fetched {
-                    Ok(versions) => replica.set_fetched_versions(from, versions),
+                    Ok(fetched) => replica.set_fetched(from, fetched),
                     // A snapshot is replacing the state, or has done so, and the versions are no longer needed.
                     Err(_)
                         if replica.lifecycle().is_replacing_state() || replica.applied().next() != from => {}
@@ -192,18 +187,6 @@ impl<R: Runtime> LogReader<R> {
 
 fn has_checkpoint_through<R: Runtime>(store: &Store<R>, shard: u32, through: Index) -> bool {
     store.checkpoint_meta(ShardId(shard)).is_some_and(|meta| meta.applied.0 >= through.0)
-}
-
-/// The versions that keys have before the entry at `index`.
-async fn versions_of<R: Runtime>(
-    store: &Store<R>,
-    shard: ShardId,
-    keys: Vec<Bytes>,
-    index: Index,
-) -> Result<FetchedVersions, ReadError> {
-    let slots = store.get_many(shard, &keys.iter().map(|key| &key[..]).collect::<Vec<_>>()).await?;
-    let versions = slots.into_iter().map(|slot| slot.map(|slot| slot.version.0));
-    Ok(FetchedVersions { index, versions: keys.into_iter().zip(versions).collect() })
 }
 
 fn raft_entry(record: krita_engine::EntryRecord) -> Result<Entry<Payload>, String> {

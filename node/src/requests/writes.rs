@@ -8,6 +8,7 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::base::failure::Failure;
 use crate::core::Core;
+use crate::machine::command::CONTENTION_SINCE;
 use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::{self, AsOf, PendingRead, Read};
@@ -29,6 +30,11 @@ impl<R: Runtime> Core<R> {
         deadline: Instant,
         responder: Responder,
     ) {
+        if write.operations.iter().any(|operation| operation.action.is_add())
+            && self.meta.feature() < CONTENTION_SINCE
+        {
+            return responder.fail(&Failure::needs_upgrade("adds"));
+        }
         if let Some(failure) = self.replication.disk_space.rejection(replica, write.operations.iter()) {
             // An earlier attempt may have been applied: then that is the answer.
             return match replica.remembered(write.request()) {
@@ -56,7 +62,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Reads the keys that the write's conditions name, and proposes it if their values are as wanted: the
-    /// version that had the wanted value becomes the condition, so that applying never reads a value.
+    /// version that had the wanted value becomes the condition, so that applying need not read it.
     async fn resolve_and_propose(
         self: Rc<Self>,
         shard: u32,

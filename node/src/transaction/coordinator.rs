@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_proto::v1;
@@ -17,9 +18,9 @@ use crate::base::shares::LockShares;
 use crate::base::tenant::Tenant;
 use crate::machine::Outcome;
 use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
-use crate::machine::command::{self, RANGES_SINCE, TRANSACTIONS_SINCE};
+use crate::machine::command::{self, CONTENTION_SINCE, RANGES_SINCE, TRANSACTIONS_SINCE};
 use crate::replica::command_operation;
-use crate::replica::refusals::{SETTLED, was_settled};
+use crate::replica::refusals::{SETTLED, add_failed, name_add_key, was_settled};
 use crate::replica::request::{Action, KeyOperation};
 use crate::replica::responder::Responder;
 use crate::replica::transaction::Transaction;
@@ -105,6 +106,7 @@ impl<H: Host> Coordinator<H> {
                 responder.message(&v1::TransactReply { served_by, results, ..Default::default() });
             }
             Err(AttemptError::Retry(failure) | AttemptError::Fatal(failure)) => {
+                let failure = name_add_key(failure, |position| transaction.key_at(position));
                 responder.fail(&describe_range_failure(transaction, failure));
             }
         }
@@ -230,6 +232,10 @@ impl<H: Host> Coordinator<H> {
                 self.finisher.broadcast(id, participants, Decision::Abort);
                 return self.reject(request, &own, condition_failed(position, current_version)).await;
             }
+            Vote::AddFailed { position, error } => {
+                self.finisher.broadcast(id, participants, Decision::Abort);
+                return self.reject(request, &own, add_failed(position, error)).await;
+            }
             Vote::Abort(error) => {
                 self.finisher.broadcast(id, participants, Decision::Abort);
                 return Err(error);
@@ -269,7 +275,7 @@ impl<H: Host> Coordinator<H> {
         let read = async {
             match prepare_all(&self.host, id, &parts, &[]).await {
                 Vote::Commit { .. } => {}
-                Vote::ConditionFailed { .. } => {
+                Vote::ConditionFailed { .. } | Vote::AddFailed { .. } => {
                     return Err(Failure::invalid("a get cannot have a condition").into());
                 }
                 Vote::Abort(error) => return Err(error),
@@ -318,31 +324,35 @@ impl<H: Host> Coordinator<H> {
         }
     }
 
-    /// Fails the request because of a condition. The session records the failure; otherwise a delayed copy of the
-    /// request could be applied after the client has seen the error. An earlier copy's outcome takes precedence.
+    /// Fails the request because of a condition or an add. The session records the failure; otherwise a delayed
+    /// copy could be applied after the client has seen the error. An earlier copy's outcome takes precedence.
     async fn reject(&self, request: &Request, own: &Part, failure: Failure) -> AttemptResult {
         let session = request.transaction.request;
         if session.id.session == 0 {
             return Err(failure.into());
         }
         let operation = u16::try_from(failure.operation).unwrap_or(0) | IN_REQUEST;
-        let step = Step::Refuse { operation, current_version: failure.current_version };
+        let step = match AddError::from_code(failure.code) {
+            Some(error) => Step::RefuseAdd { operation, error },
+            None => Step::Refuse { operation, current_version: failure.current_version },
+        };
         let outcome = self.host.execute(request.shard, session, Vec::new(), step, request.deadline).await?;
         self.result_of(request.shard, own, &outcome)
     }
 
     /// What an outcome on the coordinator's shard means for the client.
     fn result_of(&self, shard: u32, own: &Part, outcome: &Outcome) -> AttemptResult {
+        let position = |operation: &u16| match operation & IN_REQUEST {
+            0 => position_of(own, usize::from(*operation)),
+            _ => usize::from(operation & !IN_REQUEST),
+        };
         match outcome {
             Outcome::Applied(_) => Ok(Vec::new()),
             Outcome::ConditionFailed { operation: SETTLED, .. } => Err(was_settled().into()),
             Outcome::ConditionFailed { operation, current_version } => {
-                let position = match operation & IN_REQUEST {
-                    0 => position_of(own, usize::from(*operation)),
-                    _ => usize::from(operation & !IN_REQUEST),
-                };
-                Err(condition_failed(position, *current_version).into())
+                Err(condition_failed(position(operation), *current_version).into())
             }
+            Outcome::AddFailed { operation, error } => Err(add_failed(position(operation), *error).into()),
             Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => {
                 Err(AttemptError::Retry(self.host.refusal(shard, outcome)))
             }
@@ -374,11 +384,10 @@ fn check_feature(feature: u32, transaction: &Transaction) -> Result<(), Failure>
     let missing = match feature {
         _ if feature < TRANSACTIONS_SINCE => "transactions",
         _ if feature < RANGES_SINCE && !transaction.ranges.is_empty() => "range checks",
+        _ if feature < CONTENTION_SINCE && transaction.has_adds() => "adds",
         _ => return Ok(()),
     };
-    Err(Failure::not_ready(format!(
-        "{missing} are not available until every node supports them: the cluster is being upgraded or has just started"
-    )))
+    Err(Failure::needs_upgrade(missing))
 }
 
 fn check_participants(participants: &[u32]) -> Result<(), Failure> {

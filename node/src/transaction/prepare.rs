@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
+use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::{RangeDigest, shard_of};
 use krita_proto::v1;
@@ -66,6 +67,10 @@ pub(super) enum Vote {
         position: usize,
         current_version: u64,
     },
+    AddFailed {
+        position: usize,
+        error: AddError,
+    },
     Abort(AttemptError),
 }
 
@@ -112,6 +117,12 @@ pub(super) async fn prepare_all(
                 return Vote::Abort(AttemptError::Fatal(failure));
             }
             Err(failure) => {
+                if let Some(error) = AddError::from_code(failure.code) {
+                    return Vote::AddFailed {
+                        position: position_of(part, failure.operation as usize),
+                        error,
+                    };
+                }
                 log_time_ms = log_time_ms.max(failure.log_time_ms);
                 let message = format!("a participant shard of the transaction failed: {}", failure.message);
                 retry = Some(Failure::unavailable(message));

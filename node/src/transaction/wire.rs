@@ -71,6 +71,7 @@ pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
     let operation = match action {
         Action::Put(value) => Wire::Put(v1::OperationPut { key, value, condition }),
         Action::Delete => Wire::Delete(v1::OperationDelete { key, condition }),
+        Action::Add { addition, .. } => Wire::Add(addition.to_wire(key)),
         Action::Check => Wire::Check(v1::OperationCheck { key, condition }),
         Action::Get => Wire::Get(v1::OperationGet { key, shared: false }),
     };

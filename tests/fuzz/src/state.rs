@@ -8,6 +8,7 @@ use krita_node::machine::{KeyVersions, Machine};
 use krita_node::meta::placement::{Candidate, place};
 use krita_node::meta::{Command, Join, MetaState, NodeDescription};
 use krita_node::parsers;
+use krita_proto::counter::{AddError, Addition};
 
 use crate::doors;
 
@@ -17,6 +18,10 @@ struct EvenKeys;
 impl KeyVersions for EvenKeys {
     fn version(&self, key: &[u8]) -> Option<u64> {
         key.first().is_some_and(|byte| byte % 2 == 0).then_some(1)
+    }
+
+    fn counter(&self, key: &[u8]) -> Option<i64> {
+        key.get(1).map(|byte| i64::from(*byte))
     }
 }
 
@@ -51,6 +56,7 @@ const TRANSACTION: TransactionId =
 fn commands() -> Vec<WriteCommand> {
     let request = RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: 2_000 };
     let put = Operation::put("a".into(), "1".into(), Condition::None);
+    let add = Operation::add("nn".into(), Addition::new(-1, Some(0), None));
     let operations = vec![
         put.clone(),
         Operation::put("b".into(), vec![7; 40].into(), Condition::IfVersion(0)),
@@ -74,6 +80,10 @@ fn commands() -> Vec<WriteCommand> {
         step(8, vec![], Step::Forget(vec![transaction])),
         step(9, vec![], Step::Freeze(TransactionId { number: 79, ..transaction })),
         one.at_feature(10),
+        step(13, vec![add.clone()], Step::Prepare(TransactionId { number: 80, ..transaction })),
+        step(14, vec![], Step::RefuseAdd { operation: 1, error: AddError::OutOfBounds }),
+        WriteCommand::new(1_003, RequestId { sequence: 15, ..request }, vec![add])
+            .expect("within all limits"),
         step(10, vec![], Step::AdvanceClock(5_000_000)).at_feature(10),
         step(
             11,

@@ -5,6 +5,7 @@
 
 use krita_proto::routing::value_checksum;
 
+use super::operation::encode_addition;
 use super::{Action, FORMAT_HAS_DIGEST, Operation, WriteCommand};
 
 impl WriteCommand {
@@ -28,6 +29,8 @@ pub(crate) fn of_operations<'a, V: 'a, C: 'a>(
     let parts = operations.filter_map(|Operation { key, action, .. }| match action {
         Action::Put(value) => Some(checksum(key, value)),
         Action::Delete | Action::Check => Some(!value_checksum(key, &[])),
+        // Inverted like a delete, so that it differs from a put of the same bytes.
+        Action::Add { addition, .. } => Some(!value_checksum(key, &encode_addition(addition))),
         Action::Get => None,
     });
     parts.fold(0, |digest: u32, part| digest.rotate_left(5) ^ part).max(1)

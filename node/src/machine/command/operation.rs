@@ -5,11 +5,13 @@
 //! condition on the value to one on the version.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_proto::counter::{AddError, Addition};
+use krita_proto::error::ErrorCode;
 use krita_proto::routing::value_checksum;
 
 use super::{
-    CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, CommandError, OPERATION_CHECK, OPERATION_DELETE,
-    OPERATION_HEADER_BYTES, OPERATION_PUT, Reader, VALUE_LENGTH_BYTES,
+    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, CommandError, OPERATION_ADD,
+    OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES, OPERATION_PUT, Reader, VALUE_LENGTH_BYTES,
 };
 
 /// One operation on one key. The default parameters are those of a command.
@@ -30,6 +32,13 @@ pub enum Action<V = PutValue> {
     Put(V),
     /// Removes the key; an absent key stays absent.
     Delete,
+    /// Adds to the key's counter. Each replica computes the sum when it applies the command.
+    Add {
+        /// The delta and the bounds.
+        addition: Addition,
+        /// Whether the response includes the sum. It does not affect the state, so it is not logged.
+        return_value: bool,
+    },
     /// Changes nothing: a transaction has read the key and depends on its version.
     Check,
     /// Reads the key. Only in requests: the leader answers it from the index.
@@ -59,7 +68,7 @@ impl<V> Action<V> {
     /// Whether it may change the key, and so needs an exclusive lock in a transaction.
     pub fn is_write(&self) -> bool {
         match self {
-            Self::Put(_) | Self::Delete => true,
+            Self::Put(_) | Self::Delete | Self::Add { .. } => true,
             Self::Check | Self::Get => false,
         }
     }
@@ -67,16 +76,21 @@ impl<V> Action<V> {
     /// Whether it stores a value, and so is rejected while the disk is full.
     pub fn stores_value(&self) -> bool {
         match self {
-            Self::Put(_) => true,
+            Self::Put(_) | Self::Add { .. } => true,
             Self::Delete | Self::Check | Self::Get => false,
         }
+    }
+
+    /// Whether it is an add.
+    pub fn is_add(&self) -> bool {
+        matches!(self, Self::Add { .. })
     }
 
     /// The value that it carries, if any.
     pub fn value(&self) -> Option<&V> {
         match self {
             Self::Put(value) => Some(value),
-            Self::Delete | Self::Check | Self::Get => None,
+            Self::Delete | Self::Add { .. } | Self::Check | Self::Get => None,
         }
     }
 
@@ -85,6 +99,7 @@ impl<V> Action<V> {
         match self {
             Self::Put(value) => Action::Put(convert(value)),
             Self::Delete => Action::Delete,
+            Self::Add { addition, return_value } => Action::Add { addition, return_value },
             Self::Check => Action::Check,
             Self::Get => Action::Get,
         }
@@ -121,6 +136,11 @@ impl Operation {
         Self { key, condition, action: Action::Delete }
     }
 
+    /// Adds to the counter at `key`.
+    pub fn add(key: Bytes, addition: Addition) -> Self {
+        Self { key, condition: Condition::None, action: Action::Add { addition, return_value: false } }
+    }
+
     /// Requires `key` to have this version.
     pub fn check(key: Bytes, version: u64) -> Self {
         Self { key, condition: Condition::IfVersion(version), action: Action::Check }
@@ -140,6 +160,7 @@ impl Operation {
             + self.key.len()
             + match &self.action {
                 Action::Put(put) => VALUE_LENGTH_BYTES + CHECKSUM_BYTES + put.value.len(),
+                Action::Add { .. } => ADDITION_BYTES,
                 Action::Delete | Action::Check | Action::Get => 0,
             }
     }
@@ -149,6 +170,7 @@ impl Operation {
             Action::Put(_) => OPERATION_PUT,
             Action::Delete => OPERATION_DELETE,
             Action::Check => OPERATION_CHECK,
+            Action::Add { .. } => OPERATION_ADD,
             Action::Get => unreachable!("a command has no gets"),
         });
         let (condition, version) = match self.condition {
@@ -166,6 +188,7 @@ impl Operation {
                 out.put_u32_le(put.checksum);
                 out.put_slice(&put.value);
             }
+            Action::Add { addition, .. } => out.put_slice(&encode_addition(addition)),
             Action::Delete | Action::Check | Action::Get => {}
         }
     }
@@ -193,8 +216,33 @@ impl Operation {
             }
             OPERATION_DELETE => Action::Delete,
             OPERATION_CHECK => Action::Check,
+            OPERATION_ADD => {
+                let mut signed = |field| reader.u64(field).map(u64::cast_signed);
+                let addition = Addition {
+                    delta: signed("delta")?,
+                    at_least: signed("lower bound")?,
+                    at_most: signed("upper bound")?,
+                };
+                Action::Add { addition, return_value: false }
+            }
             kind => return Err(CommandError::UnknownOperation { operation, kind }),
         };
         Ok(Self { key, condition, action })
     }
+}
+
+pub(super) fn encode_addition(addition: &Addition) -> [u8; ADDITION_BYTES] {
+    let mut bytes = [0; ADDITION_BYTES];
+    let mut out = &mut bytes[..];
+    [addition.delta, addition.at_least, addition.at_most].into_iter().for_each(|field| out.put_i64_le(field));
+    bytes
+}
+
+/// The byte that stands for an add's error in a step and in a session: its error code.
+pub(in crate::machine) fn encode_add_error(error: AddError) -> u8 {
+    error.code() as u8
+}
+
+pub(in crate::machine) fn decode_add_error(byte: u8) -> Option<AddError> {
+    AddError::from_code(ErrorCode::from_number(byte.into()))
 }

@@ -4,26 +4,31 @@ use krita_engine::KeyRegion;
 use krita_proto::routing::{ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, value_checksum};
 
 use super::{
-    CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, FORMAT_CLOCKED, FORMAT_HAS_DIGEST, FORMAT_VERSION,
-    HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES,
-    OPERATION_PUT, VALUE_LENGTH_BYTES,
+    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, FORMAT_CLOCKED, FORMAT_HAS_DIGEST,
+    FORMAT_VERSION, HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_ADD, OPERATION_CHECK, OPERATION_DELETE,
+    OPERATION_HEADER_BYTES, OPERATION_PUT, VALUE_LENGTH_BYTES,
 };
 
 /// Which keys a command's payload puts, and where: without decoding it whole, for whoever looks through many. Of bytes
 /// that are no command, what could be read before that showed; never a place outside of them.
 pub fn regions_of(payload: &[u8]) -> Vec<KeyRegion> {
-    let mut regions = Vec::new();
-    if payload.len() > ENTRY_BYTES_MAX || !(is_write(payload) || is_step(payload)) {
-        return regions;
-    }
+    operations_of(payload).filter_map(|(_, region)| region).collect()
+}
+
+/// Whether applying the payload may store a value; see [`super::Action::stores_value`].
+pub fn stores_values(payload: &[u8]) -> bool {
+    operations_of(payload).any(|(kind, _)| matches!(kind, OPERATION_PUT | OPERATION_ADD))
+}
+
+/// The kind of each operation and the region that it puts, up to the first malformed operation.
+fn operations_of(payload: &[u8]) -> impl Iterator<Item = (u8, Option<KeyRegion>)> {
+    let is_command = payload.len() <= ENTRY_BYTES_MAX && (is_write(payload) || is_step(payload));
     let count = payload.get(HEADER_BYTES - 2..HEADER_BYTES).and_then(|bytes| bytes.try_into().ok());
     let mut position = HEADER_BYTES;
-    for _ in 0..count.map_or(0, u16::from_le_bytes) {
-        let Some((region, end)) = region_at(payload, position) else { break };
-        regions.extend(region);
-        position = end;
-    }
-    regions
+    (0..count.filter(|_| is_command).map_or(0, u16::from_le_bytes)).map_while(move |_| {
+        let (region, end) = region_at(payload, position)?;
+        Some((payload[std::mem::replace(&mut position, end)], region))
+    })
 }
 
 /// Whether a payload is a command of one put whose value matches its checksum, without taking it apart. Of others it
@@ -64,6 +69,10 @@ fn region_at(payload: &[u8], position: usize) -> Option<(Option<KeyRegion>, usiz
     payload.get(key..after_key)?;
     match header[0] {
         OPERATION_DELETE | OPERATION_CHECK => Some((None, after_key)),
+        OPERATION_ADD => {
+            let end = after_key + ADDITION_BYTES;
+            (end <= payload.len()).then_some((None, end))
+        }
         OPERATION_PUT => {
             let length = payload.get(after_key..after_key + VALUE_LENGTH_BYTES)?.try_into().ok()?;
             let offset = after_key + VALUE_LENGTH_BYTES;

@@ -5,7 +5,8 @@
 //! offset  size  field, little-endian
 //!      0     1  step: 1 = prepare, 2 = commit, 3 = give up, 4 = decide, 5 = refuse, 6 = settle, 7 = forget,
 //!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
-//!               11 = decide above a version, 12 = advance the clock
+//!               11 = decide above a version, 12 = advance the clock; since feature version 11:
+//!               13 = refuse an add
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, give up, decide, settle, freeze, prepare with ranges:
@@ -19,6 +20,9 @@
 //!  refuse:
 //!      1     2  the operation whose condition failed, by its place in the client's request
 //!      3     8  its key's version
+//!  refuse an add:
+//!      1     2  the add, by its position in the client's request
+//!      3     1  its error code
 //!  forget:
 //!      1     2  number of transactions, then 28 for each
 //!
@@ -30,9 +34,10 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_proto::counter::AddError;
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
 
-use super::{CommandError, Reader};
+use super::{CommandError, Reader, decode_add_error, encode_add_error};
 use crate::machine::versions::VERSION_MAX;
 
 /// Most shards of one transaction, and most transactions that are forgotten at once.
@@ -50,6 +55,7 @@ const PREPARE_RANGES: u8 = 9;
 const COMMIT_AT: u8 = 10;
 const DECIDE_ABOVE: u8 = 11;
 const ADVANCE_CLOCK: u8 = 12;
+const REFUSE_ADD: u8 = 13;
 
 const VERSION_BYTES: usize = 8;
 
@@ -184,6 +190,13 @@ pub enum Step {
         /// Its key's version; 0 = absent.
         current_version: u64,
     },
+    /// Ends the client's request: an add failed on another shard.
+    RefuseAdd {
+        /// Which operation of the request.
+        operation: u16,
+        /// Why it failed.
+        error: AddError,
+    },
     /// Asks how the transaction was decided. If it was not, it never will be.
     Settle(TransactionId),
     /// All shards have finished these.
@@ -209,6 +222,7 @@ impl Step {
             Self::Decide { above: version, .. } | Self::AdvanceClock(version) => *version,
             Self::Prepare(_)
             | Self::Refuse { .. }
+            | Self::RefuseAdd { .. }
             | Self::Settle(_)
             | Self::Forget(_)
             | Self::Freeze(_)
@@ -241,6 +255,7 @@ impl Step {
             Self::Prepare(_) | Self::Finish { .. } | Self::Settle(_) | Self::Freeze(_) => TRANSACTION_BYTES,
             Self::Decide { others, .. } => TRANSACTION_BYTES + 2 + 4 * others.len(),
             Self::Refuse { .. } => 2 + 8,
+            Self::RefuseAdd { .. } => 2 + 1,
             Self::Forget(transactions) => 2 + TRANSACTION_BYTES * transactions.len(),
             Self::PrepareRanges { ranges, .. } => {
                 TRANSACTION_BYTES + 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>()
@@ -277,6 +292,11 @@ impl Step {
                 out.put_u8(REFUSE);
                 out.put_u16_le(*operation);
                 out.put_u64_le(*current_version);
+            }
+            Self::RefuseAdd { operation, error } => {
+                out.put_u8(REFUSE_ADD);
+                out.put_u16_le(*operation);
+                out.put_u8(encode_add_error(*error));
             }
             Self::Settle(transaction) => {
                 out.put_u8(SETTLE);
@@ -326,6 +346,11 @@ impl Step {
                 operation: reader.u16("operation")?,
                 current_version: reader.u64("key's version")?,
             },
+            REFUSE_ADD => {
+                let (operation, code) = (reader.u16("operation")?, reader.u8("error code")?);
+                let error = decode_add_error(code).ok_or(CommandError::UnknownAddError(code))?;
+                Self::RefuseAdd { operation, error }
+            }
             SETTLE => Self::Settle(TransactionId::decode(reader)?),
             FORGET => {
                 let count = count(reader, "number of transactions")?;

@@ -67,6 +67,36 @@ fn the_bytes_are_those_of_the_table() {
     assert_eq!(command.at_feature(DIGESTS_SINCE).encode(), expected);
 }
 
+fn add() -> Operation {
+    Operation::add(key("n"), krita_proto::counter::Addition::new(-2, Some(1), None))
+}
+
+#[test]
+fn an_add_is_encoded_as_in_the_table() {
+    let mut expected = vec![4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, b'n'];
+    expected.extend([-2, 1, i64::MAX].into_iter().flat_map(i64::to_le_bytes));
+    assert_eq!(one(add()).expect("valid").encode()[HEADER_BYTES..], expected);
+}
+
+#[test]
+fn compaction_finds_a_put_after_an_add() {
+    let operations = vec![add(), Operation::put(key("k"), key("value"), Condition::None)];
+    let command = WriteCommand::new(0, RequestId::default(), operations).expect("valid");
+    let offsets: Vec<u32> = regions_of(&command.encode()).iter().map(|region| region.offset).collect();
+    assert_eq!(offsets, [command.operations()[1].action.value().expect("a put").payload_offset()]);
+}
+
+#[test]
+fn puts_and_adds_store_values_but_deletes_do_not() {
+    let put = Operation::put(key("k"), key("value"), Condition::None);
+    for (operation, stores) in
+        [(put, true), (add(), true), (Operation::delete(key("k"), Condition::None), false)]
+    {
+        assert_eq!(operation.action.stores_value(), stores);
+        assert_eq!(stores_values(&one(operation).expect("valid").encode()), stores);
+    }
+}
+
 #[test]
 fn a_put_is_called_sound_only_where_it_decodes_and_its_value_is_whole() {
     for condition in [Condition::None, Condition::IfVersion(6)] {
@@ -225,7 +255,7 @@ proptest! {
                     let start = put.payload_offset() as usize;
                     (start..start + put.payload_length() as usize).contains(&position)
                 }
-                Action::Delete | Action::Check => false,
+                Action::Delete | Action::Add { .. } | Action::Check | Action::Get => false,
             });
             if in_a_value {
                 prop_assert!(decoded.verify_values().is_err());

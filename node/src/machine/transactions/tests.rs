@@ -20,6 +20,10 @@ impl KeyVersions for Index {
     fn version(&self, key: &[u8]) -> Option<u64> {
         self.0.get(key).copied()
     }
+
+    fn counter(&self, _: &[u8]) -> Option<i64> {
+        None
+    }
 }
 
 #[derive(Default)]
@@ -36,7 +40,7 @@ impl Shard {
         let applied = self.machine.apply(at, &decoded, &self.index);
         for change in applied.changes {
             match change {
-                Change::Put { key, .. } => drop(self.index.0.insert(key, at)),
+                Change::Put { key, .. } | Change::Computed { key, .. } => drop(self.index.0.insert(key, at)),
                 Change::Delete { key } => drop(self.index.0.remove(&key)),
             }
         }

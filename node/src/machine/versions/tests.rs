@@ -23,6 +23,10 @@ impl KeyVersions for Keys {
     fn version(&self, key: &[u8]) -> Option<u64> {
         self.0.get(key).copied()
     }
+
+    fn counter(&self, _: &[u8]) -> Option<i64> {
+        None
+    }
 }
 
 #[derive(Clone, Default)]
@@ -37,7 +41,9 @@ impl Shard {
         let applied = self.machine.apply(self.machine.applied_index() + 1, &command, &self.keys);
         for change in applied.changes {
             match change {
-                Change::Put { key, .. } => drop(self.keys.0.insert(key, applied.version)),
+                Change::Put { key, .. } | Change::Computed { key, .. } => {
+                    drop(self.keys.0.insert(key, applied.version))
+                }
                 Change::Delete { key } => drop(self.keys.0.remove(&key)),
             }
         }

@@ -1,0 +1,241 @@
+//! Reads the key state that the state machine needs from the disk, for many entries at once. Owned by the replica.
+//!
+//! Conditions and deletes need a key's version, which the store caches and keeps current. An add also needs the value.
+//! Usually that is inline and in memory. Otherwise it is read here, and tagged with its version: an earlier entry of
+//! the same window may overwrite the key, and the tag then no longer matches.
+//!
+//! Every replica must see the same state, so a read error is returned and never replaced by a default. The replica
+//! then needs a snapshot. It cannot fetch the value from a peer, which has applied the add and so overwritten it.
+
+use std::cell::Cell;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use krita_engine::{ReadError, ShardId, Slot, Store, VersionNow};
+use krita_proto::counter::{self, COUNTER_BYTES_MAX};
+use krita_runtime::Runtime;
+
+use crate::machine::command::WriteCommand;
+use crate::machine::{KeyVersions, needs_version};
+
+/// The size of a window: entries, and approximate bytes of keys.
+const WINDOW_ENTRIES_MAX: usize = 256;
+const WINDOW_KEY_BYTES_MAX: usize = 1 << 20;
+
+/// After this many reads for one entry, its versions are held here, because they may not fit into the store's cache.
+const ATTEMPTS_MAX: u32 = 2;
+
+/// The most values that are read concurrently.
+const READS_AT_ONCE: usize = 16;
+
+/// Items sorted by key.
+type ByKey<T> = Vec<(Bytes, T)>;
+
+/// What has been read for the next entries of one replica.
+#[derive(Default)]
+pub(crate) struct ReadAhead {
+    /// The number of reads since the last entry was applied.
+    attempts: u32,
+    /// The versions that the next entry needs. Nothing is applied between the read and that entry.
+    versions: Option<ByKey<Option<u64>>>,
+    counters: Option<ByKey<Counter>>,
+}
+
+/// A key's value at one version; `None` if it is not a counter.
+#[derive(Clone, Copy)]
+struct Counter {
+    version: u64,
+    value: Option<i64>,
+}
+
+/// What must be read before applying can continue. The keys are sorted.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Wanted {
+    scope: Scope,
+    versions: Vec<Bytes>,
+    counters: Vec<Bytes>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Scope {
+    /// What is not in memory, for a window of entries.
+    Window,
+    /// Everything that the next entry needs.
+    NextEntry,
+}
+
+/// The result of [`Wanted::read`].
+pub(crate) struct Fetched {
+    versions: Option<ByKey<Option<u64>>>,
+    counters: ByKey<Counter>,
+}
+
+/// The state of one command's keys, in the order in which the machine asks for it.
+pub(crate) struct KeyState<'a> {
+    versions: Vec<(&'a [u8], Option<u64>)>,
+    counters: Vec<Option<i64>>,
+    next_version: Cell<usize>,
+    next_counter: Cell<usize>,
+}
+
+impl ReadAhead {
+    /// The state that the machine needs for the next command; `None` if some of it must be read first.
+    #[inline]
+    pub(crate) fn state_for<'a, R: Runtime>(
+        &self,
+        store: &Store<R>,
+        shard: ShardId,
+        command: &'a WriteCommand,
+    ) -> Option<KeyState<'a>> {
+        let (mut versions, mut counters) = (Vec::new(), Vec::new());
+        for operation in command.operations().iter().filter(|operation| needs_version(operation)) {
+            let key = &operation.key[..];
+            let version = self.version(store, shard, key)?;
+            versions.push((key, version));
+            if let Some(version) = version.filter(|_| operation.action.is_add()) {
+                let read = find(&self.counters, key).filter(|counter| counter.version == version);
+                counters.push(read.or_else(|| counter_in_memory(store, shard, key))?.value);
+            }
+        }
+        Some(KeyState { versions, counters, next_version: Cell::new(0), next_counter: Cell::new(0) })
+    }
+
+    /// Plans a read for the next commands: for a whole window, which needs one round of I/O, or for the first command
+    /// alone if that has been tried before.
+    pub(crate) fn plan<'a, R: Runtime>(
+        &mut self,
+        store: &Store<R>,
+        shard: ShardId,
+        payloads: impl Iterator<Item = &'a Bytes>,
+    ) -> Wanted {
+        self.attempts += 1;
+        let is_alone = self.attempts > ATTEMPTS_MAX;
+        let (scope, window) =
+            if is_alone { (Scope::NextEntry, 1) } else { (Scope::Window, WINDOW_ENTRIES_MAX) };
+        let (mut versions, mut counters, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for payload in payloads.take(window) {
+            if bytes > WINDOW_KEY_BYTES_MAX {
+                break;
+            }
+            // An entry that does not decode stops the replica when it is applied.
+            let Ok(command) = WriteCommand::decode(payload) else { break };
+            for operation in command.operations().iter().filter(|operation| needs_version(operation)) {
+                let key = &operation.key;
+                let version = store.version_now(shard, key);
+                if is_alone || version == VersionNow::Unknown {
+                    bytes += key.len();
+                    versions.push(key.clone());
+                }
+                let is_missing =
+                    || version != VersionNow::Known(None) && counter_in_memory(store, shard, key).is_none();
+                if operation.action.is_add() && (is_alone || is_missing()) {
+                    bytes += key.len();
+                    counters.push(key.clone());
+                }
+            }
+        }
+        for keys in [&mut versions, &mut counters] {
+            keys.sort_unstable();
+            keys.dedup();
+        }
+        Wanted { scope, versions, counters }
+    }
+
+    /// Stores the result of the last plan, unless a snapshot has reset this since.
+    pub(crate) fn set_fetched(&mut self, fetched: Fetched) {
+        if self.attempts > 0 {
+            (self.versions, self.counters) = (fetched.versions, Some(fetched.counters));
+        }
+    }
+
+    /// Called after each entry.
+    pub(crate) fn entry_applied(&mut self) {
+        (self.attempts, self.versions) = (0, None);
+    }
+
+    /// Called when the window has been applied: the keys pin their entries in memory.
+    pub(crate) fn release_counters(&mut self) {
+        self.counters = None;
+    }
+
+    /// The key's version, or that it is absent. `None`: it must be read.
+    fn version<R: Runtime>(&self, store: &Store<R>, shard: ShardId, key: &[u8]) -> Option<Option<u64>> {
+        find(&self.versions, key).or_else(|| match store.version_now(shard, key) {
+            VersionNow::Known(version) => Some(version.map(|version| version.0)),
+            VersionNow::Unknown => None,
+        })
+    }
+}
+
+impl Wanted {
+    /// Reads from the disk. The replica must not apply anything meanwhile.
+    pub(crate) async fn read<R: Runtime>(
+        self,
+        store: &Store<R>,
+        shard: ShardId,
+    ) -> Result<Fetched, ReadError> {
+        let versions = match self.scope {
+            Scope::Window => store.prefetch(shard, self.versions).await.map(|()| None)?,
+            Scope::NextEntry => {
+                let slots = slots_of(store, shard, self.versions).await?;
+                Some(slots.map(|(key, slot)| (key, slot.map(|slot| slot.version.0))).collect())
+            }
+        };
+        let slots = slots_of(store, shard, self.counters).await?;
+        let reads = slots.filter_map(|(key, slot)| Some((key, slot?))).map(|(key, slot)| async move {
+            let value = match is_too_long(&slot) {
+                true => None,
+                false => counter::parse(&store.value(shard, &key, &slot).await?),
+            };
+            Ok::<_, ReadError>((key, Counter { version: slot.version.0, value }))
+        });
+        let counters = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
+        Ok(Fetched { versions, counters })
+    }
+}
+
+impl KeyVersions for KeyState<'_> {
+    fn version(&self, key: &[u8]) -> Option<u64> {
+        let (expected, version) = self.versions[self.next_version.replace(self.next_version.get() + 1)];
+        assert_eq!(expected, key, "the machine asks in the order of the operations");
+        version
+    }
+
+    fn counter(&self, key: &[u8]) -> Option<i64> {
+        assert_eq!(
+            self.versions[self.next_version.get() - 1].0,
+            key,
+            "the machine asks for the version first"
+        );
+        self.counters[self.next_counter.replace(self.next_counter.get() + 1)]
+    }
+}
+
+fn find<T: Copy>(items: &Option<ByKey<T>>, key: &[u8]) -> Option<T> {
+    let items = items.as_ref()?;
+    items.binary_search_by(|(item, _)| item[..].cmp(key)).ok().map(|position| items[position].1)
+}
+
+/// An existing key's current value, if that needs no I/O.
+fn counter_in_memory<R: Runtime>(store: &Store<R>, shard: ShardId, key: &[u8]) -> Option<Counter> {
+    let slot = store.slot_now(shard, key)?;
+    let value = if is_too_long(&slot) { None } else { counter::parse(slot.inline_value(key)?) };
+    Some(Counter { version: slot.version.0, value })
+}
+
+/// Whether the length alone shows that the value is not a counter.
+fn is_too_long(slot: &Slot) -> bool {
+    slot.value_length() > COUNTER_BYTES_MAX as u64
+}
+
+async fn slots_of<R: Runtime>(
+    store: &Store<R>,
+    shard: ShardId,
+    keys: Vec<Bytes>,
+) -> Result<impl Iterator<Item = (Bytes, Option<Slot>)> + use<R>, ReadError> {
+    let slots = store.get_many(shard, &keys.iter().map(|key| &key[..]).collect::<Vec<_>>()).await?;
+    Ok(keys.into_iter().zip(slots))
+}
+
+#[cfg(test)]
+mod tests;

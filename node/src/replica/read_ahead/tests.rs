@@ -1,0 +1,177 @@
+//! Applies commands to a real store on the simulated disk, as a replica does.
+
+use krita_engine::{CheckpointMeta, EntryRecord, Index, LogId, Options, ReplicaId, Term};
+use krita_proto::counter::{AddError, Addition};
+use krita_runtime::Disk as _;
+use krita_runtime::sim::SimRuntime;
+
+use super::*;
+use crate::context::testing::{self, TestContext};
+use crate::machine::command::{Condition, Operation, RequestId};
+use crate::machine::{Machine, Outcome};
+
+const SHARD: ShardId = ShardId(1);
+
+/// A replica without Raft. Its log is new, so it stores even short values of puts in the log.
+struct Shard {
+    store: Store<SimRuntime>,
+    machine: Machine,
+    read_ahead: ReadAhead,
+    /// The number of times that applying has waited for the disk.
+    reads: u32,
+}
+
+impl Shard {
+    /// Opens the log at its last checkpoint, with cold caches.
+    async fn open(context: &TestContext) -> Self {
+        context.runtime.create_directory("/data".as_ref()).await.unwrap();
+        let options = Options { segment_bytes: 8 << 20, ..Options::new("/data/log".into(), LogId(0)) };
+        let (store, recovered) = krita_engine::open(context.runtime.clone(), options).await.unwrap();
+        let machine = match recovered.first() {
+            Some(shard) => Machine::decode(&shard.checkpoint.machine).unwrap(),
+            None => {
+                store.create_shard(SHARD, ReplicaId(1), CheckpointMeta::default()).await.unwrap();
+                Machine::new()
+            }
+        };
+        Self { store, machine, read_ahead: ReadAhead::default(), reads: 0 }
+    }
+
+    /// A shard whose checkpoint has this value at the key "k".
+    async fn with_cold_value(context: &TestContext, value: impl Into<Bytes>) -> Self {
+        let mut shard = Self::open(context).await;
+        shard.append(vec![put(value)]).await;
+        shard.apply().await.unwrap();
+        let (applied, machine) = (Index(1), shard.machine.encode());
+        let meta = CheckpointMeta { applied, term: Term(1), machine, ..CheckpointMeta::default() };
+        shard.store.checkpoint(SHARD, meta).await.unwrap();
+        shard.restart(context).await
+    }
+
+    async fn restart(self, context: &TestContext) -> Self {
+        self.store.close().await;
+        Self::open(context).await
+    }
+
+    /// Writes one entry for each operation.
+    async fn append(&self, operations: Vec<Operation>) {
+        let mut batch = self.store.batch();
+        for (index, operation) in (self.store.last_index(SHARD).unwrap().0 + 1..).zip(operations) {
+            let payload = WriteCommand::new(0, RequestId::default(), vec![operation]).unwrap().encode();
+            batch.entry(SHARD, EntryRecord { index: Index(index), term: Term(1), kind: 0, payload });
+        }
+        self.store.write(batch).await.unwrap();
+    }
+
+    /// Applies the rest of the log, and returns the result of each add.
+    async fn apply(&mut self) -> Result<Vec<Result<i64, AddError>>, ReadError> {
+        let (from, through) = (self.store.applied(SHARD).unwrap().next(), Index(u64::MAX));
+        let entries = self.store.read_entries(SHARD, from, through, usize::MAX).await?;
+        let mut sums = Vec::new();
+        for (position, entry) in entries.iter().enumerate() {
+            let command = WriteCommand::decode(&entry.payload).unwrap();
+            let state = loop {
+                if let Some(state) = self.read_ahead.state_for(&self.store, SHARD, &command) {
+                    break state;
+                }
+                assert!(self.read_ahead.attempts <= ATTEMPTS_MAX, "the last attempt reads everything");
+                let payloads = entries[position..].iter().map(|entry| &entry.payload);
+                let wanted = self.read_ahead.plan(&self.store, SHARD, payloads);
+                self.read_ahead.set_fetched(wanted.read(&self.store, SHARD).await?);
+                self.reads += 1;
+            };
+            let applied = self.machine.apply(entry.index.0, &command, &state);
+            self.store.apply_at(SHARD, entry.index, Index(applied.version), applied.changes);
+            self.read_ahead.entry_applied();
+            match applied.outcome {
+                Outcome::Applied(results) => sums.extend(results[0].sum.map(Ok)),
+                Outcome::AddFailed { error, .. } => sums.push(Err(error)),
+                other => panic!("unexpected outcome {other:?}"),
+            }
+        }
+        Ok(sums)
+    }
+}
+
+fn put(value: impl Into<Bytes>) -> Operation {
+    Operation::put("k".into(), value.into(), Condition::None)
+}
+
+fn decrement() -> Operation {
+    Operation::add("k".into(), Addition::new(-1, Some(0), None))
+}
+
+/// Flips a byte of `value` in the log.
+fn corrupt(context: &TestContext, value: &[u8]) {
+    let disk = context.simulation.disk(context.host);
+    let mut found = disk.files().into_iter().filter_map(|path| {
+        let offset = disk.read(&path)?.windows(value.len()).position(|window| window == value)?;
+        Some((path, offset))
+    });
+    let (path, offset) = found.next().expect("the value is in a file");
+    disk.flip_byte(path, offset as u64);
+}
+
+#[test]
+fn each_add_of_a_window_sees_its_predecessor_also_in_replay() {
+    testing::run(async |context| {
+        let mut shard = Shard::with_cold_value(&context, "40").await;
+        shard.append(vec![decrement(); 64]).await;
+        let expected: Vec<_> = (0..40).rev().map(Ok).chain([Err(AddError::OutOfBounds); 24]).collect();
+        assert_eq!(shard.apply().await.unwrap(), expected);
+        assert_eq!(shard.reads, 1);
+        let hash = shard.machine.state_hash();
+        let mut shard = shard.restart(&context).await;
+        assert_eq!(shard.apply().await.unwrap(), expected);
+        assert_eq!(shard.machine.state_hash(), hash);
+    });
+}
+
+#[test]
+fn a_put_or_delete_in_the_window_replaces_the_value_that_was_read_ahead() {
+    testing::run(async |context| {
+        let mut shard = Shard::with_cold_value(&context, "40").await;
+        let delete = Operation::delete("k".into(), Condition::None);
+        shard
+            .append(vec![decrement(), put("7"), decrement(), put("x"), decrement(), delete, decrement()])
+            .await;
+        let expected = [Ok(39), Ok(6), Err(AddError::NotAnInteger), Err(AddError::OutOfBounds)];
+        assert_eq!(shard.apply().await.unwrap(), expected);
+    });
+}
+
+#[test]
+fn a_long_value_is_rejected_without_being_read() {
+    testing::run(async |context| {
+        let mut shard = Shard::with_cold_value(&context, vec![b'1'; 100_000]).await;
+        shard.append(vec![decrement()]).await;
+        assert_eq!(shard.apply().await.unwrap(), [Err(AddError::NotAnInteger)]);
+        assert_eq!(shard.store.statistics().cache_misses, 0);
+    });
+}
+
+#[test]
+fn a_corrupt_counter_fails_the_read_and_applies_nothing() {
+    testing::run(async |context| {
+        let mut shard = Shard::with_cold_value(&context, "123456789").await;
+        corrupt(&context, b"123456789");
+        shard.append(vec![decrement()]).await;
+        assert!(matches!(shard.apply().await, Err(ReadError::Corruption(_))));
+        assert_eq!(shard.machine.applied_index(), 1);
+    });
+}
+
+#[test]
+fn the_last_attempt_needs_nothing_from_the_caches_of_the_store() {
+    testing::run(async |context| {
+        let mut shard = Shard::with_cold_value(&context, "40").await;
+        let command = WriteCommand::new(0, RequestId::default(), vec![decrement()]).unwrap();
+        shard.read_ahead.attempts = ATTEMPTS_MAX;
+        let wanted = shard.read_ahead.plan(&shard.store, SHARD, [command.encode()].iter());
+        shard.read_ahead.set_fetched(wanted.read(&shard.store, SHARD).await.unwrap());
+        let read_ahead = std::mem::take(&mut shard.read_ahead);
+        let cold = shard.restart(&context).await;
+        let state = read_ahead.state_for(&cold.store, SHARD, &command).unwrap();
+        assert_eq!((state.version(b"k"), state.counter(b"k")), (Some(1), Some(40)));
+    });
+}
