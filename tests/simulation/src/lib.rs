@@ -31,6 +31,7 @@
 //! - [`corruption`]: what comes of each kind of damage.
 //! - `trace`: what nodes say in their logs, counted.
 
+pub mod adds;
 mod alone;
 pub mod background;
 pub mod busy_move;

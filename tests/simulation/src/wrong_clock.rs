@@ -169,7 +169,7 @@ pub fn nobody_waits_for_a_clock_that_was_fast(seed: u64) {
 }
 
 /// What the node says of a write with this id, which was sent so long ago.
-async fn settle(alone: &mut Alone, id: v1::RequestId, age: Duration) -> Result<bool, Attempt> {
+pub(super) async fn settle(alone: &mut Alone, id: v1::RequestId, age: Duration) -> Result<bool, Attempt> {
     let settle = v1::Settle {
         shard: 1,
         request_id: Some(id),
@@ -184,7 +184,7 @@ async fn settle(alone: &mut Alone, id: v1::RequestId, age: Duration) -> Result<b
 }
 
 /// An id for the first write of a session, and the log time by which it can begin that one.
-async fn first_of(session: u64, alone: &mut Alone) -> v1::RequestId {
+pub(super) async fn first_of(session: u64, alone: &mut Alone) -> v1::RequestId {
     let id = v1::RequestId { session, sequence: 1, lowest_unacknowledged: 1, register_until_ms: 1 };
     match alone.link.call(&alone.runtime, &put_as(id), LIMIT).await {
         Err(Attempt::Refused(error)) if error.session_refused() => {

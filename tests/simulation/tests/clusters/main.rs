@@ -1,6 +1,7 @@
 //! Whole clusters in the simulator: on one thread each, in virtual time, and from one seed. See
 //! `krita_simulation` for what happens in them.
 
+mod adds;
 mod cluster;
 mod corruption;
 mod cost;

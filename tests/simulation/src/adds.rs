@@ -1,0 +1,199 @@
+//! Atomic adds as a client sees them, on a single node that is killed and restarted.
+
+use std::time::Duration;
+
+use krita_proto::counter::{self, Addition};
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
+use krita_runtime::Clock as _;
+use kritaclient::ErrorCode;
+use kritaclient::core::call::Attempt;
+use kritaclient::core::message::{Request, Response};
+
+use super::alone::{Alone, LIMIT};
+use super::wrong_clock::{Scene, first_of, key, put, settle};
+
+/// Long enough for requests whose responses are not read to be applied.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// An add to the shard's key, whose sum must not be negative.
+fn add(shard: u32, delta: i64) -> Wire {
+    Wire::Add(Addition::new(delta, Some(0), None).to_wire(key(shard)))
+}
+
+fn operations(operations: impl IntoIterator<Item = Wire>) -> Vec<v1::Operation> {
+    operations.into_iter().map(|operation| v1::Operation { operation: Some(operation) }).collect()
+}
+
+/// A single add that returns its sum.
+fn single(shard: u32, delta: i64, request_id: Option<v1::RequestId>) -> Request {
+    let add =
+        v1::OperationAdd { return_value: true, ..Addition::new(delta, Some(0), None).to_wire(key(shard)) };
+    Request::Batch(v1::Batch {
+        shard,
+        operations: operations([Wire::Add(add)]),
+        request_id,
+        ..Default::default()
+    })
+}
+
+/// A transaction that shard 1 coordinates.
+fn transaction(request_id: Option<v1::RequestId>, parts: impl IntoIterator<Item = Wire>) -> Request {
+    Request::Transact(v1::Transact {
+        shard: 1,
+        operations: operations(parts),
+        request_id,
+        ..Default::default()
+    })
+}
+
+async fn call(alone: &mut Alone, request: &Request) -> Result<Response, v1::Error> {
+    alone.link.call(&alone.runtime, request, LIMIT).await.map_err(|attempt| match attempt {
+        Attempt::Refused(error) => error.message,
+        other => panic!("{request:?} got no response: {other:?}"),
+    })
+}
+
+async fn sum(alone: &mut Alone, request: &Request) -> Option<i64> {
+    match call(alone, request).await {
+        Ok(Response::Batch(reply)) => counter::parse(&reply.results[0].value),
+        other => panic!("unexpected response {other:?}"),
+    }
+}
+
+async fn counter_of(alone: &mut Alone, shard: u32) -> Option<i64> {
+    match call(alone, &Request::Get(v1::Get { key: key(shard), ..Default::default() })).await {
+        Ok(Response::Get(reply)) => counter::parse(&reply.value),
+        other => panic!("unexpected response {other:?}"),
+    }
+}
+
+/// Asserts that the request fails because of the add at `position`, which is on `shard`.
+async fn assert_fails(alone: &mut Alone, request: &Request, code: ErrorCode, (position, shard): (u32, u32)) {
+    let error = call(alone, request).await.expect_err("the add fails");
+    assert_eq!((ErrorCode::from_number(error.code), error.operation), (code, position), "{error:?}");
+    assert!(error.message.contains(str::from_utf8(&key(shard)).expect("a text key")), "{error:?}");
+}
+
+/// Starts a node and waits until its cluster supports adds. The counters of shards 1 and 2 start at `initial`.
+fn begin(seed: u64, initial: i64) -> Scene {
+    let scene = Scene::begin(seed, 0);
+    scene.ask(move |mut alone, _| async move {
+        call(&mut alone, &transaction(None, [add(1, initial), add(2, initial)])).await.expect("it commits");
+    });
+    scene
+}
+
+/// An add commits, its response is lost, and the node restarts.
+///
+/// # Panics
+/// If the retry does not return the first sum, or adds again.
+pub fn a_retry_returns_the_first_sum(seed: u64) {
+    let scene = begin(seed, 10);
+    let id = scene.ask(|mut alone, runtime| async move {
+        let id = first_of(7, &mut alone).await;
+        alone.link.only_send(&[single(1, 5, Some(id))]).await;
+        runtime.sleep(PAUSE).await;
+        id
+    });
+    scene.set_clock(0);
+    scene.ask(move |mut alone, _| async move {
+        assert_eq!(sum(&mut alone, &single(1, 100, None)).await, Some(115));
+        assert_eq!(sum(&mut alone, &single(1, 5, Some(id))).await, Some(15));
+        assert!(matches!(settle(&mut alone, id, PAUSE).await, Ok(true)));
+        assert_eq!(counter_of(&mut alone, 1).await, Some(115));
+    });
+}
+
+/// Sixty-four pipelined decrements meet a counter of 121, of which each takes 3.
+///
+/// # Panics
+/// If the counter does not stop at its bound, or differs after the log is replayed.
+pub fn pipelined_adds_stop_at_the_bound(seed: u64) {
+    let scene = begin(seed, 121);
+    scene.ask(|mut alone, runtime| async move {
+        alone.link.only_send(&vec![single(1, -3, None); 64]).await;
+        runtime.sleep(PAUSE).await;
+        assert_eq!(counter_of(&mut alone, 1).await, Some(1));
+    });
+    scene.set_clock(0);
+    scene.ask(|mut alone, _| async move {
+        assert_fails(&mut alone, &single(1, -3, None), ErrorCode::OutOfBounds, (0, 1)).await;
+        assert_eq!(counter_of(&mut alone, 1).await, Some(1));
+    });
+}
+
+/// Transfers between the coordinator's shard and another one, with and without a range check.
+///
+/// # Panics
+/// If a transfer is not atomic, or its error does not name the add that failed.
+pub fn transfers_are_atomic(seed: u64) {
+    begin(seed, 10).ask(|mut alone, _| async move {
+        let empty =
+            v1::OperationCheckRange { start: "none".into(), end: "none0".into(), ..Default::default() };
+        for range in [None, Some(Wire::CheckRange(empty))] {
+            for (from, to) in [(1, 2), (2, 1)] {
+                let transfer = |amount: i64| {
+                    transaction(None, [add(to, amount), add(from, -amount)].into_iter().chain(range.clone()))
+                };
+                assert_fails(&mut alone, &transfer(21), ErrorCode::OutOfBounds, (1, from)).await;
+                call(&mut alone, &transfer(4)).await.expect("it commits");
+                let expected = if from == 1 { [Some(6), Some(14)] } else { [Some(10), Some(10)] };
+                assert_eq!([counter_of(&mut alone, 1).await, counter_of(&mut alone, 2).await], expected);
+            }
+        }
+    });
+}
+
+/// A participant's add fails, and later would succeed.
+///
+/// # Panics
+/// If a retry of the transaction does not return the first error.
+pub fn the_session_records_the_error_of_a_participant(seed: u64) {
+    let scene = begin(seed, 10);
+    let request = |id| transaction(Some(id), [add(1, 1), add(3, 1)]);
+    let id = scene.ask(move |mut alone, _| async move {
+        call(&mut alone, &transaction(None, [put(3)])).await.expect("it commits");
+        let id = first_of(7, &mut alone).await;
+        assert_fails(&mut alone, &request(id), ErrorCode::NotAnInteger, (1, 3)).await;
+        let delete = v1::Delete { key: key(3), ..Default::default() };
+        call(&mut alone, &Request::Delete(delete)).await.expect("the key is not locked");
+        id
+    });
+    scene.set_clock(0);
+    scene.ask(move |mut alone, _| async move {
+        assert_fails(&mut alone, &request(id), ErrorCode::NotAnInteger, (1, 3)).await;
+        assert!(matches!(settle(&mut alone, id, PAUSE).await, Ok(false)));
+        assert_eq!(counter_of(&mut alone, 1).await, Some(10));
+    });
+}
+
+/// A batch whose adds follow a get.
+///
+/// # Panics
+/// If results or errors have the wrong position, or a sum is returned that was not requested.
+pub fn a_batch_reports_by_position(seed: u64) {
+    begin(seed, 10).ask(|mut alone, _| async move {
+        let other = |number| krita_tests::data::key_on("other", 1, super::wrong_clock::SHARDS, number);
+        let batch = |last: v1::OperationAdd| {
+            let get = Wire::Get(v1::OperationGet { key: other(0), shared: false });
+            let silent = Wire::Add(Addition::new(1, None, None).to_wire(other(1)));
+            let operations = operations([get, silent, Wire::Add(last)]);
+            Request::Batch(v1::Batch { shard: 1, operations, ..Default::default() })
+        };
+        let last = |delta| v1::OperationAdd { key: key(1), delta, return_value: true, ..Default::default() };
+        assert_fails(&mut alone, &batch(last(i64::MAX)), ErrorCode::IntegerOverflow, (2, 1)).await;
+        let Ok(Response::Batch(reply)) = call(&mut alone, &batch(last(-12))).await else {
+            panic!("it applies")
+        };
+        assert_eq!(
+            reply.results.iter().map(|result| result.value.clone()).collect::<Vec<_>>(),
+            ["", "", "-2"]
+        );
+        let crossed = v1::OperationAdd { at_least: Some(1), at_most: Some(0), ..last(1) };
+        for invalid in [batch(crossed), transaction(None, [Wire::Add(last(1))])] {
+            let error = call(&mut alone, &invalid).await.expect_err("it is rejected");
+            assert_eq!(ErrorCode::from_number(error.code), ErrorCode::InvalidArgument);
+        }
+    });
+}
