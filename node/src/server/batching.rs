@@ -1,14 +1,16 @@
-//! A batch over any keys: cut into one batch for each shard, as native clients do, each answered by itself. What one
-//! shard did says nothing about another.
+//! Executes a gRPC or REST batch over any keys. An atomic batch is one transaction, and a batch with `lock` is a read for
+//! update (`locking`). Any other batch is split by shard, as native clients do, and each part succeeds or fails alone.
 
 use std::future::Future;
-use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use krita_proto::batch::{Part, split_by_shard};
-use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, shard_of};
+use krita_proto::counter::{self, COUNTER_BYTES_MAX};
+use krita_proto::routing::{
+    BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key, preferred_add_key, shard_of,
+};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
@@ -18,60 +20,85 @@ use prost::Message as _;
 use crate::access::Caller;
 use crate::access::events::of_batch;
 use crate::base::failure::Failure;
+use crate::machine::command::CONTENTION_SINCE;
 use crate::server::deadline::Deadline;
 use crate::server::gateway::Gateway;
-use crate::server::settling::{atomic_id, home_of};
+use crate::server::locking;
+use crate::server::settling::{atomic_id, session_shard};
 
-/// Parts that are on their way at once; the gets of each may answer with an entry's worth of bytes.
-const PARTS_AT_ONCE: usize = 64;
+/// How many parts are in flight at once. It is lower with gets, whose responses may each be as large as an entry.
+pub(super) const PARTS_AT_ONCE: usize = 64;
 const PARTS_WITH_GETS_AT_ONCE: usize = 8;
 
-/// Runs the batch. `limit` is how long the caller waits, beside what the request says: for all shards together.
+/// Executes a batch. `limit` is how long the client waits for all shards together, in addition to `timeout_ms`.
 ///
 /// # Errors
-/// A request that no shard has seen: malformed, or on a node that does not serve. What shards answer is in the reply;
-/// but where the batch is atomic over all shards, an error says that nothing was applied.
-pub(crate) async fn batch<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+/// Nothing was applied, unless the error is an unknown outcome. If the batch is split by shard, the errors of the shards
+/// are outcomes in the response instead.
+pub(super) async fn batch<R: Runtime>(
+    gateway: &Gateway<R>,
     caller: &Caller,
-    request: v1::KeyBatch,
+    mut request: v1::KeyBatch,
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let shard_count = gateway.shard_count()?;
-    check(&request.operations, request.atomic)?;
-    let allowed = gateway.authorizer().authorize_batch(caller, &request.operations);
-    gateway.auditor().record_if_denied(caller, || of_batch(&request.operations), allowed)?;
-    match request.atomic {
-        true => together(gateway, caller, request, limit, shard_count).await,
-        false => one_by_one(gateway, caller, request, limit, shard_count).await,
+    validate(&request)?;
+    // The keys of a release only name shards. Each shard checks the further permissions that a lock requires.
+    if !request.lock.as_ref().is_some_and(|lock| lock.release) {
+        let allowed = gateway.authorizer().authorize_batch(caller, &request.operations);
+        gateway.auditor().record_if_denied(caller, || of_batch(&request.operations), allowed)?;
+    }
+    match request.lock.take() {
+        Some(lock) if lock.release => locking::release(gateway, caller, request, lock, limit).await,
+        Some(lock) => locking::read_for_update(gateway, caller, request, lock, limit).await,
+        None if request.atomic => transact(gateway, caller, request, limit, shard_count).await,
+        None => execute_by_shard(gateway, caller, request, limit, shard_count).await,
     }
 }
 
-/// One transaction over all shards.
-async fn together<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+/// Executes a single add. Returns the sum, if `return_value` is set, and the key's new version.
+pub(super) async fn add<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    add: v1::OperationAdd,
+    request_id: Option<v1::RequestId>,
+    timeout_ms: u32,
+    limit: Option<Duration>,
+) -> Result<(Option<i64>, u64), Failure> {
+    let (shard, wants_sum) = (shard_of(&add.key, gateway.shard_count()?), add.return_value);
+    let operations = vec![v1::Operation { operation: Some(Kind::Add(add)) }];
+    let batch = v1::Batch { shard, operations, request_id, timeout_ms, ..Default::default() };
+    let result = gateway.execute_within(caller, &batch, limit).await?.results.pop();
+    let result = result.map(|result| (counter::parse(&result.value), result.version));
+    let complete = result.filter(|(sum, _)| sum.is_some() == wants_sum);
+    complete.ok_or_else(|| {
+        Failure::unknown_outcome("the shard's response does not contain the result of the add")
+    })
+}
+
+/// Executes an atomic batch as one transaction.
+async fn transact<R: Runtime>(
+    gateway: &Gateway<R>,
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
     shard_count: u32,
 ) -> Result<v1::KeyBatchReply, Failure> {
-    let v1::KeyBatch { operations, request_id, timeout_ms, .. } = request;
-    // Ranges are on all shards: 0 stands for them.
+    let v1::KeyBatch { operations, request_id, timeout_ms, lock_owner, coordinator_key, .. } = request;
+    if !coordinator_key.is_empty() && gateway.feature() < CONTENTION_SINCE {
+        // An older node would send a retry or a settle to a different shard.
+        let message =
+            "cannot use coordinator_key until every node supports it: the cluster is being upgraded";
+        return Err(Failure::not_ready(message));
+    }
+    // A range has keys on all shards, which is reported as shard 0.
     let of_key = |operation: &v1::Operation| operation.key().map_or(0, |key| shard_of(key, shard_count));
     let shards: Vec<u32> = operations.iter().map(of_key).collect();
-    // Those that have scanned the same range are best decided by the same shard: there they take turns. But what
-    // may come again, or have to be settled, has a shard of its own.
-    let scanned = operations.iter().find_map(|operation| match &operation.operation {
-        Some(Kind::CheckRange(range)) => Some(shard_of(&range.start, shard_count)),
-        _ => None,
-    });
-    let of_first = || shards.iter().copied().find(|shard| *shard != 0);
     let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
-    let of_id = request_id.as_ref().map(|id| home_of(id, shard_count));
-    let shard = of_id.or(scanned).or_else(of_first).unwrap_or(1);
-    let request = v1::Transact { shard, operations, request_id, timeout_ms, ..Default::default() };
+    let shard = coordinator(&operations, &coordinator_key, request_id.as_ref(), shard_count);
+    let request = v1::Transact { shard, operations, request_id, timeout_ms, lock_owner, trace: false };
     let results = gateway.execute_within(caller, &request, limit).await?.results;
-    // Only gets have more to tell than that they were done.
+    // Only a transaction of gets has results.
     let mut results = results.into_iter().chain(std::iter::repeat_with(v1::OperationResult::default));
     let outcomes = shards.into_iter().map(|shard| {
         let outcome = results.next().map(Outcome::Result);
@@ -80,18 +107,34 @@ async fn together<R: Runtime>(
     Ok(v1::KeyBatchReply { outcomes: outcomes.collect(), lock_owner: None })
 }
 
-/// A batch for each shard.
-async fn one_by_one<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+/// The shard that coordinates an atomic batch. It records the request id, so it depends only on the request: a retry on
+/// any node reaches the same shard. Requests that older releases accept keep the coordinator that those choose.
+fn coordinator(
+    operations: &[v1::Operation],
+    named_key: &Bytes,
+    request_id: Option<&v1::RequestId>,
+    shard_count: u32,
+) -> u32 {
+    let of_key = |key: &Bytes| shard_of(key, shard_count);
+    let contended = Some(named_key).filter(|key| !key.is_empty()).or_else(|| preferred_add_key(operations));
+    contended
+        .map(of_key)
+        .or_else(|| request_id.map(|id| session_shard(id, shard_count)))
+        .or_else(|| coordinator_key(operations).map(of_key))
+        .expect("a validated batch has a key or a range")
+}
+
+/// Executes one batch per shard.
+async fn execute_by_shard<R: Runtime>(
+    gateway: &Gateway<R>,
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
     shard_count: u32,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, request_id, timeout_ms, consistency, .. } = request;
-    let has_gets = operations.iter().any(|operation| matches!(operation.operation, Some(Kind::Get(_))));
-    let at_once = if has_gets { PARTS_WITH_GETS_AT_ONCE } else { PARTS_AT_ONCE };
-    let mut outcomes: Vec<v1::KeyOutcome> = vec![v1::KeyOutcome::default(); operations.len()];
+    let at_once = if operations.iter().any(is_get) { PARTS_WITH_GETS_AT_ONCE } else { PARTS_AT_ONCE };
+    let mut outcomes = Outcomes::new(operations.len());
     let parts = split_by_shard(operations, shard_count, |operation| {
         operation.key().expect("only an atomic batch passes validation with an operation that has no key")
     });
@@ -110,14 +153,19 @@ async fn one_by_one<R: Runtime>(
         gateway.execute_within(caller, &batch, Some(left)).await
     };
     let parts = Parts { batches, at_once, falls_back };
-    let mut answers = Box::pin(ask_all(gateway.runtime(), deadline, parts, &ask));
-    let mut bytes = OUTCOME_BYTES * outcomes.len();
-    while let Some((shard, positions, answer)) = answers.next().await {
-        let stale_at =
-            answer.as_ref().map_or(0, |answer| if answer.stale { answer.applied_index } else { 0 });
-        place(&mut outcomes, (shard, stale_at), &positions, answer.map(|answer| bounded(answer, &mut bytes)));
+    let mut results = Box::pin(ask_all(gateway.runtime(), deadline, parts, &ask));
+    while let Some((shard, positions, result)) = results.next().await {
+        match result {
+            Ok(reply) => outcomes.insert_reply(shard, &positions, reply),
+            Err(failure) => {
+                // The error names a position in the shard's part.
+                let position = positions.get(failure.operation as usize).copied().unwrap_or(0);
+                let operation = u32::try_from(position).unwrap_or(u32::MAX);
+                outcomes.insert_error(shard, &positions, &Failure { operation, ..failure });
+            }
+        }
     }
-    Ok(v1::KeyBatchReply { outcomes, lock_owner: None })
+    Ok(outcomes.into_reply())
 }
 
 /// What is asked of the shards.
@@ -161,77 +209,102 @@ fn may_fall_back(batch: &v1::Batch, by_default: bool) -> bool {
         Ok(v1::Consistency::Linearizable) => by_default,
         Ok(v1::Consistency::Any) | Err(_) => false,
     };
-    may && batch.operations.iter().all(|operation| matches!(operation.operation, Some(Kind::Get(_))))
+    may && batch.operations.iter().all(is_get)
 }
 
-/// What would have the shards disagree about the request, found before any of them is asked.
-fn check(operations: &[v1::Operation], atomic: bool) -> Result<(), Failure> {
-    if operations.is_empty() || operations.len() > BATCH_OPERATIONS_MAX {
+fn is_get(operation: &v1::Operation) -> bool {
+    matches!(operation.operation, Some(Kind::Get(_)))
+}
+
+/// Rejects a request that only some shards would reject, or that no shard could check.
+fn validate(request: &v1::KeyBatch) -> Result<(), Failure> {
+    let v1::KeyBatch { operations, atomic, lock, lock_owner, coordinator_key, .. } = request;
+    let invalid = |message: &str| Err(Failure::invalid(message));
+    let locks_ranges = lock.as_ref().is_some_and(|lock| !lock.ranges.is_empty());
+    if (operations.is_empty() && !locks_ranges) || operations.len() > BATCH_OPERATIONS_MAX {
         let count = operations.len();
-        return Err(Failure::invalid(format!(
+        return invalid(&format!(
             "a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, but has {count}"
-        )));
+        ));
     }
     if operations.iter().any(|operation| operation.operation.is_none()) {
-        return Err(Failure::invalid("an operation in the batch is empty or not supported by this node"));
+        return invalid("an operation in the batch is empty or not supported by this node");
+    }
+    if let Some(lock) = lock {
+        if *atomic || !operations.iter().all(is_get) {
+            return invalid("a batch with lock must contain only gets, and must not be atomic");
+        }
+        if request.consistency != v1::Consistency::Linearizable as i32 {
+            return invalid("a batch with lock must use linearizable consistency");
+        }
+        if lock.release && lock.owner.is_none_or(|owner| owner.id == 0) {
+            return invalid("a release must name the owner of the locks");
+        }
+    }
+    if !atomic && (lock_owner.is_some() || !coordinator_key.is_empty()) {
+        return invalid(
+            "a lock owner or a coordinator key is only allowed in an atomic batch; set atomic to true",
+        );
     }
     let is_check = |operation: &v1::Operation| matches!(operation.operation, Some(Kind::Check(_)));
     if !atomic && operations.iter().any(is_check) {
-        return Err(Failure::invalid("a check is only allowed in an atomic batch; set atomic to true"));
+        return invalid("a check is only allowed in an atomic batch; set atomic to true");
     }
     let mut keys: Vec<&Bytes> = operations.iter().filter_map(v1::Operation::key).collect();
     if keys.len() < operations.len() && !atomic {
-        return Err(Failure::invalid("a range check is only allowed in an atomic batch; set atomic to true"));
+        return invalid("a range check is only allowed in an atomic batch; set atomic to true");
+    }
+    if !coordinator_key.is_empty() && !keys.contains(&coordinator_key) {
+        return invalid("coordinator_key must be one of the batch's keys");
     }
     keys.sort_unstable();
     match keys.windows(2).any(|pair| pair[0] == pair[1]) {
-        true => Err(Failure::invalid("a batch must not contain the same key twice")),
+        true => invalid("a batch must not contain the same key twice"),
         false => Ok(()),
     }
 }
 
-/// As much as an outcome may take without its value, or with an error instead.
+/// The space in a response for an outcome without a value, with a counter, or with an error.
 const OUTCOME_BYTES: usize = 120;
 
-/// The outcomes of a part; a value that does not fit what is left of the reply is told to come by itself.
-fn bounded(answer: v1::BatchReply, bytes: &mut usize) -> Vec<Outcome> {
-    let results = answer.results.into_iter();
-    let fitting = results.map(|result| {
-        *bytes += result.encoded_len();
-        match *bytes > ENTRY_BYTES_MAX && !result.value.is_empty() {
-            true => {
-                *bytes -= result.encoded_len();
-                let message = "the batch's values exceed the response size limit; get this key separately";
-                Outcome::Error(Failure::invalid(message).to_wire())
-            }
-            false => Outcome::Result(result),
-        }
-    });
-    fitting.collect()
+/// Collects the outcomes of a batch's parts in the order of the request, within the size limit of a response.
+pub(super) struct Outcomes {
+    outcomes: Vec<v1::KeyOutcome>,
+    bytes: usize,
 }
 
-fn place(
-    outcomes: &mut [v1::KeyOutcome],
-    (shard, stale_at): (u32, u64),
-    positions: &[usize],
-    answer: Result<Vec<Outcome>, Failure>,
-) {
-    match answer {
-        Ok(results) => {
-            for (position, outcome) in positions.iter().zip(results) {
-                outcomes[*position] = v1::KeyOutcome { shard, outcome: Some(outcome), stale_at };
-            }
+impl Outcomes {
+    pub(super) fn new(operations: usize) -> Self {
+        Self { outcomes: vec![v1::KeyOutcome::default(); operations], bytes: OUTCOME_BYTES * operations }
+    }
+
+    /// Stores the results of a part. A value that does not fit is replaced by an error. A counter always fits, so an add
+    /// that was applied is never reported as failed.
+    pub(super) fn insert_reply(&mut self, shard: u32, positions: &[usize], reply: v1::BatchReply) {
+        let stale_at = if reply.stale { reply.applied_index } else { 0 };
+        for (position, result) in positions.iter().zip(reply.results) {
+            let bytes = self.bytes + result.encoded_len();
+            let outcome = if bytes > ENTRY_BYTES_MAX && result.value.len() > COUNTER_BYTES_MAX {
+                let message = "the batch's values exceed the response size limit; get this key separately";
+                Outcome::Error(Failure::invalid(message).to_wire())
+            } else {
+                self.bytes = bytes;
+                Outcome::Result(result)
+            };
+            self.outcomes[*position] = v1::KeyOutcome { shard, outcome: Some(outcome), stale_at };
         }
-        Err(failure) => {
-            let mut error = failure.to_wire();
-            // From the place in the shard's part to the place in the request.
-            let place = positions.get(error.operation as usize).copied().unwrap_or(0);
-            error.operation = u32::try_from(place).unwrap_or(u32::MAX);
-            for position in positions {
-                let outcome = Some(Outcome::Error(error.clone()));
-                outcomes[*position] = v1::KeyOutcome { shard, outcome, stale_at };
-            }
+    }
+
+    /// Stores the same error for every operation of a part.
+    pub(super) fn insert_error(&mut self, shard: u32, positions: &[usize], failure: &Failure) {
+        let outcome = Some(Outcome::Error(failure.to_wire()));
+        for position in positions {
+            self.outcomes[*position] = v1::KeyOutcome { shard, outcome: outcome.clone(), stale_at: 0 };
         }
+    }
+
+    pub(super) fn into_reply(self) -> v1::KeyBatchReply {
+        v1::KeyBatchReply { outcomes: self.outcomes, lock_owner: None }
     }
 }
 
@@ -241,7 +314,142 @@ mod tests {
 
     use krita_runtime::sim::{Simulation, SimulationOptions};
 
+    use krita_proto::error::ErrorCode;
+
     use super::*;
+    use crate::server::testing::{READER_TOKEN, SHARD_COUNT, key_on, run};
+
+    fn operation(kind: Kind) -> v1::Operation {
+        v1::Operation { operation: Some(kind) }
+    }
+
+    fn put_on(shard: u32) -> v1::Operation {
+        operation(Kind::Put(v1::OperationPut { key: key_on(shard), ..Default::default() }))
+    }
+
+    fn add_on(shard: u32, delta: i64) -> v1::Operation {
+        operation(Kind::Add(v1::OperationAdd { key: key_on(shard), delta, ..Default::default() }))
+    }
+
+    fn id(session: u64) -> v1::RequestId {
+        v1::RequestId { session, sequence: 1, ..Default::default() }
+    }
+
+    #[test]
+    fn named_key_then_increment_coordinates_whatever_the_request_id() {
+        let payment = [put_on(1), add_on(2, -5), add_on(3, 5)];
+        for id in (1..20).map(|session| Some(id(session))).chain([None]) {
+            assert_eq!(coordinator(&payment, &Bytes::new(), id.as_ref(), SHARD_COUNT), 3);
+            assert_eq!(coordinator(&payment, &key_on(1), id.as_ref(), SHARD_COUNT), 1);
+        }
+    }
+
+    #[test]
+    fn batch_without_adds_keeps_the_coordinator_of_older_releases() {
+        let puts = [put_on(2), put_on(1)];
+        assert_eq!(coordinator(&puts, &Bytes::new(), None, SHARD_COUNT), 2);
+        for session in 1..20_u64 {
+            let expected = shard_of(&session.to_be_bytes(), SHARD_COUNT);
+            assert_eq!(coordinator(&puts, &Bytes::new(), Some(&id(session)), SHARD_COUNT), expected);
+        }
+    }
+
+    #[test]
+    fn atomic_batch_with_adds_is_one_transaction() {
+        run("", async |server| {
+            server.backend.respond(&v1::TransactReply::default());
+            let (operations, lock_owner) =
+                (vec![put_on(1), add_on(3, 5)], Some(v1::LockOwner { began_ms: 1, id: 2 }));
+            let request = v1::KeyBatch {
+                operations,
+                atomic: true,
+                lock_owner,
+                request_id: Some(id(7)),
+                ..Default::default()
+            };
+            assert_eq!(
+                batch(&server.gateway(), &server.admin(), request, None).await.unwrap().outcomes.len(),
+                2
+            );
+            let [sent] = &server.backend.messages::<v1::Transact>()[..] else { panic!("not one request") };
+            assert_eq!((sent.shard, sent.request_id), (3, Some(atomic_id(id(7)))));
+            assert_eq!(sent.lock_owner, lock_owner);
+        });
+    }
+
+    #[test]
+    fn coordinator_key_is_rejected_while_older_nodes_may_remain() {
+        run("", async |server| {
+            let request = v1::KeyBatch {
+                operations: vec![put_on(1)],
+                atomic: true,
+                coordinator_key: key_on(1),
+                ..Default::default()
+            };
+            let failure = batch(&server.gateway(), &server.admin(), request, None).await.unwrap_err();
+            assert_eq!(failure.code, ErrorCode::NotReady);
+        });
+    }
+
+    #[test]
+    fn single_add_returns_the_sum_and_the_version() {
+        run("", async |server| {
+            let results = vec![v1::OperationResult { value: "-3".into(), version: 9, ..Default::default() }];
+            server.backend.respond(&v1::BatchReply { results, ..Default::default() });
+            let request = v1::OperationAdd { key: key_on(2), return_value: true, ..Default::default() };
+            assert_eq!(
+                add(&server.gateway(), &server.admin(), request, None, 0, None).await.unwrap(),
+                (Some(-3), 9)
+            );
+        });
+    }
+
+    #[test]
+    fn batch_with_a_denied_add_reaches_no_shard() {
+        run("", async |server| {
+            let reader = server.authorizer.authenticate(READER_TOKEN).unwrap();
+            let request = v1::KeyBatch { operations: vec![add_on(1, 1)], ..Default::default() };
+            let failure = batch(&server.gateway(), &reader, request, None).await.unwrap_err();
+            assert_eq!((failure.code, server.backend.executed()), (ErrorCode::PermissionDenied, vec![]));
+        });
+    }
+
+    #[test]
+    fn contradictory_options_are_rejected() {
+        let get = operation(Kind::Get(v1::OperationGet { key: "a".into(), shared: false }));
+        let gets = v1::KeyBatch { operations: vec![get], ..Default::default() };
+        let lock = v1::KeyBatch { lock: Some(v1::LockRequest::default()), ..gets.clone() };
+        assert!(validate(&gets).is_ok() && validate(&lock).is_ok());
+        for request in [
+            v1::KeyBatch { atomic: true, ..lock.clone() },
+            v1::KeyBatch { operations: vec![put_on(1)], ..lock.clone() },
+            v1::KeyBatch { operations: Vec::new(), ..lock.clone() },
+            v1::KeyBatch { consistency: v1::Consistency::Any as i32, ..lock.clone() },
+            v1::KeyBatch { lock: Some(v1::LockRequest { release: true, ..Default::default() }), ..lock },
+            v1::KeyBatch { lock_owner: Some(v1::LockOwner::default()), ..gets.clone() },
+            v1::KeyBatch { coordinator_key: "a".into(), ..gets.clone() },
+            v1::KeyBatch { coordinator_key: "b".into(), atomic: true, ..gets },
+        ] {
+            assert!(validate(&request).is_err(), "{request:?}");
+        }
+    }
+
+    #[test]
+    fn sum_is_returned_even_if_the_response_is_full() {
+        let result = |value: Bytes| v1::OperationResult { value, ..Default::default() };
+        let results = vec![
+            result(vec![0; ENTRY_BYTES_MAX - 3 * OUTCOME_BYTES - 8].into()),
+            result(counter::format(i64::MIN)),
+            result(vec![0; 100].into()),
+        ];
+        let mut outcomes = Outcomes::new(3);
+        outcomes.insert_reply(1, &[0, 1, 2], v1::BatchReply { results, ..Default::default() });
+        let is_result = |outcome: &v1::KeyOutcome| matches!(outcome.outcome, Some(Outcome::Result(_)));
+        assert_eq!(
+            outcomes.into_reply().outcomes.iter().map(is_result).collect::<Vec<_>>(),
+            [true, true, false]
+        );
+    }
 
     #[test]
     fn only_reads_do_without_a_leader() {

@@ -10,6 +10,7 @@ use krita_net::{Lane, MemoryBudget};
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_runtime::Runtime;
+use prost::Message as _;
 
 use crate::access::{Auditor, Authorizer, Caller, Origin};
 use crate::base::failure::Failure;
@@ -22,6 +23,7 @@ use crate::server::admission::Admission;
 use crate::server::backend::{Backend, Management};
 use crate::server::deadline::Deadline;
 use crate::server::executor::{Executor, decode_reply};
+use crate::server::lock_listing::LockLister;
 
 /// The header (or gRPC metadata) that carries a token without `authorization: Bearer`.
 pub(super) const TOKEN_HEADER: &str = "token";
@@ -42,6 +44,7 @@ pub(crate) struct Gateway<R: Runtime> {
     executor: Rc<Executor<R>>,
     metrics: Rc<CoreMetrics>,
     memory: MemoryBudget,
+    locks: Rc<LockLister<R>>,
     /// Each token's share of the scans in progress.
     scan_shares: ScanShares,
     backend: Box<dyn Backend>,
@@ -52,6 +55,7 @@ impl<R: Runtime> Gateway<R> {
     pub(super) fn new(
         handles: &Handles<'_, R>,
         admission: Rc<Admission<R>>,
+        locks: Rc<LockLister<R>>,
         backend: impl Backend + Management + Clone + 'static,
     ) -> Self {
         Self {
@@ -66,6 +70,7 @@ impl<R: Runtime> Gateway<R> {
             executor: handles.executor.clone(),
             metrics: handles.metrics.clone(),
             memory: handles.memory.clone(),
+            locks,
             scan_shares: ScanShares::default(),
             backend: Box::new(backend.clone()),
             management: Box::new(backend),
@@ -107,6 +112,12 @@ impl<R: Runtime> Gateway<R> {
         body: Bytes,
         limit: Option<Duration>,
     ) -> Result<Bytes, Failure> {
+        if kind == FrameKind::ListLocks {
+            let allowed = self.authorizer.authorize_node_request(caller, kind);
+            self.auditor.record_if_denied(caller, || self.auditor.describe(kind, &body).event, allowed)?;
+            // Boxed, so that other requests do not carry this large future.
+            return Ok(Box::pin(self.locks.list(caller, &body, limit)).await?.encode_to_vec().into());
+        }
         self.executor.execute_with_retries(self.backend(), caller, kind, body, limit).await
     }
 

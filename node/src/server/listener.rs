@@ -20,6 +20,7 @@ use crate::server::admission::Admission;
 use crate::server::backend::{Backend, Management, PeerHandler};
 use crate::server::gateway::Gateway;
 use crate::server::http::HttpFrontEnd;
+use crate::server::lock_listing::LockLister;
 use crate::server::native::NativeFrontEnd;
 
 /// How long an HTTP connection beyond its address's limit stays open, so that the client can read the error.
@@ -44,7 +45,8 @@ pub(crate) struct Listener<R: Runtime, B> {
 impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listener<R, B> {
     pub(crate) fn new(handles: &Handles<'_, R>, backend: B) -> Rc<Self> {
         let admission = Rc::new(Admission::new(handles));
-        let gateway = Gateway::new(handles, admission.clone(), backend.clone());
+        let locks = Rc::new(LockLister::new(handles, backend.clone()));
+        let gateway = Gateway::new(handles, admission.clone(), locks.clone(), backend.clone());
         Rc::new(Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -52,7 +54,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
             tls: handles.tls.cloned(),
             auditor: handles.auditor.clone(),
             metrics: handles.metrics.clone(),
-            native: NativeFrontEnd::new(handles, admission.clone(), backend),
+            native: NativeFrontEnd::new(handles, admission.clone(), locks, backend),
             http: Rc::new(HttpFrontEnd::new(gateway)),
             admission,
         })

@@ -18,6 +18,8 @@ mod grpc;
 pub(crate) mod http;
 mod in_flight;
 pub(crate) mod listener;
+mod lock_listing;
+mod locking;
 mod native;
 mod rest;
 mod scanning;

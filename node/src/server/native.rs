@@ -12,7 +12,7 @@ use krita_net::{FrameReceiver, FrameSender, Incoming, MemoryBudget, ReceiveError
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::v1;
-use krita_runtime::Runtime;
+use krita_runtime::{Runtime, TaskClass};
 
 use crate::access::events::Described;
 use crate::access::{Auditor, Authorizer, Caller, Origin};
@@ -29,6 +29,7 @@ use crate::server::admission::Admission;
 use crate::server::backend::{Backend, PeerHandler, unexpected_frame};
 use crate::server::executor::decode_failure;
 use crate::server::in_flight::{ConnectionSink, InFlight, LargeSink, REQUEST_BYTES};
+use crate::server::lock_listing::LockLister;
 
 /// How many frames of one connection are handled before its task yields.
 const FRAMES_PER_TURN: u32 = 64;
@@ -43,6 +44,7 @@ pub(super) struct NativeFrontEnd<R: Runtime, B> {
     auditor: Rc<Auditor>,
     metrics: Rc<CoreMetrics>,
     memory: MemoryBudget,
+    locks: Rc<LockLister<R>>,
     backend: B,
 }
 
@@ -86,7 +88,12 @@ impl Session {
 }
 
 impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
-    pub(super) fn new(handles: &Handles<'_, R>, admission: Rc<Admission<R>>, backend: B) -> Self {
+    pub(super) fn new(
+        handles: &Handles<'_, R>,
+        admission: Rc<Admission<R>>,
+        locks: Rc<LockLister<R>>,
+        backend: B,
+    ) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -96,6 +103,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             auditor: handles.auditor.clone(),
             metrics: handles.metrics.clone(),
             memory: handles.memory.clone(),
+            locks,
             backend,
         }
     }
@@ -275,6 +283,12 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             (_, Some(peer)) => {
                 let number = self.member_number(session);
                 return self.backend.on_peer_request(&peer.identity, number, frame, responder);
+            }
+            (FrameKind::ListLocks, None) => {
+                let (locks, caller) = (self.locks.clone(), session.caller.clone());
+                return self.runtime.spawn(TaskClass::Foreground, "list-locks", async move {
+                    responder.result(locks.list(&caller, &frame.body, None).await);
+                });
             }
             (FrameKind::NodeOrder, None) => frame.decode().map(|order| NodeRequest::Order(Box::new(order))),
             (FrameKind::Form, None) => {
@@ -484,6 +498,18 @@ mod tests {
             assert_eq!(request(&mut member, Flags::NONE, &put()).await, Err(ErrorCode::PermissionDenied));
             assert_eq!(request(&mut joining, Flags::FORWARDED, &put()).await, Err(ErrorCode::NotReady));
             assert_eq!(request(&mut member, Flags::FORWARDED, &put()).await, Ok(FrameKind::WriteReply));
+        });
+    }
+
+    #[test]
+    fn lock_listing_requires_the_monitor_permission() {
+        run("", async |server| {
+            let list = async |token| {
+                let mut connection = server.connect(client(token)).await.unwrap();
+                request(&mut connection, Flags::NONE, &v1::ListLocks::default()).await
+            };
+            assert_eq!(list(READER_TOKEN).await, Err(ErrorCode::PermissionDenied));
+            assert_eq!(list(ADMIN_TOKEN).await, Ok(FrameKind::ListLocksReply));
         });
     }
 

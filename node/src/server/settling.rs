@@ -1,9 +1,13 @@
-//! Settles a write that came over HTTP. It may have been of one key, or an atomic batch: whoever asks names any of its
-//! keys, and need not know which shard decided.
+//! Settles a write that came over HTTP: a single-key write or an atomic batch. The client names any one of its keys, and
+//! need not know which shard coordinated it.
+//!
+//! Only the coordinator records the outcome of an atomic batch. That is usually the shard of its session, but a batch
+//! with adds or a `coordinator_key` is coordinated by a key's shard, which the request id does not reveal. So "not
+//! applied" is certain only after every shard has said so.
 
-use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::stream::{self, StreamExt as _};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::shard_of;
 use krita_proto::v1;
@@ -12,28 +16,29 @@ use krita_runtime::Runtime;
 use crate::access::Caller;
 use crate::base::failure::Failure;
 use crate::replica::request::check_key;
+use crate::server::batching::PARTS_AT_ONCE;
+use crate::server::deadline::Deadline;
 use crate::server::gateway::Gateway;
 
-/// Tells the sessions of atomic batches from those of other writes.
+/// Distinguishes the sessions of atomic batches from those of other writes.
 const ATOMIC: u64 = 0x6b72_6974_615f_7478;
 
-/// The id by which shards know an atomic batch. An ordinary batch has one id on many shards, each of which answers for
-/// its own part: none of them may be taken for the whole.
-pub(crate) fn atomic_id(id: v1::RequestId) -> v1::RequestId {
+/// The id by which shards know an atomic batch. An ordinary batch has one id on many shards, each of which records only
+/// its own part, and such a part must not be mistaken for a transaction.
+pub(super) fn atomic_id(id: v1::RequestId) -> v1::RequestId {
     let session = id.session ^ ATOMIC;
     v1::RequestId { session: if session == 0 { ATOMIC } else { session }, ..id }
 }
 
-/// The shard that decides an atomic batch under this id. It follows from the session alone: whoever settles it by any
-/// key, or sends it again in another order, meets the same shard.
-pub(crate) fn home_of(id: &v1::RequestId, shard_count: u32) -> u32 {
+/// The default coordinator of an atomic batch with this id. It depends only on the session.
+pub(super) fn session_shard(id: &v1::RequestId, shard_count: u32) -> u32 {
     shard_of(&id.session.to_be_bytes(), shard_count)
 }
 
-/// Says whether a write was applied; if not, it never will be. The request names a shard, or one of the write's keys.
-/// `atomic` says whether it was an atomic batch, if that is known.
-pub(crate) async fn settle<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+/// Returns whether a write was applied; if not, it never will be. The request names a shard, or one of the write's keys.
+/// `atomic` is whether the write was an atomic batch, if the client says so.
+pub(super) async fn settle<R: Runtime>(
+    gateway: &Gateway<R>,
     caller: &Caller,
     request: v1::Settle,
     atomic: Option<bool>,
@@ -45,23 +50,19 @@ pub(crate) async fn settle<R: Runtime>(
         return gateway.execute_within(caller, &request, limit).await;
     }
     check_key(&request.key)?;
-    let decided_as = atomic_id(id);
-    let home = home_of(&decided_as, shard_count);
-    let whole = v1::Settle { shard: home, request_id: Some(decided_as), ..request.clone() };
-    if atomic == Some(true) {
-        return gateway.execute_within(caller, &whole, limit).await;
-    }
-    let is_unknown = |failure: &Failure| failure.code == ErrorCode::UnknownOutcome;
     let deadline = gateway.deadline(request.timeout_ms, limit);
-    let own = gateway.execute_within(caller, &request, limit).await;
-    if own.as_ref().map_or_else(|failure| !is_unknown(failure), |own| own.applied) {
-        return own;
+    let of_batch = v1::Settle { request_id: Some(atomic_id(id)), ..request.clone() };
+    if atomic == Some(true) {
+        return settle_atomic(gateway, caller, &of_batch, shard_count, deadline).await;
     }
-    let left = deadline.left(gateway.runtime())?;
-    match gateway.execute_within(caller, &whole, Some(left)).await {
-        Ok(whole) if whole.applied => Ok(whole),
-        Ok(_) => own,
-        Err(failure) if is_unknown(&failure) && own.is_ok() => Err(Failure::unknown_outcome(
+    let single = gateway.execute_within(caller, &request, limit).await;
+    if is_conclusive(&single) {
+        return single;
+    }
+    match settle_atomic(gateway, caller, &of_batch, shard_count, deadline).await {
+        Ok(batch) if batch.applied => Ok(batch),
+        Ok(_) => single,
+        Err(failure) if is_unknown(&failure) && single.is_ok() => Err(Failure::unknown_outcome(
             "cannot determine the outcome: a single-key write with this id was not applied and never will be, but an \
              atomic batch may have been applied and its record expired. Pass atomic=false or atomic=true",
         )),
@@ -69,15 +70,116 @@ pub(crate) async fn settle<R: Runtime>(
     }
 }
 
+/// Settles an atomic batch on the likely coordinators first, and on all other shards only if neither applied it.
+async fn settle_atomic<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    request: &v1::Settle,
+    shard_count: u32,
+    deadline: Deadline,
+) -> Result<v1::SettleReply, Failure> {
+    let settle_on = async |caller: &Caller, shard: u32| {
+        let left = deadline.left(gateway.runtime())?;
+        gateway.execute_within(caller, &v1::Settle { shard, ..request.clone() }, Some(left)).await
+    };
+    let of_session = session_shard(&request.request_id.unwrap_or_default(), shard_count);
+    let mut outcome = settle_on(caller, of_session).await;
+    if is_conclusive(&outcome) {
+        return outcome;
+    }
+    let of_key = shard_of(&request.key, shard_count);
+    let (likely, others): (Vec<u32>, Vec<u32>) =
+        (1..=shard_count).filter(|shard| *shard != of_session).partition(|shard| *shard == of_key);
+    for shards in [likely, others] {
+        // The first request has authorized and audited the client.
+        let settles = shards.into_iter().map(|shard| settle_on(&Caller::Node, shard));
+        let mut results = stream::iter(settles).buffer_unordered(PARTS_AT_ONCE);
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(reply) if reply.applied => return Ok(reply),
+                Ok(_) => {}
+                // A shard that failed may yet know the outcome, so its error outranks an unknown outcome.
+                Err(failure) if outcome.is_ok() || !is_unknown(&failure) => outcome = Err(failure),
+                Err(_) => {}
+            }
+        }
+    }
+    outcome
+}
+
+/// Whether one shard's response ends the search: the write was applied, or the request has failed.
+fn is_conclusive(result: &Result<v1::SettleReply, Failure>) -> bool {
+    result.as_ref().map_or_else(|failure| !is_unknown(failure), |reply| reply.applied)
+}
+
+fn is_unknown(failure: &Failure) -> bool {
+    failure.code == ErrorCode::UnknownOutcome
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::server::testing::{SHARD_COUNT, TestServer, key_on, run};
+
+    const ID: v1::RequestId =
+        v1::RequestId { session: 7, sequence: 1, lowest_unacknowledged: 1, register_until_ms: 9 };
+
+    /// Settles an atomic batch. The shards respond in turn: whether they applied it, or with an error.
+    async fn settle_with(
+        server: &TestServer,
+        responses: &[Result<bool, ErrorCode>],
+    ) -> Result<bool, ErrorCode> {
+        for response in responses {
+            match *response {
+                Ok(applied) => server.backend.respond(&v1::SettleReply { applied, ..Default::default() }),
+                Err(code) => server.backend.respond(&Failure::new(code, "").to_wire()),
+            }
+        }
+        let key = key_on(session_shard(&atomic_id(ID), SHARD_COUNT) % SHARD_COUNT + 1);
+        let request = v1::Settle { key, request_id: Some(ID), ..Default::default() };
+        let result = settle(&server.gateway(), &server.admin(), request, Some(true), None).await;
+        assert_eq!(server.backend.executed().len(), responses.len());
+        result.map(|reply| reply.applied).map_err(|failure| failure.code)
+    }
 
     #[test]
     fn an_atomic_batch_has_an_id_of_its_own() {
-        let id = v1::RequestId { session: 7, sequence: 1, ..v1::RequestId::default() };
-        assert_eq!(atomic_id(id).sequence, 1);
-        assert_ne!(atomic_id(id).session, id.session);
-        assert_ne!(atomic_id(v1::RequestId { session: ATOMIC, ..id }).session, 0);
+        assert_eq!(atomic_id(ID).sequence, 1);
+        assert_ne!(atomic_id(ID).session, ID.session);
+        assert_ne!(atomic_id(v1::RequestId { session: ATOMIC, ..ID }).session, 0);
+    }
+
+    #[test]
+    fn search_ends_at_the_shard_of_the_key() {
+        run("", async |server| {
+            assert_eq!(settle_with(&server, &[Ok(false), Ok(true)]).await, Ok(true));
+            let second = server.backend.messages::<v1::Settle>().remove(1);
+            assert_eq!(second.shard, shard_of(&second.key, SHARD_COUNT));
+        });
+    }
+
+    #[test]
+    fn batch_is_found_on_any_shard() {
+        run("", async |server| {
+            let responses = [Err(ErrorCode::UnknownOutcome), Ok(false), Err(ErrorCode::Overloaded), Ok(true)];
+            assert_eq!(settle_with(&server, &responses).await, Ok(true));
+        });
+    }
+
+    #[test]
+    fn not_applied_takes_every_shard_and_is_audited_once() {
+        run("", async |server| {
+            assert_eq!(settle_with(&server, &[Ok(false); 4]).await, Ok(false));
+            assert_eq!(server.records.take(), ["admin native settle OK"]);
+        });
+    }
+
+    #[test]
+    fn one_failed_shard_prevents_not_applied() {
+        run("", async |server| {
+            let responses =
+                [Ok(false), Err(ErrorCode::Overloaded), Err(ErrorCode::UnknownOutcome), Ok(false)];
+            assert_eq!(settle_with(&server, &responses).await, Err(ErrorCode::Overloaded));
+        });
     }
 }

@@ -11,6 +11,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::{AsyncReadExt as _, AsyncWriteExt as _, FutureExt as _};
 use krita_net::{ConnectError, ConnectOptions, Connection, ConnectionOptions, MemoryBudget, connect};
 use krita_proto::frame::{Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
+use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Network as _, Spawn as _, TaskClass, WallTime};
@@ -29,9 +30,12 @@ use crate::peers::cluster::Cluster;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
 use crate::server::Handles;
+use crate::server::admission::Admission;
 use crate::server::backend::{Backend, Management, PeerHandler};
 use crate::server::executor::Executor;
+use crate::server::gateway::Gateway;
 use crate::server::listener::Listener;
+use crate::server::lock_listing::LockLister;
 
 pub(super) const ADMIN_TOKEN: &str = "admin";
 
@@ -40,6 +44,8 @@ pub(super) const READER_TOKEN: &str = "reader";
 
 /// The only node that the fake backend accepts as a member.
 pub(super) const MEMBER: &str = "member";
+
+pub(super) const SHARD_COUNT: u32 = 4;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -82,7 +88,10 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
         );
         let socket = runtime.listen(config.bind_address).await.unwrap();
         let server = TestServer {
-            backend: Rc::new(FakeBackend { shard_count: Cell::new(Some(4)), ..FakeBackend::default() }),
+            backend: Rc::new(FakeBackend {
+                shard_count: Cell::new(Some(SHARD_COUNT)),
+                ..FakeBackend::default()
+            }),
             peers: Rc::new(Peers::new(&runtime, context.node.input(), None, memory.clone())),
             executor: Rc::new(executor),
             address: config.bind_address.to_string(),
@@ -97,6 +106,12 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
         runtime.spawn(TaskClass::Foreground, "accept", listener.accept_connections(socket));
         test(server).await;
     });
+}
+
+/// A key on this shard.
+pub(super) fn key_on(shard: u32) -> Bytes {
+    let mut keys = (0..1000).map(|number| Bytes::from(format!("shop/{number}")));
+    keys.find(|key| shard_of(key, SHARD_COUNT) == shard).unwrap()
 }
 
 impl TestServer {
@@ -122,6 +137,12 @@ impl TestServer {
             memory,
             tls: None,
         }
+    }
+
+    pub(super) fn gateway(&self) -> Gateway<SimRuntime> {
+        let handles = self.handles();
+        let locks = Rc::new(LockLister::new(&handles, self.backend.clone()));
+        Gateway::new(&handles, Rc::new(Admission::new(&handles)), locks, self.backend.clone())
     }
 
     /// A client with the admin token.
@@ -171,6 +192,13 @@ impl FakeBackend {
     /// The kinds of the shard requests so far.
     pub(super) fn executed(&self) -> Vec<FrameKind> {
         self.requests.borrow().iter().map(|request| request.kind).collect()
+    }
+
+    /// The shard requests of one kind so far.
+    pub(super) fn messages<M: FrameMessage>(&self) -> Vec<M> {
+        let requests = self.requests.borrow();
+        let of_kind = requests.iter().filter(|request| request.kind == M::KIND);
+        of_kind.map(|request| M::decode(request.body.clone()).unwrap()).collect()
     }
 
     pub(super) fn set_shard_count(&self, count: Option<u32>) {

@@ -34,6 +34,23 @@ pub(super) async fn native<R: Runtime>(
     Ok(unary(framed(&answer)))
 }
 
+/// Adds to a counter and returns the sum.
+pub(super) async fn add<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let v1::KeyAdd { key, delta, at_least, at_most, request_id, timeout_ms } =
+        only(call, body, BODY_BYTES_MAX).await?;
+    let add = v1::OperationAdd { key, delta, at_least, at_most, return_value: true };
+    let (sum, version) =
+        batching::add(&call.gateway, &caller, add, request_id, timeout_ms, call.left()).await?;
+    let value = sum.expect("the sum was requested");
+    let mut response = unary(frame(&v1::KeyAddReply { value, version }));
+    response.extensions_mut().insert(Done);
+    Ok(response)
+}
+
 /// How a write ended whose outcome is unknown.
 pub(super) async fn settle<R: Runtime>(
     call: &Call<R>,

@@ -122,6 +122,8 @@ async fn answer<R: Runtime>(
         "/krita.v1.Krita/Put" => data::native(&call, FrameKind::Put, body).await,
         "/krita.v1.Krita/Get" => data::native(&call, FrameKind::Get, body).await,
         "/krita.v1.Krita/Delete" => data::native(&call, FrameKind::Delete, body).await,
+        "/krita.v1.Krita/Add" => data::add(&call, body).await,
+        "/krita.v1.Krita/ListLocks" => data::native(&call, FrameKind::ListLocks, body).await,
         "/krita.v1.Krita/Settle" => data::settle(&call, body).await,
         "/krita.v1.Krita/Status" => data::native(&call, FrameKind::ClusterStatus, body).await,
         "/krita.v1.Krita/NodeStatus" => data::native(&call, FrameKind::NodeStatus, body).await,
