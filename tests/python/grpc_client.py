@@ -3,6 +3,7 @@
 Usage: grpc_client.py GENERATED_FOLDER CA_FILE TOKEN CLUSTER_NAME ADDRESS...
 """
 
+import secrets
 import sys
 import threading
 import time
@@ -216,6 +217,52 @@ def test_a_batch_over_all_shards():
     assert good.shard == bad.shard or good.result.version > 0, good
     code, _, _ = refused(lambda: STUB.Batch(service_pb2.KeyBatch(operations=[fresh, fresh]), metadata=AUTHORIZED))
     assert code == grpc.StatusCode.INVALID_ARGUMENT, code
+
+
+def request_id() -> data_pb2.RequestId:
+    until_ms = STUB.Status(data_pb2.ClusterStatus(), metadata=AUTHORIZED).log_time_ms + 20_000
+    session = secrets.randbits(63) + 1
+    return data_pb2.RequestId(session=session, sequence=1, lowest_unacknowledged=1, register_until_ms=until_ms)
+
+
+def fresh_keys(count: int) -> list[bytes]:
+    """Keys that no earlier run of a test has used."""
+    return [f"grpc/counters/{secrets.token_hex(8)}".encode() for _ in range(count)]
+
+
+def test_an_add_is_applied_once_and_within_its_bounds() -> None:
+    (key,) = fresh_keys(1)
+    add = service_pb2.KeyAdd(key=key, delta=7, request_id=request_id())
+    assert [stub.Add(add, metadata=AUTHORIZED).value for stub in STUBS] == [7] * len(STUBS)
+    overdraft = service_pb2.KeyAdd(key=key, delta=-8, at_least=0)
+    code, info, _ = refused(lambda: STUB.Add(overdraft, metadata=AUTHORIZED))
+    assert (code, info.reason, get(STUB, key).value) == (grpc.StatusCode.OUT_OF_RANGE, "OUT_OF_BOUNDS", b"7")
+
+
+def test_a_transaction_of_adds_is_applied_once_and_settled_by_any_key() -> None:
+    keys = fresh_keys(6)
+    adds = [operation(add=data_pb2.OperationAdd(key=key, delta=5)) for key in keys]
+    payment = service_pb2.KeyBatch(operations=adds, atomic=True, request_id=request_id())
+    for stub in STUBS:
+        stub.Batch(payment, metadata=AUTHORIZED)
+    for key in keys:
+        assert get(STUB, key).value == b"5"
+        assert STUB.Settle(data_pb2.Settle(key=key, request_id=payment.request_id), metadata=AUTHORIZED).applied
+
+
+def test_a_read_for_update_is_listed_until_its_commit() -> None:
+    (key,) = fresh_keys(1)
+
+    def is_listed() -> bool:
+        return any(lock.key == key for lock in STUBS[1].ListLocks(data_pb2.ListLocks(), metadata=AUTHORIZED).locks)
+
+    gets = [operation(get=data_pb2.OperationGet(key=key))]
+    lock = service_pb2.KeyBatch(operations=gets, lock=data_pb2.LockRequest(lease_ms=6000))
+    owner = STUB.Batch(lock, metadata=AUTHORIZED).lock_owner
+    assert owner.id != 0 and is_listed()
+    puts = [operation(put=data_pb2.OperationPut(key=key, value=b"1", condition=data_pb2.Condition(if_version=0)))]
+    STUB.Batch(service_pb2.KeyBatch(operations=puts, atomic=True, lock_owner=owner), metadata=AUTHORIZED)
+    assert not is_listed()
 
 
 def scan(stub, **fields):
