@@ -322,6 +322,27 @@ tests:
               summary: "a uses 95% of its memory limit"
               action: "Lower block_cache_bytes, value_cache_bytes or memtable_bytes, or add memory, before the kernel kills the process."
 
+  - name: an old lock alerts once per node, and locks that last only through an election do not
+    interval: 30s
+    input_series:
+      - series: 'krita_oldest_lock_age_seconds{job="krita", instance="a", core="0"}'
+        values: "0+30x10"
+      - series: 'krita_oldest_lock_age_seconds{job="krita", instance="a", core="1"}'
+        values: "0 0+30x9"
+      - series: 'krita_oldest_lock_age_seconds{job="krita", instance="b", core="0"}'
+        values: "5 5 5 5 5 5 5 5 40 0 0"
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: KritaOldLock
+        exp_alerts: []
+      - eval_time: 4m
+        alertname: KritaOldLock
+        exp_alerts:
+          - exp_labels: { severity: page, job: krita, instance: a }
+            exp_annotations:
+              summary: "A transaction has held a lock on a for 4m 0s"
+              action: "Run kritactl locks to find its coordinator shard, then kritactl status to see why that shard is unavailable."
+
   - name: backup age is the newest that any node reports, and a missing backup has its own alert
     interval: 4m
     input_series:

@@ -151,6 +151,16 @@ groups:
           summary: "The 99th percentile of {{ $labels.operation }} latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           action: "Run kritactl slow to see which stage takes the time, and kritactl top to find hot keys."
 
+      # A lock normally lasts milliseconds. One that lasts this long belongs to a transaction that is in doubt.
+      - alert: KritaOldLock
+        expr: max by (job, instance) (krita_oldest_lock_age_seconds) > 30
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "A transaction has held a lock on {{ $labels.instance }} for {{ $value | humanizeDuration }}"
+          action: "Run kritactl locks to find its coordinator shard, then kritactl status to see why that shard is unavailable."
+
       - alert: KritaHighMemory
         expr: process_resident_memory_bytes / krita_memory_limit_bytes > 0.9
         for: 5m
