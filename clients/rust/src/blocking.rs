@@ -12,12 +12,11 @@ use tokio::runtime::Runtime;
 use crate::access::TokenRights;
 use crate::error::{Error, Result};
 use crate::options::Options;
-use crate::scanned;
 use crate::snapshot::SnapshotPage;
-use crate::transaction::{Attempts, Draft};
 use crate::types::{
-    Deleted, Entry, MemberHealth, Operation, OperationOutcome, Read, ReadOptions, ScanItem, ScanOptions,
-    ScannedRange, ShardVersion, WriteOptions, Written,
+    Add, Added, BatchOperation, BatchOutcome, Condition, Deleted, Entry, MemberHealth, Operation,
+    OperationOutcome, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange, ShardVersion, WriteOptions,
+    Written,
 };
 use crate::v1;
 
@@ -117,36 +116,64 @@ impl Snapshot {
 /// See [`crate::Transaction`].
 #[derive(Debug)]
 pub struct Transaction {
-    client: Client,
-    draft: Draft,
+    transaction: crate::Transaction,
+    runtime: Arc<Threads>,
 }
 
 impl Transaction {
     /// See [`crate::Transaction::get`].
     pub fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        let key = key.into();
-        if let Some(known) = self.draft.known(&key) {
-            return Ok(known);
-        }
-        let entry = self.client.get(key.clone())?;
-        Ok(self.draft.was_read(key, entry))
+        self.runtime.block_on(self.transaction.get(key))
+    }
+
+    /// See [`crate::Transaction::get_many`].
+    pub fn get_many(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>> {
+        self.runtime.block_on(self.transaction.get_many(keys))
+    }
+
+    /// See [`crate::Transaction::get_for_update`].
+    pub fn get_for_update(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
+        self.runtime.block_on(self.transaction.get_for_update(key))
+    }
+
+    /// See [`crate::Transaction::get_many_for_update`].
+    pub fn get_many_for_update(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>> {
+        self.runtime.block_on(self.transaction.get_many_for_update(keys))
     }
 
     /// See [`crate::Transaction::scan`].
     pub fn scan(&mut self, options: ScanOptions) -> Result<Vec<(Bytes, Bytes)>> {
-        let Client { client, runtime } = &self.client;
-        let found = runtime.block_on(scanned::fetch(client, &options, self.draft.changes()))?;
-        Ok(self.draft.was_scanned(&options, found))
+        self.runtime.block_on(self.transaction.scan(options))
     }
 
     /// See [`crate::Transaction::put`].
     pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.draft.change(key.into(), Some(value.into()));
+        self.transaction.put(key, value);
+    }
+
+    /// See [`crate::Transaction::put_if`].
+    pub fn put_if(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, condition: Condition) {
+        self.transaction.put_if(key, value, condition);
     }
 
     /// See [`crate::Transaction::delete`].
     pub fn delete(&mut self, key: impl Into<Bytes>) {
-        self.draft.change(key.into(), None);
+        self.transaction.delete(key);
+    }
+
+    /// See [`crate::Transaction::delete_if`].
+    pub fn delete_if(&mut self, key: impl Into<Bytes>, condition: Condition) {
+        self.transaction.delete_if(key, condition);
+    }
+
+    /// See [`crate::Transaction::add`].
+    pub fn add(&mut self, key: impl Into<Bytes>, delta: i64) {
+        self.transaction.add(key, delta);
+    }
+
+    /// See [`crate::Transaction::add_with`].
+    pub fn add_with(&mut self, add: Add) {
+        self.transaction.add_with(add);
     }
 }
 
@@ -220,30 +247,36 @@ impl Client {
         self.runtime.block_on(self.client.delete_with(key, options))
     }
 
+    /// See [`crate::Client::add`].
+    pub fn add(&self, key: impl Into<Bytes>, delta: i64) -> Result<i64> {
+        self.runtime.block_on(self.client.add(key, delta))
+    }
+
+    /// See [`crate::Client::add_with`].
+    pub fn add_with(&self, add: Add) -> Result<Added> {
+        self.runtime.block_on(self.client.add_with(add))
+    }
+
     /// See [`crate::Client::batch`].
     pub fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
         self.runtime.block_on(self.client.batch(operations))
     }
 
+    /// See [`crate::Client::run_batch`].
+    pub fn run_batch(&self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome>> {
+        self.runtime.block_on(self.client.run_batch(operations))
+    }
+
     /// See [`crate::Client::transact`].
     pub fn transact<T>(&self, mut body: impl FnMut(&mut Transaction) -> Result<T>) -> Result<T> {
-        let _entered = self.runtime.enter();
-        let mut attempts = Attempts::new(self.client.patience());
-        let mut draft = Draft::default();
+        let mut transaction = crate::Transaction::begin(&self.client);
         loop {
-            let mut transaction = Transaction { client: self.clone(), draft };
-            let outcome = body(&mut transaction);
-            let keys = transaction.draft.keys();
-            let Some(done) = transaction.draft.left_to_do(outcome.as_ref().err()) else { return outcome };
-            match self.runtime.block_on(self.client.commit_draft(done)) {
-                Ok(()) => return outcome,
-                Err(error) => match attempts.again(&error) {
-                    Some(pause) => self.runtime.block_on(tokio::time::sleep(pause)),
-                    None if matches!(error, Error::ConditionFailed { .. }) => return Err(error),
-                    None => return outcome.and(Err(error)),
-                },
+            let mut attempt = Transaction { transaction, runtime: self.runtime.clone() };
+            let result = body(&mut attempt);
+            match self.runtime.block_on(attempt.transaction.finish(&result))? {
+                Some(next) => transaction = next,
+                None => return result,
             }
-            draft = self.runtime.block_on(self.client.next_draft(&attempts, keys))?;
         }
     }
 
@@ -265,6 +298,16 @@ impl Client {
         operations: Vec<Operation>,
     ) -> Result<()> {
         self.runtime.block_on(self.client.commit_scanned(checks, ranges, operations))
+    }
+
+    /// See [`crate::Client::commit_batch`].
+    pub fn commit_batch(
+        &self,
+        checks: Vec<(Bytes, u64)>,
+        ranges: Vec<ScannedRange>,
+        operations: Vec<BatchOperation>,
+    ) -> Result<()> {
+        self.runtime.block_on(self.client.commit_batch(checks, ranges, operations))
     }
 
     /// See [`crate::Client::settle`].
@@ -362,6 +405,11 @@ impl Client {
     /// See [`crate::Client::export_cluster`].
     pub fn export_cluster(&self) -> Result<v1::MetaSnapshot> {
         self.runtime.block_on(self.client.export_cluster())
+    }
+
+    /// See [`crate::Client::list_locks`].
+    pub fn list_locks(&self, limit: u32, involving_shard: Option<u32>) -> Result<v1::ListLocksReply> {
+        self.runtime.block_on(self.client.list_locks(limit, involving_shard))
     }
 
     /// See [`crate::Client::change_cluster`].

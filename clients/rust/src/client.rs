@@ -9,15 +9,18 @@ use krita_proto::error::ErrorCode;
 
 use crate::cluster::map::keep_map;
 use crate::cluster::{Cluster, in_parallel, unexpected};
-use crate::core::batch::{Group, Plan, at_once, detached, outcome, plan_atomic, plan_pieces};
+use crate::core::batch::{
+    Group, Plan, Plannable, at_once, batch_outcome, detached, plan_atomic, plan_pieces,
+};
 use crate::core::call::{Call, CallKind};
 use crate::core::message::{Request, Response, check_key, check_value, condition_to_wire};
+use crate::core::retry::milliseconds;
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::scan::Scan;
 use crate::types::{
-    Deleted, Entry, MemberHealth, Operation, OperationOutcome, Read, ReadOptions, ScanOptions, WriteOptions,
-    Written,
+    Add, Added, BatchOperation, BatchOutcome, Consistency, Deleted, Entry, MemberHealth, Operation,
+    OperationOutcome, Read, ReadOptions, ScanOptions, WriteOptions, Written,
 };
 use crate::v1;
 
@@ -95,9 +98,9 @@ impl Client {
         self.timeout
     }
 
-    /// How long a call may take that says nothing else.
-    pub(crate) fn patience(&self) -> Duration {
-        Duration::from_millis(self.cluster.timeout_ms(self.timeout))
+    /// The default timeout. Unlike that of a single request, it has no upper limit.
+    pub(crate) fn timeout_ms(&self) -> u64 {
+        milliseconds(self.timeout.unwrap_or(self.cluster.options.timeout))
     }
 
     /// A call that begins now.
@@ -174,6 +177,33 @@ impl Client {
         Ok(Deleted { existed: reply.existed, version: reply.version })
     }
 
+    /// Atomically adds `delta` to a key's integer value, and returns the sum. A missing key counts as 0. The add is
+    /// applied exactly once, and does not conflict with concurrent adds.
+    ///
+    /// # Errors
+    /// [`Error::AddFailed`] if the value is not an integer, or the sum does not fit in an `i64`.
+    pub async fn add(&self, key: impl Into<Bytes>, delta: i64) -> Result<i64> {
+        self.add_with(Add::new(key, delta)).await?.value.ok_or_else(mixed_up)
+    }
+
+    /// Like [`Client::add`], with bounds; see [`Add`].
+    ///
+    /// # Errors
+    /// [`Error::AddFailed`], also if the sum would violate a bound.
+    pub async fn add_with(&self, add: Add) -> Result<Added> {
+        let operation = BatchOperation::Add(add);
+        let operations = vec![v1::Operation { operation: Some(operation.to_wire()?) }];
+        let kind = CallKind::Write { condition_is_remembered: true };
+        let mut call = self.call(kind, None);
+        let shard =
+            self.cluster.with_topology(&mut call, |topology| topology.shard_of(operation.key())).await?;
+        match send_batch(&self.cluster, (call, kind), shard, &operations, Consistency::default()).await?.pop()
+        {
+            Some((BatchOutcome::Added(added), _)) => Ok(added),
+            Some((BatchOutcome::Basic(_), _)) | None => Err(mixed_up()),
+        }
+    }
+
     async fn write(&self, key: &[u8], request: Request, options: &WriteOptions) -> Result<v1::WriteReply> {
         let kind = CallKind::Write { condition_is_remembered: true };
         let mut call = self.call(kind, options.timeout);
@@ -219,6 +249,12 @@ impl Client {
     /// atomically, but the batch as a whole is not: use [`Client::transact`] for that. Returns one result per
     /// operation, in order. If a shard's group fails, each of its operations gets the error. Keys must be unique.
     pub async fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
+        let results = self.run_batch(operations.into_iter().map(Into::into).collect()).await;
+        results.into_iter().map(|result| basic(result?)).collect()
+    }
+
+    /// Like [`Client::batch`], and also accepts adds. A failed add fails all operations on its shard.
+    pub async fn run_batch(&self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome>> {
         let results = self.grouped(operations, plan_atomic, ReadOptions::default()).await;
         results.into_iter().map(|result| result.map(|(outcome, _)| outcome)).collect()
     }
@@ -228,9 +264,9 @@ impl Client {
     pub async fn put_many(&self, pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<Written>> {
         let operations = pairs.into_iter().map(|(key, value)| Operation::put(key, value)).collect();
         let results = self.grouped(operations, plan_pieces, ReadOptions::default()).await;
-        let written = results.into_iter().map(|result| match result? {
-            (OperationOutcome::Put(written), _) => Ok(written),
-            (OperationOutcome::Deleted { .. } | OperationOutcome::Got(_), _) => Err(mixed_up()),
+        let written = results.into_iter().map(|result| match basic(result?.0)? {
+            OperationOutcome::Put(written) => Ok(written),
+            OperationOutcome::Deleted { .. } | OperationOutcome::Got(_) => Err(mixed_up()),
         });
         written.collect()
     }
@@ -251,17 +287,20 @@ impl Client {
     pub async fn read_many_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<Read>> {
         let operations = keys.into_iter().map(Operation::get).collect();
         let results = self.grouped(operations, plan_pieces, options).await;
-        let reads = results.into_iter().map(|result| match result? {
-            (OperationOutcome::Got(entry), stale_at) => Ok(Read { entry, stale_at }),
-            (OperationOutcome::Put(_) | OperationOutcome::Deleted { .. }, _) => Err(mixed_up()),
+        let reads = results.into_iter().map(|result| {
+            let (outcome, stale_at) = result?;
+            match basic(outcome)? {
+                OperationOutcome::Got(entry) => Ok(Read { entry, stale_at }),
+                OperationOutcome::Put(_) | OperationOutcome::Deleted { .. } => Err(mixed_up()),
+            }
         });
         reads.collect()
     }
 
-    async fn grouped(
+    async fn grouped<O>(
         &self,
-        operations: Vec<Operation>,
-        plan: fn(&[Operation], u32) -> Plan,
+        operations: Vec<O>,
+        plan: fn(&[O], u32) -> Plan,
         options: ReadOptions,
     ) -> Vec<Result<Outcome>> {
         let mut call = self.call(CallKind::Read, options.timeout);
@@ -373,6 +412,17 @@ impl Client {
         self.cluster.read_cluster(read, ADMIN_TIMEOUT).await
     }
 
+    /// Lists the oldest locks of all shards, at most `limit` (0 selects the node's default). With `involving_shard`,
+    /// lists only the transactions that this shard coordinates or participates in. A lock's key is omitted unless the
+    /// token may read it. Requires the same permission as the cluster status.
+    pub async fn list_locks(&self, limit: u32, involving_shard: Option<u32>) -> Result<v1::ListLocksReply> {
+        let request = v1::ListLocks { limit, involving_shard, timeout_ms: 0 };
+        match self.cluster.ask_any_node(Request::ListLocks(request), ADMIN_TIMEOUT).await? {
+            Response::ListLocks(reply) => Ok(reply),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// Changes the cluster metadata: sets a setting, starts or cancels a job, or chooses a leader. After an error
     /// nothing has changed, except after [`Error::UnknownOutcome`], when retrying is safe.
     pub async fn change_cluster(&self, change: v1::cluster_change::Change) -> Result<v1::ClusterChangeReply> {
@@ -459,7 +509,7 @@ async fn ask_health(cluster: Arc<Cluster>, member: v1::Member, cluster_id: Bytes
 }
 
 /// What an operation did. For a get: if no quorum confirmed it, the last log entry that it takes into account.
-type Outcome = (OperationOutcome, Option<u64>);
+type Outcome = (BatchOutcome, Option<u64>);
 
 /// Sends one group; one result per operation, with its position in the caller's list. Gets whose values do not fit one
 /// answer are sent in parts.
@@ -492,33 +542,41 @@ async fn send_whole(cluster: &Cluster, group: &Group, options: ReadOptions) -> R
     let Group { shard, operations, has_writes, .. } = group;
     let kind = if *has_writes { CallKind::Write { condition_is_remembered: true } } else { CallKind::Read };
     let call = cluster.call(kind, options.timeout);
-    let request = Request::Batch(v1::Batch {
-        shard: *shard,
-        operations: operations.clone(),
-        request_id: None,
-        timeout_ms: 0,
-        consistency: options.consistency.to_wire(),
-        lock: None,
-        trace: false,
-    });
-    match cluster.run(call, kind, *shard, request).await? {
+    send_batch(cluster, (call, kind), *shard, operations, options.consistency).await
+}
+
+async fn send_batch(
+    cluster: &Cluster,
+    (call, kind): (Call, CallKind),
+    shard: u32,
+    operations: &[v1::Operation],
+    consistency: Consistency,
+) -> Result<Vec<Outcome>> {
+    let consistency = consistency.to_wire();
+    let request = v1::Batch { shard, operations: operations.to_vec(), consistency, ..v1::Batch::default() };
+    let response = cluster.run(call, kind, shard, Request::Batch(request)).await;
+    match response.map_err(|error| error.with_add_key(|position| operations.get(position)?.key()))? {
         Response::Batch(reply) if reply.results.len() == operations.len() => {
             let stale_at = reply.stale.then_some(reply.applied_index);
             let outcomes = operations.iter().zip(reply.results);
-            Ok(outcomes.map(|(operation, result)| (outcome(operation, result), stale_at)).collect())
+            Ok(outcomes.map(|(operation, result)| (batch_outcome(operation, result), stale_at)).collect())
         }
         other => Err(unexpected(&other)),
     }
 }
 
 /// The server counts operations within the group, the caller over the whole batch.
-fn in_callers_terms(error: Error, positions: &[usize]) -> Error {
-    match error {
-        Error::ConditionFailed { current_version, operation, detail } => {
-            let operation = positions.get(operation).copied().unwrap_or(operation);
-            Error::ConditionFailed { current_version, operation, detail }
-        }
-        other => other,
+fn in_callers_terms(mut error: Error, positions: &[usize]) -> Error {
+    if let Error::ConditionFailed { operation, .. } | Error::AddFailed { operation, .. } = &mut error {
+        *operation = positions.get(*operation).copied().unwrap_or(*operation);
+    }
+    error
+}
+
+fn basic(outcome: BatchOutcome) -> Result<OperationOutcome> {
+    match outcome {
+        BatchOutcome::Basic(outcome) => Ok(outcome),
+        BatchOutcome::Added(_) => Err(mixed_up()),
     }
 }
 

@@ -20,6 +20,7 @@ use crate::core::message::{Request, Response};
 use crate::core::retry::{RetryBudget, milliseconds};
 use crate::core::session::{Sessions, Ticket};
 use crate::core::topology::{Target, Topology};
+use crate::core::transaction::{Context, Exchange, HotKeys};
 use crate::error::{Detail, Error, Result};
 use crate::options::{Options, node_address};
 use crate::pool::Pool;
@@ -83,6 +84,7 @@ struct State {
     unsettled: UnsettledWrites,
     budget: RetryBudget,
     random: SplitMix,
+    hot_keys: HotKeys,
     /// When a call last began.
     called_at: Option<Clocks>,
 }
@@ -116,6 +118,7 @@ impl Cluster {
             unsettled: UnsettledWrites::default(),
             budget: RetryBudget::new(Moment(0)),
             random: SplitMix(unpredictable()?),
+            hot_keys: HotKeys::default(),
             called_at: None,
         };
         Ok(Self {
@@ -136,7 +139,7 @@ impl Cluster {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn now(&self) -> Moment {
+    pub(crate) fn now(&self) -> Moment {
         Moment(milliseconds(self.origin.elapsed()))
     }
 
@@ -219,6 +222,23 @@ impl Cluster {
                 }
             }
         }
+    }
+
+    /// Runs one decision of a transaction. `decide` must not call back into the cluster.
+    pub(crate) fn with_context<R>(&self, decide: impl FnOnce(&mut Context<'_>) -> R) -> R {
+        let now = self.now();
+        let mut state = self.state();
+        let (random, shard_count) = (state.random.next(), state.topology.as_ref().map(Topology::shard_count));
+        decide(&mut Context { now, random, shard_count, hot_keys: &mut state.hot_keys })
+    }
+
+    /// Sends one request of a transaction, with retries.
+    pub(crate) async fn exchange(&self, exchange: Exchange, timeout: Option<Duration>) -> Result<Response> {
+        let kind = exchange.kind();
+        let mut call = exchange.call(self.options.retry, self.now(), self.timeout_ms(timeout));
+        let shard_count = self.with_topology(&mut call, Topology::shard_count).await?;
+        let (shard, request) = exchange.into_request(shard_count);
+        self.run(call, kind, shard, request).await
     }
 
     /// Takes a call on one shard from its first attempt to its end. A write whose outcome stays unknown can be settled.

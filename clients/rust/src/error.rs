@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 
 /// The result type of this crate.
@@ -36,6 +37,8 @@ pub enum Error {
     /// An add violated a bound, overflowed, or found a value that is not an integer. Nothing was applied.
     #[error("{detail}")]
     AddFailed {
+        /// The key of the add.
+        key: Bytes,
         /// The zero-based index of the add in the batch or transaction, or 0 for a single add.
         operation: usize,
         /// The error's code and message.
@@ -87,7 +90,7 @@ impl Error {
             ErrorCode::Unauthenticated | ErrorCode::PermissionDenied => Self::Denied(detail),
             ErrorCode::ConditionFailed => Self::ConditionFailed { current_version: 0, operation: 0, detail },
             ErrorCode::OutOfBounds | ErrorCode::IntegerOverflow | ErrorCode::NotAnInteger => {
-                Self::AddFailed { operation: 0, detail }
+                Self::AddFailed { key: Bytes::new(), operation: 0, detail }
             }
             ErrorCode::NotLeader
             | ErrorCode::Unavailable
@@ -103,6 +106,14 @@ impl Error {
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::InvalidArgument, message)
+    }
+
+    /// Fills in the key of a failed add, which the server identifies only by its position in the request.
+    pub(crate) fn with_add_key<'k>(mut self, key_at: impl FnOnce(usize) -> Option<&'k Bytes>) -> Self {
+        if let Self::AddFailed { key, operation, .. } = &mut self {
+            *key = key_at(*operation).cloned().unwrap_or_default();
+        }
+        self
     }
 
     /// The error's code and message.

@@ -37,8 +37,6 @@ mod reachability;
 #[cfg(feature = "tokio")]
 mod scan;
 #[cfg(feature = "tokio")]
-mod scanned;
-#[cfg(feature = "tokio")]
 mod snapshot;
 #[cfg(feature = "tokio")]
 mod staggered;
@@ -83,8 +81,9 @@ pub use snapshot::{Snapshot, SnapshotPage};
 #[cfg(feature = "tokio")]
 pub use trace::{Trace, TraceAttempt};
 #[cfg(feature = "tokio")]
-pub use transaction::Transaction;
+pub use transaction::{Transaction, TransactionAttempt};
 pub use types::{
-    Condition, Consistency, Deleted, Entry, MemberHealth, Operation, OperationOutcome, Read, ReadOptions,
-    ScanItem, ScanOptions, ScannedRange, ShardVersion, WriteOptions, Written,
+    Add, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Entry, MemberHealth,
+    Operation, OperationOutcome, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange, ShardVersion,
+    WriteOptions, Written,
 };

@@ -170,15 +170,23 @@ impl Cluster {
         read: v1::ClusterRead,
         limit: Duration,
     ) -> Result<v1::MetaSnapshot> {
-        let timeout_ms = server_timeout_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
-        let read = v1::ClusterRead { timeout_ms, ..read };
+        match self.ask_any_node(Request::ClusterRead(read), limit).await? {
+            Response::ClusterRead(reply) => Ok(reply.state.unwrap_or_default()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Sends a read that any node can serve to one node after another, until one succeeds. `limit` applies to each.
+    pub(crate) async fn ask_any_node(&self, mut request: Request, limit: Duration) -> Result<Response> {
+        request.set_timeout_ms(server_timeout_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)));
         let mut round = Round::begin();
         loop {
             for target in self.informants() {
-                let request = Request::ClusterRead(read.clone());
-                match self.ask_for_change(&target, &self.admin_recipient(&target), request, limit).await {
-                    Ok(Response::ClusterRead(reply)) => return Ok(reply.state.unwrap_or_default()),
-                    Ok(other) => return Err(unexpected(&other)),
+                match self
+                    .ask_for_change(&target, &self.admin_recipient(&target), request.clone(), limit)
+                    .await
+                {
+                    Ok(response) => return Ok(response),
                     Err(unanswered) => round.note(unanswered),
                 }
             }

@@ -188,6 +188,118 @@ pub enum OperationOutcome {
     Got(Option<Entry>),
 }
 
+/// An atomic addition to a key's value, which is a signed 64-bit integer in decimal text. A missing key counts as 0.
+///
+/// An add requires write permission on the key. The bounds and the returned sum reveal the value, so they also require
+/// read permission.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Add {
+    /// The key.
+    pub key: Bytes,
+    /// The amount to add, which may be negative.
+    pub delta: i64,
+    /// The add fails if the sum is less than this.
+    pub at_least: Option<i64>,
+    /// The add fails if the sum is greater than this.
+    pub at_most: Option<i64>,
+    /// Whether to return the sum. A transaction never does.
+    pub return_value: bool,
+}
+
+impl Add {
+    /// An add without bounds that returns the sum.
+    pub fn new(key: impl Into<Bytes>, delta: i64) -> Self {
+        Self { key: key.into(), delta, at_least: None, at_most: None, return_value: true }
+    }
+
+    /// Requires the sum to be at least `bound`.
+    #[must_use]
+    pub fn at_least(self, bound: i64) -> Self {
+        Self { at_least: Some(bound), ..self }
+    }
+
+    /// Requires the sum to be at most `bound`.
+    #[must_use]
+    pub fn at_most(self, bound: i64) -> Self {
+        Self { at_most: Some(bound), ..self }
+    }
+
+    /// Does not return the sum, for a token without read permission.
+    #[must_use]
+    pub fn without_value(self) -> Self {
+        Self { return_value: false, ..self }
+    }
+
+    pub(crate) fn check(&self) -> crate::Result<()> {
+        match (self.at_least, self.at_most) {
+            (Some(at_least), Some(at_most)) if at_least > at_most => Err(crate::Error::invalid(format!(
+                "at_least ({at_least}) must not be greater than at_most ({at_most})"
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The result of an add. The write is durable on a majority of replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Added {
+    /// The sum, or `None` if it was not requested.
+    pub value: Option<i64>,
+    /// The key's new version.
+    pub version: u64,
+}
+
+/// Any operation of a batch. Programs match [`Operation`] exhaustively, so further kinds are added here.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum BatchOperation {
+    /// A put, a delete or a get.
+    Basic(Operation),
+    /// An add.
+    Add(Add),
+}
+
+impl BatchOperation {
+    /// The operation's key.
+    pub fn key(&self) -> &Bytes {
+        match self {
+            Self::Basic(operation) => operation.key(),
+            Self::Add(add) => &add.key,
+        }
+    }
+
+    /// Whether the operation changes its key.
+    pub fn is_write(&self) -> bool {
+        match self {
+            Self::Basic(operation) => operation.is_write(),
+            Self::Add(_) => true,
+        }
+    }
+}
+
+impl From<Operation> for BatchOperation {
+    fn from(operation: Operation) -> Self {
+        Self::Basic(operation)
+    }
+}
+
+impl From<Add> for BatchOperation {
+    fn from(add: Add) -> Self {
+        Self::Add(add)
+    }
+}
+
+/// The result of a [`BatchOperation`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum BatchOutcome {
+    /// The result of a put, a delete or a get.
+    Basic(OperationOutcome),
+    /// The add was applied.
+    Added(Added),
+}
+
 /// The range and options of a scan.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ScanOptions {

@@ -6,10 +6,11 @@ use bytes::Bytes;
 use krita_proto::batch::{Part, split_by_shard};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX};
 use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 
 use crate::core::message::{check_key, check_value, condition_to_wire};
 use crate::error::{Error, Result};
-use crate::types::{Condition, Entry, Operation, OperationOutcome, Written};
+use crate::types::{Add, Added, BatchOperation, BatchOutcome, Entry, Operation, OperationOutcome, Written};
 
 /// Bytes that one operation takes beside its key and value, at most.
 const OPERATION_OVERHEAD_BYTES: usize = 64;
@@ -67,7 +68,7 @@ pub struct Plan {
 
 /// Groups operations into one atomic batch per shard. If a shard's operations exceed the batch limit or one is invalid,
 /// all of them are rejected.
-pub fn plan_atomic(operations: &[Operation], shard_count: u32) -> Plan {
+pub fn plan_atomic<O: Plannable>(operations: &[O], shard_count: u32) -> Plan {
     let mut plan = Plan::default();
     for (shard, part) in split_by_shard(operations, shard_count, |operation| operation.key()) {
         match atomic_group(shard, &part) {
@@ -80,7 +81,7 @@ pub fn plan_atomic(operations: &[Operation], shard_count: u32) -> Plan {
     plan
 }
 
-fn atomic_group(shard: u32, part: &Part<&Operation>) -> Result<Group> {
+fn atomic_group(shard: u32, part: &Part<&impl Plannable>) -> Result<Group> {
     let mut group = Group::new(shard);
     let mut keys = BTreeSet::new();
     for (&position, operation) in part.positions.iter().zip(&part.operations) {
@@ -89,10 +90,10 @@ fn atomic_group(shard: u32, part: &Part<&Operation>) -> Result<Group> {
                 "operation {position} repeats a key: keys in a batch must be unique"
             )));
         }
-        let wire = to_wire(operation).map_err(|error| {
+        let wire = operation.to_wire().map_err(|error| {
             Error::invalid(format!("operation {position} of the batch: {}", error.detail().message))
         })?;
-        group.push(position, operation, wire);
+        group.push(position, wire);
     }
     if !group.fits(GroupLimit::ATOMIC) {
         return Err(Error::invalid(format!(
@@ -114,7 +115,7 @@ pub fn plan_pieces(operations: &[Operation], shard_count: u32) -> Plan {
         let mut keys = BTreeSet::new();
         for (position, operation) in part.positions.into_iter().zip(part.operations) {
             let wire = match keys.insert(operation.key()) {
-                true => to_wire(operation),
+                true => operation.to_wire(),
                 false => Err(Error::invalid("duplicate key: keys in one call must be unique")),
             };
             let wire = match wire {
@@ -125,11 +126,11 @@ pub fn plan_pieces(operations: &[Operation], shard_count: u32) -> Plan {
                 }
             };
             let is_full = group.operations.len() >= GroupLimit::PIECE.operations
-                || group.bytes + operation_bytes(operation) > GroupLimit::PIECE.bytes;
+                || group.bytes + operation_bytes(&wire) > GroupLimit::PIECE.bytes;
             if is_full && !group.operations.is_empty() {
                 plan.groups.push(std::mem::replace(&mut group, Group::piece(shard)));
             }
-            group.push(position, operation, wire);
+            group.push(position, wire);
         }
         if !group.operations.is_empty() {
             plan.groups.push(group);
@@ -187,12 +188,12 @@ impl Group {
         Some([part(0..middle), part(middle..operations.len())])
     }
 
-    fn push(&mut self, position: usize, operation: &Operation, wire: v1::Operation) {
-        self.bytes += operation_bytes(operation);
-        self.has_writes |= operation.is_write();
-        self.has_value_conditions |= has_value_condition(operation);
+    fn push(&mut self, position: usize, wire: Wire) {
+        self.bytes += operation_bytes(&wire);
+        self.has_writes |= !matches!(wire, Wire::Get(_));
+        self.has_value_conditions |= expected_value(&wire).is_some();
         self.positions.push(position);
-        self.operations.push(wire);
+        self.operations.push(v1::Operation { operation: Some(wire) });
     }
 
     fn fits(&self, limit: GroupLimit) -> bool {
@@ -200,52 +201,91 @@ impl Group {
     }
 }
 
-fn condition_of(operation: &Operation) -> &Condition {
-    match operation {
-        Operation::Put { condition, .. } | Operation::Delete { condition, .. } => condition,
-        Operation::Get { .. } => &Condition::None,
+/// The value that the operation's condition requires, if it has such a condition.
+fn expected_value(operation: &Wire) -> Option<&Bytes> {
+    let condition = match operation {
+        Wire::Put(put) => &put.condition,
+        Wire::Delete(delete) => &delete.condition,
+        Wire::Get(_) | Wire::Add(_) | Wire::Check(_) | Wire::CheckRange(_) => return None,
+    };
+    match condition.as_ref()?.condition.as_ref()? {
+        v1::condition::Condition::IfValue(value) => Some(value),
+        v1::condition::Condition::IfVersion(_) => None,
     }
 }
 
-fn has_value_condition(operation: &Operation) -> bool {
-    match condition_of(operation) {
-        Condition::IfValue(_) => true,
-        Condition::None | Condition::IfVersion(_) => false,
+fn operation_bytes(operation: &Wire) -> usize {
+    let data = match operation {
+        Wire::Put(put) => put.key.len() + put.value.len(),
+        Wire::Delete(v1::OperationDelete { key, .. })
+        | Wire::Get(v1::OperationGet { key, .. })
+        | Wire::Add(v1::OperationAdd { key, .. })
+        | Wire::Check(v1::OperationCheck { key, .. }) => key.len(),
+        Wire::CheckRange(range) => range.start.len() + range.end.len(),
+    };
+    data + expected_value(operation).map_or(0, Bytes::len) + OPERATION_OVERHEAD_BYTES
+}
+
+/// An operation that can be part of a batch.
+pub trait Plannable {
+    /// The operation's key.
+    fn key(&self) -> &Bytes;
+
+    /// Validates the operation and converts it into its protocol message.
+    fn to_wire(&self) -> Result<Wire>;
+}
+
+impl Plannable for Operation {
+    fn key(&self) -> &Bytes {
+        self.key()
+    }
+
+    fn to_wire(&self) -> Result<Wire> {
+        check_key(self.key())?;
+        Ok(match self {
+            Self::Put { key, value, condition } => {
+                check_value(value)?;
+                let condition = condition_to_wire(condition)?;
+                Wire::Put(v1::OperationPut { key: key.clone(), value: value.clone(), condition })
+            }
+            Self::Delete { key, condition } => Wire::Delete(v1::OperationDelete {
+                key: key.clone(),
+                condition: condition_to_wire(condition)?,
+            }),
+            Self::Get { key } => Wire::Get(v1::OperationGet { key: key.clone(), shared: false }),
+        })
     }
 }
 
-fn operation_bytes(operation: &Operation) -> usize {
-    let value = match operation {
-        Operation::Put { value, .. } => value.len(),
-        Operation::Delete { .. } | Operation::Get { .. } => 0,
-    };
-    let condition = match condition_of(operation) {
-        Condition::IfValue(value) => value.len(),
-        Condition::None | Condition::IfVersion(_) => 0,
-    };
-    operation.key().len() + value + condition + OPERATION_OVERHEAD_BYTES
+impl Plannable for BatchOperation {
+    fn key(&self) -> &Bytes {
+        self.key()
+    }
+
+    fn to_wire(&self) -> Result<Wire> {
+        match self {
+            Self::Basic(operation) => operation.to_wire(),
+            Self::Add(add) => {
+                check_key(&add.key)?;
+                add.check()?;
+                let Add { key, delta, at_least, at_most, return_value } = add.clone();
+                Ok(Wire::Add(v1::OperationAdd { key, delta, at_least, at_most, return_value }))
+            }
+        }
+    }
 }
 
-pub(crate) fn to_wire(operation: &Operation) -> Result<v1::Operation> {
-    use v1::operation::Operation as Wire;
-    check_key(operation.key())?;
-    let wire = match operation {
-        Operation::Put { key, value, condition } => {
-            check_value(value)?;
-            let condition = condition_to_wire(condition)?;
-            Wire::Put(v1::OperationPut { key: key.clone(), value: value.clone(), condition })
-        }
-        Operation::Delete { key, condition } => {
-            Wire::Delete(v1::OperationDelete { key: key.clone(), condition: condition_to_wire(condition)? })
-        }
-        Operation::Get { key } => Wire::Get(v1::OperationGet { key: key.clone(), shared: false }),
-    };
-    Ok(v1::Operation { operation: Some(wire) })
+/// Converts the server's result for one operation of any kind.
+pub fn batch_outcome(operation: &v1::Operation, result: v1::OperationResult) -> BatchOutcome {
+    if let Some(Wire::Add(_)) = operation.operation {
+        let value = krita_proto::counter::parse(&result.value);
+        return BatchOutcome::Added(Added { value, version: result.version });
+    }
+    BatchOutcome::Basic(outcome(operation, result))
 }
 
 /// Converts the server's result for one operation.
 pub fn outcome(operation: &v1::Operation, result: v1::OperationResult) -> OperationOutcome {
-    use v1::operation::Operation as Wire;
     match &operation.operation {
         Some(Wire::Put(_) | Wire::Add(_)) => OperationOutcome::Put(Written { version: result.version }),
         Some(Wire::Delete(_)) => OperationOutcome::Deleted { existed: result.existed },
@@ -304,7 +344,7 @@ mod tests {
         let gets: Vec<_> = (0..5).map(|key| Operation::get(key.to_string())).collect();
         let [first, second] = plan_pieces(&gets, 1).groups[0].halves().expect("they stand alone");
         assert_eq!((&first.positions[..], &second.positions[..]), (&[0, 1][..], &[2, 3, 4][..]));
-        assert_eq!(second.operations[0], to_wire(&gets[2]).unwrap());
+        assert_eq!(second.operations[0].operation, gets[2].to_wire().ok());
         assert_eq!(plan_pieces(&gets[..1], 1).groups[0].halves(), None);
         assert_eq!(plan_atomic(&gets, 1).groups[0].halves(), None);
         assert_eq!(plan_pieces(&puts(&[1, 2], 1), 1).groups[0].halves(), None);

@@ -25,6 +25,13 @@ const REFUSALS_MAX: u32 = 3;
 /// How fast a cluster takes in large values at the least. The way there has time of its own: see `transport`.
 const STORED_BYTES_PER_MS: u64 = 4 * 1024;
 
+/// After a lock wait has timed out, a call with less time left than this ends. A shorter attempt would probably time out
+/// on the client, and turn a write that is known to be unapplied into an unknown outcome.
+const LOCK_WAIT_MS_MIN: u64 = 500;
+
+/// Follows the name of a contended key in the error of a transaction that ran out of time.
+pub(crate) const ADD_ADVICE: &str = "if the key is a counter or a balance, use add instead of reading it";
+
 /// The kind of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CallKind {
@@ -104,6 +111,8 @@ pub struct Call {
     /// An attempt under the current request id may have been, or may yet be, applied.
     is_ambiguous: bool,
     last: Option<Error>,
+    /// Appended to the error of a request that waited for a lock.
+    contention_advice: Option<&'static str>,
 }
 
 impl Call {
@@ -121,6 +130,7 @@ impl Call {
             refusals: 0,
             is_ambiguous: false,
             last: None,
+            contention_advice: None,
         }
     }
 
@@ -129,6 +139,13 @@ impl Call {
     pub fn with_long_attempts(mut self) -> Self {
         let third = std::time::Duration::from_millis(self.deadline.since(self.began) / 3);
         self.policy.attempt_timeout = self.policy.attempt_timeout.max(third);
+        self
+    }
+
+    /// The same call as part of a transaction, whose caller may be able to avoid lock waits by using `add`.
+    #[must_use]
+    pub(crate) fn in_transaction(mut self) -> Self {
+        self.contention_advice = Some(ADD_ADVICE);
         self
     }
 
@@ -235,8 +252,22 @@ impl Call {
         if error.session_refused() && self.kind != CallKind::Read {
             return self.session_refused(error, now);
         }
-        self.last = Some(error.to_error());
+        let mut last = error.to_error();
+        if let (Error::Unavailable(detail), Some(advice)) = (&mut last, self.contention_advice)
+            && error.message.contended
+        {
+            detail.message = format!("{}; {advice}", detail.message);
+        }
+        self.last = Some(last);
         match error.code {
+            ErrorCode::DeadlineExceeded if error.message.contended => {
+                if self.deadline.since(now) < LOCK_WAIT_MS_MIN {
+                    return Next::Fail(self.give_up(now));
+                }
+                // The leader is healthy, so the retry goes to the same node, after the shortest backoff.
+                self.pauses = 0;
+                self.pause(error, false, now, random)
+            }
             ErrorCode::InvalidArgument
             | ErrorCode::WrongCluster
             | ErrorCode::Unauthenticated
@@ -466,6 +497,20 @@ mod tests {
         assert_eq!(times, [Some(2_000), Some(2_000), Some(2_256), Some(5_000)]);
         assert_eq!(call.attempt_ms_of(8 << 20, Moment(0)), Some(2_560), "storing it takes 2 s");
         assert_eq!(call.attempt_ms_of(16 << 20, Moment(5_000)), None);
+    }
+
+    #[test]
+    fn write_that_waits_for_a_lock_until_the_deadline_is_not_applied() {
+        let code = ErrorCode::DeadlineExceeded as u32;
+        let error = v1::Error { code, contended: true, message: "k is locked".into(), ..Default::default() };
+        let waited = Attempt::Refused(ServerError::new(error));
+        let mut call = Call::new(WRITE, RetryPolicy::default(), Moment(0), 4_000).in_transaction();
+        let next = call.failed(waited.clone(), Moment(1_800), 0);
+        assert!(matches!(next, Next::Retry(Retry { avoid: false, refresh: false, .. })), "{next:?}");
+        let Next::Fail(Error::Unavailable(detail)) = call.failed(waited, Moment(3_600), 0) else {
+            panic!("too little time is left for another wait")
+        };
+        assert!(detail.message.starts_with(&format!("k is locked; {ADD_ADVICE}")), "{detail}");
     }
 
     #[test]

@@ -44,6 +44,8 @@ pub enum Request {
     ShardOrder(v1::ShardOrder),
     /// Instructs a node to create a cluster, join one, or erase itself.
     NodeOrder(v1::NodeOrder),
+    /// Lists the oldest locks of all shards.
+    ListLocks(v1::ListLocks),
 }
 
 impl Request {
@@ -66,6 +68,7 @@ impl Request {
             Self::ClusterChange(_) => FrameKind::ClusterChange,
             Self::ShardOrder(_) => FrameKind::ShardOrder,
             Self::NodeOrder(_) => FrameKind::NodeOrder,
+            Self::ListLocks(_) => FrameKind::ListLocks,
         }
     }
 
@@ -88,6 +91,7 @@ impl Request {
             Self::ClusterChange(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::ShardOrder(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::NodeOrder(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::ListLocks(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
         }
     }
 
@@ -113,6 +117,7 @@ impl Request {
             Self::ClusterChange(message) => of(message),
             Self::ShardOrder(message) => of(message),
             Self::NodeOrder(message) => of(message),
+            Self::ListLocks(message) => of(message),
         }
     }
 
@@ -134,6 +139,7 @@ impl Request {
             | Self::ClusterRead(_)
             | Self::ClusterChange(_)
             | Self::ShardOrder(_)
+            | Self::ListLocks(_)
             | Self::NodeOrder(_) => {}
         }
     }
@@ -156,6 +162,7 @@ impl Request {
             | Self::ClusterRead(_)
             | Self::ClusterChange(_)
             | Self::ShardOrder(_)
+            | Self::ListLocks(_)
             | Self::NodeOrder(_) => return false,
         };
         *trace = true;
@@ -180,6 +187,7 @@ impl Request {
             | Self::ClusterRead(_)
             | Self::ClusterChange(_)
             | Self::ShardOrder(_)
+            | Self::ListLocks(_)
             | Self::NodeOrder(_) => return false,
         };
         consistency == v1::Consistency::Any as i32
@@ -200,6 +208,7 @@ impl Request {
             Self::ClusterRead(message) => message.timeout_ms = milliseconds,
             Self::ClusterChange(message) => message.timeout_ms = milliseconds,
             Self::ShardOrder(message) => message.timeout_ms = milliseconds,
+            Self::ListLocks(message) => message.timeout_ms = milliseconds,
             Self::ClusterStatus(_) | Self::NodeStatus(_) | Self::Scrub(_) | Self::NodeOrder(_) => {}
         }
     }
@@ -238,6 +247,8 @@ pub enum Response {
     ShardView(v1::ShardView),
     /// The response to a node admin command.
     NodeOrder(v1::NodeOrderReply),
+    /// The response to a lock listing.
+    ListLocks(v1::ListLocksReply),
 }
 
 impl Response {
@@ -259,6 +270,7 @@ impl Response {
             FrameKind::ClusterChangeReply => frame.decode().map(Self::ClusterChange),
             FrameKind::ShardView => frame.decode().map(Self::ShardView),
             FrameKind::NodeOrderReply => frame.decode().map(Self::NodeOrder),
+            FrameKind::ListLocksReply => frame.decode().map(Self::ListLocks),
             other => unreachable!("no request of a client is answered by a {other} frame"),
         }
     }
@@ -280,6 +292,7 @@ impl Response {
             | Self::ClusterRead(_)
             | Self::ClusterChange(_)
             | Self::ShardView(_)
+            | Self::ListLocks(_)
             | Self::NodeOrder(_) => &[],
         }
     }
@@ -302,6 +315,7 @@ impl Response {
             | Self::Scrub(_)
             | Self::ClusterRead(_)
             | Self::ClusterChange(_)
+            | Self::ListLocks(_)
             | Self::NodeOrder(_) => None,
         }
     }
@@ -346,8 +360,8 @@ impl ServerError {
                 operation: self.message.operation as usize,
                 detail,
             },
-            Error::AddFailed { detail, .. } => {
-                Error::AddFailed { operation: self.message.operation as usize, detail }
+            Error::AddFailed { key, detail, .. } => {
+                Error::AddFailed { key, operation: self.message.operation as usize, detail }
             }
             other => other,
         }

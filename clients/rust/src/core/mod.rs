@@ -10,6 +10,7 @@
 //! | [`retry`] | backoff and the retry budget |
 //! | [`batch`] | the grouping of operations by shard |
 //! | [`merge`] | the ordered merge of a scan across shards |
+//! | [`transaction`] | a transaction's reads, writes, locks and retries |
 //!
 //! Nothing here uses a clock, a socket or a random source. Time and randomness are arguments, so every decision can be
 //! tested and replayed.
@@ -22,6 +23,7 @@ pub mod message;
 pub mod retry;
 pub mod session;
 pub mod topology;
+pub mod transaction;
 
 /// A point in time, in milliseconds since an origin chosen by the caller.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

@@ -1,0 +1,222 @@
+//! The read set and the write set of one attempt, and the view of the database that they give its function.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::scan::{KeyRange, RangeRead, ScannedItems};
+use super::write::{PendingAdd, Write, check_condition};
+use crate::error::{Error, Result};
+use crate::types::{Add, BatchOperation, Condition, Entry, ScanItem, ScanOptions, ScannedRange};
+
+/// Where the result of a read came from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Source {
+    /// The attempt's snapshot or its one atomic read. All such results show the same state.
+    Atomic,
+    /// A request of its own.
+    Separate,
+}
+
+/// A key's state in the cluster.
+#[derive(Debug)]
+struct Stored {
+    entry: Option<Entry>,
+    source: Source,
+    /// Whether the attempt depends on it. A prefetched key that the function never reads is not validated.
+    is_read: bool,
+}
+
+/// One run of a transaction's function.
+#[derive(Debug, Default)]
+pub struct Attempt {
+    stored: BTreeMap<Bytes, Stored>,
+    scans: Vec<(ScannedItems, Source)>,
+    writes: BTreeMap<Bytes, Write>,
+    /// The caller's conditions on written keys. They refer to the state before the transaction.
+    conditions: BTreeMap<Bytes, Condition>,
+    /// The first write that could not be buffered. It fails the commit.
+    write_error: Option<Error>,
+    snapshot: Option<KeyRange>,
+}
+
+impl Attempt {
+    /// Returns the distinct keys that must be fetched before [`Attempt::get`].
+    pub fn missing(&self, keys: &[Bytes]) -> Vec<Bytes> {
+        let mut missing: Vec<Bytes> = keys.iter().filter(|key| self.is_missing(key)).cloned().collect();
+        missing.sort_unstable();
+        missing.dedup();
+        missing
+    }
+
+    /// Whether the driver should read `range` from the attempt's snapshot.
+    pub fn snapshot_covers(&self, range: &KeyRange) -> bool {
+        self.snapshot.as_ref().is_some_and(|snapshot| snapshot.covers(range))
+    }
+
+    /// Records one entry per key. A key that the function has already read keeps the entry that it saw.
+    pub fn fetched(&mut self, keys: Vec<Bytes>, entries: Vec<Option<Entry>>, source: Source) {
+        assert_eq!(keys.len(), entries.len(), "each key has one result");
+        for (key, entry) in keys.into_iter().zip(entries) {
+            if !self.stored.get(&key).is_some_and(|stored| stored.is_read) {
+                self.stored.insert(key, Stored { entry, source, is_read: false });
+            }
+        }
+    }
+
+    /// Reads a key that is not [missing](Attempt::missing). The attempt's own writes have version 0.
+    ///
+    /// # Errors
+    /// The attempt's adds to the key fail on its current value.
+    pub fn get(&mut self, key: &Bytes) -> Result<Option<Entry>> {
+        let needs_stored = self.writes.get(key).is_none_or(Write::needs_stored_value);
+        let stored = if needs_stored { self.read(key).expect("the key is not missing") } else { None };
+        match self.writes.get(key) {
+            Some(write) => Ok(write.apply(key, stored.as_ref())?.map(|value| Entry { value, version: 0 })),
+            None => Ok(stored),
+        }
+    }
+
+    /// Starts a scan, which sees the writes buffered so far.
+    pub fn begin_scan(&self, options: ScanOptions) -> RangeRead {
+        RangeRead::new(options, &self.writes)
+    }
+
+    /// Records a complete scan. Returns its items as the function sees them.
+    ///
+    /// # Errors
+    /// The attempt's adds to a key in the range fail on its current value.
+    pub fn end_scan(&mut self, scan: RangeRead, source: Source) -> Result<Vec<ScanItem>> {
+        let (items, scanned) = scan.finish();
+        self.scans.extend(scanned.map(|scanned| (scanned, source)));
+        items
+    }
+
+    /// Buffers a put.
+    pub fn put(&mut self, key: Bytes, value: Bytes, condition: Condition) {
+        let result = self.overwrite(key, Write::Put(value), condition);
+        self.record_error(result);
+    }
+
+    /// Buffers a delete.
+    pub fn delete(&mut self, key: Bytes, condition: Condition) {
+        let result = self.overwrite(key, Write::Delete, condition);
+        self.record_error(result);
+    }
+
+    /// Buffers an add.
+    pub fn add(&mut self, add: &Add) {
+        let write = PendingAdd::new(add).and_then(|pending| match self.writes.get(&add.key) {
+            Some(earlier) => earlier.then_add(&add.key, pending),
+            None => Ok(Write::Add(pending)),
+        });
+        let result = write.map(|write| drop(self.writes.insert(add.key.clone(), write)));
+        self.record_error(result);
+    }
+
+    pub(super) fn is_missing(&self, key: &Bytes) -> bool {
+        self.writes.get(key).is_none_or(Write::needs_stored_value)
+            && !self.stored.contains_key(key)
+            && self.scans.iter().all(|(scan, _)| scan.entry(key).is_none())
+    }
+
+    pub(super) fn use_snapshot(&mut self, range: KeyRange) {
+        self.snapshot = Some(range);
+    }
+
+    pub(super) fn keys_read(&self) -> impl Iterator<Item = &Bytes> {
+        self.stored.iter().filter(|(_, stored)| stored.is_read).map(|(key, _)| key)
+    }
+
+    pub(super) fn ranges_read(&self) -> impl Iterator<Item = KeyRange> {
+        self.scans.iter().map(|(scan, _)| scan.requested().clone())
+    }
+
+    pub(super) fn keys_written(&self) -> impl Iterator<Item = &Bytes> {
+        self.writes.keys()
+    }
+
+    pub(super) fn is_written(&self, key: &Bytes) -> bool {
+        self.writes.contains_key(key)
+    }
+
+    pub(super) fn has_reads(&self) -> bool {
+        self.keys_read().next().is_some() || !self.scans.is_empty()
+    }
+
+    /// Whether the reads show one state of the database, even without validation.
+    pub(super) fn is_consistent(&self) -> bool {
+        let keys = self.stored.values().filter(|stored| stored.is_read).map(|stored| stored.source);
+        let is_one_key = self.scans.is_empty() && keys.clone().count() == 1;
+        is_one_key || keys.chain(self.scans.iter().map(|(_, source)| *source)).all(|of| of == Source::Atomic)
+    }
+
+    pub(super) fn discard_writes(&mut self) {
+        (self.writes, self.conditions, self.write_error) = (BTreeMap::new(), BTreeMap::new(), None);
+    }
+
+    /// The versions and ranges to validate.
+    pub(super) fn reads(&self) -> (Vec<(Bytes, u64)>, Vec<ScannedRange>) {
+        let read = self.stored.iter().filter(|(_, stored)| stored.is_read);
+        let checks = read.map(|(key, stored)| (key.clone(), stored.entry.as_ref().map_or(0, |e| e.version)));
+        (checks.collect(), self.scans.iter().map(|(scan, _)| scan.summary().clone()).collect())
+    }
+
+    /// The operations to commit. A key may appear only once in a commit, so an add or a condition on a fetched key is
+    /// evaluated here, and the key's version is validated instead. Call it before [`Attempt::reads`].
+    pub(super) fn writes(&mut self) -> Result<Vec<BatchOperation>> {
+        if let Some(error) = &self.write_error {
+            return Err(error.clone());
+        }
+        let mut operations = Vec::with_capacity(self.writes.len());
+        for (key, write) in &self.writes {
+            let condition = self.conditions.get(key).cloned().unwrap_or_default();
+            let depends_on_stored = write.needs_stored_value() || condition != Condition::None;
+            let operation = match self.stored.get_mut(key) {
+                Some(stored) if depends_on_stored => {
+                    stored.is_read = true;
+                    check_condition(key, &condition, stored.entry.as_ref())?;
+                    let value = write.apply(key, stored.entry.as_ref())?;
+                    value.map_or(Write::Delete, Write::Put).operation(key, Condition::None)?
+                }
+                Some(_) | None => write.operation(key, condition)?,
+            };
+            operations.push(operation);
+        }
+        Ok(operations)
+    }
+
+    /// Returns a key's state in the cluster, and makes the attempt depend on it. `None` if it is not known.
+    fn read(&mut self, key: &Bytes) -> Option<Option<Entry>> {
+        match self.stored.get_mut(key) {
+            Some(stored) => {
+                stored.is_read = true;
+                Some(stored.entry.clone())
+            }
+            None => self.scans.iter().find_map(|(scan, _)| scan.entry(key)),
+        }
+    }
+
+    fn overwrite(&mut self, key: Bytes, write: Write, condition: Condition) -> Result<()> {
+        if let Some(Write::Add(pending)) = self.writes.get(&key).cloned()
+            && pending.is_bounded()
+        {
+            // The bounds must hold even though the sum is discarded.
+            let stored = self.read(&key).ok_or_else(|| {
+                Error::invalid("cannot overwrite a key after an add with bounds: read the key first")
+            })?;
+            Write::Add(pending).apply(&key, stored.as_ref())?;
+        }
+        if condition != Condition::None
+            && self.conditions.insert(key.clone(), condition.clone()).is_some_and(|other| other != condition)
+        {
+            return Err(Error::invalid("a key must have at most one condition in a transaction"));
+        }
+        self.writes.insert(key, write);
+        Ok(())
+    }
+
+    fn record_error(&mut self, result: Result<()>) {
+        self.write_error = self.write_error.take().or(result.err());
+    }
+}

@@ -1,0 +1,208 @@
+//! The commit request: its operations, the choice of its coordinator, and the meaning of its errors.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use bytes::Bytes;
+use krita_proto::routing::coordinator_key;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
+
+use super::exchange::Exchange;
+use super::hot_keys::HotKeys;
+use super::locks::Locks;
+use super::scan::KeyRange;
+use super::write::condition_failed;
+use crate::core::batch::Plannable;
+use crate::core::call::CallKind;
+use crate::core::message::{Response, check_key};
+use crate::error::{Error, Result};
+use crate::types::{BatchOperation, ScannedRange};
+
+/// What one operation of a commit stands for, and therefore what its failure means.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Subject {
+    /// A key that was read, and perhaps written. A failure is a conflict.
+    Read(Bytes),
+    /// A key that was written without being read. A failure is that of the caller's own bound or condition.
+    Write(Bytes),
+    /// A range that was scanned. A failure is a conflict.
+    Range(KeyRange),
+}
+
+impl Subject {
+    fn key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Read(key) | Self::Write(key) => Some(key),
+            Self::Range(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = String::from_utf8_lossy;
+        match self {
+            Self::Read(key) | Self::Write(key) => write!(f, "key {:?}", text(key)),
+            Self::Range(range) => {
+                write!(f, "the range from {:?} to {:?}", text(&range.start), text(&range.end))
+            }
+        }
+    }
+}
+
+/// An operation that made a commit fail.
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) subject: Subject,
+    pub(super) error: Error,
+}
+
+/// An atomic set of writes and checks.
+#[derive(Debug)]
+pub struct Commit {
+    /// The writes, then the checks of other keys in key order, then the ranges. Empty once the request is built.
+    operations: Vec<v1::Operation>,
+    /// One per operation; the first `write_count` are writes.
+    subjects: Vec<Subject>,
+    write_count: usize,
+}
+
+impl Commit {
+    /// Combines writes with the versions and ranges that they depend on. A check of a written key becomes the condition
+    /// of that write.
+    ///
+    /// # Errors
+    /// An operation is invalid, or there is none.
+    pub fn new(
+        checks: Vec<(Bytes, u64)>,
+        ranges: Vec<ScannedRange>,
+        writes: Vec<BatchOperation>,
+    ) -> Result<Self> {
+        let mut versions = BTreeMap::new();
+        for (key, version) in checks {
+            if versions.insert(key, version).is_some_and(|other| other != version) {
+                return Err(Error::invalid("a key changed between two reads: restart the transaction"));
+            }
+        }
+        let mut commit = Self { operations: Vec::new(), subjects: Vec::new(), write_count: writes.len() };
+        for write in writes {
+            let (key, version) = (write.key().clone(), versions.remove(write.key()));
+            let subject = if version.is_some() { Subject::Read(key) } else { Subject::Write(key) };
+            commit.push(checked_write(&write, version)?, subject);
+        }
+        for (key, version) in versions {
+            check_key(&key)?;
+            let check = v1::OperationCheck { key: key.clone(), condition: if_version(version) };
+            commit.push(Wire::Check(check), Subject::Read(key));
+        }
+        for ScannedRange { start, end, keys, digest } in ranges {
+            let subject = Subject::Range(KeyRange { start: start.clone(), end: end.clone() });
+            commit.push(Wire::CheckRange(v1::OperationCheckRange { start, end, keys, digest }), subject);
+        }
+        if commit.operations.is_empty() {
+            return Err(Error::invalid("a transaction must have at least one operation"));
+        }
+        Ok(commit)
+    }
+
+    /// Builds the request of a commit that holds no locks. Call it once.
+    pub fn request(&mut self, hot_keys: &HotKeys) -> Exchange {
+        self.exchange(&Locks::default(), hot_keys)
+    }
+
+    /// Interprets the response, and records the keys that it reports as contended.
+    ///
+    /// # Errors
+    /// The commit's error. A failed add has its key filled in.
+    pub fn received(&self, response: Result<Response>, hot_keys: &mut HotKeys) -> Result<()> {
+        let written = |position: usize| self.subjects[..self.write_count].get(position)?.key();
+        let response = response.map_err(|error| error.with_add_key(written))?;
+        if let Response::Transact(reply) = response {
+            let contended = reply.contended.iter().filter_map(|position| written(*position as usize));
+            contended.for_each(|key| hot_keys.report_contended(key));
+        }
+        Ok(())
+    }
+
+    /// Builds the request. The coordinator applies its own writes without locking them, and before the other shards do,
+    /// so it should be the shard of the most contended key.
+    pub(super) fn exchange(&mut self, locks: &Locks, hot_keys: &HotKeys) -> Exchange {
+        let locked = self.written_keys().filter(|key| locks.is_exclusive(key));
+        let coordinator = locked
+            .max_by_key(|key| (locks.waited_for(key), hot_keys.recency(key)))
+            .or_else(|| hot_keys.most_recently_contended(self.written_keys()))
+            .or_else(|| coordinator_key(&self.operations))
+            .expect("the request is built once, and has an operation")
+            .clone();
+        // Checks alone change nothing, so they need no request id and cannot have an unknown outcome.
+        let kind = match self.write_count {
+            0 => CallKind::Read,
+            _ => CallKind::Write { condition_is_remembered: true },
+        };
+        let operations = std::mem::take(&mut self.operations);
+        let request = v1::Transact { operations, lock_owner: locks.owner(), ..v1::Transact::default() };
+        Exchange::transact(coordinator, kind, request)
+    }
+
+    /// Attributes an error to an operation, or returns it unchanged if it concerns the whole request.
+    pub(super) fn failure(&self, error: Error) -> Result<Failure> {
+        let (Error::ConditionFailed { operation, .. } | Error::AddFailed { operation, .. }) = &error else {
+            return Err(error);
+        };
+        let Some(subject) = self.subjects.get(*operation).cloned() else { return Err(error) };
+        let error = match (&subject, error) {
+            (Subject::Write(key), Error::ConditionFailed { current_version, .. }) => {
+                condition_failed(key, current_version)
+            }
+            (_, error) => error,
+        };
+        Ok(Failure { subject, error })
+    }
+
+    pub(super) fn subjects(&self) -> &[Subject] {
+        &self.subjects
+    }
+
+    fn written_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.subjects[..self.write_count].iter().filter_map(Subject::key)
+    }
+
+    fn push(&mut self, operation: Wire, subject: Subject) {
+        self.operations.push(v1::Operation { operation: Some(operation) });
+        self.subjects.push(subject);
+    }
+}
+
+/// Encodes a write that requires its key to have `version`, if given.
+fn checked_write(write: &BatchOperation, version: Option<u64>) -> Result<Wire> {
+    let mut wire = write.to_wire()?;
+    let condition = match &mut wire {
+        Wire::Put(put) => Some(&mut put.condition),
+        Wire::Delete(delete) => Some(&mut delete.condition),
+        Wire::Add(add) => {
+            add.return_value = false;
+            None
+        }
+        Wire::Get(_) | Wire::Check(_) | Wire::CheckRange(_) => {
+            return Err(Error::invalid(
+                "an atomic write cannot contain gets: read the keys first, or use transact",
+            ));
+        }
+    };
+    match (version, condition) {
+        (None, _) => {}
+        (Some(version), Some(condition @ None)) => *condition = if_version(version),
+        (Some(_), Some(Some(_))) => {
+            return Err(Error::invalid("a key must not have both a version check and a condition"));
+        }
+        (Some(_), None) => {
+            return Err(Error::invalid("a key must not have both a version check and an add: put the sum"));
+        }
+    }
+    Ok(wire)
+}
+
+fn if_version(version: u64) -> Option<v1::Condition> {
+    Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) })
+}

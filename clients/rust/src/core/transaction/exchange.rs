@@ -1,0 +1,103 @@
+//! A request that a transaction asks its driver to send, and the decoding of read results.
+
+use bytes::Bytes;
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::shard_of;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
+
+use crate::core::Moment;
+use crate::core::batch::detached;
+use crate::core::call::{Call, CallKind};
+use crate::core::message::{Request, Response};
+use crate::core::retry::RetryPolicy;
+use crate::error::{Error, Result};
+use crate::types::Entry;
+
+/// One request of a transaction. The driver sends it like any other: with retries, always to the same shard, and with a
+/// request id if its [kind](Exchange::kind) is a write.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Exchange(Message);
+
+#[derive(Clone, PartialEq, Debug)]
+enum Message {
+    /// A request to the shard of the key `coordinator`.
+    Transact {
+        coordinator: Bytes,
+        kind: CallKind,
+        request: v1::Transact,
+    },
+    Lock(v1::Batch),
+}
+
+impl Exchange {
+    /// An atomic read of distinct keys on any shards, or `None` if there are no keys. See [`entries_of`].
+    pub fn atomic_read(keys: &[Bytes]) -> Option<Self> {
+        let coordinator = keys.first()?.clone();
+        let get = |key: &Bytes| Wire::Get(v1::OperationGet { key: key.clone(), shared: false });
+        let operations = keys.iter().map(|key| v1::Operation { operation: Some(get(key)) }).collect();
+        Some(Self::transact(
+            coordinator,
+            CallKind::Read,
+            v1::Transact { operations, ..v1::Transact::default() },
+        ))
+    }
+
+    pub(super) fn transact(coordinator: Bytes, kind: CallKind, request: v1::Transact) -> Self {
+        Self(Message::Transact { coordinator, kind, request })
+    }
+
+    pub(super) fn lock(request: v1::Batch) -> Self {
+        Self(Message::Lock(request))
+    }
+
+    /// Whether the request changes data. Only such a request can have an unknown outcome.
+    pub fn kind(&self) -> CallKind {
+        match &self.0 {
+            Message::Transact { kind, .. } => *kind,
+            Message::Lock(_) => CallKind::Read,
+        }
+    }
+
+    /// Returns the retry state for sending the request.
+    pub fn call(&self, policy: RetryPolicy, now: Moment, timeout_ms: u64) -> Call {
+        let call = Call::new(self.kind(), policy, now, timeout_ms).in_transaction();
+        match &self.0 {
+            Message::Transact { .. } => call,
+            // A lock request that is sent again may lose its place in the queue.
+            Message::Lock(_) => call.with_long_attempts(),
+        }
+    }
+
+    /// Returns the shard to send to, and the request.
+    pub fn into_request(self, shard_count: u32) -> (u32, Request) {
+        match self.0 {
+            Message::Transact { coordinator, request, .. } => {
+                let shard = shard_of(&coordinator, shard_count);
+                (shard, Request::Transact(v1::Transact { shard, ..request }))
+            }
+            Message::Lock(request) => (request.shard, Request::Batch(request)),
+        }
+    }
+}
+
+/// Decodes the response to [`Exchange::atomic_read`] of `count` keys.
+///
+/// # Errors
+/// The response does not have one result per key.
+pub fn entries_of(response: Response, count: usize) -> Result<Vec<Option<Entry>>> {
+    match response {
+        Response::Transact(reply) if reply.results.len() == count => Ok(entries(reply.results)),
+        _other => {
+            let message = "the node does not support atomic multi-key reads: upgrade it";
+            Err(Error::new(ErrorCode::Internal, message))
+        }
+    }
+}
+
+pub(super) fn entries(results: Vec<v1::OperationResult>) -> Vec<Option<Entry>> {
+    let entry = |result: v1::OperationResult| {
+        result.existed.then(|| Entry { value: detached(result.value), version: result.version })
+    };
+    results.into_iter().map(entry).collect()
+}

@@ -1,0 +1,91 @@
+//! A client's bounded memory of contended keys, shared by its transactions.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::core::Moment;
+
+/// The maximum number of keys. The key that was contended least recently is evicted first.
+const KEYS_MAX: usize = 256;
+
+/// How long after a conflict or a lock wait transactions lock the key from their first attempt.
+const LOCK_FOR_MS: u64 = 2_000;
+
+/// The keys that recently conflicted or waited for a lock. It affects only performance, never correctness.
+#[derive(Debug, Default)]
+pub struct HotKeys {
+    keys: BTreeMap<Bytes, HotKey>,
+    /// The number of reports so far, which orders them.
+    reports: u64,
+}
+
+#[derive(Debug, Default)]
+struct HotKey {
+    last_report: u64,
+    lock_until: Moment,
+}
+
+impl HotKeys {
+    /// Records that a write of `key` waited for a lock, which makes its shard the preferred coordinator.
+    pub(super) fn report_contended(&mut self, key: &Bytes) {
+        self.report(key);
+    }
+
+    /// Records that a read-modify-write of `key` conflicted or waited.
+    pub(super) fn lock_for_a_while(&mut self, key: &Bytes, now: Moment) {
+        self.report(key).lock_until = now.after(LOCK_FOR_MS);
+    }
+
+    /// Records that a transaction locked `key` and did not write it.
+    pub(super) fn stop_locking(&mut self, key: &Bytes) {
+        if let Some(hot) = self.keys.get_mut(key) {
+            hot.lock_until = Moment::default();
+        }
+    }
+
+    pub(super) fn should_lock(&self, key: &Bytes, now: Moment) -> bool {
+        self.keys.get(key).is_some_and(|hot| now < hot.lock_until)
+    }
+
+    /// A number that is greater for a more recently contended key, or `None` if the key is not known to be contended.
+    pub(super) fn recency(&self, key: &Bytes) -> Option<u64> {
+        self.keys.get(key).map(|hot| hot.last_report)
+    }
+
+    pub(super) fn most_recently_contended<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k Bytes>,
+    ) -> Option<&'k Bytes> {
+        keys.filter_map(|key| Some((self.recency(key)?, key))).max().map(|(_, key)| key)
+    }
+
+    fn report(&mut self, key: &Bytes) -> &mut HotKey {
+        if self.keys.len() == KEYS_MAX && !self.keys.contains_key(key) {
+            let oldest = self.keys.values().map(|hot| hot.last_report).min();
+            self.keys.retain(|_, hot| Some(hot.last_report) != oldest);
+        }
+        self.reports += 1;
+        // A copy, because the caller's key may be a slice of a large buffer.
+        let hot = self.keys.entry(Bytes::copy_from_slice(key)).or_default();
+        hot.last_report = self.reports;
+        hot
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn least_recently_contended_key_is_evicted() {
+        let key = |number: usize| Bytes::from(number.to_string());
+        let mut hot_keys = HotKeys::default();
+        for number in (0..KEYS_MAX).chain([0, KEYS_MAX]) {
+            hot_keys.report_contended(&key(number));
+        }
+        assert_eq!(hot_keys.keys.len(), KEYS_MAX);
+        assert_eq!(hot_keys.recency(&key(1)), None);
+        assert_eq!(hot_keys.most_recently_contended([key(2), key(0), key(1)].iter()), Some(&key(0)));
+    }
+}

@@ -1,0 +1,250 @@
+//! The advisory locks of one transaction: which to request, which it holds, and which to release.
+//!
+//! A lock request is a batch of gets on one shard, which the leader answers when the transaction's turn has come.
+//! Leaders prevent deadlocks by wound-wait, so any order is safe. Ascending shard order wastes the least work.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::shard_of;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
+
+use super::Intent;
+use super::commit::{Commit, Subject};
+use super::exchange::{Exchange, entries};
+use super::scan::KeyRange;
+use crate::core::message::Response;
+use crate::error::{Error, Result};
+use crate::types::Entry;
+
+/// The first attempt's lease, and the longest that a node grants.
+const LEASE_MS_MIN: u64 = 1_000;
+const LEASE_MS_MAX: u64 = 6_000;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum LockMode {
+    Shared,
+    Exclusive,
+}
+
+/// Which locks the transaction requests on its own initiative. It only narrows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Scope {
+    #[default]
+    All,
+    /// A lock needs write permission, which the token lacks on something that the transaction only reads.
+    WrittenKeys,
+    /// The token may not lock, or the cluster has no locks.
+    Nothing,
+}
+
+/// The lock requests that one read or one attempt still needs.
+#[derive(Debug)]
+pub struct LockPlan {
+    /// The keys by shard. The first entry is the request in flight, or the next one.
+    shards: BTreeMap<u32, Vec<(Bytes, LockMode)>>,
+    /// The ranges to lock on every shard.
+    ranges: Vec<KeyRange>,
+    intent: Intent,
+}
+
+/// The locks of the current attempt.
+#[derive(Debug, Default)]
+struct Held {
+    /// The owner id, or 0 before the first request.
+    id: u64,
+    /// The shards that may have granted a lock, including those whose response is outstanding.
+    shards: BTreeSet<u32>,
+    keys: BTreeMap<Bytes, LockMode>,
+    ranges: Vec<KeyRange>,
+    /// The keys of the requests that had to wait.
+    waited: BTreeSet<Bytes>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Locks {
+    /// The transaction's priority, from the first grant. All attempts use it, so the transaction only gets older.
+    began_ms: Option<u64>,
+    lease_ms: u64,
+    scope: Scope,
+    /// The number of shards when the last lock was planned.
+    shard_count: u32,
+    held: Held,
+    releases: Vec<Exchange>,
+}
+
+impl Locks {
+    /// Plans the requests for those of the keys and ranges that are not locked yet.
+    pub(super) fn plan(
+        &mut self,
+        keys: BTreeMap<Bytes, LockMode>,
+        mut ranges: Vec<KeyRange>,
+        intent: Intent,
+        shard_count: Option<u32>,
+    ) -> LockPlan {
+        ranges.retain(|range| !range.is_empty() && !self.covers(range));
+        let mut plan = LockPlan { shards: BTreeMap::new(), ranges, intent };
+        let Some(shard_count) = shard_count else { return plan };
+        self.shard_count = shard_count;
+        if !plan.ranges.is_empty() {
+            plan.shards.extend((1..=shard_count).map(|shard| (shard, Vec::new())));
+        }
+        for (key, mode) in keys {
+            if self.held.keys.get(&key) < Some(&mode) {
+                plan.shards.entry(shard_of(&key, shard_count)).or_default().push((key, mode));
+            }
+        }
+        self.narrow(&mut plan);
+        plan
+    }
+
+    /// Returns the plan's next request, or `None` if it is complete.
+    pub(super) fn next(&mut self, plan: &mut LockPlan, random: u64) -> Option<Exchange> {
+        let (&shard, keys) = plan.shards.first_key_value()?;
+        if self.held.id == 0 {
+            self.held.id = random.max(1);
+        }
+        self.held.shards.insert(shard);
+        let operations = keys.iter().map(|(key, mode)| {
+            let get = v1::OperationGet { key: key.clone(), shared: *mode == LockMode::Shared };
+            v1::Operation { operation: Some(Wire::Get(get)) }
+        });
+        let ranges = plan.ranges.iter().cloned().map(|KeyRange { start, end }| v1::LockRange { start, end });
+        let lock = v1::LockRequest {
+            owner: Some(self.current_owner()),
+            lease_ms: self.lease_ms.clamp(LEASE_MS_MIN, LEASE_MS_MAX) as u32,
+            ranges: ranges.collect(),
+            release: false,
+        };
+        let request =
+            v1::Batch { shard, operations: operations.collect(), lock: Some(lock), ..Default::default() };
+        Some(Exchange::lock(request))
+    }
+
+    /// Records the response to the plan's request in flight. Returns the keys that it read, and their entries.
+    pub(super) fn received(
+        &mut self,
+        plan: &mut LockPlan,
+        response: Result<Response>,
+    ) -> Result<(Vec<Bytes>, Vec<Option<Entry>>)> {
+        let (shard, keys) = plan.shards.pop_first().expect("a lock request is in flight");
+        let reply = match response {
+            Ok(Response::Batch(reply)) if reply.results.len() == keys.len() => reply,
+            Ok(_) => {
+                return Err(Error::new(ErrorCode::Internal, "the response does not match the lock request"));
+            }
+            Err(Error::Denied(_)) if plan.intent == Intent::Read => {
+                let has_shared =
+                    !plan.ranges.is_empty() || keys.iter().any(|(_, mode)| *mode == LockMode::Shared);
+                self.scope = if has_shared { Scope::WrittenKeys } else { Scope::Nothing };
+                plan.shards.insert(shard, keys);
+                self.narrow(plan);
+                return Ok(Default::default());
+            }
+            // The request or its values are too large, or an old node rejects a batch without gets. Plain reads follow.
+            Err(Error::InvalidRequest(_)) => {
+                plan.ranges.clear();
+                self.narrow(plan);
+                return Ok(Default::default());
+            }
+            Err(error) => return Err(error),
+        };
+        match &reply.lock_owner {
+            Some(owner) => {
+                self.began_ms.get_or_insert(owner.began_ms);
+                self.held.keys.extend(keys.iter().cloned());
+                if reply.waited {
+                    self.held.waited.extend(keys.iter().map(|(key, _)| key.clone()));
+                }
+                if plan.shards.is_empty() {
+                    self.held.ranges.append(&mut plan.ranges);
+                }
+            }
+            None => {
+                self.held.shards.remove(&shard);
+                self.scope = Scope::Nothing;
+                plan.shards.clear();
+            }
+        }
+        Ok((keys.into_iter().map(|(key, _)| key).collect(), entries(reply.results)))
+    }
+
+    /// The owner to send with a commit, if the attempt may hold a lock.
+    pub(super) fn owner(&self) -> Option<v1::LockOwner> {
+        (self.began_ms.is_some() && !self.held.shards.is_empty()).then(|| self.current_owner())
+    }
+
+    /// Whether the attempt was granted a lock on all of `range`.
+    pub(super) fn covers(&self, range: &KeyRange) -> bool {
+        (self.held.keys.contains_key(&range.start) && *range == KeyRange::of_key(&range.start))
+            || self.held.ranges.iter().any(|held| held.covers(range))
+    }
+
+    pub(super) fn is_exclusive(&self, key: &Bytes) -> bool {
+        self.held.keys.get(key) == Some(&LockMode::Exclusive)
+    }
+
+    pub(super) fn exclusive_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.held.keys.keys().filter(|key| self.is_exclusive(key))
+    }
+
+    pub(super) fn waited_for(&self, key: &Bytes) -> bool {
+        self.held.waited.contains(key)
+    }
+
+    /// Makes later leases long enough for an attempt that takes twice as long as the previous one.
+    pub(super) fn extend_lease(&mut self, attempt_ms: u64) {
+        self.lease_ms = self.lease_ms.max(attempt_ms.saturating_mul(2).saturating_add(LEASE_MS_MIN));
+    }
+
+    /// Records that a commit has ended the locks on its shards.
+    pub(super) fn committed(&mut self, commit: &Commit) {
+        if self.owner().is_none() {
+            return;
+        }
+        for subject in commit.subjects() {
+            match subject {
+                Subject::Read(key) | Subject::Write(key) => {
+                    self.held.shards.remove(&shard_of(key, self.shard_count));
+                }
+                Subject::Range(_) => self.held.shards.clear(),
+            }
+        }
+    }
+
+    /// Releases the attempt's remaining locks. The next request uses a new owner id, so a late release cannot affect it.
+    pub(super) fn release(&mut self) {
+        let owner = self.current_owner();
+        for shard in std::mem::take(&mut self.held).shards {
+            let lock = v1::LockRequest { owner: Some(owner), release: true, ..Default::default() };
+            self.releases.push(Exchange::lock(v1::Batch { shard, lock: Some(lock), ..Default::default() }));
+        }
+    }
+
+    pub(super) fn take_releases(&mut self) -> Vec<Exchange> {
+        std::mem::take(&mut self.releases)
+    }
+
+    fn current_owner(&self) -> v1::LockOwner {
+        v1::LockOwner { began_ms: self.began_ms.unwrap_or(0), id: self.held.id }
+    }
+
+    /// Removes the locks outside the scope from a plan, and then its empty requests.
+    fn narrow(&self, plan: &mut LockPlan) {
+        match (plan.intent, self.scope) {
+            (Intent::Update, _) | (Intent::Read, Scope::All) => {}
+            (Intent::Read, Scope::WrittenKeys) => {
+                plan.ranges.clear();
+                plan.shards
+                    .values_mut()
+                    .for_each(|keys| keys.retain(|(_, mode)| *mode == LockMode::Exclusive));
+            }
+            (Intent::Read, Scope::Nothing) => plan.shards.clear(),
+        }
+        if plan.ranges.is_empty() {
+            plan.shards.retain(|_, keys| !keys.is_empty());
+        }
+    }
+}

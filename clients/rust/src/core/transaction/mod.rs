@@ -1,0 +1,598 @@
+//! The client side of a transaction, without I/O. The Rust and Python clients and the simulator all drive it.
+//!
+//! An [`Attempt`] records the versions that the caller's function reads, and buffers its writes. The commit sends both
+//! to a coordinator shard, which applies the writes only if no version has changed. After a conflict the function runs
+//! again, until one deadline that covers all attempts. The first attempt is optimistic. Later ones avoid the conflict:
+//!
+//! | the attempt that conflicted | the next attempt |
+//! |---|---|
+//! | wrote | queues for locks on what it reads, starting with the previous attempt's keys and ranges |
+//! | only read keys | starts with one atomic read of all keys read so far |
+//! | only read, and scanned or keeps reading new keys | reads from a snapshot |
+//!
+//! Locks are advisory. The commit validates versions regardless, so a lost lock costs only another attempt.
+//!
+//! An attempt's reads may be mutually inconsistent, so the function may fail on a state that never existed. Its error
+//! therefore stands only after its reads have been validated. The same holds for a failed bound or condition.
+//!
+//! # Driving a transaction
+//!
+//! Create a [`Transaction`], run the function as attempt 0, call [`Transaction::function_ended`], and perform each
+//! [`Step`] until [`Step::Done`]. After each step, send [`Transaction::take_releases`] in the background. To serve a
+//! read of the function:
+//!
+//! 1. Call [`Transaction::plan_get`]. While [`Transaction::next_lock`] returns a request, send it and pass the response
+//!    to [`Transaction::lock_received`].
+//! 2. Read the keys that are [`Attempt::missing`], and pass them to [`Attempt::fetched`].
+//! 3. Return [`Attempt::get`].
+//!
+//! A scan uses [`Transaction::plan_scan`], [`Attempt::begin_scan`] and [`Attempt::end_scan`] in the same way. Pass any
+//! error through [`Transaction::read_failed`].
+
+mod attempt;
+mod commit;
+mod exchange;
+mod hot_keys;
+mod locks;
+mod scan;
+#[cfg(test)]
+mod tests;
+mod write;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::BATCH_OPERATIONS_MAX;
+
+pub use self::attempt::{Attempt, Source};
+pub use self::commit::Commit;
+use self::commit::{Failure, Subject};
+pub use self::exchange::{Exchange, entries_of};
+pub use self::hot_keys::HotKeys;
+pub use self::locks::LockPlan;
+use self::locks::{LockMode, Locks};
+pub use self::scan::{KeyRange, RangeRead};
+use crate::core::Moment;
+use crate::core::call::ADD_ADVICE;
+use crate::core::message::{Response, check_key};
+use crate::error::{Error, Result};
+
+/// The maximum backoff between attempts that cannot lock. It starts at 2 ms, doubles, and is randomized by ±50 %.
+const BACKOFF_MS_MAX: u64 = 100;
+
+/// A snapshot briefly blocks all writers, so a function that only reads keys gets one after this many conflicts, or
+/// after a third of its time.
+const CONFLICTS_BEFORE_SNAPSHOT: u32 = 4;
+
+/// The inputs that a decision may need.
+#[derive(Debug)]
+pub struct Context<'a> {
+    /// The current time.
+    pub now: Moment,
+    /// A fresh random number, for jitter and lock owner ids.
+    pub random: u64,
+    /// The number of shards. `None` until the client has a shard map; no lock is requested without it.
+    pub shard_count: Option<u32>,
+    /// The contended keys, shared by all transactions of the client.
+    pub hot_keys: &'a mut HotKeys,
+}
+
+/// Why the function reads a key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Intent {
+    /// A plain read, which locks the key only under contention.
+    Read,
+    /// The function will write the key, so the read always queues for an exclusive lock.
+    Update,
+}
+
+/// How the caller's function ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FunctionOutcome {
+    /// It returned a value: commit its writes.
+    Returned,
+    /// It failed: discard its writes.
+    Failed,
+}
+
+/// What the driver does next.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Step {
+    /// Run the function as the attempt with this number, then call [`Transaction::function_ended`].
+    Run(u32),
+    /// Wait this many milliseconds, then call [`Transaction::slept`].
+    Sleep(u64),
+    /// Send a request with the usual retries, within [`Transaction::remaining_ms`]. Then call
+    /// [`Transaction::received`].
+    Send(Exchange),
+    /// Take a snapshot for the next attempt, then call [`Transaction::snapshot_taken`].
+    Snapshot {
+        /// The keys that the snapshot must cover.
+        range: KeyRange,
+        /// The timeout, which leaves time for an attempt without the snapshot.
+        timeout_ms: u64,
+    },
+    /// The transaction has ended. After `Ok`, return the function's value or error; otherwise return this error.
+    Done(Result<()>),
+}
+
+/// What the transaction is waiting for.
+#[derive(Debug)]
+enum Phase {
+    Running,
+    Committing(Commit),
+    /// The validation of the reads, and the transaction's result if it succeeds.
+    Validating(Commit, Result<()>),
+    BackingOff,
+    Locking(LockPlan),
+    Prefetching(Vec<Bytes>),
+    TakingSnapshot(KeyRange),
+    Done,
+}
+
+/// How the current attempt avoids conflicts. The table in the module documentation explains the choice.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Strategy {
+    Optimistic,
+    Lock,
+    Prefetch,
+    Snapshot,
+}
+
+/// What earlier attempts accessed, which the next one will probably access too.
+#[derive(Debug, Default)]
+struct Footprint {
+    read: BTreeSet<Bytes>,
+    written: BTreeSet<Bytes>,
+    ranges: Vec<KeyRange>,
+}
+
+/// One transaction, across all of its attempts.
+#[derive(Debug)]
+pub struct Transaction {
+    began: Moment,
+    deadline: Moment,
+    phase: Phase,
+    strategy: Strategy,
+    attempt: Attempt,
+    /// When the current attempt started to lock or prefetch, and when its function started.
+    attempt_began: Moment,
+    function_began: Moment,
+    /// The number of attempts that conflicted, which is also the current attempt's number.
+    conflicts: u32,
+    /// The failed validation that ended the previous attempt.
+    last_conflict: Option<Failure>,
+    /// The last read error that the current attempt's function received.
+    read_error: Option<Error>,
+    /// The keys whose bound or condition the cluster rejected. Later attempts read them and evaluate it locally,
+    /// because a rejected commit releases the locks that the validation of the other reads would need.
+    rejected: BTreeSet<Bytes>,
+    footprint: Footprint,
+    locks: Locks,
+}
+
+impl Transaction {
+    /// Starts a transaction whose attempts must all end within `timeout_ms`. Attempt 0 is running.
+    pub fn new(now: Moment, timeout_ms: u64) -> Self {
+        Self {
+            began: now,
+            deadline: now.after(timeout_ms),
+            phase: Phase::Running,
+            strategy: Strategy::Optimistic,
+            attempt: Attempt::default(),
+            attempt_began: now,
+            function_began: now,
+            conflicts: 0,
+            last_conflict: None,
+            read_error: None,
+            rejected: BTreeSet::new(),
+            footprint: Footprint::default(),
+            locks: Locks::default(),
+        }
+    }
+
+    /// Returns the read and write sets of attempt `number`.
+    ///
+    /// # Errors
+    /// That attempt's function has ended.
+    pub fn attempt(&mut self, number: u32) -> Result<&mut Attempt> {
+        match matches!(self.phase, Phase::Running) && number == self.conflicts {
+            true => Ok(&mut self.attempt),
+            false => Err(Error::invalid("cannot use a transaction after its function has returned")),
+        }
+    }
+
+    /// Returns the timeout for a request that starts now.
+    ///
+    /// # Errors
+    /// The deadline has passed.
+    pub fn remaining_ms(&self, now: Moment) -> Result<u64> {
+        match self.deadline.since(now) {
+            0 => Err(self.timed_out(now)),
+            remaining_ms => Ok(remaining_ms),
+        }
+    }
+
+    /// Returns the error of a transaction that has run out of time. It names the last conflict, if there was one.
+    pub fn timed_out(&self, now: Moment) -> Error {
+        self.contention_error(now, "").unwrap_or_else(|| {
+            let message = "the transaction timed out before it could commit: nothing was written";
+            Error::new(ErrorCode::DeadlineExceeded, message)
+        })
+    }
+
+    /// Returns the locks that attempt `number` must request before it reads `keys`.
+    ///
+    /// # Errors
+    /// A key is invalid, or the attempt has ended.
+    pub fn plan_get(
+        &mut self,
+        number: u32,
+        keys: &[Bytes],
+        intent: Intent,
+        context: &Context<'_>,
+    ) -> Result<LockPlan> {
+        self.attempt(number)?;
+        let mut modes = BTreeMap::new();
+        for key in keys {
+            check_key(key)?;
+            let mode = match (intent, self.strategy) {
+                (Intent::Update, _) => LockMode::Exclusive,
+                (Intent::Read, _) if !self.attempt.is_missing(key) => continue,
+                (Intent::Read, Strategy::Prefetch | Strategy::Snapshot) => continue,
+                (Intent::Read, Strategy::Lock) => self.lock_mode(key),
+                (Intent::Read, Strategy::Optimistic) => {
+                    if !context.hot_keys.should_lock(key, context.now) {
+                        continue;
+                    }
+                    LockMode::Exclusive
+                }
+            };
+            modes.insert(key.clone(), mode);
+        }
+        Ok(self.locks.plan(modes, Vec::new(), intent, context.shard_count))
+    }
+
+    /// Returns the locks that attempt `number` must request before it scans `range`.
+    ///
+    /// # Errors
+    /// The attempt has ended.
+    pub fn plan_scan(&mut self, number: u32, range: KeyRange, context: &Context<'_>) -> Result<LockPlan> {
+        self.attempt(number)?;
+        let ranges = if self.strategy == Strategy::Lock { vec![range] } else { Vec::new() };
+        Ok(self.locks.plan(BTreeMap::new(), ranges, Intent::Read, context.shard_count))
+    }
+
+    /// Returns the next lock request of a plan. A transaction must have at most one lock request in flight.
+    ///
+    /// # Errors
+    /// The attempt has ended.
+    pub fn next_lock(
+        &mut self,
+        number: u32,
+        plan: &mut LockPlan,
+        context: &Context<'_>,
+    ) -> Result<Option<Exchange>> {
+        self.attempt(number)?;
+        Ok(self.locks.next(plan, context.random))
+    }
+
+    /// Records the response to the request that [`Transaction::next_lock`] returned.
+    ///
+    /// # Errors
+    /// The read must fail, or the attempt has ended.
+    pub fn lock_received(
+        &mut self,
+        number: u32,
+        plan: &mut LockPlan,
+        response: Result<Response>,
+    ) -> Result<()> {
+        self.attempt(number)?;
+        self.record_lock(plan, response)
+    }
+
+    /// Records that a read of attempt `number` failed. Returns the error to give to the function.
+    pub fn read_failed(&mut self, number: u32, error: Error, now: Moment) -> Error {
+        let error = self.explained(error, now);
+        if number == self.conflicts {
+            self.read_error = Some(error.clone());
+        }
+        error
+    }
+
+    /// Ends the running attempt.
+    pub fn function_ended(&mut self, outcome: FunctionOutcome, context: &mut Context<'_>) -> Step {
+        assert!(matches!(self.phase, Phase::Running), "the function is not running");
+        match outcome {
+            FunctionOutcome::Returned => self.update_hot_keys(context),
+            FunctionOutcome::Failed => self.attempt.discard_writes(),
+        }
+        let writes = match self.attempt.writes() {
+            Ok(writes) if writes.is_empty() => return self.validate(Ok(()), context),
+            Ok(writes) => writes,
+            Err(error) => return self.validate(Err(error), context),
+        };
+        let (checks, ranges) = self.attempt.reads();
+        match Commit::new(checks, ranges, writes) {
+            Ok(mut commit) => {
+                let exchange = commit.exchange(&self.locks, context.hot_keys);
+                self.send(exchange, Phase::Committing(commit), context.now)
+            }
+            Err(error) => self.validate(Err(error), context),
+        }
+    }
+
+    /// Continues after [`Step::Sleep`].
+    pub fn slept(&mut self, context: &mut Context<'_>) -> Step {
+        assert!(matches!(self.phase, Phase::BackingOff), "the transaction is not backing off");
+        self.begin_attempt(context)
+    }
+
+    /// Continues after [`Step::Send`].
+    pub fn received(&mut self, response: Result<Response>, context: &mut Context<'_>) -> Step {
+        match std::mem::replace(&mut self.phase, Phase::Done) {
+            Phase::Committing(commit) => self.commit_ended(&commit, response, Ok(()), context),
+            Phase::Validating(commit, result) => self.commit_ended(&commit, response, result, context),
+            Phase::Locking(mut plan) => match self.record_lock(&mut plan, response) {
+                Ok(()) => self.lock(plan, context),
+                Err(error) => self.failed(error, context.now),
+            },
+            Phase::Prefetching(keys) => {
+                match response.and_then(|response| entries_of(response, keys.len())) {
+                    Ok(entries) => {
+                        self.attempt.fetched(keys, entries, Source::Atomic);
+                        self.run(context.now)
+                    }
+                    // The values do not fit in one response, so the function reads them itself.
+                    Err(Error::InvalidRequest(_)) => self.run(context.now),
+                    Err(error) => self.failed(error, context.now),
+                }
+            }
+            Phase::Running | Phase::BackingOff | Phase::TakingSnapshot(_) | Phase::Done => {
+                panic!("the transaction has no request in flight")
+            }
+        }
+    }
+
+    /// Continues after [`Step::Snapshot`]. Without the snapshot, the transaction continues with ordinary reads.
+    pub fn snapshot_taken(&mut self, result: Result<()>, context: &mut Context<'_>) -> Step {
+        let Phase::TakingSnapshot(range) = std::mem::replace(&mut self.phase, Phase::Done) else {
+            panic!("the transaction is not taking a snapshot");
+        };
+        let Err(error) = result else {
+            self.attempt.use_snapshot(range);
+            return self.run(context.now);
+        };
+        // A token that may not read all keys may still read those around the function's reads.
+        let Footprint { read, ranges, .. } = &self.footprint;
+        let narrow = KeyRange::covering(read.iter().map(KeyRange::of_key).chain(ranges.iter().cloned()));
+        match narrow {
+            Some(narrow) if narrow != range && matches!(error, Error::Denied(_)) => {
+                self.take_snapshot(narrow, context.now)
+            }
+            Some(_) | None => self.prefetch(context.now),
+        }
+    }
+
+    /// Ends the transaction early, because its caller was canceled. A commit in flight may still be applied.
+    pub fn abandon(&mut self) {
+        self.phase = Phase::Done;
+        self.locks.release();
+    }
+
+    /// Returns the requests that release locks which are no longer needed. Their responses do not matter.
+    pub fn take_releases(&mut self) -> Vec<Exchange> {
+        self.locks.take_releases()
+    }
+
+    /// Marks the keys that the function updated after waiting for them, and unmarks those that it only read.
+    fn update_hot_keys(&self, context: &mut Context<'_>) {
+        for key in self.locks.exclusive_keys() {
+            match self.attempt.is_written(key) {
+                true if self.locks.waited_for(key) => context.hot_keys.lock_for_a_while(key, context.now),
+                true => {}
+                false => context.hot_keys.stop_locking(key),
+            }
+        }
+    }
+
+    fn lock_mode(&self, key: &Bytes) -> LockMode {
+        if self.footprint.written.contains(key) { LockMode::Exclusive } else { LockMode::Shared }
+    }
+
+    fn record_lock(&mut self, plan: &mut LockPlan, response: Result<Response>) -> Result<()> {
+        let (keys, entries) = self.locks.received(plan, response)?;
+        self.attempt.fetched(keys, entries, Source::Separate);
+        Ok(())
+    }
+
+    /// Ends the transaction with `result` if the attempt's reads were consistent.
+    fn validate(&mut self, result: Result<()>, context: &mut Context<'_>) -> Step {
+        if self.attempt.is_consistent() { self.done(result) } else { self.send_validation(result, context) }
+    }
+
+    fn send_validation(&mut self, result: Result<()>, context: &mut Context<'_>) -> Step {
+        let (checks, ranges) = self.attempt.reads();
+        match Commit::new(checks, ranges, Vec::new()) {
+            Ok(mut commit) => {
+                let exchange = commit.exchange(&self.locks, context.hot_keys);
+                self.send(exchange, Phase::Validating(commit, result), context.now)
+            }
+            Err(error) => self.done(Err(error)),
+        }
+    }
+
+    /// Handles the response to a commit or a validation. `result` is the transaction's result if it succeeded.
+    fn commit_ended(
+        &mut self,
+        commit: &Commit,
+        response: Result<Response>,
+        result: Result<()>,
+        context: &mut Context<'_>,
+    ) -> Step {
+        let error = match commit.received(response, context.hot_keys) {
+            Ok(()) => {
+                self.locks.committed(commit);
+                return self.done(result);
+            }
+            Err(error) => error,
+        };
+        match commit.failure(error) {
+            Ok(Failure { subject: Subject::Write(key), error }) if self.attempt.has_reads() => {
+                // The write's arguments may come from reads that were already stale when it was evaluated.
+                self.rejected.insert(key);
+                self.locks.release();
+                self.send_validation(Err(error), context)
+            }
+            Ok(Failure { subject: Subject::Write(_), error }) => self.done(Err(error)),
+            Ok(conflict) => self.conflicted(conflict, context),
+            Err(error) => self.failed(error, context.now),
+        }
+    }
+
+    /// Chooses how the next attempt avoids the conflict.
+    fn conflicted(&mut self, conflict: Failure, context: &mut Context<'_>) -> Step {
+        let now = context.now;
+        let was_locked = match &conflict.subject {
+            Subject::Read(key) | Subject::Write(key) => {
+                if self.attempt.is_written(key) {
+                    context.hot_keys.lock_for_a_while(key, now);
+                }
+                self.locks.covers(&KeyRange::of_key(key))
+            }
+            Subject::Range(range) => self.locks.covers(range),
+        };
+        self.conflicts += 1;
+        (self.last_conflict, self.read_error) = (Some(conflict), None);
+        self.locks.release();
+        self.locks.extend_lease(now.since(self.attempt_began));
+        self.remember_attempt(now);
+
+        let backoff_ms = (1 << self.conflicts.min(16)).min(BACKOFF_MS_MAX);
+        let backoff_ms = match was_locked || self.conflicts == 1 {
+            true => 0,
+            false => backoff_ms / 2 + context.random % (backoff_ms + 1),
+        };
+        // A commit that the deadline interrupts has an unknown outcome, so an attempt starts only if it has as much
+        // time as the previous one took.
+        if now.after(backoff_ms + now.since(self.function_began)) >= self.deadline {
+            return self.done(Err(self.timed_out(now)));
+        }
+        if backoff_ms == 0 {
+            return self.begin_attempt(context);
+        }
+        self.phase = Phase::BackingOff;
+        Step::Sleep(backoff_ms)
+    }
+
+    /// Replaces the attempt with an empty one, and derives the footprint and the strategy from it.
+    fn remember_attempt(&mut self, now: Moment) {
+        let attempt = std::mem::take(&mut self.attempt);
+        let mut read: BTreeSet<Bytes> = attempt.keys_read().chain(&self.rejected).cloned().collect();
+        let ranges: Vec<KeyRange> = attempt.ranges_read().collect();
+        let written: BTreeSet<Bytes> = attempt.keys_written().cloned().collect();
+        let is_late = 3 * now.since(self.began) > self.deadline.since(self.began);
+        let keeps_conflicting =
+            self.conflicts >= CONFLICTS_BEFORE_SNAPSHOT || (self.conflicts > 1 && is_late);
+        self.strategy = match written.is_empty() {
+            false => Strategy::Lock,
+            true if keeps_conflicting || !ranges.is_empty() => Strategy::Snapshot,
+            true => Strategy::Prefetch,
+        };
+        if written.is_empty() && read.len() + self.footprint.read.len() <= BATCH_OPERATIONS_MAX {
+            read.append(&mut self.footprint.read);
+        }
+        self.footprint = Footprint { read, written, ranges };
+    }
+
+    fn begin_attempt(&mut self, context: &mut Context<'_>) -> Step {
+        self.attempt_began = context.now;
+        match self.strategy {
+            Strategy::Optimistic => self.run(context.now),
+            Strategy::Lock => {
+                let modes =
+                    self.footprint.read.iter().map(|key| (key.clone(), self.lock_mode(key))).collect();
+                let ranges = self.footprint.ranges.clone();
+                let plan = self.locks.plan(modes, ranges, Intent::Read, context.shard_count);
+                self.lock(plan, context)
+            }
+            Strategy::Prefetch => self.prefetch(context.now),
+            Strategy::Snapshot => self.take_snapshot(KeyRange::default(), context.now),
+        }
+    }
+
+    fn lock(&mut self, mut plan: LockPlan, context: &Context<'_>) -> Step {
+        match self.locks.next(&mut plan, context.random) {
+            Some(exchange) => self.send(exchange, Phase::Locking(plan), context.now),
+            None => self.run(context.now),
+        }
+    }
+
+    fn prefetch(&mut self, now: Moment) -> Step {
+        let keys: Vec<Bytes> = self.footprint.read.iter().cloned().collect();
+        match Exchange::atomic_read(&keys) {
+            Some(exchange) => self.send(exchange, Phase::Prefetching(keys), now),
+            None => self.run(now),
+        }
+    }
+
+    fn take_snapshot(&mut self, range: KeyRange, now: Moment) -> Step {
+        self.phase = Phase::TakingSnapshot(range.clone());
+        Step::Snapshot { range, timeout_ms: (self.deadline.since(now) / 2).max(1) }
+    }
+
+    fn run(&mut self, now: Moment) -> Step {
+        (self.phase, self.function_began) = (Phase::Running, now);
+        Step::Run(self.conflicts)
+    }
+
+    fn send(&mut self, exchange: Exchange, phase: Phase, now: Moment) -> Step {
+        if let Err(error) = self.remaining_ms(now) {
+            return self.failed(error, now);
+        }
+        self.phase = phase;
+        Step::Send(exchange)
+    }
+
+    /// Ends the transaction after a failed request.
+    fn failed(&mut self, error: Error, now: Moment) -> Step {
+        let error = match (error, self.read_error.take()) {
+            // A read that used up the time explains more than the request that had none left.
+            (Error::Unavailable(_), Some(read_error @ Error::Unavailable(_))) => read_error,
+            (error, _) => self.explained(error, now),
+        };
+        self.done(Err(error))
+    }
+
+    /// Attributes a timeout to the conflicts that preceded it.
+    fn explained(&self, error: Error, now: Moment) -> Error {
+        if error.code() != ErrorCode::DeadlineExceeded {
+            return error;
+        }
+        self.contention_error(now, &format!("; last error: {}", error.detail().message)).unwrap_or(error)
+    }
+
+    fn contention_error(&self, now: Moment, suffix: &str) -> Option<Error> {
+        let Failure { subject, error } = self.last_conflict.as_ref()?;
+        let mut error = error.clone();
+        let advice = match subject {
+            Subject::Read(_) | Subject::Write(_) => ADD_ADVICE,
+            Subject::Range(_) => "scan a smaller range, or maintain a total with add",
+        };
+        if let Error::ConditionFailed { detail, .. } = &mut error {
+            detail.message = format!(
+                "the transaction ran out of time in attempt {} after {} ms, and nothing was written: \
+                 {subject} is contended; {advice}{suffix}",
+                self.conflicts + 1,
+                now.since(self.began),
+            );
+        }
+        Some(error)
+    }
+
+    fn done(&mut self, result: Result<()>) -> Step {
+        self.abandon();
+        Step::Done(result)
+    }
+}

@@ -1,0 +1,164 @@
+//! Scans in a transaction: the range to validate at commit, and the merge with the transaction's own writes.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use krita_proto::keys::successor;
+use krita_proto::routing::TRANSACTION_RANGE_KEYS_MAX;
+
+use super::write::Write;
+use crate::error::{Error, Result};
+use crate::types::{Entry, ScanItem, ScanOptions, ScannedRange};
+
+/// A range of keys. The default is all keys.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct KeyRange {
+    /// The start of the range, inclusive.
+    pub start: Bytes,
+    /// The end of the range, exclusive. Empty means no upper bound.
+    pub end: Bytes,
+}
+
+impl KeyRange {
+    /// The range that contains only `key`.
+    pub fn of_key(key: &Bytes) -> Self {
+        Self { start: key.clone(), end: successor(key) }
+    }
+
+    /// The range of a scan.
+    pub fn of_scan(options: &ScanOptions) -> Self {
+        Self { start: options.start.clone(), end: options.end.clone() }
+    }
+
+    /// The smallest range that covers all of `ranges`, or `None` if there are none.
+    pub fn covering(ranges: impl Iterator<Item = Self>) -> Option<Self> {
+        ranges.reduce(|one, other| {
+            let is_unbounded = one.end.is_empty() || other.end.is_empty();
+            let end = if is_unbounded { Bytes::new() } else { one.end.max(other.end) };
+            Self { start: one.start.min(other.start), end }
+        })
+    }
+
+    pub(super) fn contains(&self, key: &Bytes) -> bool {
+        self.start <= key && (self.end.is_empty() || key < &self.end)
+    }
+
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        self.start <= other.start && (self.end.is_empty() || (!other.end.is_empty() && other.end <= self.end))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.end.is_empty() && self.end <= self.start
+    }
+}
+
+/// A scan in progress. The driver scans with [`RangeRead::options`], and pushes each item.
+#[derive(Clone, Debug)]
+pub struct RangeRead {
+    options: ScanOptions,
+    /// The transaction's writes in the range when the scan started.
+    writes: BTreeMap<Bytes, Write>,
+    found: Vec<ScanItem>,
+}
+
+impl RangeRead {
+    pub(super) fn new(options: ScanOptions, writes: &BTreeMap<Bytes, Write>) -> Self {
+        let range = KeyRange::of_scan(&options);
+        let from_start = writes.range::<Bytes, _>((Bound::Included(&range.start), Bound::Unbounded));
+        let within = from_start.take_while(|(key, _)| range.contains(key));
+        let writes = within.map(|(key, write)| (key.clone(), write.clone())).collect();
+        Self { options, writes, found: Vec::new() }
+    }
+
+    /// The scan to run. Its limit makes up for the keys that the transaction has deleted.
+    pub fn options(&self) -> ScanOptions {
+        let deleted = self.writes.values().filter(|write| **write == Write::Delete).count() as u64;
+        ScanOptions {
+            limit: self.options.limit.map(|limit| limit.saturating_add(deleted)),
+            ..self.options.clone()
+        }
+    }
+
+    /// Adds the next item in key order.
+    ///
+    /// # Errors
+    /// The range has too many keys for a transaction.
+    pub fn push(&mut self, item: ScanItem) -> Result<()> {
+        if self.found.len() == TRANSACTION_RANGE_KEYS_MAX {
+            return Err(Error::invalid(format!(
+                "a transaction can scan at most {TRANSACTION_RANGE_KEYS_MAX} keys: use a snapshot instead"
+            )));
+        }
+        self.found.push(item);
+        Ok(())
+    }
+
+    /// Returns the items that the function sees, and what to validate unless the scan covered no key.
+    pub(super) fn finish(self) -> (Result<Vec<ScanItem>>, Option<ScannedItems>) {
+        let Self { options, writes, mut found } = self;
+        let requested = KeyRange::of_scan(&options);
+        if options.limit == Some(0) || requested.is_empty() {
+            return (Ok(Vec::new()), None);
+        }
+        let mut merged: BTreeMap<&Bytes, Option<&ScanItem>> = writes.keys().map(|key| (key, None)).collect();
+        merged.extend(found.iter().map(|item| (&item.key, Some(item))));
+        merged.retain(|key, _| writes.get(*key) != Some(&Write::Delete));
+
+        let limit = options.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+        // The function learns nothing about the keys after the limit.
+        let end = merged.keys().nth(limit - 1).map_or(options.end, |last| successor(last));
+        let items = merged.into_iter().take(limit).map(|(key, stored)| match (writes.get(key), stored) {
+            (None, Some(item)) => Ok(item.clone()),
+            (Some(write), _) if !options.keys_only => {
+                let value = write.apply(key, stored.map(entry_of).as_ref())?.unwrap_or_default();
+                Ok(ScanItem { key: key.clone(), value, version: 0 })
+            }
+            (Some(_) | None, _) => Ok(ScanItem { key: key.clone(), value: Bytes::new(), version: 0 }),
+        });
+        let items = items.collect();
+
+        let covered = KeyRange { start: options.start, end };
+        found.retain(|item| covered.contains(&item.key));
+        let mut summary = ScannedRange { start: covered.start, end: covered.end, ..ScannedRange::default() };
+        found.iter().for_each(|item| summary.add(&item.key, item.version));
+        (items, Some(ScannedItems { requested, summary, items: found, has_values: !options.keys_only }))
+    }
+}
+
+/// The stored contents of a scanned range.
+#[derive(Debug)]
+pub(super) struct ScannedItems {
+    /// The range before the limit shortened it.
+    requested: KeyRange,
+    summary: ScannedRange,
+    /// In key order.
+    items: Vec<ScanItem>,
+    has_values: bool,
+}
+
+impl ScannedItems {
+    pub(super) fn requested(&self) -> &KeyRange {
+        &self.requested
+    }
+
+    pub(super) fn summary(&self) -> &ScannedRange {
+        &self.summary
+    }
+
+    /// Returns a key's stored state, or `None` if this scan does not determine it.
+    pub(super) fn entry(&self, key: &Bytes) -> Option<Option<Entry>> {
+        let ScannedRange { start, end, .. } = &self.summary;
+        if key < start || (!end.is_empty() && key >= end) {
+            return None;
+        }
+        match self.items.binary_search_by(|item| item.key.cmp(key)) {
+            Ok(index) => self.has_values.then(|| Some(entry_of(&self.items[index]))),
+            Err(_) => Some(None),
+        }
+    }
+}
+
+fn entry_of(item: &ScanItem) -> Entry {
+    Entry { value: item.value.clone(), version: item.version }
+}

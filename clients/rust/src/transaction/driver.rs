@@ -1,0 +1,260 @@
+//! Performs the I/O of a [`Transaction`] on tokio. The async, blocking and Python APIs are thin layers over it.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::runtime::Handle;
+
+use crate::client::Client;
+use crate::core::call::CallKind;
+use crate::core::message::Response;
+use crate::core::transaction::{
+    Attempt, Context, Exchange, FunctionOutcome, Intent, KeyRange, LockPlan, RangeRead, Source, Step,
+    Transaction,
+};
+use crate::error::Result;
+use crate::scan::Scan;
+use crate::snapshot::Snapshot;
+use crate::types::{Add, Condition, Entry, ScanItem, ScanOptions};
+
+/// A read is canceled this long after the deadline, so that its own, more specific error normally arrives first.
+const DEADLINE_GRACE: Duration = Duration::from_millis(50);
+
+/// The timeout of a lock release. If the release fails, the lease expires.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One attempt of a transaction, for language bindings and other callers that cannot pass a closure to
+/// [`Client::transact`]. Read and write through it, then call [`TransactionAttempt::finish`].
+///
+/// Clones refer to the same attempt and may read concurrently. Dropping the last one aborts the transaction.
+#[derive(Clone, Debug)]
+pub struct TransactionAttempt {
+    shared: Arc<Shared>,
+    number: u32,
+    snapshot: Option<Snapshot>,
+}
+
+/// The state that all attempts share.
+#[derive(Debug)]
+struct Shared {
+    client: Client,
+    transaction: Mutex<Transaction>,
+    /// Serializes the lock requests of concurrent reads.
+    locking: tokio::sync::Mutex<()>,
+    /// The runtime that sent the requests. It also sends the releases, even if another thread drops the transaction.
+    runtime: OnceLock<Handle>,
+}
+
+impl TransactionAttempt {
+    /// Starts a transaction with the client's timeout, and returns its first attempt. Does no I/O.
+    pub fn begin(client: &Client) -> Self {
+        let transaction = Transaction::new(client.cluster().now(), client.timeout_ms());
+        let shared = Shared {
+            client: client.clone(),
+            transaction: Mutex::new(transaction),
+            locking: tokio::sync::Mutex::default(),
+            runtime: OnceLock::new(),
+        };
+        Self { shared: Arc::new(shared), number: 0, snapshot: None }
+    }
+
+    /// Reads keys, including the attempt's own writes, which have version 0. Returns one result per key, in order.
+    pub async fn get_many(&self, keys: Vec<Bytes>, intent: Intent) -> Result<Vec<Option<Entry>>> {
+        self.before_deadline(self.fetch(&keys, intent)).await?;
+        self.with_attempt(|attempt| keys.iter().map(|key| attempt.get(key)).collect())?
+    }
+
+    /// See [`crate::Transaction::scan`]. The attempt's own writes have version 0.
+    pub async fn scan(&self, options: ScanOptions) -> Result<Vec<ScanItem>> {
+        let read = self.with_attempt(|attempt| attempt.begin_scan(options))?;
+        let (read, source) = self.before_deadline(self.fetch_range(read)).await?;
+        self.with_attempt(|attempt| attempt.end_scan(read, source))?
+    }
+
+    /// See [`crate::Transaction::put_if`].
+    ///
+    /// # Panics
+    /// Like the other writes, if the attempt has finished.
+    pub fn put(&self, key: Bytes, value: Bytes, condition: Condition) {
+        self.write(|attempt| attempt.put(key, value, condition));
+    }
+
+    /// See [`crate::Transaction::delete_if`].
+    pub fn delete(&self, key: Bytes, condition: Condition) {
+        self.write(|attempt| attempt.delete(key, condition));
+    }
+
+    /// See [`crate::Transaction::add_with`].
+    pub fn add(&self, add: &Add) {
+        self.write(|attempt| attempt.add(add));
+    }
+
+    /// Commits the attempt, or only validates its reads if the function failed. Returns `None` if the function's result
+    /// stands. After a conflict, returns the next attempt, with which the function must run again.
+    ///
+    /// # Errors
+    /// Those of [`Client::transact`]. They replace the function's result.
+    pub async fn finish(self, outcome: FunctionOutcome) -> Result<Option<Self>> {
+        let Self { shared, number, snapshot } = self;
+        drop(snapshot);
+        let mut step = shared.decide(|transaction, context| {
+            transaction.attempt(number).map(drop).map(|()| transaction.function_ended(outcome, context))
+        })?;
+        let mut snapshot = None;
+        loop {
+            step = match step {
+                Step::Run(number) => return Ok(Some(Self { shared, number, snapshot })),
+                Step::Done(result) => return result.map(|()| None),
+                Step::Sleep(milliseconds) => {
+                    tokio::time::sleep(Duration::from_millis(milliseconds)).await;
+                    shared.decide(|transaction, context| transaction.slept(context))
+                }
+                Step::Send(exchange) => {
+                    let response = shared.send(exchange).await;
+                    shared.decide(|transaction, context| transaction.received(response, context))
+                }
+                Step::Snapshot { range: KeyRange { start, end }, timeout_ms } => {
+                    let timeout = Some(Duration::from_millis(timeout_ms));
+                    let taken =
+                        shared.client.snapshot_of(ScanOptions { start, end, timeout, ..Default::default() });
+                    let result = taken.await.map(|taken| snapshot = Some(taken));
+                    shared.decide(|transaction, context| transaction.snapshot_taken(result, context))
+                }
+            };
+        }
+    }
+
+    /// Locks the keys as needed, and fetches those that are still missing.
+    async fn fetch(&self, keys: &[Bytes], intent: Intent) -> Result<()> {
+        if intent == Intent::Update {
+            let client = self.shared.client_until_deadline()?;
+            client.cluster().with_topology(&mut client.call(CallKind::Read, None), |_| ()).await?;
+        }
+        self.lock(|transaction, context| transaction.plan_get(self.number, keys, intent, context)).await?;
+        let missing = self.with_attempt(|attempt| attempt.missing(keys))?;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let (entries, source) = self.read_keys(&missing).await?;
+        self.with_attempt(|attempt| attempt.fetched(missing, entries, source))
+    }
+
+    async fn read_keys(&self, keys: &[Bytes]) -> Result<(Vec<Option<Entry>>, Source)> {
+        if let Some(snapshot) = self.snapshot_of(keys.iter().map(KeyRange::of_key))?
+            && let Ok(entries) = snapshot.get_many(keys.to_vec()).await.into_iter().collect()
+        {
+            return Ok((entries, Source::Atomic));
+        }
+        let client = self.shared.client_until_deadline()?;
+        let entries = match keys {
+            [key] => vec![client.get(key.clone()).await?],
+            _ => client.get_many(keys.to_vec()).await.into_iter().collect::<Result<_>>()?,
+        };
+        Ok((entries, Source::Separate))
+    }
+
+    async fn fetch_range(&self, read: RangeRead) -> Result<(RangeRead, Source)> {
+        let options = read.options();
+        let range = KeyRange::of_scan(&options);
+        self.lock(|transaction, context| transaction.plan_scan(self.number, range.clone(), context)).await?;
+        if let Some(snapshot) = self.snapshot_of(std::iter::once(range))?
+            && let Ok(read) = fill(read.clone(), snapshot.scan(options.clone())).await
+        {
+            return Ok((read, Source::Atomic));
+        }
+        let scan = self.shared.client_until_deadline()?.scan(options);
+        Ok((fill(read, scan).await?, Source::Separate))
+    }
+
+    /// Returns the attempt's snapshot if it covers `ranges`. It can expire at any time, so a read that fails on it is
+    /// repeated without it.
+    fn snapshot_of(&self, mut ranges: impl Iterator<Item = KeyRange>) -> Result<Option<&Snapshot>> {
+        let Some(snapshot) = &self.snapshot else { return Ok(None) };
+        self.with_attempt(|attempt| ranges.all(|range| attempt.snapshot_covers(&range)).then_some(snapshot))
+    }
+
+    async fn lock(
+        &self,
+        plan: impl FnOnce(&mut Transaction, &mut Context<'_>) -> Result<LockPlan>,
+    ) -> Result<()> {
+        let shared = &self.shared;
+        let _one_at_a_time = shared.locking.lock().await;
+        let mut plan = shared.decide(plan)?;
+        while let Some(exchange) =
+            shared.decide(|transaction, context| transaction.next_lock(self.number, &mut plan, context))?
+        {
+            let response = shared.send(exchange).await;
+            shared.decide(|transaction, _| transaction.lock_received(self.number, &mut plan, response))?;
+        }
+        Ok(())
+    }
+
+    /// Bounds a read by the transaction's deadline. Timeouts alone do not, because each chunk and page has its own.
+    async fn before_deadline<T>(&self, read: impl Future<Output = Result<T>>) -> Result<T> {
+        let remaining = self.shared.remaining().unwrap_or_default();
+        let result = tokio::time::timeout(remaining.saturating_add(DEADLINE_GRACE), read).await;
+        match result {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(error)) => {
+                Err(self.shared.decide(|t, context| t.read_failed(self.number, error, context.now)))
+            }
+            Err(_elapsed) => Err(self.shared.decide(|t, context| t.timed_out(context.now))),
+        }
+    }
+
+    fn with_attempt<T>(&self, access: impl FnOnce(&mut Attempt) -> T) -> Result<T> {
+        self.shared.transaction().attempt(self.number).map(access)
+    }
+
+    fn write(&self, buffer: impl FnOnce(&mut Attempt)) {
+        self.with_attempt(buffer).expect("a write after the attempt has finished would be lost");
+    }
+}
+
+impl Shared {
+    fn transaction(&self) -> MutexGuard<'_, Transaction> {
+        self.transaction.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Calls the state machine, and sends the releases that result.
+    fn decide<T>(&self, decide: impl FnOnce(&mut Transaction, &mut Context<'_>) -> T) -> T {
+        let mut transaction = self.transaction();
+        let cluster = self.client.cluster();
+        let decision = cluster.with_context(|context| decide(&mut transaction, context));
+        for release in transaction.take_releases() {
+            // Without a runtime no request was sent, so no lock is held.
+            let Some(runtime) = self.runtime.get() else { break };
+            let cluster = cluster.clone();
+            runtime.spawn(async move { cluster.exchange(release, Some(RELEASE_TIMEOUT)).await });
+        }
+        decision
+    }
+
+    fn remaining(&self) -> Result<Duration> {
+        self.transaction().remaining_ms(self.client.cluster().now()).map(Duration::from_millis)
+    }
+
+    fn client_until_deadline(&self) -> Result<Client> {
+        self.remaining().map(|remaining| self.client.with_timeout(remaining))
+    }
+
+    async fn send(&self, exchange: Exchange) -> Result<Response> {
+        self.runtime.get_or_init(Handle::current);
+        let remaining = self.remaining()?;
+        self.client.cluster().exchange(exchange, Some(remaining)).await
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.decide(|transaction, _| transaction.abandon());
+    }
+}
+
+async fn fill(mut read: RangeRead, mut scan: Scan) -> Result<RangeRead> {
+    while let Some(item) = scan.next().await {
+        read.push(item?)?;
+    }
+    Ok(read)
+}

@@ -1,0 +1,192 @@
+//! The async API for transactions and atomic requests. The decisions are in [`crate::core::transaction`].
+
+mod driver;
+
+use bytes::Bytes;
+
+pub use self::driver::TransactionAttempt;
+use crate::client::Client;
+use crate::core::message::check_key;
+use crate::core::transaction::{Commit, Exchange, FunctionOutcome, Intent, entries_of};
+use crate::error::Result;
+use crate::types::{Add, BatchOperation, Condition, Entry, Operation, ScanOptions, ScannedRange};
+
+/// One attempt of a transaction; see [`Client::transact`].
+///
+/// Writes are buffered until the commit, so [`Client::transact`] returns their errors.
+#[derive(Debug)]
+pub struct Transaction {
+    attempt: TransactionAttempt,
+}
+
+impl Transaction {
+    /// Reads a key, including this transaction's own writes. Returns `None` if it does not exist.
+    pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
+        Ok(self.values(vec![key.into()], Intent::Read).await?.remove(0))
+    }
+
+    /// Like [`Transaction::get`] for many keys, in few round trips. Returns one result per key, in order.
+    pub async fn get_many(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>> {
+        self.values(keys, Intent::Read).await
+    }
+
+    /// Like [`Transaction::get`], but first waits for an exclusive lock on the key, so other writers queue behind this
+    /// attempt instead of conflicting with it. Requires write permission on the key.
+    pub async fn get_for_update(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
+        Ok(self.values(vec![key.into()], Intent::Update).await?.remove(0))
+    }
+
+    /// Like [`Transaction::get_for_update`] for many keys. Returns one result per key, in order.
+    pub async fn get_many_for_update(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>> {
+        self.values(keys, Intent::Update).await
+    }
+
+    /// Reads a range in key order, including this transaction's own writes. The result is held in memory and limited to
+    /// 100,000 keys. If another client adds, changes or deletes a key in the range before the commit, the transaction
+    /// is retried. With a limit, only the range up to the last returned key is checked. A transaction that scans
+    /// involves every shard in its commit.
+    pub async fn scan(&mut self, options: ScanOptions) -> Result<Vec<(Bytes, Bytes)>> {
+        let items = self.attempt.scan(options).await?;
+        Ok(items.into_iter().map(|item| (item.key, item.value)).collect())
+    }
+
+    /// Sets a key's value when the transaction commits.
+    pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        self.put_if(key, value, Condition::None);
+    }
+
+    /// Like [`Transaction::put`], if `condition` holds for the key as it was before this transaction. Otherwise the
+    /// transaction fails with [`Error::ConditionFailed`](crate::Error::ConditionFailed) and is not retried.
+    pub fn put_if(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, condition: Condition) {
+        self.attempt.put(key.into(), value.into(), condition);
+    }
+
+    /// Deletes a key when the transaction commits.
+    pub fn delete(&mut self, key: impl Into<Bytes>) {
+        self.delete_if(key, Condition::None);
+    }
+
+    /// Like [`Transaction::delete`], with a condition as for [`Transaction::put_if`].
+    pub fn delete_if(&mut self, key: impl Into<Bytes>, condition: Condition) {
+        self.attempt.delete(key.into(), condition);
+    }
+
+    /// Adds `delta` to a key's integer value when the transaction commits; see [`Add`]. Adds do not conflict with each
+    /// other, unless the transaction also reads the key.
+    pub fn add(&mut self, key: impl Into<Bytes>, delta: i64) {
+        self.add_with(Add::new(key, delta));
+    }
+
+    /// Like [`Transaction::add`], with bounds. If the add fails, the transaction fails with
+    /// [`Error::AddFailed`](crate::Error::AddFailed) and is not retried.
+    pub fn add_with(&mut self, add: Add) {
+        self.attempt.add(&add);
+    }
+
+    async fn values(&self, keys: Vec<Bytes>, intent: Intent) -> Result<Vec<Option<Bytes>>> {
+        let entries = self.attempt.get_many(keys, intent).await?;
+        Ok(entries.into_iter().map(|entry| entry.map(|entry| entry.value)).collect())
+    }
+
+    pub(crate) fn begin(client: &Client) -> Self {
+        Self { attempt: TransactionAttempt::begin(client) }
+    }
+
+    /// Ends this attempt with its function's `result`. Returns the next attempt, or `None` if the result stands.
+    pub(crate) fn finish<T>(self, result: &Result<T>) -> impl Future<Output = Result<Option<Self>>> + use<T> {
+        let outcome = if result.is_ok() { FunctionOutcome::Returned } else { FunctionOutcome::Failed };
+        async move { Ok(self.attempt.finish(outcome).await?.map(|attempt| Self { attempt })) }
+    }
+}
+
+impl Client {
+    /// Runs `body` as a serializable transaction, and commits its writes atomically across all shards. After a conflict
+    /// with another writer, `body` runs again, so it should have no other side effects. Those later attempts queue for
+    /// locks instead of conflicting again. The client's timeout covers all attempts together.
+    ///
+    /// If `body` returns an error, nothing is written. The error is returned only if the reads of `body` were
+    /// consistent; otherwise `body` runs again.
+    ///
+    /// ```no_run
+    /// # use kritaclient::{Add, Condition};
+    /// # async fn pay(client: &kritaclient::Client) -> kritaclient::Result<()> {
+    /// client
+    ///     .transact(async |t| {
+    ///         if t.get("frozen/ann").await?.is_none() {
+    ///             t.add_with(Add::new("balance/ann", -5).at_least(0));
+    ///             t.add("balance/shop", 5);
+    ///             t.put_if("receipt/17", "paid", Condition::IfVersion(0));
+    ///         }
+    ///         Ok(())
+    ///     })
+    ///     .await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// - The error that `body` returned.
+    /// - [`Error::AddFailed`](crate::Error::AddFailed) if an add failed.
+    /// - [`Error::ConditionFailed`](crate::Error::ConditionFailed) if a write's condition did not hold, or conflicts
+    ///   used up the time. The message names the key.
+    /// - [`Error::UnknownOutcome`](crate::Error::UnknownOutcome) if the transaction wrote and may have committed.
+    pub async fn transact<T>(&self, mut body: impl AsyncFnMut(&mut Transaction) -> Result<T>) -> Result<T> {
+        let mut transaction = Transaction::begin(self);
+        loop {
+            let result = body(&mut transaction).await;
+            match transaction.finish(&result).await? {
+                Some(next) => transaction = next,
+                None => return result,
+            }
+        }
+    }
+
+    /// Reads keys atomically across shards. Returns one result per key, in order. Keys must be unique. It costs more
+    /// than [`Client::get_many`], which may read different keys at different times.
+    pub async fn get_together(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>> {
+        keys.iter().try_for_each(|key| check_key(key))?;
+        let Some(exchange) = Exchange::atomic_read(&keys) else { return Ok(Vec::new()) };
+        entries_of(self.cluster().exchange(exchange, self.timeout()).await?, keys.len())
+    }
+
+    /// Applies puts and deletes atomically across shards, if their own conditions hold and each key in `checks` still
+    /// has the given version (0 means that the key must not exist). Otherwise it applies nothing. Keys in `operations`
+    /// must be unique.
+    ///
+    /// # Errors
+    /// [`Error::ConditionFailed`](crate::Error::ConditionFailed), whose `operation` is an index into `operations`
+    /// followed by the remaining keys of `checks` in key order. After any error except
+    /// [`Error::UnknownOutcome`](crate::Error::UnknownOutcome), nothing was applied.
+    pub async fn commit(&self, checks: Vec<(Bytes, u64)>, operations: Vec<Operation>) -> Result<()> {
+        self.commit_scanned(checks, Vec::new(), operations).await
+    }
+
+    /// Like [`Client::commit`], and also requires that no key in `ranges` was added, changed or deleted since the scan.
+    ///
+    /// # Errors
+    /// The same as for [`Client::commit`]. The ranges come last in the numbering of `operation`.
+    pub async fn commit_scanned(
+        &self,
+        checks: Vec<(Bytes, u64)>,
+        ranges: Vec<ScannedRange>,
+        operations: Vec<Operation>,
+    ) -> Result<()> {
+        self.commit_batch(checks, ranges, operations.into_iter().map(Into::into).collect()).await
+    }
+
+    /// Like [`Client::commit_scanned`], and also accepts adds. It does not return their sums.
+    ///
+    /// # Errors
+    /// The same as for [`Client::commit_scanned`], and [`Error::AddFailed`](crate::Error::AddFailed).
+    pub async fn commit_batch(
+        &self,
+        checks: Vec<(Bytes, u64)>,
+        ranges: Vec<ScannedRange>,
+        operations: Vec<BatchOperation>,
+    ) -> Result<()> {
+        let cluster = self.cluster();
+        let mut commit = Commit::new(checks, ranges, operations)?;
+        let exchange = cluster.with_context(|context| commit.request(context.hot_keys));
+        let response = cluster.exchange(exchange, self.timeout()).await;
+        cluster.with_context(|context| commit.received(response, context.hot_keys))
+    }
+}
