@@ -103,8 +103,12 @@ CONDITION = '''
 '''
 
 ADD = '''
-    def __init__(self, message: str = "", *, retry_after: float | None = None, operation: int = 0) -> None:
+    def __init__(
+        self, message: str = "", *, retry_after: float | None = None, key: bytes = b"", operation: int = 0
+    ) -> None:
         super().__init__(message, retry_after=retry_after)
+        #: The key of the add. It compares equal to a ``str``, like every :class:`kritaclient.Data`.
+        self.key = key
         #: The zero-based index of the add in a batch.
         self.operation = operation
 '''
@@ -158,13 +162,15 @@ BY_CODE: dict[int, type[KritaError]] = {
 }
 
 
-def _from_code(code: int, message: str, retry_after: float | None, current_version: int, operation: int) -> KritaError:
+def _from_code(
+    code: int, message: str, retry_after: float | None, current_version: int, operation: int, key: bytes = b""
+) -> KritaError:
     """Creates the exception for an error of the native client."""
     error_class = BY_CODE.get(code, @LAST@)
     if issubclass(error_class, ConditionFailed):
         return error_class(message, retry_after=retry_after, current_version=current_version, operation=operation)
     if issubclass(error_class, AddFailed):
-        return error_class(message, retry_after=retry_after, operation=operation)
+        return error_class(message, retry_after=retry_after, key=key, operation=operation)
     return error_class(message, retry_after=retry_after)
 '''
 

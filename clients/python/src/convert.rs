@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::{
-    Condition, Consistency, Deleted, Entry, Error, ErrorCode, MemberHealth, Operation, OperationOutcome,
-    Read, ScanItem, Written,
+    Add, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Entry, Error, ErrorCode,
+    MemberHealth, Operation, OperationOutcome, Read, ScanItem, Written, v1,
 };
-use pyo3::exceptions::{PyTypeError, PyValueError};
+use pyo3::exceptions::{PyOverflowError, PyTypeError, PyValueError};
 use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyByteArray, PyBytes, PyDict, PyList, PyMemoryView, PyString, PyTuple};
+
+use crate::transaction::Attempt;
 
 /// What a call returns when it succeeds.
 pub(crate) enum Reply {
@@ -24,9 +26,12 @@ pub(crate) enum Reply {
     Deleted(Deleted),
     Versions(Vec<Result<Written, Error>>),
     Reads(Vec<Result<Read, Error>>),
-    Outcomes(Vec<Result<OperationOutcome, Error>>),
+    Outcomes(Vec<Result<BatchOutcome, Error>>),
     Items(Vec<ScanItem>),
     Health(Vec<MemberHealth>),
+    Sum(Option<i64>),
+    Locks(v1::ListLocksReply),
+    Attempt(Attempt),
 }
 
 /// Keys and values: text as UTF-8, and everything that is bytes.
@@ -79,8 +84,48 @@ pub(crate) fn duration(seconds: Option<f64>) -> PyResult<Option<Duration>> {
     if duration.is_zero() { Err(invalid()) } else { Ok(Some(duration)) }
 }
 
-/// One operation of a batch: `(kind, key, value, if_version, if_value)`, as `kritaclient._values` makes it.
-pub(crate) fn operation(object: &Bound<'_, PyAny>) -> PyResult<Operation> {
+/// An add. Its amount and bounds must be signed 64-bit integers.
+pub(crate) fn addition(
+    key: &Bound<'_, PyAny>,
+    delta: &Bound<'_, PyAny>,
+    at_least: Option<&Bound<'_, PyAny>>,
+    at_most: Option<&Bound<'_, PyAny>>,
+) -> PyResult<Add> {
+    let mut add = Add::new(data(key)?, integer(delta, "delta")?);
+    add.at_least = at_least.map(|bound| integer(bound, "at_least")).transpose()?;
+    add.at_most = at_most.map(|bound| integer(bound, "at_most")).transpose()?;
+    Ok(add)
+}
+
+fn integer(object: &Bound<'_, PyAny>, name: &str) -> PyResult<i64> {
+    let py = object.py();
+    match object.extract::<i64>() {
+        Ok(integer) => Ok(integer),
+        Err(error) if error.is_instance_of::<PyOverflowError>(py) => {
+            let message = format!("{name} must fit in a signed 64-bit integer");
+            Err(failure(py, &Error::new(ErrorCode::InvalidArgument, message)))
+        }
+        Err(_) => {
+            Err(PyTypeError::new_err(format!("{name} must be an int, not {}", object.get_type().name()?)))
+        }
+    }
+}
+
+/// One operation of a batch, as `kritaclient._values` encodes it: a tuple that starts with the kind.
+pub(crate) fn operation(object: &Bound<'_, PyAny>) -> PyResult<BatchOperation> {
+    type Any<'py> = Bound<'py, PyAny>;
+    type Parts<'py> = (Any<'py>, Any<'py>, Any<'py>, Option<Any<'py>>, Option<Any<'py>>, bool);
+    if !object.get_item(0)?.eq(intern!(object.py(), "add"))? {
+        return basic_operation(object).map(Into::into);
+    }
+    let (_, key, delta, at_least, at_most, return_value): Parts<'_> = object.extract()?;
+    let mut add = addition(&key, &delta, at_least.as_ref(), at_most.as_ref())?;
+    add.return_value = return_value;
+    Ok(add.into())
+}
+
+/// `(kind, key, value, if_version, if_value)`.
+fn basic_operation(object: &Bound<'_, PyAny>) -> PyResult<Operation> {
     type Parts<'py> = (String, Bound<'py, PyAny>, Bound<'py, PyAny>, Option<u64>, Option<Bound<'py, PyAny>>);
     let (kind, key, value, if_version, if_value): Parts<'_> = object.extract()?;
     let key = data(&key)?;
@@ -128,12 +173,14 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
     let make = of_package(py, &MAKE, "kritaclient.errors", "_from_code")?;
     let detail = error.detail();
     let retry_after = detail.retry_after.map(|pause| pause.as_secs_f64());
-    let (current_version, operation) = match error {
-        Error::ConditionFailed { current_version, operation, .. } => (*current_version, *operation),
-        Error::AddFailed { operation, .. } => (0, *operation),
-        _others => (0, 0),
+    let (current_version, operation, key) = match error {
+        Error::ConditionFailed { current_version, operation, .. } => (*current_version, *operation, &[][..]),
+        Error::AddFailed { key, operation, .. } => (0, *operation, &key[..]),
+        _others => (0, 0, &[][..]),
     };
-    make.call1((detail.code as u32, detail.message.as_str(), retry_after, current_version, operation))
+    static DATA: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+    let key = of_package(py, &DATA, "kritaclient._values", "Data")?.call1((PyBytes::new(py, key),))?;
+    make.call1((detail.code as u32, detail.message.as_str(), retry_after, current_version, operation, key))
 }
 
 fn result_or_exception<T>(
@@ -186,21 +233,49 @@ impl Reply {
                 Ok(parts.into_pyobject(py)?.into_any().unbind())
             }),
             Self::Health(members) => list(py, members, |member| health(py, &member)),
+            Self::Sum(sum) => Ok(sum.into_pyobject(py)?.unbind()),
+            Self::Locks(reply) => {
+                let locks = list(py, reply.locks, |info| lock(py, &info))?;
+                Ok((locks, reply.unreachable_shards, reply.truncated).into_pyobject(py)?.into_any().unbind())
+            }
+            Self::Attempt(attempt) => Ok(Py::new(py, attempt)?.into_any()),
         }
     }
 }
 
 /// `(version, existed, value)`; what the operation does not tell is `None`.
-fn outcome(py: Python<'_>, outcome: OperationOutcome) -> PyResult<Py<PyAny>> {
+fn outcome(py: Python<'_>, outcome: BatchOutcome) -> PyResult<Py<PyAny>> {
     let parts: Bound<'_, PyTuple> = match outcome {
-        OperationOutcome::Put(written) => (written.version, None::<bool>, py.None()).into_pyobject(py)?,
-        OperationOutcome::Deleted { existed } => (None::<u64>, existed, py.None()).into_pyobject(py)?,
-        OperationOutcome::Got(entry) => {
+        BatchOutcome::Basic(OperationOutcome::Put(written)) => {
+            (written.version, None::<bool>, py.None()).into_pyobject(py)?
+        }
+        BatchOutcome::Basic(OperationOutcome::Deleted { existed }) => {
+            (None::<u64>, existed, py.None()).into_pyobject(py)?
+        }
+        BatchOutcome::Basic(OperationOutcome::Got(entry)) => {
             let version = entry.as_ref().map(|entry| entry.version);
             (version, entry.is_some(), optional_value(py, entry.as_ref())?).into_pyobject(py)?
         }
+        BatchOutcome::Added(Added { value, version }) => {
+            let entry = value.map(|sum| Entry { value: sum.to_string().into(), version });
+            (version, None::<bool>, optional_value(py, entry.as_ref())?).into_pyobject(py)?
+        }
+        other => return Err(PyTypeError::new_err(format!("cannot convert the result {other:?}"))),
     };
     Ok(parts.into_any().unbind())
+}
+
+fn lock(py: Python<'_>, info: &v1::LockInfo) -> PyResult<Py<PyAny>> {
+    let fields = PyDict::new(py);
+    fields.set_item("shard", info.shard)?;
+    fields.set_item("kind", info.kind().as_str_name().trim_start_matches("LOCK_KIND_").to_lowercase())?;
+    fields.set_item("transaction", info.transaction)?;
+    fields.set_item("coordinator_shard", info.coordinator_shard)?;
+    fields.set_item("age", Duration::from_millis(info.age_ms).as_secs_f64())?;
+    fields.set_item("key", info.key.as_ref().map(|key| PyBytes::new(py, key)))?;
+    fields.set_item("keys", info.keys)?;
+    fields.set_item("waiters", info.waiters)?;
+    Ok(fields.into_any().unbind())
 }
 
 fn health(py: Python<'_>, member: &MemberHealth) -> PyResult<Py<PyAny>> {

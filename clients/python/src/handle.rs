@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::{
-    Client, Error, ErrorCode, Options, Profile, Read, ReadOptions, ScanOptions, ScannedRange, Security,
-    TokenRights, WriteOptions,
+    Client, Error, ErrorCode, Options, Profile, Read, ReadOptions, ScanOptions, Security, TokenRights,
+    TransactionAttempt, WriteOptions,
 };
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
-use pyo3::types::PyBytes;
 
 use crate::call::Call;
-use crate::convert::{Reply, condition, data, duration, failure, freshness, operation};
+use crate::convert::{Reply, addition, condition, data, duration, failure, freshness, operation};
 use crate::process::{Owned, Process};
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
+use crate::transaction::Attempt;
 
 /// What one process has of a client: connections, and sessions under which its writes count once.
 pub(crate) struct Connection {
@@ -79,9 +79,6 @@ fn new_connection(py: Python<'_>, options: Options) -> PyResult<Owned<Arc<Connec
     Ok(Owned::new(process, Arc::new(Connection { client: Client::new(options) })))
 }
 
-/// A range that a transaction has scanned: its first key, its end, and the keys that were there with their versions.
-type Seen<'py> = (Vec<u8>, Vec<u8>, Vec<(Bound<'py, PyBytes>, u64)>);
-
 #[pymethods]
 impl Handle {
     /// Says how the cluster is reached; what is not said comes from `KRITA_*` and the profile, or the current folder.
@@ -132,12 +129,6 @@ impl Handle {
     #[getter]
     fn description(&self) -> String {
         format!("{} at {}", self.options.cluster_name, self.options.nodes.join(", "))
-    }
-
-    /// How many seconds a call may take that says nothing else.
-    #[getter]
-    fn timeout(&self) -> f64 {
-        self.options.timeout.as_secs_f64()
     }
 
     /// Connects, if that has not happened yet: each node that was named is tried once.
@@ -230,7 +221,7 @@ impl Handle {
         let operations = operations.iter().map(operation).collect::<PyResult<Vec<_>>>()?;
         let timeout = duration(timeout)?;
         self.call(py, move |client| async move {
-            Ok(Reply::Outcomes(with_timeout(client, timeout).batch(operations).await))
+            Ok(Reply::Outcomes(with_timeout(client, timeout).run_batch(operations).await))
         })
     }
 
@@ -258,32 +249,53 @@ impl Handle {
         })
     }
 
-    /// Applies operations on all shards at one moment, if the keys beside them still have their versions, and the
-    /// ranges still hold these keys with these versions, and no others.
+    /// Applies writes atomically across shards.
     fn commit(
         &self,
         py: Python<'_>,
-        checks: Vec<(Bound<'_, PyAny>, u64)>,
-        ranges: Vec<Seen<'_>>,
         operations: Vec<Bound<'_, PyAny>>,
         timeout: Option<f64>,
     ) -> PyResult<Call> {
-        let ranges = ranges.into_iter().map(|(start, end, keys)| {
-            let mut range = ScannedRange { start: start.into(), end: end.into(), ..ScannedRange::default() };
-            keys.iter().for_each(|(key, version)| range.add(key.as_bytes(), *version));
-            range
-        });
-        let ranges = ranges.collect();
-        let checks = checks.iter().map(|(key, version)| Ok((data(key)?, *version)));
-        let checks = checks.collect::<PyResult<Vec<(Bytes, u64)>>>()?;
         let operations = operations.iter().map(operation).collect::<PyResult<Vec<_>>>()?;
         let timeout = duration(timeout)?;
         self.call(py, move |client| async move {
-            with_timeout(client, timeout)
-                .commit_scanned(checks, ranges, operations)
-                .await
-                .map(|()| Reply::Nothing)
+            with_timeout(client, timeout).commit_batch(Vec::new(), Vec::new(), operations).await?;
+            Ok(Reply::Nothing)
         })
+    }
+
+    /// Starts a transaction, and returns its first attempt. Does no I/O.
+    fn begin_transaction(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<Attempt> {
+        // A caller may pass what is left of its own deadline. Without time, the first request fails as not applied.
+        let timeout = if timeout.is_some_and(|seconds| seconds <= 0.0) {
+            Some(Duration::ZERO)
+        } else {
+            duration(timeout)?
+        };
+        let (process, client) =
+            self.on_connection(py, |connection| (connection.process(), connection.client().cloned()))?;
+        let client = with_timeout(client.map_err(|error| failure(py, &error))?, timeout);
+        Ok(Attempt::new(process, TransactionAttempt::begin(&client)))
+    }
+
+    /// Adds to a key's value. Returns the sum.
+    fn add(
+        &self,
+        key: &Bound<'_, PyAny>,
+        delta: &Bound<'_, PyAny>,
+        at_least: Option<&Bound<'_, PyAny>>,
+        at_most: Option<&Bound<'_, PyAny>>,
+        timeout: Option<f64>,
+    ) -> PyResult<Call> {
+        let (add, timeout) = (addition(key, delta, at_least, at_most)?, duration(timeout)?);
+        self.call(key.py(), move |client| async move {
+            with_timeout(client, timeout).add_with(add).await.map(|added| Reply::Sum(added.value))
+        })
+    }
+
+    /// Lists the oldest locks. Returns `(locks as dictionaries, unreachable shards, truncated)`.
+    fn list_locks(&self, py: Python<'_>, limit: u32) -> PyResult<Call> {
+        self.call(py, move |client| async move { client.list_locks(limit, None).await.map(Reply::Locks) })
     }
 
     /// Goes over keys in order.

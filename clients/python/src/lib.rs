@@ -7,6 +7,7 @@
 //! | [`call`] | one call: waited for with the GIL released, or run for an asyncio loop |
 //! | [`scan`] | a scan, a few items at a time |
 //! | [`snapshot`] | all shards as of one moment |
+//! | [`transaction`] | one attempt of a transaction |
 //! | [`convert`] | Python's arguments in, Python's values out |
 //! | [`command`] | the command `kritaclient` |
 //!
@@ -21,6 +22,7 @@ mod handle;
 mod process;
 mod scan;
 mod snapshot;
+mod transaction;
 
 use pyo3::prelude::*;
 
@@ -41,6 +43,8 @@ mod native {
     use crate::scan::Scan;
     #[pymodule_export]
     use crate::snapshot::Snapshot;
+    #[pymodule_export]
+    use crate::transaction::Attempt;
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {

@@ -23,10 +23,13 @@ from ._client import KritaClient, Scan, Snapshot
 from ._native import VERSION as __version__  # noqa: N811
 from ._transaction import AsyncTransaction, Transaction
 from ._values import (
+    Add,
     Data,
     Delete,
     Get,
     Item,
+    Lock,
+    LockList,
     MemberHealth,
     Operation,
     Put,
@@ -47,8 +50,8 @@ from .errors import (
     ManyFailed,
     NotAnInteger,
     NotApplied,
-    OutOfBounds,
     OutcomeUnknown,
+    OutOfBounds,
     RequestError,
     SnapshotEnded,
     UnavailableError,
@@ -56,6 +59,7 @@ from .errors import (
 
 __all__ = [
     "AccessError",
+    "Add",
     "AddFailed",
     "AsyncKritaClient",
     "AsyncScan",
@@ -71,6 +75,8 @@ __all__ = [
     "Item",
     "KritaClient",
     "KritaError",
+    "Lock",
+    "LockList",
     "ManyFailed",
     "MemberHealth",
     "NotAnInteger",

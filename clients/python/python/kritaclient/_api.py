@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from . import _calls, _native
-from ._values import Bytes, Consistency, MemberHealth, Operation, Read, Result, Secret, Value
+from ._values import Bytes, Consistency, LockList, MemberHealth, Operation, Read, Result, Secret, Value
 from .errors import OutcomeUnknown
 
 P = ParamSpec("P")
@@ -210,6 +210,30 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
         """Deletes a key and returns whether it existed. Conditions and errors are the same as for :meth:`put`."""
         return await self._run(self._handle.delete(key, if_version, if_value, timeout))
 
+    async def add(
+        self,
+        key: Bytes,
+        delta: int = 1,
+        *,
+        at_least: int | None = None,
+        at_most: int | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Atomically adds to a key's value and returns the sum. The add is applied exactly once.
+
+        The value is a signed 64-bit integer in decimal text, and a missing key counts as 0. Concurrent adds do not
+        conflict. It requires both read and write permission on the key.
+
+        :param delta: the amount to add, which may be negative.
+        :param at_least: fail if the sum is less than this.
+        :param at_most: fail if the sum is greater than this.
+        :raises kritaclient.OutOfBounds: the sum would violate a bound, and nothing was written.
+        :raises kritaclient.IntegerOverflow: the sum does not fit in 64 bits, and nothing was written.
+        :raises kritaclient.NotAnInteger: the key holds something else, and nothing was written.
+        :raises kritaclient.OutcomeUnknown: the add may have been applied, or may still be. See :meth:`settle`.
+        """
+        return await self._run(self._handle.add(key, delta, at_least, at_most, timeout))
+
     async def settle(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
         """Resolves an unknown outcome: ``True`` if the write was applied, ``False`` if it was not and never will be.
 
@@ -270,8 +294,8 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
         :meth:`Result.check`. Keys must be unique.
 
         :param atomic: apply all operations atomically across shards, and raise an error on failure. The batch must
-            contain only writes, whose results then have no versions, or only gets. For writes that depend on reads, use
-            :meth:`transact`.
+            contain only writes, whose results then have no versions or sums, or only gets. For writes that depend
+            on reads, use :meth:`transact`.
         :param timeout: the timeout for each shard. Shards are contacted in parallel, so it roughly bounds the whole
             call.
         """
@@ -279,7 +303,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
         if keys := _calls.keys_read(operations, atomic):
             return _calls.results_read(operations, await self._run(self._handle.get_together(keys, timeout)))
         if atomic:
-            await self._run(self._handle.commit([], [], [operation._native() for operation in operations], timeout))
+            await self._run(self._handle.commit([operation._native() for operation in operations], timeout))
             return [Result(operation) for operation in operations]
         answers = await self._run(self._handle.batch([operation._native() for operation in operations], timeout))
         return _calls.results_of(operations, answers, self._settler)
@@ -320,6 +344,13 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
     async def health(self) -> Sequence[MemberHealth]:
         """Returns the health of every cluster member, including those that do not respond."""
         return _calls.members_of(await self._run(self._handle.health()))
+
+    async def list_locks(self, *, limit: int = 100) -> LockList:
+        """Returns the oldest locks of all shards. It requires the same permission as :meth:`health`.
+
+        :param limit: the maximum number of locks.
+        """
+        return _calls.locks_of(*await self._run(self._handle.list_locks(limit)))
 
 
 class BaseSnapshot(Runner, Generic[ScanT]):

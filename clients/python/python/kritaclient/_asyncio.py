@@ -6,16 +6,14 @@ import asyncio
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
 from types import TracebackType
 from typing import TypeVar
 
 from . import _calls, _native
 from ._api import ClientMethods, SnapshotMethods
-from ._transaction import AsyncTransaction, Attempts
+from ._transaction import AsyncTransaction
 from ._values import Data, Item, ShardVersion
 from ._waiting import is_exiting
-from .errors import ConditionFailed, DeadlineExceeded, KritaError, RequestError
 
 T = TypeVar("T")
 
@@ -76,57 +74,21 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
 
     async def transact(self, body: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: float | None = None) -> T:
         """See :meth:`kritaclient.KritaClient.transact`. Here ``body`` must be an ``async def`` function."""
-        attempts = Attempts(self._handle.timeout if timeout is None else timeout)
-        try:
-            return await self._transact(body, attempts)
-        except DeadlineExceeded as late:
-            if attempts.overtaken is None:
-                raise
-            raise attempts.overtaken from late
-
-    async def _transact(self, body: Callable[[AsyncTransaction], Awaitable[T]], attempts: Attempts) -> T:
-        keys: list[bytes] = []
-        while True:
-            transaction = AsyncTransaction(self, attempts)
-            if keys and attempts.reads_before():
-                # If that is too much for one answer, it goes on piece by piece.
-                with suppress(RequestError):
-                    transaction.begin_with(keys, await self.get_together(keys, timeout=attempts.left()))
+        attempt: _native.Attempt | None = self._handle.begin_transaction(timeout)
+        while attempt is not None:
+            current = attempt
             try:
-                outcome = await transaction._run(body)
-            except Exception as error:
-                if isinstance(error, KritaError) and not isinstance(error, RequestError):
+                result = await AsyncTransaction(self, current)._call(body)
+            except Exception:
+                attempt = await self._run(current.finish(failed=True))
+                if attempt is None:
                     raise
-                overtaken = await self._overtaken(transaction, attempts)
-                if overtaken is None:
-                    raise
-                keys = transaction.read_keys()
-                await asyncio.sleep(attempts.pause(overtaken))
-                continue
-            keys = transaction.read_keys()
-            parts = transaction._parts()
-            if parts is None:
-                return outcome
-            try:
-                await self._run(self._handle.commit(*parts, attempts.left()))
-            except ConditionFailed as failed:
-                await asyncio.sleep(attempts.pause(failed))
             else:
-                return outcome
-
-    async def _overtaken(self, transaction: AsyncTransaction, attempts: Attempts) -> ConditionFailed | None:
-        """See :meth:`kritaclient.KritaClient._overtaken`."""
-        transaction.forget_changes()
-        parts = transaction._parts()
-        if parts is None:
-            return None
-        try:
-            await self._run(self._handle.commit(*parts, attempts.left()))
-        except ConditionFailed as failed:
-            return failed
-        except KritaError:
-            return None
-        return None
+                attempt = await self._run(current.finish(failed=False))
+            finally:
+                # After an interrupt or a cancellation, this releases the attempt's locks.
+                current.abort()
+        return result
 
 
 class AsyncSnapshot(SnapshotMethods["AsyncScan"]):

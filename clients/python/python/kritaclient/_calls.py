@@ -8,7 +8,22 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, SupportsIndex, TypeVar, Union
 
 from . import _native
-from ._values import Bytes, Data, Delete, Get, Item, MemberHealth, Operation, Put, Result, ShardVersion, Value
+from ._values import (
+    Add,
+    Bytes,
+    Data,
+    Delete,
+    Get,
+    Item,
+    Lock,
+    LockList,
+    MemberHealth,
+    Operation,
+    Put,
+    Result,
+    ShardVersion,
+    Value,
+)
 from .errors import KritaError, ManyFailed, OutcomeUnknown, RequestError
 
 T = TypeVar("T")
@@ -16,18 +31,10 @@ T = TypeVar("T")
 #: A file, or the text of it.
 Authority = Union[str, bytes, "os.PathLike[str]"]
 
-#: An operation as the native module takes it.
-NativeOperation = tuple[str, Bytes, Bytes, Union[int, None], Union[Bytes, None]]
-
-#: What a transaction checks of keys and of ranges, and what it changes.
-NativeTransaction = tuple[
-    list[tuple[Bytes, int]], list[tuple[bytes, bytes, list[tuple[bytes, int]]]], list[NativeOperation]
-]
-
 Pairs = Union[Mapping[Any, Bytes], Iterable[tuple[Bytes, Bytes]]]
 
 _STRINGS = (str, bytes, bytearray, memoryview)
-_OPERATIONS = (Put, Delete, Get)
+_OPERATIONS = (Put, Delete, Get, Add)
 
 
 def handle(
@@ -133,7 +140,7 @@ def pairs_of(pairs: Pairs) -> list[tuple[Bytes, Bytes]]:
 
 def operations_of(operations: Iterable[Operation]) -> list[Operation]:
     """Returns the operations of a batch as a list, and rejects anything else."""
-    expected = "operations must be a collection of Put, Delete and Get objects"
+    expected = "operations must be a collection of Put, Delete, Get and Add objects"
     if isinstance(operations, (*_STRINGS, *_OPERATIONS)):
         raise TypeError(f"{expected}, not a single {type(operations).__name__}")
     listed = list(operations)
@@ -204,6 +211,12 @@ def item_of(parts: tuple[bytes, bytes, int]) -> Item:
 def members_of(told: Sequence[dict[str, Any]]) -> list[MemberHealth]:
     """Converts the native health reports."""
     return [MemberHealth(**{**member, "problems": tuple(member.get("problems", ()))}) for member in told]
+
+
+def locks_of(locks: Sequence[dict[str, Any]], unreachable_shards: Sequence[int], truncated: bool) -> LockList:
+    """Converts the native lock listing."""
+    converted = [Lock(**{**lock, "key": None if lock["key"] is None else Data(lock["key"])}) for lock in locks]
+    return LockList(converted, list(unreachable_shards), truncated)
 
 
 def versions_of(scan: _native.Scan) -> dict[int, ShardVersion]:

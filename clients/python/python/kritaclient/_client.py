@@ -5,16 +5,15 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from types import TracebackType
 from typing import TypeVar
 
 from . import _calls, _native
 from ._api import BaseClient, BaseSnapshot, ClientMethods, SnapshotMethods, blocking
-from ._transaction import Attempts, Transaction
+from ._transaction import Transaction
 from ._values import Data, Item, ShardVersion
-from ._waiting import BackgroundCall, is_cooperative, sleep, wait
-from .errors import ConditionFailed, DeadlineExceeded, KritaError, OutcomeUnknown, RequestError
+from ._waiting import BackgroundCall, is_cooperative, wait
+from .errors import OutcomeUnknown
 
 T = TypeVar("T")
 
@@ -91,6 +90,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot"]):
     get = blocking(ClientMethods.get)
     read = blocking(ClientMethods.read)
     delete = blocking(ClientMethods.delete)
+    add = blocking(ClientMethods.add)
     settle = blocking(ClientMethods.settle)
     get_many = blocking(ClientMethods.get_many)
     get_together = blocking(ClientMethods.get_together)
@@ -100,80 +100,48 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot"]):
     rotate_token = blocking(ClientMethods.rotate_token)
     revoke_token = blocking(ClientMethods.revoke_token)
     health = blocking(ClientMethods.health)
+    list_locks = blocking(ClientMethods.list_locks)
 
     def transact(self, body: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
         """Runs ``body`` as a serializable transaction, commits its writes atomically, and returns its result::
 
             def pay(t):
-                ann, bob = t.get_many(['acct/ann', 'acct/bob'])
-                t.put('acct/ann', str(int(ann) - 5))
-                t.put('acct/bob', str(int(bob) + 5))
+                t.add('balance/ann', -5, at_least=0)
+                t.add('balance/shop', 5)
+                t.put('receipt/17', 'paid', if_version=0)
             client.transact(pay)
 
-        Transactions are optimistic: if another client changes something that ``body`` has read, ``body`` runs again. It
-        should therefore have no other side effects. If ``body`` raises, nothing is written and the exception
-        propagates. If the reads that led to the exception were inconsistent, ``body`` runs again instead.
+        If another client changes something that ``body`` has read, ``body`` runs again, so it should have no other side
+        effects. Those later attempts queue for locks instead of conflicting again.
+
+        If ``body`` raises, nothing is written. The exception propagates only if the reads of ``body`` were consistent.
+        Otherwise ``body`` runs again. If the reads cannot be validated, :class:`kritaclient.NotApplied` is raised.
 
         ``body`` must be a regular function, and must not use the transaction after it returns.
 
         :param timeout: the timeout in seconds for all attempts together, including their reads. Default: the client's
             timeout.
-        :raises kritaclient.ConditionFailed: every attempt conflicted with another writer, and nothing was written.
-        :raises kritaclient.OutcomeUnknown: the transaction may have committed, or may still commit.
+        :raises kritaclient.ConditionFailed: a write's condition did not hold, or conflicts used up the time. The
+            message names the key. Nothing was written.
+        :raises kritaclient.AddFailed: an add failed, and nothing was written.
+        :raises kritaclient.OutcomeUnknown: the transaction wrote something, and may have committed or may still commit.
         :raises TypeError: ``body`` is an ``async def`` or a generator function.
         """
-        attempts = Attempts(self._handle.timeout if timeout is None else timeout)
-        try:
-            return self._transact(body, attempts)
-        except DeadlineExceeded as late:
-            if attempts.overtaken is None:
-                raise
-            raise attempts.overtaken from late
-
-    def _transact(self, body: Callable[[Transaction], T], attempts: Attempts) -> T:
-        keys: list[bytes] = []
-        while True:
-            transaction = Transaction(self, attempts)
-            if keys and attempts.reads_before():
-                # If that is too much for one answer, it goes on piece by piece.
-                with suppress(RequestError):
-                    transaction.begin_with(keys, self.get_together(keys, timeout=attempts.left()))
+        attempt: _native.Attempt | None = self._handle.begin_transaction(timeout)
+        while attempt is not None:
+            current = attempt
             try:
-                outcome = transaction._run(body)
-            except Exception as error:
-                # What was asked wrongly may follow from a mixed state, as any other error of the body's own.
-                if isinstance(error, KritaError) and not isinstance(error, RequestError):
+                result = Transaction(self, current)._call(body)
+            except Exception:
+                attempt = self._wait(current.finish(failed=True))
+                if attempt is None:
                     raise
-                failed = self._overtaken(transaction, attempts)
-                if failed is None:
-                    raise
-                keys = transaction.read_keys()
-                sleep(attempts.pause(failed))
-                continue
-            keys = transaction.read_keys()
-            parts = transaction._parts()
-            if parts is None:
-                return outcome
-            try:
-                self._wait(self._handle.commit(*parts, attempts.left()))
-            except ConditionFailed as failed:
-                sleep(attempts.pause(failed))
             else:
-                return outcome
-
-    def _overtaken(self, transaction: Transaction, attempts: Attempts) -> ConditionFailed | None:
-        """Validates the reads of a body that raised. Returns the conflict, if there was one."""
-        transaction.forget_changes()
-        parts = transaction._parts()
-        if parts is None:
-            return None
-        try:
-            wait(self._handle.commit(*parts, attempts.left()))
-        except ConditionFailed as failed:
-            return failed
-        except KritaError:
-            return None
-        return None
+                attempt = self._wait(current.finish(failed=False))
+            finally:
+                # After an interrupt or a cancellation, this releases the attempt's locks.
+                current.abort()
+        return result
 
 
 class Snapshot(BaseSnapshot["Scan"]):

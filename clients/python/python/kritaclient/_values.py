@@ -146,7 +146,24 @@ class Get:
         return ("get", self.key, None, None, None)
 
 
-Operation = Union[Put, Delete, Get]
+@dataclass(frozen=True)
+class Add:
+    """A batch operation that adds to a key's integer value; see :meth:`kritaclient.KritaClient.add`."""
+
+    key: Bytes
+    delta: int = 1
+    #: Fail if the sum is less than this.
+    at_least: int | None = None
+    #: Fail if the sum is greater than this.
+    at_most: int | None = None
+    #: Whether to return the sum. Without the sum and without bounds, an add needs only write permission.
+    return_value: bool = True
+
+    def _native(self) -> tuple[Any, ...]:
+        return ("add", self.key, self.delta, self.at_least, self.at_most, self.return_value)
+
+
+Operation = Union[Put, Delete, Get, Add]
 
 
 @dataclass(frozen=True)
@@ -155,9 +172,9 @@ class Result:
 
     #: The operation.
     operation: Operation
-    #: The value that a get returned. ``None`` if the key does not exist, and for writes.
+    #: The value that a get returned, or the sum of an add as text. ``None`` for a missing key and for other writes.
     value: Value | None = None
-    #: The key's new version after a put, or its current version for a get.
+    #: The key's new version after a put or an add, or its current version for a get.
     version: int | None = None
     #: For a get or a delete, whether the key existed.
     existed: bool | None = None
@@ -201,6 +218,41 @@ class MemberHealth:
     def healthy(self) -> bool:
         """Whether the node is serving, reports no problems, and knows a leader for every shard."""
         return self.state == "serving" and not self.problems and self.shards_with_leader == self.shards_total
+
+
+@dataclass(frozen=True)
+class Lock:
+    """The locks of one transaction on one shard."""
+
+    #: The shard.
+    shard: int
+    #: ``write``, ``read``, ``range``, ``snapshot``, ``for_update``, or ``committed`` for a transaction that has
+    #: committed but not yet finished on all of its shards.
+    kind: str
+    #: The transaction's id.
+    transaction: int
+    #: The shard that coordinates the transaction, or 0 before its commit.
+    coordinator_shard: int
+    #: The age in seconds.
+    age: float
+    #: The first locked key. ``None`` if there is none, or the token may not read it.
+    key: Data | None
+    #: The number of locked keys.
+    keys: int
+    #: The number of requests that wait for these locks.
+    waiters: int
+
+
+@dataclass(frozen=True)
+class LockList:
+    """The result of :meth:`kritaclient.KritaClient.list_locks`."""
+
+    #: The locks, oldest first.
+    locks: list[Lock]
+    #: The shards that did not respond, whose locks are missing.
+    unreachable_shards: list[int]
+    #: Whether more locks exist than the limit allowed.
+    truncated: bool
 
 
 class ShardVersion(NamedTuple):

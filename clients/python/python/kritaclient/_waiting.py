@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import atexit
 import sys
-import time
 from typing import Any, Generic, TypeVar
 
 from . import _native
@@ -41,14 +40,6 @@ def wait(call: _native.Call[T]) -> T:
         background.abort()
         raise
     return background.result()
-
-
-def sleep(seconds: float) -> None:
-    """Sleeps without blocking other greenlets."""
-    if is_cooperative():
-        sys.modules["gevent"].sleep(seconds)
-    else:
-        time.sleep(seconds)
 
 
 def is_cooperative() -> bool:

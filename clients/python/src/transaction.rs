@@ -1,0 +1,120 @@
+//! One attempt of a transaction. Python runs the caller's function; the Rust client decides everything else.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use kritaclient::core::transaction::{FunctionOutcome, Intent};
+use kritaclient::{Read, ScanOptions, TransactionAttempt};
+use pyo3::exceptions::PyRuntimeError;
+use pyo3::prelude::*;
+
+use crate::call::Call;
+use crate::convert::{Reply, addition, condition, data};
+use crate::handle::scan_options;
+use crate::process::{Owned, Process};
+
+/// An attempt, from its start until `finish` or `abort`.
+#[pyclass(frozen, module = "kritaclient._native")]
+pub(crate) struct Attempt {
+    /// `None` once it has ended. Only locked with the GIL held, so a forked child never finds it locked.
+    attempt: Mutex<Option<Owned<TransactionAttempt>>>,
+}
+
+impl Attempt {
+    pub(crate) fn new(process: &'static Process, attempt: TransactionAttempt) -> Self {
+        Self { attempt: Mutex::new(Some(Owned::new(process, attempt))) }
+    }
+
+    fn slot(&self) -> MutexGuard<'_, Option<Owned<TransactionAttempt>>> {
+        self.attempt.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn running(&self) -> PyResult<(&'static Process, TransactionAttempt)> {
+        match &*self.slot() {
+            Some(attempt) if attempt.process().is_this_one() => Ok((attempt.process(), (**attempt).clone())),
+            Some(_) => {
+                Err(PyRuntimeError::new_err("cannot continue a transaction in a forked child process"))
+            }
+            None => Err(PyRuntimeError::new_err("the transaction has ended")),
+        }
+    }
+}
+
+#[pymethods]
+impl Attempt {
+    /// Reads keys. Returns a list of values and `None`.
+    fn get_many(&self, keys: Vec<Bound<'_, PyAny>>, for_update: bool) -> PyResult<Call> {
+        let keys = keys.iter().map(data).collect::<PyResult<Vec<_>>>()?;
+        let intent = if for_update { Intent::Update } else { Intent::Read };
+        let (process, attempt) = self.running()?;
+        Ok(Call::new(process, async move {
+            let entries = attempt.get_many(keys, intent).await?;
+            Ok(Reply::Reads(entries.into_iter().map(|entry| Ok(Read { entry, stale_at: None })).collect()))
+        }))
+    }
+
+    /// Reads a range. Returns a list of `(key, value, version)`.
+    fn scan(
+        &self,
+        prefix: Option<&Bound<'_, PyAny>>,
+        start: Option<&Bound<'_, PyAny>>,
+        end: Option<&Bound<'_, PyAny>>,
+        keys_only: bool,
+        limit: Option<u64>,
+    ) -> PyResult<Call> {
+        let options = ScanOptions { keys_only, limit, ..scan_options(prefix, start, end)? };
+        let (process, attempt) = self.running()?;
+        Ok(Call::new(process, async move { attempt.scan(options).await.map(Reply::Items) }))
+    }
+
+    /// Buffers a put.
+    fn put(
+        &self,
+        key: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+        if_version: Option<u64>,
+        if_value: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<()> {
+        let (key, value, condition) = (data(key)?, data(value)?, condition(if_version, if_value)?);
+        self.running().map(|(_, attempt)| attempt.put(key, value, condition))
+    }
+
+    /// Buffers a delete.
+    fn delete(
+        &self,
+        key: &Bound<'_, PyAny>,
+        if_version: Option<u64>,
+        if_value: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<()> {
+        let (key, condition) = (data(key)?, condition(if_version, if_value)?);
+        self.running().map(|(_, attempt)| attempt.delete(key, condition))
+    }
+
+    /// Buffers an add.
+    fn add(
+        &self,
+        key: &Bound<'_, PyAny>,
+        delta: &Bound<'_, PyAny>,
+        at_least: Option<&Bound<'_, PyAny>>,
+        at_most: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<()> {
+        let add = addition(key, delta, at_least, at_most)?;
+        self.running().map(|(_, attempt)| attempt.add(&add))
+    }
+
+    /// Commits, or only validates the reads if the function failed. Returns the next attempt, or `None` if the
+    /// function's result stands.
+    fn finish(&self, failed: bool) -> PyResult<Call> {
+        let (process, attempt) = self.running()?;
+        self.abort();
+        let outcome = if failed { FunctionOutcome::Failed } else { FunctionOutcome::Returned };
+        Ok(Call::new(process, async move {
+            let next = attempt.finish(outcome).await?;
+            Ok(next.map_or(Reply::Nothing, |next| Reply::Attempt(Self::new(process, next))))
+        }))
+    }
+
+    /// Drops this reference to the transaction. Its locks are released once no call uses it any more.
+    fn abort(&self) {
+        drop(self.slot().take());
+    }
+}
