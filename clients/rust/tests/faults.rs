@@ -7,7 +7,9 @@ mod tunnel;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kritaclient::{Client, Condition, Error, ErrorCode, Operation, OperationOutcome, ScanOptions, v1};
+use kritaclient::{
+    Add, Client, Condition, Error, ErrorCode, Operation, OperationOutcome, ScanOptions, Transaction, v1,
+};
 
 use fake::{Fake, Fault, refusal, session_refusal};
 
@@ -464,4 +466,52 @@ async fn a_connection_is_made_for_whoever_comes_next() {
     cluster.greets.send_replace(true);
     assert_eq!(client.get("k").await, Ok(None));
     assert_eq!(cluster.world().connections, 2, "one to the node, and one to the core that leads");
+}
+
+#[tokio::test]
+async fn failed_add_names_its_key_and_position() {
+    let cluster = Fake::start(1, 1).await;
+    let client = cluster.client().await;
+    cluster.world().always =
+        Some(Fault::Refuse(v1::Error { operation: 1, ..refusal(ErrorCode::OutOfBounds) }));
+    let operations = vec![Operation::put("a", "v").into(), Add::new("n", -1).at_least(0).into()];
+    let batch = client.run_batch(operations.clone()).await.remove(0).unwrap_err();
+    let commit = client.commit_batch(vec![], vec![], operations).await.unwrap_err();
+    for error in [batch, commit] {
+        assert!(matches!(&error, Error::AddFailed { key, operation: 1, .. } if key == "n"), "{error:?}");
+    }
+    assert_eq!(cluster.world().requests.len(), 2, "neither is retried");
+}
+
+#[tokio::test]
+async fn read_only_transaction_whose_validation_is_lost_is_not_unknown() {
+    let cluster = Fake::start(1, 1).await;
+    let client = cluster.client().await;
+    for result in [Ok(()), Err(Error::new(ErrorCode::Internal, "the function's verdict"))] {
+        cluster.world().always = None;
+        let hurried = client.with_timeout(Duration::from_millis(300));
+        let ended = hurried.transact(async |t| {
+            t.get_many(vec!["a".into(), "b".into()]).await?;
+            cluster.world().always = Some(Fault::Close);
+            result.clone()
+        });
+        assert!(matches!(ended.await, Err(Error::Unavailable(_))));
+    }
+}
+
+#[tokio::test]
+async fn one_timeout_covers_all_reads_of_a_transaction() {
+    let cluster = Fake::start(1, 1).await;
+    let client = cluster.client().await.with_timeout(Duration::from_millis(100));
+    // Spawning also checks that the future is `Send`.
+    let ended = tokio::spawn(async move {
+        let read_on = async |t: &mut Transaction| {
+            for number in 0..1_000_000 {
+                t.get(number.to_string()).await?;
+            }
+            Ok(())
+        };
+        client.transact(read_on).await
+    });
+    assert_eq!(ended.await.unwrap().unwrap_err().code(), ErrorCode::DeadlineExceeded);
 }

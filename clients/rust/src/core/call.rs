@@ -25,8 +25,8 @@ const REFUSALS_MAX: u32 = 3;
 /// How fast a cluster takes in large values at the least. The way there has time of its own: see `transport`.
 const STORED_BYTES_PER_MS: u64 = 4 * 1024;
 
-/// After a lock wait has timed out, a call with less time left than this ends. A shorter attempt would probably time out
-/// on the client, and turn a write that is known to be unapplied into an unknown outcome.
+/// After a lock wait has timed out, a call with less time left than this ends. A shorter attempt would probably time
+/// out on the client, and turn a write that is known to be unapplied into an unknown outcome.
 const LOCK_WAIT_MS_MIN: u64 = 500;
 
 /// Follows the name of a contended key in the error of a transaction that ran out of time.

@@ -214,7 +214,7 @@ impl Locks {
         }
     }
 
-    /// Releases the attempt's remaining locks. The next request uses a new owner id, so a late release cannot affect it.
+    /// Releases the attempt's remaining locks. The next attempt has a new owner id, which a late release cannot hit.
     pub(super) fn release(&mut self) {
         let owner = self.current_owner();
         for shard in std::mem::take(&mut self.held).shards {

@@ -65,6 +65,10 @@ const BACKOFF_MS_MAX: u64 = 100;
 /// after a third of its time.
 const CONFLICTS_BEFORE_SNAPSHOT: u32 = 4;
 
+/// A first attempt locks hot keys only in reads of at most this many keys. A larger read is probably a report, which
+/// would delay the writers for nothing.
+const HOT_READ_KEYS_MAX: usize = 16;
+
 /// The inputs that a decision may need.
 #[derive(Debug)]
 pub struct Context<'a> {
@@ -217,7 +221,11 @@ impl Transaction {
     /// Returns the error of a transaction that has run out of time. It names the last conflict, if there was one.
     pub fn timed_out(&self, now: Moment) -> Error {
         self.contention_error(now, "").unwrap_or_else(|| {
-            let message = "the transaction timed out before it could commit: nothing was written";
+            let mut message =
+                "the transaction timed out before it could commit: nothing was written".to_owned();
+            if let Some(key) = self.locks.exclusive_keys().find(|key| self.locks.waited_for(key)) {
+                message += &format!("; {} is contended; {ADD_ADVICE}", Subject::Read(key.clone()));
+            }
             Error::new(ErrorCode::DeadlineExceeded, message)
         })
     }
@@ -243,7 +251,7 @@ impl Transaction {
                 (Intent::Read, Strategy::Prefetch | Strategy::Snapshot) => continue,
                 (Intent::Read, Strategy::Lock) => self.lock_mode(key),
                 (Intent::Read, Strategy::Optimistic) => {
-                    if !context.hot_keys.should_lock(key, context.now) {
+                    if keys.len() > HOT_READ_KEYS_MAX || !context.hot_keys.should_lock(key, context.now) {
                         continue;
                     }
                     LockMode::Exclusive

@@ -343,6 +343,17 @@ fn timeout_names_the_contended_key_and_suggests_add() {
 }
 
 #[test]
+fn timeout_after_a_lock_wait_names_the_key() {
+    let mut driver = Driver::new();
+    driver.read("x", Intent::Update).unwrap();
+    driver.now = Moment(TIMEOUT_MS);
+    driver.put("x");
+    driver.returns();
+    driver.expect(&["lock x", "release", "DEADLINE_EXCEEDED"]);
+    assert!(driver.error().to_string().contains("key \"x\" is contended"));
+}
+
+#[test]
 fn lock_timeout_after_a_conflict_names_the_key() {
     let mut driver = Driver::after_conflict();
     driver.reject(ErrorCode::DeadlineExceeded, 0);
@@ -459,6 +470,16 @@ fn hot_key_is_locked_from_the_first_attempt_for_a_while() {
         driver.get("x");
         driver.expect(expected);
     }
+}
+
+#[test]
+fn large_read_does_not_lock_hot_keys() {
+    let mut driver = Driver::after_conflict();
+    driver.restart();
+    let keys: Vec<_> =
+        (0..HOT_READ_KEYS_MAX).map(|number| number.to_string().into()).chain([bytes("x")]).collect();
+    let mut plan = driver.decide(|t, context| t.plan_get(0, &keys, Intent::Read, context)).unwrap();
+    assert_eq!(driver.decide(|t, context| t.next_lock(0, &mut plan, context)), Ok(None));
 }
 
 #[test]
