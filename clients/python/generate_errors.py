@@ -54,7 +54,10 @@ the deadline whether the write was applied. The client retries internally, and r
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, cast
+
+if TYPE_CHECKING:
+    from ._values import Data
 
 
 class KritaError(Exception):
@@ -107,8 +110,8 @@ ADD = '''
         self, message: str = "", *, retry_after: float | None = None, key: bytes = b"", operation: int = 0
     ) -> None:
         super().__init__(message, retry_after=retry_after)
-        #: The key of the add. It compares equal to a ``str``, like every :class:`kritaclient.Data`.
-        self.key = key
+        #: The key of the add.
+        self.key = cast("Data", key)
         #: The zero-based index of the add in a batch.
         self.operation = operation
 '''

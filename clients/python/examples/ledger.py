@@ -15,7 +15,7 @@ import threading
 import time
 from functools import partial
 
-from kritaclient import KritaClient, NotApplied, OutcomeUnknown, Transaction
+from kritaclient import KritaClient, NotApplied, OutcomeUnknown, OutOfBounds, Transaction
 
 ACCOUNTS = [f"ledger/{name}" for name in ("ann", "bob", "eve", "joe", "kim", "lea", "max", "zoe")]
 COINS = 1000
@@ -28,14 +28,10 @@ def open_accounts(t: Transaction) -> None:
         t.put(account, str(COINS))
 
 
-def pay(t: Transaction, payer: str, payee: str, amount: int) -> bool:
-    """Transfers money if the payer has enough. Either both accounts change or neither does."""
-    has, gets = (int(found or 0) for found in t.get_many([payer, payee]))
-    if has < amount:
-        return False
-    t.put(payer, str(has - amount))
-    t.put(payee, str(gets + amount))
-    return True
+def pay(t: Transaction, payer: str, payee: str, amount: int) -> None:
+    """Transfers money if the payer has enough. It reads nothing, so it never conflicts with another payment."""
+    t.add(payer, -amount, at_least=0)
+    t.add(payee, amount)
 
 
 def report(t: Transaction) -> int:
@@ -63,7 +59,11 @@ def main() -> None:
                 payer, payee = random.sample(ACCOUNTS, 2)
                 amount = random.randint(1, 50)
                 try:
-                    payments[number] += client.transact(partial(pay, payer=payer, payee=payee, amount=amount))
+                    client.transact(partial(pay, payer=payer, payee=payee, amount=amount))
+                    payments[number] += 1
+                except OutOfBounds:
+                    # The payer has too little money, and neither account has changed.
+                    continue
                 except (NotApplied, OutcomeUnknown) as error:
                     # A node has failed. The payment was applied atomically or not at all.
                     print(f"payment failed: {error}")

@@ -17,6 +17,7 @@ Body = Callable[[Any], Any]
 USES: dict[str, Body] = {
     "put": lambda t: t.put("py/late", "v"),
     "delete": lambda t: t.delete("py/late"),
+    "add": lambda t: t.add("py/late"),
     "get": lambda t: t.get("py/late"),
     "get_many": lambda t: t.get_many([]),
     "scan": lambda t: t.scan("py/late"),

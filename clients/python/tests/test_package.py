@@ -9,6 +9,7 @@ import pickle
 import re
 import subprocess
 import sys
+import typing
 from importlib import metadata
 from pathlib import Path
 
@@ -48,6 +49,9 @@ def test_what_is_handed_out_can_be_copied_and_sent_to_other_processes() -> None:
         *(kritaclient.Delete("k", if_version=7), kritaclient.Get("k"), kritaclient.Result(put, error=failed)),
         *(kritaclient.MemberHealth("n1", "n1:8080", error=failed), kritaclient.ShardVersion(7, value, True, False)),
     ]
+    lock = kritaclient.Lock(1, "write", 7, 2, 0.5, kritaclient.Data(b"k"), 1, 0)
+    made += [lock, kritaclient.LockList([lock], [3], False), kritaclient.Add("k", 2, at_least=0)]
+    made.append(errors.OutOfBounds("why", key=kritaclient.Data(b"k"), operation=3))
     public = {member for member in vars(kritaclient).values() if inspect.isclass(member)}
     classes = {member for member in vars(errors).values() if inspect.isclass(member)}
     of_errors = {member for member in classes if issubclass(member, KritaError)}
@@ -109,6 +113,13 @@ def test_both_clients_have_the_same_documented_calls() -> None:
     for name, signature in blocking.items():
         assert list(signature.parameters) == list(asynchronous[name].parameters), name
     assert inspect.signature(KritaClient).parameters == inspect.signature(AsyncKritaClient).parameters
+
+
+def test_blocking_methods_are_typed_and_not_coroutines() -> None:
+    assert inspect.signature(KritaClient.put) == inspect.signature(AsyncKritaClient.put)
+    assert typing.get_type_hints(KritaClient.put)["return"] is int
+    assert inspect.iscoroutinefunction(AsyncKritaClient.put)
+    assert not inspect.iscoroutinefunction(inspect.unwrap(KritaClient.put))
 
 
 def test_everything_public_is_documented() -> None:

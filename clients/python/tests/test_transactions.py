@@ -6,6 +6,7 @@ import asyncio
 import pickle
 import threading
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -18,6 +19,7 @@ from kritaclient import (
     KritaClient,
     KritaError,
     ManyFailed,
+    NotApplied,
     OutcomeUnknown,
     Put,
     RequestError,
@@ -26,7 +28,6 @@ from kritaclient import (
     UnavailableError,
     Value,
 )
-from kritaclient._transaction import Attempts, Draft
 from kritaclient.errors import DeadlineExceeded
 
 
@@ -80,15 +81,6 @@ def test_a_transaction_sees_its_own_changes(client: KritaClient, prefix: str) ->
     with pytest.raises(KeyError):
         client.transact(give_up)
     assert client.get(a) == "1"
-
-
-def test_of_reads_side_by_side_the_first_counts() -> None:
-    draft = Draft()
-    draft.was_read([b"rate", b"absent"], [Value("1", 5), None])
-    draft.was_read([b"rate", b"absent"], [Value("2", 7), Value("3", 8)])
-    assert [draft.known(key) for key in (b"rate", b"absent")] == [(True, "1"), (True, None)]
-    parts = draft._parts()
-    assert parts is not None and parts[0] == [(b"rate", 5), (b"absent", 0)]
 
 
 def test_reading_more_than_one_answer_holds_comes_to_its_end(client: KritaClient, prefix: str) -> None:
@@ -226,17 +218,42 @@ def test_a_transaction_keeps_to_its_time(silent_port: int) -> None:
             with pytest.raises(UnavailableError):
                 await asyncio.wait_for(client.transact(body, timeout=0.1), 60)
 
-        async def look(t: AsyncTransaction) -> float:
-            return t._attempts.left()
-
-        assert 10 < await client.transact(look) <= 600, "the client's own, where nothing else is said"
-
     asyncio.run(main())
-    attempts = Attempts(0.0)
+
+
+def test_failed_read_of_many_keys_is_not_applied(silent_port: int) -> None:
+    async def read(t: AsyncTransaction) -> None:
+        await t.get_many(["a", "b"])
+
+    with pytest.raises(NotApplied):
+        asyncio.run(AsyncKritaClient(host="127.0.0.1", port=silent_port).transact(read, timeout=0.1))
+
+
+@pytest.mark.parametrize("error", [KeyError("torn"), UnavailableError("torn")])
+def test_exception_does_not_escape_if_reads_cannot_be_validated(
+    client: KritaClient, prefix: str, error: Exception
+) -> None:
+    def body(t: Transaction) -> None:
+        t.get_many([prefix + "a", prefix + "b"])
+        # Reads until the transaction's deadline has passed.
+        with suppress(NotApplied):
+            for number in range(1_000_000):
+                t.get(f"{prefix}{number}")
+        raise error
+
+    with pytest.raises(NotApplied) as raised:
+        client.transact(body, timeout=0.2)
+    assert raised.value is not error
+
+
+def test_transaction_without_time_is_not_applied(client: KritaClient, prefix: str) -> None:
     with pytest.raises(DeadlineExceeded):
-        attempts.left()
-    with pytest.raises(ConditionFailed):
-        attempts.pause(ConditionFailed("somebody was faster"))
+        client.transact(lambda t: t.put(prefix, "v"), timeout=0)
+
+
+def test_stop_iteration_of_the_function_is_not_converted(client: KritaClient) -> None:
+    with pytest.raises(StopIteration):
+        client.transact(lambda t: next(iter(())))
 
 
 def test_asyncio_has_the_same(prefix: str) -> None:
