@@ -3,7 +3,8 @@
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 
 use krita_tests::process::Cluster;
-use kritaclient::{Bytes, Condition, Error, Operation, Options, Result, ScanOptions, blocking::Client};
+use kritaclient::blocking::Client;
+use kritaclient::{Add, Bytes, Condition, Error, ErrorCode, Operation, Options, Result, ScanOptions};
 
 use crate::desk::{blocks, document};
 
@@ -23,6 +24,19 @@ fn transfer(client: &Client, amount: i64) -> Result<()> {
         t.put("acct/bob", (bob + amount).to_string());
         Ok(())
     })
+}
+
+fn pay(client: &Client, receipt: &'static str, amount: i64) -> Result<bool> {
+    let paid = client.transact(|t| {
+        t.add_with(Add::new("acct/bob", -amount).at_least(0));
+        t.add("acct/shop", amount);
+        t.put_if(receipt, "paid", Condition::IfVersion(0));
+        Ok(())
+    });
+    match paid {
+        Err(error) if error.code() == ErrorCode::OutOfBounds => Ok(false),
+        paid => paid.map(|()| true),
+    }
 }
 
 fn increment(client: &Client, key: &'static str) -> Result<i64> {
@@ -51,6 +65,7 @@ fn the_rust_examples_run() {
     let client = Client::connect(cluster.client_options()).unwrap();
     transfer(&client, 5).unwrap();
     assert_eq!(client.get("acct/bob").unwrap().unwrap().value, "5");
+    assert_eq!([pay(&client, "receipt/1", 4).unwrap(), pay(&client, "receipt/2", 4).unwrap()], [true, false]);
     assert_eq!([increment(&client, "counter").unwrap(), increment(&client, "counter").unwrap()], [1, 2]);
     assert_eq!(restock(&client).unwrap(), 3);
 
