@@ -1,5 +1,5 @@
-//! How a node is, in words that people read and programs go by: what a node says in `NodeStatusReply`, and what clients
-//! look for there.
+//! A node's condition in `NodeStatusReply`: the text that people and released programs read, and the fields that
+//! current programs use instead.
 
 use std::fmt::Display;
 
@@ -30,11 +30,30 @@ pub fn cut_off(peer: &v1::PeerStatus) -> String {
     format!("cannot talk to {} at {}: ", peer.node_id, peer.address)
 }
 
-/// Whether a node tells of all that it has, on each of its cores. One that has just joined may have nothing.
+/// Whether a node's status lists all of its replicas. A node that has just joined may have none.
 pub fn has_opened_all(node: &v1::NodeStatusReply) -> bool {
-    let is_missing = |problem: &String| problem.contains(SILENT) || problem.contains(NOT_OPEN);
-    [SERVING, ELECTING, WAITING].iter().any(|state| node.state.starts_with(state))
-        && !node.problems.iter().any(is_missing)
+    of(node).reports_all_replicas
+}
+
+/// Returns the condition of a node of any release.
+pub fn of(node: &v1::NodeStatusReply) -> v1::NodeCondition {
+    node.condition.clone().unwrap_or_else(|| of_earlier_release(node))
+}
+
+/// Compatibility: release 68267a6 and earlier send their condition only as text.
+fn of_earlier_release(node: &v1::NodeStatusReply) -> v1::NodeCondition {
+    let is_running = [SERVING, ELECTING, WAITING].iter().any(|state| node.state.starts_with(state));
+    let lacks_a_core =
+        node.problems.iter().any(|problem| problem.contains(SILENT) || problem.contains(NOT_OPEN));
+    let peer_problems = node.problems.iter().filter_map(|problem| {
+        let peer = node.peers.iter().find(|peer| problem.starts_with(&cut_off(peer)))?;
+        Some(v1::PeerProblem { node_number: peer.node_number, problem: problem.clone() })
+    });
+    v1::NodeCondition {
+        reports_all_replicas: is_running && !lacks_a_core,
+        removed: node.state.starts_with("removed"),
+        peer_problems: peer_problems.collect(),
+    }
 }
 
 #[cfg(test)]
@@ -52,7 +71,18 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_opens_its_logs_must_be_waited_for() {
+    fn fields_take_precedence_over_text() {
+        let node = |state: &str, reports_all_replicas| v1::NodeStatusReply {
+            state: state.to_owned(),
+            condition: Some(v1::NodeCondition { reports_all_replicas, ..Default::default() }),
+            ..Default::default()
+        };
+        assert!(has_opened_all(&node("reworded", true)));
+        assert!(!has_opened_all(&node(SERVING, false)));
+    }
+
+    #[test]
+    fn earlier_release_is_judged_by_its_text() {
         let node = |state: &str, problem: String| v1::NodeStatusReply {
             state: state.to_owned(),
             problems: vec![problem],

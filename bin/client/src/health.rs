@@ -54,8 +54,10 @@ fn settle(member: &mut MemberHealth, lost: &[MemberHealth]) {
     let Ok(status) = &mut member.status else { return };
     let is_lost = |number: u32| lost.iter().any(|it| it.node_number == number);
     let peers = status.peers.iter().filter(|peer| !peer.connected && is_lost(peer.node_number));
-    let excused: Vec<String> = peers.map(condition::cut_off).collect();
-    status.problems.retain(|problem| !excused.iter().any(|start| problem.starts_with(start)));
+    let excused: Vec<u32> = peers.map(|peer| peer.node_number).collect();
+    let mut peer_problems = condition::of(status).peer_problems;
+    peer_problems.retain(|it| excused.contains(&it.node_number));
+    status.problems.retain(|problem| peer_problems.iter().all(|it| it.problem != *problem));
 }
 
 fn ask_each(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failure> {

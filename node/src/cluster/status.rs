@@ -119,6 +119,7 @@ impl<R: Runtime> StatusReporter<R> {
                 cores.query_core(core, NodeRequest::CoreStatus { shards }).await;
             let Some(part) = part else {
                 status.problems.push(condition::silent(core));
+                status.condition.get_or_insert_default().reports_all_replicas = false;
                 continue;
             };
             if part.state != condition::SERVING {
@@ -158,6 +159,12 @@ impl<R: Runtime> StatusReporter<R> {
             cores: u32::from(self.cores),
             uptime_ms: now.since(self.node.started_at()).as_millis() as u64,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            condition: Some(v1::NodeCondition {
+                reports_all_replicas: self.replicas.status().state == condition::SERVING
+                    && !self.lifecycle.is_stopping(),
+                removed: self.replicas.status().is_removed,
+                peer_problems: Vec::new(),
+            }),
             ..Default::default()
         };
         let Some(serving) = guard.as_ref() else {
@@ -170,8 +177,16 @@ impl<R: Runtime> StatusReporter<R> {
         reply.node = Some(serving.cluster.identity());
         reply.peers = serving.cluster.others().map(|member| self.peer_status(&member)).collect();
         let disconnected = reply.peers.iter().filter(|peer| !peer.connected);
-        reply.problems =
-            disconnected.map(|peer| format!("{}{}", condition::cut_off(peer), peer.problem)).collect();
+        for peer in disconnected {
+            let (node_number, problem) =
+                (peer.node_number, format!("{}{}", condition::cut_off(peer), peer.problem));
+            reply.problems.push(problem.clone());
+            reply
+                .condition
+                .get_or_insert_default()
+                .peer_problems
+                .push(v1::PeerProblem { node_number, problem });
+        }
         if self.peers.own_room().is_full() {
             reply.problems.push("the disk is full: puts are rejected".to_owned());
         }
@@ -299,6 +314,7 @@ fn shard_status<R: Runtime>(core: CoreId, replica: &Replica<R>, copies: Copies) 
         last_term: status.last_term.0,
         replica_id: replica.id().0,
         suspect: status.suspect.is_some(),
+        repair_source: replica.repair_source() as i32,
         copies: copies.current,
         copies_wanted: copies.wanted,
         needed_nodes: copies.needed_nodes,
@@ -315,6 +331,14 @@ fn merge(status: &mut v1::NodeStatusReply, part: v1::NodeStatusReply) {
     status.slow_requests.extend(part.slow_requests);
     status.hot_keys.extend(part.hot_keys);
     status.problems.extend(part.problems);
+    let (condition, other) = (status.condition.get_or_insert_default(), part.condition.unwrap_or_default());
+    condition.reports_all_replicas &= other.reports_all_replicas;
+    condition.removed |= other.removed;
+    for problem in other.peer_problems {
+        if !condition.peer_problems.contains(&problem) {
+            condition.peer_problems.push(problem);
+        }
+    }
     status.storage = Some(merge_storage(status.storage.unwrap_or_default(), part.storage));
 }
 

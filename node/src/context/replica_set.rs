@@ -45,6 +45,8 @@ pub(crate) struct ServingStatus {
     pub(crate) state: String,
     /// Which peers the node cannot reach while it bootstraps, and why.
     pub(crate) problems: Vec<String>,
+    /// The cluster has removed this node.
+    pub(crate) is_removed: bool,
 }
 
 impl<R: Runtime> ReplicaSet<R> {
@@ -54,7 +56,11 @@ impl<R: Runtime> ReplicaSet<R> {
             serving: RefCell::new(None),
             dirty: RefCell::default(),
             round: Notify::new(),
-            status: RefCell::new(ServingStatus { state: "starting".to_owned(), problems: Vec::new() }),
+            status: RefCell::new(ServingStatus {
+                state: "starting".to_owned(),
+                problems: Vec::new(),
+                is_removed: false,
+            }),
         }
     }
 
@@ -147,7 +153,12 @@ impl<R: Runtime> ReplicaSet<R> {
     }
 
     pub(crate) fn set_status(&self, state: String, problems: Vec<String>) {
-        *self.status.borrow_mut() = ServingStatus { state, problems };
+        let status = &mut *self.status.borrow_mut();
+        (status.state, status.problems) = (state, problems);
+    }
+
+    pub(crate) fn mark_node_removed(&self) {
+        self.status.borrow_mut().is_removed = true;
     }
 
     /// The error for a request that arrives while the core does not serve.

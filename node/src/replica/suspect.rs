@@ -6,6 +6,7 @@
 //!
 //! The mark is stored with the shard, so that it survives a restart. `replication::suspects` writes it.
 
+use krita_proto::v1::RepairSource;
 use krita_raft::{Suspicion, Time};
 use krita_runtime::Runtime;
 
@@ -180,6 +181,16 @@ impl<R: Runtime> Replica<R> {
     pub(crate) fn log_data_loss(&self) {
         let Some(problem) = self.data_loss() else { return };
         tracing::error!(shard = self.shard, "{problem}");
+    }
+
+    /// Where the replica's repair must come from, for the node's status.
+    pub(crate) fn repair_source(&self) -> RepairSource {
+        match self.lifecycle.suspect_mark() {
+            None => RepairSource::Unspecified,
+            Some(_) if self.is_alone() => RepairSource::Backup,
+            Some(mark) if mark.is_quarantined() => RepairSource::Snapshot,
+            Some(_) => RepairSource::Log,
+        }
     }
 
     /// A line for the node's status, if the replica is suspect.

@@ -63,6 +63,7 @@ impl<R: Runtime> NodeRemoval<R> {
             replica.stop(reason.clone());
         }
         drop(guard);
+        self.replicas.mark_node_removed();
         self.replicas.set_status(reason.clone(), Vec::new());
         if self.node.is_first_core() {
             let (runtime, path) =
@@ -87,6 +88,7 @@ impl<R: Runtime> NodeRemoval<R> {
             Err(error) => return Err(NodeFailure(format!("cannot read {}: {error}", path.display()))),
         };
         tracing::error!("{reason}");
+        self.replicas.mark_node_removed();
         Ok(Some(reason))
     }
 }

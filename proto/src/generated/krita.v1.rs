@@ -1102,6 +1102,29 @@ pub struct NodeStatusReply {
     /// Whether the node has loaded its current configuration files.
     #[prost(message, optional, tag = "18")]
     pub config: ::core::option::Option<ConfigStatus>,
+    /// Facts that `state` and `problems` give only as text. Not set by nodes of earlier releases.
+    #[prost(message, optional, tag = "19")]
+    pub condition: ::core::option::Option<NodeCondition>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeCondition {
+    /// The node is running as a member, and all of its cores have opened their logs and responded. Otherwise `shards`
+    /// may be incomplete.
+    #[prost(bool, tag = "1")]
+    pub reports_all_replicas: bool,
+    /// The node was removed from the cluster.
+    #[prost(bool, tag = "2")]
+    pub removed: bool,
+    /// The entries of `problems` that report an unreachable peer.
+    #[prost(message, repeated, tag = "3")]
+    pub peer_problems: ::prost::alloc::vec::Vec<PeerProblem>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerProblem {
+    #[prost(uint32, tag = "1")]
+    pub node_number: u32,
+    #[prost(string, tag = "2")]
+    pub problem: ::prost::alloc::string::String,
 }
 /// The reload status of a running node's configuration files.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1247,6 +1270,9 @@ pub struct ShardStatus {
     /// Nodes whose failure alone would currently make the shard unavailable.
     #[prost(uint32, repeated, tag = "18")]
     pub needed_nodes: ::prost::alloc::vec::Vec<u32>,
+    /// Where the repair of a suspect replica must come from.
+    #[prost(enumeration = "RepairSource", tag = "19")]
+    pub repair_source: i32,
 }
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -1431,6 +1457,42 @@ impl OrderOutcome {
             "ORDER_OUTCOME_MISMATCH" => Some(Self::Mismatch),
             "ORDER_OUTCOME_TOO_MANY" => Some(Self::TooMany),
             "ORDER_OUTCOME_NODE_UNKNOWN" => Some(Self::NodeUnknown),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RepairSource {
+    /// The replica needs no repair, or the node is of an earlier release.
+    Unspecified = 0,
+    /// The leader's log.
+    Log = 1,
+    /// A Raft snapshot, because the replica's state is corrupt.
+    Snapshot = 2,
+    /// A backup, because the shard has no other replica.
+    Backup = 3,
+}
+impl RepairSource {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REPAIR_SOURCE_UNSPECIFIED",
+            Self::Log => "REPAIR_SOURCE_LOG",
+            Self::Snapshot => "REPAIR_SOURCE_SNAPSHOT",
+            Self::Backup => "REPAIR_SOURCE_BACKUP",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REPAIR_SOURCE_UNSPECIFIED" => Some(Self::Unspecified),
+            "REPAIR_SOURCE_LOG" => Some(Self::Log),
+            "REPAIR_SOURCE_SNAPSHOT" => Some(Self::Snapshot),
+            "REPAIR_SOURCE_BACKUP" => Some(Self::Backup),
             _ => None,
         }
     }

@@ -71,14 +71,16 @@ pub(crate) async fn ask_everybody(
     }
 }
 
+/// The number of a node's replicas that wait for a repair from their leaders.
+pub(crate) fn replicas_awaiting_repair(status: &v1::NodeStatusReply) -> usize {
+    let sources = status.shards.iter().map(v1::ShardStatus::repair_source);
+    sources.filter(|source| matches!(source, v1::RepairSource::Log | v1::RepairSource::Snapshot)).count()
+}
+
 /// What keeps the replicas from being equal and whole, if anything does.
 pub(crate) fn difference(statuses: &Statuses) -> Option<String> {
-    let problems =
-        statuses.iter().flat_map(|(node, status)| status.problems.iter().map(move |text| (node, text)));
-    for (node, problem) in problems {
-        if problem.contains("suspect") {
-            return Some(format!("node {}: {problem}", node + 1));
-        }
+    if let Some((node, status)) = statuses.iter().find(|(_, status)| replicas_awaiting_repair(status) > 0) {
+        return Some(format!("node {}: {}", node + 1, status.problems.join("; ")));
     }
     let mut by_shard: BTreeMap<u32, Vec<(usize, &v1::ShardStatus)>> = BTreeMap::new();
     for (node, status) in statuses {

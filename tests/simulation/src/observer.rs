@@ -57,9 +57,7 @@ impl Observed {
                 }
             }
             // A replica that knows its state to be damaged says so, and serves and counts nothing until it has another.
-            let is_damaged =
-                format!("shard {} is suspect and is waiting for repair from a snapshot", shard.shard);
-            if status.problems.iter().any(|problem| problem.contains(&is_damaged)) {
+            if shard.repair_source() == v1::RepairSource::Snapshot {
                 continue;
             }
             let here = (shard.state_hash, node);

@@ -374,7 +374,7 @@ impl Operator {
     }
 
     fn is_removed(&self, machine: usize) -> bool {
-        self.site.status(machine).is_some_and(|status| status.state.starts_with("removed"))
+        self.site.status(machine).is_some_and(|status| krita_proto::condition::of(&status).removed)
     }
 
     /// Lets time pass, and looks whether anything is wrong meanwhile.

@@ -466,8 +466,7 @@ impl World {
 
     /// How many replicas of a node say that they are suspect.
     fn suspects(&mut self, position: usize) -> usize {
-        let problems = self.status_of(position).map(|status| status.problems).unwrap_or_default();
-        problems.iter().filter(|problem| problem.contains("is suspect")).count()
+        self.status_of(position).map_or(0, |status| checks::replicas_awaiting_repair(&status))
     }
 
     /// What a node says of itself, if it answers.
