@@ -23,7 +23,7 @@ use crate::server::executor::{Executor, decode_reply};
 const ROWS_DEFAULT: u32 = 100;
 
 /// The maximum number of rows, of a response and from one shard.
-const ROWS_MAX: u32 = 1_000;
+pub(super) const ROWS_MAX: u32 = 1_000;
 
 const SHARDS_AT_ONCE: usize = 128;
 

@@ -3,6 +3,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
 
+mod contention;
 mod document;
 
 use std::collections::BTreeSet;
@@ -33,6 +34,17 @@ fn rest_keeps_its_promises() {
         scans_page_in_order_under_writes(&nodes);
         scans_never_go_back(&nodes);
         batches_answer_each_operation(&nodes);
+        contention::add_returns_the_sum(&nodes);
+        contention::retried_add_applies_once(&nodes);
+        contention::failed_adds_name_the_key(&nodes);
+        contention::sums_and_bounds_need_the_read_permission(&cluster, &nodes);
+        contention::plain_batch_returns_the_requested_sums(&nodes);
+        contention::payment_is_one_request(&nodes);
+        contention::lock_holder_commits_before_a_waiting_write(&nodes);
+        contention::lock_wait_timeout_names_the_key(&nodes);
+        contention::release_ends_a_lock(&nodes);
+        contention::range_can_be_locked_without_keys(&nodes);
+        contention::misplaced_options_are_rejected(&nodes);
         bad_input_is_told_and_disturbs_nobody(&nodes);
         strangers_are_refused_and_learn_nothing(&nodes);
         the_cluster_is_shown(&nodes);

@@ -1,27 +1,106 @@
-//! Many operations in one request, each answered by its own result. How they are cut into batches of shards, and sent,
-//! stands in `batching`.
+//! `/v1/batch`: several operations in one request, each with its own result. `batching` splits them by shard and
+//! executes them.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use bytes::Bytes;
 use krita_net::http::{Done, IncomingBody, OutgoingBody, Response, StatusCode};
-use krita_proto::routing::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX};
-use krita_proto::v1;
+use krita_proto::routing::KEY_BYTES_MAX;
+use krita_proto::v1::key_outcome::Outcome;
+use krita_proto::{counter, v1};
 use krita_runtime::Runtime;
 
 use super::bodies::batch::{BatchBody, BatchResults, OperationResult, Shard};
 use super::bodies::kv::Version;
-use super::kv::{JSON_BODY_BYTES_MAX, collect, require_json};
+use super::kv::{JSON_BODY_BYTES_MAX, parse_json, require_json};
 use super::refusal::Refusal;
-use super::{Call, answer, bodies, conditions};
+use super::{Call, answer, conditions};
 use crate::base::failure::Failure;
 use crate::server::batching;
 use crate::server::gateway::Gateway;
+
+/// `POST /v1/batch`.
+pub(crate) async fn batch<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    // 415 takes precedence over errors in the other headers and the query.
+    require_json(call.headers)?;
+    let request = v1::KeyBatch {
+        request_id: conditions::request_id(call.headers)?,
+        timeout_ms: call.query.timeout_ms()?,
+        consistency: call.query.consistency()? as i32,
+        ..parse_json::<BatchBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire()?
+    };
+    let operations = Operations::validate(&request)?;
+    let reply = batching::batch(gateway, &call.caller, request, None).await;
+    let reply = reply.map_err(|failure| operations.refusal(failure))?;
+    let results = operations.results(&reply.outcomes);
+    let mut response = answer::json(status(results.complete), &results);
+    if operations.0.iter().any(|(kind, _)| *kind != ResultKind::Get) {
+        response.extensions_mut().insert(Done);
+    }
+    Ok(response)
+}
+
+/// 200 if every operation succeeded, otherwise 207.
+pub(super) fn status(is_complete: bool) -> StatusCode {
+    if is_complete { StatusCode::OK } else { StatusCode::MULTI_STATUS }
+}
+
+/// The kind and key of each operation of a request, which are needed to interpret the reply.
+pub(super) struct Operations(Vec<(ResultKind, Option<Bytes>)>);
+
+impl Operations {
+    /// Validates the keys before any shard executes its part, so that a malformed request changes nothing.
+    pub(super) fn validate(request: &v1::KeyBatch) -> Result<Self, Refusal> {
+        let mut keys = BTreeSet::new();
+        for (position, operation) in request.operations.iter().enumerate() {
+            let Some(key) = operation.key() else { continue };
+            if key.is_empty() || key.len() > KEY_BYTES_MAX {
+                let message = format!("a key must be 1 to {KEY_BYTES_MAX} bytes, not {}", key.len());
+                return Err(Refusal::invalid_at(position, message));
+            }
+            if !keys.insert(key) {
+                return Err(Refusal::invalid_at(position, "a batch must not contain the same key twice"));
+            }
+        }
+        let summary =
+            |operation: &v1::Operation| (ResultKind::of(operation, request.atomic), operation.key().cloned());
+        Ok(Self(request.operations.iter().map(summary).collect()))
+    }
+
+    /// The error for a failure of the request or of one shard's part.
+    pub(super) fn refusal(&self, failure: Failure) -> Refusal {
+        Refusal::naming_key(failure, |position| self.0.get(position)?.1.clone())
+    }
+
+    /// One result per operation.
+    pub(super) fn results<'a>(&self, outcomes: &'a [v1::KeyOutcome]) -> BatchResults<'a> {
+        let results = self.0.iter().zip(outcomes).map(|((kind, _), outcome)| self.result(*kind, outcome));
+        let results: Vec<_> = results.collect();
+        let complete = !results.iter().any(|result| matches!(result, OperationResult::Failed { .. }));
+        BatchResults { complete, results }
+    }
+
+    fn result<'a>(&self, kind: ResultKind, outcome: &'a v1::KeyOutcome) -> OperationResult<'a> {
+        let failure = match &outcome.outcome {
+            Some(Outcome::Result(result)) => return kind.success(outcome, result),
+            Some(Outcome::Error(error)) => Failure::from_wire(error.clone()),
+            // The shard returned fewer results than it received operations.
+            None => Failure::unknown_outcome("the shard returned no result for this operation"),
+        };
+        OperationResult::Failed { shard: Shard(outcome.shard), error: self.refusal(failure).detail() }
+    }
+}
 
 /// Which kind of result an operation has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ResultKind {
     Put,
+    Add,
     Delete,
     Get,
     /// A write or a check in an atomic batch: the result says only that it was committed.
@@ -32,105 +111,58 @@ impl ResultKind {
     fn of(operation: &v1::Operation, is_atomic: bool) -> Self {
         use v1::operation::Operation as Kind;
         match operation.operation {
-            Some(Kind::Put(_) | Kind::Add(_)) if !is_atomic => Self::Put,
+            Some(Kind::Put(_)) if !is_atomic => Self::Put,
+            Some(Kind::Add(_)) if !is_atomic => Self::Add,
             Some(Kind::Delete(_)) if !is_atomic => Self::Delete,
-            Some(Kind::Put(_) | Kind::Delete(_) | Kind::Add(_) | Kind::Check(_) | Kind::CheckRange(_)) => {
+            Some(Kind::Put(_) | Kind::Add(_) | Kind::Delete(_) | Kind::Check(_) | Kind::CheckRange(_)) => {
                 Self::Committed
             }
             Some(Kind::Get(_)) | None => Self::Get,
         }
     }
-}
 
-/// `POST /v1/batch`.
-pub(crate) async fn batch<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
-    call: &Call<'_>,
-    body: &mut Option<IncomingBody>,
-) -> Result<Response<OutgoingBody>, Refusal> {
-    require_json(call.headers)?;
-    let request_id = conditions::request_id(call.headers)?;
-    let timeout_ms = call.query.timeout_ms()?;
-    let consistency = call.query.consistency()? as i32;
-    let body: BatchBody = bodies::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, "")?;
-    let atomic = body.atomic;
-    let operations = check(body)?;
-    let kinds: Vec<ResultKind> =
-        operations.iter().map(|operation| ResultKind::of(operation, atomic)).collect();
-    let request =
-        v1::KeyBatch { operations, request_id, timeout_ms, consistency, atomic, ..Default::default() };
-    let reply = batching::batch(gateway, &call.caller, request, None).await?;
-    let mut response = respond(&kinds, &reply.outcomes);
-    if kinds.iter().any(|kind| *kind != ResultKind::Get) {
-        response.extensions_mut().insert(Done);
-    }
-    Ok(response)
-}
-
-/// Everything that could make a shard refuse its part as malformed, found before any shard is asked.
-fn check(body: BatchBody) -> Result<Vec<v1::Operation>, Refusal> {
-    let count = body.operations.len();
-    if count == 0 || count > BATCH_OPERATIONS_MAX {
-        let message = format!("a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
-        return Err(Refusal::invalid(message));
-    }
-    let mut operations = Vec::with_capacity(count);
-    let mut keys = BTreeSet::new();
-    for (position, operation) in body.operations.into_iter().enumerate() {
-        let at = |message: &str| Refusal::invalid(format!("operation {position}: {message}"));
-        let (key, operation) =
-            operation.into_wire(body.atomic).map_err(|refusal| at(&refusal.failure.message))?;
-        operations.push(operation);
-        let Some(key) = key else { continue };
-        if key.is_empty() || key.len() > KEY_BYTES_MAX {
-            return Err(at(&format!("a key must be 1 to {KEY_BYTES_MAX} bytes, not {}", key.len())));
-        }
-        if !keys.insert(key) {
-            return Err(at("a batch must not contain the same key twice"));
+    fn success<'a>(self, outcome: &v1::KeyOutcome, result: &'a v1::OperationResult) -> OperationResult<'a> {
+        let (shard, version) = (Shard(outcome.shard), Version(result.version));
+        match self {
+            Self::Put => OperationResult::Put { shard, version },
+            Self::Add => match counter::parse(&result.value) {
+                Some(sum) => OperationResult::Sum { shard, version, sum },
+                None => OperationResult::Put { shard, version },
+            },
+            Self::Delete => OperationResult::Delete { shard, existed: result.existed },
+            Self::Get => OperationResult::of_get(shard, result, outcome.stale_at),
+            Self::Committed => OperationResult::Committed { shard: outcome.shard },
         }
     }
-    Ok(operations)
-}
-
-fn respond(kinds: &[ResultKind], outcomes: &[v1::KeyOutcome]) -> Response<OutgoingBody> {
-    let results: Vec<_> = kinds.iter().zip(outcomes).map(|(kind, outcome)| result(*kind, outcome)).collect();
-    let complete = !results.iter().any(|result| matches!(result, OperationResult::Failed { .. }));
-    let status = if complete { StatusCode::OK } else { StatusCode::MULTI_STATUS };
-    answer::json(status, &BatchResults { complete, results })
-}
-
-fn result(kind: ResultKind, outcome: &v1::KeyOutcome) -> OperationResult<'_> {
-    use v1::key_outcome::Outcome;
-    let shard = Shard(outcome.shard);
-    let failure = match &outcome.outcome {
-        Some(Outcome::Result(result)) => {
-            return match kind {
-                ResultKind::Put => OperationResult::Put { shard, version: Version(result.version) },
-                ResultKind::Delete => OperationResult::Delete { shard, existed: result.existed },
-                ResultKind::Get => OperationResult::of_get(shard, result, outcome.stale_at),
-                ResultKind::Committed => OperationResult::Committed { shard: outcome.shard },
-            };
-        }
-        Some(Outcome::Error(error)) => Failure::from_wire(error.clone()),
-        // The shard returned fewer results than it received operations.
-        None => Failure::unknown_outcome("the shard returned no result for this operation"),
-    };
-    OperationResult::Failed { shard, error: Refusal::from(failure).detail() }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use bytes::Bytes;
     use krita_proto::error::ErrorCode;
+    use serde_json::{Value, json};
 
-    fn parse(text: &str) -> Result<Vec<v1::Operation>, Refusal> {
-        bodies::parse::<BatchBody>(text.as_bytes(), "").and_then(check)
+    use super::*;
+    use crate::server::rest::bodies;
+
+    fn parse(text: &str) -> Result<Operations, Refusal> {
+        Operations::validate(&bodies::parse::<BatchBody>(text.as_bytes(), "")?.into_wire()?)
+    }
+
+    /// The response to two adds, to the keys `a` and `b`.
+    fn response(outcomes: [Option<Outcome>; 2]) -> Value {
+        let adds =
+            r#"{"operations": [{"add": {"key": "a", "delta": 1}}, {"add": {"key": "b", "delta": 1}}]}"#;
+        let outcomes = outcomes.map(|outcome| v1::KeyOutcome { shard: 1, outcome, stale_at: 0 });
+        json!(parse(adds).unwrap().results(&outcomes))
+    }
+
+    fn added(sum: &'static str) -> Option<Outcome> {
+        Some(Outcome::Result(v1::OperationResult { existed: false, version: 3, value: sum.into() }))
     }
 
     #[test]
-    fn bad_operations_are_named_by_their_place() {
-        let message = |text: &str| parse(text).unwrap_err().failure.message;
+    fn invalid_operations_are_named_by_position() {
+        let message = |text: &str| parse(text).err().unwrap().failure.message;
         assert!(message(r#"{"operations": []}"#).contains("1 to 10000"));
         let twice = r#"{"operations": [{"get": {"key": "a"}}, {"delete": {"key_base64": "YQ=="}}]}"#;
         assert!(message(twice).starts_with("operation 1: a batch must not contain the same key twice"));
@@ -140,13 +172,24 @@ mod tests {
     }
 
     #[test]
-    fn each_operation_has_its_own_result() {
-        let result = v1::OperationResult { existed: true, version: 3, value: Bytes::from_static(b"x") };
-        let failure = Failure { operation: 2, ..Failure::new(ErrorCode::ConditionFailed, "no") };
-        let of = |outcome| v1::KeyOutcome { shard: 1, outcome: Some(outcome), stale_at: 0 };
-        let done = [of(v1::key_outcome::Outcome::Result(result))];
-        assert_eq!(respond(&[ResultKind::Get], &done).status(), StatusCode::OK);
-        let failed = [v1::KeyOutcome::default(), of(v1::key_outcome::Outcome::Error(failure.to_wire()))];
-        assert_eq!(respond(&[ResultKind::Put, ResultKind::Get], &failed).status(), StatusCode::MULTI_STATUS);
+    fn add_has_a_sum_only_if_the_shard_returned_it() {
+        let results = json!([{ "shard": 1, "version": 3, "sum": -7 }, { "shard": 1, "version": 3 }]);
+        assert_eq!(response([added("-7"), added("")]), json!({ "complete": true, "results": results }));
+    }
+
+    #[test]
+    fn all_results_of_a_failed_shard_name_the_key_that_caused_it() {
+        let failure = Failure { operation: 1, ..Failure::new(ErrorCode::OutOfBounds, "no") };
+        let response = response([(); 2].map(|()| Some(Outcome::Error(failure.to_wire()))));
+        assert_eq!(response["complete"], false);
+        assert_eq!(response["results"][0]["error"]["key"], "b");
+        assert_eq!(response["results"][1], response["results"][0]);
+    }
+
+    #[test]
+    fn missing_outcome_is_unknown() {
+        let response = response([added(""), None]);
+        assert_eq!(response["complete"], false);
+        assert_eq!(response["results"][1]["error"]["name"], "UNKNOWN_OUTCOME");
     }
 }

@@ -13,9 +13,8 @@ use serde::de::DeserializeOwned;
 
 use super::Call;
 use super::answer;
-use super::bodies;
 use super::bodies::admin::{Changed, Job, Jobs, MoveBody, Plan, SettingBody, Settings, TransferLeaderBody};
-use super::kv::{collect, require_json};
+use super::kv::parse_json;
 use super::refusal::Refusal;
 use crate::base::failure::Failure;
 use crate::meta::{Member, NodeNumber};
@@ -148,8 +147,7 @@ pub(crate) async fn parse<T: DeserializeOwned>(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<T, Refusal> {
-    require_json(call.headers)?;
-    bodies::parse(&collect(body, BODY_BYTES_MAX).await?, "")
+    parse_json(call, body, BODY_BYTES_MAX).await
 }
 
 /// The cluster's own state, without its shards.

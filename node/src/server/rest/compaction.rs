@@ -15,7 +15,7 @@ use krita_runtime::{Runtime, TaskClass};
 
 use super::bodies::admin::Compaction;
 use super::changes::absent;
-use super::management_routes::{CHANGE_ERRORS, NODE};
+use super::management_routes::{CHANGE_ERRORS, NODE, SHARD_MAX};
 use super::refusal::Refusal;
 use super::routes::{Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter};
 use super::{Call, answer};
@@ -25,8 +25,6 @@ use crate::server::gateway::Gateway;
 
 /// How long another node has to respond. It does not wait for the compaction.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
-
-const SHARD_MAX: u32 = 65_536;
 
 pub(super) const START: Operation = Operation {
     endpoint: Endpoint::StartCompaction,

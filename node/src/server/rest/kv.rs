@@ -1,24 +1,26 @@
-//! One key: read, written, removed. The messages are those of native clients, and so are the answers.
+//! Requests for a single key: get, put, delete, add and settle. Each becomes the message that a native client sends.
 
 use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::http::{
-    BodyError, HeaderMap, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
+    BodyError, Done, HeaderMap, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
 };
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
 use krita_runtime::Runtime;
+use serde::de::DeserializeOwned;
 
 use super::answer::{self, BYTES, JSON};
+use super::bodies::counter::{AddBody, Added};
 use super::bodies::kv::{Deleted, Item, PutBody, Settled, Version, Written};
 use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::refusal::Refusal;
 use super::{Call, bodies};
 use crate::base::failure::Failure;
 use crate::server::gateway::Gateway;
-use crate::server::settling;
+use crate::server::{batching, settling};
 
 /// Most bytes of a body in JSON: parsing one keeps the core from everything else.
 pub(crate) const JSON_BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -123,7 +125,7 @@ pub(crate) async fn put<R: Runtime>(
         }
     };
     let request = v1::Put { key, value, condition, request_id, timeout_ms, trace: false };
-    let reply = gateway.execute(&call.caller, &request).await?;
+    let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_refusal(failure))?;
     let mut response = answer::json(StatusCode::OK, &Written { version: Version(reply.version) });
     response.headers_mut().insert(header::ETAG, answer::etag(reply.version));
     Ok(response)
@@ -141,8 +143,36 @@ pub(crate) async fn delete<R: Runtime>(
         timeout_ms: call.query.timeout_ms()?,
         trace: false,
     };
-    let reply = gateway.execute(&call.caller, &request).await?;
+    let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_refusal(failure))?;
     Ok(answer::json(StatusCode::OK, &Deleted { existed: reply.existed, version: Version(reply.version) }))
+}
+
+/// `POST /v1/add/{key}`.
+pub(crate) async fn add<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let request_id = conditions::request_id(call.headers)?;
+    let timeout_ms = call.query.timeout_ms()?;
+    let key = call.key()?;
+    let add = parse_json::<AddBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(key)?;
+    let reply = batching::add(gateway, &call.caller, add, request_id, timeout_ms, None).await;
+    let (sum, version) = reply.map_err(|failure| call.key_refusal(failure))?;
+    let mut response = answer::json(StatusCode::OK, &Added { sum, version: Version(version) });
+    response.headers_mut().insert(header::ETAG, answer::etag(version));
+    response.extensions_mut().insert(Done);
+    Ok(response)
+}
+
+/// Reads and parses a body that must be JSON.
+pub(crate) async fn parse_json<T: DeserializeOwned>(
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+    bytes_max: usize,
+) -> Result<T, Refusal> {
+    require_json(call.headers)?;
+    bodies::parse(&collect(body, bytes_max).await?, "")
 }
 
 /// The whole body, or the status that says why not.

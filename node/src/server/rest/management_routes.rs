@@ -14,6 +14,9 @@ pub(super) const CHANGE_ERRORS: &[u16] =
     &[400, 401, 403, 404, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 520];
 const FIND_ERRORS: &[u16] = &[400, 401, 403, 404, 421, 429, 431, 500, 503, 504];
 
+/// The highest shard number that a parameter accepts.
+pub(super) const SHARD_MAX: u32 = 65_536;
+
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/cluster", allow: "GET, HEAD", operations: &[CLUSTER] },
     Route { path: "/v1/cluster/rebalance", allow: "POST", operations: &[REBALANCE] },
@@ -47,7 +50,7 @@ const SHARD: Parameter = Parameter {
     name: "shard",
     location: Location::Path,
     is_required: true,
-    kind: Kind::Number { least: 0, most: 65_536 },
+    kind: Kind::Number { least: 0, most: SHARD_MAX },
     description: "Shard number.",
 };
 const JOB: Parameter = Parameter {

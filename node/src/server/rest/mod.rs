@@ -6,7 +6,8 @@
 //!
 //! - `query`, `conditions`: what stands in the target and in the headers. `bodies`: the JSON types.
 //! - `unused`: rejects requests that would be partly ignored.
-//! - `kv`, `batch`, `scan`: data. `management`, `changes`, `health`, `metrics`: the cluster. `access`: who may do what.
+//! - `kv`, `batch`, `scan`, `locks`: data. `access`: roles and tokens.
+//! - `management`, `changes`, `health`, `metrics`: the cluster.
 //! - `answer`, `refusal`: what goes out. `openapi`: the table as a document.
 
 use std::rc::Rc;
@@ -41,8 +42,10 @@ mod bodies;
 mod changes;
 mod compaction;
 mod conditions;
+mod contention_routes;
 mod health;
 mod kv;
+mod locks;
 mod management;
 mod management_routes;
 mod metrics;
@@ -69,6 +72,11 @@ impl Call<'_> {
     pub(crate) fn key(&self) -> Result<Bytes, Refusal> {
         let bytes = percent_decode(self.path_text, Plus::IsItself)?;
         self.query.key_encoding()?.decode(bytes, "the key")
+    }
+
+    /// The response to a failed write of the key in the path.
+    pub(crate) fn key_refusal(&self, failure: Failure) -> Refusal {
+        Refusal::naming_key(failure, |_| self.key().ok())
     }
 
     /// The name in the path.
@@ -218,6 +226,10 @@ async fn answer_request<R: Runtime>(
         Endpoint::Scan => scan::scan(gateway, &call).await,
         Endpoint::Batch => batch::batch(gateway, &call, body).await,
         Endpoint::Settle => kv::settle(gateway, &call).await,
+        Endpoint::Add => kv::add(gateway, &call, body).await,
+        Endpoint::Lock => locks::lock(gateway, &call, body).await,
+        Endpoint::ReleaseLocks => locks::release(gateway, &call, body).await,
+        Endpoint::ListLocks => locks::list(gateway, &call).await,
         Endpoint::Cluster => management::cluster(gateway).await,
         Endpoint::Nodes => management::nodes(gateway).await,
         Endpoint::Shards => management::shards(gateway).await,

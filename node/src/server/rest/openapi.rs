@@ -190,6 +190,9 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
         404 => "The key or other resource in the path does not exist.",
         406 => "The response is not available in a media type that the Accept header allows.",
         408 => "The request body did not arrive in time.",
+        409 => {
+            "An add is out of bounds, overflows, or applies to a value that is not an integer. Nothing was applied."
+        }
         412 => "The condition failed; current_version is the key's current version. Nothing was applied.",
         413 => "The request body is too large.",
         415 => "The request body has an unsupported Content-Type or Content-Encoding.",

@@ -1,10 +1,15 @@
 //! How a request over REST fails: one shape of JSON, whose code and name are those of the error table, with the
 //! HTTP status of the table's row or a more specific one.
 
+use std::fmt;
+
+use bytes::Bytes;
 use krita_net::http::{HeaderValue, OutgoingBody, Response, StatusCode, header};
+use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 
 use super::answer;
+use super::bodies::encoding::EncodedKey;
 use super::bodies::error::{ErrorBody, ErrorDetail};
 use crate::base::failure::Failure;
 
@@ -23,18 +28,31 @@ pub(crate) struct Refusal {
     is_absent_key: bool,
     /// No quorum confirmed it: as of which entry of its shard it is. 0: it is confirmed.
     stale_at: u64,
+    /// The key of a failed add, or the contended key. Boxed to keep every `Result` with this error small.
+    key: Option<Box<Bytes>>,
 }
 
 impl From<Failure> for Refusal {
     fn from(failure: Failure) -> Self {
-        Self { failure, status: None, instead: None, is_absent_key: false, stale_at: 0 }
+        Self { failure, status: None, instead: None, is_absent_key: false, stale_at: 0, key: None }
     }
 }
 
 impl Refusal {
+    /// Adds the key to the error of a failed add or lock wait. `key_at` returns the key of the operation at a position.
+    pub(crate) fn naming_key(failure: Failure, key_at: impl FnOnce(usize) -> Option<Bytes>) -> Self {
+        let key = concerns_key(&failure).then(|| key_at(failure.operation as usize)).flatten();
+        Self { key: key.map(Box::new), ..failure.into() }
+    }
+
     /// 400: the request breaks a rule.
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Failure::invalid(message).into()
+    }
+
+    /// 400: the operation at `position` of a batch is invalid.
+    pub(crate) fn invalid_at(position: usize, message: impl fmt::Display) -> Self {
+        Self::invalid(format!("operation {position}: {message}"))
     }
 
     /// The request breaks a rule for which HTTP has a status of its own.
@@ -92,7 +110,9 @@ impl Refusal {
             action,
             retry_after_ms: (failure.retry_after_ms > 0).then_some(failure.retry_after_ms),
             current_version: is_condition.then_some(failure.current_version),
-            operation: is_condition.then_some(failure.operation),
+            operation: (is_condition || concerns_key(failure)).then_some(failure.operation),
+            contended: failure.contended,
+            key: self.key.as_deref().map(|key| EncodedKey::new(key)),
             leader_node: failure.hint.map(|hint| hint.node_number),
             stale: self.stale_at > 0,
             applied_index: (self.stale_at > 0).then_some(self.stale_at),
@@ -128,6 +148,11 @@ impl Refusal {
     }
 }
 
+/// Whether the failure is a failed add or lock wait, whose `operation` identifies the key.
+fn concerns_key(failure: &Failure) -> bool {
+    failure.contended || AddError::from_code(failure.code).is_some()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -161,6 +186,36 @@ mod tests {
         let stale = Refusal::absent_key(Some(7));
         assert!(stale.detail().stale);
         assert_eq!(stale.response().headers()["krita-stale"], "true");
+    }
+
+    fn detail_with_key(failure: Failure) -> serde_json::Value {
+        let refusal =
+            Refusal::naming_key(Failure { operation: 2, ..failure }, |at| Some(format!("k{at}").into()));
+        serde_json::json!(refusal.detail())
+    }
+
+    #[test]
+    fn failed_adds_name_their_operation_and_key() {
+        for code in [ErrorCode::OutOfBounds, ErrorCode::IntegerOverflow, ErrorCode::NotAnInteger] {
+            let error = detail_with_key(Failure::new(code, "no"));
+            assert!(
+                error["operation"] == 2 && error["key"] == "k2" && error["key_base64"] == "azI=",
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn lock_waits_name_the_contended_key() {
+        let error = detail_with_key(Failure { contended: true, ..Failure::deadline() });
+        assert!(error["contended"] == true && error["operation"] == 2 && error["key"] == "k2", "{error}");
+    }
+
+    #[test]
+    fn other_errors_name_no_key() {
+        let error = detail_with_key(Failure::deadline());
+        let fields: Vec<&String> = error.as_object().unwrap().keys().collect();
+        assert_eq!(fields, ["action", "code", "message", "name"]);
     }
 
     #[test]

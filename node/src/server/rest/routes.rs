@@ -12,7 +12,7 @@ use super::bodies::scan::Page;
 use super::openapi::Document;
 use super::refusal::Refusal;
 use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
-use super::{access_routes, management_routes};
+use super::{access_routes, contention_routes, management_routes};
 
 /// What a request is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,6 +23,10 @@ pub(crate) enum Endpoint {
     Scan,
     Batch,
     Settle,
+    Add,
+    Lock,
+    ReleaseLocks,
+    ListLocks,
     Cluster,
     Nodes,
     Shards,
@@ -162,14 +166,14 @@ pub(crate) struct Route {
 /// Most characters of a key in a target, or of a bound, which has a byte more: base64url has four for three bytes.
 const KEY_TEXT_MAX: usize = (KEY_BYTES_MAX + 1).div_ceil(3) * 4;
 
-const KEY: Parameter = Parameter {
+pub(super) const KEY: Parameter = Parameter {
     name: "key",
     location: Location::Path,
     is_required: true,
     kind: Kind::Text { least: 1, most: KEY_TEXT_MAX },
     description: "The key: 1 to 4,096 bytes, percent-encoded. It is everything after /v1/kv/, including slashes.",
 };
-const KEY_ENCODING: Parameter = Parameter {
+pub(super) const KEY_ENCODING: Parameter = Parameter {
     name: "key_encoding",
     location: Location::Query,
     is_required: false,
@@ -187,7 +191,7 @@ const CONSISTENCY: Parameter = Parameter {
                   stale. An unconfirmed read is marked with the krita-stale and krita-applied-index headers, or with \
                   stale and applied_index in the body.",
 };
-const TIMEOUT: Parameter = Parameter {
+pub(super) const TIMEOUT: Parameter = Parameter {
     name: "timeout_ms",
     location: Location::Query,
     is_required: false,
@@ -223,7 +227,7 @@ const IF_NONE_MATCH_GET: Parameter = Parameter {
 };
 /// A star, or a list whose places may be empty; its tags may be weak, and anybody's.
 const ENTITY_TAGS: &str = r#"^(\*|((W/)?"[^"]*" *)?(, *((W/)?"[^"]*" *)?)*)$"#;
-const REQUEST_ID: Parameter = Parameter {
+pub(super) const REQUEST_ID: Parameter = Parameter {
     name: "Krita-Request-Id",
     location: Location::Header,
     is_required: false,
@@ -248,11 +252,17 @@ pub(super) const READ_ERRORS: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503,
 const KEY_ERRORS: &[u16] = &[400, 401, 403, 404, 406, 412, 421, 429, 431, 500, 503, 504];
 const SCAN_ERRORS: &[u16] = &[400, 401, 403, 406, 421, 429, 431, 500, 503, 504];
 const WRITE_ERRORS: &[u16] = &[400, 401, 403, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
+const BATCH_ERRORS: &[u16] =
+    &[400, 401, 403, 408, 409, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
 const SETTLE_ERRORS: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504, 507, 520];
 
 /// The whole of REST.
 pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
-    ROUTES.iter().chain(management_routes::ROUTES).chain(access_routes::ROUTES)
+    ROUTES
+        .iter()
+        .chain(contention_routes::ROUTES)
+        .chain(management_routes::ROUTES)
+        .chain(access_routes::ROUTES)
 }
 
 const ROUTES: &[Route] = &[
@@ -450,7 +460,7 @@ const BATCH: Operation = Operation {
             has_etag: false,
         },
     ],
-    errors: WRITE_ERRORS,
+    errors: BATCH_ERRORS,
 };
 
 const SETTLE: Operation = Operation {

@@ -89,6 +89,18 @@ fn it_says_what_the_node_takes(checker: &Path, node: &Rest) {
             true,
             operation(json!({ "op": "delete", "key": "a", "if_value": null })),
         ),
+        ("POST", "/v1/add/document", "AddBody", true, json!({ "delta": -1, "at_least": null })),
+        ("POST", "/v1/add/document", "AddBody", false, json!({ "delta": "1" })),
+        (
+            "POST",
+            "/v1/batch",
+            "BatchBody",
+            true,
+            operation(json!({ "op": "add", "key": "document", "delta": 1 })),
+        ),
+        ("POST", "/v1/batch", "BatchBody", false, operation(json!({ "op": "add", "key": "document" }))),
+        ("POST", "/v1/locks", "LockBody", true, json!({ "keys": [{ "key": "document" }], "lease_ms": 1 })),
+        ("POST", "/v1/locks", "LockBody", false, json!({ "keys": [{}] })),
     ] {
         let status = node.call(method, target, &json_type, body.to_string().as_bytes()).status;
         hold(json!({ "$ref": format!("#/components/schemas/{schema}") }), body, is_right, status);
@@ -150,6 +162,8 @@ fn every_answer_is_as_it_says(cluster: &Cluster, checker: &Path, directory: &Pat
     for change in ["drainNode", "decommissionNode", "moveReplica", "rebalance", "putSetting"] {
         command.args(["--exclude-operation-id", change]);
     }
+    // Random locks would make the other writes wait for their leases.
+    command.args(["--exclude-operation-id", "readForUpdate"]);
     command.args(["--phases", "coverage,fuzzing", "--generation-deterministic", "--no-shrink", "--no-color"]);
     let mut answer = run(&mut command, b"");
     if answer.code != Some(0) && answer.text().contains("503") {
@@ -167,7 +181,7 @@ const CHECKS: &str = r#"
 [checks]
 not_a_server_error.expected-statuses = ["2xx", "3xx", "4xx", 520]
 positive_data_acceptance.expected-statuses = ["2xx", "3xx", 404, 412, 429, 431, 520]
-negative_data_rejection.expected-statuses = [400, 401, 404, 405, 406, 412, 413, 415, 429, 431]
+negative_data_rejection.expected-statuses = [400, 401, 404, 405, 406, 409, 412, 413, 415, 429, 431]
 
 # Not drawn: it would be 1 ms, and a busy machine rightly answers 503 or 504. Other time-outs are therefore not tried
 # here; `bad_input_is_told_and_disturbs_nobody` has one that is refused.
@@ -177,7 +191,7 @@ negative_data_rejection.expected-statuses = [400, 401, 404, 405, 406, 412, 413, 
 # Headers whose schema is a pattern are drawn cut short (`"1` for `"1"`), against that pattern; and a cursor is
 # opaque: one that is drawn is none. Nor do keys and their encoding, or prefixes and rights, always go together.
 [[operations]]
-include-path-regex = "^/v1/(kv|batch|scan|settle|roles|tokens)"
+include-path-regex = "^/v1/(kv|add|locks|batch|scan|settle|roles|tokens)"
 checks.positive_data_acceptance.enabled = false
 
 # These say with 503 that a shard is just being led by another node, as it may be at any time.

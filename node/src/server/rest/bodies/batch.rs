@@ -11,9 +11,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::condition::{Conditions, Field, Nulls};
+use super::counter::BatchAdd;
 use super::encoding::{self, Base64, EncodedValue};
 use super::error::ErrorDetail;
 use super::kv::Version;
+use super::locks::LockToken;
 use super::object::Object;
 use super::rules;
 use super::scan::CheckedRange;
@@ -21,21 +23,57 @@ use crate::server::rest::refusal::Refusal;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
+#[schemars(transform = rules::coordinator_key)]
 pub(crate) struct BatchBody {
     /// Run the batch as one transaction across all shards: either every operation is applied or none is. Gets cannot be
     /// mixed with other operations.
     #[serde(default)]
-    pub(crate) atomic: bool,
+    atomic: bool,
     #[schemars(length(min = 1, max = BATCH_OPERATIONS_MAX))]
-    pub(crate) operations: Vec<OperationBody>,
+    operations: Vec<OperationBody>,
+    /// With atomic: the token of a read for update. The batch does not wait for the token's locks, and releases them
+    /// on the shards of its operations, whether or not it commits.
+    lock_token: Option<LockToken>,
+    /// With atomic: the key whose shard coordinates the transaction. Name the most contended key of the batch, and the
+    /// same key in every retry. Default: the node chooses, and prefers an add.
+    coordinator_key: Option<String>,
+    coordinator_key_base64: Option<Base64<String>>,
+}
+
+impl BatchBody {
+    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, Refusal> {
+        let count = self.operations.len();
+        if count == 0 || count > BATCH_OPERATIONS_MAX {
+            let message = format!("a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
+            return Err(Refusal::invalid(message));
+        }
+        let nulls = if self.atomic { Nulls::Reject } else { Nulls::Ignore };
+        let mut operations = Vec::with_capacity(count);
+        for (position, operation) in self.operations.into_iter().enumerate() {
+            let operation = operation.into_wire(nulls);
+            operations
+                .push(operation.map_err(|refusal| Refusal::invalid_at(position, refusal.failure.message))?);
+        }
+        Ok(v1::KeyBatch {
+            operations,
+            atomic: self.atomic,
+            lock_owner: self.lock_token.map(LockToken::into_wire).transpose()?,
+            coordinator_key: encoding::decode_or_empty(
+                "coordinator_key",
+                self.coordinator_key,
+                self.coordinator_key_base64,
+            )?,
+            ..Default::default()
+        })
+    }
 }
 
 /// One operation, written as `{"put": {...}}` or as `{"op": "put", ...}`. A key must not appear twice in a batch. A
-/// check changes nothing: the atomic batch is applied only if its condition holds. In an atomic batch, a condition must
-/// not be null.
+/// check changes nothing: the atomic batch is applied only if its condition holds. In an atomic batch, a condition or
+/// a bound must not be null.
 #[derive(JsonSchema, Debug)]
 #[schemars(rename = "Operation", rename_all = "snake_case", transform = add_flat_forms)]
-pub(crate) enum OperationBody {
+enum OperationBody {
     Put(BatchPut),
     Delete(ConditionalKey),
     Get(BatchGet),
@@ -43,12 +81,13 @@ pub(crate) enum OperationBody {
     // Inlined, so that its flat form can be derived from it.
     #[schemars(schema_with = "CheckedRange::json_schema")]
     CheckRange(CheckedRange),
+    Add(BatchAdd),
 }
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
 #[schemars(inline, transform = rules::key, transform = rules::value, transform = rules::condition)]
-pub(crate) struct BatchPut {
+struct BatchPut {
     key: Option<String>,
     key_base64: Option<Base64<String>>,
     value: Option<String>,
@@ -67,7 +106,7 @@ pub(crate) struct BatchPut {
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
 #[schemars(inline, transform = rules::key, transform = rules::condition)]
-pub(crate) struct ConditionalKey {
+struct ConditionalKey {
     key: Option<String>,
     key_base64: Option<Base64<String>>,
     #[serde(default)]
@@ -84,36 +123,31 @@ pub(crate) struct ConditionalKey {
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
 #[schemars(inline, transform = rules::key)]
-pub(crate) struct BatchGet {
+struct BatchGet {
     key: Option<String>,
     key_base64: Option<Base64<String>>,
 }
 
 impl OperationBody {
-    /// Returns the operation's key (a range check has none) and its wire message.
-    pub(crate) fn into_wire(self, is_atomic: bool) -> Result<(Option<Bytes>, v1::Operation), Refusal> {
+    fn into_wire(self, nulls: Nulls) -> Result<v1::Operation, Refusal> {
         use v1::operation::Operation as Kind;
-        let nulls = if is_atomic { Nulls::Reject } else { Nulls::Ignore };
-        let (key, operation) = match self {
-            Self::Put(put) => {
-                let put = put.into_wire(nulls)?;
-                (Some(put.key.clone()), Kind::Put(put))
-            }
+        let operation = match self {
+            Self::Put(put) => Kind::Put(put.into_wire(nulls)?),
             Self::Delete(delete) => {
                 let (key, condition) = delete.into_parts(nulls)?;
-                (Some(key.clone()), Kind::Delete(v1::OperationDelete { key, condition }))
+                Kind::Delete(v1::OperationDelete { key, condition })
             }
             Self::Check(check) => {
                 let (key, condition) = check.into_parts(nulls)?;
-                (Some(key.clone()), Kind::Check(v1::OperationCheck { key, condition }))
+                Kind::Check(v1::OperationCheck { key, condition })
             }
-            Self::Get(get) => {
-                let key = encoding::decode("key", get.key, get.key_base64)?;
-                (Some(key.clone()), Kind::Get(v1::OperationGet { key, shared: false }))
+            Self::Get(BatchGet { key, key_base64 }) => {
+                Kind::Get(v1::OperationGet { key: encoding::decode("key", key, key_base64)?, shared: false })
             }
-            Self::CheckRange(range) => (None, Kind::CheckRange(range.into_wire()?)),
+            Self::CheckRange(range) => Kind::CheckRange(range.into_wire()?),
+            Self::Add(add) => Kind::Add(add.into_wire(nulls)?),
         };
-        Ok((key, v1::Operation { operation: Some(operation) }))
+        Ok(v1::Operation { operation: Some(operation) })
     }
 
     /// Deserializes the fields of the operation `name`. Returns `None`, without calling `fields`, for an unknown name.
@@ -124,6 +158,7 @@ impl OperationBody {
             "get" => fields.parse().map(Self::Get),
             "check" => fields.parse().map(Self::Check),
             "check_range" => fields.parse().map(Self::CheckRange),
+            "add" => fields.parse().map(Self::Add),
             _ => return None,
         })
     }
@@ -183,8 +218,8 @@ impl<'de> Deserialize<'de> for OperationBody {
 
 struct OperationVisitor;
 
-const NO_OPERATION: &str = "an operation must have one of the fields put, delete, get, check or check_range, or an op \
-                            field with one of these names";
+const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, get, check or check_range, or \
+                            an op field with one of these names";
 
 impl<'de> Visitor<'de> for OperationVisitor {
     type Value = OperationBody;
@@ -251,6 +286,7 @@ pub(crate) struct BatchResults<'a> {
 #[serde(untagged)]
 #[schemars(rename = "Result", deny_unknown_fields)]
 pub(crate) enum OperationResult<'a> {
+    // Also an add that does not return its sum.
     Put {
         shard: Shard,
         version: Version,
@@ -285,6 +321,12 @@ pub(crate) enum OperationResult<'a> {
     Failed {
         shard: Shard,
         error: ErrorDetail,
+    },
+    Sum {
+        shard: Shard,
+        version: Version,
+        /// The new value of the key, from an add with return_value.
+        sum: i64,
     },
 }
 
@@ -322,9 +364,17 @@ mod tests {
     use super::*;
     use crate::server::rest::bodies::parse;
 
-    fn read(text: &str) -> Result<Vec<(Option<Bytes>, v1::Operation)>, Refusal> {
-        let body: BatchBody = parse(text.as_bytes(), "")?;
-        body.operations.into_iter().map(|operation| operation.into_wire(true)).collect()
+    fn read(text: &str) -> Result<v1::KeyBatch, Refusal> {
+        BatchBody { atomic: true, ..parse(text.as_bytes(), "")? }.into_wire()
+    }
+
+    #[test]
+    fn add_has_both_forms() {
+        let add = v1::OperationAdd { key: "a".into(), delta: -5, at_least: Some(0), ..Default::default() };
+        let expected = v1::Operation { operation: Some(v1::operation::Operation::Add(add)) };
+        let body = r#"{"operations": [{"add": {"key": "a", "delta": -5, "at_least": 0}},
+                       {"op": "add", "key": "a", "delta": -5, "at_least": 0}]}"#;
+        assert_eq!(read(body).unwrap().operations, [expected.clone(), expected]);
     }
 
     #[test]
@@ -339,6 +389,8 @@ mod tests {
     fn malformed_operations_are_rejected() {
         for wrong in [
             r#"{"operations": [{}]}"#,
+            r#"{"operations": [{"add": {"key": "a", "delta": -1, "at_least": null}}]}"#,
+            r#"{"operations": [{"add": {"key": "a", "delta": 1, "if_version": 1}}]}"#,
             r#"{"operations": [{"get": ["a", null]}]}"#,
             r#"{"operations": [{"op": "put", "key": "a", "valeu": "1"}]}"#,
             r#"{"operations": [{"op": "get", "key": "a", "if_version": 1}]}"#,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer};
 use super::encoding::{self, Base64};
 use crate::server::rest::refusal::Refusal;
 
-// A condition field, which distinguishes null from omitted.
+// A condition or a bound, which distinguishes null from omitted.
 #[derive(JsonSchema, Default, Debug)]
 #[schemars(inline, with = "Option<T>")]
 pub(super) enum Field<T> {
@@ -35,7 +35,7 @@ pub(super) enum Nulls {
 }
 
 impl<T> Field<T> {
-    fn value(self, nulls: Nulls) -> Result<Option<T>, Refusal> {
+    pub(super) fn value(self, nulls: Nulls) -> Result<Option<T>, Refusal> {
         match self {
             Self::Set(value) => Ok(Some(value)),
             Self::Null if nulls == Nulls::Reject => Err(Refusal::invalid(

@@ -63,6 +63,20 @@ impl<T> JsonSchema for Base64<T> {
     }
 }
 
+// The two fields of a key in an error or a lock.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct EncodedKey {
+    /// The bytes of the key as text; null if they are not UTF-8.
+    key: Option<String>,
+    key_base64: Base64<String>,
+}
+
+impl EncodedKey {
+    pub(crate) fn new(bytes: &[u8]) -> Self {
+        Self { key: text(bytes).map(str::to_owned), key_base64: Base64::encode(bytes) }
+    }
+}
+
 // The two fields of a value in a response.
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct EncodedValue<'a> {

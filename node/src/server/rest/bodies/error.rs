@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::encoding::EncodedKey;
+
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Error", deny_unknown_fields)]
 pub(crate) struct ErrorBody {
@@ -27,10 +29,16 @@ pub(crate) struct ErrorDetail {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64")]
     pub(crate) current_version: Option<u64>,
-    /// CONDITION_FAILED: zero-based position of the operation that failed.
+    /// Zero-based position of the operation whose condition or add failed, or that was contended.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u32")]
     pub(crate) operation: Option<u32>,
+    /// The request failed while it waited for a lock. Nothing was applied.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) contended: bool,
+    // The key of a failed add, or the contended key.
+    #[serde(flatten)]
+    pub(crate) key: Option<EncodedKey>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u32", range(min = 1))]
     pub(crate) leader_node: Option<u32>,

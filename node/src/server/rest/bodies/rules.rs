@@ -40,6 +40,11 @@ pub(super) fn bounds(schema: &mut Schema) {
     not_both(schema, is_set("end"), is_set("end_base64"));
 }
 
+/// The coordinator's key is set as text, as base64 or not at all.
+pub(super) fn coordinator_key(schema: &mut Schema) {
+    not_both(schema, is_set("coordinator_key"), is_set("coordinator_key_base64"));
+}
+
 fn exactly_one(schema: &mut Schema, name: &str) {
     add_rule(schema, json!({ "oneOf": [is_set(name), is_set(&format!("{name}_base64"))] }));
 }
