@@ -240,6 +240,19 @@ impl Authorizer {
                     check_operation(permissions, *index, access)
                 })
             }
+            ShardOperation::Lock(lock) => {
+                let keys = lock.keys.iter().map(|(key, _)| KeyAccess {
+                    reveals_value: true,
+                    ..KeyAccess::key(OperationKind::Lock, key)
+                });
+                let ranges = lock
+                    .ranges
+                    .iter()
+                    .map(|range| KeyAccess::range(OperationKind::Lock, &range.start, &range.end));
+                keys.chain(ranges)
+                    .enumerate()
+                    .try_for_each(|(index, access)| check_operation(permissions, index, access))
+            }
             ShardOperation::Verify => on_all_keys(OperationKind::Verify),
             ShardOperation::Order(_) | ShardOperation::Recover(_) => on_all_keys(OperationKind::ShardOrder),
             ShardOperation::Step(_) => check_everywhere(permissions, Rights::ADMINISTER),

@@ -83,7 +83,11 @@ impl<R: Runtime> Core<R> {
 
     fn apply_committed(&self, now: Instant, replica: &mut Replica<R>, log: &mut LogWriter<R>) {
         for _ in 0..APPLY_SLICES_MAX {
-            match replica.apply() {
+            let applied = replica.apply();
+            if replica.has_unlocked() {
+                self.transactions.locks.on_unlock(replica.shard());
+            }
+            match applied {
                 Applied::All if replica.retry_blocked(now) => self.take_readies(now, replica, log),
                 Applied::All => return,
                 Applied::More => self.take_readies(now, replica, log),

@@ -79,9 +79,7 @@ impl<R: Runtime> Core<R> {
             });
         }
         drop(guard);
-        if has_transactions {
-            self.transactions.resolver.wake();
-        }
+        self.transactions.resolver.tick(has_transactions);
         if is_expire_due {
             self.views.expire(now);
         }

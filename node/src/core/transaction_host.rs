@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_engine::VersionNow;
 use krita_proto::frame::FrameKind;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
@@ -15,14 +16,13 @@ use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
 use crate::context::{Lifecycle, LogClock, MetaView, ReplicaSet};
 use crate::core::Core;
-use crate::machine::command::step::{Step, TransactionId};
+use crate::machine::command::step::Step;
 use crate::machine::{Machine, command};
 use crate::metrics::CoreMetrics;
 use crate::replica::Replica;
-use crate::replica::blocked::Blocked;
 use crate::replica::proposals::Stamp;
-use crate::replica::reads::{AsOf, content_of};
-use crate::replica::request::{ClientRequest, Condition, KeyOperation, ShardRequest, Write};
+use crate::replica::reads::{AsOf, PendingRead, Read, content_of};
+use crate::replica::request::{ClientRequest, KeyOperation, ShardRequest, Write};
 use crate::replica::transaction::ScannedRange;
 use crate::requests::ask::decode_failure;
 use crate::transaction::{Host, Proposal, Shard};
@@ -95,16 +95,11 @@ impl<R: Runtime> Host for TransactionHost<R> {
             .with_replica(shard, |replica| replica.propose_step(stamp, request, operations, step, deadline))
     }
 
-    fn lock_release(
-        &self,
-        shard: u32,
-        id: TransactionId,
-        deadline: Instant,
-    ) -> Option<oneshot::Receiver<()>> {
-        let (wake, released) = oneshot::channel();
-        self.replicas
-            .with_replica(shard, |replica| replica.block(Blocked::Transaction { id, wake, deadline }))?;
-        Some(released)
+    async fn await_proposals(&self, shard: u32, deadline: Instant) -> Result<(), Failure> {
+        let (sender, applied) = oneshot::channel();
+        let read = PendingRead { read: Read::Barrier(sender), deadline };
+        self.replicas.with_replica(shard, |replica| replica.read_after_proposals(read));
+        applied.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed"))).map(drop)
     }
 
     fn check_disk_space<'a>(
@@ -129,7 +124,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
         operations: Vec<KeyOperation>,
         deadline: Instant,
     ) -> Result<Vec<KeyOperation>, Failure> {
-        if !operations.iter().any(|operation| matches!(operation.condition, Some(Condition::Value(_)))) {
+        if !operations.iter().any(KeyOperation::has_value_condition) {
             return Ok(operations);
         }
         let core = self.core()?;
@@ -194,6 +189,17 @@ impl<R: Runtime> Shard for DataShard<'_, R> {
 
     fn is_leader(&self) -> bool {
         self.replica.is_leader()
+    }
+
+    fn is_current(&self) -> bool {
+        self.replica.is_current()
+    }
+
+    fn cached_version(&self, key: &[u8]) -> Option<u64> {
+        match self.replica.store().version_now(self.replica.engine_shard(), key) {
+            VersionNow::Known(version) => Some(version.map_or(0, |version| version.0)),
+            VersionNow::Unknown => None,
+        }
     }
 
     fn machine(&self) -> &Machine {

@@ -36,8 +36,8 @@
 //! A decision can be in the coordinator's log, not yet committed, while its leader still serves reads. Suppose that a
 //! transaction read that `a` is absent, and puts `b` on the coordinator's shard. If `a` were unlocked early, a client
 //! could put `a` and then read that `b` is absent, and `b` would still appear. Each would have seen the state before
-//! the other. Only the coordinator can rule the decision out. A freeze is different: its transaction writes nothing, so
-//! the time of its decision does not matter (see `crate::transaction::snapshot`).
+//! the other. Only the coordinator can rule the decision out. A transaction that writes nothing is different: the
+//! time of its decision does not matter, so its locks may expire (see `crate::transaction::resolver`).
 //!
 //! # Bounds
 //!
@@ -127,6 +127,11 @@ impl Transactions {
     /// The prepared transactions.
     pub fn prepared(&self) -> impl Iterator<Item = TransactionId> {
         self.prepared.keys().copied()
+    }
+
+    /// The prepared transactions, each with its prepare command.
+    pub fn prepared_commands(&self) -> impl Iterator<Item = (TransactionId, &WriteCommand)> {
+        self.prepared.iter().map(|(transaction, command)| (*transaction, command))
     }
 
     /// Whether the transaction is prepared here, and therefore holds its locks.

@@ -37,6 +37,7 @@ mod released_tests;
 pub(crate) mod sample;
 pub(crate) mod table;
 pub(crate) mod text;
+pub(crate) mod transactions;
 
 pub(crate) use text::CONTENT_TYPE;
 
@@ -182,6 +183,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) raft_messages_sent: Cell<u64>,
     pub(crate) raft_messages_received: Cell<u64>,
     pub(crate) reads_fallen_back: Cell<u64>,
+    pub(crate) transactions: transactions::TransactionMetrics,
 }
 
 /// Counts one more.
@@ -209,6 +211,7 @@ impl CoreMetrics {
             raft_messages_sent: Cell::new(0),
             raft_messages_received: Cell::new(0),
             reads_fallen_back: Cell::new(0),
+            transactions: Default::default(),
         })
     }
 

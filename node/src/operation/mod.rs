@@ -90,6 +90,7 @@ operations! {
     Verify:        frame Verify,        "verify",        Read,  ADMINISTER, Some("verify");
     Check:                              "check",         Read,  READ,       None;
     Add:                                "add",           Write, WRITE,      None;
+    Lock:                               "read for update", Write, WRITE,    None;
     Transact:      frame Transact,      "atomic batch",  Write, None,       None;
     Settle:        frame Settle,        "settle",        Write, WRITE,      None;
     Snapshot:      frame Moment,        "Moment",        Read,  READ,       None;
@@ -133,6 +134,7 @@ impl OperationKind {
             | Self::Verify
             | Self::Check
             | Self::Add
+            | Self::Lock
             | Self::ListLocks
             | Self::Transact
             | Self::Snapshot

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use futures_channel::oneshot;
 use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
 use crate::base::wire::Payload;
 use crate::machine::command::step::TransactionId;
+use crate::machine::transactions::Transactions;
 use crate::replica::proposals::Waiter;
 use crate::replica::reads::{self, BatchGets, Confirmed, PendingRead, Read};
+use crate::replica::refusals::lock_timeout;
 use crate::replica::request::{KeyOperation, Scan};
 use crate::replica::{Replica, raft_time};
 
@@ -28,16 +29,12 @@ pub(crate) enum Blocked {
     Read { read: PendingRead, since: Instant },
     /// The gets of a batch whose writes are applied.
     Gets { gets: BatchGets, deadline: Instant },
-    /// Another transaction, which is told when to try again.
-    Transaction { id: TransactionId, wake: oneshot::Sender<()>, deadline: Instant },
 }
 
 impl Blocked {
     fn deadline(&self) -> Instant {
         match self {
-            Self::Write { deadline, .. }
-            | Self::Gets { deadline, .. }
-            | Self::Transaction { deadline, .. } => *deadline,
+            Self::Write { deadline, .. } | Self::Gets { deadline, .. } => *deadline,
             Self::Read { read, .. } => read.deadline,
         }
     }
@@ -47,7 +44,6 @@ impl Blocked {
             Self::Write { waiter, .. } => waiter.fail(failure),
             Self::Read { read, .. } => read.fail(failure),
             Self::Gets { gets, .. } => reads::gets_failed(gets, failure),
-            Self::Transaction { wake, .. } => drop(wake),
         }
     }
 }
@@ -113,10 +109,8 @@ impl<R: Runtime> Replica<R> {
         if !std::mem::take(&mut self.has_freed_keys) || self.blocked.is_empty() {
             return false;
         }
-        let mut transactions = Vec::new();
         for blocked in std::mem::take(&mut self.blocked) {
             match blocked {
-                Blocked::Transaction { id, wake, .. } => transactions.push((id, wake)),
                 Blocked::Read { read, since } => self.serve_waiting(read, Some(since)),
                 Blocked::Gets { gets, .. } => self.serve_gets(gets),
                 Blocked::Write { holder, .. } if self.machine.is_prepared(&holder) => {
@@ -130,12 +124,6 @@ impl<R: Runtime> Replica<R> {
                 }
             }
         }
-        // The one that began first goes first.
-        transactions.sort_unstable_by_key(|(id, _)| (id.began_ms, id.number));
-        for (_, wake) in transactions {
-            // It may have given up meanwhile.
-            let _ = wake.send(());
-        }
         true
     }
 
@@ -145,10 +133,33 @@ impl<R: Runtime> Replica<R> {
         }
         for blocked in std::mem::take(&mut self.blocked) {
             match blocked.deadline() <= now {
-                true => blocked.fail(Failure::deadline()),
+                true => {
+                    let failure = self.timeout_of(&blocked);
+                    blocked.fail(failure);
+                }
                 false => self.blocked.push(blocked),
             }
         }
+    }
+
+    /// Names the lock that a blocked read has waited for.
+    fn timeout_of(&self, blocked: &Blocked) -> Failure {
+        let Some(locks) = self.machine.transactions().map(Transactions::locks) else {
+            return Failure::deadline();
+        };
+        let of_key =
+            |position, key: &[u8]| Some(lock_timeout(position, key, Some(locks.writer(key)?.coordinator)));
+        let named = match blocked {
+            Blocked::Read { read: PendingRead { read: Read::Get { key, .. }, .. }, .. } => of_key(0, key),
+            Blocked::Gets { gets, .. } => gets.gets.iter().find_map(|(position, key)| of_key(*position, key)),
+            Blocked::Read { .. } | Blocked::Write { .. } => None,
+        };
+        named.unwrap_or_else(Failure::deadline)
+    }
+
+    /// Whether a lock has been released since [`Self::retry_blocked`] was last called.
+    pub(crate) fn has_unlocked(&self) -> bool {
+        self.has_freed_keys
     }
 
     pub(crate) fn fail_blocked(&mut self, failure: &Failure) {

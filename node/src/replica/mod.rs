@@ -48,6 +48,7 @@ pub(crate) mod hashes;
 pub(crate) mod install;
 pub(crate) mod lifecycle;
 mod linearizable;
+pub(crate) mod lock_request;
 mod membership;
 pub(crate) mod proposals;
 pub(crate) mod read_ahead;

@@ -10,6 +10,7 @@ use crate::base::failure::Failure;
 use crate::machine::Outcome;
 use crate::replica::Replica;
 use crate::replica::proposals::AnswerShape;
+use crate::replica::source::shown;
 
 /// Stands for "settled" among conditions that failed: no request has so many operations.
 pub(crate) const SETTLED: u16 = u16::MAX;
@@ -35,6 +36,22 @@ pub(crate) fn name_add_key<'a>(failure: Failure, key_at: impl FnOnce(usize) -> O
         Some(key) => Failure { message: error.message(key), ..failure },
         None => failure,
     }
+}
+
+/// The error for a request that stopped waiting for a lock on the key of the operation at `position`. `coordinator` is
+/// the coordinator shard of the transaction that holds the lock, if a prepared transaction does.
+pub(crate) fn lock_timeout(position: usize, key: &[u8], coordinator: Option<u32>) -> Failure {
+    let cause = match coordinator {
+        Some(shard) => format!(
+            "it is locked by a transaction that coordinator shard {shard} has not finished; if this persists, check \
+             that shard and run `kritactl locks`"
+        ),
+        None => "older requests are using it; if it is a counter, use add instead of reading and writing it"
+            .to_owned(),
+    };
+    let message = format!("timed out waiting for key {}: {cause}; nothing was applied", shown(key));
+    let operation = u32::try_from(position).unwrap_or(u32::MAX);
+    Failure { contended: true, operation, ..Failure::new(ErrorCode::DeadlineExceeded, message) }
 }
 
 /// The error for a command that was not applied, on a shard with this log time.

@@ -21,6 +21,7 @@ use crate::meta::change::MetaChange;
 use crate::meta::order::Order;
 use crate::meta::recovery::Recovery;
 use crate::operation::{KeyAccess, OperationKind};
+use crate::replica::lock_request::{self, LockRequest};
 use crate::replica::transaction::{self, StepRequest, Transaction};
 
 /// Room in an entry for the command's own header, beyond keys and values.
@@ -67,6 +68,8 @@ pub(crate) enum ShardOperation {
     MetaChange(Box<MetaChange>),
     /// Change keys of several shards, and decide whether.
     Transact(Box<Transaction>),
+    /// Read keys for update, or release their locks.
+    Lock(Box<LockRequest>),
     /// Take a step of such a transaction.
     Step(Box<StepRequest>),
     /// Make the outcome of a write final.
@@ -109,6 +112,14 @@ impl KeyOperation {
     /// An upper bound on the bytes that it takes in a log entry.
     pub(crate) fn entry_bytes(&self) -> usize {
         self.key.len() + self.action.value().map_or(0, Bytes::len) + OPERATION_OVERHEAD_BYTES
+    }
+
+    pub(crate) fn is_write(&self) -> bool {
+        self.action.is_write()
+    }
+
+    pub(crate) fn has_value_condition(&self) -> bool {
+        matches!(self.condition, Some(Condition::Value(_)))
     }
 
     /// The operation as the authorizer sees it.
@@ -252,6 +263,7 @@ impl ShardRequest {
             ShardOperation::Step(_) => true,
             ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
+            | ShardOperation::Lock(_)
             | ShardOperation::Moment(_)
             | ShardOperation::Write(_)
             | ShardOperation::Get { .. }
@@ -299,6 +311,7 @@ impl ShardRequest {
             | ShardOperation::MetaChange(_)
             | ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
+            | ShardOperation::Lock(_)
             | ShardOperation::Moment(_)
             | ShardOperation::Step(_) => false,
         }
@@ -314,6 +327,7 @@ impl ShardRequest {
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }
             | ShardOperation::Settle(_)
+            | ShardOperation::Lock(_)
             | ShardOperation::Moment(_)
             | ShardOperation::Step(_) => false,
             ShardOperation::MetaChange(_) => true,
@@ -386,8 +400,11 @@ fn decode_get(body: &Bytes, shard_count: u32) -> Decoded {
 }
 
 fn decode_batch(body: &Bytes, shard_count: u32) -> Decoded {
-    let batch = v1::Batch::decode(body.clone()).map_err(malformed)?;
+    let mut batch = v1::Batch::decode(body.clone()).map_err(malformed)?;
     check_shard(batch.shard, shard_count)?;
+    if let Some(lock) = batch.lock.take() {
+        return lock_request::decode(batch, lock, shard_count);
+    }
     if batch.operations.is_empty() || batch.operations.len() > BATCH_OPERATIONS_MAX {
         return Err(Failure::invalid(format!(
             "a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {}",

@@ -171,7 +171,7 @@ enum Fetched {
 }
 
 /// A key for people: its text, or its bytes.
-fn shown(key: &[u8]) -> String {
+pub(super) fn shown(key: &[u8]) -> String {
     format!("\"{}\"", key[..key.len().min(KEY_BYTES_SHOWN)].escape_ascii())
 }
 

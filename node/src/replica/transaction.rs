@@ -24,6 +24,8 @@ pub(crate) struct Transaction {
     /// What it has scanned; not beside gets.
     pub(crate) ranges: Vec<(usize, ScannedRange)>,
     pub(crate) request: ClientRequest,
+    /// The owner of the advisory locks that the transaction uses and releases.
+    pub(crate) lock_owner: Option<v1::LockOwner>,
 }
 
 /// A range of keys over all shards.
@@ -44,10 +46,14 @@ impl Transaction {
         self.operations.iter().find(|(at, _)| *at == position).map(|(_, operation)| &operation.key)
     }
 
-    /// False for an atomic read.
+    /// False for an atomic read, and for a transaction that only validates reads.
     pub(crate) fn changes_data(&self) -> bool {
-        self.operations.iter().any(|(_, operation)| !matches!(operation.action, Action::Get))
-            || !self.ranges.is_empty()
+        self.operations.iter().any(|(_, operation)| operation.is_write())
+    }
+
+    /// Whether the operations are gets.
+    pub(crate) fn is_atomic_read(&self) -> bool {
+        self.operations.iter().any(|(_, operation)| matches!(operation.action, Action::Get))
     }
 }
 
@@ -56,6 +62,8 @@ impl Transaction {
 pub(crate) struct StepRequest {
     pub(crate) transaction: TransactionId,
     pub(crate) action: StepAction,
+    /// The id in [`Transaction::lock_owner`]; 0 = none.
+    pub(crate) lock_owner: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -69,6 +77,8 @@ pub(crate) enum StepAction {
     Finish(Decision),
     /// Makes every later version greater than this one. There is no transaction.
     AdvanceClock(u64),
+    /// Lists at most this many locks. There is no transaction.
+    ListLocks(usize),
     /// Asks the coordinator for its decision.
     Settle(IfUndecided),
 }
@@ -125,7 +135,8 @@ pub(super) fn decode(body: &Bytes, shard_count: u32) -> Decoded {
     }
     let request = ClientRequest::new(&message.request_id.unwrap_or_default(), operations.iter());
     let operations = places.into_iter().zip(operations).collect();
-    let transaction = Transaction { operations, ranges, request };
+    let lock_owner = message.lock_owner.filter(|owner| owner.began_ms != 0 && owner.id != 0);
+    let transaction = Transaction { operations, ranges, request, lock_owner };
     let operation = ShardOperation::Transact(Box::new(transaction));
     Ok(Checked::new(message.shard, operation, message.timeout_ms).traced(message.trace))
 }
@@ -135,14 +146,17 @@ pub(super) fn decode_step(body: &Bytes, shard_count: u32) -> Decoded {
     let message = v1::TransactionStep::decode(body.clone()).map_err(malformed)?;
     check_shard(message.shard, shard_count)?;
     let unknown = || Failure::invalid("the transaction step is not supported by this node");
-    let id = message.transaction.ok_or_else(unknown)?;
+    let step = message.step.ok_or_else(unknown)?;
+    let id = message.transaction.or(matches!(step, Step::ListLocks(_)).then(v1::TransactionId::default));
+    let id = id.ok_or_else(unknown)?;
     let transaction = TransactionId {
         deadline_ms: id.deadline_ms,
         number: id.number,
         coordinator: id.home,
         began_ms: id.began_ms,
+        read_only: id.read_only,
     };
-    let action = match message.step.ok_or_else(unknown)? {
+    let action = match step {
         Step::Prepare(prepare) => StepAction::Prepare {
             operations: operations_of(prepare.operations)?,
             ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
@@ -153,9 +167,10 @@ pub(super) fn decode_step(body: &Bytes, shard_count: u32) -> Decoded {
         Step::Settle(true) => StepAction::Settle(IfUndecided::Abort),
         Step::Settle(false) => StepAction::Settle(IfUndecided::Report),
         Step::Freeze(_) => StepAction::Freeze,
-        Step::ListLocks(_) => return Err(unknown()),
+        Step::ListLocks(limit) => StepAction::ListLocks(limit as usize),
     };
-    let operation = ShardOperation::Step(Box::new(StepRequest { transaction, action }));
+    let operation =
+        ShardOperation::Step(Box::new(StepRequest { transaction, action, lock_owner: message.lock_owner }));
     Ok(Checked::new(message.shard, operation, message.timeout_ms))
 }
 
@@ -205,5 +220,6 @@ pub(crate) fn id_to_wire(transaction: &TransactionId) -> v1::TransactionId {
         number: transaction.number,
         home: transaction.coordinator,
         began_ms: transaction.began_ms,
+        read_only: transaction.read_only,
     }
 }

@@ -99,6 +99,7 @@ impl<R: Runtime> Replica<R> {
             | ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
             | ShardOperation::Moment(_)
+            | ShardOperation::Lock(_)
             | ShardOperation::Step(_) => unreachable!("only reads of keys are answered by any replica"),
         };
         reads::serve(&self.source, self.served_by, confirmed, read);

@@ -203,6 +203,11 @@ impl<R: Runtime> Core<R> {
                 let held = self.transactions.snapshots.clone().open(tenant, shard, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "moment", held);
             }
+            ShardOperation::Lock(request) => {
+                let serve =
+                    self.transactions.read_for_update.clone().serve(shard, *request, deadline, responder);
+                self.runtime.spawn(TaskClass::Foreground, "read-for-update", serve);
+            }
             ShardOperation::Step(step) => {
                 let take = self.transactions.participant.clone().execute(shard, *step, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "transaction-step", take);

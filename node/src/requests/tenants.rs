@@ -45,6 +45,7 @@ impl ShardRequest {
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }
             | ShardOperation::MetaChange(_)
+            | ShardOperation::Lock(_)
             | ShardOperation::Step(_)
             | ShardOperation::Settle(_) => false,
         }

@@ -12,7 +12,7 @@ use crate::machine::command::CONTENTION_SINCE;
 use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::{self, AsOf, PendingRead, Read};
-use crate::replica::request::{Condition, Write};
+use crate::replica::request::{Condition, KeyOperation, Write};
 use crate::replica::responder::Responder;
 
 /// No key ever has this version.
@@ -49,9 +49,10 @@ impl<R: Runtime> Core<R> {
         {
             return replica.answer_remembered(&write, responder, &outcome);
         }
-        let has_value_condition =
-            write.operations.iter().any(|operation| matches!(operation.condition, Some(Condition::Value(_))));
-        if has_value_condition || !write.changes_data() {
+        if write.operations.iter().any(KeyOperation::has_value_condition)
+            || !write.changes_data()
+            || self.must_queue(replica, &write)
+        {
             let (core, shard) = (self.clone(), replica.shard());
             self.runtime.spawn(TaskClass::Foreground, "resolve-write", async move {
                 core.resolve_and_propose(shard, write, deadline, responder).await;
@@ -61,8 +62,19 @@ impl<R: Runtime> Core<R> {
         replica.propose(self.stamp(), write, deadline, responder);
     }
 
-    /// Reads the keys that the write's conditions name, and proposes it if their values are as wanted: the
-    /// version that had the wanted value becomes the condition, so that applying need not read it.
+    /// Whether a lock may be in the way. The gets of a batch count too: if they had to wait for a lock after its writes
+    /// were applied, they would see a later state. A new leader does not know all locks yet.
+    #[inline]
+    fn must_queue(&self, replica: &Replica<R>, write: &Write) -> bool {
+        let is_contended =
+            |machine| self.transactions.locks.is_contended(replica.shard(), machine, &write.operations);
+        replica.machine().data().is_some_and(is_contended)
+            || (write.is_batch
+                && !write.operations.iter().all(KeyOperation::is_write)
+                && !replica.is_current())
+    }
+
+    /// Serves a batch of gets, or waits for a write's keys and then proposes it.
     async fn resolve_and_propose(
         self: Rc<Self>,
         shard: u32,
@@ -70,28 +82,37 @@ impl<R: Runtime> Core<R> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let as_of = match self.barrier(shard, deadline).await {
-            Ok(as_of) => as_of,
-            Err(failure) => return responder.fail(&failure),
-        };
         if !write.changes_data() {
-            self.replicas.with_replica(shard, |replica| match as_of.check(replica.source()) {
-                Ok(()) => replica.answer_reads(write, responder),
-                Err(failure) => responder.fail(&failure),
+            let confirmed = self.barrier(shard, deadline).await;
+            self.replicas.with_replica(shard, |replica| {
+                match confirmed.and_then(|as_of| as_of.check(replica.source())) {
+                    Ok(()) => replica.answer_reads(write, responder),
+                    Err(failure) => responder.fail(&failure),
+                }
             });
             return;
         }
-        // An earlier attempt may have been applied: its own change must not fail its condition now.
-        if let Some(outcome) =
-            self.replicas.inspect(shard, |replica| replica.remembered(write.request())).flatten()
+        let _guard = match self.transactions.locks.acquire_for_write(shard, &write.operations, deadline).await
         {
-            self.replicas
-                .with_replica(shard, |replica| replica.answer_remembered(&write, responder, &outcome));
-            return;
-        }
-        match self.resolve(shard, as_of, &mut write, deadline).await {
-            Ok(()) => {}
+            Ok(guard) => guard,
             Err(failure) => return responder.fail(&failure),
+        };
+        if write.operations.iter().any(KeyOperation::has_value_condition) {
+            let as_of = match self.barrier(shard, deadline).await {
+                Ok(as_of) => as_of,
+                Err(failure) => return responder.fail(&failure),
+            };
+            // If an earlier attempt was applied, its own change must not fail the condition now.
+            if let Some(outcome) =
+                self.replicas.inspect(shard, |replica| replica.remembered(write.request())).flatten()
+            {
+                self.replicas
+                    .with_replica(shard, |replica| replica.answer_remembered(&write, responder, &outcome));
+                return;
+            }
+            if let Err(failure) = self.resolve(shard, as_of, &mut write, deadline).await {
+                return responder.fail(&failure);
+            }
         }
         let stamp = self.stamp();
         self.replicas.with_replica(shard, |replica| replica.propose(stamp, write, deadline, responder));

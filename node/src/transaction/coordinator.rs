@@ -1,69 +1,63 @@
-//! Coordinates a client's transaction on the leader of its coordinator shard: prepares the participants, decides,
-//! responds, and has the participants finish. An attempt that meets a conflict is retried until the deadline.
+//! Coordinates a client's transaction on the leader of its coordinator shard. An attempt that loses a conflict is
+//! retried with the same priority until the deadline.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::ENTRY_BYTES_MAX;
+use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use krita_runtime::{Clock as _, Instant, Rng as _, timeout};
-use prost::Message as _;
 
 use crate::base::failure::Failure;
 use crate::base::shares::LockShares;
 use crate::base::tenant::Tenant;
-use crate::machine::Outcome;
-use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
-use crate::machine::command::{self, CONTENTION_SINCE, RANGES_SINCE, TRANSACTIONS_SINCE};
-use crate::replica::command_operation;
-use crate::replica::refusals::{SETTLED, add_failed, name_add_key, was_settled};
-use crate::replica::request::{Action, KeyOperation};
+use crate::machine::command::step::{Step, TransactionId};
+use crate::machine::command::{CONTENTION_SINCE, RANGES_SINCE, TRANSACTIONS_SINCE};
+use crate::metrics::transactions::AbortCause;
+use crate::replica::refusals::name_add_key;
+use crate::replica::request::Condition;
 use crate::replica::responder::Responder;
 use crate::replica::transaction::Transaction;
+use crate::transaction::attempt::{Attempt, AttemptResult, IN_REQUEST, not_applied_if_read_only, result_of};
 use crate::transaction::finisher::Finisher;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::lock_manager::{LockManager, conflict};
+use crate::transaction::lock_queue::Priority;
 use crate::transaction::pacing::within_share;
-use crate::transaction::prepare::{
-    AttemptError, AttemptIds, Part, Vote, is_write, position_of, prepare_all, split_by_shard,
-};
+use crate::transaction::prepare::{AttemptError, AttemptIds, Part, Request, condition_failed, is_rejection};
 use crate::transaction::range_order::{RangeOrder, RangeState, Turn};
-use crate::transaction::wire::operation_to_wire;
+use crate::transaction::wire::send;
 
 /// The first and the longest pause between two attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
 
-/// Marks the position of a failed condition in a session as a position in the client's request. Without the mark, it
-/// is a position among the operations on the coordinator's shard.
-const IN_REQUEST: u16 = 0x8000;
+/// The bits of a transaction's number that come from its lock owner, so that advisory and replicated locks order two
+/// transactions of the same millisecond alike.
+const OWNER_BITS: u64 = u64::MAX << 32;
 
-const _: () = assert!(krita_proto::routing::BATCH_OPERATIONS_MAX < IN_REQUEST as usize);
-
-/// The results of the gets, if the attempt committed.
-type AttemptResult = Result<Vec<v1::OperationResult>, AttemptError>;
-
-/// One client request.
-struct Request {
-    /// The coordinator's shard.
-    shard: u32,
-    transaction: Transaction,
-    deadline: Instant,
-}
+/// The results of the gets, if the transaction committed.
+type TransactResult = Result<Vec<v1::OperationResult>, Failure>;
 
 pub(crate) struct Coordinator<H: Host> {
     host: H,
+    locks: Rc<LockManager<H>>,
     finisher: Rc<Finisher<H>>,
     lock_shares: Rc<LockShares>,
     range_order: RangeOrder,
 }
 
 impl<H: Host> Coordinator<H> {
-    pub(super) fn new(host: H, finisher: Rc<Finisher<H>>, lock_shares: Rc<LockShares>) -> Self {
-        Self { host, finisher, lock_shares, range_order: RangeOrder::default() }
+    pub(super) fn new(
+        host: H,
+        locks: Rc<LockManager<H>>,
+        finisher: Rc<Finisher<H>>,
+        lock_shares: Rc<LockShares>,
+    ) -> Self {
+        Self { host, locks, finisher, lock_shares, range_order: RangeOrder::default() }
     }
 
     /// Runs a transaction that `shard` coordinates, and sends the response.
@@ -75,308 +69,166 @@ impl<H: Host> Coordinator<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let request = Request { shard, transaction, deadline };
+        let shard_count = match self.host.with_shard(shard, |shard| shard.shard_count()) {
+            Ok(shard_count) => shard_count,
+            Err(failure) => return responder.fail(&failure),
+        };
+        let request = Request { shard, transaction, deadline, shard_count, contended: RefCell::default() };
         if request.transaction.ranges.is_empty() {
-            return self.run(&request, responder).await;
+            self.respond(&request, self.retry(&request).await, responder);
+        } else {
+            let run = async |responder| self.respond(&request, self.run_in_order(&request).await, responder);
+            within_share(&self.host, &self.lock_shares, tenant, deadline, responder, run).await;
         }
-        let run = |responder| self.run(&request, responder);
-        within_share(&self.host, &self.lock_shares, tenant, deadline, responder, run).await;
     }
 
-    async fn run(&self, request: &Request, responder: Responder) {
-        let transaction = &request.transaction;
-        if let Err(failure) = check_feature(self.host.feature(), transaction) {
-            return responder.fail(&failure);
+    fn respond(&self, request: &Request, result: TransactResult, responder: Responder) {
+        if let Some(v1::LockOwner { began_ms, id }) = request.transaction.lock_owner {
+            self.locks.release(request.shard, Priority { began_ms, id });
         }
-        let ids = AttemptIds::new(self.host.clock_ms());
-        let turn = match transaction.ranges.is_empty() {
-            true => Ok(None),
-            false => self.wait_for_turn(request).await.map(Some),
-        };
-        let result = match &turn {
-            Ok(_) => self.retry(request, ids).await,
-            Err(result) => result.clone(),
-        };
         match result {
             Ok(results) => {
-                if let Ok(Some(turn)) = turn {
-                    turn.commit();
-                }
                 let served_by = self.host.inspect(request.shard, |shard| shard.served_by());
-                responder.message(&v1::TransactReply { served_by, results, ..Default::default() });
+                let contended = request.contended.take().into_iter().collect();
+                responder.message(&v1::TransactReply { served_by, results, contended, trace: Vec::new() });
             }
-            Err(AttemptError::Retry(failure) | AttemptError::Fatal(failure)) => {
-                let failure = name_add_key(failure, |position| transaction.key_at(position));
-                responder.fail(&describe_range_failure(transaction, failure));
+            Err(failure) => {
+                let failure = name_add_key(failure, |position| request.transaction.key_at(position));
+                responder.fail(&describe_range_failure(&request.transaction, failure));
             }
         }
     }
 
-    /// Waits for conflicting range transactions on this core. An error is the transaction's result.
-    async fn wait_for_turn(&self, request: &Request) -> Result<Turn, AttemptResult> {
+    /// Runs a range transaction after the conflicting ones that this core coordinates. One with advisory locks has
+    /// already waited for its turn, and the others may be waiting for it.
+    async fn run_in_order(&self, request: &Request) -> TransactResult {
+        if request.transaction.lock_owner.is_some() {
+            return self.retry(request).await;
+        }
+        match self.wait_for_turn(request).await? {
+            (turn, RangeState::Unchanged) => self.retry(request).await.inspect(|_| turn.commit()),
+            (turn, RangeState::Changed) => {
+                drop(turn);
+                self.host.metrics().transactions.count_abort(AbortCause::Condition);
+                let position = request.transaction.ranges.first().map_or(0, |(position, _)| *position);
+                self.reject(request, condition_failed(position, 0)).await
+            }
+        }
+    }
+
+    async fn wait_for_turn(&self, request: &Request) -> Result<(Turn, RangeState), Failure> {
         let transaction = &request.transaction;
         let ranges = transaction.ranges.iter().map(|(_, scanned)| scanned.range.clone()).collect();
-        let writes = transaction.operations.iter().filter(|(_, operation)| is_write(operation));
+        let writes = transaction.operations.iter().filter(|(_, operation)| operation.is_write());
         let writes = writes.map(|(_, operation)| operation.key.clone()).collect();
         let time_left = request.deadline.since(self.host.now());
-        match timeout(self.host.runtime(), time_left, self.range_order.enter(ranges, writes)).await {
-            Ok((turn, RangeState::Unchanged)) => Ok(turn),
-            Ok((_, RangeState::Changed)) => {
-                let position = transaction.ranges.first().map_or(0, |(position, _)| *position);
-                Err(self.reject(request, &Part::new(), condition_failed(position, 0)).await)
-            }
-            Err(_) => {
-                let message = "timed out waiting for conflicting transactions; nothing was applied";
-                Err(Err(AttemptError::Fatal(Failure::overloaded(message))))
-            }
-        }
+        let turn = timeout(self.host.runtime(), time_left, self.range_order.enter(ranges, writes)).await;
+        turn.map_err(|_| {
+            Failure::overloaded("timed out waiting for conflicting transactions; nothing was applied")
+        })
     }
 
-    async fn retry(&self, request: &Request, mut ids: AttemptIds) -> AttemptResult {
+    async fn retry(&self, request: &Request) -> TransactResult {
+        let Self { host, locks, finisher, .. } = self;
+        check_feature(host.feature(), &request.transaction)?;
+        let owner = request.transaction.lock_owner;
+        let mut ids = AttemptIds::new(owner.map_or_else(|| host.clock_ms(), |owner| owner.began_ms));
         let mut backoff = BACKOFF_MIN;
         loop {
-            let result = match request.transaction.changes_data() {
-                true => self.attempt_commit(request, &ids).await,
-                false => self.attempt_read(request, &ids).await,
-            };
-            let jitter = backoff.mul_f64((self.host.runtime().random_u64() % 1024) as f64 / 1024.0);
-            match result {
-                Err(AttemptError::Retry(failure))
-                    if self.host.now() + backoff + jitter < request.deadline =>
-                {
-                    ids.observe(&failure);
-                    self.host.runtime().sleep(backoff + jitter).await;
-                    backoff = (2 * backoff).min(BACKOFF_MAX);
+            let mut id = ids.next(host, request.shard);
+            id.number = owner.map_or(id.number, |owner| (owner.id & OWNER_BITS) | (id.number & !OWNER_BITS));
+            id.read_only = host.feature() >= CONTENTION_SINCE && !request.transaction.changes_data();
+            let result = Attempt { host, locks, finisher, request, id }.run().await;
+            self.count(&id, &result);
+            let failure = match result {
+                Ok(results) => return Ok(results),
+                Err(AttemptError::Fatal(failure)) => return Err(failure),
+                Err(AttemptError::Rejected(failure)) => return self.reject(request, failure).await,
+                Err(AttemptError::Stale { position }) => {
+                    match Box::pin(self.confirm_stale(request, position)).await {
+                        failure if is_rejection(&failure) => return self.reject(request, failure).await,
+                        failure => failure,
+                    }
                 }
-                result => return result,
-            }
-        }
-    }
-
-    async fn attempt_commit(&self, request: &Request, ids: &AttemptIds) -> AttemptResult {
-        let Request { shard, ref transaction, deadline } = *request;
-        let (remembered, shard_count) = self.host.with_shard(shard, |shard| {
-            (
-                shard.machine().remembered(transaction.request.id, transaction.request.digest),
-                shard.shard_count(),
-            )
-        })?;
-        let mut parts = split_by_shard(transaction.operations.iter().cloned(), shard_count);
-        let own = parts.remove(&shard).unwrap_or_default();
-        if let Some(outcome) = remembered {
-            return self.result_of(shard, &own, &outcome);
-        }
-        self.host.check_disk_space(shard, own.iter().map(|(_, operation)| operation))?;
-        let id = ids.next(&self.host, shard);
-        if !transaction.ranges.is_empty() {
-            parts.insert(shard, own);
-            return self.attempt_with_ranges(request, id, parts, shard_count).await;
-        }
-        let participants: Vec<u32> = parts.keys().copied().collect();
-        check_participants(&participants)?;
-        let operations = own.iter().map(|(_, operation)| operation.clone()).collect();
-        let operations = match self.host.resolve_conditions(shard, operations, deadline).await {
-            Ok(operations) => operations.into_iter().filter_map(command_operation).collect(),
-            Err(failure) => {
-                let failure =
-                    Failure { operation: position_of(&own, failure.operation as usize) as u32, ..failure };
-                return match failure.code {
-                    ErrorCode::ConditionFailed => self.reject(request, &own, failure).await,
-                    _ => Err(failure.into()),
-                };
-            }
-        };
-        let vote = prepare_all(&self.host, id, &parts, &[]).await;
-        self.decide(
-            request,
-            Prepared { id, vote, own, operations, writers: participants.clone(), participants },
-        )
-        .await
-    }
-
-    /// Ranges span all shards. The coordinator prepares its part like a participant, and its decision unlocks it.
-    async fn attempt_with_ranges(
-        &self,
-        request: &Request,
-        id: TransactionId,
-        mut parts: BTreeMap<u32, Part>,
-        shard_count: u32,
-    ) -> AttemptResult {
-        for shard in 1..=shard_count {
-            parts.entry(shard).or_default();
-        }
-        let writes = |part: &Part| part.iter().any(|(_, operation)| is_write(operation));
-        let writers = parts.iter().filter(|(shard, part)| **shard != request.shard && writes(part));
-        let writers: Vec<u32> = writers.map(|(shard, _)| *shard).collect();
-        check_participants(&writers)?;
-        let vote = prepare_all(&self.host, id, &parts, &request.transaction.ranges).await;
-        let own = parts.remove(&request.shard).unwrap_or_default();
-        // The conditions hold, because the keys are locked.
-        let operations = own.iter().filter(|(_, operation)| is_write(operation));
-        let operations = operations
-            .filter_map(|(_, operation)| {
-                command_operation(KeyOperation { condition: None, ..operation.clone() })
-            })
-            .collect();
-        let participants = parts.into_keys().chain([request.shard]).collect();
-        self.decide(request, Prepared { id, vote, own, operations, writers, participants }).await
-    }
-
-    /// Commits or aborts according to the vote, and starts the second phase.
-    async fn decide(&self, request: &Request, prepared: Prepared) -> AttemptResult {
-        let Prepared { id, vote, own, operations, writers, mut participants } = prepared;
-        let shard = request.shard;
-        let above = match vote {
-            Vote::Commit { above } => above,
-            Vote::ConditionFailed { position, current_version } => {
-                self.finisher.broadcast(id, participants, Decision::Abort);
-                return self.reject(request, &own, condition_failed(position, current_version)).await;
-            }
-            Vote::AddFailed { position, error } => {
-                self.finisher.broadcast(id, participants, Decision::Abort);
-                return self.reject(request, &own, add_failed(position, error)).await;
-            }
-            Vote::Abort(error) => {
-                self.finisher.broadcast(id, participants, Decision::Abort);
-                return Err(error);
-            }
-        };
-        let step = Step::Decide { transaction: id, others: writers, above };
-        match self.host.execute(shard, request.transaction.request, operations, step, request.deadline).await
-        {
-            Ok(outcome) => {
-                // Without a recorded commit, this attempt wrote nothing elsewhere, even if an earlier copy of the
-                // request was applied.
-                let state =
-                    self.host.transactions(shard, |known| (known.commit_of(&id), known.is_prepared(&id)));
-                let (commit, holds_own_locks) = state.unwrap_or_default();
-                participants.retain(|participant| *participant != shard || holds_own_locks);
-                self.finisher.broadcast(id, participants, commit.unwrap_or(Decision::Abort));
-                self.result_of(shard, &own, &outcome)
-            }
-            // The next leader may still commit the decision. The participants will ask it.
-            Err(failure) if failure.code == ErrorCode::UnknownOutcome => Err(failure.into()),
-            Err(failure) => {
-                self.finisher.broadcast(id, participants, Decision::Abort);
-                Err(failure.into())
-            }
-        }
-    }
-
-    /// Reads keys atomically under shared locks. The final decision proves that no participant had the transaction
-    /// aborted, and so that no lock was released early.
-    async fn attempt_read(&self, request: &Request, ids: &AttemptIds) -> AttemptResult {
-        let Request { shard, ref transaction, deadline } = *request;
-        let checks = transaction.operations.iter().map(|(position, operation)| {
-            (*position, KeyOperation { action: Action::Check, condition: None, key: operation.key.clone() })
-        });
-        let parts = split_by_shard(checks, self.host.with_shard(shard, |shard| shard.shard_count())?);
-        let id = ids.next(&self.host, shard);
-        let read = async {
-            match prepare_all(&self.host, id, &parts, &[]).await {
-                Vote::Commit { .. } => {}
-                Vote::ConditionFailed { .. } | Vote::AddFailed { .. } => {
-                    return Err(Failure::invalid("a get cannot have a condition").into());
-                }
-                Vote::Abort(error) => return Err(error),
-            }
-            let results = self.read_parts(&parts, deadline).await.map_err(|failure| match failure.code {
-                ErrorCode::InvalidArgument => AttemptError::Fatal(failure),
-                _ => AttemptError::Retry(failure),
-            })?;
-            let step = Step::Decide { transaction: id, others: Vec::new(), above: 0 };
-            match self.host.execute_step(shard, step, deadline).await {
-                Ok(Outcome::Applied(_)) => Ok(results),
-                Ok(_) => Err(AttemptError::Retry(Failure::overloaded("reading the keys took too long"))),
-                Err(failure) => Err(Failure::unavailable(failure.message).into()),
-            }
-        };
-        let result = read.await;
-        self.finisher.broadcast(id, parts.into_keys().collect(), Decision::Abort);
-        result
-    }
-
-    async fn read_parts(
-        &self,
-        parts: &BTreeMap<u32, Part>,
-        deadline: Instant,
-    ) -> Result<Vec<v1::OperationResult>, Failure> {
-        let timeout_ms = timeout_ms(deadline.since(self.host.now())).max(1);
-        let requests = parts.iter().map(|(shard, part)| {
-            let get = |operation: &KeyOperation| {
-                operation_to_wire(&KeyOperation { action: Action::Get, ..operation.clone() })
+                Err(AttemptError::Retry(failure)) => failure,
             };
-            let operations = part.iter().map(|(_, operation)| get(operation)).collect();
-            let batch = v1::Batch { shard: *shard, operations, timeout_ms, ..v1::Batch::default() };
-            async move { self.host.get(&batch).await }
-        });
-        let mut results = BTreeMap::new();
-        for (part, reply) in parts.values().zip(join_all(requests).await) {
-            let reply = reply?;
-            if reply.stale {
-                return Err(Failure::unavailable("no quorum confirmed the read on one of the shards"));
+            let pause = backoff.mul_f64(1.0 + (host.runtime().random_u64() % 1024) as f64 / 1024.0);
+            // An attempt that starts just before the deadline would end with an unknown outcome.
+            if host.now() + pause + BACKOFF_MAX.min(4 * pause) >= request.deadline {
+                return Err(failure);
             }
-            results.extend(part.iter().map(|(position, _)| *position).zip(reply.results));
-        }
-        match results.values().map(v1::OperationResult::encoded_len).sum::<usize>() > ENTRY_BYTES_MAX {
-            true => Err(Failure::invalid("the values are too large for one response: get fewer keys")),
-            false => Ok(results.into_values().collect()),
+            ids.observe(&failure);
+            host.metrics().transactions.count_retry();
+            host.runtime().sleep(pause).await;
+            backoff = (2 * backoff).min(BACKOFF_MAX);
         }
     }
 
-    /// Fails the request because of a condition or an add. The session records the failure; otherwise a delayed
-    /// copy could be applied after the client has seen the error. An earlier copy's outcome takes precedence.
-    async fn reject(&self, request: &Request, own: &Part, failure: Failure) -> AttemptResult {
-        let session = request.transaction.request;
-        if session.id.session == 0 {
-            return Err(failure.into());
+    fn count(&self, id: &TransactionId, result: &AttemptResult) {
+        let metrics = &self.host.metrics().transactions;
+        let is_wounded =
+            || self.host.transactions(id.coordinator, |known| known.has_ended(id, 0)) == Some(true);
+        metrics.count_abort(match result {
+            Ok(_) => return metrics.count_commit(),
+            Err(AttemptError::Rejected(_) | AttemptError::Stale { .. }) => AbortCause::Condition,
+            Err(AttemptError::Fatal(failure)) if is_rejection(failure) => AbortCause::Condition,
+            Err(AttemptError::Fatal(failure)) if failure.code == ErrorCode::UnknownOutcome => return,
+            Err(AttemptError::Retry(_)) if is_wounded() => AbortCause::Wounded,
+            Err(AttemptError::Retry(failure)) if failure.code == ErrorCode::Overloaded => {
+                AbortCause::Conflict
+            }
+            Err(AttemptError::Retry(_) | AttemptError::Fatal(_)) => AbortCause::Unavailable,
+        });
+    }
+
+    /// Reads a key's version linearizably, because a shard that reports a stale condition may have the key locked by a
+    /// committed transaction. Returns the failed condition, or a reason to retry.
+    async fn confirm_stale(&self, request: &Request, position: usize) -> Failure {
+        let operation = request.transaction.operations.iter().find(|(at, _)| *at == position);
+        let Some((_, operation)) = operation else { return conflict() };
+        let scan = v1::Scan {
+            shard: shard_of(&operation.key, request.shard_count),
+            start: operation.key.clone(),
+            end: [&operation.key[..], b"\0"].concat().into(),
+            keys_only: true,
+            timeout_ms: timeout_ms(request.deadline.since(self.host.now())),
+            ..v1::Scan::default()
+        };
+        let version = match send(&self.host, scan, Tenant::default()).await {
+            Ok(page) if page.items.is_empty() && page.more => return conflict(),
+            Ok(page) => page.items.first().map_or(0, |item| item.version),
+            Err(failure) => return Failure::unavailable(failure.message),
+        };
+        match operation.condition {
+            Some(Condition::Version(expected)) if expected != version => condition_failed(position, version),
+            Some(Condition::Version(_) | Condition::Value(_)) | None => conflict(),
+        }
+    }
+
+    /// Fails the request because of one of its operations. The session records the failure; otherwise a delayed copy of
+    /// the request could be applied after the client has seen the error. An earlier copy's outcome takes precedence.
+    async fn reject(&self, request: &Request, failure: Failure) -> TransactResult {
+        let Request { shard, ref transaction, deadline, shard_count, .. } = *request;
+        if transaction.request.id.session == 0 {
+            return Err(failure);
         }
         let operation = u16::try_from(failure.operation).unwrap_or(0) | IN_REQUEST;
         let step = match AddError::from_code(failure.code) {
             Some(error) => Step::RefuseAdd { operation, error },
             None => Step::Refuse { operation, current_version: failure.current_version },
         };
-        let outcome = self.host.execute(request.shard, session, Vec::new(), step, request.deadline).await?;
-        self.result_of(request.shard, own, &outcome)
-    }
-
-    /// What an outcome on the coordinator's shard means for the client.
-    fn result_of(&self, shard: u32, own: &Part, outcome: &Outcome) -> AttemptResult {
-        let position = |operation: &u16| match operation & IN_REQUEST {
-            0 => position_of(own, usize::from(*operation)),
-            _ => usize::from(operation & !IN_REQUEST),
-        };
-        match outcome {
-            Outcome::Applied(_) => Ok(Vec::new()),
-            Outcome::ConditionFailed { operation: SETTLED, .. } => Err(was_settled().into()),
-            Outcome::ConditionFailed { operation, current_version } => {
-                Err(condition_failed(position(operation), *current_version).into())
+        let outcome = self.host.execute(shard, transaction.request, Vec::new(), step, deadline).await;
+        let outcome = outcome.map_err(|failure| not_applied_if_read_only(request, failure))?;
+        let own = transaction
+            .operations
+            .iter()
+            .filter(|(_, operation)| shard_of(&operation.key, shard_count) == shard);
+        result_of(&self.host, shard, &own.cloned().collect::<Part>(), &outcome).map_err(|error| match error {
+            AttemptError::Retry(failure) | AttemptError::Rejected(failure) | AttemptError::Fatal(failure) => {
+                failure
             }
-            Outcome::AddFailed { operation, error } => Err(add_failed(position(operation), *error).into()),
-            Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => {
-                Err(AttemptError::Retry(self.host.refusal(shard, outcome)))
-            }
-            _ => Err(self.host.refusal(shard, outcome).into()),
-        }
-    }
-}
-
-/// An attempt after its first phase.
-struct Prepared {
-    id: TransactionId,
-    vote: Vote,
-    /// The operations on the coordinator's shard, and their form in the deciding entry.
-    own: Part,
-    operations: Vec<command::Operation>,
-    /// The participants for which the coordinator must remember a commit.
-    writers: Vec<u32>,
-    /// Every shard that was asked to prepare.
-    participants: Vec<u32>,
-}
-
-impl From<Failure> for AttemptError {
-    fn from(failure: Failure) -> Self {
-        Self::Fatal(failure)
+            AttemptError::Stale { .. } => conflict(),
+        })
     }
 }
 
@@ -388,21 +240,6 @@ fn check_feature(feature: u32, transaction: &Transaction) -> Result<(), Failure>
         _ => return Ok(()),
     };
     Err(Failure::needs_upgrade(missing))
-}
-
-fn check_participants(participants: &[u32]) -> Result<(), Failure> {
-    match participants.len() > SHARDS_MAX {
-        true => Err(Failure::invalid(format!(
-            "a transaction must involve at most {SHARDS_MAX} shards besides its coordinator shard"
-        ))),
-        false => Ok(()),
-    }
-}
-
-fn condition_failed(position: usize, current_version: u64) -> Failure {
-    let message = format!("the key's current version is {current_version}; nothing was applied");
-    let operation = u32::try_from(position).unwrap_or(u32::MAX);
-    Failure { current_version, operation, ..Failure::new(ErrorCode::ConditionFailed, message) }
 }
 
 /// Replaces the message of a failed range check, because a range has no version.

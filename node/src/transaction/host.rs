@@ -29,6 +29,12 @@ pub(crate) trait Shard {
 
     fn is_leader(&self) -> bool;
 
+    /// Whether it has applied everything that earlier leaders committed.
+    fn is_current(&self) -> bool;
+
+    /// A key's applied version (0 = absent), unless that takes a disk read.
+    fn cached_version(&self, key: &[u8]) -> Option<u64>;
+
     /// The applied state.
     fn machine(&self) -> &Machine;
 
@@ -38,7 +44,7 @@ pub(crate) trait Shard {
     /// Whether this replica has led the shard since `then`, without a jump in log time.
     fn has_steady_log_time_since(&self, then: Instant) -> bool;
 
-    /// Whether a request waits for a lock.
+    /// Whether a read waits for a lock.
     fn has_waiters(&self) -> bool;
 
     /// Whether a scan over one of these keys has waited for so long that no new lock may be granted there.
@@ -81,13 +87,8 @@ pub(crate) trait Host: Clone + 'static {
         deadline: Instant,
     ) -> Option<Proposal>;
 
-    /// Completes when the shard next releases a lock, or fails at the deadline.
-    fn lock_release(
-        &self,
-        shard: u32,
-        waiter: TransactionId,
-        deadline: Instant,
-    ) -> Option<oneshot::Receiver<()>>;
+    /// Waits until everything that has been proposed to the shard is applied.
+    async fn await_proposals(&self, shard: u32, deadline: Instant) -> Result<(), Failure>;
 
     /// Fails if these operations need disk space that the shard does not have.
     fn check_disk_space<'a>(
@@ -162,8 +163,7 @@ pub(super) trait HostExt: Host {
         step: Step,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
-        let proposal = self.propose(shard, request, operations, step, deadline).ok_or_else(shard_left)?;
-        proposal.await.unwrap_or_else(|_| Err(Failure::unknown_outcome("the shard was closed")))
+        outcome_of(self.propose(shard, request, operations, step, deadline)).await
     }
 
     /// Like [`Self::execute`], for a step without operations or a session.
@@ -179,11 +179,19 @@ pub(super) trait HostExt: Host {
 
 impl<H: Host> HostExt for H {}
 
+/// Waits for the outcome of [`Host::propose`].
+pub(super) async fn outcome_of(proposal: Option<Proposal>) -> Result<Outcome, Failure> {
+    proposal
+        .ok_or_else(shard_left)?
+        .await
+        .unwrap_or_else(|_| Err(Failure::unknown_outcome("the shard was closed")))
+}
+
 pub(super) fn shard_left() -> Failure {
     Failure::unavailable("the shard is no longer on this core")
 }
 
-/// A duration as the `timeout_ms` of a request.
+/// A duration as the `timeout_ms` of a request. Never 0, which would mean the default.
 pub(super) fn timeout_ms(timeout: Duration) -> u32 {
-    u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX)
+    u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1)
 }

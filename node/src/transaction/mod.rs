@@ -4,6 +4,8 @@
 //! |---|---|
 //! | [`Coordinator`] | takes a client's transaction through prepare, decide and finish |
 //! | [`Participant`] | executes one step on a shard that this core leads |
+//! | [`LockManager`] | orders the requests that wait for keys, by wound-wait |
+//! | [`ReadForUpdate`] | grants advisory locks to read-modify-write transactions |
 //! | [`Resolver`] | completes transactions whose coordinator has crashed or fallen silent |
 //! | [`SnapshotCoordinator`] | freezes all shards and pins a view of each |
 //!
@@ -14,22 +16,31 @@ use std::rc::Rc;
 
 use crate::base::shares::LockShares;
 
+mod attempt;
 mod coordinator;
 mod finisher;
 mod freezes;
 mod host;
+mod listing;
+mod lock_manager;
+mod lock_queue;
 mod pacing;
 mod participant;
 mod prepare;
 mod range_order;
+mod read_for_update;
 mod resolver;
+#[cfg(test)]
+mod scripts;
 mod settle;
 mod snapshot;
 mod wire;
 
 pub(crate) use coordinator::Coordinator;
 pub(crate) use host::{Host, Proposal, Shard};
+pub(crate) use lock_manager::LockManager;
 pub(crate) use participant::Participant;
+pub(crate) use read_for_update::ReadForUpdate;
 pub(crate) use resolver::Resolver;
 pub(crate) use settle::settle_write;
 pub(crate) use snapshot::{SnapshotCoordinator, release_scan};
@@ -40,6 +51,8 @@ pub(crate) struct TransactionService<H: Host> {
     pub(crate) host: H,
     pub(crate) coordinator: Rc<Coordinator<H>>,
     pub(crate) participant: Rc<Participant<H>>,
+    pub(crate) locks: Rc<LockManager<H>>,
+    pub(crate) read_for_update: Rc<ReadForUpdate<H>>,
     pub(crate) resolver: Rc<Resolver<H>>,
     pub(crate) snapshots: Rc<SnapshotCoordinator<H>>,
     pub(crate) lock_shares: Rc<LockShares>,
@@ -51,9 +64,21 @@ impl<H: Host> TransactionService<H> {
         let freezes = Rc::<freezes::Freezes>::default();
         let finisher = Rc::new(finisher::Finisher::new(host.clone(), freezes.clone()));
         let resolver = Rc::new(Resolver::new(host.clone(), finisher.clone()));
-        let participant = Participant::new(host.clone(), finisher.clone(), resolver.clone(), freezes.clone());
+        let locks = Rc::new(LockManager::new(host.clone(), resolver.clone()));
+        let participant = Participant::new(
+            host.clone(),
+            locks.clone(),
+            finisher.clone(),
+            resolver.clone(),
+            freezes.clone(),
+        );
         Self {
-            coordinator: Rc::new(Coordinator::new(host.clone(), finisher.clone(), lock_shares.clone())),
+            coordinator: Rc::new(Coordinator::new(
+                host.clone(),
+                locks.clone(),
+                finisher.clone(),
+                lock_shares.clone(),
+            )),
             snapshots: Rc::new(SnapshotCoordinator::new(
                 host.clone(),
                 finisher,
@@ -61,6 +86,8 @@ impl<H: Host> TransactionService<H> {
                 lock_shares.clone(),
             )),
             participant: Rc::new(participant),
+            read_for_update: Rc::new(ReadForUpdate::new(host.clone(), locks.clone())),
+            locks,
             resolver,
             lock_shares,
             host,

@@ -1,7 +1,6 @@
 //! Executes the steps of two-phase commit on the shards that this core leads.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
@@ -9,6 +8,7 @@ use krita_runtime::Instant;
 
 use crate::base::failure::Failure;
 use crate::machine::Outcome;
+use crate::machine::command::CONTENTION_SINCE;
 use crate::machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use crate::replica::command_operation;
 use crate::replica::request::{ClientRequest, KeyOperation};
@@ -17,17 +17,25 @@ use crate::replica::transaction::{IfUndecided, ScannedRange, StepAction, StepReq
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{FROZEN_FIRST, Freezes};
 use crate::transaction::host::{Host, HostExt as _};
-use crate::transaction::prepare::is_write;
+use crate::transaction::listing::list_locks;
+use crate::transaction::lock_manager::{LockManager, Request, WaitError, claims_of};
+use crate::transaction::lock_queue::Priority;
 use crate::transaction::resolver::Resolver;
 use crate::transaction::wire::step_reply;
 
-/// How long a prepare with ranges waits for conflicting transactions.
-const WAIT_MAX: Duration = Duration::from_millis(500);
-
 type StepResult = Result<v1::TransactionStepReply, Failure>;
+
+/// A transaction's operations and ranges on one shard.
+struct Part {
+    transaction: TransactionId,
+    priority: Priority,
+    operations: Vec<KeyOperation>,
+    ranges: Vec<ScannedRange>,
+}
 
 pub(crate) struct Participant<H: Host> {
     host: H,
+    locks: Rc<LockManager<H>>,
     finisher: Rc<Finisher<H>>,
     resolver: Rc<Resolver<H>>,
     freezes: Rc<Freezes>,
@@ -36,11 +44,12 @@ pub(crate) struct Participant<H: Host> {
 impl<H: Host> Participant<H> {
     pub(super) fn new(
         host: H,
+        locks: Rc<LockManager<H>>,
         finisher: Rc<Finisher<H>>,
         resolver: Rc<Resolver<H>>,
         freezes: Rc<Freezes>,
     ) -> Self {
-        Self { host, finisher, resolver, freezes }
+        Self { host, locks, finisher, resolver, freezes }
     }
 
     /// Executes one step and sends the response.
@@ -54,18 +63,19 @@ impl<H: Host> Participant<H> {
         let transaction = request.transaction;
         let finished = || step_reply(TransactionState::Finished, 0);
         let reply = match request.action {
-            StepAction::Prepare { .. } | StepAction::Freeze if !self.host.admits(shard, &transaction) => {
-                Ok(conflict())
-            }
-            StepAction::Prepare { operations, .. } if self.would_starve_scan(shard, &operations) => {
-                Ok(conflict())
-            }
-            StepAction::Prepare { operations, ranges } if ranges.is_empty() => {
-                self.prepare(shard, transaction, Step::Prepare(transaction), operations, deadline).await
-            }
             StepAction::Prepare { operations, ranges } => {
-                self.prepare_ranges(shard, transaction, operations, &ranges, deadline).await
+                let id = if request.lock_owner == 0 { transaction.number } else { request.lock_owner };
+                let priority = Priority { began_ms: transaction.began_ms, id };
+                let reply =
+                    self.prepare(shard, Part { transaction, priority, operations, ranges }, deadline).await;
+                // Replicated locks have replaced the advisory ones, or the attempt has failed.
+                self.locks.release(shard, priority);
+                reply
             }
+            StepAction::ListLocks(limit) => self.host.with_shard(shard, |shard| v1::TransactionStepReply {
+                locks: list_locks(&self.host, &self.locks, &self.resolver, shard, limit),
+                ..finished()
+            }),
             StepAction::Freeze => self.freeze(shard, transaction, deadline).await,
             StepAction::Finish(decision) => {
                 self.finisher.finish(shard, transaction, decision, deadline).await.map(|()| finished())
@@ -83,6 +93,9 @@ impl<H: Host> Participant<H> {
 
     /// Blocks writes to the shard for a snapshot.
     async fn freeze(&self, shard: u32, transaction: TransactionId, deadline: Instant) -> StepResult {
+        if !self.host.admits(shard, &transaction) {
+            return Ok(conflict());
+        }
         if shard == FROZEN_FIRST {
             let is_frozen = self
                 .host
@@ -91,94 +104,49 @@ impl<H: Host> Participant<H> {
                 return Ok(conflict());
             }
         }
-        self.prepare(shard, transaction, Step::Freeze(transaction), Vec::new(), deadline).await
-    }
-
-    async fn prepare(
-        &self,
-        shard: u32,
-        transaction: TransactionId,
-        step: Step,
-        operations: Vec<KeyOperation>,
-        deadline: Instant,
-    ) -> StepResult {
-        match self.propose_prepare(shard, step, operations, deadline).await? {
+        match self.host.execute_step(shard, Step::Freeze(transaction), deadline).await? {
             Outcome::Prepared { version } => Ok(step_reply(TransactionState::Prepared, version)),
-            Outcome::Locked(holder) => {
-                // The older transaction aborts the younger one. A freeze ends soon by itself.
-                let is_freeze = self.host.transactions(shard, |known| known.locks().is_frozen_by(&holder));
-                if transaction.is_older_than(&holder) && is_freeze != Some(true) {
-                    self.resolver.resolve(shard, holder, IfUndecided::Abort);
-                }
-                Ok(conflict())
-            }
             rejected => self.rejection(shard, &transaction, &rejected),
         }
     }
 
-    /// Locks the shard's part of the ranges, and returns a digest of each.
-    async fn prepare_ranges(
-        &self,
-        shard: u32,
-        transaction: TransactionId,
-        operations: Vec<KeyOperation>,
-        scanned: &[ScannedRange],
-        deadline: Instant,
-    ) -> StepResult {
-        let ranges: Vec<KeyRange> = scanned.iter().map(|scanned| scanned.range.clone()).collect();
-        let step = Step::PrepareRanges { transaction, ranges: ranges.clone() };
-        let until = deadline.min(self.host.now() + WAIT_MAX);
-        let version = loop {
-            match self.propose_prepare(shard, step.clone(), operations.clone(), deadline).await? {
-                Outcome::Prepared { version } => break version,
-                Outcome::Locked(_)
-                    if self.wound_or_wait(shard, transaction, &operations, &ranges, until).await => {}
-                rejected => return self.rejection(shard, &transaction, &rejected),
-            }
-        };
-        // The ranges are locked, so they cannot change while they are read.
-        let digests = self.host.digest_ranges(shard, scanned).await?;
-        let ranges =
-            digests.into_iter().map(|found| v1::RangeContent { keys: found.keys, digest: found.digest });
-        Ok(v1::TransactionStepReply {
-            ranges: ranges.collect(),
-            ..step_reply(TransactionState::Prepared, version)
-        })
-    }
-
-    /// Aborts the younger conflicting transactions, and waits until any lock is released. Returns false on a timeout.
-    async fn wound_or_wait(
-        &self,
-        shard: u32,
-        id: TransactionId,
-        operations: &[KeyOperation],
-        ranges: &[KeyRange],
-        deadline: Instant,
-    ) -> bool {
-        let keys = operations.iter().map(|operation| (&operation.key[..], is_write(operation)));
-        let younger = self.host.transactions(shard, |known| {
-            let holders = known.locks().conflicts(keys, ranges);
-            let is_younger =
-                |holder: &TransactionId| id.is_older_than(holder) && !known.locks().is_frozen_by(holder);
-            (!holders.is_empty()).then(|| holders.into_iter().filter(is_younger).collect::<Vec<_>>())
-        });
-        let Some(younger) = younger.flatten() else { return true };
-        let Some(release) = self.host.lock_release(shard, id, deadline) else { return true };
-        younger.into_iter().for_each(|holder| self.resolver.resolve(shard, holder, IfUndecided::Abort));
-        release.await.is_ok()
-    }
-
-    async fn propose_prepare(
-        &self,
-        shard: u32,
-        step: Step,
-        operations: Vec<KeyOperation>,
-        deadline: Instant,
-    ) -> Result<Outcome, Failure> {
+    /// Waits for the part's keys and ranges, and locks them.
+    async fn prepare(&self, shard: u32, part: Part, deadline: Instant) -> StepResult {
+        let Part { transaction, priority, operations, ranges: scanned } = part;
+        if !self.host.admits(shard, &transaction) || self.would_starve_scan(shard, &operations) {
+            return Ok(conflict());
+        }
         self.host.check_disk_space(shard, operations.iter())?;
+        let ranges: Vec<KeyRange> = scanned.iter().map(|scanned| scanned.range.clone()).collect();
+        let claims = claims_of(&operations, ranges.iter().cloned());
+        // A coordinator of an older release would retry a stale prepare until its deadline.
+        let conditions = if self.host.feature() >= CONTENTION_SINCE { &operations[..] } else { &[] };
+        let request = Request { shard, priority, claims, conditions, holding: Some(transaction), deadline };
+        let guard = match self.locks.acquire(request).await {
+            Ok(guard) => guard,
+            Err(error) => return vote_to_abort(error),
+        };
         let operations = self.host.resolve_conditions(shard, operations, deadline).await?;
         let operations = operations.into_iter().filter_map(command_operation).collect();
-        self.host.execute(shard, ClientRequest::default(), operations, step, deadline).await
+        let step = match ranges.is_empty() {
+            true => Step::Prepare(transaction),
+            false => Step::PrepareRanges { transaction, ranges },
+        };
+        let version =
+            match self.host.execute(shard, ClientRequest::default(), operations, step, deadline).await? {
+                Outcome::Prepared { version } => version,
+                rejected => return self.rejection(shard, &transaction, &rejected),
+            };
+        let mut reply = step_reply(TransactionState::Prepared, version);
+        reply.contended = guard.waited_for().map(|index| index as u32);
+        drop(guard);
+        if !scanned.is_empty() {
+            // The ranges are locked, so they cannot change while they are read.
+            let digests = self.host.digest_ranges(shard, &scanned).await?.into_iter();
+            reply.ranges =
+                digests.map(|found| v1::RangeContent { keys: found.keys, digest: found.digest }).collect();
+        }
+        Ok(reply)
     }
 
     /// The response to a prepare that locked nothing.
@@ -224,6 +192,22 @@ impl<H: Host> Participant<H> {
     fn would_starve_scan(&self, shard: u32, operations: &[KeyOperation]) -> bool {
         let now = self.host.now();
         self.host.inspect(shard, |shard| shard.has_starving_scan(operations, now)) == Some(true)
+    }
+}
+
+/// The response to a prepare that did not get its keys.
+fn vote_to_abort(error: WaitError) -> StepResult {
+    match error {
+        WaitError::Blocked { index, holder } => Ok(v1::TransactionStepReply {
+            contended: Some(index as u32),
+            blocking_shard: holder.map_or(0, |holder| holder.coordinator),
+            ..conflict()
+        }),
+        WaitError::Stale { index } => {
+            Ok(v1::TransactionStepReply { stale: Some(index as u32), ..conflict() })
+        }
+        WaitError::Ended => Ok(conflict()),
+        WaitError::Failed(failure) => Err(failure),
     }
 }
 

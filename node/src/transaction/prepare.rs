@@ -1,25 +1,70 @@
 //! The coordinator's side of the first phase: splits a transaction by shard, and collects the participants' votes.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::{RangeDigest, shard_of};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
+use krita_runtime::{Instant, Rng as _};
 
 use crate::base::failure::Failure;
 use crate::machine::command::CLOCK_VERSIONS_SINCE;
 use crate::machine::command::step::TransactionId;
 use crate::machine::transactions::ATTEMPT_TTL_MS;
+use crate::replica::refusals::lock_timeout;
 use crate::replica::request::KeyOperation;
-use crate::replica::transaction::ScannedRange;
+use crate::replica::transaction::Transaction;
 use crate::transaction::host::{Host, HostExt as _};
+use crate::transaction::lock_manager::conflict;
 use crate::transaction::wire::{STEP_TIMEOUT, operation_to_wire, range_to_wire, send_step, step_message};
 
 /// A transaction's operations on one shard, each with its position in the client's request.
 pub(super) type Part = Vec<(usize, KeyOperation)>;
+
+/// One client request, on its coordinator.
+pub(super) struct Request {
+    /// The coordinator's shard.
+    pub(super) shard: u32,
+    pub(super) transaction: Transaction,
+    pub(super) deadline: Instant,
+    /// The number of data shards in the cluster.
+    pub(super) shard_count: u32,
+    /// The positions of the operations that have waited for a lock, in any attempt.
+    pub(super) contended: RefCell<BTreeSet<u32>>,
+}
+
+impl Request {
+    /// Records that the claim with this index in a part has waited. Returns its position, and its key or the start of
+    /// its range.
+    pub(super) fn record_wait<'a>(&'a self, part: &'a Part, index: usize) -> (usize, &'a [u8]) {
+        let of_range = || {
+            self.transaction
+                .ranges
+                .get(index - part.len())
+                .map(|(at, scanned)| (*at, &scanned.range.start[..]))
+        };
+        let of_key = part.get(index).map(|(position, operation)| (*position, &operation.key[..]));
+        let (position, key) = of_key.or_else(of_range).unwrap_or_default();
+        self.contended.borrow_mut().insert(position as u32);
+        (position, key)
+    }
+
+    /// The error of an attempt that stopped waiting for the claim with this index.
+    pub(super) fn blocked(&self, part: &Part, index: usize, holder_coordinator: Option<u32>) -> AttemptError {
+        let (position, key) = self.record_wait(part, index);
+        // Released clients retry this code, as they did for conflicts.
+        let Failure { code, retry_after_ms, .. } = conflict();
+        AttemptError::Retry(Failure {
+            code,
+            retry_after_ms,
+            ..lock_timeout(position, key, holder_coordinator)
+        })
+    }
+}
 
 /// Issues the ids of one request's attempts. They share a start time, which is their priority in conflicts.
 #[derive(Clone, Copy, Debug)]
@@ -42,9 +87,9 @@ impl AttemptIds {
     /// Each shard compares the deadline with its own log time. That can be far ahead of the clocks, for example after
     /// a fast clock was corrected.
     pub(super) fn next(&self, host: &impl Host, coordinator: u32) -> TransactionId {
-        let number = krita_runtime::Rng::random_u64(host.runtime());
+        let number = host.runtime().random_u64();
         let deadline_ms = host.log_time_ms(coordinator).max(self.reported_ms) + ATTEMPT_TTL_MS;
-        TransactionId { deadline_ms, number, coordinator, began_ms: self.began_ms }
+        TransactionId { deadline_ms, number, coordinator, began_ms: self.began_ms, read_only: false }
     }
 }
 
@@ -53,89 +98,107 @@ impl AttemptIds {
 pub(super) enum AttemptError {
     /// Nothing was applied, and another attempt may succeed. The failure may carry a shard's log time.
     Retry(Failure),
+    /// A condition or an add has failed. The coordinator has yet to record that in the client's session.
+    Rejected(Failure),
+    /// The operation at this position seems to expect an outdated version. The coordinator has yet to confirm that.
+    Stale {
+        position: usize,
+    },
     Fatal(Failure),
 }
 
-/// The combined vote of the participants.
-pub(super) enum Vote {
-    /// All have prepared. The commit version must be above this one; 0 = there is no commit version.
-    Commit {
-        above: u64,
-    },
-    /// A condition does not hold, or a range has changed.
-    ConditionFailed {
-        position: usize,
-        current_version: u64,
-    },
-    AddFailed {
-        position: usize,
-        error: AddError,
-    },
-    Abort(AttemptError),
+impl From<Failure> for AttemptError {
+    fn from(failure: Failure) -> Self {
+        Self::Fatal(failure)
+    }
 }
 
-/// Prepares all parts in parallel. Every part includes all ranges.
+/// Prepares all parts in parallel, each with all ranges. Returns the version that the commit version must exceed, or 0
+/// if there is no commit version.
+///
+/// A vote to abort ends the phase at once, because other participants may wait for locks.
 pub(super) async fn prepare_all(
     host: &impl Host,
+    request: &Request,
     id: TransactionId,
     parts: &BTreeMap<u32, Part>,
-    ranges: &[(usize, ScannedRange)],
-) -> Vote {
-    let requests = parts.iter().map(|(shard, part)| {
+) -> Result<u64, AttemptError> {
+    let ranges = &request.transaction.ranges;
+    let timeout = STEP_TIMEOUT.min(request.deadline.since(host.now()));
+    let lock_owner = request.transaction.lock_owner.map_or(0, |owner| owner.id);
+    let votes = parts.iter().map(|(shard, part)| {
         let operations = part.iter().map(|(_, operation)| operation_to_wire(operation)).collect();
         let ranges = ranges.iter().map(|(_, range)| range_to_wire(range)).collect();
-        let step =
-            v1::transaction_step::Step::Prepare(v1::TransactionPart { operations, ranges, read_only: false });
-        send_step(host, step_message(*shard, &id, step, STEP_TIMEOUT))
+        let step = v1::transaction_step::Step::Prepare(v1::TransactionPart { operations, ranges });
+        let message = v1::TransactionStep { lock_owner, ..step_message(*shard, &id, step, timeout) };
+        async move { (part, send_step(host, message).await) }
     });
-    let replies = join_all(requests).await;
-    let above = match host.feature() >= CLOCK_VERSIONS_SINCE {
-        true => replies.iter().flatten().map(|reply| reply.version).max().unwrap_or(0),
-        false => 0,
-    };
-    let (mut retry, mut log_time_ms) = (None, 0);
+    let mut votes: FuturesUnordered<_> = votes.collect();
+    let (mut above, mut unavailable) = (0, None::<Failure>);
     let mut found = vec![RangeDigest::default(); ranges.len()];
-    for (part, reply) in parts.values().zip(replies) {
-        match reply {
-            Ok(reply) if reply.state() == TransactionState::Prepared => {
-                for (found, v1::RangeContent { keys, digest }) in found.iter_mut().zip(reply.ranges) {
-                    *found += RangeDigest { keys, digest };
-                }
-            }
-            Ok(_) => {
-                retry = Some(Failure::overloaded(
-                    "conflict with other transactions on the same keys; nothing was applied",
-                ));
-            }
-            Err(failure) if failure.code == ErrorCode::ConditionFailed => {
-                let position = position_of(part, failure.operation as usize);
-                return Vote::ConditionFailed { position, current_version: failure.current_version };
-            }
+    while let Some((part, vote)) = votes.next().await {
+        let reply = match vote {
+            Ok(reply) if reply.state() == TransactionState::Prepared => reply,
+            Ok(reply) => return Err(conflict_of(request, part, &reply)),
+            Err(failure) if is_rejection(&failure) => return Err(rejection_in(part, failure)),
             Err(failure)
                 if matches!(failure.code, ErrorCode::ResourceExhausted | ErrorCode::InvalidArgument) =>
             {
-                return Vote::Abort(AttemptError::Fatal(failure));
+                return Err(AttemptError::Fatal(failure));
             }
+            // The next attempt needs the latest log time of all participants.
             Err(failure) => {
-                if let Some(error) = AddError::from_code(failure.code) {
-                    return Vote::AddFailed {
-                        position: position_of(part, failure.operation as usize),
-                        error,
-                    };
-                }
-                log_time_ms = log_time_ms.max(failure.log_time_ms);
+                let log_time_ms =
+                    failure.log_time_ms.max(unavailable.map_or(0, |earlier| earlier.log_time_ms));
                 let message = format!("a participant shard of the transaction failed: {}", failure.message);
-                retry = Some(Failure::unavailable(message));
+                unavailable = Some(Failure { log_time_ms, ..Failure::unavailable(message) });
+                continue;
             }
+        };
+        above = above.max(reply.version);
+        if let Some(index) = reply.contended {
+            request.record_wait(part, index as usize);
+        }
+        for (found, v1::RangeContent { keys, digest }) in found.iter_mut().zip(reply.ranges) {
+            *found += RangeDigest { keys, digest };
         }
     }
-    if let Some(failure) = retry {
-        return Vote::Abort(AttemptError::Retry(Failure { log_time_ms, ..failure }));
+    if let Some(failure) = unavailable {
+        return Err(AttemptError::Retry(failure));
     }
     match ranges.iter().zip(found).find(|((_, range), found)| range.seen != *found) {
-        Some(((position, _), _)) => Vote::ConditionFailed { position: *position, current_version: 0 },
-        None => Vote::Commit { above },
+        Some(((position, _), _)) => Err(AttemptError::Rejected(condition_failed(*position, 0))),
+        None => Ok(if host.feature() >= CLOCK_VERSIONS_SINCE { above } else { 0 }),
     }
+}
+
+fn conflict_of(request: &Request, part: &Part, reply: &v1::TransactionStepReply) -> AttemptError {
+    match (reply.stale, reply.contended) {
+        (Some(index), _) => AttemptError::Stale { position: position_of(part, index as usize) },
+        (None, Some(index)) => {
+            request.blocked(part, index as usize, Some(reply.blocking_shard).filter(|shard| *shard != 0))
+        }
+        (None, None) => AttemptError::Retry(conflict()),
+    }
+}
+
+/// Whether the failure is a result of the transaction's own operations, which its session must record.
+pub(super) fn is_rejection(failure: &Failure) -> bool {
+    failure.code == ErrorCode::ConditionFailed || AddError::from_code(failure.code).is_some()
+}
+
+/// Turns a rejection's index in a part into a position in the request.
+pub(super) fn rejection_in(part: &Part, failure: Failure) -> AttemptError {
+    AttemptError::Rejected(Failure {
+        operation: position_of(part, failure.operation as usize) as u32,
+        ..failure
+    })
+}
+
+pub(super) fn condition_failed(position: usize, current_version: u64) -> Failure {
+    let message = format!("the key's current version is {current_version}; nothing was applied");
+    let operation = u32::try_from(position).unwrap_or(u32::MAX);
+    Failure { current_version, operation, ..Failure::new(ErrorCode::ConditionFailed, message) }
 }
 
 pub(super) fn split_by_shard(
@@ -152,8 +215,4 @@ pub(super) fn split_by_shard(
 /// The position in the client's request of a part's operation.
 pub(super) fn position_of(part: &Part, index: usize) -> usize {
     part.get(index).map_or(0, |(position, _)| *position)
-}
-
-pub(super) fn is_write(operation: &KeyOperation) -> bool {
-    operation.action.is_write()
 }

@@ -1,5 +1,9 @@
 //! Completes transactions that make no progress. A participant with old locks asks the coordinator's shard for the
 //! decision, and a coordinator with an old decision delivers it again.
+//!
+//! While the coordinator's shard is unavailable, a transaction that writes is *in doubt* and keeps its locks. The locks
+//! of a snapshot or a read-only transaction expire instead. That is safe because its coordinator accepts the result
+//! only within [`READ_WITHIN`] of the first prepare, on the monotonic clock.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,11 +18,10 @@ use crate::machine::command::step::{Decision, TransactionId};
 use crate::replica::transaction::IfUndecided;
 use crate::transaction::finisher::Finisher;
 use crate::transaction::host::{Host, HostExt as _, Shard};
-use crate::transaction::snapshot::PIN_WITHIN;
 use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};
 
 /// The age at which a participant asks for the decision, if a request waits for a lock.
-const ASK_AFTER: Duration = Duration::from_millis(100);
+pub(super) const ASK_AFTER: Duration = Duration::from_millis(100);
 
 /// The age at which a participant asks the coordinator to abort an undecided transaction.
 const ABORT_AFTER: Duration = Duration::from_secs(1);
@@ -26,15 +29,23 @@ const ABORT_AFTER: Duration = Duration::from_secs(1);
 /// The age at which a coordinator delivers its decision again.
 const REDELIVER_AFTER: Duration = Duration::from_secs(2);
 
-/// The age at which a freeze ends even if its coordinator is unreachable.
-const THAW_AFTER: Duration = Duration::from_secs(10);
+/// The age at which a transaction that still holds locks has most likely lost its coordinator.
+pub(super) const IN_DOUBT_AFTER: Duration = Duration::from_secs(2);
 
-const _: () = assert!(THAW_AFTER.as_millis() > PIN_WITHIN.as_millis(), "all views are pinned by then");
+/// The longest time from the first lock of a snapshot or a read-only transaction until its last read.
+pub(super) const READ_WITHIN: Duration = Duration::from_secs(5);
+
+/// The age at which those locks expire. The rest is a margin for clocks that run at different rates.
+const EXPIRE_AFTER: Duration = Duration::from_secs(10);
+
+const _: () = assert!(EXPIRE_AFTER.as_millis() >= 2 * READ_WITHIN.as_millis());
 
 pub(crate) struct Resolver<H: Host> {
     host: H,
     finisher: Rc<Finisher<H>>,
     wake: Notify,
+    /// The shards on which a queued request has waited for a lock since the last pass.
+    awaited: RefCell<BTreeSet<u32>>,
     /// The transactions that a task is resolving, with their shards.
     resolving: RefCell<BTreeSet<(u32, TransactionId)>>,
     /// When this core first saw each transaction on each shard, as leader or follower. A transaction's own timestamps
@@ -54,14 +65,22 @@ impl<H: Host> Resolver<H> {
             host,
             finisher,
             wake: Notify::new(),
+            awaited: RefCell::default(),
             resolving: RefCell::default(),
             first_seen: RefCell::default(),
         }
     }
 
-    /// Starts a pass. The core calls this on each tick while any of its shards has transactions.
-    pub(crate) fn wake(&self) {
-        self.wake.notify();
+    /// Starts a pass if any shard of the core has transactions, or had some in the last pass.
+    pub(crate) fn tick(&self, has_transactions: bool) {
+        if has_transactions || !self.first_seen.borrow().is_empty() {
+            self.wake.notify();
+        }
+    }
+
+    /// Has the next pass ask about the shard's slow transactions, because a request waits for one.
+    pub(super) fn ask_soon(&self, shard: u32) {
+        self.awaited.borrow_mut().insert(shard);
     }
 
     /// Runs until the core ends.
@@ -72,6 +91,7 @@ impl<H: Host> Resolver<H> {
             self.update_ages();
             let mut overdue = Vec::new();
             self.host.for_each_shard(|shard| self.collect_overdue(shard, &mut overdue));
+            self.awaited.take();
             for overdue in overdue {
                 match overdue {
                     Overdue::Prepared { shard, transaction, if_undecided } => {
@@ -120,20 +140,26 @@ impl<H: Host> Resolver<H> {
         first_seen.map_or(Duration::ZERO, |first_seen| self.host.now().since(first_seen))
     }
 
-    /// Whether a freeze is so old that its snapshot has either succeeded or failed.
+    /// Whether the transaction writes nothing, and is so old that it has either succeeded or failed.
     fn has_expired(&self, shard: u32, transaction: &TransactionId) -> bool {
-        self.age(shard, transaction) > THAW_AFTER
-            && self.host.transactions(shard, |known| known.locks().is_frozen_by(transaction)) == Some(true)
+        let is_freeze =
+            || self.host.transactions(shard, |known| known.locks().is_frozen_by(transaction)) == Some(true);
+        self.age(shard, transaction) > EXPIRE_AFTER && (transaction.read_only || is_freeze())
     }
 
     fn update_ages(&self) {
         let (now, before) = (self.host.now(), self.first_seen.take());
-        let mut present = Vec::new();
+        let (mut present, mut oldest_lock) = (Vec::new(), now);
         self.host.for_each_shard(|shard| {
             let (number, known) = (shard.served_by().shard, shard.machine().transactions());
             let ids = known.prepared().chain(known.decided().map(|(transaction, _)| transaction));
             present.extend(ids.map(|id| ((number, id), before.get(&(number, id)).copied().unwrap_or(now))));
+            if shard.is_leader() {
+                let locked_since = known.prepared().filter_map(|id| before.get(&(number, id)).copied());
+                oldest_lock = locked_since.fold(oldest_lock, Instant::min);
+            }
         });
+        self.host.metrics().transactions.set_oldest_lock_age(now.since(oldest_lock));
         self.first_seen.replace(present.into_iter().collect());
     }
 
@@ -142,10 +168,11 @@ impl<H: Host> Resolver<H> {
             return;
         }
         let (number, known) = (shard.served_by().shard, shard.machine().transactions());
+        let is_awaited = shard.has_waiters() || self.awaited.borrow().contains(&number);
         overdue.extend(known.prepared().filter_map(|transaction| {
             let if_undecided = match self.age(number, &transaction) {
                 age if age > ABORT_AFTER => IfUndecided::Abort,
-                age if age > ASK_AFTER && shard.has_waiters() => IfUndecided::Report,
+                age if age > ASK_AFTER && is_awaited => IfUndecided::Report,
                 _ => return None,
             };
             Some(Overdue::Prepared { shard: number, transaction, if_undecided })

@@ -5,7 +5,7 @@
 //! coordinator's decision proves that no shard was unfrozen early, so all views show the state at the last pin.
 //!
 //! Writers must not wait for an unreachable coordinator, so a freeze expires after ten seconds (see `resolver`). That is
-//! safe because a snapshot succeeds only if all views were pinned within [`PIN_WITHIN`], on the monotonic clock.
+//! safe because a snapshot succeeds only if all views were pinned within [`READ_WITHIN`], on the monotonic clock.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -31,10 +31,8 @@ use crate::transaction::freezes::{FROZEN_FIRST, Freezes};
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::pacing::within_share;
 use crate::transaction::prepare::AttemptIds;
+use crate::transaction::resolver::READ_WITHIN;
 use crate::transaction::wire::{send, send_step, step_message};
-
-/// The longest time from the first freeze until all views are pinned.
-pub(super) const PIN_WITHIN: Duration = Duration::from_secs(5);
 
 /// The shortest pause after a failed attempt, and the pause as a multiple of the attempt's duration. Writers were
 /// blocked during the attempt, and a shard without a leader must not stall all others.
@@ -103,7 +101,7 @@ impl<H: Host> SnapshotCoordinator<H> {
         loop {
             let (began, id) = (self.host.now(), ids.next(&self.host, shard));
             self.freezes.begin_coordinating(id);
-            let attempt = Attempt { id, tenant, step_timeout, deadline: deadline.min(began + PIN_WITHIN) };
+            let attempt = Attempt { id, tenant, step_timeout, deadline: deadline.min(began + READ_WITHIN) };
             let result = self.attempt(attempt).await;
             self.freezes.end_coordinating(&id);
             let Err(failure) = result else { return result };

@@ -2875,6 +2875,9 @@ pub struct TransactionId {
     /// When the client's request started. Of two transactions that conflict on a key, the older one has priority.
     #[prost(uint64, tag = "4")]
     pub began_ms: u64,
+    /// The transaction writes nothing on any shard, so its locks expire without the coordinator's decision.
+    #[prost(bool, tag = "5")]
+    pub read_only: bool,
 }
 /// One step of two-phase commit, executed by a shard's leader. docs/internals/transactions.md describes the order of the steps.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2926,9 +2929,6 @@ pub struct TransactionPart {
     /// contents.
     #[prost(message, repeated, tag = "2")]
     pub ranges: ::prost::alloc::vec::Vec<OperationCheckRange>,
-    /// The transaction writes nothing on any shard, so its locks may expire without the coordinator's decision.
-    #[prost(bool, tag = "3")]
-    pub read_only: bool,
 }
 /// A failed condition or add is returned as an Error instead.
 #[derive(Clone, PartialEq, ::prost::Message)]

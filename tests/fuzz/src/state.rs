@@ -50,7 +50,7 @@ pub fn command(input: &[u8]) {
 }
 
 const TRANSACTION: TransactionId =
-    TransactionId { deadline_ms: 9_000, number: 77, coordinator: 2, began_ms: 1_000 };
+    TransactionId { deadline_ms: 9_000, number: 77, coordinator: 2, began_ms: 1_000, read_only: false };
 
 /// Writes, and each step of a transaction.
 fn commands() -> Vec<WriteCommand> {

@@ -29,7 +29,7 @@
 //! a transaction:
 //!      0     8  deadline: the last log time at which it can be prepared or decided, in milliseconds
 //!      8     8  number: random
-//!     16     4  the shard that decides
+//!     16     4  the coordinator shard; since feature version 11, bit 31 marks a read-only transaction
 //!     20     8  when the client's request began, in milliseconds since 1970
 //! ```
 
@@ -59,6 +59,9 @@ const REFUSE_ADD: u8 = 13;
 
 const VERSION_BYTES: usize = 8;
 
+/// The bit that marks a read-only transaction in its encoded coordinator shard.
+const READ_ONLY: u32 = 1 << 31;
+
 /// Bytes of a transaction's id.
 pub(crate) const TRANSACTION_BYTES: usize = 28;
 
@@ -73,33 +76,30 @@ pub struct TransactionId {
     pub coordinator: u32,
     /// When the client's request began: of two that want the same key, the older one goes on.
     pub began_ms: u64,
+    /// It writes nothing on any shard, so its locks may expire without a decision.
+    pub read_only: bool,
 }
 
 impl TransactionId {
-    /// Whether this one goes first where both want the same key.
-    pub fn is_older_than(&self, other: &Self) -> bool {
-        (self.began_ms, self.number) < (other.began_ms, other.number)
-    }
-
     pub(in crate::machine) fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.deadline_ms);
         out.put_u64_le(self.number);
-        out.put_u32_le(self.coordinator);
+        out.put_u32_le(self.coordinator | if self.read_only { READ_ONLY } else { 0 });
         out.put_u64_le(self.began_ms);
     }
 
     pub(in crate::machine) fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
-        Ok(Self {
-            deadline_ms: reader.u64("transaction's deadline")?,
-            number: reader.u64("transaction's number")?,
-            coordinator: reader.u32("transaction's coordinator shard")?,
-            began_ms: reader.u64("transaction's start time")?,
-        })
+        let deadline_ms = reader.u64("transaction's deadline")?;
+        let number = reader.u64("transaction's number")?;
+        let coordinator = reader.u32("transaction's coordinator shard")?;
+        let began_ms = reader.u64("transaction's start time")?;
+        let read_only = coordinator & READ_ONLY != 0;
+        Ok(Self { deadline_ms, number, coordinator: coordinator & !READ_ONLY, began_ms, read_only })
     }
 }
 
 /// Keys that lie side by side in order.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct KeyRange {
     /// Inclusive.
     pub start: Bytes,

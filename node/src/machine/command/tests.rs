@@ -130,7 +130,7 @@ fn what_comes_from_a_newer_version_is_told_apart_from_damage() {
     };
     assert_eq!(with(0, 4), CommandError::UnknownFormat(4));
     assert_eq!(with(1, 3), CommandError::UnknownKind(3));
-    assert_eq!(with(44, 4), CommandError::UnknownOperation { operation: 0, kind: 4 });
+    assert_eq!(with(44, 9), CommandError::UnknownOperation { operation: 0, kind: 9 });
     assert_eq!(with(45, 2), CommandError::UnknownCondition { operation: 0, condition: 2 });
     assert_eq!(with(46, 1), CommandError::StrayVersion(0));
     assert_eq!(with(42, 0), CommandError::TrailingBytes(13));
@@ -164,7 +164,8 @@ fn limits_hold_to_the_byte() {
 #[test]
 fn a_steps_digest_counts_for_the_length_of_its_entry() {
     let largest = Operation::put(key("a"), vec![0; VALUE_BYTES_MAX].into(), Condition::None);
-    let transaction = TransactionId { number: 1, coordinator: 1, deadline_ms: 0, began_ms: 0 };
+    let transaction =
+        TransactionId { number: 1, coordinator: 1, deadline_ms: 0, began_ms: 0, read_only: false };
     let of = |second: usize| {
         let second = Operation::put(key("b"), vec![0; second].into(), Condition::None);
         let step = Step::Decide { transaction, others: Vec::new(), above: 0 };

@@ -7,7 +7,7 @@ use crate::machine::command::CONTENTION_SINCE;
 use crate::machine::command::step::{Decision, Step, TransactionId};
 
 const TRANSACTION: TransactionId =
-    TransactionId { deadline_ms: NOW + 5_000, number: 1, coordinator: 1, began_ms: NOW };
+    TransactionId { deadline_ms: NOW + 5_000, number: 1, coordinator: 1, began_ms: NOW, read_only: false };
 
 fn add(key: &'static str, delta: i64, at_least: Option<i64>) -> Operation {
     Operation::add(key.into(), Addition::new(delta, at_least, None))

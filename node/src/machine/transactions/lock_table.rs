@@ -56,6 +56,11 @@ fn is_write(operation: &Operation) -> bool {
 }
 
 impl LockTable {
+    /// Whether nothing is locked.
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.spans.is_empty()
+    }
+
     /// Whether any single key is locked.
     pub fn has_key_locks(&self) -> bool {
         !self.keys.is_empty()
@@ -63,7 +68,7 @@ impl LockTable {
 
     /// One transaction whose lock or freeze conflicts with these operations.
     pub(in crate::machine) fn conflict(&self, operations: &[Operation]) -> Option<TransactionId> {
-        if self.keys.is_empty() && self.spans.is_empty() {
+        if self.is_empty() {
             return None;
         }
         if let Some(freezer) = self.freezers().next()
@@ -88,27 +93,15 @@ impl LockTable {
         ranges.iter().find_map(|range| self.writer_within(&range.start, &range.end))
     }
 
-    /// All transactions that conflict with these ranges and keys. Each key comes with whether it will be written.
-    pub fn conflicts<'k>(
-        &self,
-        keys: impl Iterator<Item = (&'k [u8], bool)>,
-        ranges: &[KeyRange],
-    ) -> BTreeSet<TransactionId> {
-        let mut holders = BTreeSet::new();
-        for (key, is_written) in keys {
-            match self.keys.get(key) {
-                Some(KeyLock::Exclusive(holder)) => drop(holders.insert(*holder)),
-                Some(KeyLock::Shared(readers)) if is_written => holders.extend(readers),
-                Some(KeyLock::Shared(_)) | None => {}
-            }
-            if is_written {
-                holders.extend(self.freezers().chain(self.range_holders(key)));
-            }
-        }
-        for range in ranges {
-            holders.extend(self.writers_within(&range.start, &range.end));
-        }
-        holders
+    /// All transactions that conflict with reading a key or, if `is_write`, with writing it.
+    pub fn holders(&self, key: &[u8], is_write: bool) -> impl Iterator<Item = TransactionId> {
+        let (writer, readers) = match self.keys.get(key) {
+            Some(KeyLock::Exclusive(holder)) => (Some(*holder), None),
+            Some(KeyLock::Shared(readers)) if is_write => (None, Some(readers.iter().copied())),
+            Some(KeyLock::Shared(_)) | None => (None, None),
+        };
+        let spans = is_write.then(|| self.freezers().chain(self.range_holders(key)));
+        writer.into_iter().chain(readers.into_iter().flatten()).chain(spans.into_iter().flatten())
     }
 
     /// The holder of the key's exclusive lock. It may have committed already, so the stored value may be outdated.
@@ -184,7 +177,8 @@ impl LockTable {
         self.spans.iter().filter(move |(_, span)| covers_key(span)).map(|(transaction, _)| *transaction)
     }
 
-    fn writers_within(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = TransactionId> {
+    /// The holders of all exclusive locks from `start` up to `end`.
+    pub fn writers_within(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = TransactionId> {
         let from_start = self.keys.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
         let within = from_start.take_while(move |(key, _)| end.is_empty() || key[..] < *end);
         within.filter_map(|(_, lock)| match lock {

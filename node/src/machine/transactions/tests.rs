@@ -81,7 +81,13 @@ fn is_prepared(outcome: &Outcome) -> bool {
 }
 
 fn transaction(number: u64) -> TransactionId {
-    TransactionId { deadline_ms: NOW + ATTEMPT_TTL_MS, number, coordinator: HOME, began_ms: NOW }
+    TransactionId {
+        deadline_ms: NOW + ATTEMPT_TTL_MS,
+        number,
+        coordinator: HOME,
+        began_ms: NOW,
+        read_only: false,
+    }
 }
 
 fn put(key: &'static str, condition: Condition) -> Operation {
@@ -339,7 +345,13 @@ fn a_shard_keeps_a_bounded_number_of_ranges() {
 fn what_is_given_up_again_and_again_has_bounds() {
     let mut transactions = Transactions::default();
     for number in 0..ENDED_MAX as u64 + 10 {
-        let transaction = TransactionId { deadline_ms: NOW + 1, number, coordinator: HOME, began_ms: NOW };
+        let transaction = TransactionId {
+            deadline_ms: NOW + 1,
+            number,
+            coordinator: HOME,
+            began_ms: NOW,
+            read_only: false,
+        };
         assert!(!transactions.finish(transaction, NOW));
     }
     let mut bytes = BytesMut::new();

@@ -42,7 +42,7 @@ impl Shard {
         for change in applied.changes {
             match change {
                 Change::Put { key, .. } | Change::Computed { key, .. } => {
-                    drop(self.keys.0.insert(key, applied.version))
+                    self.keys.0.insert(key, applied.version);
                 }
                 Change::Delete { key } => drop(self.keys.0.remove(&key)),
             }
@@ -76,8 +76,13 @@ impl Shard {
     }
 }
 
-const TRANSACTION: TransactionId =
-    TransactionId { deadline_ms: NOW + HOUR_MS + ATTEMPT_TTL_MS, number: 1, coordinator: 1, began_ms: NOW };
+const TRANSACTION: TransactionId = TransactionId {
+    deadline_ms: NOW + HOUR_MS + ATTEMPT_TTL_MS,
+    number: 1,
+    coordinator: 1,
+    began_ms: NOW,
+    read_only: false,
+};
 
 fn put() -> Vec<Operation> {
     vec![Operation::put("k".into(), "v".into(), Condition::None)]

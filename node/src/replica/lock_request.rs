@@ -1,0 +1,106 @@
+//! Decodes and validates a read for update: a batch of gets with a `lock` field.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, TRANSACTION_RANGES_MAX, shard_of};
+use krita_proto::v1;
+
+use crate::base::failure::Failure;
+use crate::machine::command::step::KeyRange;
+use crate::replica::request::{Checked, Decoded, ShardOperation, check_key, check_range};
+
+/// The lease of a request that names none, and the longest lease.
+const LEASE_DEFAULT: Duration = Duration::from_secs(1);
+const LEASE_MAX: Duration = Duration::from_secs(6);
+
+/// Takes or releases advisory locks on one shard.
+#[derive(Clone, Debug)]
+pub(crate) struct LockRequest {
+    /// The leader chooses the fields that are 0.
+    pub(crate) owner: v1::LockOwner,
+    /// Distinct.
+    pub(crate) keys: Vec<(Bytes, KeyLockMode)>,
+    pub(crate) ranges: Vec<KeyRange>,
+    pub(crate) lease: Duration,
+    /// Releases all of the owner's locks on the shard. There are then no keys and no ranges.
+    pub(crate) is_release: bool,
+}
+
+/// Whether other transactions may lock the key too.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum KeyLockMode {
+    Shared,
+    Exclusive,
+}
+
+impl LockRequest {
+    /// The key at an index, or the start of a range. The index counts the keys first.
+    pub(crate) fn key_at(&self, index: usize) -> &[u8] {
+        match self.keys.get(index) {
+            Some((key, _)) => key,
+            None => &self.ranges[index - self.keys.len()].start,
+        }
+    }
+}
+
+pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, shard_count: u32) -> Decoded {
+    if batch.consistency != v1::Consistency::Linearizable as i32 {
+        return Err(Failure::invalid("a read for update must use linearizable consistency"));
+    }
+    let lease = match lock.lease_ms {
+        0 => LEASE_DEFAULT,
+        ms => Duration::from_millis(ms.into()).min(LEASE_MAX),
+    };
+    let owner = lock.owner.unwrap_or_default();
+    let mut request =
+        LockRequest { owner, keys: Vec::new(), ranges: Vec::new(), lease, is_release: lock.release };
+    if !lock.release {
+        request.keys = keys_of(batch.operations, |key| shard_of(key, shard_count) == batch.shard)?;
+        request.ranges = ranges_of(lock.ranges)?;
+        if request.keys.is_empty() && request.ranges.is_empty() {
+            return Err(Failure::invalid("a read for update must have at least one key or range"));
+        }
+    }
+    let operation = ShardOperation::Lock(Box::new(request));
+    Ok(Checked::new(batch.shard, operation, batch.timeout_ms).traced(batch.trace))
+}
+
+fn keys_of(
+    operations: Vec<v1::Operation>,
+    is_on_shard: impl Fn(&[u8]) -> bool,
+) -> Result<Vec<(Bytes, KeyLockMode)>, Failure> {
+    if operations.len() > BATCH_OPERATIONS_MAX {
+        let count = operations.len();
+        return Err(Failure::invalid(format!(
+            "a read for update must have at most {BATCH_OPERATIONS_MAX} keys, not {count}"
+        )));
+    }
+    let mut seen = BTreeSet::new();
+    let decode = |operation: v1::Operation| {
+        let Some(v1::operation::Operation::Get(get)) = operation.operation else {
+            return Err(Failure::invalid("a read for update must contain only gets"));
+        };
+        check_key(&get.key)?;
+        if !is_on_shard(&get.key) {
+            return Err(Failure::invalid("every key of a read for update must belong to its shard"));
+        }
+        if !seen.insert(get.key.clone()) {
+            return Err(Failure::invalid("a batch must not contain the same key twice"));
+        }
+        Ok((get.key, if get.shared { KeyLockMode::Shared } else { KeyLockMode::Exclusive }))
+    };
+    operations.into_iter().map(decode).collect()
+}
+
+fn ranges_of(ranges: Vec<v1::LockRange>) -> Result<Vec<KeyRange>, Failure> {
+    if ranges.len() > TRANSACTION_RANGES_MAX {
+        let count = ranges.len();
+        return Err(Failure::invalid(format!(
+            "a read for update must have at most {TRANSACTION_RANGES_MAX} ranges, not {count}"
+        )));
+    }
+    let decode = |v1::LockRange { start, end }| check_range(&start, &end).map(|()| KeyRange { start, end });
+    ranges.into_iter().map(decode).collect()
+}

@@ -1,0 +1,315 @@
+//! One attempt of a transaction on its coordinator: prepare, decide, and start the second phase.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use futures_util::future::join_all;
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::ENTRY_BYTES_MAX;
+use krita_proto::v1;
+use prost::Message as _;
+
+use crate::base::failure::Failure;
+use crate::machine::Outcome;
+use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
+use crate::replica::command_operation;
+use crate::replica::refusals::{SETTLED, add_failed, was_settled};
+use crate::replica::request::{Action, ClientRequest, KeyOperation};
+use crate::transaction::finisher::Finisher;
+use crate::transaction::host::{Host, HostExt as _, outcome_of, timeout_ms};
+use crate::transaction::lock_manager::{
+    self, Guard, LockManager, WaitError, claims_of, conflict, stale_condition,
+};
+use crate::transaction::lock_queue::Priority;
+use crate::transaction::prepare::{
+    AttemptError, Part, Request, condition_failed, is_rejection, position_of, prepare_all, rejection_in,
+    split_by_shard,
+};
+use crate::transaction::resolver::READ_WITHIN;
+use crate::transaction::wire::operation_to_wire;
+
+/// Marks the position of a rejected operation in a session as a position in the client's request. Without the mark, it
+/// is a position among the operations on the coordinator's shard.
+pub(super) const IN_REQUEST: u16 = 0x8000;
+
+const _: () = assert!(krita_proto::routing::BATCH_OPERATIONS_MAX < IN_REQUEST as usize);
+
+/// The results of the gets, if the attempt committed.
+pub(super) type AttemptResult = Result<Vec<v1::OperationResult>, AttemptError>;
+
+pub(super) struct Attempt<'a, H: Host> {
+    pub(super) host: &'a H,
+    pub(super) locks: &'a Rc<LockManager<H>>,
+    pub(super) finisher: &'a Rc<Finisher<H>>,
+    pub(super) request: &'a Request,
+    pub(super) id: TransactionId,
+}
+
+/// What the deciding entry contains.
+struct Commit<H: Host> {
+    operations: Vec<KeyOperation>,
+    /// The participants for which the coordinator must remember the commit.
+    writers: Vec<u32>,
+    /// The version that the commit version must exceed.
+    above: u64,
+    /// Holds the keys of `operations` until they are proposed.
+    guard: Option<Guard<H>>,
+    results: Vec<v1::OperationResult>,
+}
+
+impl<H: Host> Attempt<'_, H> {
+    pub(super) async fn run(self) -> AttemptResult {
+        let Request { shard, ref transaction, shard_count, .. } = *self.request;
+        let session = self.session();
+        let remembered =
+            self.host.with_shard(shard, |shard| shard.machine().remembered(session.id, session.digest))?;
+        let operations =
+            transaction.operations.iter().cloned().map(|(position, operation)| match operation.action {
+                Action::Get => (position, KeyOperation { action: Action::Check, ..operation }),
+                _ => (position, operation),
+            });
+        let mut parts = split_by_shard(operations, shard_count);
+        let own = parts.remove(&shard).unwrap_or_default();
+        if let Some(outcome) = remembered {
+            return result_of(self.host, shard, &own, &outcome);
+        }
+        self.host.check_disk_space(shard, own.iter().map(|(_, operation)| operation))?;
+        if !transaction.ranges.is_empty() {
+            for shard in 1..=shard_count {
+                parts.entry(shard).or_default();
+            }
+        }
+        let is_distributed_read =
+            transaction.is_atomic_read() || (!transaction.changes_data() && !parts.is_empty());
+        let commit = match is_distributed_read || !transaction.ranges.is_empty() {
+            true => {
+                if !own.is_empty() || !transaction.ranges.is_empty() {
+                    parts.insert(shard, own.clone());
+                }
+                let writers =
+                    self.writers(&parts, |part| part.iter().any(|(_, operation)| operation.is_write()))?;
+                // Boxed, so that the common case does not carry this future.
+                Box::pin(self.prepare_everywhere(&parts, &own, writers)).await
+            }
+            false => {
+                let writers = self.writers(&parts, |_| true)?;
+                self.check_own_versions(&own, &writers)?;
+                self.prepare_others(&parts, &own, writers).await
+            }
+        };
+        let participants = parts.into_keys().collect();
+        match commit {
+            Ok(commit) => self.decide(commit, &own, participants).await,
+            Err(error) => {
+                self.finisher.broadcast(self.id, participants, Decision::Abort);
+                Err(error)
+            }
+        }
+    }
+
+    /// An atomic read is not recorded, because its session could not return the values again.
+    fn session(&self) -> ClientRequest {
+        let transaction = &self.request.transaction;
+        if transaction.is_atomic_read() { ClientRequest::default() } else { transaction.request }
+    }
+
+    fn writers(
+        &self,
+        parts: &BTreeMap<u32, Part>,
+        is_writer: impl Fn(&Part) -> bool,
+    ) -> Result<Vec<u32>, Failure> {
+        let writers = parts.iter().filter(|(shard, part)| **shard != self.request.shard && is_writer(part));
+        let writers: Vec<u32> = writers.map(|(shard, _)| *shard).collect();
+        match writers.len() > SHARDS_MAX {
+            true => Err(Failure::invalid(format!(
+                "a transaction must involve at most {SHARDS_MAX} shards besides its coordinator shard"
+            ))),
+            false => Ok(writers),
+        }
+    }
+
+    /// Spares the participants a transaction that is bound to fail. One with advisory locks prepares anyway, because
+    /// that releases them.
+    fn check_own_versions(&self, own: &Part, participants: &[u32]) -> Result<(), AttemptError> {
+        if participants.is_empty() || self.request.transaction.lock_owner.is_some() {
+            return Ok(());
+        }
+        let operations = own.iter().map(|(_, operation)| operation);
+        match self.host.with_shard(self.request.shard, |shard| stale_condition(shard, operations))? {
+            Some(index) => Err(AttemptError::Stale { position: position_of(own, index) }),
+            None => Ok(()),
+        }
+    }
+
+    /// The usual way: the coordinator takes no replicated lock, and checks its operations in the deciding entry.
+    async fn prepare_others(
+        &self,
+        parts: &BTreeMap<u32, Part>,
+        own: &Part,
+        writers: Vec<u32>,
+    ) -> Result<Commit<H>, AttemptError> {
+        let Request { shard, deadline, .. } = *self.request;
+        let above = match parts.is_empty() {
+            true => 0,
+            false => prepare_all(self.host, self.request, self.id, parts).await?,
+        };
+        let mut operations: Vec<KeyOperation> = own.iter().map(|(_, operation)| operation.clone()).collect();
+        let mut guard = None;
+        if operations.iter().any(KeyOperation::has_value_condition)
+            || self
+                .host
+                .with_shard(shard, |replica| self.locks.is_contended(shard, replica.machine(), &operations))?
+        {
+            let holding = (!parts.is_empty()).then_some(self.id);
+            guard = Some(Box::pin(self.acquire(own, &operations, holding)).await?);
+            operations = match Box::pin(self.host.resolve_conditions(shard, operations, deadline)).await {
+                Ok(operations) => operations,
+                Err(failure) if is_rejection(&failure) => return Err(rejection_in(own, failure)),
+                Err(failure) => return Err(failure.into()),
+            };
+        }
+        Ok(Commit { operations, writers, above, guard, results: Vec::new() })
+    }
+
+    async fn acquire(
+        &self,
+        own: &Part,
+        operations: &[KeyOperation],
+        holding: Option<TransactionId>,
+    ) -> Result<Guard<H>, AttemptError> {
+        let Request { shard, ref transaction, deadline, .. } = *self.request;
+        let id = transaction.lock_owner.map_or(self.id.number, |owner| owner.id);
+        let (priority, claims) = (Priority { began_ms: self.id.began_ms, id }, claims_of(operations, []));
+        let request =
+            lock_manager::Request { shard, priority, claims, conditions: operations, holding, deadline };
+        let guard = self.locks.acquire(request).await.map_err(|error| match error {
+            WaitError::Blocked { index, holder } => {
+                self.request.blocked(own, index, holder.map(|holder| holder.coordinator))
+            }
+            WaitError::Stale { index } => AttemptError::Stale { position: position_of(own, index) },
+            WaitError::Ended => AttemptError::Retry(conflict()),
+            WaitError::Failed(failure) => AttemptError::Fatal(failure),
+        })?;
+        if let Some(index) = guard.waited_for() {
+            self.request.record_wait(own, index);
+        }
+        Ok(guard)
+    }
+
+    /// For ranges and for reads, the coordinator's shard prepares like a participant. All keys are then locked at once,
+    /// and the decision only proves that the transaction was not aborted, so that no lock was released early.
+    async fn prepare_everywhere(
+        &self,
+        parts: &BTreeMap<u32, Part>,
+        own: &Part,
+        writers: Vec<u32>,
+    ) -> Result<Commit<H>, AttemptError> {
+        let began = self.host.now();
+        let above = prepare_all(self.host, self.request, self.id, parts).await?;
+        let results = match self.request.transaction.is_atomic_read() {
+            true => self.read(parts).await?,
+            false => Vec::new(),
+        };
+        if self.id.read_only && self.host.now().since(began) > READ_WITHIN {
+            // Some locks may have expired.
+            return Err(AttemptError::Retry(Failure::overloaded("reading the keys took too long")));
+        }
+        // The conditions hold, because the keys are locked.
+        let writes = own.iter().filter(|(_, operation)| operation.is_write());
+        let operations =
+            writes.map(|(_, operation)| KeyOperation { condition: None, ..operation.clone() }).collect();
+        Ok(Commit { operations, writers, above, guard: None, results })
+    }
+
+    async fn read(&self, parts: &BTreeMap<u32, Part>) -> AttemptResult {
+        let timeout_ms = timeout_ms(self.request.deadline.since(self.host.now()));
+        let requests = parts.iter().map(|(shard, part)| {
+            let get = |(_, operation): &(usize, KeyOperation)| {
+                operation_to_wire(&KeyOperation { action: Action::Get, ..operation.clone() })
+            };
+            let batch = v1::Batch {
+                shard: *shard,
+                operations: part.iter().map(get).collect(),
+                timeout_ms,
+                ..v1::Batch::default()
+            };
+            async move { self.host.get(&batch).await }
+        });
+        let mut results = BTreeMap::new();
+        for (part, reply) in parts.values().zip(join_all(requests).await) {
+            let reply = reply.map_err(|failure| match failure.code {
+                ErrorCode::InvalidArgument => AttemptError::Fatal(failure),
+                _ => AttemptError::Retry(failure),
+            })?;
+            if reply.stale {
+                return Err(AttemptError::Retry(Failure::unavailable(
+                    "no quorum confirmed the read on one of the shards",
+                )));
+            }
+            results.extend(part.iter().map(|(position, _)| *position).zip(reply.results));
+        }
+        match results.values().map(v1::OperationResult::encoded_len).sum::<usize>() > ENTRY_BYTES_MAX {
+            true => Err(Failure::invalid("the values are too large for one response: get fewer keys").into()),
+            false => Ok(results.into_values().collect()),
+        }
+    }
+
+    /// Proposes the deciding entry, and delivers its outcome to the participants.
+    async fn decide(&self, commit: Commit<H>, own: &Part, mut participants: Vec<u32>) -> AttemptResult {
+        let Commit { operations, writers, above, guard, results } = commit;
+        let (Request { shard, deadline, .. }, id) = (self.request, self.id);
+        let operations = operations.into_iter().filter_map(command_operation).collect();
+        let step = Step::Decide { transaction: id, others: writers, above };
+        let proposal = self.host.propose(*shard, self.session(), operations, step, *deadline);
+        // The log now orders later writes after this one, so they can share its flush.
+        drop(guard);
+        let outcome = match outcome_of(proposal).await {
+            Ok(outcome) => outcome,
+            // The next leader may still commit the decision. The participants will ask it.
+            Err(failure)
+                if failure.code == ErrorCode::UnknownOutcome && self.request.transaction.changes_data() =>
+            {
+                return Err(failure.into());
+            }
+            Err(failure) => {
+                self.finisher.broadcast(id, participants, Decision::Abort);
+                return Err(not_applied_if_read_only(self.request, failure).into());
+            }
+        };
+        // Without a recorded commit, this attempt wrote nothing elsewhere, even if an earlier copy of the request did.
+        let state = self.host.transactions(*shard, |known| (known.commit_of(&id), known.is_prepared(&id)));
+        if let Some((decision, holds_own_locks)) = state {
+            participants.retain(|participant| participant != shard || holds_own_locks);
+            self.finisher.broadcast(id, participants, decision.unwrap_or(Decision::Abort));
+        }
+        result_of(self.host, *shard, own, &outcome).map(|_| results)
+    }
+}
+
+/// A transaction that writes nothing has no unknown outcome.
+pub(super) fn not_applied_if_read_only(request: &Request, failure: Failure) -> Failure {
+    match failure.code == ErrorCode::UnknownOutcome && !request.transaction.changes_data() {
+        true => Failure::unavailable(failure.message),
+        false => failure,
+    }
+}
+
+/// What an outcome on the coordinator's shard means for the client.
+pub(super) fn result_of(host: &impl Host, shard: u32, own: &Part, outcome: &Outcome) -> AttemptResult {
+    let position = |operation: &u16| match operation & IN_REQUEST {
+        0 => position_of(own, usize::from(*operation)),
+        _ => usize::from(operation & !IN_REQUEST),
+    };
+    match outcome {
+        Outcome::Applied(_) => Ok(Vec::new()),
+        Outcome::ConditionFailed { operation: SETTLED, .. } => Err(was_settled().into()),
+        Outcome::ConditionFailed { operation, current_version } => {
+            Err(condition_failed(position(operation), *current_version).into())
+        }
+        Outcome::AddFailed { operation, error } => Err(add_failed(position(operation), *error).into()),
+        Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => {
+            Err(AttemptError::Retry(host.refusal(shard, outcome)))
+        }
+        _ => Err(host.refusal(shard, outcome).into()),
+    }
+}

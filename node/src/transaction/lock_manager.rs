@@ -1,0 +1,377 @@
+//! Makes requests wait for their keys before they are proposed, on the shards that this core leads.
+//!
+//! A request first waits for the older requests in the shard's [`LockQueue`], and then for the replicated locks. It
+//! aborts a younger transaction that holds such a lock, and waits for an older one. This is wound-wait (Rosenkrantz,
+//! Stearns and Lewis, ACM TODS 1978): the oldest request never waits for one that can wait for it, so there is no
+//! deadlock, and every request becomes the oldest in time.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_runtime::{Instant, Notify, timeout};
+
+use crate::base::failure::Failure;
+use crate::machine::Machine;
+use crate::machine::command::step::{KeyRange, TransactionId};
+use crate::machine::transactions::LockTable;
+use crate::replica::refusals::lock_timeout;
+use crate::replica::request::{Condition, KeyOperation};
+use crate::replica::transaction::IfUndecided;
+use crate::transaction::host::{Host, HostExt as _, Shard};
+use crate::transaction::lock_queue::{Claims, LockQueue, Mode, Priority, QueueFull, State, Ticket};
+use crate::transaction::resolver::{ASK_AFTER, IN_DOUBT_AFTER, Resolver};
+
+/// How often a waiter checks what does not wake it: a lost leadership, a freeze, or a version that it expects.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A wait ends by this much before the request's deadline, so that the client receives the reason.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
+
+/// How long a transaction waits on one shard while it holds locks on others. It then aborts, and retries with the same
+/// priority.
+const HOLDING_WAIT_MAX: Duration = Duration::from_millis(800);
+
+/// A request for keys of one shard.
+pub(super) struct Request<'a> {
+    pub(super) shard: u32,
+    pub(super) priority: Priority,
+    pub(super) claims: Claims,
+    /// The operations whose version conditions may end the wait, in the order of `claims`.
+    pub(super) conditions: &'a [KeyOperation],
+    /// The transaction, if it holds or is taking replicated locks on other shards.
+    pub(super) holding: Option<TransactionId>,
+    pub(super) deadline: Instant,
+}
+
+/// Why a request did not get its keys.
+#[derive(Clone, Debug)]
+pub(super) enum WaitError {
+    /// The wait for the claim with this index ended. `holder` has the replicated lock, if that was the obstacle.
+    Blocked {
+        index: usize,
+        holder: Option<TransactionId>,
+    },
+    /// The operation with this index expects a version that the key does not have here. The request would most likely
+    /// fail, so it must not abort or delay other transactions.
+    Stale {
+        index: usize,
+    },
+    /// The transaction has been aborted or has expired.
+    Ended,
+    Failed(Failure),
+}
+
+/// A request's entry in the queue, until it is dropped.
+pub(crate) struct Guard<H: Host> {
+    manager: Rc<LockManager<H>>,
+    shard: u32,
+    ticket: Ticket,
+    wake: Notify,
+    /// The index of the first claim that had to wait.
+    waited_for: Option<usize>,
+}
+
+/// What stands between an entry and its keys.
+enum Obstacle {
+    Queue { index: usize },
+    Locks { index: usize, holders: Vec<TransactionId> },
+}
+
+pub(crate) struct LockManager<H: Host> {
+    host: H,
+    resolver: Rc<Resolver<H>>,
+    /// By shard. No queue is empty.
+    queues: RefCell<BTreeMap<u32, LockQueue>>,
+}
+
+impl<H: Host> LockManager<H> {
+    pub(super) fn new(host: H, resolver: Rc<Resolver<H>>) -> Self {
+        Self { host, resolver, queues: RefCell::default() }
+    }
+
+    /// Whether the operations may have to wait. If not, they can be proposed at once, without a queue entry.
+    #[inline]
+    pub(crate) fn is_contended(&self, shard: u32, machine: &Machine, operations: &[KeyOperation]) -> bool {
+        let (queues, locks) = (self.queues.borrow(), machine.transactions().locks());
+        if queues.is_empty() && locks.is_empty() {
+            return false;
+        }
+        let queue = queues.get(&shard);
+        operations.iter().any(|operation| {
+            let mode = mode_of(operation);
+            queue.is_some_and(|queue| queue.is_claimed(&operation.key, mode))
+                || locks.holders(&operation.key, mode == Mode::Write).next().is_some()
+        })
+    }
+
+    /// Waits until a write outside a transaction may be proposed. The caller drops the guard after proposing.
+    pub(crate) async fn acquire_for_write(
+        self: &Rc<Self>,
+        shard: u32,
+        operations: &[KeyOperation],
+        deadline: Instant,
+    ) -> Result<Guard<H>, Failure> {
+        let priority = Priority { began_ms: self.host.clock_ms(), id: Priority::ANONYMOUS };
+        let claims = claims_of(operations, []);
+        let request = Request { shard, priority, claims, conditions: &[], holding: None, deadline };
+        self.acquire(request).await.map_err(|error| error.into_failure(|index| &operations[index].key))
+    }
+
+    /// Tells the waiters of a shard that it has released a replicated lock.
+    pub(crate) fn on_unlock(&self, shard: u32) {
+        self.with_queue(shard, |queue| queue.on_unlock());
+    }
+
+    /// Waits until no older request and no replicated lock conflicts with the request.
+    pub(super) async fn acquire(self: &Rc<Self>, request: Request<'_>) -> Result<Guard<H>, WaitError> {
+        let Request { shard, priority, claims, conditions, holding, deadline } = request;
+        if !self.host.with_shard(shard, |shard| shard.is_current())? {
+            // The previous leader's last entries may take locks.
+            self.host.barrier(shard, deadline).await?;
+        }
+        let (claims, began) = (Rc::new(claims), self.host.now());
+        let mut guard = self.enqueue(shard, priority, claims.clone())?;
+        let mut until = deadline - RESPONSE_MARGIN.min(deadline.since(began) / 10);
+        if holding.is_some() {
+            until = until.min(began + HOLDING_WAIT_MAX);
+        }
+        let mut waiting = None;
+        loop {
+            let check = |replica: &dyn Shard| self.check(replica, &guard, &claims, conditions, holding);
+            let Some(obstacle) = self.host.with_shard(shard, check)?? else {
+                guard.set_state(State::Running);
+                return Ok(guard);
+            };
+            let (index, holder, state) = match obstacle {
+                Obstacle::Queue { index } => (index, None, State::Queued),
+                Obstacle::Locks { index, holders } => {
+                    let (holder, state) = self.wound_or_wait(shard, priority, &holders);
+                    (index, Some(holder), state)
+                }
+            };
+            // Waiting for a transaction in doubt would make this one's other keys unavailable too.
+            let time_left = until.since(self.host.now());
+            if time_left.is_zero() || (holding.is_some() && state == State::Parked) {
+                return Err(WaitError::Blocked { index, holder });
+            }
+            guard.waited_for.get_or_insert(index);
+            guard.set_state(state);
+            waiting.get_or_insert_with(|| WaitTimer::start(&self.host));
+            let _elapsed =
+                timeout(self.host.runtime(), time_left.min(POLL_INTERVAL), guard.wake.notified()).await;
+        }
+    }
+
+    /// Releases an owner's advisory locks on a shard.
+    pub(super) fn release(&self, shard: u32, owner: Priority) {
+        self.with_queue(shard, |queue| queue.set_lease_end(owner, self.host.now()));
+    }
+
+    /// Uses a shard's queue, unless it is empty.
+    pub(super) fn with_queue<T>(&self, shard: u32, use_queue: impl FnOnce(&mut LockQueue) -> T) -> Option<T> {
+        self.queues.borrow_mut().get_mut(&shard).map(use_queue)
+    }
+
+    fn enqueue(
+        self: &Rc<Self>,
+        shard: u32,
+        priority: Priority,
+        claims: Rc<Claims>,
+    ) -> Result<Guard<H>, Failure> {
+        let wake = Notify::new();
+        match self.queues.borrow_mut().entry(shard).or_default().insert(priority, claims, wake.clone()) {
+            Ok(ticket) => Ok(Guard { manager: self.clone(), shard, ticket, wake, waited_for: None }),
+            Err(QueueFull) => {
+                Err(Failure::overloaded("too many requests are waiting for locks; nothing was applied"))
+            }
+        }
+    }
+
+    /// Finds the entry's obstacle, or the reason why it must not wait.
+    fn check(
+        &self,
+        shard: &dyn Shard,
+        guard: &Guard<H>,
+        claims: &Claims,
+        conditions: &[KeyOperation],
+        holding: Option<TransactionId>,
+    ) -> Result<Option<Obstacle>, WaitError> {
+        if !shard.is_leader() {
+            return Err(Failure::unavailable("the shard's leader changed; nothing was applied").into());
+        }
+        let (machine, locks) = (shard.machine(), shard.machine().transactions().locks());
+        if holding.is_some_and(|id| machine.transactions().is_prepared(&id)) {
+            // A duplicate of a prepare: the locks are its own.
+            return Ok(None);
+        }
+        let queued = self.with_queue(guard.shard, |queue| queue.blocked_claim(guard.ticket)).flatten();
+        let obstacle = queued.map(|index| Obstacle::Queue { index }).or_else(|| lock_obstacle(locks, claims));
+        let Some(Obstacle::Queue { index } | Obstacle::Locks { index, .. }) = obstacle else {
+            return Ok(None);
+        };
+        if let Some(index) = stale_condition(shard, conditions) {
+            return Err(WaitError::Stale { index });
+        }
+        match (holding, locks.freezers().next()) {
+            (Some(id), _) if machine.transactions().has_ended(&id, machine.log_time_ms()) => {
+                Err(WaitError::Ended)
+            }
+            // The snapshot waits for this transaction's locks on other shards.
+            (Some(_), Some(freezer)) => Err(WaitError::Blocked { index, holder: Some(freezer) }),
+            (Some(_) | None, _) => Ok(obstacle),
+        }
+    }
+
+    /// Aborts the younger holders, and asks about slow older ones. Returns the longest holder and the waiter's state.
+    fn wound_or_wait(
+        &self,
+        shard: u32,
+        waiter: Priority,
+        holders: &[TransactionId],
+    ) -> (TransactionId, State) {
+        let mut longest = (Duration::ZERO, holders[0]);
+        for holder in holders {
+            let age = self.resolver.age(shard, holder);
+            longest = longest.max((age, *holder));
+            // A freeze ends soon by itself.
+            let is_freeze =
+                self.host.transactions(shard, |known| known.locks().is_frozen_by(holder)) == Some(true);
+            if !is_freeze && waiter < (Priority { began_ms: holder.began_ms, id: holder.number }) {
+                self.resolver.resolve(shard, *holder, IfUndecided::Abort);
+            } else if age > ASK_AFTER {
+                self.resolver.ask_soon(shard);
+            }
+        }
+        let (age, holder) = longest;
+        (holder, if age > IN_DOUBT_AFTER { State::Parked } else { State::AwaitingUnlock })
+    }
+}
+
+impl<H: Host> Guard<H> {
+    /// The index of the first claim that had to wait.
+    pub(super) fn waited_for(&self) -> Option<usize> {
+        self.waited_for
+    }
+
+    /// Turns the entry into an advisory lock. The owner's other advisory locks on the shard get the same end.
+    pub(super) fn lease(&self, duration: Duration) {
+        let now = self.manager.host.now();
+        self.set_state(State::Leased { since: now, until: now + duration });
+        self.manager
+            .with_queue(self.shard, |queue| queue.set_lease_end(self.ticket.priority, now + duration));
+    }
+
+    /// Holds an advisory lock until it is released or expires.
+    pub(super) async fn hold(self) {
+        let host = &self.manager.host;
+        while let Some(State::Leased { until, .. }) =
+            self.manager.with_queue(self.shard, |queue| queue.state(self.ticket)).flatten()
+            && until > host.now()
+        {
+            let _elapsed = timeout(host.runtime(), until.since(host.now()), self.wake.notified()).await;
+        }
+    }
+
+    fn set_state(&self, state: State) {
+        self.manager.with_queue(self.shard, |queue| queue.set_state(self.ticket, state));
+    }
+}
+
+impl<H: Host> Drop for Guard<H> {
+    fn drop(&mut self) {
+        let mut queues = self.manager.queues.borrow_mut();
+        let queue = queues.get_mut(&self.shard).expect("the entry is in its queue until now");
+        queue.remove(self.ticket);
+        if queue.is_empty() {
+            queues.remove(&self.shard);
+        }
+    }
+}
+
+/// Counts one wait in the metrics, until it is dropped.
+struct WaitTimer<'a, H: Host> {
+    host: &'a H,
+    began: Instant,
+}
+
+impl<'a, H: Host> WaitTimer<'a, H> {
+    fn start(host: &'a H) -> Self {
+        host.metrics().transactions.begin_lock_wait();
+        Self { host, began: host.now() }
+    }
+}
+
+impl<H: Host> Drop for WaitTimer<'_, H> {
+    fn drop(&mut self) {
+        self.host.metrics().transactions.end_lock_wait(self.host.now().since(self.began));
+    }
+}
+
+impl WaitError {
+    /// The error of a request that is not retried. `key_at` gives the key, or the start of the range, at an index.
+    pub(super) fn into_failure<'k>(self, key_at: impl Fn(usize) -> &'k [u8]) -> Failure {
+        match self {
+            Self::Blocked { index, holder } => {
+                lock_timeout(index, key_at(index), holder.map(|holder| holder.coordinator))
+            }
+            Self::Stale { .. } | Self::Ended => conflict(),
+            Self::Failed(failure) => failure,
+        }
+    }
+}
+
+impl From<Failure> for WaitError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+/// The error for an attempt that lost to another transaction.
+pub(super) fn conflict() -> Failure {
+    Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")
+}
+
+/// The claims of a write, a prepare or a decision.
+pub(super) fn claims_of(operations: &[KeyOperation], ranges: impl IntoIterator<Item = KeyRange>) -> Claims {
+    Claims {
+        keys: operations.iter().map(|operation| (operation.key.clone(), mode_of(operation))).collect(),
+        ranges: ranges.into_iter().map(|range| (range, Mode::Read)).collect(),
+    }
+}
+
+/// The index of an operation that expects another version than the shard has in memory.
+pub(super) fn stale_condition<'a>(
+    shard: &dyn Shard,
+    operations: impl IntoIterator<Item = &'a KeyOperation>,
+) -> Option<usize> {
+    operations.into_iter().position(|operation| match operation.condition {
+        Some(Condition::Version(expected)) => {
+            shard.cached_version(&operation.key).is_some_and(|version| version != expected)
+        }
+        Some(Condition::Value(_)) | None => false,
+    })
+}
+
+fn mode_of(operation: &KeyOperation) -> Mode {
+    if operation.is_write() { Mode::Write } else { Mode::Read }
+}
+
+/// The replicated locks that conflict with the claims. An advisory lock needs only a current value, like a read.
+fn lock_obstacle(locks: &LockTable, claims: &Claims) -> Option<Obstacle> {
+    let (mut first, mut holders) = (None, Vec::new());
+    let mut record = |index: usize, conflicting: &mut dyn Iterator<Item = TransactionId>| {
+        holders.extend(conflicting);
+        first = first.or((!holders.is_empty()).then_some(index));
+    };
+    for (index, (key, mode)) in claims.keys.iter().enumerate() {
+        record(index, &mut locks.holders(key, *mode == Mode::Write));
+    }
+    for (index, (range, _)) in (claims.keys.len()..).zip(&claims.ranges) {
+        record(index, &mut locks.writers_within(&range.start, &range.end));
+    }
+    holders.sort_unstable();
+    holders.dedup();
+    first.map(|index| Obstacle::Locks { index, holders })
+}

@@ -1,0 +1,420 @@
+//! The order in which requests get the keys of one shard. In memory on the leader, and free of I/O.
+//!
+//! The queue holds the requests that are about to take a lock or write a key, and the advisory locks of reads for
+//! update. A request may proceed once no older request in the queue conflicts with it. So a writer is not overtaken by
+//! later readers, and a wide transaction is not overtaken by narrow ones.
+//!
+//! An advisory lock is an entry that stays in the queue. It blocks only younger requests, which is wound-wait: an older
+//! request proceeds, and the holder's commit then fails validation. Safety never depends on the queue.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_runtime::{Instant, Notify};
+
+use crate::machine::command::step::KeyRange;
+
+/// The most entries in one queue, and the most of them with ranges, which every write must check.
+const ENTRIES_MAX: usize = 4_096;
+const RANGE_ENTRIES_MAX: usize = 256;
+
+/// The age of a transaction. The lower value is older and goes first. Entries with equal priority belong to one
+/// transaction and never block each other.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Priority {
+    pub(super) began_ms: u64,
+    /// The lock owner's id, the transaction's number, or [`Priority::ANONYMOUS`].
+    pub(super) id: u64,
+}
+
+impl Priority {
+    /// The id of plain writes. They are ordered by arrival, and do block each other.
+    pub(super) const ANONYMOUS: u64 = u64::MAX;
+}
+
+/// Identifies an entry, and orders it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Ticket {
+    pub(super) priority: Priority,
+    arrival: u64,
+}
+
+impl Ticket {
+    const FIRST: Self = Self { priority: Priority { began_ms: 0, id: 0 }, arrival: 0 };
+    const LAST: Self = Self { priority: Priority { began_ms: u64::MAX, id: u64::MAX }, arrival: u64::MAX };
+
+    fn shares_owner_with(self, other: Self) -> bool {
+        self == other || (self.priority == other.priority && self.priority.id != Priority::ANONYMOUS)
+    }
+}
+
+/// What a request does with a key or a range.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Mode {
+    /// Validates or reads it, under a replicated shared lock if necessary.
+    Read,
+    Write,
+    /// An advisory lock that excludes writers.
+    Shared,
+    /// An advisory lock that also excludes other advisory locks.
+    Exclusive,
+}
+
+impl Mode {
+    fn conflicts_with(self, other: Self) -> bool {
+        match (self, other) {
+            (Self::Write, _) | (_, Self::Write) => true,
+            // An advisory lock has changed nothing yet, and a read cannot invalidate it.
+            (Self::Read, _) | (_, Self::Read) | (Self::Shared, Self::Shared) => false,
+            (Self::Exclusive, _) | (_, Self::Exclusive) => true,
+        }
+    }
+}
+
+/// The keys and ranges of one request. An *index* counts the keys first and then the ranges.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Claims {
+    /// Distinct.
+    pub(super) keys: Vec<(Bytes, Mode)>,
+    pub(super) ranges: Vec<(KeyRange, Mode)>,
+}
+
+/// Where an entry is in its life.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum State {
+    /// It waits for another entry.
+    Queued,
+    /// It is next, and waits for a replicated lock.
+    AwaitingUnlock,
+    /// It waits for a transaction that is in doubt. It blocks no other entry, so that its other keys stay available.
+    Parked,
+    /// Its proposal is in progress, so it also blocks older entries.
+    Running,
+    /// A granted advisory lock.
+    Leased { since: Instant, until: Instant },
+}
+
+impl State {
+    fn is_waiting(self) -> bool {
+        matches!(self, Self::Queued | Self::AwaitingUnlock | Self::Parked)
+    }
+}
+
+struct Entry {
+    claims: Rc<Claims>,
+    state: State,
+    wake: Notify,
+}
+
+/// The queue is at its limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct QueueFull;
+
+#[derive(Default)]
+pub(super) struct LockQueue {
+    entries: BTreeMap<Ticket, Entry>,
+    /// The key claims of `entries`.
+    by_key: BTreeMap<(Bytes, Ticket), Mode>,
+    /// The entries that claim ranges.
+    with_ranges: BTreeSet<Ticket>,
+    arrivals: u64,
+}
+
+impl LockQueue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Adds a queued entry. `wake` is notified when it may be able to proceed, or has been removed.
+    pub(super) fn insert(
+        &mut self,
+        priority: Priority,
+        claims: Rc<Claims>,
+        wake: Notify,
+    ) -> Result<Ticket, QueueFull> {
+        let has_ranges = !claims.ranges.is_empty();
+        if self.entries.len() >= ENTRIES_MAX || (has_ranges && self.with_ranges.len() >= RANGE_ENTRIES_MAX) {
+            return Err(QueueFull);
+        }
+        self.arrivals += 1;
+        let ticket = Ticket { priority, arrival: self.arrivals };
+        self.by_key.extend(claims.keys.iter().map(|(key, mode)| ((key.clone(), ticket), *mode)));
+        if has_ranges {
+            self.with_ranges.insert(ticket);
+        }
+        self.entries.insert(ticket, Entry { claims, state: State::Queued, wake });
+        Ok(ticket)
+    }
+
+    /// Removes an entry, and wakes the entries that it was the last to block.
+    pub(super) fn remove(&mut self, ticket: Ticket) {
+        let Some(entry) = self.entries.remove(&ticket) else { return };
+        for (key, _) in &entry.claims.keys {
+            self.by_key.remove(&(key.clone(), ticket));
+        }
+        self.with_ranges.remove(&ticket);
+        self.wake_unblocked(&entry.claims);
+    }
+
+    pub(super) fn state(&self, ticket: Ticket) -> Option<State> {
+        self.entries.get(&ticket).map(|entry| entry.state)
+    }
+
+    pub(super) fn set_state(&mut self, ticket: Ticket, state: State) {
+        let Some(entry) = self.entries.get_mut(&ticket) else { return };
+        let before = std::mem::replace(&mut entry.state, state);
+        if state == State::Parked && before != State::Parked {
+            let claims = entry.claims.clone();
+            self.wake_unblocked(&claims);
+        }
+    }
+
+    /// The index of a claim for which the entry must wait for another entry.
+    pub(super) fn blocked_claim(&self, ticket: Ticket) -> Option<usize> {
+        let claims = &self.entries.get(&ticket)?.claims;
+        let blocks = |other: Ticket| match self.entries[&other].state {
+            _ if other.shares_owner_with(ticket) => false,
+            State::Parked => false,
+            State::Running => true,
+            State::Queued | State::AwaitingUnlock | State::Leased { .. } => other < ticket,
+        };
+        self.conflicts(claims).find(|(_, other)| blocks(*other)).map(|(index, _)| index)
+    }
+
+    /// Whether any entry conflicts with this use of a key.
+    pub(super) fn is_claimed(&self, key: &Bytes, mode: Mode) -> bool {
+        self.key_conflicts(key, mode).next().is_some()
+    }
+
+    /// Wakes the entries that wait for a replicated lock, oldest first.
+    pub(super) fn on_unlock(&self) {
+        let awaiting = self.entries.values().filter(|entry| entry.state == State::AwaitingUnlock);
+        awaiting.for_each(|entry| entry.wake.notify());
+    }
+
+    /// Moves the end of all advisory locks of an owner. An end that is not in the future releases them.
+    pub(super) fn set_lease_end(&mut self, owner: Priority, end: Instant) {
+        let owned = Ticket { priority: owner, arrival: 0 }..=Ticket { priority: owner, arrival: u64::MAX };
+        for (_, entry) in self.entries.range_mut(owned) {
+            if let State::Leased { until, .. } = &mut entry.state
+                && std::mem::replace(until, end) > end
+            {
+                entry.wake.notify();
+            }
+        }
+    }
+
+    /// The granted advisory locks, each with the time of its grant.
+    pub(super) fn leases(&self) -> impl Iterator<Item = (Priority, Instant, &Claims)> {
+        self.entries.iter().filter_map(|(ticket, entry)| match entry.state {
+            State::Leased { since, .. } => Some((ticket.priority, since, &*entry.claims)),
+            State::Queued | State::AwaitingUnlock | State::Parked | State::Running => None,
+        })
+    }
+
+    /// The number of waiting entries that conflict with these claims.
+    pub(super) fn waiters_for(&self, claims: &Claims) -> usize {
+        let waiting = self.conflicts(claims).filter(|(_, ticket)| self.entries[ticket].state.is_waiting());
+        waiting.map(|(_, ticket)| ticket).collect::<BTreeSet<_>>().len()
+    }
+
+    fn wake_unblocked(&self, released: &Claims) {
+        let mut candidates = BTreeSet::new();
+        for (key, mode) in &released.keys {
+            for (ticket, claimed) in self.claims_on(key) {
+                let state = self.entries[&ticket].state;
+                if state == State::Queued && claimed.conflicts_with(*mode) {
+                    candidates.insert(ticket);
+                }
+                // It blocks everything after it, so a long queue drains in linear time.
+                if claimed == Mode::Write && state != State::Parked {
+                    break;
+                }
+            }
+            candidates.extend(self.range_conflicts_with_key(key, *mode));
+        }
+        for (range, mode) in &released.ranges {
+            candidates.extend(self.key_conflicts_with_range(range, *mode));
+        }
+        for ticket in candidates {
+            let entry = &self.entries[&ticket];
+            if entry.state == State::Queued && self.blocked_claim(ticket).is_none() {
+                entry.wake.notify();
+            }
+        }
+    }
+
+    /// The entries that conflict with each claim, with the claim's index. Two ranges never conflict.
+    fn conflicts(&self, claims: &Claims) -> impl Iterator<Item = (usize, Ticket)> {
+        let of_keys = claims.keys.iter().enumerate();
+        let of_keys = of_keys
+            .flat_map(|(index, (key, mode))| self.key_conflicts(key, *mode).map(move |other| (index, other)));
+        let of_ranges = (claims.keys.len()..).zip(&claims.ranges);
+        of_keys.chain(of_ranges.flat_map(|(index, (range, mode))| {
+            self.key_conflicts_with_range(range, *mode).map(move |other| (index, other))
+        }))
+    }
+
+    fn key_conflicts(&self, key: &Bytes, mode: Mode) -> impl Iterator<Item = Ticket> {
+        let conflicting = self.claims_on(key).filter(move |(_, claimed)| claimed.conflicts_with(mode));
+        conflicting.map(|(ticket, _)| ticket).chain(self.range_conflicts_with_key(key, mode))
+    }
+
+    /// Oldest first.
+    fn claims_on(&self, key: &Bytes) -> impl Iterator<Item = (Ticket, Mode)> {
+        let claims = self.by_key.range((key.clone(), Ticket::FIRST)..=(key.clone(), Ticket::LAST));
+        claims.map(|((_, ticket), mode)| (*ticket, *mode))
+    }
+
+    fn range_conflicts_with_key(&self, key: &[u8], mode: Mode) -> impl Iterator<Item = Ticket> {
+        self.with_ranges.iter().copied().filter(move |ticket| {
+            let ranges = &self.entries[ticket].claims.ranges;
+            ranges.iter().any(|(range, claimed)| claimed.conflicts_with(mode) && range.contains(key))
+        })
+    }
+
+    fn key_conflicts_with_range(&self, range: &KeyRange, mode: Mode) -> impl Iterator<Item = Ticket> {
+        let from_start = self.by_key.range((range.start.clone(), Ticket::FIRST)..);
+        let within = from_start.take_while(|((key, _), _)| range.contains(key));
+        within.filter(move |(_, claimed)| claimed.conflicts_with(mode)).map(|((_, ticket), _)| *ticket)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    struct Waiter {
+        ticket: Ticket,
+        wake: Notify,
+    }
+
+    impl Waiter {
+        fn was_woken(&self) -> bool {
+            self.wake.notified().now_or_never().is_some()
+        }
+    }
+
+    fn enqueue(queue: &mut LockQueue, priority: Priority, claims: Claims) -> Waiter {
+        let wake = Notify::new();
+        Waiter { ticket: queue.insert(priority, Rc::new(claims), wake.clone()).unwrap(), wake }
+    }
+
+    fn began(began_ms: u64) -> Priority {
+        Priority { began_ms, id: 1 }
+    }
+
+    fn keys(keys: &[&'static str], mode: Mode) -> Claims {
+        Claims { keys: keys.iter().map(|key| (Bytes::from(*key), mode)).collect(), ranges: Vec::new() }
+    }
+
+    fn leased() -> State {
+        State::Leased { since: Instant::default(), until: Instant::default() + Duration::from_secs(1) }
+    }
+
+    #[test]
+    fn later_readers_do_not_overtake_a_waiting_writer() {
+        let mut queue = LockQueue::default();
+        let writer = enqueue(&mut queue, began(1), keys(&["a"], Mode::Write));
+        let readers = [2, 3].map(|ms| enqueue(&mut queue, began(ms), keys(&["b", "a"], Mode::Read)));
+        assert_eq!(readers.each_ref().map(|reader| queue.blocked_claim(reader.ticket)), [Some(1); 2]);
+        queue.remove(writer.ticket);
+        assert_eq!(readers.each_ref().map(Waiter::was_woken), [true; 2]);
+    }
+
+    #[test]
+    fn release_wakes_only_the_next_in_line() {
+        let mut queue = LockQueue::default();
+        let [holder, third, second] =
+            [1, 3, 2].map(|ms| enqueue(&mut queue, began(ms), keys(&["a"], Mode::Exclusive)));
+        queue.remove(holder.ticket);
+        assert_eq!((second.was_woken(), third.was_woken()), (true, false));
+    }
+
+    #[test]
+    fn advisory_lock_blocks_younger_writers_only() {
+        let mut queue = LockQueue::default();
+        let holder = enqueue(&mut queue, began(5), keys(&["a"], Mode::Exclusive));
+        queue.set_state(holder.ticket, leased());
+        let mut is_blocked = |ms, mode| {
+            let ticket = enqueue(&mut queue, began(ms), keys(&["a"], mode)).ticket;
+            let is_blocked = queue.blocked_claim(ticket).is_some();
+            queue.remove(ticket);
+            is_blocked
+        };
+        assert!(is_blocked(6, Mode::Write) && is_blocked(6, Mode::Shared));
+        assert!(!is_blocked(6, Mode::Read));
+        assert!(!is_blocked(5, Mode::Write), "the holder's own commit");
+        assert!(!is_blocked(4, Mode::Write), "an older transaction");
+    }
+
+    #[test]
+    fn running_entry_blocks_older_ones() {
+        let mut queue = LockQueue::default();
+        let younger = enqueue(&mut queue, began(2), keys(&["a"], Mode::Write));
+        queue.set_state(younger.ticket, State::Running);
+        let older = enqueue(&mut queue, began(1), keys(&["a"], Mode::Write));
+        assert_eq!(queue.blocked_claim(older.ticket), Some(0));
+        queue.remove(younger.ticket);
+        assert!(older.was_woken());
+    }
+
+    #[test]
+    fn plain_writes_keep_their_order_of_arrival() {
+        let mut queue = LockQueue::default();
+        let priority = Priority { began_ms: 1, id: Priority::ANONYMOUS };
+        let writes = [(); 2].map(|()| enqueue(&mut queue, priority, keys(&["a"], Mode::Write)));
+        assert_eq!(writes.map(|write| queue.blocked_claim(write.ticket)), [None, Some(0)]);
+    }
+
+    #[test]
+    fn parked_entry_frees_its_other_keys() {
+        let mut queue = LockQueue::default();
+        let stuck = enqueue(&mut queue, began(1), keys(&["in doubt", "healthy"], Mode::Write));
+        let other = enqueue(&mut queue, began(2), keys(&["healthy"], Mode::Write));
+        queue.set_state(stuck.ticket, State::Parked);
+        assert!(other.was_woken() && queue.blocked_claim(other.ticket).is_none());
+    }
+
+    #[test]
+    fn ranges_and_writes_wait_for_each_other() {
+        let mut queue = LockQueue::default();
+        let range = KeyRange { start: "a".into(), end: "c".into() };
+        let first = enqueue(&mut queue, began(1), keys(&["b"], Mode::Write));
+        let scanner = enqueue(
+            &mut queue,
+            began(2),
+            Claims { ranges: vec![(range, Mode::Shared)], ..keys(&["x"], Mode::Shared) },
+        );
+        let [inside, outside] =
+            ["a", "c"].map(|key| enqueue(&mut queue, began(3), keys(&[key], Mode::Write)));
+        let blocked = [&scanner, &inside, &outside].map(|waiter| queue.blocked_claim(waiter.ticket));
+        assert_eq!(blocked, [Some(1), Some(0), None]);
+        queue.remove(first.ticket);
+        assert_eq!((scanner.was_woken(), inside.was_woken()), (true, false));
+        queue.remove(scanner.ticket);
+        assert!(inside.was_woken());
+    }
+
+    #[test]
+    fn late_release_leaves_the_successor_alone() {
+        let mut queue = LockQueue::default();
+        let successor = enqueue(&mut queue, Priority { began_ms: 1, id: 2 }, keys(&["a"], Mode::Exclusive));
+        queue.set_state(successor.ticket, leased());
+        queue.set_lease_end(Priority { began_ms: 1, id: 1 }, Instant::default());
+        assert_eq!((queue.state(successor.ticket), successor.was_woken()), (Some(leased()), false));
+    }
+
+    #[test]
+    fn queue_is_bounded() {
+        let mut queue = LockQueue::default();
+        let mut insert = || queue.insert(began(1), Rc::default(), Notify::new());
+        assert!((0..ENTRIES_MAX).all(|_| insert().is_ok()));
+        assert_eq!(insert(), Err(QueueFull));
+    }
+}

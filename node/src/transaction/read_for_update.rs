@@ -1,0 +1,148 @@
+//! Serves reads for update: waits for advisory locks on the keys, reads them, and holds the locks for their lease.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_proto::v1;
+use krita_runtime::{Instant, Rng as _};
+
+use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
+use crate::machine::command::CONTENTION_SINCE;
+use crate::machine::command::step::KeyRange;
+use crate::replica::lock_request::{KeyLockMode, LockRequest};
+use crate::replica::responder::Responder;
+use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::lock_manager::{Guard, LockManager, Request};
+use crate::transaction::lock_queue::{Claims, Mode, Priority};
+use crate::transaction::wire::send;
+
+/// The most memory that advisory locks take on one core. They outlive their requests, so no other budget covers them.
+const LOCK_BYTES_MAX: usize = 32 << 20;
+
+/// The estimated memory of one locked key or range, in addition to its bytes.
+const CLAIM_OVERHEAD_BYTES: usize = 192;
+
+pub(crate) struct ReadForUpdate<H: Host> {
+    host: H,
+    locks: Rc<LockManager<H>>,
+    /// At most [`LOCK_BYTES_MAX`].
+    lock_bytes: Cell<usize>,
+}
+
+impl<H: Host> ReadForUpdate<H> {
+    pub(super) fn new(host: H, locks: Rc<LockManager<H>>) -> Self {
+        Self { host, locks, lock_bytes: Cell::new(0) }
+    }
+
+    /// Sends the response, and then holds the locks until they are released or expire.
+    pub(crate) async fn serve(
+        self: Rc<Self>,
+        shard: u32,
+        request: LockRequest,
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        if request.is_release {
+            self.locks.release(shard, Priority { began_ms: request.owner.began_ms, id: request.owner.id });
+            return responder.message(&v1::BatchReply::default());
+        }
+        if self.host.feature() < CONTENTION_SINCE {
+            // A coordinator of an older release would not pass on the owner, so the commit would wait for its own lock.
+            return match self.read(shard, &request, deadline).await {
+                Ok(reply) => responder.message(&reply),
+                Err(failure) => responder.fail(&failure),
+            };
+        }
+        let bytes = memory_of(&request);
+        if self.lock_bytes.get() + bytes > LOCK_BYTES_MAX {
+            return responder.fail(&Failure::overloaded("too many keys are locked for update on this node"));
+        }
+        self.lock_bytes.set(self.lock_bytes.get() + bytes);
+        match self.lock_and_read(shard, request, deadline).await {
+            // A client that has disconnected cannot use the locks.
+            Ok(_) if !responder.is_wanted() => {}
+            Ok((guard, reply)) => {
+                responder.message(&reply);
+                guard.hold().await;
+            }
+            Err(failure) => responder.fail(&failure),
+        }
+        self.lock_bytes.set(self.lock_bytes.get() - bytes);
+    }
+
+    async fn lock_and_read(
+        &self,
+        shard: u32,
+        request: LockRequest,
+        deadline: Instant,
+    ) -> Result<(Guard<H>, v1::BatchReply), Failure> {
+        let priority = Priority {
+            began_ms: Some(request.owner.began_ms)
+                .filter(|ms| *ms != 0)
+                .unwrap_or_else(|| self.host.clock_ms()),
+            id: Some(request.owner.id)
+                .filter(|id| *id != 0)
+                .unwrap_or_else(|| self.host.runtime().random_u64().max(1)),
+        };
+        let claims = claims_of(&request);
+        let wanted = Request { shard, priority, claims, conditions: &[], holding: None, deadline };
+        let guard = self
+            .locks
+            .acquire(wanted)
+            .await
+            .map_err(|error| error.into_failure(|index| request.key_at(index)))?;
+        guard.lease(request.lease);
+        // A write that was proposed before the grant would invalidate the read.
+        self.host.await_proposals(shard, deadline).await?;
+        let reply = self.read(shard, &request, deadline).await?;
+        let lock_owner = Some(v1::LockOwner { began_ms: priority.began_ms, id: priority.id });
+        let waited = guard.waited_for().is_some();
+        Ok((guard, v1::BatchReply { lock_owner, waited, ..reply }))
+    }
+
+    async fn read(
+        &self,
+        shard: u32,
+        request: &LockRequest,
+        deadline: Instant,
+    ) -> Result<v1::BatchReply, Failure> {
+        if request.keys.is_empty() {
+            let served_by = self.host.inspect(shard, |shard| shard.served_by());
+            return Ok(v1::BatchReply { served_by, ..v1::BatchReply::default() });
+        }
+        let get =
+            |key: &Bytes| v1::operation::Operation::Get(v1::OperationGet { key: key.clone(), shared: false });
+        let operations =
+            request.keys.iter().map(|(key, _)| v1::Operation { operation: Some(get(key)) }).collect();
+        let timeout_ms = timeout_ms(deadline.since(self.host.now()));
+        send(
+            &self.host,
+            v1::Batch { shard, operations, timeout_ms, ..v1::Batch::default() },
+            Tenant::default(),
+        )
+        .await
+    }
+}
+
+/// The claims own their bytes, so that a lock does not retain the buffer in which its request arrived.
+fn claims_of(request: &LockRequest) -> Claims {
+    let keys = request.keys.iter().map(|(key, mode)| {
+        let mode = match mode {
+            KeyLockMode::Shared => Mode::Shared,
+            KeyLockMode::Exclusive => Mode::Exclusive,
+        };
+        (Bytes::copy_from_slice(key), mode)
+    });
+    let ranges = request.ranges.iter().map(|KeyRange { start, end }| {
+        (KeyRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) }, Mode::Shared)
+    });
+    Claims { keys: keys.collect(), ranges: ranges.collect() }
+}
+
+fn memory_of(request: &LockRequest) -> usize {
+    let keys = request.keys.iter().map(|(key, _)| key.len());
+    let ranges = request.ranges.iter().map(|range| range.start.len() + range.end.len());
+    keys.chain(ranges).map(|bytes| bytes + CLAIM_OVERHEAD_BYTES).sum()
+}

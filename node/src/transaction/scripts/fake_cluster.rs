@@ -1,0 +1,416 @@
+//! Three shards without Raft, a store or a network: each is a state machine, a map, and its own transaction components.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_engine::Change;
+use krita_proto::frame::FrameKind;
+use krita_proto::routing::RangeDigest;
+use krita_proto::v1;
+use krita_runtime::sim::SimRuntime;
+use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
+use prost::Message as _;
+
+use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
+use crate::machine::command::step::{KeyRange, Step};
+use crate::machine::command::{self, WriteCommand};
+use crate::machine::{KeyVersions, Machine, Outcome};
+use crate::meta::FEATURE_MAX;
+use crate::metrics::CoreMetrics;
+use crate::replica::command_operation;
+use crate::replica::request::{ClientRequest, KeyOperation, ShardOperation, ShardRequest};
+use crate::replica::responder::{ReplySink, Responder};
+use crate::replica::transaction::ScannedRange;
+use crate::transaction::host::{HostExt as _, outcome_of};
+use crate::transaction::wire::send;
+use crate::transaction::{Host, Proposal, Shard, TransactionService};
+
+pub(super) const SHARD_COUNT: u32 = 3;
+
+/// How long an entry takes to commit, and how often the core's tick runs.
+const COMMIT_TIME: Duration = Duration::from_millis(1);
+const TICK: Duration = Duration::from_millis(10);
+
+/// The wall clock when a script starts.
+const START_MS: u64 = 1_800_000_000_000;
+
+/// Reports an entry that a shard has applied.
+type Observer = Box<dyn Fn(u32, &WriteCommand, &Outcome)>;
+
+pub(super) struct FakeCluster {
+    pub(super) runtime: SimRuntime,
+    shards: Vec<FakeShard>,
+    metrics: Rc<CoreMetrics>,
+    observer: Observer,
+}
+
+#[derive(Default)]
+pub(super) struct FakeShard {
+    state: RefCell<ShardState>,
+    log: RefCell<VecDeque<(WriteCommand, oneshot::Sender<Result<Outcome, Failure>>)>>,
+    /// It commits nothing, but still serves reads.
+    pub(super) is_stalled: Cell<bool>,
+    /// It neither sends nor receives requests.
+    pub(super) is_cut_off: Cell<bool>,
+    service: OnceCell<TransactionService<FakeHost>>,
+}
+
+#[derive(Default)]
+struct ShardState {
+    number: u32,
+    machine: Machine,
+    store: Store,
+}
+
+/// Values with their versions.
+#[derive(Default)]
+struct Store(BTreeMap<Bytes, (Bytes, u64)>);
+
+impl KeyVersions for Store {
+    fn version(&self, key: &[u8]) -> Option<u64> {
+        self.0.get(key).map(|(_, version)| *version)
+    }
+
+    fn counter(&self, key: &[u8]) -> Option<i64> {
+        krita_proto::counter::parse(&self.0[key].0)
+    }
+}
+
+impl FakeCluster {
+    pub(super) fn start(runtime: SimRuntime, observer: Observer) -> Rc<Self> {
+        let clock = runtime.clone();
+        let shards = (0..SHARD_COUNT).map(|_| FakeShard::default()).collect();
+        let cluster =
+            Rc::new(Self { runtime, shards, metrics: CoreMetrics::new(move || clock.now()), observer });
+        for number in 1..=SHARD_COUNT {
+            let shard = cluster.shard(number);
+            shard.state.borrow_mut().number = number;
+            let service = shard.service.get_or_init(|| TransactionService::new(cluster.host(number)));
+            cluster.runtime.spawn(TaskClass::Foreground, "resolver", service.resolver.clone().run());
+        }
+        cluster.every(COMMIT_TIME, Self::commit);
+        cluster.every(TICK, |cluster, number| cluster.service(number).resolver.tick(true));
+        cluster
+    }
+
+    pub(super) fn shard(&self, number: u32) -> &FakeShard {
+        &self.shards[number as usize - 1]
+    }
+
+    /// The host of a shard's components. Number 0 is a client, which is never cut off.
+    pub(super) fn host(self: &Rc<Self>, number: u32) -> FakeHost {
+        FakeHost {
+            cluster: Rc::downgrade(self),
+            runtime: self.runtime.clone(),
+            metrics: self.metrics.clone(),
+            number,
+        }
+    }
+
+    /// The applied keys of a range on one shard, with their values and versions.
+    pub(super) fn items(&self, shard: u32, range: &KeyRange) -> Vec<v1::ScanItem> {
+        let state = self.shard(shard).state.borrow();
+        let items = state.store.0.iter().filter(|(key, _)| range.contains(key));
+        let item = |(key, (value, version)): (&Bytes, &(Bytes, u64))| v1::ScanItem {
+            key: key.clone(),
+            value: value.clone(),
+            version: *version,
+            ..v1::ScanItem::default()
+        };
+        items.map(item).collect()
+    }
+
+    fn service(&self, number: u32) -> &TransactionService<FakeHost> {
+        self.shard(number).service.get().expect("the cluster has started")
+    }
+
+    fn every(self: &Rc<Self>, interval: Duration, run: fn(&Self, u32)) {
+        let cluster = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "timer", async move {
+            loop {
+                cluster.runtime.sleep(interval).await;
+                (1..=SHARD_COUNT).for_each(|number| run(&cluster, number));
+            }
+        });
+    }
+
+    fn commit(&self, number: u32) {
+        let shard = self.shard(number);
+        if shard.is_stalled.get() {
+            return;
+        }
+        for (command, proposer) in shard.log.take() {
+            let ShardState { machine, store, .. } = &mut *shard.state.borrow_mut();
+            let applied = machine.apply(machine.applied_index() + 1, &command, store);
+            for change in applied.changes {
+                match change {
+                    Change::Put { key, value, .. } | Change::Computed { key, value, .. } => {
+                        store.0.insert(key, (value, applied.version))
+                    }
+                    Change::Delete { key } => store.0.remove(&key),
+                };
+            }
+            (self.observer)(number, &command, &applied.outcome);
+            self.service(number).locks.on_unlock(number);
+            drop(proposer.send(Ok(applied.outcome)));
+        }
+    }
+
+    /// Does what the router and the replica do with a request.
+    async fn serve(self: Rc<Self>, request: ShardRequest, responder: Responder) {
+        let (shard, deadline) = (request.shard, self.runtime.now() + request.timeout);
+        let (service, host) = (self.service(shard), self.host(shard));
+        match request.operation {
+            ShardOperation::Transact(transaction) => {
+                service
+                    .coordinator
+                    .clone()
+                    .transact(request.tenant, shard, *transaction, deadline, responder)
+                    .await;
+            }
+            ShardOperation::Step(step) => {
+                service.participant.clone().execute(shard, *step, deadline, responder).await
+            }
+            ShardOperation::Lock(lock) => {
+                service.read_for_update.clone().serve(shard, *lock, deadline, responder).await
+            }
+            ShardOperation::Moment(_) => {
+                service.snapshots.clone().open(request.tenant, shard, deadline, responder).await
+            }
+            ShardOperation::Scan(scan) => {
+                let items = self.read(shard, KeyRange { start: scan.start, end: scan.end }).await;
+                responder.message(&v1::ScanReply { items, ..v1::ScanReply::default() });
+            }
+            ShardOperation::Write(write) => {
+                if write.changes_data() {
+                    let guard =
+                        match service.locks.acquire_for_write(shard, &write.operations, deadline).await {
+                            Ok(guard) => guard,
+                            Err(failure) => return responder.fail(&failure),
+                        };
+                    let operations = write.operations.iter().cloned().filter_map(command_operation).collect();
+                    let proposal = host
+                        .append(WriteCommand::new(host.clock_ms(), Default::default(), operations).unwrap());
+                    drop(guard);
+                    assert!(
+                        matches!(outcome_of(Some(proposal)).await, Ok(Outcome::Applied(_))),
+                        "the keys were free"
+                    );
+                }
+                let mut results = Vec::new();
+                for operation in write.operations.iter().filter(|operation| !operation.is_write()) {
+                    let (start, end) = (operation.key.clone(), [&operation.key[..], b"\0"].concat().into());
+                    let item = self.read(shard, KeyRange { start, end }).await.pop().unwrap_or_default();
+                    results.push(v1::OperationResult {
+                        version: item.version,
+                        existed: item.version != 0,
+                        value: item.value,
+                    });
+                }
+                responder.message(&v1::BatchReply { results, ..v1::BatchReply::default() });
+            }
+            other => unreachable!("no script sends {other:?}"),
+        }
+    }
+
+    /// Reads a range once it has no exclusive lock.
+    async fn read(self: &Rc<Self>, shard: u32, range: KeyRange) -> Vec<v1::ScanItem> {
+        let host = self.host(shard);
+        while host
+            .transactions(shard, |known| known.locks().writer_within(&range.start, &range.end))
+            .flatten()
+            .is_some()
+        {
+            self.runtime.sleep(COMMIT_TIME / 4).await;
+        }
+        self.items(shard, &range)
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct FakeHost {
+    cluster: Weak<FakeCluster>,
+    runtime: SimRuntime,
+    metrics: Rc<CoreMetrics>,
+    number: u32,
+}
+
+impl FakeHost {
+    fn cluster(&self) -> Rc<FakeCluster> {
+        self.cluster.upgrade().expect("the timers keep the cluster alive")
+    }
+
+    fn append(&self, command: WriteCommand) -> Proposal {
+        let (proposer, proposal) = oneshot::channel();
+        self.cluster()
+            .shard(self.number)
+            .log
+            .borrow_mut()
+            .push_back((command.at_feature(FEATURE_MAX), proposer));
+        proposal
+    }
+}
+
+struct Reply(Cell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
+
+impl ReplySink for Reply {
+    fn reply(&self, _ticket: u64, kind: FrameKind, body: Bytes) {
+        drop(self.0.take().map(|sender| sender.send((kind, body))));
+    }
+}
+
+impl Host for FakeHost {
+    type Runtime = SimRuntime;
+
+    fn runtime(&self) -> &SimRuntime {
+        &self.runtime
+    }
+
+    fn metrics(&self) -> &CoreMetrics {
+        &self.metrics
+    }
+
+    fn feature(&self) -> u32 {
+        FEATURE_MAX
+    }
+
+    fn clock_ms(&self) -> u64 {
+        START_MS + self.now().since(Instant::default()).as_millis() as u64
+    }
+
+    fn is_ending(&self) -> bool {
+        false
+    }
+
+    fn inspect<T>(&self, shard: u32, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T> {
+        (shard == self.number).then(|| inspect(&*self.cluster().shard(shard).state.borrow()))
+    }
+
+    fn for_each_shard(&self, inspect: impl FnMut(&dyn Shard)) {
+        self.inspect(self.number, inspect);
+    }
+
+    fn propose(
+        &self,
+        _: u32,
+        request: ClientRequest,
+        operations: Vec<command::Operation>,
+        step: Step,
+        _: Instant,
+    ) -> Option<Proposal> {
+        Some(self.append(WriteCommand::of_step(self.clock_ms(), request.id, operations, step).unwrap()))
+    }
+
+    async fn await_proposals(&self, shard: u32, _: Instant) -> Result<(), Failure> {
+        while !self.cluster().shard(shard).log.borrow().is_empty() {
+            self.runtime.sleep(COMMIT_TIME / 4).await;
+        }
+        Ok(())
+    }
+
+    fn check_disk_space<'a>(&self, _: u32, _: impl Iterator<Item = &'a KeyOperation>) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    async fn barrier(&self, _: u32, _: Instant) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    async fn resolve_conditions(
+        &self,
+        _: u32,
+        operations: Vec<KeyOperation>,
+        _: Instant,
+    ) -> Result<Vec<KeyOperation>, Failure> {
+        Ok(operations)
+    }
+
+    async fn digest_ranges(&self, shard: u32, ranges: &[ScannedRange]) -> Result<Vec<RangeDigest>, Failure> {
+        Ok(ranges.iter().map(|scanned| digest(&self.cluster().items(shard, &scanned.range))).collect())
+    }
+
+    async fn send(&self, kind: FrameKind, body: Bytes, _: Tenant) -> Result<Bytes, Failure> {
+        let cluster = self.cluster();
+        let request =
+            ShardRequest::decode(kind, &body, false, SHARD_COUNT, Duration::from_secs(10)).unwrap()?;
+        let (from, to) = (self.number, request.shard);
+        let check_link = || match from != 0
+            && from != to
+            && [from, to].iter().any(|end| cluster.shard(*end).is_cut_off.get())
+        {
+            true => Err(Failure::unavailable(format!("shard {to} is unreachable"))),
+            false => Ok(()),
+        };
+        check_link()?;
+        let (sender, response) = oneshot::channel();
+        let responder = Responder::new(Rc::new(Reply(Cell::new(Some(sender)))), 0, false);
+        self.runtime.spawn(TaskClass::Foreground, "serve", cluster.clone().serve(request, responder));
+        let response = response.await.expect("a responder always responds");
+        check_link()?;
+        match response {
+            (FrameKind::Error, body) => Err(Failure::from_wire(v1::Error::decode(body).unwrap())),
+            (_, body) => Ok(body),
+        }
+    }
+
+    async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
+        send(self, batch.clone(), Tenant::default()).await
+    }
+
+    async fn scan(&self, scan: &v1::Scan) -> Result<v1::ScanReply, Failure> {
+        send(self, scan.clone(), Tenant::default()).await
+    }
+}
+
+impl Shard for ShardState {
+    fn served_by(&self) -> v1::ServedBy {
+        v1::ServedBy { shard: self.number, ..v1::ServedBy::default() }
+    }
+
+    fn shard_count(&self) -> u32 {
+        SHARD_COUNT
+    }
+
+    fn is_leader(&self) -> bool {
+        true
+    }
+
+    fn is_current(&self) -> bool {
+        true
+    }
+
+    fn cached_version(&self, key: &[u8]) -> Option<u64> {
+        Some(self.store.version(key).unwrap_or(0))
+    }
+
+    fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
+    fn next_log_time_ms(&self, _: Instant, clock_ms: u64) -> u64 {
+        clock_ms
+    }
+
+    fn has_steady_log_time_since(&self, _: Instant) -> bool {
+        true
+    }
+
+    fn has_waiters(&self) -> bool {
+        false
+    }
+
+    fn has_starving_scan(&self, _: &[KeyOperation], _: Instant) -> bool {
+        false
+    }
+}
+
+pub(super) fn digest(items: &[v1::ScanItem]) -> RangeDigest {
+    let mut digest = RangeDigest::default();
+    items.iter().for_each(|item| digest.add(&item.key, item.version));
+    digest
+}
