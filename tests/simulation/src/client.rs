@@ -77,7 +77,11 @@ impl Lane {
         Self { runtime, random, options, shared, links, wants_map: false, unsettled: None }
     }
 
-    fn now(&self) -> Moment {
+    pub(crate) fn policy(&self) -> RetryPolicy {
+        self.options.policy
+    }
+
+    pub(crate) fn now(&self) -> Moment {
         let elapsed = self.runtime.now().since(self.shared.borrow().origin);
         Moment(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
     }
@@ -91,10 +95,32 @@ impl Lane {
         &mut self,
         kind: CallKind,
         shard: u32,
-        mut request: Request,
+        request: Request,
     ) -> Result<Response, Error> {
         let timeout_ms = u64::try_from(self.options.timeout.as_millis()).unwrap_or(u64::MAX);
-        let mut call = Call::new(kind, self.options.policy, self.now(), timeout_ms);
+        self.run_within(kind, shard, request, timeout_ms).await
+    }
+
+    /// Like [`Self::run`], with a timeout of its own.
+    pub(crate) async fn run_within(
+        &mut self,
+        kind: CallKind,
+        shard: u32,
+        request: Request,
+        timeout_ms: u64,
+    ) -> Result<Response, Error> {
+        self.run_call(kind, Call::new(kind, self.options.policy, self.now(), timeout_ms), shard, request)
+            .await
+    }
+
+    /// Like [`Self::run`], for a call that has been set up already.
+    pub(crate) async fn run_call(
+        &mut self,
+        kind: CallKind,
+        mut call: Call,
+        shard: u32,
+        mut request: Request,
+    ) -> Result<Response, Error> {
         if std::mem::take(&mut self.wants_map) {
             // Without news the call goes on with what it knows.
             let _ = self.refresh().await;

@@ -57,7 +57,7 @@ async fn elect(mut mover: Mover) {
 pub fn run(seed: u64) -> Result<(), String> {
     let heard = Heard::default();
     trace::listen(&heard, false, || {
-        let mut run = Run::new(seed, heard.clone(), true);
+        let mut run = Run::new(seed, heard.clone(), crate::Variant::Moves);
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
         let shards = run.cluster.plan.shards;
         let group = script(&mut run, move |mut mover| async move {

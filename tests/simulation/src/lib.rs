@@ -16,6 +16,7 @@
 //! - `moves`: in [`run_with_moves`], replicas that come and go all the time.
 //! - [`missed_removal`]: who belongs to a group that changes; [`installing`]: a snapshot beside elections.
 //! - `money`: in [`run_with_money`], transfers between accounts on all shards, whose sum must never change.
+//! - [`contention`]: in [`run_with_contention`], transactions on hot keys, which must finish once the faults stop.
 //! - [`operators`]: what people do to clusters, with an outside prober (`probes`) on machines of their own (`site`).
 //! - [`sightings`]: what gossip makes of a cluster; [`joining`]: nodes that come later; [`growth`]: three nodes become
 //!   five and three again; [`failover`]: how long calls wait when a node dies;
@@ -39,6 +40,7 @@ pub mod busy_scans;
 pub(crate) mod checks;
 pub(crate) mod client;
 pub(crate) mod cluster;
+pub mod contention;
 pub mod corruption;
 pub mod cost;
 pub mod distant_nodes;
@@ -84,6 +86,7 @@ use kritaclient::RetryPolicy;
 
 use client::{ClientOptions, Lane, Shared};
 use cluster::{CLUSTER_NAME, Cluster};
+use contention::Market;
 use krita_tests::data::Keys;
 use krita_tests::history::Recorder;
 use money::Bank;
@@ -109,6 +112,12 @@ const HEALED_WITHIN: Duration = Duration::from_secs(60);
 /// Within this time after everything has been mended all moves of replicas are over.
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
 
+/// By this time after the cluster serves again, elections are over and the last faulty requests have ended.
+const RECOVERS_WITHIN: Duration = Duration::from_secs(4);
+
+/// Within this time after that, every client of the hot keys has completed its requests.
+const PROGRESS_WITHIN: Duration = Duration::from_secs(70);
+
 /// One run under way.
 struct Run {
     seed: u64,
@@ -121,6 +130,8 @@ struct Run {
     moves: Option<Rc<Moves>>,
     /// In runs with transactions.
     bank: Option<Rc<Bank>>,
+    /// In runs with hot keys.
+    market: Option<Rc<Market>>,
     clients: Vec<HostId>,
     options: Rc<ClientOptions>,
     heard: Heard,
@@ -132,7 +143,7 @@ struct Run {
 /// Everything that was wrong, as text.
 pub fn run(seed: u64, shown: bool) -> Result<Report, String> {
     let heard = Heard::default();
-    trace::listen(&heard, shown, || Run::new(seed, heard.clone(), false).finish())
+    trace::listen(&heard, shown, || Run::new(seed, heard.clone(), Variant::Plain).finish())
 }
 
 /// The same with more nodes than a shard has replicas, and replicas that move between them all the time.
@@ -141,7 +152,7 @@ pub fn run(seed: u64, shown: bool) -> Result<Report, String> {
 /// Everything that was wrong, as text.
 pub fn run_with_moves(seed: u64, shown: bool) -> Result<Report, String> {
     let heard = Heard::default();
-    trace::listen(&heard, shown, || Run::new(seed, heard.clone(), true).finish())
+    trace::listen(&heard, shown, || Run::new(seed, heard.clone(), Variant::Moves).finish())
 }
 
 /// The same with clients that move money between accounts on all shards, others that count it, and others yet that
@@ -152,19 +163,44 @@ pub fn run_with_moves(seed: u64, shown: bool) -> Result<Report, String> {
 pub fn run_with_money(seed: u64, shown: bool) -> Result<(Report, String), String> {
     let heard = Heard::default();
     trace::listen(&heard, shown, || {
-        let mut run = Run::new(seed, heard.clone(), false);
+        let mut run = Run::new(seed, heard.clone(), Variant::Plain);
         let bank = Rc::new(Bank::new(run.cluster.plan.shards));
         run.bank = Some(bank.clone());
         run.finish().map(|report| (report, bank.to_string()))
     })
 }
 
+/// The same with clients that contend for a few keys, and little other load.
+///
+/// # Errors
+/// Everything that was wrong, as text.
+pub fn run_with_contention(seed: u64, shown: bool) -> Result<contention::Counts, String> {
+    let heard = Heard::default();
+    trace::listen(&heard, shown, || {
+        let mut run = Run::new(seed, heard.clone(), Variant::Contention);
+        let market = Rc::new(Market::new(run.cluster.plan.shards));
+        run.market = Some(market.clone());
+        run.finish().map(|_| market.counts.take())
+    })
+}
+
+/// How a run's plan differs from the one that its seed draws.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Variant {
+    Plain,
+    Moves,
+    Contention,
+}
+
 impl Run {
-    fn new(seed: u64, heard: Heard, moves: bool) -> Self {
+    fn new(seed: u64, heard: Heard, variant: Variant) -> Self {
         let mut plan = Plan::draw(&krita_runtime::sim::Random::new(seed ^ 0x706c_616e));
-        if moves {
-            plan.nodes = 4 + usize::try_from(seed % 3).expect("few");
+        match variant {
+            Variant::Plain => {}
+            Variant::Moves => plan.nodes = 4 + usize::try_from(seed % 3).expect("few"),
+            Variant::Contention => (plan.clients, plan.lanes, plan.load) = (1, 1, Duration::from_secs(25)),
         }
+        let moves = variant == Variant::Moves;
         tracing::info!(?plan, "plan");
         let simulation = Simulation::new(seed, plan.options());
         let cluster = Rc::new(Cluster::new(&simulation, &plan));
@@ -203,6 +239,7 @@ impl Run {
             heard,
             moves: moves.then(Rc::default),
             bank: None,
+            market: None,
         }
     }
 
@@ -217,8 +254,17 @@ impl Run {
             });
         }
         self.demand(SERVES_WITHIN, "it does not serve again", checks::every_key_serves);
+        if let Some(market) = self.market.clone() {
+            self.nemesis.settle(RECOVERS_WITHIN);
+            self.demand(PROGRESS_WITHIN, "transactions on hot keys do not finish", |worker| {
+                market.require_progress(worker)
+            });
+        }
         self.scene.is_over.set(true);
         self.wait_for_lanes();
+        if let Some(market) = self.market.clone() {
+            self.demand(SERVES_WITHIN, "the hot keys cannot be read", |worker| market.check(worker));
+        }
         if let Some(bank) = self.bank.clone() {
             self.demand(SERVES_WITHIN, "accounts are kept for a transaction that nobody ends", |worker| {
                 money::last_count(bank, worker)
@@ -261,6 +307,15 @@ impl Run {
                 let worker = self.worker(host, 500 + clerk as u64, shared);
                 let bank = bank.clone();
                 self.simulation.spawn_on(host, move |_| money::work(bank, worker, clerk));
+            }
+        }
+        if let Some(market) = &self.market {
+            for index in 0..contention::CLIENTS.len() {
+                let host = self.clients[index % self.clients.len()];
+                let worker =
+                    self.worker(host, 600 + index as u64, Shared::new(&self.simulation.runtime(host)));
+                let market = market.clone();
+                self.simulation.spawn_on(host, move |_| market.work(worker, index));
             }
         }
         if let Some(moves) = &self.moves {
@@ -312,7 +367,9 @@ impl Run {
     }
 
     fn wait_for_lanes(&mut self) {
-        let until = self.simulation.now() + self.cluster.plan.call_timeout + Duration::from_secs(5);
+        let timeout =
+            if self.market.is_some() { contention::HEALTHY_TIMEOUT } else { self.cluster.plan.call_timeout };
+        let until = self.simulation.now() + timeout + Duration::from_secs(5);
         while self.scene.lanes.get() > 0 && self.simulation.now() < until {
             self.nemesis.settle(Duration::from_millis(100));
         }

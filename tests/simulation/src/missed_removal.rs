@@ -75,7 +75,7 @@ async fn successor(mover: &mut Mover) -> (u64, v1::ShardMember) {
 pub fn run() {
     let heard = Heard::default();
     trace::listen(&heard, false, || {
-        let mut run = Run::new(3, heard.clone(), true);
+        let mut run = Run::new(3, heard.clone(), crate::Variant::Moves);
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
         let (leaves, position) = script(&mut run, |mut mover| async move {
             let (enters, leaves) = successor(&mut mover).await;
@@ -114,7 +114,7 @@ pub fn run() {
 pub fn run_beside_a_slow_write() {
     let heard = Heard::default();
     trace::listen(&heard, false, || {
-        let mut run = Run::new(3, heard.clone(), true);
+        let mut run = Run::new(3, heard.clone(), crate::Variant::Moves);
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
         let (enters, leaves) = script(&mut run, |mut mover| async move { successor(&mut mover).await });
         let host = run.cluster.nodes[leaves.node_number as usize - 1].host;
@@ -144,7 +144,7 @@ pub fn run_beside_a_slow_write() {
 pub fn run_back_to_before_it_came() {
     let heard = Heard::default();
     trace::listen(&heard, false, || {
-        let mut run = Run::new(3, heard.clone(), true);
+        let mut run = Run::new(3, heard.clone(), crate::Variant::Moves);
         (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
         let shards = run.cluster.plan.shards;
         script(&mut run, move |mut mover| async move { installing::fill(&mut mover, shards).await });
@@ -184,7 +184,7 @@ pub fn run_back_to_before_it_came() {
 pub fn run_beside_who_is_behind() {
     let heard = Heard::default();
     trace::listen(&heard, false, || {
-        let mut run = Run::new(3, heard.clone(), true);
+        let mut run = Run::new(3, heard.clone(), crate::Variant::Moves);
         let nodes = 0..run.cluster.nodes.len();
         nodes.clone().for_each(|position| run.cluster.boot_on(position, 1));
         let position = |member: &v1::ShardMember| member.node_number as usize - 1;

@@ -450,7 +450,11 @@ impl Worker {
                 if !reply.items.is_sorted_by(|one, next| one.key < next.key) {
                     scene.violation("a scan is out of order".to_owned());
                 }
-                let is_strange = |key: &Bytes| !keys.contains(key) && !money::is_of_bank(key);
+                let is_strange = |key: &Bytes| {
+                    !keys.contains(key)
+                        && !money::is_of_bank(key)
+                        && !key.starts_with(crate::contention::PREFIX)
+                };
                 if let Some(item) = reply.items.iter().find(|item| is_strange(&item.key)) {
                     scene.violation(format!("a scan finds {}, which nobody wrote", escape(&item.key)));
                 }

@@ -3,6 +3,7 @@
 
 mod adds;
 mod cluster;
+mod contention;
 mod corruption;
 mod cost;
 mod failover;

@@ -1,0 +1,253 @@
+//! Drives the client library's transaction state machine over a simulated connection, as its tokio driver does.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::routing::shard_of;
+use krita_proto::v1;
+use krita_runtime::Clock as _;
+use kritaclient::core::call::CallKind;
+use kritaclient::core::message::{Request, Response};
+use kritaclient::core::transaction::{
+    Attempt, Context, Exchange, FunctionOutcome, HotKeys, Intent, KeyRange, LockPlan, Source, Step,
+    Transaction,
+};
+use kritaclient::{Entry, Error, ScanItem, ScanOptions};
+
+use crate::client::Lane;
+
+const RELEASE_TIMEOUT_MS: u64 = 300;
+
+/// One client's connection and what it has learned about hot keys.
+pub(super) struct Session {
+    pub(super) lane: Lane,
+    pub(super) shard_count: u32,
+    pub(super) hot_keys: HotKeys,
+}
+
+/// One transaction in progress.
+pub(super) struct Driver<'a> {
+    session: &'a mut Session,
+    transaction: Transaction,
+    /// The number of the current attempt.
+    number: u32,
+    /// The snapshot that the current attempt reads from.
+    snapshot: Option<v1::MomentReply>,
+}
+
+/// How a transaction ended. The inner error is the function's own.
+pub(super) struct Ended<T, E> {
+    pub(super) result: Result<Result<T, E>, Error>,
+    pub(super) attempts: u32,
+}
+
+impl Session {
+    /// Runs a function as a transaction. A function that fails to read returns the outer error.
+    pub(super) async fn transact<T, E>(
+        &mut self,
+        timeout_ms: u64,
+        function: impl AsyncFn(&mut Driver<'_>) -> Result<Result<T, E>, Error>,
+    ) -> Ended<T, E> {
+        let transaction = Transaction::new(self.lane.now(), timeout_ms);
+        let mut driver = Driver { session: self, transaction, number: 0, snapshot: None };
+        loop {
+            let result = function(&mut driver).await;
+            let outcome =
+                if matches!(result, Ok(Ok(_))) { FunctionOutcome::Returned } else { FunctionOutcome::Failed };
+            if let Some(ended) = driver.finish(outcome).await {
+                return Ended { result: ended.and(result), attempts: driver.number + 1 };
+            }
+        }
+    }
+
+    /// Locks a key for update, and never commits or releases it.
+    pub(super) async fn abandon_lock(&mut self, key: &Bytes, timeout_ms: u64) -> Result<(), Error> {
+        let transaction = Transaction::new(self.lane.now(), timeout_ms);
+        Driver { session: self, transaction, number: 0, snapshot: None }
+            .read(key, Intent::Update)
+            .await
+            .map(drop)
+    }
+}
+
+impl Driver<'_> {
+    /// Reads a counter. An absent key is 0.
+    pub(super) async fn read(&mut self, key: &Bytes, intent: Intent) -> Result<i64, Error> {
+        let fetched = self.fetch(key, intent).await;
+        fetched.map_err(|error| self.read_failed(error))?;
+        Ok(self.attempt().get(key)?.map_or(0, |entry| number_of(&entry.value)))
+    }
+
+    /// Reads the counters with a prefix.
+    pub(super) async fn scan(&mut self, prefix: &'static str) -> Result<Vec<(Bytes, i64)>, Error> {
+        let options = ScanOptions::prefix(prefix);
+        let (number, range) = (self.number, KeyRange::of_scan(&options));
+        let mut read = self.attempt().begin_scan(options);
+        let fetched = async {
+            let plan =
+                self.decide(|transaction, context| transaction.plan_scan(number, range.clone(), context))?;
+            self.lock(plan).await?;
+            self.fetch_range(&range).await
+        };
+        let (items, source) = fetched.await.map_err(|error| self.read_failed(error))?;
+        items.into_iter().try_for_each(|item| read.push(item))?;
+        let items = self.attempt().end_scan(read, source)?;
+        Ok(items.into_iter().map(|item| (item.key, number_of(&item.value))).collect())
+    }
+
+    /// The current attempt, for writes.
+    pub(super) fn attempt(&mut self) -> &mut Attempt {
+        self.transaction.attempt(self.number).expect("the function is running")
+    }
+
+    pub(super) async fn sleep(&self, duration: Duration) {
+        self.session.lane.runtime.sleep(duration).await;
+    }
+
+    /// Ends the attempt. `None`: the function must run again.
+    async fn finish(&mut self, outcome: FunctionOutcome) -> Option<Result<(), Error>> {
+        self.snapshot = None;
+        let mut step = self.decide(|transaction, context| transaction.function_ended(outcome, context));
+        loop {
+            for release in self.transaction.take_releases() {
+                // If the release fails, the lease expires.
+                let _ = self.exchange(release, RELEASE_TIMEOUT_MS).await;
+            }
+            step = match step {
+                Step::Done(result) => return Some(result),
+                Step::Run(number) => {
+                    self.number = number;
+                    return None;
+                }
+                Step::Sleep(ms) => {
+                    self.sleep(Duration::from_millis(ms)).await;
+                    self.decide(Transaction::slept)
+                }
+                Step::Send(exchange) => {
+                    let response = self.send(exchange).await;
+                    self.decide(|transaction, context| transaction.received(response, context))
+                }
+                Step::Snapshot { range: KeyRange { start, end }, timeout_ms } => {
+                    let request =
+                        Request::Moment(v1::Moment { shard: 1, start, end, ..v1::Moment::default() });
+                    let taken = self.session.lane.run_within(CallKind::Read, 1, request, timeout_ms).await;
+                    let result = taken.map(|response| match response {
+                        Response::Moment(snapshot) => self.snapshot = Some(snapshot),
+                        other => panic!("unexpected response: {other:?}"),
+                    });
+                    self.decide(|transaction, context| transaction.snapshot_taken(result, context))
+                }
+            };
+        }
+    }
+
+    async fn fetch(&mut self, key: &Bytes, intent: Intent) -> Result<(), Error> {
+        let (number, keys) = (self.number, vec![key.clone()]);
+        let plan =
+            self.decide(|transaction, context| transaction.plan_get(number, &keys, intent, context))?;
+        self.lock(plan).await?;
+        if !self.attempt().missing(&keys).is_empty() {
+            let shard = shard_of(key, self.session.shard_count);
+            let (mut items, source) = self.fetch_from(shard..=shard, &KeyRange::of_key(key)).await?;
+            let entry = items.pop().map(|item| Entry { value: item.value, version: item.version });
+            self.attempt().fetched(keys, vec![entry], source);
+        }
+        Ok(())
+    }
+
+    async fn fetch_range(&mut self, range: &KeyRange) -> Result<(Vec<ScanItem>, Source), Error> {
+        self.fetch_from(1..=self.session.shard_count, range).await
+    }
+
+    /// Reads from the snapshot if there is one and it is still open.
+    async fn fetch_from(
+        &mut self,
+        shards: std::ops::RangeInclusive<u32>,
+        range: &KeyRange,
+    ) -> Result<(Vec<ScanItem>, Source), Error> {
+        if let Some(snapshot) = self.snapshot.clone()
+            && let Ok(items) = self.scan_shards(shards.clone(), range, Some(&snapshot)).await
+        {
+            return Ok((items, Source::Atomic));
+        }
+        Ok((self.scan_shards(shards, range, None).await?, Source::Separate))
+    }
+
+    async fn scan_shards(
+        &mut self,
+        shards: std::ops::RangeInclusive<u32>,
+        range: &KeyRange,
+        snapshot: Option<&v1::MomentReply>,
+    ) -> Result<Vec<ScanItem>, Error> {
+        let mut items: Vec<ScanItem> = Vec::new();
+        for shard in shards {
+            let mut scan =
+                v1::Scan { shard, start: range.start.clone(), end: range.end.clone(), ..v1::Scan::default() };
+            if let Some(snapshot) = snapshot {
+                let index = shard as usize - 1;
+                (scan.scan_id, scan.of_moment, scan.keep) = (snapshot.scan_id, true, true);
+                (scan.applied_index, scan.held_by) = (snapshot.applied_index[index], snapshot.held_by[index]);
+            }
+            loop {
+                let timeout_ms = self.transaction.remaining_ms(self.session.lane.now())?;
+                let response = self.session.lane.run_within(
+                    CallKind::Read,
+                    shard,
+                    Request::Scan(scan.clone()),
+                    timeout_ms,
+                );
+                let Response::Scan(page) = response.await? else { panic!("unexpected response to a scan") };
+                scan.start = page.items.last().map_or(scan.start, |last| KeyRange::of_key(&last.key).end);
+                items.extend(
+                    page.items.into_iter().map(|v1::ScanItem { key, value, version, .. }| ScanItem {
+                        key,
+                        value,
+                        version,
+                    }),
+                );
+                if !page.more {
+                    break;
+                }
+            }
+        }
+        items.sort_by(|a, b| a.key.cmp(&b.key));
+        Ok(items)
+    }
+
+    async fn lock(&mut self, mut plan: LockPlan) -> Result<(), Error> {
+        let number = self.number;
+        while let Some(exchange) =
+            self.decide(|transaction, context| transaction.next_lock(number, &mut plan, context))?
+        {
+            let response = self.send(exchange).await;
+            self.transaction.lock_received(number, &mut plan, response)?;
+        }
+        Ok(())
+    }
+
+    async fn send(&mut self, exchange: Exchange) -> Result<Response, Error> {
+        let timeout_ms = self.transaction.remaining_ms(self.session.lane.now())?;
+        self.exchange(exchange, timeout_ms).await
+    }
+
+    async fn exchange(&mut self, exchange: Exchange, timeout_ms: u64) -> Result<Response, Error> {
+        let lane = &mut self.session.lane;
+        let (kind, call) = (exchange.kind(), exchange.call(lane.policy(), lane.now(), timeout_ms));
+        let (shard, request) = exchange.into_request(self.session.shard_count);
+        lane.run_call(kind, call, shard, request).await
+    }
+
+    fn read_failed(&mut self, error: Error) -> Error {
+        self.transaction.read_failed(self.number, error, self.session.lane.now())
+    }
+
+    fn decide<T>(&mut self, decide: impl FnOnce(&mut Transaction, &mut Context<'_>) -> T) -> T {
+        let Session { lane, shard_count, hot_keys } = self.session;
+        let (now, random, shard_count) = (lane.now(), lane.random.next(), Some(*shard_count));
+        decide(&mut self.transaction, &mut Context { now, random, shard_count, hot_keys })
+    }
+}
+
+pub(super) fn number_of(value: &[u8]) -> i64 {
+    krita_proto::counter::parse(value).expect("only counters are written")
+}
