@@ -375,3 +375,20 @@ fn transactions_of_shards_far_ahead_leave_room_for_others() {
     assert!(transactions.admits(&transaction(number), NOW), "it is soon forgotten");
     assert!(transactions.admits(&far(number), NOW + 3_600_000), "the log has caught up");
 }
+
+/// The leader waits for locks before it proposes, but a new leader does not know all of them yet.
+#[test]
+fn decision_is_rejected_while_another_transaction_holds_its_key() {
+    let mut shard = Shard::default();
+    assert!(is_prepared(&shard.step(vec![put("a", Condition::None)], Step::Prepare(transaction(7)))));
+    let outcome = shard.step(vec![put("a", Condition::None)], decide(transaction(8)));
+    assert_eq!((outcome, shard.version("a")), (Outcome::Locked(transaction(7)), 0));
+}
+
+#[test]
+fn read_only_mark_survives_a_restart() {
+    let mut shard = Shard::default();
+    let reader = TransactionId { read_only: true, ..transaction(7) };
+    assert!(is_prepared(&shard.step(vec![Operation::check("a".into(), 0)], Step::Prepare(reader))));
+    assert_eq!(shard.machine.transactions().prepared().collect::<Vec<_>>(), [reader]);
+}
