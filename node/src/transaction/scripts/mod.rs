@@ -377,6 +377,7 @@ scripts! {
     older_wounds_younger,
     participant_aborts_slow_transaction,
     queued_locks,
+    range_is_read_after_it_is_locked,
     range_validation,
     read_only_locks_expire,
     slow_holder_is_not_invalidated,
