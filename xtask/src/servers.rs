@@ -317,6 +317,8 @@ pub(crate) struct Load<'a> {
     pub(crate) target: &'a str,
     /// The workload.
     pub(crate) operation: &'a str,
+    /// `--method`, for a payment workload.
+    pub(crate) method: Option<&'a str>,
     /// How many clients.
     pub(crate) clients: u64,
     /// Operations that each has under way at once.
@@ -344,6 +346,7 @@ impl<'a> Load<'a> {
         Self {
             target: "krita",
             operation,
+            method: None,
             clients,
             pipeline: 1,
             connections: None,
@@ -378,6 +381,9 @@ impl Bench {
         command.args(["--server-pids", &pids.join(",")]).args(&servers.reach);
         if let Some(connections) = load.connections {
             command.args(["--connections", &connections.to_string()]);
+        }
+        if let Some(method) = load.method {
+            command.args(["--method", method]);
         }
         if let Some(rate) = load.rate {
             command.args(["--rate", &rate.to_string()]);

@@ -7,6 +7,7 @@ use krita_cli::connection::{ConnectionArguments, PROFILE_HELP};
 use kritaclient::profile::DEMO_FOLDER;
 
 use crate::Failure;
+use crate::accounts::Method;
 use crate::keys::Distribution;
 use crate::pace::Arrivals;
 use crate::sizes::Sizes;
@@ -29,6 +30,9 @@ pub struct Arguments {
     /// Choose the database and protocol to test.
     #[arg(long, value_enum, default_value_t = TargetName::Krita)]
     pub target: TargetName,
+    /// Choose how the pay and add workloads change balances (default: add on Krita, read-modify-write on etcd).
+    #[arg(long, value_enum)]
+    pub method: Option<Method>,
     /// Connect to these etcd, NATS or Redis nodes (comma-separated).
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     pub endpoints: Vec<String>,
@@ -59,7 +63,7 @@ pub struct Arguments {
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(0..=3_600))]
     pub warm_up: u32,
     /// Use this many keys.
-    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(100..=50_000_000))]
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(2..=50_000_000))]
     pub keys: u64,
     /// Choose the key distribution (default: depends on the workload).
     #[arg(long, value_enum)]
@@ -182,7 +186,36 @@ impl Arguments {
         if self.keys < u64::from(self.threads) {
             return Err(Failure::new("--keys must be at least --threads"));
         }
-        Ok(())
+        self.check_payments()
+    }
+
+    fn check_payments(&self) -> Result<(), Failure> {
+        let name = self.workload.name();
+        let Some(pattern) = self.workload.pattern() else {
+            let message = format!("cannot use --method with the {name} workload: it changes no balances");
+            return self.method.map_or(Ok(()), |_| Err(Failure::new(message)));
+        };
+        if matches!(self.target, TargetName::Redis | TargetName::Nats) {
+            return Err(Failure::new(format!("the {name} workload supports only Krita and etcd")));
+        }
+        if self.target == TargetName::Etcd && self.method() == Method::Add {
+            return Err(Failure::new("cannot use --method add on etcd: it has no atomic add"));
+        }
+        if self.distribution() == Distribution::HotShard {
+            return Err(Failure::new(format!(
+                "cannot use --distribution hot-shard with the {name} workload"
+            )));
+        }
+        let keys_min = pattern.hot_accounts() + u64::from(pattern.payers_needed());
+        match self.keys < keys_min {
+            true => Err(Failure::new(format!("--keys must be at least {keys_min} for the {name} workload"))),
+            false => Ok(()),
+        }
+    }
+
+    /// How balances are changed.
+    pub fn method(&self) -> Method {
+        self.method.unwrap_or(if self.target.is_krita() { Method::Add } else { Method::ReadModifyWrite })
     }
 
     /// How keys are chosen.
@@ -236,6 +269,9 @@ mod tests {
             ("krita-bench put --value-size 8", "values must be"),
             ("krita-bench put --key-size 5000", "keys must be"),
             ("krita-bench ycsb-e --target redis --endpoints a:1", "no ordered scan"),
+            ("krita-bench put --method add", "changes no balances"),
+            ("krita-bench pay --method add --target etcd --endpoints a:1", "no atomic add"),
+            ("krita-bench pay-merchant-fee --keys 2", "at least 3"),
             ("krita-bench put --target etcd", "--endpoints"),
         ] {
             let failure = parse(line).check().unwrap_err();

@@ -4,6 +4,7 @@
 //! - [`worker`]: the loop itself, over a [`target::Target`]; [`targets`] are the drivers. [`pace`]: closed or open.
 //! - [`workload`], [`keys`], [`sizes`]: what is done, to which keys, how large.
 //! - [`values`], [`ledger`]: values that can be recognised, and what a read must find. Every value read is checked.
+//! - [`accounts`]: the payment workloads, whose balances are checked at the end.
 //! - [`tally`]: what happened. [`servers`]: what it cost the servers. [`report`], [`plot`]: how it is told.
 //!
 //! A client has as many operations under way as its pipelining depth, each begun when the one before has ended (closed
@@ -15,6 +16,7 @@
     reason = "a command for people, with threads, clocks and files; what it measures has only the runtime"
 )]
 
+pub mod accounts;
 pub mod arguments;
 pub mod keys;
 pub mod ledger;

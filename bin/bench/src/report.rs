@@ -81,7 +81,10 @@ pub fn table(out: &mut impl Write, row: &Row, is_first: bool, arguments: &Argume
         writeln!(
             out,
             "{} on {}: {} keys, key size {}, value size {}, {:?}, pipelining {}, {}, {} s each",
-            arguments.workload.name(),
+            match arguments.workload.pattern() {
+                Some(_) => format!("{} by {}", arguments.workload.name(), arguments.method().name()),
+                None => arguments.workload.name().to_owned(),
+            },
             arguments.target.name(),
             arguments.keys,
             arguments.key_size,
@@ -176,6 +179,7 @@ pub fn document(rows: &[Row], arguments: &Arguments) -> Value {
     json!({
         "target": arguments.target.name(),
         "operation": arguments.workload.name(),
+        "method": arguments.workload.pattern().map(|_| arguments.method().name()),
         "keys": arguments.keys,
         "key_size": arguments.key_size.to_string(),
         "value_size": arguments.value_size.to_string(),

@@ -13,13 +13,14 @@ use krita_cli::progress::Progress;
 use krita_runtime::glommio::{NodeOptions, block_on, preflight};
 use kritaclient::blocking::Client;
 
+use crate::accounts::Pattern;
 use crate::arguments::{Arguments, Output, TargetName};
 use crate::keys::{Distribution, Keys};
 use crate::ledger::Ledger;
 use crate::report::{self, Recorder, Row};
 use crate::servers::Servers;
 use crate::tally::{SharedTally, Tally};
-use crate::target::Target;
+use crate::target::{Problem, Target};
 use crate::targets::etcd::Etcd;
 use crate::targets::grpc::KritaGrpc;
 use crate::targets::native::Native;
@@ -29,6 +30,7 @@ use crate::targets::rest::KritaRest;
 use crate::targets::{Reach, on_tokio};
 use crate::values::{Random, Shape};
 use crate::worker::{Control, Plan, Thread, ThreadParts};
+use crate::workload::Workload;
 use crate::{Failure, plot};
 
 /// How many shards the hot-shard distribution imagines where there are none.
@@ -43,7 +45,8 @@ const END_MAX: Duration = Duration::from_secs(60);
 /// Measures and prints.
 ///
 /// # Errors
-/// The database cannot be reached, or answered a read with another value than was written.
+/// The database cannot be reached, answered a read with another value than was written, or has wrong
+/// balances after a payment workload.
 pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     arguments.check()?;
     let (reach, shards) = reach(arguments)?;
@@ -92,6 +95,7 @@ fn reach(arguments: &Arguments) -> Result<(Reach, u32), Failure> {
             cluster_name: String::new(),
             token: String::new(),
             ca_pem: None,
+            log_time: (0, Instant::now()),
         };
         return Ok((reach, SHARDS_ELSEWHERE));
     }
@@ -104,6 +108,7 @@ fn reach(arguments: &Arguments) -> Result<(Reach, u32), Failure> {
     let said = |error: kritaclient::Error| Failure::new(format!("{error}\n{}", error.advice()));
     let mut reach = Reach::of(&options);
     let status = Client::connect(options.clone()).map_err(said)?.cluster_status().map_err(said)?;
+    reach.log_time = (status.log_time_ms, Instant::now());
     let leads_to_cluster = |address: &String| {
         let mut options = options.clone();
         options.nodes = vec![address.clone()];
@@ -205,6 +210,7 @@ impl Phase<'_> {
                     .map_or(clients, |connections| Self::part(connections, thread, threads).max(1)),
                 plan: Plan {
                     workload: arguments.workload,
+                    method: arguments.method(),
                     shape: Shape { keys: arguments.key_size.clone(), values: arguments.value_size.clone() },
                     scan_items: arguments.scan_items,
                     batch_size: arguments.batch_size,
@@ -386,7 +392,14 @@ impl Share {
 
     async fn work<T: Target>(self, target: T) -> Result<(), Failure> {
         let shape = &self.plan.shape;
-        let keys = Keys::new(self.distribution, self.keys, self.thread, self.threads, shape, self.shards);
+        let (workload, pattern) = (self.plan.workload, self.plan.workload.pattern());
+        let keys = match pattern {
+            // All threads choose from all payers.
+            Some(pattern) => {
+                Keys::new(self.distribution, self.keys - pattern.hot_accounts(), 0, 1, shape, self.shards)
+            }
+            None => Keys::new(self.distribution, self.keys, self.thread, self.threads, shape, self.shards),
+        };
         let ledger = Ledger::new(self.run, keys.count()).loaded_below(self.keys_loaded);
         let parts = ThreadParts {
             plan: self.plan,
@@ -399,17 +412,33 @@ impl Share {
             control: self.control,
         };
         let thread = Thread::new(target, parts);
-        if self.loads {
-            thread.load().await.map_err(|problem| {
-                Failure::new(format!(
-                    "cannot load the keys: {}; check that the database is healthy",
-                    problem.name
-                ))
-            })?;
+        let failed = |action: &'static str| {
+            move |problem: Problem| {
+                Failure::new(format!("cannot {action}: {}; check that the database is healthy", problem.name))
+            }
+        };
+        // The first thread loads and checks the accounts of all threads.
+        let accounts = if pattern == Some(Pattern::Counter) { 1 } else { self.keys };
+        let audit = match pattern.filter(|_| self.thread == 0) {
+            Some(pattern) => {
+                if self.loads {
+                    thread.load_accounts(accounts).await.map_err(failed("load the accounts"))?;
+                }
+                Some((pattern, thread.balances(accounts).await.map_err(failed("read the accounts"))?))
+            }
+            None => None,
+        };
+        if self.loads && pattern.is_none() && workload != Workload::PutOneKey {
+            thread.load().await.map_err(failed("load the keys"))?;
         }
         // Nobody listens if another thread has failed; then `stop` is set.
         let _heard = self.said.send(Said::Ready);
         thread.run().await;
-        Ok(())
+        let Some((pattern, before)) = audit else { return Ok(()) };
+        let outcomes = thread.payment_outcomes(self.threads).await;
+        let after = thread.balances(accounts).await.map_err(failed("read the accounts"))?;
+        pattern
+            .check(&before, &after, outcomes)
+            .map_err(|reason| Failure::new(format!("wrong balances: {reason}")))
     }
 }

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::accounts::Posting;
+
 /// What a read found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Found {
@@ -24,6 +26,27 @@ pub struct Change {
     pub found: Option<Found>,
     /// What shall be there.
     pub value: Bytes,
+}
+
+impl Change {
+    /// Returns the changes that apply `postings` to the balances that a read found, one for each.
+    ///
+    /// # Errors
+    /// A balance is missing from the response or is invalid.
+    pub fn of_postings(postings: &[Posting], found: Vec<Option<Found>>) -> Result<Vec<Self>, Problem> {
+        if found.len() != postings.len() {
+            return Err(Problem::odd());
+        }
+        let change = |(posting, found): (&Posting, Option<Found>)| {
+            let value = posting.applied_to(found.as_ref().map(|found| &found.value[..]));
+            Ok(Self {
+                key: posting.key.clone(),
+                value: value.ok_or_else(|| Problem::refused("NOT_AN_INTEGER"))?,
+                found,
+            })
+        };
+        postings.iter().zip(found).map(change).collect()
+    }
 }
 
 /// One request of the load.
@@ -63,6 +86,10 @@ pub enum Request {
     },
     /// Replaces values of different keys at one moment, if all are still those that were found; otherwise none.
     SwapTogether(Vec<Change>),
+    /// Changes balances atomically with adds, at most once.
+    Add(Vec<Posting>),
+    /// Changes balances atomically by reading and writing them, and retries after conflicts.
+    ReadModifyWrite(Vec<Posting>),
 }
 
 /// A good answer.
@@ -72,6 +99,11 @@ pub enum Answer {
     Done,
     /// To a swap: a value is another by now.
     NotSwapped,
+    /// To a change of balances that was applied.
+    Posted {
+        /// The number of attempts that conflicted.
+        conflicts: u64,
+    },
     /// To a get.
     Value(Option<Found>),
     /// To a scan: keys and values in order.

@@ -1,6 +1,8 @@
 //! The loop, the same for every database: each worker has one operation at a time, and a thread has as many workers as
 //! it has clients times their pipelining depth. All of a thread's state stands here, and belongs to it alone.
 
+mod payments;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -10,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use crate::accounts::Method;
 use crate::keys::Keys;
 use crate::ledger::{Ledger, Verdict, Writing};
 use crate::pace::{Arrivals, Schedule};
@@ -44,6 +47,12 @@ pub struct Control {
     pub loaded: AtomicU64,
     /// Operations of an open loop that were due and had not begun when it ended.
     pub behind: AtomicU64,
+    /// Changes of balances that were acknowledged, including those of the warm-up.
+    pub payments_acknowledged: AtomicU64,
+    /// Changes of balances that ended with an unknown outcome.
+    pub payments_unknown: AtomicU64,
+    /// Threads whose last operation has ended.
+    pub threads_ended: AtomicU64,
 }
 
 /// What a thread is to do.
@@ -51,6 +60,8 @@ pub struct Control {
 pub struct Plan {
     /// The mix.
     pub workload: Workload,
+    /// How balances are changed.
+    pub method: Method,
     /// Lengths.
     pub shape: Shape,
     /// Items of a scan, at most.
@@ -160,19 +171,23 @@ impl<T: Target> Thread<T> {
                     (self.plan.shape.key(number), value)
                 })
                 .collect();
-            let mut attempts = 0;
-            while let Err(problem) = self.target.perform(worker, Request::PutMany(pairs.clone())).await {
-                attempts += 1;
-                if attempts >= LOAD_ATTEMPTS {
-                    return Err(problem);
-                }
-                self.target.sleep(REFUSED_PAUSE).await;
-            }
+            self.perform_with_retries(worker, Request::PutMany(pairs)).await?;
             for position in from..to {
                 self.ledger.borrow_mut().loaded(position);
             }
             self.control.loaded.fetch_add(to - from, Ordering::Relaxed);
         }
+    }
+
+    /// Performs an idempotent request until it succeeds, at most [`LOAD_ATTEMPTS`] times.
+    async fn perform_with_retries(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
+        for _ in 1..LOAD_ATTEMPTS {
+            match self.target.perform(worker, request.clone()).await {
+                Ok(answer) => return Ok(answer),
+                Err(_) => self.target.sleep(REFUSED_PAUSE).await,
+            }
+        }
+        self.target.perform(worker, request).await
     }
 
     /// Fewer keys where they are long, so that one request stays below a few hundred kibibytes.
@@ -204,6 +219,7 @@ impl<T: Target> Thread<T> {
             self.control.behind.fetch_add(schedule.behind(Instant::now()), Ordering::Relaxed);
         }
         self.all_ended().await;
+        self.control.threads_ended.fetch_add(1, Ordering::Release);
     }
 
     async fn all_ended(&self) {
@@ -268,6 +284,10 @@ impl<T: Target> Thread<T> {
             }
             Operation::Swap => self.swap(worker, self.pick()).await,
             Operation::Transfer => self.transfer(worker).await,
+            Operation::Post => {
+                self.pay(worker, self.plan.workload.pattern().expect("it changes balances")).await
+            }
+            Operation::UpdateHotKey => self.put_hot_key(worker).await,
             Operation::Scan => self.scan(worker, self.pick()).await,
             Operation::Batch => self.write_many(worker).await,
             Operation::BatchGet => self.read_many(worker).await,

@@ -3,6 +3,7 @@
 
 use clap::ValueEnum;
 
+use crate::accounts::Pattern;
 use crate::keys::Distribution;
 use crate::values::Random;
 
@@ -25,6 +26,16 @@ pub enum Workload {
     Cas,
     /// Read two values, then update both in one transaction, as a payment does.
     Transfer,
+    /// Pay from one account to another.
+    Pay,
+    /// Pay from any account to one merchant.
+    PayMerchant,
+    /// Pay from any account to one merchant and one fee account.
+    PayMerchantFee,
+    /// Increment one counter.
+    Add,
+    /// Overwrite one key.
+    PutOneKey,
     /// YCSB A: half reads, half updates.
     #[value(alias = "a")]
     YcsbA,
@@ -66,11 +77,15 @@ pub enum Operation {
     Swap,
     /// Reads two values and replaces both if both are still there.
     Transfer,
+    /// Changes balances atomically.
+    Post,
+    /// Replaces the value of the one key that all threads share.
+    UpdateHotKey,
 }
 
 impl Operation {
     /// All of them, in the order of their histograms.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::Read,
         Self::Update,
         Self::Insert,
@@ -80,6 +95,8 @@ impl Operation {
         Self::BatchGet,
         Self::Swap,
         Self::Transfer,
+        Self::Post,
+        Self::UpdateHotKey,
     ];
 
     /// Its name in results.
@@ -94,6 +111,8 @@ impl Operation {
             Self::BatchGet => "batch_get",
             Self::Swap => "compare_and_swap",
             Self::Transfer => "transfer",
+            Self::Post => "change_balances",
+            Self::UpdateHotKey => "put_one_key",
         }
     }
 
@@ -116,6 +135,8 @@ impl Workload {
             Self::BatchGet => &[(BatchGet, 100)],
             Self::Cas => &[(Swap, 100)],
             Self::Transfer => &[(Transfer, 100)],
+            Self::Pay | Self::PayMerchant | Self::PayMerchantFee | Self::Add => &[(Operation::Post, 100)],
+            Self::PutOneKey => &[(Operation::UpdateHotKey, 100)],
             Self::YcsbB => &[(Read, 95), (Update, 5)],
             Self::YcsbD => &[(Read, 95), (Insert, 5)],
             Self::YcsbE => &[(Scan, 95), (Insert, 5)],
@@ -133,9 +154,39 @@ impl Workload {
             | Self::Batch
             | Self::BatchGet
             | Self::Cas
-            | Self::Transfer => Distribution::Uniform,
+            | Self::Transfer
+            | Self::Pay
+            | Self::PayMerchant
+            | Self::PayMerchantFee
+            | Self::Add
+            | Self::PutOneKey => Distribution::Uniform,
             Self::YcsbA | Self::YcsbB | Self::YcsbC | Self::YcsbE | Self::YcsbF => Distribution::Zipfian,
             Self::YcsbD => Distribution::Latest,
+        }
+    }
+
+    /// Which accounts it changes, if it is a payment workload.
+    pub fn pattern(self) -> Option<Pattern> {
+        match self {
+            Self::Pay => Some(Pattern::Distinct),
+            Self::PayMerchant => Some(Pattern::Merchant),
+            Self::PayMerchantFee => Some(Pattern::MerchantAndFee),
+            Self::Add => Some(Pattern::Counter),
+            Self::Put
+            | Self::Get
+            | Self::Mixed
+            | Self::Scan
+            | Self::Batch
+            | Self::BatchGet
+            | Self::Cas
+            | Self::Transfer
+            | Self::PutOneKey
+            | Self::YcsbA
+            | Self::YcsbB
+            | Self::YcsbC
+            | Self::YcsbD
+            | Self::YcsbE
+            | Self::YcsbF => None,
         }
     }
 
@@ -166,6 +217,11 @@ impl Workload {
             Self::BatchGet => "batch-get",
             Self::Cas => "cas",
             Self::Transfer => "transfer",
+            Self::Pay => "pay",
+            Self::PayMerchant => "pay-merchant",
+            Self::PayMerchantFee => "pay-merchant-fee",
+            Self::Add => "add",
+            Self::PutOneKey => "put-one-key",
             Self::YcsbA => "ycsb-a",
             Self::YcsbB => "ycsb-b",
             Self::YcsbC => "ycsb-c",

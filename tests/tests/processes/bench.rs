@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use krita_tests::process::{Answer, Cluster, TestDirectory, command_path, run, wait_until};
+use krita_tests::scenarios::Scenarios;
 use serde_json::Value;
 
 fn command(cluster: &Cluster, words: &str, seconds: u32) -> Command {
@@ -65,6 +66,27 @@ fn every_workload_and_door_reads_what_was_written() {
         assert_eq!(row["values_checked"].as_u64() > Some(0), reads, "{line}: {row}");
         assert!(row["p50_us"].as_u64() <= row["p999_us"].as_u64(), "{line}: {row}");
     }
+}
+
+/// The benchmark itself fails if the balances do not match the acknowledged payments.
+#[test]
+fn payments_keep_their_totals_over_every_protocol() {
+    let cluster = Cluster::start(1);
+    let mut scenarios = Scenarios::default();
+    for line in [
+        "pay-merchant-fee --threads 2 --keys 20",
+        "pay --method read-modify-write --keys 2",
+        "pay-merchant --target krita-grpc",
+        "pay-merchant --target krita-grpc --method read-modify-write --keys 2",
+        "pay --target krita-rest",
+        "add --target krita-rest --method read-modify-write",
+    ] {
+        scenarios.run(line, || {
+            let row = row(&cluster, &format!("{line} --clients 4"));
+            assert_eq!(row["errors"], serde_json::json!({}), "{row}");
+        });
+    }
+    scenarios.finish();
 }
 
 #[test]

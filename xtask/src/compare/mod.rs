@@ -7,6 +7,7 @@
 #![allow(clippy::disallowed_methods, reason = "it starts real servers in real folders")]
 
 mod clusters;
+mod hot_keys;
 mod picture;
 mod rows;
 mod steady;
@@ -43,6 +44,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "MINUTES", conflicts_with_all = ["rounds", "seconds"],
         value_parser = clap::value_parser!(u32).range(1..=1440))]
     steady: Option<u32>,
+    /// Instead, measure payments to one merchant and other contended workloads for up to five minutes, and print their
+    /// ratios.
+    #[arg(long, conflicts_with_all = ["steady", "rounds", "seconds", "clients", "operations", "keys"])]
+    hot_keys: bool,
     /// With --steady: write one row per ten seconds to this file.
     #[arg(long, value_name = "FILE", requires = "steady")]
     csv: Option<PathBuf>,
@@ -50,7 +55,13 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FILE", requires = "steady")]
     picture: Option<PathBuf>,
     /// The systems to compare.
-    #[arg(long, value_delimiter = ',', value_enum, default_value = "krita,etcd,redis")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_enum,
+        default_value = "krita,etcd,redis",
+        default_value_if("hot_keys", "true", "krita,krita-grpc,krita-rest,etcd")
+    )]
     targets: Vec<Target>,
     /// Workloads of krita-bench.
     #[arg(long, value_delimiter = ',', default_value = "put,get")]
@@ -133,6 +144,10 @@ enum Output {
 /// Compares. False if anything failed; the reason has been printed.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let done = match options.steady {
+        None if options.hot_keys => hot_keys::measure(root, options).map(|rows| match options.output {
+            Output::Table => hot_keys::print_table(&rows),
+            Output::Json => println!("{}", hot_keys::json(&rows)),
+        }),
         None => compare(root, options).map(|rows| match options.output {
             Output::Table => rows::print_table(&rows),
             Output::Json => println!("{}", rows::json(&rows)),
@@ -165,16 +180,22 @@ struct Loaded {
 }
 
 impl Loaded {
-    fn new(root: &Path, options: &Options) -> Result<Self, String> {
+    /// Starts the databases, without keys.
+    fn start(root: &Path, options: &Options) -> Result<Self, String> {
         let programs = options.surroundings.programs(root)?;
         let directory = options.surroundings.empty_directory(root, "compare")?;
         let started = clusters::start(&directory, &programs, options)?;
         let bench = Bench::new(&programs, &directory);
-        for cluster in &started {
-            eprintln!("loading {}", cluster.target.name());
-            bench.run(&cluster.servers, Load { loads: true, ..load(options, cluster) })?;
-        }
         Ok(Self { directory, started, bench })
+    }
+
+    fn new(root: &Path, options: &Options) -> Result<Self, String> {
+        let loaded = Self::start(root, options)?;
+        for cluster in &loaded.started {
+            eprintln!("loading {}", cluster.target.name());
+            loaded.bench.run(&cluster.servers, Load { loads: true, ..load(options, cluster) })?;
+        }
+        Ok(loaded)
     }
 
     /// Ends them and removes their data, which is of no use to anybody.

@@ -12,6 +12,7 @@ use tonic_prost::ProstCodec;
 
 use super::{CONNECT_TIMEOUT, Reach, within};
 use crate::Failure;
+use crate::accounts::Posting;
 use crate::target::{Answer, Change, Found, Problem, Request, Target};
 
 /// etcd refuses more operations in one transaction by default.
@@ -93,6 +94,8 @@ struct TxnRequest {
     compare: Vec<Compare>,
     #[prost(message, repeated, tag = "2")]
     success: Vec<RequestOp>,
+    #[prost(message, repeated, tag = "3")]
+    failure: Vec<RequestOp>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -162,11 +165,7 @@ impl Etcd {
             }
             Request::Get { key } => {
                 let found = self.range(worker, RangeRequest { key, ..Default::default() }).await?;
-                let found = found.into_iter().next();
-                Ok(Answer::Value(found.map(|pair| Found {
-                    value: pair.value,
-                    version: u64::try_from(pair.mod_revision).unwrap_or(0),
-                })))
+                Ok(Answer::Value(first_found(found)))
             }
             Request::Scan { start, items } => {
                 // One zero byte as the end means: to the last key.
@@ -180,7 +179,7 @@ impl Etcd {
                     let put =
                         |(key, value): &(Bytes, Bytes)| PutRequest { key: key.clone(), value: value.clone() };
                     let success = part.iter().map(|pair| operation(RequestOpKind::Put(put(pair)))).collect();
-                    self.transaction(worker, TxnRequest { compare: Vec::new(), success }).await?;
+                    self.transaction(worker, TxnRequest { success, ..Default::default() }).await?;
                 }
                 Ok(Answer::Done)
             }
@@ -189,35 +188,71 @@ impl Etcd {
                 self.swap(worker, vec![Change { key, found, value }]).await
             }
             Request::SwapTogether(changes) => self.swap(worker, changes).await,
+            Request::Add(_) => Err(Problem::refused("NO_ATOMIC_ADD")),
+            Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,
         }
     }
 
     /// Replaces the values if all are still those that were found.
     async fn swap(&self, worker: u32, changes: Vec<Change>) -> Result<Answer, Problem> {
-        let unchanged = |change: &Change| {
-            let version = change.found.as_ref().map_or(0, |found| found.version);
-            let mod_revision = i64::try_from(version).unwrap_or(0);
-            Compare { result: 0, target: 2, key: change.key.clone(), mod_revision }
-        };
-        let compare = changes.iter().map(unchanged).collect();
-        let put = |Change { key, value, .. }| PutRequest { key, value };
-        let success = changes.into_iter().map(|change| operation(RequestOpKind::Put(put(change)))).collect();
-        let answer = self.transaction(worker, TxnRequest { compare, success }).await?;
+        let answer = self.transaction(worker, swap_request(changes)).await?;
         Ok(if answer.succeeded { Answer::Done } else { Answer::NotSwapped })
+    }
+
+    /// Reads all balances in one request. A swap that fails returns the current ones, so that each retry takes a single
+    /// round trip. The caller's timeout bounds the attempts.
+    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
+        let reads = reads(postings.iter().map(|posting| &posting.key));
+        let mut answer =
+            self.transaction(worker, TxnRequest { success: reads.clone(), ..Default::default() }).await?;
+        let mut conflicts = 0;
+        loop {
+            let swap = swap_request(Change::of_postings(postings, read_results(answer))?);
+            answer = self.transaction(worker, TxnRequest { failure: reads.clone(), ..swap }).await?;
+            if answer.succeeded {
+                return Ok(Answer::Posted { conflicts });
+            }
+            conflicts += 1;
+        }
     }
 
     async fn get_many(&self, worker: u32, keys: &[Bytes]) -> Result<Answer, Problem> {
         let mut values = Vec::new();
         for part in keys.chunks(TRANSACTION_OPERATIONS_MAX) {
-            let range = |key: &Bytes| RangeRequest { key: key.clone(), ..Default::default() };
-            let success = part.iter().map(|key| operation(RequestOpKind::Range(range(key)))).collect();
-            let answer = self.transaction(worker, TxnRequest { compare: Vec::new(), success }).await?;
-            values.extend(answer.responses.into_iter().map(|response| {
-                response.range.and_then(|range| range.kvs.into_iter().next()).map(|pair| pair.value)
-            }));
+            let success = reads(part.iter());
+            let answer = self.transaction(worker, TxnRequest { success, ..Default::default() }).await?;
+            values.extend(read_results(answer).into_iter().map(|found| found.map(|found| found.value)));
         }
         Ok(Answer::Values(values))
     }
+}
+
+/// A transaction that replaces the values if all are still those that were found.
+fn swap_request(changes: Vec<Change>) -> TxnRequest {
+    let unchanged = |change: &Change| {
+        let version = change.found.as_ref().map_or(0, |found| found.version);
+        let mod_revision = i64::try_from(version).unwrap_or(0);
+        Compare { result: 0, target: 2, key: change.key.clone(), mod_revision }
+    };
+    let compare = changes.iter().map(unchanged).collect();
+    let put = |Change { key, value, .. }| PutRequest { key, value };
+    let success = changes.into_iter().map(|change| operation(RequestOpKind::Put(put(change)))).collect();
+    TxnRequest { compare, success, failure: Vec::new() }
+}
+
+fn reads<'a>(keys: impl Iterator<Item = &'a Bytes>) -> Vec<RequestOp> {
+    let range = |key: &Bytes| RangeRequest { key: key.clone(), ..Default::default() };
+    keys.map(|key| operation(RequestOpKind::Range(range(key)))).collect()
+}
+
+/// The results of [`reads`].
+fn read_results(answer: TxnResponse) -> Vec<Option<Found>> {
+    answer.responses.into_iter().map(|response| first_found(response.range?.kvs)).collect()
+}
+
+fn first_found(pairs: Vec<KeyValue>) -> Option<Found> {
+    let pair = pairs.into_iter().next()?;
+    Some(Found { value: pair.value, version: u64::try_from(pair.mod_revision).unwrap_or(0) })
 }
 
 fn operation(request: RequestOpKind) -> RequestOp {

@@ -13,15 +13,18 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
-use super::native::{put_if_unchanged, unchanged};
+use super::native::{add_operations, put_if_unchanged, unchanged};
+use super::safe_retries::{Failed, SafeRetries};
 use super::{CONNECT_TIMEOUT, Reach, within};
 use crate::Failure;
-use crate::target::{Answer, Found, Problem, Request, Target};
+use crate::accounts::Posting;
+use crate::target::{Answer, Change, Found, Problem, Request, Target};
 
 /// One thread's connections, spread over the nodes, which forward what they do not lead.
 pub struct KritaGrpc {
     channels: Vec<Channel>,
     token: Option<MetadataValue<Ascii>>,
+    retries: SafeRetries,
 }
 
 impl KritaGrpc {
@@ -56,7 +59,7 @@ impl KritaGrpc {
                 })?)
             }
         };
-        Ok(Self { channels, token })
+        Ok(Self { channels, token, retries: SafeRetries::new(reach)? })
     }
 
     async fn client(&self, worker: u32) -> Result<Grpc<Channel>, Problem> {
@@ -110,14 +113,74 @@ impl KritaGrpc {
         let batch = v1::KeyBatch { operations, ..Default::default() };
         let reply: v1::KeyBatchReply =
             self.call(worker, "/krita.v1.Krita/Batch", batch).await.map_err(|status| problem(&status))?;
-        let result = |outcome: v1::KeyOutcome| match outcome.outcome {
-            Some(v1::key_outcome::Outcome::Result(result)) => Ok(result),
-            Some(v1::key_outcome::Outcome::Error(error)) => {
-                Err(super::native::problem(&kritaclient::core::message::ServerError::new(error)))
+        results(reply)
+    }
+
+    async fn add(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
+        if let [Posting { key, delta, at_least }] = postings {
+            let add =
+                v1::KeyAdd { key: key.clone(), delta: *delta, at_least: *at_least, ..Default::default() };
+            let attempt = async |id| {
+                let add = v1::KeyAdd { request_id: Some(id), ..add.clone() };
+                self.call::<_, v1::KeyAddReply>(worker, "/krita.v1.Krita/Add", add)
+                    .await
+                    .map_err(|it| failed(&it))
+            };
+            self.retries.send(worker, attempt).await?;
+        } else if !self
+            .commit(worker, v1::KeyBatch { operations: add_operations(postings), ..Default::default() })
+            .await?
+        {
+            return Err(Problem::refused("FailedPrecondition"));
+        }
+        Ok(Answer::Posted { conflicts: 0 })
+    }
+
+    /// Reads the balances for update, and writes them. The caller's timeout bounds the attempts.
+    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
+        use v1::operation::Operation as Kind;
+        let operation = |kind| v1::Operation { operation: Some(kind) };
+        let get = |posting: &Posting| Kind::Get(v1::OperationGet { key: posting.key.clone(), shared: false });
+        let (mut conflicts, mut began_ms) = (0, 0);
+        loop {
+            let lock =
+                v1::LockRequest { owner: Some(v1::LockOwner { began_ms, id: 0 }), ..Default::default() };
+            let operations = postings.iter().map(get).map(operation).collect();
+            let read = v1::KeyBatch { operations, lock: Some(lock), ..Default::default() };
+            let reply: v1::KeyBatchReply =
+                self.call(worker, "/krita.v1.Krita/Batch", read).await.map_err(|status| problem(&status))?;
+            let lock_owner = reply.lock_owner;
+            began_ms = lock_owner.map_or(0, |owner| owner.began_ms);
+            let found = results(reply)?.into_iter().map(|result| {
+                result.existed.then_some(Found { value: result.value, version: result.version })
+            });
+            let changes = Change::of_postings(postings, found.collect())?;
+            let coordinator_key = changes.last().map(|change| change.key.clone()).unwrap_or_default();
+            let operations = changes.into_iter().map(put_if_unchanged).map(operation).collect();
+            if self
+                .commit(
+                    worker,
+                    v1::KeyBatch { operations, lock_owner, coordinator_key, ..Default::default() },
+                )
+                .await?
+            {
+                return Ok(Answer::Posted { conflicts });
             }
-            None => Err(Problem::odd()),
+            conflicts += 1;
+        }
+    }
+
+    /// Sends a transaction with safe retries. Returns false if a condition failed.
+    async fn commit(&self, worker: u32, batch: v1::KeyBatch) -> Result<bool, Problem> {
+        let attempt = async |id| {
+            let batch = v1::KeyBatch { atomic: true, request_id: Some(id), ..batch.clone() };
+            match self.call::<_, v1::KeyBatchReply>(worker, "/krita.v1.Krita/Batch", batch).await {
+                Ok(_) => Ok(true),
+                Err(status) if status.code() == Code::FailedPrecondition => Ok(false),
+                Err(status) => Err(failed(&status)),
+            }
         };
-        reply.outcomes.into_iter().map(result).collect()
+        self.retries.send(worker, attempt).await
     }
 
     async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
@@ -136,6 +199,8 @@ impl KritaGrpc {
                 let found = Found { value: reply.value, version: reply.version };
                 Ok(Answer::Value(reply.found.then_some(found)))
             }
+            Request::Add(postings) => self.add(worker, &postings).await,
+            Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,
             Request::Scan { start, items } => self.scan(worker, start, items).await,
             Request::PutMany(pairs) => {
                 let put = |(key, value)| Kind::Put(v1::OperationPut { key, value, condition: None });
@@ -173,6 +238,23 @@ impl KritaGrpc {
             }
         }
     }
+}
+
+fn results(reply: v1::KeyBatchReply) -> Result<Vec<v1::OperationResult>, Problem> {
+    let result = |outcome: v1::KeyOutcome| match outcome.outcome {
+        Some(v1::key_outcome::Outcome::Result(result)) => Ok(result),
+        Some(v1::key_outcome::Outcome::Error(error)) => {
+            Err(super::native::problem(&kritaclient::core::message::ServerError::new(error)))
+        }
+        None => Err(Problem::odd()),
+    };
+    reply.outcomes.into_iter().map(result).collect()
+}
+
+fn failed(status: &Status) -> Failed {
+    use Code::{DeadlineExceeded, ResourceExhausted, Unavailable, Unknown};
+    let is_retryable = matches!(status.code(), Unavailable | Unknown | DeadlineExceeded | ResourceExhausted);
+    Failed { problem: problem(status), is_retryable }
 }
 
 /// Krita says by the code whether a write may have happened; all else (a broken stream) leaves it open.

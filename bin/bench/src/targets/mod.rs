@@ -8,9 +8,10 @@ pub mod nats;
 pub mod redis;
 pub mod rest;
 mod retries;
+mod safe_retries;
 
 use std::future::Future;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kritaclient::{Options, Security};
 
@@ -29,6 +30,8 @@ pub struct Reach {
     pub token: String,
     /// The authority as PEM; `None`: plain text.
     pub ca_pem: Option<Vec<u8>>,
+    /// The cluster's log time in milliseconds, and when it was read; Krita only.
+    pub log_time: (u64, Instant),
 }
 
 impl Reach {
@@ -38,6 +41,7 @@ impl Reach {
             nodes: options.nodes.clone(),
             unreachable: Vec::new(),
             cluster_name: options.cluster_name.clone(),
+            log_time: (0, Instant::now()),
             token: options.token.clone(),
             ca_pem: match &options.security {
                 Security::Tls { ca_pem } => Some(ca_pem.clone()),

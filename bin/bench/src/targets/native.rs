@@ -1,6 +1,8 @@
 //! Krita by its native protocol, on the servers' own runtime: as a client library does, each request goes to the core
 //! that leads its shard, over connections that the thread's workers share.
 
+mod transaction;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -21,12 +23,14 @@ use kritaclient::core::merge::{Merge, Merged};
 use kritaclient::core::message::{Request as Wire, Response, ServerError};
 use kritaclient::core::session::{LogClock, Sessions, Ticket};
 use kritaclient::core::topology::{Target as Place, Topology};
+use kritaclient::core::transaction::HotKeys;
 use rustls::ClientConfig;
 
 use super::link::Link;
 use super::retries::{Outcome, Retries, Step};
 use super::{REQUEST_TIMEOUT, Reach};
 use crate::Failure;
+use crate::accounts::Posting;
 use crate::target::{Answer, Change, Found, Problem, Request, Target};
 
 /// Workers that share a session: fewer than a session's window, so that one always has room.
@@ -63,6 +67,8 @@ pub struct Native {
     sessions: RefCell<Vec<Sessions>>,
     clock: RefCell<LogClock>,
     is_refreshing: Cell<bool>,
+    /// By worker.
+    hot_keys: RefCell<BTreeMap<u32, HotKeys>>,
 }
 
 impl Native {
@@ -110,6 +116,7 @@ impl Native {
             sessions: RefCell::default(),
             clock: RefCell::new(clock),
             is_refreshing: Cell::new(false),
+            hot_keys: RefCell::default(),
         };
         native.connect_all(connections).await
     }
@@ -369,6 +376,18 @@ impl Native {
         }
     }
 
+    async fn get(&self, worker: u32, key: Bytes) -> Result<Option<Found>, Problem> {
+        let shard = self.shard_of(&key);
+        let get = v1::Get { key, timeout_ms: timeout_ms(), ..Default::default() };
+        match self.read(worker, shard, Wire::Get(get)).await? {
+            Ok(Response::Get(reply)) => {
+                Ok(reply.found.then_some(Found { value: reply.value, version: reply.version }))
+            }
+            Ok(_) => Err(Problem::odd()),
+            Err(error) => Err(problem(&error)),
+        }
+    }
+
     async fn get_many(&self, worker: u32, keys: &[Bytes]) -> Result<Answer, Problem> {
         let parts = self.by_shard(
             keys,
@@ -483,6 +502,19 @@ pub(super) fn unchanged(found: Option<&Found>) -> v1::Condition {
     v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) }
 }
 
+/// Returns one add per posting. A single add returns its sum, as the client library's does.
+pub(super) fn add_operations(postings: &[Posting]) -> Vec<v1::Operation> {
+    let return_value = postings.len() == 1;
+    let adds = postings.iter().cloned().map(|Posting { key, delta, at_least }| v1::OperationAdd {
+        key,
+        delta,
+        at_least,
+        at_most: None,
+        return_value,
+    });
+    adds.map(v1::operation::Operation::Add).map(operation).collect()
+}
+
 /// One change of many.
 pub(super) fn put_if_unchanged(change: Change) -> v1::operation::Operation {
     let Change { key, found, value } = change;
@@ -500,18 +532,9 @@ impl Target for Native {
                     Err(error) => Err(problem(&error)),
                 }
             }
-            Request::Get { key } => {
-                let shard = self.shard_of(&key);
-                let get = v1::Get { key, timeout_ms: timeout_ms(), ..Default::default() };
-                match self.read(worker, shard, Wire::Get(get)).await? {
-                    Ok(Response::Get(reply)) => {
-                        let found = Found { value: reply.value, version: reply.version };
-                        Ok(Answer::Value(reply.found.then_some(found)))
-                    }
-                    Ok(_) => Err(Problem::odd()),
-                    Err(error) => Err(problem(&error)),
-                }
-            }
+            Request::Get { key } => self.get(worker, key).await.map(Answer::Value),
+            Request::Add(postings) => self.add(worker, &postings).await,
+            Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,
             Request::Scan { start, items } => self.scan(worker, start, items).await,
             Request::PutMany(pairs) => self.put_many(worker, &pairs).await,
             Request::GetMany(keys) => self.get_many(worker, &keys).await,

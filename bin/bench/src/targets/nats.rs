@@ -81,7 +81,9 @@ impl Nats {
                 }
             }
             Request::Scan { .. } => Err(Problem::refused("NO_ORDERED_SCAN")),
-            Request::SwapTogether(_) => Err(Problem::refused("NO_TRANSACTIONS")),
+            Request::SwapTogether(_) | Request::Add(_) | Request::ReadModifyWrite(_) => {
+                Err(Problem::refused("NO_TRANSACTIONS"))
+            }
             // It has no batches: all are on their way at once, and each is answered by itself.
             Request::PutMany(pairs) => {
                 let puts = pairs.into_iter().map(async |(key, value)| {

@@ -74,7 +74,9 @@ impl Target for Redis {
                 Ok(Answer::Value(bulk(found)?.map(|value| Found { value, version: 0 })))
             }
             Request::Scan { .. } => Err(Problem::refused("NO_ORDERED_SCAN")),
-            Request::SwapTogether(_) => Err(Problem::refused("NO_TRANSACTIONS")),
+            Request::SwapTogether(_) | Request::Add(_) | Request::ReadModifyWrite(_) => {
+                Err(Problem::refused("NO_TRANSACTIONS"))
+            }
             Request::PutMany(pairs) => {
                 let mut set = cmd("MSET");
                 for (key, value) in &pairs {

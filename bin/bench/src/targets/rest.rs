@@ -13,6 +13,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use krita_proto::routing::CORE_DOMAIN;
+use krita_proto::v1::RequestId;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
@@ -21,8 +22,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::safe_retries::{Failed, SafeRetries};
 use super::{CONNECT_TIMEOUT, Reach, within};
 use crate::Failure;
+use crate::accounts::Posting;
 use crate::target::{Answer, Change, Found, Problem, Request, Target};
 
 type Sender = SendRequest<Full<Bytes>>;
@@ -34,6 +37,7 @@ pub struct KritaRest {
     tls: Option<Arc<ClientConfig>>,
     /// By worker; empty while its request is under way, or after it broke.
     senders: RefCell<Vec<Option<Sender>>>,
+    retries: SafeRetries,
 }
 
 impl KritaRest {
@@ -51,7 +55,8 @@ impl KritaRest {
                 Some(Arc::new(tls))
             }
         };
-        let rest = Self { reach, thread, tls, senders: RefCell::default() };
+        let rest =
+            Self { retries: SafeRetries::new(&reach)?, reach, thread, tls, senders: RefCell::default() };
         for worker in 0..workers {
             let sender = rest.open(worker).await.map_err(|reason| {
                 let address = rest.reach.node(thread + worker as usize);
@@ -135,6 +140,78 @@ impl KritaRest {
         }
     }
 
+    async fn add(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
+        let fields = |Posting { delta, at_least, .. }: &Posting| match at_least {
+            Some(at_least) => json!({ "delta": delta, "at_least": at_least }),
+            None => json!({ "delta": delta }),
+        };
+        let (path, body) = if let [posting] = postings {
+            (format!("/v1/add/{}", percent_encode(&posting.key, NON_ALPHANUMERIC)), fields(posting))
+        } else {
+            let operations = postings.iter().map(|posting| {
+                let mut add = fields(posting);
+                add["key_base64"] = STANDARD.encode(&posting.key).into();
+                json!({ "add": add })
+            });
+            ("/v1/batch".to_owned(), json!({ "atomic": true, "operations": operations.collect::<Value>() }))
+        };
+        match self.write_once(worker, &path, &body).await? {
+            true => Ok(Answer::Posted { conflicts: 0 }),
+            false => Err(Problem::odd()),
+        }
+    }
+
+    /// Reads the balances for update, and writes them. The caller's timeout bounds the attempts.
+    async fn read_modify_write(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
+        let keys = postings.iter().map(|posting| json!({ "key_base64": STANDARD.encode(&posting.key) }));
+        let mut lock = json!({ "keys": keys.collect::<Value>() });
+        let mut conflicts = 0;
+        loop {
+            let locked = self.json(worker, "POST", "/v1/locks", Some(lock.clone())).await?;
+            let found = locked["results"].as_array().ok_or_else(Problem::odd)?.iter().map(|result| {
+                Some(Found {
+                    value: bytes(result.get("value_base64"))?,
+                    version: result["version"].as_u64()?,
+                })
+            });
+            let changes = Change::of_postings(postings, found.collect())?;
+            let mut commit = json!({
+                "atomic": true,
+                "operations": changes.iter().map(put_if_unchanged).collect::<Value>(),
+                "coordinator_key_base64": changes.last().map(|change| STANDARD.encode(&change.key)),
+            });
+            if let Some(token) = locked["lock_token"].as_str() {
+                (commit["lock_token"], lock["previous_lock_token"]) = (token.into(), token.into());
+            }
+            if self.write_once(worker, "/v1/batch", &commit).await? {
+                return Ok(Answer::Posted { conflicts });
+            }
+            conflicts += 1;
+        }
+    }
+
+    /// Posts a write with safe retries. Returns false if a condition failed.
+    async fn write_once(&self, worker: u32, path: &str, body: &Value) -> Result<bool, Problem> {
+        let body = Bytes::from(body.to_string());
+        let attempt = async |RequestId { session, sequence, lowest_unacknowledged, register_until_ms }| {
+            let id = format!(
+                "session={session:x}, sequence={sequence}, lowest_unacknowledged={lowest_unacknowledged}, \
+                 register_until_ms={register_until_ms}"
+            );
+            let post = http::Request::builder().method("POST").uri(path).header("krita-request-id", id);
+            match self.send(worker, post.header("content-type", "application/json"), body.clone()).await {
+                Ok((200, ..)) => Ok(true),
+                Ok((412, ..)) => Ok(false),
+                Ok((status, ..)) => Err(Failed {
+                    problem: problem(status),
+                    is_retryable: matches!(status, 429 | 503 | 504 | 520),
+                }),
+                Err(problem) => Err(Failed { problem, is_retryable: true }),
+            }
+        };
+        self.retries.send(worker, attempt).await
+    }
+
     async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
         match request {
             Request::Put { key, value } => {
@@ -157,12 +234,7 @@ impl KritaRest {
                 }
             }
             Request::SwapTogether(changes) => {
-                let put = |change: &Change| {
-                    let (key, value) = (STANDARD.encode(&change.key), STANDARD.encode(&change.value));
-                    let version = change.found.as_ref().map_or(0, |found| found.version);
-                    json!({ "put": { "key_base64": key, "value_base64": value, "if_version": version } })
-                };
-                let operations: Vec<Value> = changes.iter().map(put).collect();
+                let operations: Vec<Value> = changes.iter().map(put_if_unchanged).collect();
                 let body = json!({ "operations": operations, "atomic": true }).to_string();
                 let post = http::Request::builder().method("POST").uri("/v1/batch");
                 let post = post.header("content-type", "application/json");
@@ -172,6 +244,8 @@ impl KritaRest {
                     (status, ..) => Err(problem(status)),
                 }
             }
+            Request::Add(postings) => self.add(worker, &postings).await,
+            Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,
             Request::Get { key } => {
                 let get = http::Request::builder().method("GET").uri(path(&key));
                 match self.send(worker, get, Bytes::new()).await? {
@@ -223,6 +297,12 @@ async fn start<S: AsyncRead + AsyncWrite + Unpin + 'static>(stream: S) -> Result
 /// The path of a key: its letters and digits as they are, all else in percent.
 fn path(key: &[u8]) -> String {
     format!("/v1/kv/{}", percent_encode(key, NON_ALPHANUMERIC))
+}
+
+fn put_if_unchanged(change: &Change) -> Value {
+    let (key, value) = (STANDARD.encode(&change.key), STANDARD.encode(&change.value));
+    let version = change.found.as_ref().map_or(0, |found| found.version);
+    json!({ "put": { "key_base64": key, "value_base64": value, "if_version": version } })
 }
 
 fn bytes(value: Option<&Value>) -> Option<Bytes> {

@@ -1,0 +1,68 @@
+//! Safe retries over REST and gRPC: each worker has a session, and resends a write under the same request id.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use krita_proto::v1;
+
+use super::Reach;
+use crate::Failure;
+use crate::target::Problem;
+
+/// How long a write may register its session. It exceeds the request timeout, and is below the node's limit of 30 s.
+const REGISTRATION_MS: u64 = 15_000;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// A failed attempt.
+pub(super) struct Failed {
+    pub(super) problem: Problem,
+    pub(super) is_retryable: bool,
+}
+
+/// The sessions of one thread's workers.
+pub(super) struct SafeRetries {
+    /// Worker `n` has the session `first_session + n`.
+    first_session: u64,
+    /// Shared by all sessions: a sequence must grow, but may have gaps.
+    sequence: Cell<u64>,
+    log_time: (u64, Instant),
+}
+
+impl SafeRetries {
+    pub(super) fn new(reach: &Reach) -> Result<Self, Failure> {
+        let random =
+            getrandom::u64().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
+        Ok(Self { first_session: (random >> 1) + 1, sequence: Cell::new(0), log_time: reach.log_time })
+    }
+
+    /// Sends a write until it has a final outcome. The caller's timeout bounds the attempts.
+    pub(super) async fn send<T>(
+        &self,
+        worker: u32,
+        attempt: impl AsyncFn(v1::RequestId) -> Result<T, Failed>,
+    ) -> Result<T, Problem> {
+        let sequence = self.sequence.get() + 1;
+        self.sequence.set(sequence);
+        let (log_time_ms, learned_at) = self.log_time;
+        let id = v1::RequestId {
+            session: self.first_session + u64::from(worker),
+            sequence,
+            lowest_unacknowledged: sequence,
+            // Any write may be the session's first on its shard.
+            register_until_ms: log_time_ms + learned_at.elapsed().as_millis() as u64 + REGISTRATION_MS,
+        };
+        let mut is_unknown = false;
+        loop {
+            let Failed { problem, is_retryable } = match attempt(id).await {
+                Ok(answer) => return Ok(answer),
+                Err(failed) => failed,
+            };
+            is_unknown |= problem.is_unknown;
+            if !is_retryable {
+                return Err(Problem { is_unknown, ..problem });
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}
