@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use kritaclient::{Deleted, Entry, Error, MemberHealth, ScanItem, Written, v1};
+use kritaclient::{Added, Deleted, Entry, Error, MemberHealth, ScanItem, Written, v1};
 use serde_json::{Map, Value, json};
 
 use crate::output::{Output, Printer, Style, insert_bytes, shown};
@@ -19,6 +19,20 @@ pub fn written(print: &mut Printer<'_>, written: Written) -> io::Result<()> {
         |out| writeln!(out, "OK version {}", written.version),
         || json!({ "version": written.version }),
     )
+}
+
+/// The result of an add: the sum, or the version if there is no sum.
+///
+/// # Errors
+/// It cannot be written.
+pub fn added(print: &mut Printer<'_>, added: Added) -> io::Result<()> {
+    match added.value {
+        None => written(print, Written { version: added.version }),
+        Some(sum) if print.output() == Output::Raw => print.bytes(sum.to_string().as_bytes()),
+        Some(sum) => {
+            print.result(|out| writeln!(out, "{sum}"), || json!({ "value": sum, "version": added.version }))
+        }
+    }
 }
 
 /// A key that was removed, or was absent already.

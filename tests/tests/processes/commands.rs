@@ -3,6 +3,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
 
+mod counters;
 mod files;
 mod formats;
 
@@ -94,6 +95,10 @@ fn commands_do_what_they_say_on_a_cluster() {
     run_scenarios! {
         conditions_and_values(&world);
         dry_runs_change_nothing(&world);
+        counters::add_prints_the_sum(&world);
+        counters::rejected_add_changes_nothing(&world);
+        counters::batch_returns_requested_sums(&world);
+        counters::atomic_batch_applies_all_adds_or_none(&world);
         a_call_tells_where_its_time_went(&world);
         what_is_exported_is_imported(&world);
         a_table_comes_in_and_goes_out(&world);

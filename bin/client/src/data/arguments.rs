@@ -60,6 +60,15 @@ Examples:
   kritaclient get photo -o raw > photo.jpg
   kritaclient get counter -o json        # includes the version, for --if-version")]
     Get(GetArguments),
+    /// Atomically add to an integer, and print the sum.
+    #[command(after_help = "\
+The value is a signed 64-bit integer in decimal text, and a missing key counts as 0. If the value is not an integer, or \
+the sum overflows or violates a bound, nothing changes and the exit code is 1.
+
+Examples:
+  kritaclient add visits 1
+  kritaclient add stock/apples -3 --at-least 0")]
+    Add(AddArguments),
     /// Delete a key, or all keys with a prefix.
     #[command(after_help = "\
 Deleting by prefix is not atomic. If it is interrupted, run the same command again to delete the remaining keys.
@@ -92,6 +101,10 @@ may appear only once. A put or delete may have a condition:
   {\"op\":\"put\",\"key\":\"b\",\"value_base64\":\"/w==\",\"if_absent\":true}
   {\"op\":\"delete\",\"key\":\"c\",\"if_version\":7}
   {\"op\":\"get\",\"key\":\"d\"}
+
+An add may have bounds. Without --atomic, it can also return its sum:
+  {\"op\":\"add\",\"key\":\"stock\",\"delta\":-5,\"at_least\":0,\"at_most\":100}
+  {\"op\":\"add\",\"key\":\"visits\",\"delta\":1,\"return_value\":true}
 
 With --atomic, the batch is one transaction. It cannot contain gets, but it can check that a key is unchanged, or a \
 range that a REST scan returned:
@@ -246,6 +259,7 @@ impl Command {
                 [Path::new("-"), Path::new(STDIN)].contains(&file.as_path())
             }
             Self::Get(_)
+            | Self::Add(_)
             | Self::Delete(_)
             | Self::ListKeys(_)
             | Self::Scan(_)
@@ -279,6 +293,31 @@ pub struct PutArguments {
     /// When the put is applied.
     #[command(flatten)]
     pub condition: ConditionArguments,
+    /// Show what would be done; change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// What to add.
+#[derive(Args, Debug)]
+#[command(allow_negative_numbers = true)]
+pub struct AddArguments {
+    /// The key.
+    pub key: String,
+    /// The amount to add; it can be negative.
+    pub delta: i64,
+    /// Fail if the sum would be less than this.
+    #[arg(long, value_name = "NUMBER")]
+    pub at_least: Option<i64>,
+    /// Fail if the sum would be greater than this.
+    #[arg(long, value_name = "NUMBER")]
+    pub at_most: Option<i64>,
+    /// Print the new version instead of the sum. Without bounds, this needs no read permission.
+    #[arg(long)]
+    pub no_value: bool,
+    /// Decode the key from base64 (RFC 4648).
+    #[arg(long)]
+    pub base64: bool,
     /// Show what would be done; change nothing.
     #[arg(long)]
     pub dry_run: bool,

@@ -5,7 +5,9 @@ use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
 use bytes::Bytes;
-use kritaclient::{Condition, Error, Operation, OperationOutcome, ScannedRange};
+use kritaclient::{
+    Add, Added, BatchOperation, BatchOutcome, Condition, Error, Operation, OperationOutcome, ScannedRange,
+};
 use serde_json::{Map, Value, json};
 
 use super::elements::fields;
@@ -36,7 +38,7 @@ pub(super) enum Way {
 /// What a file asks for.
 #[derive(Debug, Default)]
 pub(crate) struct Asked {
-    operations: Vec<Operation>,
+    operations: Vec<BatchOperation>,
     /// Keys that are not changed, and must have these versions.
     checks: Vec<(Bytes, u64)>,
     /// What a scan has seen, and must still be so.
@@ -60,7 +62,7 @@ pub(super) fn run(
     };
     warnings.iter().for_each(note::say);
     let mut keys = BTreeSet::new();
-    if let Some(twice) = operations.iter().map(Operation::key).find(|key| !keys.insert(*key)) {
+    if let Some(twice) = operations.iter().map(BatchOperation::key).find(|key| !keys.insert(*key)) {
         let reason = format!(
             "duplicate key {}: a key may appear only once in a batch; nothing was applied",
             shown(twice)
@@ -73,6 +75,12 @@ pub(super) fn run(
     drop(keys);
     if way == Way::ByShard && !(checks.is_empty() && ranges.is_empty()) {
         let reason = "a check requires --atomic, because it must hold across all shards; nothing was applied";
+        return Err(Failure::Refused(reason.to_owned()));
+    }
+    let returns_sum =
+        |operation: &BatchOperation| matches!(operation, BatchOperation::Add(add) if add.return_value);
+    if way == Way::Together && operations.iter().any(returns_sum) {
+        let reason = "--atomic does not allow return_value, because a transaction returns no sums; nothing was applied";
         return Err(Failure::Refused(reason.to_owned()));
     }
     if way == Way::ByShard && operations.is_empty() {
@@ -92,10 +100,10 @@ pub(super) fn run(
     }
     match way {
         Way::ByShard => {}
-        Way::Together if operations.iter().all(Operation::is_write) => {
+        Way::Together if operations.iter().all(BatchOperation::is_write) => {
             let (changed, checked) = (operations.len(), checks.len() + ranges.len());
             let client = target.client()?;
-            match client.commit_scanned(checks.clone(), ranges, operations.clone()) {
+            match client.commit_batch(checks.clone(), ranges, operations.clone()) {
                 Err(error @ Error::UnknownOutcome(_)) => drop(settled(client, error)?),
                 ended => ended.map_err(|error| named(error, &operations, &checks))?,
             }
@@ -108,16 +116,18 @@ pub(super) fn run(
         Way::Together => return Err(Failure::Refused(NO_GETS.to_owned())),
     }
     let client = target.client()?;
-    let results = client.batch(operations.clone());
+    let results = client.run_batch(operations.clone());
     let (mut failed, mut settled, mut printed) = (None, Settled::new(client), Ok(()));
     for (operation, result) in operations.iter().zip(results) {
         let result = match (result, operation) {
             // A get says nothing yet, and changes nothing.
-            (Err(Error::UnknownOutcome(_)), Operation::Get { key }) => {
+            (Err(Error::UnknownOutcome(_)), BatchOperation::Basic(Operation::Get { key })) => {
                 client.get(key.clone()).map(|entry| Told::Known(OperationOutcome::Got(entry)))
             }
             (Err(error), _) => settled.outcome(error).map(Told::Applied),
-            (Ok(outcome), _) => Ok(Told::Known(outcome)),
+            (Ok(BatchOutcome::Basic(outcome)), _) => Ok(Told::Known(outcome)),
+            (Ok(BatchOutcome::Added(added)), _) => Ok(Told::Added(added)),
+            (Ok(other), _) => unreachable!("no operation of this command has the outcome {other:?}"),
         };
         // Whoever stops reading is still told by the exit code what has failed.
         printed = printed.and_then(|()| show(print, operation, &result));
@@ -128,11 +138,11 @@ pub(super) fn run(
 }
 
 /// Names the key whose condition did not hold: of the operations, then of the checks.
-fn named(error: Error, operations: &[Operation], checks: &[(Bytes, u64)]) -> Error {
+fn named(error: Error, operations: &[BatchOperation], checks: &[(Bytes, u64)]) -> Error {
     let Error::ConditionFailed { current_version, operation, mut detail } = error else { return error };
-    let changed: BTreeSet<&Bytes> = operations.iter().map(Operation::key).collect();
+    let changed: BTreeSet<&Bytes> = operations.iter().map(BatchOperation::key).collect();
     let left: BTreeSet<&Bytes> = checks.iter().map(|(key, _)| key).collect();
-    let mut keys = operations.iter().map(Operation::key).chain(left.difference(&changed).copied());
+    let mut keys = operations.iter().map(BatchOperation::key).chain(left.difference(&changed).copied());
     let what = keys.nth(operation).map_or_else(|| "checked range".to_owned(), |key| shown(key).into_owned());
     detail.message = format!("{what}: {}", detail.message);
     Error::ConditionFailed { current_version, operation, detail }
@@ -158,11 +168,14 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
         let line = parse(&line).map_err(|reason| refused(lines.position(), &reason))?;
         match &line {
             Line::Operation(operation) if is_table => warnings.check_key(operation.key(), lines.number),
-            Line::Check(key, _) if is_table => warnings.check_key(key, lines.number),
-            Line::Operation(_) | Line::Check(..) | Line::CheckRange(_) => {}
+            Line::Add(Add { key, .. }) | Line::Check(key, _) if is_table => {
+                warnings.check_key(key, lines.number)
+            }
+            Line::Operation(_) | Line::Add(_) | Line::Check(..) | Line::CheckRange(_) => {}
         }
         match line {
-            Line::Operation(operation) => asked.operations.push(operation),
+            Line::Operation(operation) => asked.operations.push(operation.into()),
+            Line::Add(add) => asked.operations.push(add.into()),
             Line::Check(key, version) => asked.checks.push((key, version)),
             Line::CheckRange(range) => asked.ranges.push(range),
         }
@@ -195,6 +208,7 @@ const FIELDS: [&str; 9] = [
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Line {
     Operation(Operation),
+    Add(Add),
     /// The key must have this version.
     Check(Bytes, u64),
     /// The range must hold what a scan has seen.
@@ -203,7 +217,7 @@ enum Line {
 
 /// `{"put": {...}}`, as REST has it, in the form of this command.
 fn flat(mut object: Map<String, Value>) -> Map<String, Value> {
-    const NAMES: [&str; 5] = ["put", "delete", "get", "check", "check_range"];
+    const NAMES: [&str; 6] = ["put", "add", "delete", "get", "check", "check_range"];
     let op = object.keys().find(|key| NAMES.contains(&key.as_str())).cloned();
     let Some(op) = op.filter(|op| object.len() == 1 && object[op].is_object()) else { return object };
     let Some(Value::Object(mut fields)) = object.remove(&op) else { return object };
@@ -230,10 +244,11 @@ fn parse(line: &[u8]) -> Result<Line, String> {
     if object.get("op").is_some_and(|op| op == "check_range") {
         return range(&object).map(Line::CheckRange);
     }
-    if let Some(unknown) = object.keys().find(|field| !FIELDS.contains(&field.as_str())) {
-        return Err(format!("unknown field \"{unknown}\" (valid fields: {})", FIELDS.join(", ")));
+    if object.get("op").is_some_and(|op| op == "add") {
+        return add(&object).map(Line::Add);
     }
-    let key = bytes_of(&object, "key")?.ok_or("missing field \"key\" or \"key_base64\"")?;
+    check_fields(&object, &FIELDS)?;
+    let key = key(&object)?;
     let value = bytes_of(&object, "value")?;
     let condition = condition(&object)?;
     match (object.get("op").and_then(Value::as_str), value) {
@@ -249,16 +264,43 @@ fn parse(line: &[u8]) -> Result<Line, String> {
         },
         (Some("get"), None) => Err("a get takes no condition".to_owned()),
         (Some(op @ ("delete" | "get" | "check")), Some(_)) => Err(format!("a {op} takes no value")),
-        (Some(_) | None, _) => Err("\"op\" must be put, delete, get, check or check_range".to_owned()),
+        (Some(_) | None, _) => Err("\"op\" must be put, add, delete, get, check or check_range".to_owned()),
     }
+}
+
+fn check_fields(object: &Map<String, Value>, valid: &[&str]) -> Result<(), String> {
+    let unknown = object.keys().find(|field| !valid.contains(&field.as_str()));
+    unknown.map_or(Ok(()), |unknown| {
+        Err(format!("unknown field \"{unknown}\" (valid fields: {})", valid.join(", ")))
+    })
+}
+
+fn key(object: &Map<String, Value>) -> Result<Bytes, String> {
+    Ok(bytes_of(object, "key")?.ok_or("missing field \"key\" or \"key_base64\"")?)
+}
+
+fn add(object: &Map<String, Value>) -> Result<Add, String> {
+    check_fields(object, &["op", "key", "key_base64", "delta", "at_least", "at_most", "return_value"])?;
+    let integer = |name: &str| {
+        let invalid = || format!("\"{name}\" must be a signed 64-bit integer");
+        object.get(name).map(|value| value.as_i64().ok_or_else(invalid)).transpose()
+    };
+    let (at_least, at_most) = (integer("at_least")?, integer("at_most")?);
+    if at_least.zip(at_most).is_some_and(|(at_least, at_most)| at_least > at_most) {
+        return Err("\"at_least\" must not be greater than \"at_most\"".to_owned());
+    }
+    let delta = integer("delta")?.ok_or("an add needs \"delta\"")?;
+    let return_value = object.get("return_value").map_or(Some(false), Value::as_bool);
+    let return_value = return_value.ok_or("\"return_value\" must be true or false")?;
+    let mut add = Add::new(key(object)?, delta);
+    (add.at_least, add.at_most, add.return_value) = (at_least, at_most, return_value);
+    Ok(add)
 }
 
 /// What a page of a scan says of itself.
 fn range(object: &Map<String, Value>) -> Result<ScannedRange, String> {
     const FIELDS: [&str; 7] = ["op", "start", "start_base64", "end", "end_base64", "keys", "digest"];
-    if let Some(unknown) = object.keys().find(|field| !FIELDS.contains(&field.as_str())) {
-        return Err(format!("unknown field \"{unknown}\" (valid fields: {})", FIELDS.join(", ")));
-    }
+    check_fields(object, &FIELDS)?;
     // REST tells an absent bound as null.
     let given: Map<String, Value> = object
         .iter()
@@ -295,26 +337,30 @@ fn condition(object: &Map<String, Value>) -> Result<Condition, String> {
     }
 }
 
-fn name(operation: &Operation) -> &'static str {
+fn name(operation: &BatchOperation) -> &'static str {
     match operation {
-        Operation::Put { .. } => "put",
-        Operation::Delete { .. } => "delete",
-        Operation::Get { .. } => "get",
+        BatchOperation::Basic(Operation::Put { .. }) => "put",
+        BatchOperation::Basic(Operation::Delete { .. }) => "delete",
+        BatchOperation::Basic(Operation::Get { .. }) => "get",
+        BatchOperation::Add(_) => "add",
+        other => unreachable!("this command does not create {other:?}"),
     }
 }
 
 /// What is known of an operation that was done.
 enum Told {
     Known(OperationOutcome),
+    Added(Added),
     /// Only that it was applied, at this version.
     Applied(u64),
 }
 
-fn show(print: &mut Printer<'_>, operation: &Operation, result: &Result<Told, Error>) -> io::Result<()> {
+fn show(print: &mut Printer<'_>, operation: &BatchOperation, result: &Result<Told, Error>) -> io::Result<()> {
     let (op, key) = (name(operation), operation.key());
     let style = print.style();
     let words = match result {
-        Ok(Told::Applied(version)) => format!("OK version {version}"),
+        Ok(Told::Added(Added { value: Some(sum), .. })) => sum.to_string(),
+        Ok(Told::Applied(version) | Told::Added(Added { version, .. })) => format!("OK version {version}"),
         Ok(Told::Known(outcome)) => match outcome {
             OperationOutcome::Put(written) => format!("OK version {}", written.version),
             OperationOutcome::Deleted { existed: true } => "OK".to_owned(),
@@ -334,6 +380,10 @@ fn value(op: &str, key: &Bytes, result: &Result<Told, Error>) -> Value {
     match result {
         Ok(Told::Applied(version)) => {
             object.insert("version".to_owned(), (*version).into());
+        }
+        Ok(Told::Added(added)) => {
+            object.extend(added.value.map(|sum| ("value".to_owned(), sum.into())));
+            object.insert("version".to_owned(), added.version.into());
         }
         Ok(Told::Known(OperationOutcome::Put(written))) => {
             object.insert("version".to_owned(), written.version.into());
@@ -383,6 +433,13 @@ mod tests {
     }
 
     #[test]
+    fn add_is_parsed_in_both_forms() {
+        let expected = Ok(Line::Add(Add::new("a", -5).at_least(0).without_value()));
+        assert_eq!(parse(br#"{"op":"add","key":"a","delta":-5,"at_least":0}"#), expected);
+        assert_eq!(parse(br#"{"add":{"key":"a","delta":-5,"at_least":0}}"#), expected);
+    }
+
+    #[test]
     fn a_check_names_a_version() {
         let check = parse(br#"{"op":"check","key":"a","if_version":7}"#);
         assert_eq!(check, Ok(Line::Check("a".into(), 7)));
@@ -404,7 +461,12 @@ mod tests {
         for (line, reason) in [
             (r#"{"op":"put","key":"a","value":"1","if_verison":1}"#, "unknown"),
             (r#"{"op":"put","key":"a"}"#, "needs"),
-            (r#"{"op":"move","key":"a"}"#, "put, delete, get, check or check_range"),
+            (r#"{"op":"add","key":"a"}"#, "needs \"delta\""),
+            (r#"{"op":"add","key":"a","delta":1.5}"#, "64-bit integer"),
+            (r#"{"op":"add","key":"a","delta":1,"if_version":1}"#, "unknown"),
+            (r#"{"op":"add","key":"a","delta":1,"at_least":2,"at_most":1}"#, "not be greater"),
+            (r#"{"op":"put","key":"a","value":"1","at_most":1}"#, "unknown"),
+            (r#"{"op":"move","key":"a"}"#, "put, add, delete, get, check or check_range"),
             (r#"{"op":"get","key":"a","if_version":1}"#, "no condition"),
             (r#"{"op":"delete","key":"a","value":""}"#, "no value"),
             (r#"{"op":"delete","key":"a","if_version":-1}"#, "a number"),

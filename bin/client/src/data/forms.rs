@@ -264,8 +264,11 @@ fn operation(row: &Row) -> String {
     let said = row.iter().filter(|(name, text)| !text.is_empty() || (may_be_empty && name == "value"));
     let fields = said.map(|(name, text)| {
         let value = match name.as_str() {
+            "delta" | "at_least" | "at_most" => {
+                text.parse::<i64>().map_or_else(|_| text.as_str().into(), Value::from)
+            }
             "if_version" => text.parse::<u64>().map_or_else(|_| text.as_str().into(), Value::from),
-            "if_absent" => {
+            "if_absent" | "return_value" => {
                 text.to_lowercase().parse::<bool>().map_or_else(|_| text.as_str().into(), Value::from)
             }
             _ => text.as_str().into(),

@@ -56,6 +56,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
 fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
     match command {
         Command::Put(put) => write::put(put, target, print),
+        Command::Add(add) => write::add(add, target, print),
         Command::Get(wanted) => get(wanted, target, print),
         Command::Delete(delete) => match &delete.prefix {
             Some(prefix) => delete::prefix(&key_bytes(prefix, delete.base64)?, delete, target, print),

@@ -1,4 +1,4 @@
-//! `put` and `delete` of one key.
+//! `put`, `add` and `delete` of one key.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -6,10 +6,11 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use bytes::Bytes;
+use krita_proto::counter::Addition;
 use kritaclient::blocking::Client;
-use kritaclient::{Condition, Deleted, Entry, Error, ErrorCode, WriteOptions, Written};
+use kritaclient::{Add, Added, Condition, Deleted, Entry, Error, ErrorCode, WriteOptions, Written};
 
-use super::arguments::{DeleteArguments, PutArguments, key_bytes};
+use super::arguments::{AddArguments, DeleteArguments, PutArguments, key_bytes};
 use super::condition_failed;
 use super::lines::VALUE_BYTES_MAX;
 use crate::connection::Target;
@@ -43,6 +44,35 @@ fn looks_like_a_flag(value: &str) -> bool {
     let name = value.strip_prefix("--").and_then(|rest| rest.split('=').next()).unwrap_or_default();
     name.starts_with(|letter: char| letter.is_ascii_lowercase())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+}
+
+/// Adds to an integer.
+pub(super) fn add(arguments: &AddArguments, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
+    let AddArguments { delta, at_least, at_most, .. } = *arguments;
+    let key = key_bytes(&arguments.key, arguments.base64)?;
+    if at_least.zip(at_most).is_some_and(|(at_least, at_most)| at_least > at_most) {
+        return Err(Failure::Usage("--at-least must not be greater than --at-most".to_owned()));
+    }
+    let client = target.client()?;
+    if arguments.dry_run {
+        let current = client.get(key.clone())?;
+        let sum =
+            Addition::new(delta, at_least, at_most).apply_to_value(current.as_ref().map(|it| &it.value[..]));
+        let sum = sum.map_err(|error| Error::new(error.code(), error.message(&key)))?;
+        let what = format!("set {} to {sum}", arguments.key);
+        return Ok(print::would(print, &what, current.map_or(0, |entry| entry.version))?);
+    }
+    let mut add = Add::new(key, delta);
+    (add.at_least, add.at_most, add.return_value) = (at_least, at_most, !arguments.no_value);
+    let added = match client.add_with(add) {
+        Err(error @ Error::UnknownOutcome(_)) => {
+            let version = settled(client, error)?;
+            note::say("note: the add was applied, but the response with its sum was lost");
+            Added { value: None, version }
+        }
+        ended => ended?,
+    };
+    Ok(print::added(print, added)?)
 }
 
 /// Removes a key.

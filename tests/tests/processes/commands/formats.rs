@@ -56,7 +56,8 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
     let (export, manual) = (world.file("format.jsonl"), world.file("pages"));
     world.client(&["export", &export, "--prefix", "fruit-"]).expect(OK);
     let batch = b"{\"op\":\"get\",\"key\":\"fruit-1\"}\n{\"op\":\"get\",\"key\":\"absent\"}\n";
-    let rows: [Row<'_>; 13] = [
+    let rows: [Row<'_>; 14] = [
+        ("add", vec!["add", "format-count", "1"], b"", OK),
         ("put", vec!["put", "format", "v"], b"", OK),
         ("get", vec!["get", "format"], b"", OK),
         ("delete", vec!["delete", "format-gone"], b"", OK),
