@@ -69,6 +69,7 @@ fn one_of_three_goes_on_with_what_it_has_and_two_others_join_it() {
     });
     let would = would.unwrap_or_else(|error| panic!("{error}: {last:?}")).expect(1);
     assert!(would.text().lines().all(|line| line.contains("would go on from node1")), "{would:?}");
+    assert!(would.stderr.contains("can leave a transaction half applied"), "{would:?}");
     let impatient = Client::connect(cluster.client_options().timeout(Duration::from_secs(1)));
     let refused = impatient.expect("it answers").put("lost", "majority");
     assert!(refused.is_err(), "no quorum, no write");

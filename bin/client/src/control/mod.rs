@@ -22,6 +22,7 @@ mod noteworthy;
 mod recover;
 mod survey;
 mod text;
+mod transactions;
 
 use std::path::PathBuf;
 
@@ -136,6 +137,8 @@ Examples:
     #[command(after_help = "Examples:\n  kritactl top\n  watch kritactl top")]
     #[command(visible_alias = "hot-keys")]
     Top,
+    /// List the oldest locks that transactions hold.
+    Locks(transactions::LocksArguments),
     /// Start a scrub on the node at --host: it verifies all stored data and repairs corruption from other replicas.
     #[command(after_help = "Examples:\n  kritactl scrub --host node2\n  kritactl scrub --all")]
     Scrub {
@@ -265,6 +268,9 @@ pub enum Shard {
     #[command(after_help = "\
 First try to bring back a lost node or its disk: that loses no data. Without --accept-data-loss, this command only \
 shows what it would do. After a recovery, never start the lost nodes with their old data.
+
+A recovery can leave a transaction half applied. The command lists the unfinished transactions that it finds on the \
+other shards, but cannot find those that have finished there.
 
 Examples:
   kritactl shard recover --lost node2 --lost node3 --dry-run
@@ -514,6 +520,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
         Command::Shard(Shard::Show { shard }) => inventory::shard(&target()?, *shard, print),
         Command::Verify { shard } => cluster::verify(&target()?, *shard, print),
         Command::Slow => noteworthy::slow(&target()?, print),
+        Command::Locks(arguments) => transactions::locks(&target()?, arguments, print),
         Command::Top => noteworthy::top(&target()?, print),
         Command::Scrub { all, dry_run } => cluster::scrub(&target()?, *all, *dry_run, print),
         Command::Compact(arguments) => compact::run(&target()?, arguments, print),

@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::RecoverArguments;
 use super::survey::Survey;
+use super::transactions::warn_of_half_applied;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
@@ -86,6 +87,9 @@ pub(super) fn recover(
     }
     if !stuck.is_empty() && !is_meta_stuck {
         refuse_who_answers(&Survey::take(client)?, &lost)?;
+    }
+    if !stuck.is_empty() {
+        warn_of_half_applied(client, &stuck, status.shards.len());
     }
     if done && !stuck.is_empty() {
         retire(client, &lost)?;
