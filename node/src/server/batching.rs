@@ -1,5 +1,5 @@
-//! Executes a gRPC or REST batch over any keys. An atomic batch is one transaction, and a batch with `lock` is a read for
-//! update (`locking`). Any other batch is split by shard, as native clients do, and each part succeeds or fails alone.
+//! Executes a gRPC or REST batch over any keys. An atomic batch is one transaction, and a batch with `lock` is a read
+//! for update (`locking`). Any other batch is split by shard, and each part succeeds or fails alone.
 
 use std::future::Future;
 use std::time::Duration;
@@ -33,8 +33,8 @@ const PARTS_WITH_GETS_AT_ONCE: usize = 8;
 /// Executes a batch. `limit` is how long the client waits for all shards together, in addition to `timeout_ms`.
 ///
 /// # Errors
-/// Nothing was applied, unless the error is an unknown outcome. If the batch is split by shard, the errors of the shards
-/// are outcomes in the response instead.
+/// Nothing was applied, unless the error is an unknown outcome. If the batch is split by shard, the errors of the
+/// shards are outcomes in the response instead.
 pub(super) async fn batch<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
@@ -87,9 +87,7 @@ async fn transact<R: Runtime>(
     let v1::KeyBatch { operations, request_id, timeout_ms, lock_owner, coordinator_key, .. } = request;
     if !coordinator_key.is_empty() && gateway.feature() < CONTENTION_SINCE {
         // An older node would send a retry or a settle to a different shard.
-        let message =
-            "cannot use coordinator_key until every node supports it: the cluster is being upgraded";
-        return Err(Failure::not_ready(message));
+        return Err(Failure::needs_upgrade("coordinator keys"));
     }
     // A range has keys on all shards, which is reported as shard 0.
     let of_key = |operation: &v1::Operation| operation.key().map_or(0, |key| shard_of(key, shard_count));
@@ -146,14 +144,14 @@ async fn execute_by_shard<R: Runtime>(
     });
     let deadline = gateway.deadline(timeout_ms, limit);
     let falls_back = gateway.backend().reads_fall_back();
-    let ask = |batch: v1::Batch, left| async move {
+    let send = |batch: v1::Batch, left| async move {
         if batch.consistency != consistency {
             gateway.count_fallback_read();
         }
         gateway.execute_within(caller, &batch, Some(left)).await
     };
     let parts = Parts { batches, at_once, falls_back };
-    let mut results = Box::pin(ask_all(gateway.runtime(), deadline, parts, &ask));
+    let mut results = Box::pin(send_parts(gateway.runtime(), deadline, parts, &send));
     while let Some((shard, positions, result)) = results.next().await {
         match result {
             Ok(reply) => outcomes.insert_reply(shard, &positions, reply),
@@ -168,38 +166,38 @@ async fn execute_by_shard<R: Runtime>(
     Ok(outcomes.into_reply())
 }
 
-/// What is asked of the shards.
+/// The batches for the shards.
 struct Parts<I> {
-    /// Each with the places of its operations in the request.
+    /// Each with the positions of its operations in the request.
     batches: I,
-    /// How many are on their way together.
+    /// How many are in flight at once.
     at_once: usize,
     /// The cluster's setting `read_fallback`.
     falls_back: bool,
 }
 
-/// Gives the answers as they come, each with its shard and the places of its operations. What has not begun when the
-/// time is over fails without being asked for.
-fn ask_all<C: Clock, F: Future<Output = Result<v1::BatchReply, Failure>>>(
+/// Yields the responses as they arrive, each with its shard and the positions of its operations. A part that has not
+/// started by the deadline fails without being sent.
+fn send_parts<C: Clock, F: Future<Output = Result<v1::BatchReply, Failure>>>(
     clock: &C,
     deadline: Deadline,
     parts: Parts<impl Iterator<Item = (Vec<usize>, v1::Batch)>>,
-    ask: &impl Fn(v1::Batch, Duration) -> F,
+    send: &impl Fn(v1::Batch, Duration) -> F,
 ) -> impl Stream<Item = (u32, Vec<usize>, Result<v1::BatchReply, Failure>)> {
     let Parts { batches, at_once, falls_back } = parts;
-    let answers = batches.map(move |(positions, mut batch)| async move {
+    let results = batches.map(move |(positions, mut batch)| async move {
         let shard = batch.shard;
         if !deadline.has_time_to_search(clock) && may_fall_back(&batch, falls_back) {
-            // The request has looked for leaders as long as it may: the shards behind have their turn as well.
+            // No time is left to wait for leaders, so the remaining shards are read from any replica.
             batch.consistency = v1::Consistency::Any as i32;
         }
-        let answer = match deadline.left(clock) {
-            Ok(left) => ask(batch, left).await,
+        let result = match deadline.left(clock) {
+            Ok(left) => send(batch, left).await,
             Err(failure) => Err(failure),
         };
-        (shard, positions, answer)
+        (shard, positions, result)
     });
-    stream::iter(answers).buffer_unordered(at_once)
+    stream::iter(results).buffer_unordered(at_once)
 }
 
 /// Whether these are reads that any replica may answer when no leader is found.
@@ -278,8 +276,8 @@ impl Outcomes {
         Self { outcomes: vec![v1::KeyOutcome::default(); operations], bytes: OUTCOME_BYTES * operations }
     }
 
-    /// Stores the results of a part. A value that does not fit is replaced by an error. A counter always fits, so an add
-    /// that was applied is never reported as failed.
+    /// Stores the results of a part. A value that does not fit is replaced by an error. A counter always fits, so an
+    /// add that was applied is never reported as failed.
     pub(super) fn insert_reply(&mut self, shard: u32, positions: &[usize], reply: v1::BatchReply) {
         let stale_at = if reply.stale { reply.applied_index } else { 0 };
         for (position, result) in positions.iter().zip(reply.results) {
@@ -452,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn only_reads_do_without_a_leader() {
+    fn only_reads_fall_back() {
         let get = Kind::Get(v1::OperationGet { key: "a".into(), shared: false });
         let delete = Kind::Delete(v1::OperationDelete { key: "b".into(), condition: None });
         let may = |kinds: &[&Kind], consistency: v1::Consistency, by_default| {
@@ -466,17 +464,16 @@ mod tests {
         assert!(!may(&[&get, &delete], v1::Consistency::Linearizable, true));
     }
 
-    /// Asks 64 shards, eight at a time, within a second. None has a leader: a read that may do without one is answered
-    /// after three quarters of its time, and whatever wants one fails when its time is over. How many were asked, and
-    /// how many were answered.
-    fn ask_without_leaders(consistency: v1::Consistency) -> (usize, usize) {
+    /// Sends to 64 shards without leaders, eight at a time, within a second. A read that may fall back succeeds after
+    /// three quarters of its time, and any other fails at its timeout. Returns the counts of sent and successful parts.
+    fn send_without_leaders(consistency: v1::Consistency) -> (usize, usize) {
         let simulation = Simulation::new(1, SimulationOptions::default());
         let host = simulation.add_host("node");
         simulation.block_on(host, async move |runtime| {
-            let asked = Cell::new(0);
-            let ask = |batch: v1::Batch, left: Duration| {
-                asked.set(asked.get() + 1);
-                let (waits, answer) = match v1::Consistency::try_from(batch.consistency) {
+            let sent = Cell::new(0);
+            let send = |batch: v1::Batch, left: Duration| {
+                sent.set(sent.get() + 1);
+                let (waits, result) = match v1::Consistency::try_from(batch.consistency) {
                     Ok(v1::Consistency::Any) => (Duration::ZERO, Ok(v1::BatchReply::default())),
                     Ok(v1::Consistency::Available) => (left * 3 / 4, Ok(v1::BatchReply::default())),
                     Ok(v1::Consistency::Linearizable) | Err(_) => {
@@ -486,7 +483,7 @@ mod tests {
                 let waited = runtime.sleep(waits);
                 async move {
                     waited.await;
-                    answer
+                    result
                 }
             };
             let consistency = consistency as i32;
@@ -495,16 +492,16 @@ mod tests {
             let began = runtime.now();
             let deadline = Deadline::within(&runtime, Duration::from_secs(1));
             let parts = Parts { batches, at_once: 8, falls_back: false };
-            let answers: Vec<_> = ask_all(&runtime, deadline, parts, &ask).collect().await;
+            let results: Vec<_> = send_parts(&runtime, deadline, parts, &send).collect().await;
             let took = runtime.now().since(began);
-            assert!(answers.len() == 64 && took < Duration::from_millis(1_100), "{took:?}");
-            (asked.get(), answers.iter().filter(|(_, _, answer)| answer.is_ok()).count())
+            assert!(results.len() == 64 && took < Duration::from_millis(1_100), "{took:?}");
+            (sent.get(), results.iter().filter(|(_, _, result)| result.is_ok()).count())
         })
     }
 
     #[test]
-    fn all_shards_together_have_the_time_of_the_request() {
-        assert_eq!(ask_without_leaders(v1::Consistency::Linearizable), (8, 0));
-        assert_eq!(ask_without_leaders(v1::Consistency::Available), (64, 64));
+    fn all_parts_share_the_deadline() {
+        assert_eq!(send_without_leaders(v1::Consistency::Linearizable), (8, 0));
+        assert_eq!(send_without_leaders(v1::Consistency::Available), (64, 64));
     }
 }

@@ -1,4 +1,4 @@
-//! Runs a request for a task of this core: decodes and authorizes it, passes it to the backend, and awaits the response.
+//! Runs a request for a task of this core: authorizes it, passes it to the backend, and awaits the response.
 //! The HTTP front end and the node's own requests use it, with the messages that native clients send.
 
 use std::cell::Cell;

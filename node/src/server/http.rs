@@ -1,4 +1,4 @@
-//! The HTTP front end of one core: serves HTTP connections, and passes each request to gRPC or REST by its content type.
+//! The HTTP front end of one core: serves HTTP connections, and passes each request to gRPC or REST by content type.
 
 use std::rc::Rc;
 use std::time::Duration;

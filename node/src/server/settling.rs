@@ -1,5 +1,5 @@
-//! Settles a write that came over HTTP: a single-key write or an atomic batch. The client names any one of its keys, and
-//! need not know which shard coordinated it.
+//! Settles a write that came over HTTP: a single-key write or an atomic batch. The client names any one of its keys,
+//! and need not know which shard coordinated it.
 //!
 //! Only the coordinator records the outcome of an atomic batch. That is usually the shard of its session, but a batch
 //! with adds or a `coordinator_key` is coordinated by a key's shard, which the request id does not reveal. So "not
@@ -35,7 +35,7 @@ pub(super) fn session_shard(id: &v1::RequestId, shard_count: u32) -> u32 {
     shard_of(&id.session.to_be_bytes(), shard_count)
 }
 
-/// Returns whether a write was applied; if not, it never will be. The request names a shard, or one of the write's keys.
+/// Returns whether a write was applied; if not, it never will be. The request names a shard or a key of the write.
 /// `atomic` is whether the write was an atomic batch, if the client says so.
 pub(super) async fn settle<R: Runtime>(
     gateway: &Gateway<R>,
