@@ -99,10 +99,11 @@ impl<R: Runtime> Replica<R> {
             self.read_ahead.entry_applied();
             applied += 1;
         }
-        if waits_for.is_none() {
-            self.read_ahead.release_counters();
-        }
         if applied > 0 {
+            // With no entry applied, the counters may be for entries that have yet to be loaded from the log.
+            if waits_for.is_none() {
+                self.read_ahead.release_counters();
+            }
             self.raft.applied(self.applied);
             self.serve_confirmed();
         }

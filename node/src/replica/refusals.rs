@@ -46,8 +46,7 @@ pub(crate) fn lock_timeout(position: usize, key: &[u8], coordinator: Option<u32>
             "it is locked by a transaction that coordinator shard {shard} has not finished; if this persists, check \
              that shard and run `kritactl locks`"
         ),
-        None => "older requests are using it; if it is a counter, use add instead of reading and writing it"
-            .to_owned(),
+        None => "older requests hold or await its lock".to_owned(),
     };
     let message = format!("timed out waiting for key {}: {cause}; nothing was applied", shown(key));
     let operation = u32::try_from(position).unwrap_or(u32::MAX);

@@ -92,8 +92,7 @@ impl<R: Runtime> Core<R> {
             });
             return;
         }
-        let _guard = match self.transactions.locks.acquire_for_write(shard, &write.operations, deadline).await
-        {
+        let _guard = match self.transactions.locks.acquire_for_write(shard, &write, deadline).await {
             Ok(guard) => guard,
             Err(failure) => return responder.fail(&failure),
         };

@@ -29,6 +29,7 @@ use crate::transaction::lock_queue::Priority;
 use crate::transaction::pacing::within_share;
 use crate::transaction::prepare::{AttemptError, AttemptIds, Part, Request, condition_failed, is_rejection};
 use crate::transaction::range_order::{RangeOrder, RangeState, Turn};
+use crate::transaction::seniority::Retried;
 use crate::transaction::wire::send;
 
 /// The first and the longest pause between two attempts.
@@ -132,7 +133,10 @@ impl<H: Host> Coordinator<H> {
         let Self { host, locks, finisher, .. } = self;
         check_feature(host.feature(), &request.transaction)?;
         let owner = request.transaction.lock_owner;
-        let mut ids = AttemptIds::new(owner.map_or_else(|| host.clock_ms(), |owner| owner.began_ms));
+        let retried = Retried::write(request.transaction.request.id);
+        let began_ms =
+            owner.map_or_else(|| locks.seniority().resume(retried, host.clock_ms()), |owner| owner.began_ms);
+        let mut ids = AttemptIds::new(began_ms);
         let mut backoff = BACKOFF_MIN;
         loop {
             let mut id = ids.next(host, request.shard);
@@ -155,6 +159,7 @@ impl<H: Host> Coordinator<H> {
             let pause = backoff.mul_f64(1.0 + (host.runtime().random_u64() % 1024) as f64 / 1024.0);
             // An attempt that starts just before the deadline would end with an unknown outcome.
             if host.now() + pause + BACKOFF_MAX.min(4 * pause) >= request.deadline {
+                locks.seniority().suspend(retried, began_ms);
                 return Err(failure);
             }
             ids.observe(&failure);

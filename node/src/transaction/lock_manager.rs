@@ -17,11 +17,12 @@ use crate::machine::Machine;
 use crate::machine::command::step::{KeyRange, TransactionId};
 use crate::machine::transactions::LockTable;
 use crate::replica::refusals::lock_timeout;
-use crate::replica::request::{Condition, KeyOperation};
+use crate::replica::request::{Condition, KeyOperation, Write, request_id};
 use crate::replica::transaction::IfUndecided;
 use crate::transaction::host::{Host, HostExt as _, Shard};
 use crate::transaction::lock_queue::{Claims, LockQueue, Mode, Priority, QueueFull, State, Ticket};
 use crate::transaction::resolver::{ASK_AFTER, IN_DOUBT_AFTER, Resolver};
+use crate::transaction::seniority::{Retried, Seniority};
 
 /// How often a waiter checks what does not wake it: a lost leadership, a freeze, or a version that it expects.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -84,11 +85,12 @@ pub(crate) struct LockManager<H: Host> {
     resolver: Rc<Resolver<H>>,
     /// By shard. No queue is empty.
     queues: RefCell<BTreeMap<u32, LockQueue>>,
+    seniority: Seniority,
 }
 
 impl<H: Host> LockManager<H> {
     pub(super) fn new(host: H, resolver: Rc<Resolver<H>>) -> Self {
-        Self { host, resolver, queues: RefCell::default() }
+        Self { host, resolver, queues: RefCell::default(), seniority: Seniority::default() }
     }
 
     /// Whether the operations may have to wait. If not, they can be proposed at once, without a queue entry.
@@ -110,13 +112,25 @@ impl<H: Host> LockManager<H> {
     pub(crate) async fn acquire_for_write(
         self: &Rc<Self>,
         shard: u32,
-        operations: &[KeyOperation],
+        write: &Write,
         deadline: Instant,
     ) -> Result<Guard<H>, Failure> {
-        let priority = Priority { began_ms: self.host.clock_ms(), id: Priority::ANONYMOUS };
-        let claims = claims_of(operations, []);
+        let retried = Retried::write(request_id(&write.request_id));
+        let priority = Priority {
+            began_ms: self.seniority.resume(retried, self.host.clock_ms()),
+            id: Priority::ANONYMOUS,
+        };
+        let claims = claims_of(&write.operations, []);
         let request = Request { shard, priority, claims, conditions: &[], holding: None, deadline };
-        self.acquire(request).await.map_err(|error| error.into_failure(|index| &operations[index].key))
+        self.acquire(request).await.map_err(|error| {
+            self.seniority.suspend(retried, priority.began_ms);
+            error.into_failure(|index| &write.operations[index].key)
+        })
+    }
+
+    /// The start times of requests whose clients will retry them.
+    pub(super) fn seniority(&self) -> &Seniority {
+        &self.seniority
     }
 
     /// Tells the waiters of a shard that it has released a replicated lock.

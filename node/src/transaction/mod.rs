@@ -32,6 +32,7 @@ mod read_for_update;
 mod resolver;
 #[cfg(test)]
 mod scripts;
+mod seniority;
 mod settle;
 mod snapshot;
 mod wire;

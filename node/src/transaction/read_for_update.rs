@@ -16,6 +16,7 @@ use crate::replica::responder::Responder;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::{Guard, LockManager, Request};
 use crate::transaction::lock_queue::{Claims, Mode, Priority};
+use crate::transaction::seniority::Retried;
 use crate::transaction::wire::send;
 
 /// The most memory that advisory locks take on one core. They outlive their requests, so no other budget covers them.
@@ -78,21 +79,22 @@ impl<H: Host> ReadForUpdate<H> {
         request: LockRequest,
         deadline: Instant,
     ) -> Result<(Guard<H>, v1::BatchReply), Failure> {
+        let v1::LockOwner { began_ms, id } = request.owner;
+        let retried = (began_ms == 0 && id != 0).then_some(Retried::ReadForUpdate { owner: id });
         let priority = Priority {
-            began_ms: Some(request.owner.began_ms)
-                .filter(|ms| *ms != 0)
-                .unwrap_or_else(|| self.host.clock_ms()),
-            id: Some(request.owner.id)
-                .filter(|id| *id != 0)
-                .unwrap_or_else(|| self.host.runtime().random_u64().max(1)),
+            began_ms: if began_ms == 0 {
+                self.locks.seniority().resume(retried, self.host.clock_ms())
+            } else {
+                began_ms
+            },
+            id: if id == 0 { self.host.runtime().random_u64().max(1) } else { id },
         };
         let claims = claims_of(&request);
         let wanted = Request { shard, priority, claims, conditions: &[], holding: None, deadline };
-        let guard = self
-            .locks
-            .acquire(wanted)
-            .await
-            .map_err(|error| error.into_failure(|index| request.key_at(index)))?;
+        let guard = self.locks.acquire(wanted).await.map_err(|error| {
+            self.locks.seniority().suspend(retried, priority.began_ms);
+            error.into_failure(|index| request.key_at(index))
+        })?;
         guard.lease(request.lease);
         // A write that was proposed before the grant would invalidate the read.
         self.host.await_proposals(shard, deadline).await?;

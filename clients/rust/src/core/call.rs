@@ -259,6 +259,10 @@ impl Call {
             detail.message = format!("{}; {advice}", detail.message);
         }
         self.last = Some(last);
+        if error.message.contended {
+            // The node is responsive, and a longer attempt does not lose its place in the lock queue as often.
+            self.policy.attempt_timeout = self.policy.attempt_timeout.saturating_mul(2);
+        }
         match error.code {
             ErrorCode::DeadlineExceeded if error.message.contended => {
                 if self.deadline.since(now) < LOCK_WAIT_MS_MIN {

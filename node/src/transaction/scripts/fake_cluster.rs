@@ -188,11 +188,10 @@ impl FakeCluster {
             }
             ShardOperation::Write(write) => {
                 if write.changes_data() {
-                    let guard =
-                        match service.locks.acquire_for_write(shard, &write.operations, deadline).await {
-                            Ok(guard) => guard,
-                            Err(failure) => return responder.fail(&failure),
-                        };
+                    let guard = match service.locks.acquire_for_write(shard, &write, deadline).await {
+                        Ok(guard) => guard,
+                        Err(failure) => return responder.fail(&failure),
+                    };
                     let operations = write.operations.iter().cloned().filter_map(command_operation).collect();
                     let proposal = host
                         .append(WriteCommand::new(host.clock_ms(), Default::default(), operations).unwrap());

@@ -211,7 +211,10 @@ impl Script {
                 });
                 let operations: Vec<_> = gets.collect();
                 let keys: Vec<Bytes> = operations.iter().map(|get| get.key().unwrap().clone()).collect();
-                let lock = Some(v1::LockRequest { owner: client.owner, ..Default::default() });
+                let owner = client
+                    .owner
+                    .unwrap_or(v1::LockOwner { began_ms: 0, id: u64::from(name.as_bytes()[0]) << 32 });
+                let lock = Some(v1::LockRequest { owner: Some(owner), ..Default::default() });
                 let request = v1::Batch {
                     shard: shard_of_first(&operations),
                     operations,
@@ -380,6 +383,7 @@ scripts! {
     range_is_read_after_it_is_locked,
     range_validation,
     read_only_locks_expire,
+    retry_keeps_its_place,
     slow_holder_is_not_invalidated,
     snapshot_waits_for_prepared_transaction,
     stale_transaction_does_not_wound,

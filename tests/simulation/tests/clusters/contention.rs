@@ -2,9 +2,13 @@
 
 use krita_tests::seeds;
 
+/// Seeds that failed once. 42: a restarted replica never applied an add that it had to load from the log. 68: a retried
+/// commit lost its place in the lock queue.
+const REGRESSIONS: [u64; 2] = [42, 68];
+
 #[test]
 fn hot_key_transactions_are_safe_and_finish() {
-    let seeds = seeds::chosen(0..6);
+    let seeds = seeds::chosen((0..4).chain(REGRESSIONS));
     let runs = seeds::all(&seeds, ("contention::", "KRITA_SEED"), |seed| {
         krita_simulation::run_with_contention(*seed, seeds::one().is_some())
     });
