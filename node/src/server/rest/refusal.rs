@@ -20,7 +20,8 @@ pub(crate) const NOT_FOUND: &str = "NOT_FOUND";
 /// A request's bad end, with what HTTP adds to it.
 #[derive(Clone, Debug)]
 pub(crate) struct Refusal {
-    pub(crate) failure: Failure,
+    /// Boxed to keep every `Result` with this error small.
+    pub(crate) failure: Box<Failure>,
     /// Where HTTP has a status that says more than the one of the table's row.
     status: Option<StatusCode>,
     /// What is taken instead: of 405 the methods (`Allow`), of 415 the codings (`Accept-Encoding`).
@@ -28,13 +29,20 @@ pub(crate) struct Refusal {
     is_absent_key: bool,
     /// No quorum confirmed it: as of which entry of its shard it is. 0: it is confirmed.
     stale_at: u64,
-    /// The key of a failed add, or the contended key. Boxed to keep every `Result` with this error small.
-    key: Option<Box<Bytes>>,
+    /// The key of a failed add, or the contended key.
+    key: Option<Bytes>,
 }
 
 impl From<Failure> for Refusal {
     fn from(failure: Failure) -> Self {
-        Self { failure, status: None, instead: None, is_absent_key: false, stale_at: 0, key: None }
+        Self {
+            failure: Box::new(failure),
+            status: None,
+            instead: None,
+            is_absent_key: false,
+            stale_at: 0,
+            key: None,
+        }
     }
 }
 
@@ -42,7 +50,7 @@ impl Refusal {
     /// Adds the key to the error of a failed add or lock wait. `key_at` returns the key of the operation at a position.
     pub(crate) fn naming_key(failure: Failure, key_at: impl FnOnce(usize) -> Option<Bytes>) -> Self {
         let key = concerns_key(&failure).then(|| key_at(failure.operation as usize)).flatten();
-        Self { key: key.map(Box::new), ..failure.into() }
+        Self { key, ..failure.into() }
     }
 
     /// 400: the request breaks a rule.
@@ -112,7 +120,7 @@ impl Refusal {
             current_version: is_condition.then_some(failure.current_version),
             operation: (is_condition || concerns_key(failure)).then_some(failure.operation),
             contended: failure.contended,
-            key: self.key.as_deref().map(|key| EncodedKey::new(key)),
+            key: self.key.as_deref().map(EncodedKey::new),
             leader_node: failure.hint.map(|hint| hint.node_number),
             stale: self.stale_at > 0,
             applied_index: (self.stale_at > 0).then_some(self.stale_at),
