@@ -268,7 +268,8 @@ impl<R: Runtime> Inner<R> {
         let reason = IoFailure::from(error).context(context);
         let mut poison = self.poison.borrow_mut();
         if poison.is_none() {
-            tracing::error!(log = %self.options.log, reason = reason.to_string(), "the log is unusable after a failed write");
+            let reason = reason.to_string();
+            tracing::error!(log = %self.options.log, reason, "the log is unusable after a failed write");
         }
         let reason = poison.get_or_insert(reason).to_string();
         drop(poison);

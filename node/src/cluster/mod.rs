@@ -15,8 +15,8 @@
 //! | [`status`], [`status_log`], [`readiness`], [`scrape`] | every core | report on the node |
 //! | [`compaction`] | every core | runs a manual compaction |
 //!
-//! A component takes what it needs from `context::Handles` when it is built. It reaches the rest of the node through the
-//! traits in [`host`]. Those are arguments of its methods, because their implementation owns the component.
+//! A component takes what it needs from `context::Handles` when it is built. It reaches the rest of the node through
+//! the traits in [`host`]. Those are arguments of its methods, because their implementation owns the component.
 
 pub(crate) mod admission;
 pub(crate) mod bootstrap;

@@ -1,4 +1,5 @@
-//! Applies the log entries of two-phase commit to a shard's state machine. [`super::transactions`] explains the protocol.
+//! Applies the log entries of two-phase commit to a shard's state machine. [`super::transactions`] explains the
+//! protocol.
 
 use std::borrow::Cow;
 

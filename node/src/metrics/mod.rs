@@ -8,7 +8,7 @@
 //!   the engine, Raft and the runtime count for themselves: they know nothing of metrics.
 //! - [`text`]: the exposition format.
 //!
-//! Labels are bounded: kinds of requests, front ends, error codes, cores, members, and shards only where they are asked for.
+//! Labels are bounded: kinds of requests, front ends, error codes, cores, members, and shards only on request.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

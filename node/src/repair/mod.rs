@@ -5,7 +5,7 @@
 //! | [`Scrubber`] | checksum errors in data that no request reads | the engine queues them for the [`Repairer`] |
 //! | [`Repairer`] | | fetches the value from a peer, checkpoints, or quarantines the replica |
 //! | [`DivergenceChecker`] | a replica whose state hash differs from the majority's | quarantines it |
-//! | [`LostWriteDetector`] | a log that ends before a position that it reported as durable | marks its replicas suspect |
+//! | [`LostWriteDetector`] | a log that has lost writes that peers remember | marks its replicas suspect |
 
 use std::rc::Rc;
 

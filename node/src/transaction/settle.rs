@@ -2,8 +2,8 @@
 //! recorded outcome or, if there is none, ensures that the write is never applied.
 //!
 //! An unknown session that can no longer register proves nothing by itself: the write may have been applied and its
-//! session evicted. A session is kept for [`IDLE_MS`] of log time after its last use, so "not applied" is certain in two
-//! cases:
+//! session evicted. A session is kept for [`IDLE_MS`] of log time after its last use, so "not applied" is certain in
+//! two cases:
 //!
 //! - The write is recent, and this replica has led the shard since it was sent, without a jump in log time. Every entry
 //!   since then has this leader's time, which has gained at most [`STEP_MS`] on real time.

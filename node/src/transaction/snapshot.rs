@@ -4,8 +4,8 @@
 //! prepared transactions finish. It then pins a view of each shard, once that shard has no exclusive locks. The
 //! coordinator's decision proves that no shard was unfrozen early, so all views show the state at the last pin.
 //!
-//! Writers must not wait for an unreachable coordinator, so a freeze expires after ten seconds (see `resolver`). That is
-//! safe because a snapshot succeeds only if all views were pinned within [`READ_WITHIN`], on the monotonic clock.
+//! Writers must not wait for an unreachable coordinator, so a freeze expires after ten seconds (see `resolver`). That
+//! is safe because a snapshot succeeds only if all views were pinned within [`READ_WITHIN`], on the monotonic clock.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -63,8 +63,8 @@ pub(super) fn locks(
     Err(Failure::Unhealthy)
 }
 
-/// Warns that recovering the shards `recovered` can split transactions, and lists the unfinished ones that involve them.
-/// Call it before the recovery, which lets those transactions finish.
+/// Warns that recovering the shards `recovered` can split transactions, and lists the unfinished ones that involve
+/// them. Call it before the recovery, which lets those transactions finish.
 pub(super) fn warn_of_half_applied(client: &Client, recovered: &[u32], shard_count: usize) {
     note::say(HALF_APPLIED);
     if recovered.len() == shard_count {

@@ -62,8 +62,8 @@ Examples:
     Get(GetArguments),
     /// Atomically add to an integer, and print the sum.
     #[command(after_help = "\
-The value is a signed 64-bit integer in decimal text, and a missing key counts as 0. If the value is not an integer, or \
-the sum overflows or violates a bound, nothing changes and the exit code is 1.
+The value is a signed 64-bit integer in decimal text, and a missing key counts as 0. If the value is not an integer, \
+or the sum overflows or violates a bound, nothing changes and the exit code is 1.
 
 Examples:
   kritaclient add visits 1

@@ -7,8 +7,8 @@
 //! - A counter returns each sum once, in real-time order, and counts each add at most once.
 //! - A transaction that only reads never has an unknown outcome.
 //!
-//! Progress, once the faults have stopped: every request succeeds within [`HEALTHY_TIMEOUT_MS`], while all other clients
-//! continue.
+//! Progress, once the faults have stopped: every request succeeds within [`HEALTHY_TIMEOUT_MS`], while all other
+//! clients continue.
 
 mod driver;
 
@@ -128,7 +128,8 @@ impl fmt::Display for Counts {
         let Self { commits, retried, out_of_bounds, unknown, slowest } = self;
         write!(
             f,
-            "{commits} commits, {retried} retried, {out_of_bounds} out of bounds, {unknown} unknown, slowest {slowest:.1?}"
+            "{commits} commits, {retried} retried, {out_of_bounds} out of bounds, {unknown} unknown, \
+             slowest {slowest:.1?}"
         )
     }
 }
