@@ -82,12 +82,15 @@ fn collect(directory: &Path, paths: &mut Vec<PathBuf>) {
 }
 
 impl SourceFile {
-    /// Whether all of the file is test code: an integration test, or a unit-test module in a file of its own.
+    /// Whether all of the file is test code: an integration test, or a unit-test module or its helpers in a file of
+    /// their own.
     pub fn is_test(&self) -> bool {
         self.path.starts_with("tests/")
             || self.path.contains("/tests/")
             || self.path.ends_with("/tests.rs")
             || self.path.ends_with("_tests.rs")
+            || self.path.ends_with("/testing.rs")
+            || self.path.starts_with("node/src/transaction/scripts/")
     }
 
     /// The lines (numbered from 1) in front of the unit tests that end the file.

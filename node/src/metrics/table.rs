@@ -61,11 +61,13 @@ metrics! {
     TransactionAborts, Counter, "krita_transaction_aborts_total", ["cause"],
         "Transaction attempts that did not commit. cause is condition (a read was outdated, or a condition or add failed), \
          conflict (a lock was not granted in time), wounded (aborted by another request) or unavailable.";
-    TransactionRetries, Counter, "krita_transaction_retries_total", [], "Transaction attempts that the coordinator repeated. Retries by clients are not included.";
+    TransactionRetries, Counter, "krita_transaction_retries_total", [],
+        "Transaction attempts that the coordinator repeated. Retries by clients are not included.";
     LockWaits, Counter, "krita_lock_waits_total", [], "Writes, transactions and reads for update that had to wait for a lock.";
     LockWaitTime, Counter, "krita_lock_wait_seconds_total", [], "Total duration of the lock waits that have ended.";
     LockWaiters, Gauge, "krita_lock_waiters", [], "Requests that are waiting for a lock.";
-    OldestLockAge, Gauge, "krita_oldest_lock_age_seconds", ["core"], "Age of the oldest lock of a prepared transaction on the shards that the core leads.";
+    OldestLockAge, Gauge, "krita_oldest_lock_age_seconds", ["core"],
+        "Age of the oldest lock of a prepared transaction on the shards that the core leads.";
     Connections, Gauge, "krita_connections", ["core"], "Open connections, including those between nodes.";
     ConnectionsAccepted, Counter, "krita_connections_accepted_total", [],
         "Connections accepted. A connection that moves to another core is counted twice.";

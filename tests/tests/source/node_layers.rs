@@ -40,8 +40,8 @@ const EXCEPTIONS: [(&str, &[&str], &str); 2] = [
     ("core/cluster.rs", &["ask", "barrier"], "the cluster components send requests through the router"),
     (
         "core/transaction_host.rs",
-        &["requests::ask"],
-        "the transaction components send steps through the router",
+        &["requests::ask", "barrier", "resolve"],
+        "the transaction components send steps and read through the router",
     ),
 ];
 
@@ -125,9 +125,8 @@ const IMPL_HEADERS: [&str; 2] = ["impl<R: Runtime> Core<R> {", "impl<R: Runtime>
 fn sources() -> Sources {
     let code = |file: &SourceFile| {
         let path = file.path.strip_prefix(NODE)?.to_owned();
-        let is_test = path.ends_with("tests.rs") || path.ends_with("/testing.rs") || path.contains("/tests/");
         let lines = file.product_code().into_iter().map(|(_, line)| line);
-        (path.contains('/') && !is_test).then(|| (path, lines.collect::<Vec<_>>().join("\n")))
+        (path.contains('/') && !file.is_test()).then(|| (path, lines.collect::<Vec<_>>().join("\n")))
     };
     files(&[".rs"]).iter().filter_map(code).collect()
 }
