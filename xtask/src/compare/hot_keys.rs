@@ -1,6 +1,7 @@
 //! `cargo xtask compare --hot-keys`: payments to one merchant and other contended workloads, each as a ratio to its
 //! baseline from the same run.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -98,6 +99,7 @@ pub(super) fn measure(root: &Path, options: &Options) -> Result<Vec<Row>, String
             rows.push(Row { case, rates: Vec::new(), p99s_us: Vec::new(), failed: 0 });
         }
     }
+    let mut targets_loaded = BTreeSet::new();
     let deadline = steps::now() + DURATION_MAX;
     for round in 1..=ROUNDS_MAX {
         let began = steps::now();
@@ -110,7 +112,7 @@ pub(super) fn measure(root: &Path, options: &Options) -> Result<Vec<Row>, String
             );
             let cluster =
                 loaded.started.iter().find(|cluster| cluster.target == target).expect("it takes part");
-            let (keys, loads, seconds) = (ACCOUNTS, round == 1, SECONDS);
+            let (keys, loads, seconds) = (ACCOUNTS, targets_loaded.insert(target), SECONDS);
             let load =
                 Load { operation: workload, method, clients, keys, loads, seconds, ..load(options, cluster) };
             // `krita-bench` fails if the balances do not match the acknowledged payments.
