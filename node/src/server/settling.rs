@@ -36,23 +36,21 @@ pub(super) fn session_shard(id: &v1::RequestId, shard_count: u32) -> u32 {
 }
 
 /// Returns whether a write was applied; if not, it never will be. The request names a shard or a key of the write.
-/// `atomic` is whether the write was an atomic batch, if the client says so.
 pub(super) async fn settle<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
     request: v1::Settle,
-    atomic: Option<bool>,
     limit: Option<Duration>,
 ) -> Result<v1::SettleReply, Failure> {
     let shard_count = gateway.shard_count()?;
     let id = request.request_id.unwrap_or_default();
-    if request.shard != 0 || id.session == 0 || atomic == Some(false) {
+    if request.shard != 0 || id.session == 0 || request.atomic == Some(false) {
         return gateway.execute_within(caller, &request, limit).await;
     }
     check_key(&request.key)?;
     let deadline = gateway.deadline(request.timeout_ms, limit);
     let of_batch = v1::Settle { request_id: Some(atomic_id(id)), ..request.clone() };
-    if atomic == Some(true) {
+    if request.atomic == Some(true) {
         return settle_atomic(gateway, caller, &of_batch, shard_count, deadline).await;
     }
     let single = gateway.execute_within(caller, &request, limit).await;
@@ -136,8 +134,8 @@ mod tests {
             }
         }
         let key = key_on(session_shard(&atomic_id(ID), SHARD_COUNT) % SHARD_COUNT + 1);
-        let request = v1::Settle { key, request_id: Some(ID), ..Default::default() };
-        let result = settle(&server.gateway(), &server.admin(), request, Some(true), None).await;
+        let request = v1::Settle { key, request_id: Some(ID), atomic: Some(true), ..Default::default() };
+        let result = settle(&server.gateway(), &server.admin(), request, None).await;
         assert_eq!(server.backend.executed().len(), responses.len());
         result.map(|reply| reply.applied).map_err(|failure| failure.code)
     }

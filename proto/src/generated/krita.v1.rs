@@ -457,6 +457,9 @@ pub struct Settle {
     pub age_ms: u64,
     #[prost(uint32, tag = "5")]
     pub timeout_ms: u32,
+    /// Only over gRPC: whether the write was an atomic batch. If false, only the key's shard is asked.
+    #[prost(bool, optional, tag = "6")]
+    pub atomic: ::core::option::Option<bool>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SettleReply {

@@ -60,9 +60,9 @@ impl<R: Runtime> Call<R> {
             return Err(too_many_connections().into());
         }
         let admitted = self.gateway.authenticate(&self.headers, self.origin).await;
-        let (stranger, event) =
+        let (anonymous, event) =
             (Caller::Anonymous.at(self.origin), || AuditEvent::new(self.path.as_str(), ""));
-        Ok(self.gateway.auditor().record_if_denied(&stranger, event, admitted)?.at(self.origin))
+        Ok(self.gateway.auditor().record_if_denied(&anonymous, event, admitted)?.at(self.origin))
     }
 
     /// How long the caller still waits, less the time for an answer to get there: otherwise its own library would end

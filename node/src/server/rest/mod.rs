@@ -102,7 +102,7 @@ const DRAINED_BYTES_MAX: u64 = BODY_BYTES_MAX as u64;
 const DRAINED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The same for those who have shown no good token.
-const DRAINED_OF_STRANGERS_BYTES_MAX: u64 = 64 * 1024;
+const DRAINED_UNAUTHENTICATED_BYTES_MAX: u64 = 64 * 1024;
 
 /// Answers one request that is not gRPC.
 pub(crate) async fn serve<R: Runtime>(
@@ -127,8 +127,9 @@ pub(crate) async fn serve<R: Runtime>(
             true
         }
         Some(body) => {
-            let is_stranger = response.status() == StatusCode::UNAUTHORIZED;
-            let bytes_max = if is_stranger { DRAINED_OF_STRANGERS_BYTES_MAX } else { DRAINED_BYTES_MAX };
+            let is_unauthenticated = response.status() == StatusCode::UNAUTHORIZED;
+            let bytes_max =
+                if is_unauthenticated { DRAINED_UNAUTHENTICATED_BYTES_MAX } else { DRAINED_BYTES_MAX };
             drain(body, &head.headers, bytes_max).await
         }
         None => !matches!(response.status(), StatusCode::PAYLOAD_TOO_LARGE | StatusCode::REQUEST_TIMEOUT),
@@ -203,10 +204,10 @@ async fn answer_request<R: Runtime>(
     if origin.is_surplus && operation.access != Access::Open {
         return Err(too_many_connections().into());
     }
-    let stranger = Caller::Anonymous.at(origin);
-    gateway.auditor().record_if_denied(&stranger, || asked.event(), refuse_foreign_pages(&asked))?;
+    let anonymous = Caller::Anonymous.at(origin);
+    gateway.auditor().record_if_denied(&anonymous, || asked.event(), refuse_foreign_pages(&asked))?;
     let admitted = admit(gateway, operation, headers, origin).await;
-    let caller = gateway.auditor().record_if_denied(&stranger, || asked.event(), admitted)?.at(origin);
+    let caller = gateway.auditor().record_if_denied(&anonymous, || asked.event(), admitted)?.at(origin);
     let monitors = gateway.authorizer().authorize_everywhere(&caller, Rights::MONITOR);
     let may_monitor = monitors.is_ok();
     if operation.access == Access::Monitor {
@@ -298,8 +299,8 @@ async fn admit<R: Runtime>(
         Err(failure) => failure,
     };
     let shows_token = headers.contains_key(header::AUTHORIZATION) || headers.contains_key(TOKEN_HEADER);
-    let is_stranger = failure.code == ErrorCode::Unauthenticated && !shows_token;
-    match operation.access == Access::Open && is_stranger {
+    let is_unauthenticated = failure.code == ErrorCode::Unauthenticated && !shows_token;
+    match operation.access == Access::Open && is_unauthenticated {
         true => Ok(Caller::Anonymous),
         false => Err(failure),
     }
