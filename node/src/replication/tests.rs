@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Headroom, ShardId, value_checksum};
+use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_raft::{Body, Index, Message, ReplicaId, Round, Suspicion, Term};
@@ -17,11 +18,13 @@ use super::*;
 use crate::base::wire::{GroupMessage, Payload};
 use crate::context::messages::CoreMessage;
 use crate::context::testing::{self, Responses, TestContext};
+use crate::machine::command::{Condition, Operation, RequestId, WriteCommand};
 use crate::meta::driver::ShardAction;
 use crate::meta::order::Order;
 use crate::meta::{MetaState, NodeNumber, ShardNumber, replica_id};
 use crate::peers::cluster::Cluster;
 use crate::peers::room::Room;
+use crate::replica::applying::Applied;
 use crate::replica::request::{Action, KeyOperation};
 use crate::replica::{Replica, raft_time};
 use crate::replication::metadata::MetadataObserver;
@@ -77,18 +80,36 @@ impl Fixture {
         while let Some(mut ready) = replica.ready(self.context.runtime.now()) {
             self.replication.group_commit.append(replica, log, &mut ready);
         }
-        replica.apply();
+        match replica.apply() {
+            Applied::All | Applied::More => {}
+            Applied::Load { from, through } => {
+                self.replication.log_reader.load_to_apply(replica, from, through)
+            }
+            Applied::Wait(wanted) => self.replication.log_reader.fetch_to_apply(replica, wanted),
+        }
         self.replication.group_commit.start_write(log, 0);
     }
 
-    /// Makes the only replica of its group the leader, and applies its first entry.
-    async fn elect(&self) {
-        for _ in 0..4 {
+    /// Ticks and emits, each time until the I/O has completed.
+    async fn run_rounds(&self, rounds: usize) {
+        for _ in 0..rounds {
             self.replica(|replica| replica.raft_mut().tick(self.now()));
             self.emit();
             self.settle().await;
         }
+    }
+
+    /// Makes the only replica of its group the leader, and applies its first entry.
+    async fn elect(&self) {
+        self.run_rounds(4).await;
         assert!(self.replica(|replica| replica.is_leader() && replica.applied() == Index(1)));
+    }
+
+    /// Proposes a write on the leader, and applies it.
+    async fn write(&self, operation: Operation) {
+        let payload = Payload(WriteCommand::new(0, RequestId::default(), vec![operation]).unwrap().encode());
+        self.replica(|replica| replica.raft_mut().propose(self.now(), payload)).expect("it leads");
+        self.run_rounds(4).await;
     }
 
     fn error(&self) -> ErrorCode {
@@ -166,6 +187,26 @@ impl Fixture {
     fn checkpointed(&self) -> u64 {
         self.context.store().checkpoint_meta(ShardId(SHARD)).expect("the shard exists").applied.0
     }
+}
+
+#[test]
+fn replay_applies_an_add_whose_entry_and_counter_are_both_only_on_disk() {
+    run(1, async |node| {
+        node.elect().await;
+        node.write(Operation::put("k".into(), "40".into(), Condition::None)).await;
+        let meta = node.replica(|replica| replica.checkpoint_meta());
+        node.context.store().checkpoint(ShardId(SHARD), meta).await.unwrap();
+        node.write(Operation::add("k".into(), Addition::new(2, None, None))).await;
+
+        let store = node.context.store();
+        drop(node.context.replicas.serving_mut().take());
+        store.close().await;
+        node.context.serve(1).await;
+        node.run_rounds(12).await;
+
+        let slot = node.context.store().get(ShardId(SHARD), b"k").await.unwrap().unwrap();
+        assert_eq!(slot.inline_value(b"k"), Some(&b"42"[..]));
+    });
 }
 
 #[test]
