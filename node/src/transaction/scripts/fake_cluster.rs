@@ -42,6 +42,8 @@ const START_MS: u64 = 1_800_000_000_000;
 /// Reports an entry that a shard has applied.
 type Observer = Box<dyn Fn(u32, &WriteCommand, &Outcome)>;
 
+type Proposer = oneshot::Sender<Result<Outcome, Failure>>;
+
 pub(super) struct FakeCluster {
     pub(super) runtime: SimRuntime,
     shards: Vec<FakeShard>,
@@ -52,7 +54,7 @@ pub(super) struct FakeCluster {
 #[derive(Default)]
 pub(super) struct FakeShard {
     state: RefCell<ShardState>,
-    log: RefCell<VecDeque<(WriteCommand, oneshot::Sender<Result<Outcome, Failure>>)>>,
+    log: RefCell<VecDeque<(WriteCommand, Proposer)>>,
     /// It commits nothing, but still serves reads.
     pub(super) is_stalled: Cell<bool>,
     /// It neither sends nor receives requests.
