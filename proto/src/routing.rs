@@ -69,7 +69,7 @@ pub fn shard_of(key: &[u8], shard_count: u32) -> u32 {
     1 + (scaled >> 64) as u32
 }
 
-/// The key whose shard should coordinate a transaction: that of [`preferred_add_key`], else the start of the first
+/// The key whose shard should coordinate a transaction: that of the preferred add, else the start of the first
 /// range (transactions that scanned the same range then queue on one shard), else the first key.
 ///
 /// The choice depends only on the operations, so a retry reaches the session of the first attempt.
@@ -88,7 +88,7 @@ pub fn coordinator_key(operations: &[v1::Operation]) -> Option<&Bytes> {
 /// The key of the add that is most likely to be contended: the first with a positive delta and no bounds (a counter,
 /// or the payee of a transfer), else the first. The coordinator does not lock its keys, so adds to them do not
 /// serialize.
-pub fn preferred_add_key(operations: &[v1::Operation]) -> Option<&Bytes> {
+fn preferred_add_key(operations: &[v1::Operation]) -> Option<&Bytes> {
     let mut adds = operations.iter().filter_map(|operation| match &operation.operation {
         Some(Operation::Add(add)) => Some(add),
         _ => None,

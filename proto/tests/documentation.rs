@@ -144,7 +144,7 @@ fn the_golden_frames_are_what_they_say() {
         session: 0x1122_3344_5566_7788,
         sequence: 1,
         lowest_unacknowledged: 1,
-        register_until_ms: 0,
+        ..Default::default()
     };
     let put = v1::Put {
         key: "colour".into(),

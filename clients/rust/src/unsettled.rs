@@ -109,7 +109,7 @@ mod tests {
         let mut writes = UnsettledWrites::default();
         let write = |sequence| Unsettled {
             shard: 3,
-            id: v1::RequestId { session: 0xfeed, sequence, lowest_unacknowledged: 1, register_until_ms: 0 },
+            id: v1::RequestId { session: 0xfeed, sequence, lowest_unacknowledged: 1, ..Default::default() },
             sent_at: Clocks { steady: Moment(sequence), wall: Duration::ZERO },
         };
         let error = Error::new(ErrorCode::UnknownOutcome, "no answer");

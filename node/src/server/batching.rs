@@ -8,9 +8,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use krita_proto::batch::{Part, split_by_shard};
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
-use krita_proto::routing::{
-    BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key, preferred_add_key, shard_of,
-};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key, shard_of};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
@@ -85,14 +83,19 @@ async fn transact<R: Runtime>(
     shard_count: u32,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, request_id, timeout_ms, lock_owner, coordinator_key, .. } = request;
-    if !coordinator_key.is_empty() && gateway.feature() < CONTENTION_SINCE {
+    let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
+    if !coordinator_key.is_empty() && request_id.is_some_and(|id| !id.coordinate_by_key) {
+        return Err(Failure::invalid(
+            "the request id of a batch with a coordinator_key must have coordinate_by_key set",
+        ));
+    }
+    if request_id.is_some_and(|id| id.coordinate_by_key) && gateway.feature() < CONTENTION_SINCE {
         // An older node would send a retry or a settle to a different shard.
-        return Err(Failure::needs_upgrade("coordinator keys"));
+        return Err(Failure::needs_upgrade("request ids with coordinate_by_key"));
     }
     // A range has keys on all shards, which is reported as shard 0.
     let of_key = |operation: &v1::Operation| operation.key().map_or(0, |key| shard_of(key, shard_count));
     let shards: Vec<u32> = operations.iter().map(of_key).collect();
-    let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
     let shard = coordinator(&operations, &coordinator_key, request_id.as_ref(), shard_count);
     let request = v1::Transact { shard, operations, request_id, timeout_ms, lock_owner, trace: false };
     let results = gateway.execute_within(caller, &request, limit).await?.results;
@@ -106,20 +109,18 @@ async fn transact<R: Runtime>(
 }
 
 /// The shard that coordinates an atomic batch. It records the request id, so it depends only on the request: a retry on
-/// any node reaches the same shard. Requests that older releases accept keep the coordinator that those choose.
+/// any node reaches the same shard. By default a request id chooses the shard, so that settle can find it.
 fn coordinator(
     operations: &[v1::Operation],
     named_key: &Bytes,
     request_id: Option<&v1::RequestId>,
     shard_count: u32,
 ) -> u32 {
-    let of_key = |key: &Bytes| shard_of(key, shard_count);
-    let contended = Some(named_key).filter(|key| !key.is_empty()).or_else(|| preferred_add_key(operations));
-    contended
-        .map(of_key)
-        .or_else(|| request_id.map(|id| session_shard(id, shard_count)))
-        .or_else(|| coordinator_key(operations).map(of_key))
-        .expect("a validated batch has a key or a range")
+    if let Some(id) = request_id.filter(|id| !id.coordinate_by_key) {
+        return session_shard(id, shard_count);
+    }
+    let key = Some(named_key).filter(|key| !key.is_empty()).or_else(|| coordinator_key(operations));
+    shard_of(key.expect("a validated batch has a key or a range"), shard_count)
 }
 
 /// Executes one batch per shard.
@@ -333,22 +334,25 @@ mod tests {
         v1::RequestId { session, sequence: 1, ..Default::default() }
     }
 
+    fn id_by_key(session: u64) -> v1::RequestId {
+        v1::RequestId { coordinate_by_key: true, ..id(session) }
+    }
+
     #[test]
-    fn named_key_then_increment_coordinates_whatever_the_request_id() {
+    fn named_key_then_increment_coordinates_whatever_the_session() {
         let payment = [put_on(1), add_on(2, -5), add_on(3, 5)];
-        for id in (1..20).map(|session| Some(id(session))).chain([None]) {
+        for id in (1..20).map(|session| Some(id_by_key(session))).chain([None]) {
             assert_eq!(coordinator(&payment, &Bytes::new(), id.as_ref(), SHARD_COUNT), 3);
             assert_eq!(coordinator(&payment, &key_on(1), id.as_ref(), SHARD_COUNT), 1);
         }
     }
 
     #[test]
-    fn batch_without_adds_keeps_the_coordinator_of_older_releases() {
-        let puts = [put_on(2), put_on(1)];
-        assert_eq!(coordinator(&puts, &Bytes::new(), None, SHARD_COUNT), 2);
+    fn session_chooses_the_coordinator_by_default() {
+        let operations = [put_on(2), add_on(1, 5)];
         for session in 1..20_u64 {
             let expected = shard_of(&session.to_be_bytes(), SHARD_COUNT);
-            assert_eq!(coordinator(&puts, &Bytes::new(), Some(&id(session)), SHARD_COUNT), expected);
+            assert_eq!(coordinator(&operations, &Bytes::new(), Some(&id(session)), SHARD_COUNT), expected);
         }
     }
 
@@ -370,13 +374,14 @@ mod tests {
                 2
             );
             let [sent] = &server.backend.messages::<v1::Transact>()[..] else { panic!("not one request") };
-            assert_eq!((sent.shard, sent.request_id), (3, Some(atomic_id(id(7)))));
+            let id = atomic_id(id(7));
+            assert_eq!((sent.shard, sent.request_id), (session_shard(&id, SHARD_COUNT), Some(id)));
             assert_eq!(sent.lock_owner, lock_owner);
         });
     }
 
     #[test]
-    fn coordinator_key_is_rejected_while_older_nodes_may_remain() {
+    fn coordinator_key_is_rejected_if_a_settle_could_miss_its_shard() {
         run("", async |server| {
             let request = v1::KeyBatch {
                 operations: vec![put_on(1)],
@@ -384,8 +389,13 @@ mod tests {
                 coordinator_key: key_on(1),
                 ..Default::default()
             };
-            let failure = batch(&server.gateway(), &server.admin(), request, None).await.unwrap_err();
-            assert_eq!(failure.code, ErrorCode::NotReady);
+            for (id, code) in [(id(7), ErrorCode::InvalidArgument), (id_by_key(7), ErrorCode::NotReady)] {
+                let request = v1::KeyBatch { request_id: Some(id), ..request.clone() };
+                assert_eq!(
+                    batch(&server.gateway(), &server.admin(), request, None).await.unwrap_err().code,
+                    code
+                );
+            }
         });
     }
 

@@ -1,9 +1,9 @@
 //! Settles a write that came over HTTP: a single-key write or an atomic batch. The client names any one of its keys,
 //! and need not know which shard coordinated it.
 //!
-//! Only the coordinator records the outcome of an atomic batch. That is usually the shard of its session, but a batch
-//! with adds or a `coordinator_key` is coordinated by a key's shard, which the request id does not reveal. So "not
-//! applied" is certain only after every shard has said so.
+//! Only the coordinator records the outcome of an atomic batch. That is the shard of its session, unless the request
+//! id has `coordinate_by_key`. The id does not reveal that key, so "not applied" is then certain only after every shard
+//! has said so.
 
 use std::time::Duration;
 
@@ -36,21 +36,23 @@ pub(super) fn session_shard(id: &v1::RequestId, shard_count: u32) -> u32 {
 }
 
 /// Returns whether a write was applied; if not, it never will be. The request names a shard or a key of the write.
+/// `atomic` is whether the write was an atomic batch, if the client says so.
 pub(super) async fn settle<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
     request: v1::Settle,
+    atomic: Option<bool>,
     limit: Option<Duration>,
 ) -> Result<v1::SettleReply, Failure> {
     let shard_count = gateway.shard_count()?;
     let id = request.request_id.unwrap_or_default();
-    if request.shard != 0 || id.session == 0 || request.atomic == Some(false) {
+    if request.shard != 0 || id.session == 0 || atomic == Some(false) {
         return gateway.execute_within(caller, &request, limit).await;
     }
     check_key(&request.key)?;
     let deadline = gateway.deadline(request.timeout_ms, limit);
     let of_batch = v1::Settle { request_id: Some(atomic_id(id)), ..request.clone() };
-    if request.atomic == Some(true) {
+    if atomic == Some(true) {
         return settle_atomic(gateway, caller, &of_batch, shard_count, deadline).await;
     }
     let single = gateway.execute_within(caller, &request, limit).await;
@@ -80,9 +82,10 @@ async fn settle_atomic<R: Runtime>(
         let left = deadline.left(gateway.runtime())?;
         gateway.execute_within(caller, &v1::Settle { shard, ..request.clone() }, Some(left)).await
     };
-    let of_session = session_shard(&request.request_id.unwrap_or_default(), shard_count);
+    let id = request.request_id.unwrap_or_default();
+    let of_session = session_shard(&id, shard_count);
     let mut outcome = settle_on(caller, of_session).await;
-    if is_conclusive(&outcome) {
+    if is_conclusive(&outcome) || !id.coordinate_by_key {
         return outcome;
     }
     let of_key = shard_of(&request.key, shard_count);
@@ -119,8 +122,13 @@ mod tests {
     use super::*;
     use crate::server::testing::{SHARD_COUNT, TestServer, key_on, run};
 
-    const ID: v1::RequestId =
-        v1::RequestId { session: 7, sequence: 1, lowest_unacknowledged: 1, register_until_ms: 9 };
+    const ID: v1::RequestId = v1::RequestId {
+        session: 7,
+        sequence: 1,
+        lowest_unacknowledged: 1,
+        register_until_ms: 9,
+        coordinate_by_key: true,
+    };
 
     /// Settles an atomic batch. The shards respond in turn: whether they applied it, or with an error.
     async fn settle_with(
@@ -134,8 +142,8 @@ mod tests {
             }
         }
         let key = key_on(session_shard(&atomic_id(ID), SHARD_COUNT) % SHARD_COUNT + 1);
-        let request = v1::Settle { key, request_id: Some(ID), atomic: Some(true), ..Default::default() };
-        let result = settle(&server.gateway(), &server.admin(), request, None).await;
+        let request = v1::Settle { key, request_id: Some(ID), ..Default::default() };
+        let result = settle(&server.gateway(), &server.admin(), request, Some(true), None).await;
         assert_eq!(server.backend.executed().len(), responses.len());
         result.map(|reply| reply.applied).map_err(|failure| failure.code)
     }
@@ -145,6 +153,17 @@ mod tests {
         assert_eq!(atomic_id(ID).sequence, 1);
         assert_ne!(atomic_id(ID).session, ID.session);
         assert_ne!(atomic_id(v1::RequestId { session: ATOMIC, ..ID }).session, 0);
+    }
+
+    #[test]
+    fn only_the_shard_of_the_session_is_asked_by_default() {
+        run("", async |server| {
+            server.backend.respond(&v1::SettleReply::default());
+            let request_id = Some(v1::RequestId { coordinate_by_key: false, ..ID });
+            let request = v1::Settle { key: key_on(1), request_id, ..Default::default() };
+            let reply = settle(&server.gateway(), &server.admin(), request, Some(true), None).await;
+            assert_eq!((reply.unwrap().applied, server.backend.executed().len()), (false, 1));
+        });
     }
 
     #[test]

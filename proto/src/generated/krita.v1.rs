@@ -111,6 +111,10 @@ pub struct RequestId {
     /// or if this is 0, a request with an unknown session fails with UNKNOWN_OUTCOME and is not applied.
     #[prost(uint64, tag = "4")]
     pub register_until_ms: u64,
+    /// Only for an atomic batch over gRPC or REST: the shard of its busiest key coordinates it, as without a request id,
+    /// instead of a shard that follows from the session. Settle must then ask every shard.
+    #[prost(bool, tag = "5")]
+    pub coordinate_by_key: bool,
 }
 /// A precondition of a write. If it does not hold, the write fails with CONDITION_FAILED and nothing is applied.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -457,9 +461,6 @@ pub struct Settle {
     pub age_ms: u64,
     #[prost(uint32, tag = "5")]
     pub timeout_ms: u32,
-    /// Only over gRPC: whether the write was an atomic batch. If false, only the key's shard is asked.
-    #[prost(bool, optional, tag = "6")]
-    pub atomic: ::core::option::Option<bool>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SettleReply {
@@ -3065,7 +3066,7 @@ pub struct KeyBatch {
     pub lock_owner: ::core::option::Option<LockOwner>,
     /// With `atomic`: the key whose shard coordinates the transaction. It must be a key of the request, and the same in
     /// every retry. Name the most contended key, because the coordinator does not lock its keys. Empty = the node
-    /// chooses, and prefers an add.
+    /// chooses, and prefers an add. A request id must have `coordinate_by_key` set.
     #[prost(bytes = "bytes", tag = "8")]
     pub coordinator_key: ::prost::bytes::Bytes,
 }

@@ -189,7 +189,7 @@ fn request(kind: FrameKind, message: &impl Message) -> Vec<u8> {
 pub fn client_examples() -> Vec<Vec<u8>> {
     let key = || bytes::Bytes::from_static(b"here");
     let request_id =
-        Some(v1::RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, register_until_ms: 0 });
+        Some(v1::RequestId { session: 5, sequence: 1, lowest_unacknowledged: 1, ..Default::default() });
     let put = v1::OperationPut { key: key(), value: "1".into(), condition: None };
     let operation = v1::Operation { operation: Some(v1::operation::Operation::Put(put)) };
     let operations = vec![operation];

@@ -185,7 +185,13 @@ pub(super) async fn settle(alone: &mut Alone, id: v1::RequestId, age: Duration) 
 
 /// An id for the first write of a session, and the log time by which it can begin that one.
 pub(super) async fn first_of(session: u64, alone: &mut Alone) -> v1::RequestId {
-    let id = v1::RequestId { session, sequence: 1, lowest_unacknowledged: 1, register_until_ms: 1 };
+    let id = v1::RequestId {
+        session,
+        sequence: 1,
+        lowest_unacknowledged: 1,
+        register_until_ms: 1,
+        ..Default::default()
+    };
     match alone.link.call(&alone.runtime, &put_as(id), LIMIT).await {
         Err(Attempt::Refused(error)) if error.session_refused() => {
             v1::RequestId { register_until_ms: error.message.log_time_ms + 10_000, ..id }

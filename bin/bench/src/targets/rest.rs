@@ -193,10 +193,16 @@ impl KritaRest {
     /// Posts a write with safe retries. Returns false if a condition failed.
     async fn write_once(&self, worker: u32, path: &str, body: &Value) -> Result<bool, Problem> {
         let body = Bytes::from(body.to_string());
-        let attempt = async |RequestId { session, sequence, lowest_unacknowledged, register_until_ms }| {
+        let attempt = async |RequestId {
+                                 session,
+                                 sequence,
+                                 lowest_unacknowledged,
+                                 register_until_ms,
+                                 coordinate_by_key,
+                             }| {
             let id = format!(
                 "session={session:x}, sequence={sequence}, lowest_unacknowledged={lowest_unacknowledged}, \
-                 register_until_ms={register_until_ms}"
+                 register_until_ms={register_until_ms}, coordinate_by_key={coordinate_by_key}"
             );
             let post = http::Request::builder().method("POST").uri(path).header("krita-request-id", id);
             match self.send(worker, post.header("content-type", "application/json"), body.clone()).await {

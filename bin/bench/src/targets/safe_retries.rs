@@ -51,6 +51,7 @@ impl SafeRetries {
             lowest_unacknowledged: sequence,
             // Any write may be the session's first on its shard.
             register_until_ms: log_time_ms + learned_at.elapsed().as_millis() as u64 + REGISTRATION_MS,
+            coordinate_by_key: true,
         };
         let mut is_unknown = false;
         loop {

@@ -145,6 +145,7 @@ impl Sessions {
     pub fn request_id(&self, ticket: &Ticket) -> v1::RequestId {
         let current = self.current(ticket);
         v1::RequestId {
+            coordinate_by_key: false,
             session: ticket.session,
             sequence: ticket.sequence,
             lowest_unacknowledged: current

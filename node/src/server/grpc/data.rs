@@ -58,7 +58,7 @@ pub(super) async fn settle<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = only::<R, v1::Settle>(call, body, BODY_BYTES_MAX).await?;
-    let reply = settling::settle(&call.gateway, &caller, request, call.left()).await?;
+    let reply = settling::settle(&call.gateway, &caller, request, None, call.left()).await?;
     Ok(unary(frame(&reply)))
 }
 

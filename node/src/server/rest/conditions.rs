@@ -187,6 +187,13 @@ pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, R
             "sequence" => number(value).map(|sequence| id.sequence = sequence),
             "lowest_unacknowledged" => number(value).map(|lowest| id.lowest_unacknowledged = lowest),
             "register_until_ms" => number(value).map(|until| id.register_until_ms = until),
+            "coordinate_by_key" => {
+                let invalid = |_| {
+                    Refusal::invalid(format!("Krita-Request-Id: {name} must be true or false, not {value:?}"))
+                };
+                id.coordinate_by_key = value.parse().map_err(invalid)?;
+                continue;
+            }
             _ => return Err(Refusal::invalid(format!("Krita-Request-Id has an unknown field {name:?}"))),
         };
         if number.is_none() {
@@ -382,8 +389,13 @@ mod tests {
     #[test]
     fn request_ids_are_whole_or_refused() {
         let id = |text: &str| request_id(&headers(&[(REQUEST_ID_HEADER, text)]));
-        let expected =
-            v1::RequestId { session: 0x1f, sequence: 2, lowest_unacknowledged: 1, register_until_ms: 9 };
+        let expected = v1::RequestId {
+            session: 0x1f,
+            sequence: 2,
+            lowest_unacknowledged: 1,
+            register_until_ms: 9,
+            ..Default::default()
+        };
         assert_eq!(id("session=1F, sequence=2,register_until_ms=9").unwrap(), Some(expected));
         assert_eq!(request_id(&headers(&[])).unwrap(), None);
         for bad in [

@@ -233,11 +233,12 @@ pub(super) const REQUEST_ID: Parameter = Parameter {
     is_required: false,
     kind: Kind::Pattern(
         "^session=[0-9A-Fa-f]{1,16}, ?sequence=[1-9][0-9]{0,19}(, ?lowest_unacknowledged=[1-9][0-9]{0,19})?\
-         (, ?register_until_ms=[0-9]{1,20})?$",
+         (, ?register_until_ms=[0-9]{1,20})?(, ?coordinate_by_key=(true|false))?$",
         20,
     ),
     description: "Request id that makes a retried write apply only once: session=<hexadecimal>, sequence=<n>, \
-                  lowest_unacknowledged=<n>, register_until_ms=<log time>. See docs/develop/rest.md.",
+                  lowest_unacknowledged=<n>, register_until_ms=<log time>, coordinate_by_key=true. \
+                  See docs/develop/rest.md.",
 };
 const VERBOSE: Parameter = Parameter {
     name: "verbose",

@@ -106,10 +106,12 @@ pub(super) fn payment_is_one_request(nodes: &[Rest]) {
             { "add": { "key": "pay/shop", "delta": 5 } },
         ] })
     };
-    let id = request_id(&nodes[0], "add2");
+    let id = request_id(&nodes[0], "add2") + ", coordinate_by_key=true";
     for node in nodes {
         post_once(node, "/v1/batch", &id, &payment("pay/1")).expect(200);
     }
+    let settled = nodes[1].call("POST", "/v1/settle?key=pay/1", &[("Krita-Request-Id", &id)], b"");
+    assert_eq!(settled.expect(200).json()["applied"], true);
     assert_error(&post(&nodes[1], "/v1/batch", &payment("pay/1")), 412, "CONDITION_FAILED");
     post(&nodes[1], "/v1/batch", &payment("pay/2")).expect(200);
     let error = assert_error(&post(&nodes[2], "/v1/batch", &payment("pay/3")), 409, "OUT_OF_BOUNDS");
