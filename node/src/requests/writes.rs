@@ -92,29 +92,39 @@ impl<R: Runtime> Core<R> {
             });
             return;
         }
-        let _guard = match self.transactions.locks.acquire_for_write(shard, &write, deadline).await {
-            Ok(guard) => guard,
-            Err(failure) => return responder.fail(&failure),
+        // An earlier copy of the request may have been applied. Its outcome stands, whatever has happened to the keys.
+        let remembered = |write: &Write| {
+            self.replicas.inspect(shard, |replica| replica.remembered(write.request())).flatten()
         };
-        if write.operations.iter().any(KeyOperation::has_value_condition) {
-            let as_of = match self.barrier(shard, deadline).await {
-                Ok(as_of) => as_of,
-                Err(failure) => return responder.fail(&failure),
-            };
-            // If an earlier attempt was applied, its own change must not fail the condition now.
-            if let Some(outcome) =
-                self.replicas.inspect(shard, |replica| replica.remembered(write.request())).flatten()
-            {
-                self.replicas
-                    .with_replica(shard, |replica| replica.answer_remembered(&write, responder, &outcome));
-                return;
-            }
-            if let Err(failure) = self.resolve(shard, as_of, &mut write, deadline).await {
-                return responder.fail(&failure);
-            }
+        let guard = match remembered(&write) {
+            Some(_) => None,
+            None => Some(self.wait_and_resolve(shard, &mut write, deadline).await),
+        };
+        if let Some(outcome) = remembered(&write) {
+            self.replicas
+                .with_replica(shard, |replica| replica.answer_remembered(&write, responder, &outcome));
+            return;
+        }
+        if let Some(Err(failure)) = &guard {
+            return responder.fail(failure);
         }
         let stamp = self.stamp();
         self.replicas.with_replica(shard, |replica| replica.propose(stamp, write, deadline, responder));
+    }
+
+    /// Waits for the write's keys, and resolves its conditions on values. The guard holds the keys until it is dropped.
+    async fn wait_and_resolve(
+        &self,
+        shard: u32,
+        write: &mut Write,
+        deadline: Instant,
+    ) -> Result<impl Sized + use<R>, Failure> {
+        let guard = self.transactions.locks.acquire_for_write(shard, write, deadline).await?;
+        if write.operations.iter().any(KeyOperation::has_value_condition) {
+            let as_of = self.barrier(shard, deadline).await?;
+            self.resolve(shard, as_of, write, deadline).await?;
+        }
+        Ok(guard)
     }
 
     pub(crate) fn stamp(&self) -> Stamp {

@@ -15,10 +15,11 @@ use crate::base::failure::Failure;
 use crate::base::shares::LockShares;
 use crate::base::tenant::Tenant;
 use crate::machine::command::step::{Step, TransactionId};
-use crate::machine::command::{CONTENTION_SINCE, RANGES_SINCE, TRANSACTIONS_SINCE};
+use crate::machine::command::{CONTENTION_SINCE, RANGES_SINCE, RequestId, TRANSACTIONS_SINCE};
+use crate::machine::transactions::ATTEMPT_TTL_MS;
 use crate::metrics::transactions::AbortCause;
 use crate::replica::refusals::name_add_key;
-use crate::replica::request::Condition;
+use crate::replica::request::{ClientRequest, Condition};
 use crate::replica::responder::Responder;
 use crate::replica::transaction::Transaction;
 use crate::transaction::attempt::{Attempt, AttemptResult, IN_REQUEST, not_applied_if_read_only, result_of};
@@ -66,7 +67,7 @@ impl<H: Host> Coordinator<H> {
         self: Rc<Self>,
         tenant: Tenant,
         shard: u32,
-        transaction: Transaction,
+        mut transaction: Transaction,
         deadline: Instant,
         responder: Responder,
     ) {
@@ -74,6 +75,10 @@ impl<H: Host> Coordinator<H> {
             Ok(shard_count) => shard_count,
             Err(failure) => return responder.fail(&failure),
         };
+        if !transaction.changes_data() && !self.accepts_session(shard, transaction.request.id) {
+            // A rejected session would make the outcome unknown, and a read can be repeated without one.
+            transaction.request = ClientRequest::default();
+        }
         let request = Request { shard, transaction, deadline, shard_count, contended: RefCell::default() };
         if request.transaction.ranges.is_empty() {
             self.respond(&request, self.retry(&request).await, responder);
@@ -81,6 +86,12 @@ impl<H: Host> Coordinator<H> {
             let run = async |responder| self.respond(&request, self.run_in_order(&request).await, responder);
             within_share(&self.host, &self.lock_shares, tenant, deadline, responder, run).await;
         }
+    }
+
+    /// Whether the shard knows the session, or will still register it when an attempt is decided.
+    fn accepts_session(&self, shard: u32, id: RequestId) -> bool {
+        self.host.inspect(shard, |shard| shard.machine().sessions().knows(id.session)) == Some(true)
+            || id.register_until_ms > self.host.log_time_ms(shard) + ATTEMPT_TTL_MS
     }
 
     fn respond(&self, request: &Request, result: TransactResult, responder: Responder) {

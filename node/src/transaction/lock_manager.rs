@@ -20,7 +20,7 @@ use crate::replica::refusals::lock_timeout;
 use crate::replica::request::{Condition, KeyOperation, Write, request_id};
 use crate::replica::transaction::IfUndecided;
 use crate::transaction::host::{Host, HostExt as _, Shard};
-use crate::transaction::lock_queue::{Claims, LockQueue, Mode, Priority, QueueFull, State, Ticket};
+use crate::transaction::lock_queue::{Claims, LockQueue, Mode, Priority, State, Ticket};
 use crate::transaction::resolver::{ASK_AFTER, IN_DOUBT_AFTER, Resolver};
 use crate::transaction::seniority::{Retried, Seniority};
 
@@ -170,6 +170,10 @@ impl<H: Host> LockManager<H> {
             if time_left.is_zero() || (holding.is_some() && state == State::Parked) {
                 return Err(WaitError::Blocked { index, holder });
             }
+            if waiting.is_none() && self.with_queue(shard, |queue| queue.has_too_many_waiters()) == Some(true)
+            {
+                return Err(queue_full().into());
+            }
             guard.waited_for.get_or_insert(index);
             guard.set_state(state);
             waiting.get_or_insert_with(|| WaitTimer::start(&self.host));
@@ -194,13 +198,13 @@ impl<H: Host> LockManager<H> {
         priority: Priority,
         claims: Rc<Claims>,
     ) -> Result<Guard<H>, Failure> {
-        let wake = Notify::new();
-        match self.queues.borrow_mut().entry(shard).or_default().insert(priority, claims, wake.clone()) {
-            Ok(ticket) => Ok(Guard { manager: self.clone(), shard, ticket, wake, waited_for: None }),
-            Err(QueueFull) => {
-                Err(Failure::overloaded("too many requests are waiting for locks; nothing was applied"))
-            }
+        if self.with_queue(shard, |queue| queue.has_capacity_for(&claims)) == Some(false) {
+            return Err(queue_full());
         }
+        let wake = Notify::new();
+        let ticket =
+            self.queues.borrow_mut().entry(shard).or_default().insert(priority, claims, wake.clone());
+        Ok(Guard { manager: self.clone(), shard, ticket, wake, waited_for: None })
     }
 
     /// Finds the entry's obstacle, or the reason why it must not wait.
@@ -340,6 +344,10 @@ impl From<Failure> for WaitError {
     fn from(failure: Failure) -> Self {
         Self::Failed(failure)
     }
+}
+
+fn queue_full() -> Failure {
+    Failure::overloaded("too many requests are waiting for locks; nothing was applied")
 }
 
 /// The error for an attempt that lost to another transaction.

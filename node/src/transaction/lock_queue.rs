@@ -15,9 +15,13 @@ use krita_runtime::{Instant, Notify};
 
 use crate::machine::command::step::KeyRange;
 
-/// The most entries in one queue, and the most of them with ranges, which every write must check.
-const ENTRIES_MAX: usize = 4_096;
-const RANGE_ENTRIES_MAX: usize = 256;
+/// The most requests that wait on one shard, and the most advisory locks. A request that need not wait is never
+/// rejected, so one busy key does not affect the others.
+const WAITERS_MAX: usize = 4_096;
+const LEASES_MAX: usize = 4_096;
+
+/// The most ranges of advisory locks, and separately of prepares. Every write checks all of them.
+const RANGES_MAX: usize = 1_024;
 
 /// The age of a transaction. The lower value is older and goes first. Entries with equal priority belong to one
 /// transaction and never block each other.
@@ -72,7 +76,8 @@ impl Mode {
     }
 }
 
-/// The keys and ranges of one request. An *index* counts the keys first and then the ranges.
+/// The keys and ranges of one request. An *index* counts the keys first and then the ranges. Either all modes are
+/// advisory, or none is.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Claims {
     /// Distinct.
@@ -80,7 +85,14 @@ pub(super) struct Claims {
     pub(super) ranges: Vec<(KeyRange, Mode)>,
 }
 
-/// Where an entry is in its life.
+impl Claims {
+    fn is_advisory(&self) -> bool {
+        let first = self.keys.first().map(|(_, mode)| mode).or(self.ranges.first().map(|(_, mode)| mode));
+        matches!(first, Some(Mode::Shared | Mode::Exclusive))
+    }
+}
+
+/// The state of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
     /// It waits for another entry.
@@ -107,17 +119,49 @@ struct Entry {
     wake: Notify,
 }
 
-/// The queue is at its limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct QueueFull;
+/// The entries that claim each key.
+#[derive(Default)]
+struct KeyIndex(BTreeMap<(Bytes, Ticket), Mode>);
+
+impl KeyIndex {
+    fn insert(&mut self, ticket: Ticket, claims: &Claims) {
+        self.0.extend(claims.keys.iter().map(|(key, mode)| ((key.clone(), ticket), *mode)));
+    }
+
+    fn remove(&mut self, ticket: Ticket, claims: &Claims) {
+        for (key, _) in &claims.keys {
+            self.0.remove(&(key.clone(), ticket));
+        }
+    }
+
+    /// Oldest first.
+    fn claims_on(&self, key: &Bytes) -> impl Iterator<Item = (Ticket, Mode)> {
+        let claims = self.0.range((key.clone(), Ticket::FIRST)..=(key.clone(), Ticket::LAST));
+        claims.map(|((_, ticket), mode)| (*ticket, *mode))
+    }
+
+    fn conflicts_on(&self, key: &Bytes, mode: Mode) -> impl Iterator<Item = Ticket> {
+        self.claims_on(key).filter(move |(_, claimed)| claimed.conflicts_with(mode)).map(|(ticket, _)| ticket)
+    }
+
+    fn conflicts_within(&self, range: &KeyRange, mode: Mode) -> impl Iterator<Item = Ticket> {
+        let from_start = self.0.range((range.start.clone(), Ticket::FIRST)..);
+        let within = from_start.take_while(|((key, _), _)| range.contains(key));
+        within.filter(move |(_, claimed)| claimed.conflicts_with(mode)).map(|((_, ticket), _)| *ticket)
+    }
+}
 
 #[derive(Default)]
 pub(super) struct LockQueue {
     entries: BTreeMap<Ticket, Entry>,
-    /// The key claims of `entries`.
-    by_key: BTreeMap<(Bytes, Ticket), Mode>,
+    /// The key claims of `entries`. Those of parked entries are apart, so that thousands of them cost the others nothing.
+    by_key: KeyIndex,
+    parked_by_key: KeyIndex,
     /// The entries that claim ranges.
     with_ranges: BTreeSet<Ticket>,
+    /// The number of entries that wait, and of advisory locks, granted or not.
+    waiting: usize,
+    advisory: usize,
     arrivals: u64,
 }
 
@@ -126,35 +170,55 @@ impl LockQueue {
         self.entries.is_empty()
     }
 
-    /// Adds a queued entry. `wake` is notified when it may be able to proceed, or has been removed.
-    pub(super) fn insert(
-        &mut self,
-        priority: Priority,
-        claims: Rc<Claims>,
-        wake: Notify,
-    ) -> Result<Ticket, QueueFull> {
-        let has_ranges = !claims.ranges.is_empty();
-        if self.entries.len() >= ENTRIES_MAX || (has_ranges && self.with_ranges.len() >= RANGE_ENTRIES_MAX) {
-            return Err(QueueFull);
-        }
+    /// Whether an entry with these claims fits.
+    pub(super) fn has_capacity_for(&self, claims: &Claims) -> bool {
+        let is_advisory = claims.is_advisory();
+        let ranges = || {
+            let others = self.with_ranges.iter().map(|ticket| &self.entries[ticket].claims);
+            others
+                .filter(|other| other.is_advisory() == is_advisory)
+                .map(|other| other.ranges.len())
+                .sum::<usize>()
+        };
+        (!is_advisory || self.advisory < LEASES_MAX)
+            && (claims.ranges.is_empty() || ranges() + claims.ranges.len() <= RANGES_MAX)
+    }
+
+    /// Whether more entries wait than may, so that the newest must leave.
+    pub(super) fn has_too_many_waiters(&self) -> bool {
+        self.waiting > WAITERS_MAX
+    }
+
+    /// Adds a queued entry. `wake` is notified when it may be able to proceed.
+    pub(super) fn insert(&mut self, priority: Priority, claims: Rc<Claims>, wake: Notify) -> Ticket {
         self.arrivals += 1;
         let ticket = Ticket { priority, arrival: self.arrivals };
-        self.by_key.extend(claims.keys.iter().map(|(key, mode)| ((key.clone(), ticket), *mode)));
-        if has_ranges {
+        self.by_key.insert(ticket, &claims);
+        if !claims.ranges.is_empty() {
             self.with_ranges.insert(ticket);
         }
+        self.waiting += 1;
+        self.advisory += usize::from(claims.is_advisory());
         self.entries.insert(ticket, Entry { claims, state: State::Queued, wake });
-        Ok(ticket)
+        ticket
     }
 
     /// Removes an entry, and wakes the entries that it was the last to block.
     pub(super) fn remove(&mut self, ticket: Ticket) {
-        let Some(entry) = self.entries.remove(&ticket) else { return };
-        for (key, _) in &entry.claims.keys {
-            self.by_key.remove(&(key.clone(), ticket));
-        }
+        let Some(Entry { claims, state, .. }) = self.entries.remove(&ticket) else { return };
+        self.waiting -= usize::from(state.is_waiting());
+        self.advisory -= usize::from(claims.is_advisory());
         self.with_ranges.remove(&ticket);
-        self.wake_unblocked(&entry.claims);
+        if state == State::Parked {
+            return self.parked_by_key.remove(ticket, &claims);
+        }
+        self.by_key.remove(ticket, &claims);
+        self.wake_unblocked(&claims);
+    }
+
+    /// The priority of an owner that has an entry.
+    pub(super) fn priority_of(&self, owner: u64) -> Option<Priority> {
+        self.entries.keys().map(|ticket| ticket.priority).find(|priority| priority.id == owner)
     }
 
     pub(super) fn state(&self, ticket: Ticket) -> Option<State> {
@@ -164,9 +228,15 @@ impl LockQueue {
     pub(super) fn set_state(&mut self, ticket: Ticket, state: State) {
         let Some(entry) = self.entries.get_mut(&ticket) else { return };
         let before = std::mem::replace(&mut entry.state, state);
+        self.waiting = self.waiting + usize::from(state.is_waiting()) - usize::from(before.is_waiting());
+        let claims = entry.claims.clone();
         if state == State::Parked && before != State::Parked {
-            let claims = entry.claims.clone();
+            self.by_key.remove(ticket, &claims);
+            self.parked_by_key.insert(ticket, &claims);
             self.wake_unblocked(&claims);
+        } else if state != State::Parked && before == State::Parked {
+            self.parked_by_key.remove(ticket, &claims);
+            self.by_key.insert(ticket, &claims);
         }
     }
 
@@ -215,27 +285,32 @@ impl LockQueue {
 
     /// The number of waiting entries that conflict with these claims.
     pub(super) fn waiters_for(&self, claims: &Claims) -> usize {
-        let waiting = self.conflicts(claims).filter(|(_, ticket)| self.entries[ticket].state.is_waiting());
-        waiting.map(|(_, ticket)| ticket).collect::<BTreeSet<_>>().len()
+        let mut tickets: BTreeSet<Ticket> = self.conflicts(claims).map(|(_, ticket)| ticket).collect();
+        tickets
+            .extend(claims.keys.iter().flat_map(|(key, mode)| self.parked_by_key.conflicts_on(key, *mode)));
+        tickets.extend(
+            claims.ranges.iter().flat_map(|(range, mode)| self.parked_by_key.conflicts_within(range, *mode)),
+        );
+        tickets.iter().filter(|ticket| self.entries[ticket].state.is_waiting()).count()
     }
 
     fn wake_unblocked(&self, released: &Claims) {
         let mut candidates = BTreeSet::new();
         for (key, mode) in &released.keys {
-            for (ticket, claimed) in self.claims_on(key) {
+            for (ticket, claimed) in self.by_key.claims_on(key) {
                 let state = self.entries[&ticket].state;
                 if state == State::Queued && claimed.conflicts_with(*mode) {
                     candidates.insert(ticket);
                 }
                 // It blocks everything after it, so a long queue drains in linear time.
-                if claimed == Mode::Write && state != State::Parked {
+                if claimed == Mode::Write {
                     break;
                 }
             }
             candidates.extend(self.range_conflicts_with_key(key, *mode));
         }
         for (range, mode) in &released.ranges {
-            candidates.extend(self.key_conflicts_with_range(range, *mode));
+            candidates.extend(self.by_key.conflicts_within(range, *mode));
         }
         for ticket in candidates {
             let entry = &self.entries[&ticket];
@@ -252,19 +327,12 @@ impl LockQueue {
             .flat_map(|(index, (key, mode))| self.key_conflicts(key, *mode).map(move |other| (index, other)));
         let of_ranges = (claims.keys.len()..).zip(&claims.ranges);
         of_keys.chain(of_ranges.flat_map(|(index, (range, mode))| {
-            self.key_conflicts_with_range(range, *mode).map(move |other| (index, other))
+            self.by_key.conflicts_within(range, *mode).map(move |other| (index, other))
         }))
     }
 
     fn key_conflicts(&self, key: &Bytes, mode: Mode) -> impl Iterator<Item = Ticket> {
-        let conflicting = self.claims_on(key).filter(move |(_, claimed)| claimed.conflicts_with(mode));
-        conflicting.map(|(ticket, _)| ticket).chain(self.range_conflicts_with_key(key, mode))
-    }
-
-    /// Oldest first.
-    fn claims_on(&self, key: &Bytes) -> impl Iterator<Item = (Ticket, Mode)> {
-        let claims = self.by_key.range((key.clone(), Ticket::FIRST)..=(key.clone(), Ticket::LAST));
-        claims.map(|((_, ticket), mode)| (*ticket, *mode))
+        self.by_key.conflicts_on(key, mode).chain(self.range_conflicts_with_key(key, mode))
     }
 
     fn range_conflicts_with_key(&self, key: &[u8], mode: Mode) -> impl Iterator<Item = Ticket> {
@@ -272,12 +340,6 @@ impl LockQueue {
             let ranges = &self.entries[ticket].claims.ranges;
             ranges.iter().any(|(range, claimed)| claimed.conflicts_with(mode) && range.contains(key))
         })
-    }
-
-    fn key_conflicts_with_range(&self, range: &KeyRange, mode: Mode) -> impl Iterator<Item = Ticket> {
-        let from_start = self.by_key.range((range.start.clone(), Ticket::FIRST)..);
-        let within = from_start.take_while(|((key, _), _)| range.contains(key));
-        within.filter(move |(_, claimed)| claimed.conflicts_with(mode)).map(|((_, ticket), _)| *ticket)
     }
 }
 
@@ -302,7 +364,7 @@ mod tests {
 
     fn enqueue(queue: &mut LockQueue, priority: Priority, claims: Claims) -> Waiter {
         let wake = Notify::new();
-        Waiter { ticket: queue.insert(priority, Rc::new(claims), wake.clone()).unwrap(), wake }
+        Waiter { ticket: queue.insert(priority, Rc::new(claims), wake.clone()), wake }
     }
 
     fn began(began_ms: u64) -> Priority {
@@ -411,10 +473,29 @@ mod tests {
     }
 
     #[test]
-    fn queue_is_bounded() {
+    fn only_waiting_entries_count_towards_the_limit_of_waiters() {
         let mut queue = LockQueue::default();
-        let mut insert = || queue.insert(began(1), Rc::default(), Notify::new());
-        assert!((0..ENTRIES_MAX).all(|_| insert().is_ok()));
-        assert_eq!(insert(), Err(QueueFull));
+        let waiters: Vec<_> =
+            (0..=WAITERS_MAX).map(|_| enqueue(&mut queue, began(1), keys(&["a"], Mode::Write))).collect();
+        assert!(queue.has_too_many_waiters() && queue.has_capacity_for(&keys(&["b"], Mode::Write)));
+        queue.set_state(waiters[0].ticket, State::Running);
+        assert!(!queue.has_too_many_waiters());
+    }
+
+    #[test]
+    fn advisory_locks_do_not_use_the_capacity_of_prepares() {
+        let mut queue = LockQueue::default();
+        let ranges =
+            |count, mode| Claims { keys: Vec::new(), ranges: vec![(KeyRange::default(), mode); count] };
+        enqueue(&mut queue, began(1), ranges(RANGES_MAX, Mode::Shared));
+        assert!(
+            !queue.has_capacity_for(&ranges(1, Mode::Shared))
+                && queue.has_capacity_for(&ranges(1, Mode::Read))
+        );
+        (1..LEASES_MAX).for_each(|_| drop(enqueue(&mut queue, began(1), keys(&["a"], Mode::Shared))));
+        assert!(
+            !queue.has_capacity_for(&keys(&["b"], Mode::Shared))
+                && queue.has_capacity_for(&keys(&["b"], Mode::Write))
+        );
     }
 }

@@ -49,19 +49,16 @@ impl<H: Host> ReadForUpdate<H> {
             self.locks.release(shard, Priority { began_ms: request.owner.began_ms, id: request.owner.id });
             return responder.message(&v1::BatchReply::default());
         }
-        if self.host.feature() < CONTENTION_SINCE {
-            // A coordinator of an older release would not pass on the owner, so the commit would wait for its own lock.
-            return match self.read(shard, &request, deadline).await {
-                Ok(reply) => responder.message(&reply),
-                Err(failure) => responder.fail(&failure),
-            };
-        }
-        let bytes = memory_of(&request);
-        if self.lock_bytes.get() + bytes > LOCK_BYTES_MAX {
-            return responder.fail(&Failure::overloaded("too many keys are locked for update on this node"));
+        let (bytes, claims) = (memory_of(&request), claims_of(&request));
+        let fits = self.lock_bytes.get() + bytes <= LOCK_BYTES_MAX
+            && self.locks.with_queue(shard, |queue| queue.has_capacity_for(&claims)) != Some(false);
+        // A coordinator of an older release would not pass on the owner, so the commit would wait for its own lock.
+        // Without the locks, the transaction is optimistic but still correct.
+        if !fits || self.host.feature() < CONTENTION_SINCE {
+            return responder.result(self.read(shard, &request, deadline).await);
         }
         self.lock_bytes.set(self.lock_bytes.get() + bytes);
-        match self.lock_and_read(shard, request, deadline).await {
+        match self.lock_and_read(shard, request, claims, deadline).await {
             // A client that has disconnected cannot use the locks.
             Ok(_) if !responder.is_wanted() => {}
             Ok((guard, reply)) => {
@@ -77,19 +74,22 @@ impl<H: Host> ReadForUpdate<H> {
         &self,
         shard: u32,
         request: LockRequest,
+        claims: Claims,
         deadline: Instant,
     ) -> Result<(Guard<H>, v1::BatchReply), Failure> {
         let v1::LockOwner { began_ms, id } = request.owner;
         let retried = (began_ms == 0 && id != 0).then_some(Retried::ReadForUpdate { owner: id });
-        let priority = Priority {
+        // If the response to an earlier copy was lost, the request must not wait for its own locks.
+        let earlier =
+            retried.and_then(|_| self.locks.with_queue(shard, |queue| queue.priority_of(id)).flatten());
+        let priority = earlier.unwrap_or_else(|| Priority {
             began_ms: if began_ms == 0 {
                 self.locks.seniority().resume(retried, self.host.clock_ms())
             } else {
                 began_ms
             },
             id: if id == 0 { self.host.runtime().random_u64().max(1) } else { id },
-        };
-        let claims = claims_of(&request);
+        });
         let wanted = Request { shard, priority, claims, conditions: &[], holding: None, deadline };
         let guard = self.locks.acquire(wanted).await.map_err(|error| {
             self.locks.seniority().suspend(retried, priority.began_ms);
