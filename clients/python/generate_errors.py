@@ -103,6 +103,17 @@ CONDITION = '''
         self.current_version = current_version
         #: The zero-based index of the failed operation in a batch.
         self.operation = operation
+
+
+class WriteConditionFailed(ConditionFailed):
+    """The condition of a put or delete in a transaction did not hold. Contention never causes this error."""
+
+    def __init__(
+        self, message: str = "", *, retry_after: float | None = None, current_version: int = 0, key: bytes = b""
+    ) -> None:
+        super().__init__(message, retry_after=retry_after, current_version=current_version)
+        #: The key of the write.
+        self.key = cast("Data", key)
 '''
 
 ADD = '''
@@ -119,6 +130,8 @@ ADD = '''
 UNKNOWN = '''
     #: The client that sent the write, if it is a synchronous client.
     client: Any = None
+    #: The session and the sequence number that identify the write.
+    write_id: tuple[int, int] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The error may go to another process, the client may not.
@@ -166,15 +179,26 @@ BY_CODE: dict[int, type[KritaError]] = {
 
 
 def _from_code(
-    code: int, message: str, retry_after: float | None, current_version: int, operation: int, key: bytes = b""
+    code: int,
+    message: str,
+    retry_after: float | None,
+    current_version: int,
+    operation: int,
+    key: bytes = b"",
+    write_id: tuple[int, int] | None = None,
 ) -> KritaError:
     """Creates the exception for an error of the native client."""
     error_class = BY_CODE.get(code, @LAST@)
+    if error_class is ConditionFailed and key:
+        return WriteConditionFailed(message, retry_after=retry_after, current_version=current_version, key=key)
     if issubclass(error_class, ConditionFailed):
         return error_class(message, retry_after=retry_after, current_version=current_version, operation=operation)
     if issubclass(error_class, AddFailed):
         return error_class(message, retry_after=retry_after, key=key, operation=operation)
-    return error_class(message, retry_after=retry_after)
+    error = error_class(message, retry_after=retry_after)
+    if isinstance(error, OutcomeUnknown):
+        error.write_id = write_id
+    return error
 '''
 
 
@@ -222,7 +246,7 @@ def generate() -> str:
     for row in rows:
         if row[4] == "Condition":
             classes += [row_class(row, "NotApplied"), CONDITION]
-            tree.append(f"     |    +-- {class_name(row[1])}")
+            tree += [f"     |    +-- {class_name(row[1])}", "     |    |    +-- WriteConditionFailed"]
         elif row[4] == "Snapshot":
             classes.append(row_class(row, "NotApplied"))
             tree.append(f"     |    +-- {class_name(row[1])}")

@@ -15,9 +15,10 @@ import threading
 import time
 from functools import partial
 
-from kritaclient import KritaClient, NotApplied, OutcomeUnknown, OutOfBounds, Transaction
+from kritaclient import KritaClient, NotApplied, OutcomeUnknown, OutOfBounds, Transaction, WriteConditionFailed
 
 ACCOUNTS = [f"ledger/{name}" for name in ("ann", "bob", "eve", "joe", "kim", "lea", "max", "zoe")]
+RECEIPT = "ledger/opened"
 COINS = 1000
 THREADS = 16
 
@@ -26,6 +27,12 @@ def open_accounts(t: Transaction) -> None:
     """Gives every account the same opening balance."""
     for account in ACCOUNTS:
         t.put(account, str(COINS))
+
+
+def open_accounts_once(t: Transaction) -> None:
+    """Opens the accounts, unless an earlier call has. The receipt makes the call safe to repeat."""
+    open_accounts(t)
+    t.put(RECEIPT, "opened", if_version=0)
 
 
 def pay(t: Transaction, payer: str, payee: str, amount: int) -> None:
@@ -40,9 +47,9 @@ def report(t: Transaction) -> int:
 
 
 def close_accounts(t: Transaction) -> None:
-    """Deletes all accounts."""
-    for account in ACCOUNTS:
-        t.delete(account)
+    """Deletes all accounts and the receipt."""
+    for key in [*ACCOUNTS, RECEIPT]:
+        t.delete(key)
 
 
 def main() -> None:
@@ -52,7 +59,11 @@ def main() -> None:
     until = time.monotonic() + parser.parse_args().seconds
     payments = [0] * THREADS
     with KritaClient(timeout=30.0) as client:
-        client.transact(open_accounts)
+        try:
+            client.transact(open_accounts_once)
+        except WriteConditionFailed:
+            # Its base class, ConditionFailed, would also catch a timeout, after which the accounts do not exist.
+            print("continuing with the accounts of an interrupted run")
 
         def work(number: int) -> None:
             while time.monotonic() < until:

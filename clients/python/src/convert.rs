@@ -175,12 +175,22 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
     let retry_after = detail.retry_after.map(|pause| pause.as_secs_f64());
     let (current_version, operation, key) = match error {
         Error::ConditionFailed { current_version, operation, .. } => (*current_version, *operation, &[][..]),
+        Error::WriteConditionFailed { key, current_version, .. } => (*current_version, 0, &key[..]),
         Error::AddFailed { key, operation, .. } => (0, *operation, &key[..]),
         _others => (0, 0, &[][..]),
     };
     static DATA: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     let key = of_package(py, &DATA, "kritaclient._values", "Data")?.call1((PyBytes::new(py, key),))?;
-    make.call1((detail.code as u32, detail.message.as_str(), retry_after, current_version, operation, key))
+    let write_id = error.write_id().map(|id| (id.session, id.sequence));
+    make.call1((
+        detail.code as u32,
+        detail.message.as_str(),
+        retry_after,
+        current_version,
+        operation,
+        key,
+        write_id,
+    ))
 }
 
 fn result_or_exception<T>(

@@ -225,12 +225,25 @@ impl Handle {
         })
     }
 
-    /// Makes final how the write ended whose error says this. Gives whether it was applied.
-    fn settle(&self, py: Python<'_>, message: String, timeout: Option<f64>) -> PyResult<Call> {
+    /// Resolves an unknown outcome, and returns whether the write was applied. The message identifies the write only
+    /// if the caller rebuilt the exception without its id.
+    fn settle(
+        &self,
+        py: Python<'_>,
+        write_id: Option<(u64, u64)>,
+        message: String,
+        timeout: Option<f64>,
+    ) -> PyResult<Call> {
         let timeout = duration(timeout)?;
-        let error = Error::new(ErrorCode::UnknownOutcome, message);
         self.call(py, move |client| async move {
-            with_timeout(client, timeout).settle(&error).await.map(Reply::Settled)
+            let client = with_timeout(client, timeout);
+            let settled = match write_id {
+                Some((session, sequence)) => {
+                    client.settle_write(kritaclient::WriteId { session, sequence }).await
+                }
+                None => client.settle(&Error::new(ErrorCode::UnknownOutcome, message)).await,
+            };
+            settled.map(Reply::Settled)
         })
     }
 

@@ -22,6 +22,7 @@ from kritaclient import (
     Put,
     RequestError,
     Transaction,
+    WriteConditionFailed,
 )
 
 
@@ -91,8 +92,9 @@ def test_failed_condition_is_not_retried(client: KritaClient, prefix: str) -> No
         t.put(prefix + "receipt", "paid", if_version=0)
 
     client.transact(pay)
-    with pytest.raises(ConditionFailed, match="receipt"):
+    with pytest.raises(ConditionFailed, match="receipt") as failed:
         client.transact(pay)
+    assert isinstance(failed.value, WriteConditionFailed) and failed.value.key == prefix + "receipt"
     assert len(runs) == 2 and client.get(prefix + "shop") == "5"
 
 

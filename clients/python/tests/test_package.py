@@ -29,6 +29,7 @@ def test_every_row_of_the_table_has_its_class() -> None:
         assert (found.code, found.name, found.exit_code) == (number, name, exit_code)
         assert (found.retryable, found.advice, found.retry_after) == (retryable, advice, 1.5)
         assert str(found) == f"{name}: why" and isinstance(found, KritaError)
+        assert not isinstance(found, errors.WriteConditionFailed)
         assert isinstance(found, NotApplied) == (category != "Unknown")
         assert isinstance(found, OutcomeUnknown) == (name == "UNKNOWN_OUTCOME")
     assert isinstance(errors._from_code(9999, "of a newer server", None, 0, 0), errors.Internal)

@@ -285,6 +285,8 @@ def test_an_unknown_outcome_is_made_final(client: KritaClient, prefix: str) -> N
         try:
             client.put(key, "v", timeout=0.002)
         except OutcomeUnknown as error:
+            assert error.write_id is not None
+            error.message = "reworded by the caller"
             was_applied = error.settle(timeout=20)
             assert was_applied == client.settle(error) == (client.get(key) is not None)
             elsewhere = pickle.loads(pickle.dumps(error))

@@ -257,6 +257,11 @@ impl Client {
         self.runtime.block_on(self.client.add_with(add))
     }
 
+    /// See [`crate::Client::settle_write`].
+    pub fn settle_write(&self, id: crate::WriteId) -> Result<Option<u64>> {
+        self.runtime.block_on(self.client.settle_write(id))
+    }
+
     /// See [`crate::Client::batch`].
     pub fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
         self.runtime.block_on(self.client.batch(operations))
@@ -269,6 +274,8 @@ impl Client {
 
     /// See [`crate::Client::transact`].
     pub fn transact<T>(&self, mut body: impl FnMut(&mut Transaction) -> Result<T>) -> Result<T> {
+        // `body` may spawn tasks and create timers.
+        let _entered = self.runtime.enter();
         let mut transaction = crate::Transaction::begin(&self.client);
         loop {
             let mut attempt = Transaction { transaction, runtime: self.runtime.clone() };
@@ -455,5 +462,22 @@ impl Client {
     /// See [`crate::Client::health`].
     pub fn health(&self) -> Result<Vec<MemberHealth>> {
         self.runtime.block_on(self.client.health())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transaction_body_can_spawn_tasks() {
+        // An empty transaction sends no request.
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut options = Options::new("test", [silent.local_addr().unwrap().to_string()]);
+        options.security = crate::Security::Insecure;
+        let runtime = Runtime::new().unwrap();
+        let client = runtime.block_on(async { crate::Client::new(options) }).unwrap();
+        let client = Client { client, runtime: Arc::new(Threads(Some(runtime))) };
+        assert_eq!(client.transact(|_| Ok(tokio::spawn(async {}))).map(drop), Ok(()));
     }
 }

@@ -222,13 +222,22 @@ impl Client {
     /// [`Error::UnknownOutcome`] if the outcome still cannot be determined; pass that error to `settle` to try again.
     /// [`Error::InvalidRequest`] if `error` is not an unknown outcome.
     pub async fn settle(&self, error: &Error) -> Result<Option<u64>> {
-        let Error::UnknownOutcome(detail) = error else {
+        if !matches!(error, Error::UnknownOutcome(_)) {
             return Err(Error::invalid(
                 "cannot settle this error: only UNKNOWN_OUTCOME errors can be settled",
             ));
-        };
+        }
+        self.settle_id(error.write_id()).await
+    }
+
+    /// Like [`Client::settle`], given the error's [`Error::write_id`].
+    pub async fn settle_write(&self, id: crate::WriteId) -> Result<Option<u64>> {
+        self.settle_id(Some(id)).await
+    }
+
+    async fn settle_id(&self, id: Option<crate::WriteId>) -> Result<Option<u64>> {
         let unknown = |message: String| Err(Error::new(ErrorCode::UnknownOutcome, message));
-        let Some((write, settle)) = self.cluster.unsettled(detail) else {
+        let Some((write, settle)) = id.and_then(|id| self.cluster.unsettled(id)) else {
             return unknown(
                 "cannot settle the write: this client has no record of it; use the client that sent it"
                     .to_owned(),

@@ -21,7 +21,7 @@ use crate::core::retry::{RetryBudget, milliseconds};
 use crate::core::session::{Sessions, Ticket};
 use crate::core::topology::{Target, Topology};
 use crate::core::transaction::{Context, Exchange, HotKeys};
-use crate::error::{Detail, Error, Result};
+use crate::error::{Error, Result};
 use crate::options::{Options, node_address};
 use crate::pool::Pool;
 use crate::profile::DEFAULT_PORT;
@@ -270,9 +270,9 @@ impl Cluster {
 
     /// What its first error said of a write whose outcome is unknown, and what to ask about it: its shard, its id, and
     /// how long ago it was sent.
-    pub(crate) fn unsettled(&self, detail: &Detail) -> Option<(String, v1::Settle)> {
+    pub(crate) fn unsettled(&self, id: crate::WriteId) -> Option<(String, v1::Settle)> {
         let state = self.state();
-        let (message, Unsettled { shard, id, sent_at }) = state.unsettled.find(detail)?;
+        let (message, Unsettled { shard, id, sent_at }) = state.unsettled.find(id)?;
         let age_ms = self.clocks().since(*sent_at).max(1);
         let settle = v1::Settle { shard: *shard, request_id: Some(*id), age_ms, ..v1::Settle::default() };
         Some((message.clone(), settle))
@@ -592,6 +592,7 @@ pub(crate) fn more_telling(first: Option<Error>, second: Error) -> Error {
         Error::Failed(_)
         | Error::UnknownOutcome(_)
         | Error::SnapshotEnded(_)
+        | Error::WriteConditionFailed { .. }
         | Error::AddFailed { .. }
         | Error::ConditionFailed { .. } => 1,
         Error::Unavailable(_) => 0,

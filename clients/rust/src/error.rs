@@ -24,7 +24,8 @@ pub enum Error {
     /// The token is missing or invalid, or lacks the permission. Nothing was applied.
     #[error("{0}")]
     Denied(Detail),
-    /// A condition did not hold. Read the key again before you retry. Nothing was applied.
+    /// A condition did not hold, or conflicts used up a transaction's time. Read the key again before you retry.
+    /// Nothing was applied.
     #[error("{detail}")]
     ConditionFailed {
         /// The key's current version, or 0 if it does not exist.
@@ -32,6 +33,17 @@ pub enum Error {
         /// The zero-based index of the failed operation in the batch, or 0 for a single write.
         operation: usize,
         /// The error's code and message.
+        detail: Detail,
+    },
+    /// The condition of a `put_if` or `delete_if` in a transaction did not hold. Contention never causes this error.
+    /// Nothing was applied.
+    #[error("{detail}")]
+    WriteConditionFailed {
+        /// The key of the write.
+        key: Bytes,
+        /// The key's current version, or 0 if it does not exist.
+        current_version: u64,
+        /// The error's code, which is `CONDITION_FAILED`, and its message.
         detail: Detail,
     },
     /// An add violated a bound, overflowed, or found a value that is not an integer. Nothing was applied.
@@ -66,7 +78,7 @@ pub struct Detail {
     pub code: ErrorCode,
     /// A human-readable description.
     pub message: String,
-    /// How long to wait before retrying, if the server specified it.
+    /// How long to wait before retrying, if the server specified it. Zero after a wait for a lock has timed out.
     pub retry_after: Option<Duration>,
 }
 
@@ -116,6 +128,11 @@ impl Error {
         self
     }
 
+    /// Whether a responsive leader reported that the request timed out in a lock queue.
+    pub(crate) fn is_lock_timeout(&self) -> bool {
+        self.code() == ErrorCode::DeadlineExceeded && self.detail().retry_after == Some(Duration::ZERO)
+    }
+
     /// The error's code and message.
     pub fn detail(&self) -> &Detail {
         match self {
@@ -123,6 +140,7 @@ impl Error {
             | Self::Configuration(detail)
             | Self::Denied(detail)
             | Self::ConditionFailed { detail, .. }
+            | Self::WriteConditionFailed { detail, .. }
             | Self::AddFailed { detail, .. }
             | Self::Unavailable(detail)
             | Self::UnknownOutcome(detail)

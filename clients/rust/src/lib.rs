@@ -87,3 +87,5 @@ pub use types::{
     Operation, OperationOutcome, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange, ShardVersion,
     WriteOptions, Written,
 };
+#[cfg(feature = "tokio")]
+pub use unsettled::WriteId;

@@ -7,7 +7,7 @@ use krita_proto::v1;
 
 use crate::core::Moment;
 use crate::core::retry::milliseconds;
-use crate::error::Detail;
+use crate::error::{Detail, Error};
 
 /// Most writes that are remembered; the oldest are forgotten first.
 const WRITES_MAX: usize = 4096;
@@ -40,9 +40,19 @@ pub(crate) struct Unsettled {
 
 /// Identifies a write among all writes of a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct WriteId {
-    session: u64,
-    sequence: u64,
+pub struct WriteId {
+    /// The session that sent the write.
+    pub session: u64,
+    /// The write's number in that session.
+    pub sequence: u64,
+}
+
+impl Error {
+    /// The id of the write whose outcome is unknown, for [`Client::settle_write`](crate::Client::settle_write).
+    pub fn write_id(&self) -> Option<WriteId> {
+        let Self::UnknownOutcome(detail) = self else { return None };
+        WriteId::attached_to(detail)
+    }
 }
 
 impl WriteId {
@@ -81,9 +91,8 @@ impl UnsettledWrites {
         detail
     }
 
-    /// Returns the write that an error refers to, with the message of its first error.
-    pub(crate) fn find(&self, detail: &Detail) -> Option<&(String, Unsettled)> {
-        let id = WriteId::attached_to(detail)?;
+    /// Returns the write with this id, with the message of its first error.
+    pub(crate) fn find(&self, id: WriteId) -> Option<&(String, Unsettled)> {
         self.writes.iter().rev().find(|(_, write)| WriteId::of(write) == id)
     }
 }
@@ -93,7 +102,6 @@ mod tests {
     use krita_proto::error::ErrorCode;
 
     use super::*;
-    use crate::error::Error;
 
     #[test]
     fn a_write_gets_older_while_the_machine_sleeps() {
@@ -116,11 +124,13 @@ mod tests {
         let details: Vec<Detail> =
             (0..=WRITES_MAX as u64).map(|number| writes.add(error.detail().clone(), write(number))).collect();
         assert_eq!(details[7].message, "no answer (write 7 of session 000000000000feed)");
-        assert_eq!(writes.find(&details[7]).map(|(_, write)| write), Some(&write(7)));
+        let id = |sequence| WriteId { session: 0xfeed, sequence };
+        assert_eq!(Error::UnknownOutcome(details[7].clone()).write_id(), Some(id(7)));
+        assert_eq!(writes.find(id(7)).map(|(_, write)| write), Some(&write(7)));
         let later =
             Error::new(ErrorCode::UnknownOutcome, format!("cannot pay: {}; still", details[7].message));
-        assert_eq!(writes.find(later.detail()), writes.find(&details[7]));
-        assert_eq!(writes.find(&details[0]), None, "forgotten");
-        assert_eq!(writes.find(error.detail()), None, "another client's");
+        assert_eq!(later.write_id(), Some(id(7)));
+        assert_eq!(writes.find(id(0)), None, "forgotten");
+        assert_eq!(error.write_id(), None);
     }
 }

@@ -55,6 +55,7 @@ from .errors import (
     RequestError,
     SnapshotEnded,
     UnavailableError,
+    WriteConditionFailed,
 )
 
 __all__ = [
@@ -96,6 +97,7 @@ __all__ = [
     "Transaction",
     "UnavailableError",
     "Value",
+    "WriteConditionFailed",
     "__version__",
     "errors",
 ]

@@ -241,7 +241,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
 
         :raises kritaclient.OutcomeUnknown: the outcome still cannot be determined. Settle the new error to try again.
         """
-        return await self._run(self._handle.settle(error.message, timeout))
+        return await self._run(self._handle.settle(error.write_id, error.message, timeout))
 
     async def get_many(
         self,

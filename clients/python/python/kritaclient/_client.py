@@ -121,8 +121,8 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot"]):
 
         :param timeout: the timeout in seconds for all attempts together, including their reads. Default: the client's
             timeout.
-        :raises kritaclient.ConditionFailed: a write's condition did not hold, or conflicts used up the time. The
-            message names the key. Nothing was written.
+        :raises kritaclient.WriteConditionFailed: a write's condition did not hold, and nothing was written.
+        :raises kritaclient.ConditionFailed: conflicts used up the time, and nothing was written.
         :raises kritaclient.AddFailed: an add failed, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the transaction wrote something, and may have committed or may still commit.
         :raises TypeError: ``body`` is an ``async def`` or a generator function.

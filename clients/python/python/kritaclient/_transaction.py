@@ -71,7 +71,7 @@ class BaseTransaction(Runner):
         """Sets a key's value when the transaction commits.
 
         The conditions are those of :meth:`kritaclient.KritaClient.put`, and refer to the key as it was before this
-        transaction. If one does not hold, ``transact`` raises :class:`kritaclient.ConditionFailed` without retrying.
+        transaction. If one does not hold, ``transact`` raises :class:`kritaclient.WriteConditionFailed` at once.
         """
         self._use().put(key, value, if_version, if_value)
 

@@ -142,9 +142,9 @@ impl Call {
         self
     }
 
-    /// The same call as part of a transaction, whose caller may be able to avoid lock waits by using `add`.
+    /// The same call for a transaction that reads and writes a key, and so might avoid lock waits by using `add`.
     #[must_use]
-    pub(crate) fn in_transaction(mut self) -> Self {
+    pub(crate) fn with_add_advice(mut self) -> Self {
         self.contention_advice = Some(ADD_ADVICE);
         self
     }
@@ -195,6 +195,7 @@ impl Call {
                     }
                     Error::InvalidRequest(_)
                     | Error::ConditionFailed { .. }
+                    | Error::WriteConditionFailed { .. }
                     | Error::UnknownOutcome(_)
                     | Error::SnapshotEnded(_)
                     | Error::AddFailed { .. }
@@ -253,10 +254,16 @@ impl Call {
             return self.session_refused(error, now);
         }
         let mut last = error.to_error();
-        if let (Error::Unavailable(detail), Some(advice)) = (&mut last, self.contention_advice)
+        if let Error::Unavailable(detail) = &mut last
             && error.message.contended
         {
-            detail.message = format!("{}; {advice}", detail.message);
+            if let Some(advice) = self.contention_advice {
+                detail.message = format!("{}; {advice}", detail.message);
+            }
+            if error.code == ErrorCode::DeadlineExceeded {
+                // The leader is healthy, so the caller may queue again at once. See `Error::is_lock_timeout`.
+                detail.retry_after = Some(std::time::Duration::ZERO);
+            }
         }
         self.last = Some(last);
         if error.message.contended {
@@ -508,7 +515,7 @@ mod tests {
         let code = ErrorCode::DeadlineExceeded as u32;
         let error = v1::Error { code, contended: true, message: "k is locked".into(), ..Default::default() };
         let waited = Attempt::Refused(ServerError::new(error));
-        let mut call = Call::new(WRITE, RetryPolicy::default(), Moment(0), 4_000).in_transaction();
+        let mut call = Call::new(WRITE, RetryPolicy::default(), Moment(0), 4_000).with_add_advice();
         let next = call.failed(waited.clone(), Moment(1_800), 0);
         assert!(matches!(next, Next::Retry(Retry { avoid: false, refresh: false, .. })), "{next:?}");
         let Next::Fail(Error::Unavailable(detail)) = call.failed(waited, Moment(3_600), 0) else {

@@ -111,7 +111,8 @@ impl TransactionAttempt {
                     shared.decide(|transaction, context| transaction.slept(context))
                 }
                 Step::Send(exchange) => {
-                    let response = shared.send(exchange).await;
+                    // The deadline may have just passed. Its error must not be mistaken for the commit's response.
+                    let response = shared.send(exchange, shared.remaining().unwrap_or_default()).await;
                     shared.decide(|transaction, context| transaction.received(response, context))
                 }
                 Step::Snapshot { range: KeyRange { start, end }, timeout_ms } => {
@@ -184,7 +185,7 @@ impl TransactionAttempt {
         while let Some(exchange) =
             shared.decide(|transaction, context| transaction.next_lock(self.number, &mut plan, context))?
         {
-            let response = shared.send(exchange).await;
+            let response = shared.send(exchange, shared.remaining()?).await;
             shared.decide(|transaction, _| transaction.lock_received(self.number, &mut plan, response))?;
         }
         Ok(())
@@ -239,10 +240,9 @@ impl Shared {
         self.remaining().map(|remaining| self.client.with_timeout(remaining))
     }
 
-    async fn send(&self, exchange: Exchange) -> Result<Response> {
+    async fn send(&self, exchange: Exchange, timeout: Duration) -> Result<Response> {
         self.runtime.get_or_init(Handle::current);
-        let remaining = self.remaining()?;
-        self.client.cluster().exchange(exchange, Some(remaining)).await
+        self.client.cluster().exchange(exchange, Some(timeout)).await
     }
 }
 

@@ -56,7 +56,7 @@ impl Transaction {
     }
 
     /// Like [`Transaction::put`], if `condition` holds for the key as it was before this transaction. Otherwise the
-    /// transaction fails with [`Error::ConditionFailed`](crate::Error::ConditionFailed) and is not retried.
+    /// transaction fails with [`Error::WriteConditionFailed`](crate::Error::WriteConditionFailed) and is not retried.
     pub fn put_if(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, condition: Condition) {
         self.attempt.put(key.into(), value.into(), condition);
     }
@@ -126,8 +126,8 @@ impl Client {
     /// # Errors
     /// - The error that `body` returned.
     /// - [`Error::AddFailed`](crate::Error::AddFailed) if an add failed.
-    /// - [`Error::ConditionFailed`](crate::Error::ConditionFailed) if a write's condition did not hold, or conflicts
-    ///   used up the time. The message names the key.
+    /// - [`Error::WriteConditionFailed`](crate::Error::WriteConditionFailed) if a write's condition did not hold.
+    /// - [`Error::ConditionFailed`](crate::Error::ConditionFailed) if conflicts used up the time. It names the key.
     /// - [`Error::UnknownOutcome`](crate::Error::UnknownOutcome) if the transaction wrote and may have committed.
     pub async fn transact<T>(&self, mut body: impl AsyncFnMut(&mut Transaction) -> Result<T>) -> Result<T> {
         let mut transaction = Transaction::begin(self);

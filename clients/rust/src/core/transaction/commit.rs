@@ -142,7 +142,9 @@ impl Commit {
         };
         let operations = std::mem::take(&mut self.operations);
         let request = v1::Transact { operations, lock_owner: locks.owner(), ..v1::Transact::default() };
-        Exchange::transact(coordinator, kind, request)
+        let writes_a_read_key =
+            self.subjects[..self.write_count].iter().any(|subject| matches!(subject, Subject::Read(_)));
+        Exchange::transact(coordinator, kind, request).advising_add(writes_a_read_key)
     }
 
     /// Attributes an error to an operation, or returns it unchanged if it concerns the whole request.

@@ -17,7 +17,11 @@ use crate::types::Entry;
 /// One request of a transaction. The driver sends it like any other: with retries, always to the same shard, and with a
 /// request id if its [kind](Exchange::kind) is a write.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Exchange(Message);
+pub struct Exchange {
+    message: Message,
+    /// The transaction reads and writes a key, so the error of a lock wait suggests `add`.
+    advises_add: bool,
+}
 
 #[derive(Clone, PartialEq, Debug)]
 enum Message {
@@ -44,16 +48,20 @@ impl Exchange {
     }
 
     pub(super) fn transact(coordinator: Bytes, kind: CallKind, request: v1::Transact) -> Self {
-        Self(Message::Transact { coordinator, kind, request })
+        Self { message: Message::Transact { coordinator, kind, request }, advises_add: false }
     }
 
     pub(super) fn lock(request: v1::Batch) -> Self {
-        Self(Message::Lock(request))
+        Self { message: Message::Lock(request), advises_add: false }
+    }
+
+    pub(super) fn advising_add(self, advises_add: bool) -> Self {
+        Self { advises_add, ..self }
     }
 
     /// Whether the request changes data. Only such a request can have an unknown outcome.
     pub fn kind(&self) -> CallKind {
-        match &self.0 {
+        match &self.message {
             Message::Transact { kind, .. } => *kind,
             Message::Lock(_) => CallKind::Read,
         }
@@ -61,8 +69,9 @@ impl Exchange {
 
     /// Returns the retry state for sending the request.
     pub fn call(&self, policy: RetryPolicy, now: Moment, timeout_ms: u64) -> Call {
-        let call = Call::new(self.kind(), policy, now, timeout_ms).in_transaction();
-        match &self.0 {
+        let call = Call::new(self.kind(), policy, now, timeout_ms);
+        let call = if self.advises_add { call.with_add_advice() } else { call };
+        match &self.message {
             Message::Transact { .. } => call,
             // A lock request that is sent again may lose its place in the queue.
             Message::Lock(_) => call.with_long_attempts(),
@@ -71,7 +80,7 @@ impl Exchange {
 
     /// Returns the shard to send to, and the request.
     pub fn into_request(self, shard_count: u32) -> (u32, Request) {
-        match self.0 {
+        match self.message {
             Message::Transact { coordinator, request, .. } => {
                 let shard = shard_of(&coordinator, shard_count);
                 (shard, Request::Transact(v1::Transact { shard, ..request }))

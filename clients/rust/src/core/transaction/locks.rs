@@ -120,7 +120,7 @@ impl Locks {
         };
         let request =
             v1::Batch { shard, operations: operations.collect(), lock: Some(lock), ..Default::default() };
-        Some(Exchange::lock(request))
+        Some(Exchange::lock(request).advising_add(keys.iter().any(|(_, mode)| *mode == LockMode::Exclusive)))
     }
 
     /// Records the response to the plan's request in flight. Returns the keys that it read, and their entries.

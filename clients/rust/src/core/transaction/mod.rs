@@ -128,20 +128,49 @@ enum Phase {
     Committing(Commit),
     /// The validation of the reads, and the transaction's result if it succeeds.
     Validating(Commit, Result<()>),
-    BackingOff,
+    BackingOff(Strategy),
     Locking(LockPlan),
     Prefetching(Vec<Bytes>),
     TakingSnapshot(KeyRange),
     Done,
 }
 
-/// How the current attempt avoids conflicts. The table in the module documentation explains the choice.
+/// How an attempt after a conflict avoids another. The table in the module documentation explains the choice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Strategy {
-    Optimistic,
     Lock,
     Prefetch,
     Snapshot,
+}
+
+/// The widest snapshot that the token has not been denied. It only narrows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum SnapshotScope {
+    AllKeys,
+    /// The smallest range that covers the function's reads.
+    Footprint,
+    Nothing,
+}
+
+/// Measures a function's own time, which excludes its waits for locks.
+#[derive(Debug)]
+struct Stopwatch {
+    elapsed_ms: u64,
+    running_since: Option<Moment>,
+}
+
+impl Stopwatch {
+    fn started(now: Moment) -> Self {
+        Self { elapsed_ms: 0, running_since: Some(now) }
+    }
+
+    fn stop(&mut self, now: Moment) {
+        self.elapsed_ms += self.running_since.take().map_or(0, |since| now.since(since));
+    }
+
+    fn resume(&mut self, now: Moment) {
+        self.running_since.get_or_insert(now);
+    }
 }
 
 /// What earlier attempts accessed, which the next one will probably access too.
@@ -152,17 +181,26 @@ struct Footprint {
     ranges: Vec<KeyRange>,
 }
 
+impl Footprint {
+    /// The smallest range that covers all reads.
+    fn span(&self) -> Option<KeyRange> {
+        KeyRange::covering(self.read.iter().map(KeyRange::of_key).chain(self.ranges.iter().cloned()))
+    }
+}
+
 /// One transaction, across all of its attempts.
 #[derive(Debug)]
 pub struct Transaction {
     began: Moment,
     deadline: Moment,
     phase: Phase,
-    strategy: Strategy,
+    /// `None` in the first attempt, which is optimistic.
+    strategy: Option<Strategy>,
+    snapshot_scope: SnapshotScope,
     attempt: Attempt,
-    /// When the current attempt started to lock or prefetch, and when its function started.
+    /// When the current attempt started to lock or prefetch.
     attempt_began: Moment,
-    function_began: Moment,
+    function_time: Stopwatch,
     /// The number of attempts that conflicted, which is also the current attempt's number.
     conflicts: u32,
     /// The failed validation that ended the previous attempt.
@@ -183,10 +221,11 @@ impl Transaction {
             began: now,
             deadline: now.after(timeout_ms),
             phase: Phase::Running,
-            strategy: Strategy::Optimistic,
+            strategy: None,
+            snapshot_scope: SnapshotScope::AllKeys,
             attempt: Attempt::default(),
             attempt_began: now,
-            function_began: now,
+            function_time: Stopwatch::started(now),
             conflicts: 0,
             last_conflict: None,
             read_error: None,
@@ -248,9 +287,9 @@ impl Transaction {
             let mode = match (intent, self.strategy) {
                 (Intent::Update, _) => LockMode::Exclusive,
                 (Intent::Read, _) if !self.attempt.is_missing(key) => continue,
-                (Intent::Read, Strategy::Prefetch | Strategy::Snapshot) => continue,
-                (Intent::Read, Strategy::Lock) => self.lock_mode(key),
-                (Intent::Read, Strategy::Optimistic) => {
+                (Intent::Read, Some(Strategy::Prefetch | Strategy::Snapshot)) => continue,
+                (Intent::Read, Some(Strategy::Lock)) => self.lock_mode(key),
+                (Intent::Read, None) => {
                     if keys.len() > HOT_READ_KEYS_MAX || !context.hot_keys.should_lock(key, context.now) {
                         continue;
                     }
@@ -268,7 +307,7 @@ impl Transaction {
     /// The attempt has ended.
     pub fn plan_scan(&mut self, number: u32, range: KeyRange, context: &Context<'_>) -> Result<LockPlan> {
         self.attempt(number)?;
-        let ranges = if self.strategy == Strategy::Lock { vec![range] } else { Vec::new() };
+        let ranges = if self.strategy == Some(Strategy::Lock) { vec![range] } else { Vec::new() };
         Ok(self.locks.plan(BTreeMap::new(), ranges, Intent::Read, context.shard_count))
     }
 
@@ -283,7 +322,12 @@ impl Transaction {
         context: &Context<'_>,
     ) -> Result<Option<Exchange>> {
         self.attempt(number)?;
-        Ok(self.locks.next(plan, context.random))
+        let exchange = self.locks.next(plan, context.random);
+        match exchange {
+            Some(_) => self.function_time.stop(context.now),
+            None => self.function_time.resume(context.now),
+        }
+        Ok(exchange)
     }
 
     /// Records the response to the request that [`Transaction::next_lock`] returned.
@@ -305,6 +349,7 @@ impl Transaction {
         let error = self.explained(error, now);
         if number == self.conflicts {
             self.read_error = Some(error.clone());
+            self.function_time.resume(now);
         }
         error
     }
@@ -312,6 +357,7 @@ impl Transaction {
     /// Ends the running attempt.
     pub fn function_ended(&mut self, outcome: FunctionOutcome, context: &mut Context<'_>) -> Step {
         assert!(matches!(self.phase, Phase::Running), "the function is not running");
+        self.function_time.stop(context.now);
         match outcome {
             FunctionOutcome::Returned => self.update_hot_keys(context),
             FunctionOutcome::Failed => self.attempt.discard_writes(),
@@ -333,8 +379,8 @@ impl Transaction {
 
     /// Continues after [`Step::Sleep`].
     pub fn slept(&mut self, context: &mut Context<'_>) -> Step {
-        assert!(matches!(self.phase, Phase::BackingOff), "the transaction is not backing off");
-        self.begin_attempt(context)
+        let Phase::BackingOff(strategy) = self.phase else { panic!("the transaction is not backing off") };
+        self.begin_attempt(strategy, context)
     }
 
     /// Continues after [`Step::Send`].
@@ -357,7 +403,7 @@ impl Transaction {
                     Err(error) => self.failed(error, context.now),
                 }
             }
-            Phase::Running | Phase::BackingOff | Phase::TakingSnapshot(_) | Phase::Done => {
+            Phase::Running | Phase::BackingOff(_) | Phase::TakingSnapshot(_) | Phase::Done => {
                 panic!("the transaction has no request in flight")
             }
         }
@@ -372,15 +418,15 @@ impl Transaction {
             self.attempt.use_snapshot(range);
             return self.run(context.now);
         };
-        // A token that may not read all keys may still read those around the function's reads.
-        let Footprint { read, ranges, .. } = &self.footprint;
-        let narrow = KeyRange::covering(read.iter().map(KeyRange::of_key).chain(ranges.iter().cloned()));
-        match narrow {
-            Some(narrow) if narrow != range && matches!(error, Error::Denied(_)) => {
-                self.take_snapshot(narrow, context.now)
-            }
-            Some(_) | None => self.prefetch(context.now),
+        if !matches!(error, Error::Denied(_)) {
+            return self.prefetch(context.now);
         }
+        // A token that may not read all keys may still read those around the function's reads.
+        self.snapshot_scope = match self.footprint.span() == Some(range) {
+            true => SnapshotScope::Nothing,
+            false => SnapshotScope::Footprint,
+        };
+        self.take_snapshot(context.now)
     }
 
     /// Ends the transaction early, because its caller was canceled. A commit in flight may still be applied.
@@ -475,7 +521,7 @@ impl Transaction {
         (self.last_conflict, self.read_error) = (Some(conflict), None);
         self.locks.release();
         self.locks.extend_lease(now.since(self.attempt_began));
-        self.remember_attempt(now);
+        let strategy = self.remember_attempt(now);
 
         let backoff_ms = (1 << self.conflicts.min(16)).min(BACKOFF_MS_MAX);
         let backoff_ms = match was_locked || self.conflicts == 1 {
@@ -483,19 +529,19 @@ impl Transaction {
             false => backoff_ms / 2 + context.random % (backoff_ms + 1),
         };
         // A commit that the deadline interrupts has an unknown outcome, so an attempt starts only if it has as much
-        // time as the previous one took.
-        if now.after(backoff_ms + now.since(self.function_began)) >= self.deadline {
+        // time as the previous function took. Waits for locks and for the commit do not predict the next attempt's.
+        if now.after(backoff_ms + self.function_time.elapsed_ms) >= self.deadline {
             return self.done(Err(self.timed_out(now)));
         }
         if backoff_ms == 0 {
-            return self.begin_attempt(context);
+            return self.begin_attempt(strategy, context);
         }
-        self.phase = Phase::BackingOff;
+        self.phase = Phase::BackingOff(strategy);
         Step::Sleep(backoff_ms)
     }
 
-    /// Replaces the attempt with an empty one, and derives the footprint and the strategy from it.
-    fn remember_attempt(&mut self, now: Moment) {
+    /// Replaces the attempt with an empty one, records its footprint, and returns the next attempt's strategy.
+    fn remember_attempt(&mut self, now: Moment) -> Strategy {
         let attempt = std::mem::take(&mut self.attempt);
         let mut read: BTreeSet<Bytes> = attempt.keys_read().chain(&self.rejected).cloned().collect();
         let ranges: Vec<KeyRange> = attempt.ranges_read().collect();
@@ -503,7 +549,7 @@ impl Transaction {
         let is_late = 3 * now.since(self.began) > self.deadline.since(self.began);
         let keeps_conflicting =
             self.conflicts >= CONFLICTS_BEFORE_SNAPSHOT || (self.conflicts > 1 && is_late);
-        self.strategy = match written.is_empty() {
+        let strategy = match written.is_empty() {
             false => Strategy::Lock,
             true if keeps_conflicting || !ranges.is_empty() => Strategy::Snapshot,
             true => Strategy::Prefetch,
@@ -512,12 +558,12 @@ impl Transaction {
             read.append(&mut self.footprint.read);
         }
         self.footprint = Footprint { read, written, ranges };
+        strategy
     }
 
-    fn begin_attempt(&mut self, context: &mut Context<'_>) -> Step {
-        self.attempt_began = context.now;
-        match self.strategy {
-            Strategy::Optimistic => self.run(context.now),
+    fn begin_attempt(&mut self, strategy: Strategy, context: &mut Context<'_>) -> Step {
+        (self.strategy, self.attempt_began) = (Some(strategy), context.now);
+        match strategy {
             Strategy::Lock => {
                 let modes =
                     self.footprint.read.iter().map(|key| (key.clone(), self.lock_mode(key))).collect();
@@ -526,7 +572,7 @@ impl Transaction {
                 self.lock(plan, context)
             }
             Strategy::Prefetch => self.prefetch(context.now),
-            Strategy::Snapshot => self.take_snapshot(KeyRange::default(), context.now),
+            Strategy::Snapshot => self.take_snapshot(context.now),
         }
     }
 
@@ -545,19 +591,26 @@ impl Transaction {
         }
     }
 
-    fn take_snapshot(&mut self, range: KeyRange, now: Moment) -> Step {
+    fn take_snapshot(&mut self, now: Moment) -> Step {
+        let range = match self.snapshot_scope {
+            SnapshotScope::AllKeys => Some(KeyRange::default()),
+            SnapshotScope::Footprint => self.footprint.span(),
+            SnapshotScope::Nothing => None,
+        };
+        let Some(range) = range else { return self.prefetch(now) };
         self.phase = Phase::TakingSnapshot(range.clone());
         Step::Snapshot { range, timeout_ms: (self.deadline.since(now) / 2).max(1) }
     }
 
     fn run(&mut self, now: Moment) -> Step {
-        (self.phase, self.function_began) = (Phase::Running, now);
+        (self.phase, self.function_time) = (Phase::Running, Stopwatch::started(now));
         Step::Run(self.conflicts)
     }
 
     fn send(&mut self, exchange: Exchange, phase: Phase, now: Moment) -> Step {
         if let Err(error) = self.remaining_ms(now) {
-            return self.failed(error, now);
+            let error = self.unavailable_read().unwrap_or(error);
+            return self.done(Err(error));
         }
         self.phase = phase;
         Step::Send(exchange)
@@ -565,17 +618,21 @@ impl Transaction {
 
     /// Ends the transaction after a failed request.
     fn failed(&mut self, error: Error, now: Moment) -> Step {
-        let error = match (error, self.read_error.take()) {
-            // A read that used up the time explains more than the request that had none left.
-            (Error::Unavailable(_), Some(read_error @ Error::Unavailable(_))) => read_error,
+        let error = match (error, self.unavailable_read()) {
+            (Error::Unavailable(_), Some(read_error)) => read_error,
             (error, _) => self.explained(error, now),
         };
         self.done(Err(error))
     }
 
-    /// Attributes a timeout to the conflicts that preceded it.
+    /// Takes the error of a read that used up the time. It explains more than that of a request that had none left.
+    fn unavailable_read(&mut self) -> Option<Error> {
+        self.read_error.take().filter(|error| matches!(error, Error::Unavailable(_)))
+    }
+
+    /// Attributes a timeout in a lock queue to the conflicts that preceded it. Other timeouts are not contention.
     fn explained(&self, error: Error, now: Moment) -> Error {
-        if error.code() != ErrorCode::DeadlineExceeded {
+        if !error.is_lock_timeout() {
             return error;
         }
         self.contention_error(now, &format!("; last error: {}", error.detail().message)).unwrap_or(error)
@@ -585,13 +642,18 @@ impl Transaction {
         let Failure { subject, error } = self.last_conflict.as_ref()?;
         let mut error = error.clone();
         let advice = match subject {
-            Subject::Read(_) | Subject::Write(_) => ADD_ADVICE,
-            Subject::Range(_) => "scan a smaller range, or maintain a total with add",
+            Subject::Read(_) | Subject::Write(_)
+                if self.footprint.read.is_disjoint(&self.footprint.written) =>
+            {
+                String::new()
+            }
+            Subject::Read(_) | Subject::Write(_) => format!("; {ADD_ADVICE}"),
+            Subject::Range(_) => "; scan a smaller range, or maintain a total with add".to_owned(),
         };
         if let Error::ConditionFailed { detail, .. } = &mut error {
             detail.message = format!(
                 "the transaction ran out of time in attempt {} after {} ms, and nothing was written: \
-                 {subject} is contended; {advice}{suffix}",
+                 {subject} is contended{advice}{suffix}",
                 self.conflicts + 1,
                 now.since(self.began),
             );

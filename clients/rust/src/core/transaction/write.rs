@@ -120,5 +120,5 @@ pub(super) fn condition_failed(key: &Bytes, current_version: u64) -> Error {
     let subject = Subject::Write(key.clone());
     let message = format!("the condition on {subject} does not hold: its version is {current_version}");
     let detail = Error::new(ErrorCode::ConditionFailed, message).detail().clone();
-    Error::ConditionFailed { current_version, operation: 0, detail }
+    Error::WriteConditionFailed { key: key.clone(), current_version, detail }
 }

@@ -1,5 +1,7 @@
 //! Scenarios for the state machine. Each plays the cluster's responses and checks the requests, rendered as text.
 
+mod timeouts;
+
 use krita_proto::routing::shard_of;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
@@ -227,6 +229,16 @@ fn granted(count: usize) -> Response {
     })
 }
 
+/// The error of a request that a leader keeps in a lock queue until the deadline.
+fn lock_timeout(exchange: &Exchange) -> Error {
+    use crate::core::call::{Attempt, Next};
+    let error = v1::Error { code: ErrorCode::DeadlineExceeded as u32, contended: true, ..Default::default() };
+    let refused = Attempt::Refused(crate::core::message::ServerError::new(error));
+    let mut call = exchange.call(Default::default(), Moment(0), TIMEOUT_MS);
+    let Next::Fail(error) = call.failed(refused, Moment(TIMEOUT_MS), 0) else { panic!("no time is left") };
+    error
+}
+
 fn atomically_read(count: usize) -> Response {
     Response::Transact(v1::TransactReply { results: results(count), ..Default::default() })
 }
@@ -334,8 +346,8 @@ fn failure_does_not_stand_without_time_to_validate() {
 #[test]
 fn timeout_names_the_contended_key_and_suggests_add() {
     let mut driver = Driver::new();
-    driver.update_x();
     driver.now = Moment(TIMEOUT_MS / 2);
+    driver.update_x();
     driver.conflict(1);
     driver.expect(&["commit x=5@1 price@1", "CONDITION_FAILED"]);
     let message = driver.error().to_string();
@@ -356,7 +368,7 @@ fn timeout_after_a_lock_wait_names_the_key() {
 #[test]
 fn lock_timeout_after_a_conflict_names_the_key() {
     let mut driver = Driver::after_conflict();
-    driver.reject(ErrorCode::DeadlineExceeded, 0);
+    driver.respond(Err(lock_timeout(driver.last.as_ref().unwrap())));
     driver.expect(&["release", "CONDITION_FAILED"]);
     assert!(driver.error().to_string().contains("key \"x\" is contended"));
 }
@@ -600,7 +612,7 @@ fn failed_condition_of_the_caller_is_not_retried() {
     driver.conflict(0);
     driver.succeed();
     driver.expect(&["commit receipt=5@0 price@1", "read price@1", "CONDITION_FAILED"]);
-    assert!(driver.error().to_string().contains("\"receipt\""));
+    assert!(matches!(driver.error(), Error::WriteConditionFailed { key, .. } if key == "receipt"));
 }
 
 #[test]
