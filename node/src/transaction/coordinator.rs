@@ -94,10 +94,14 @@ impl<H: Host> Coordinator<H> {
             || id.register_until_ms > self.host.log_time_ms(shard) + ATTEMPT_TTL_MS
     }
 
-    fn respond(&self, request: &Request, result: TransactResult, responder: Responder) {
+    fn release_advisory_locks(&self, request: &Request) {
         if let Some(v1::LockOwner { began_ms, id }) = request.transaction.lock_owner {
             self.locks.release(request.shard, Priority { began_ms, id });
         }
+    }
+
+    fn respond(&self, request: &Request, result: TransactResult, responder: Responder) {
+        self.release_advisory_locks(request);
         match result {
             Ok(results) => {
                 let served_by = self.host.inspect(request.shard, |shard| shard.served_by());
@@ -200,6 +204,8 @@ impl<H: Host> Coordinator<H> {
     /// Reads a key's version linearizably, because a shard that reports a stale condition may have the key locked by a
     /// committed transaction. Returns the failed condition, or a reason to retry.
     async fn confirm_stale(&self, request: &Request, position: usize) -> Failure {
+        // The read may wait for a transaction that waits for these locks.
+        self.release_advisory_locks(request);
         let operation = request.transaction.operations.iter().find(|(at, _)| *at == position);
         let Some((_, operation)) = operation else { return conflict() };
         let scan = v1::Scan {

@@ -34,6 +34,10 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 /// priority.
 const HOLDING_WAIT_MAX: Duration = Duration::from_millis(800);
 
+/// The same for an advisory lock. Its owner may be doing a plain read of a key that this transaction has locked, and a
+/// plain read wounds no transaction.
+const HOLDING_LEASE_WAIT_MAX: Duration = Duration::from_millis(30);
+
 /// A request for keys of one shard.
 pub(super) struct Request<'a> {
     pub(super) shard: u32,
@@ -165,6 +169,11 @@ impl<H: Host> LockManager<H> {
                     (index, Some(holder), state)
                 }
             };
+            if holding.is_some()
+                && self.with_queue(shard, |queue| queue.is_blocked_by_lease(guard.ticket)) == Some(true)
+            {
+                until = until.min(self.host.now() + HOLDING_LEASE_WAIT_MAX);
+            }
             // Waiting for a transaction in doubt would make this one's other keys unavailable too.
             let time_left = until.since(self.host.now());
             if time_left.is_zero() || (holding.is_some() && state == State::Parked) {

@@ -154,7 +154,7 @@ impl KeyIndex {
 #[derive(Default)]
 pub(super) struct LockQueue {
     entries: BTreeMap<Ticket, Entry>,
-    /// The key claims of `entries`. Those of parked entries are apart, so that thousands of them cost the others nothing.
+    /// The key claims of `entries`. Those of parked entries are separate, so that no other entry scans them.
     by_key: KeyIndex,
     parked_by_key: KeyIndex,
     /// The entries that claim ranges.
@@ -250,6 +250,15 @@ impl LockQueue {
             State::Queued | State::AwaitingUnlock | State::Leased { .. } => other < ticket,
         };
         self.conflicts(claims).find(|(_, other)| blocks(*other)).map(|(index, _)| index)
+    }
+
+    /// Whether the entry must wait for a granted advisory lock.
+    pub(super) fn is_blocked_by_lease(&self, ticket: Ticket) -> bool {
+        let is_lease = |other: Ticket| matches!(self.entries[&other].state, State::Leased { .. });
+        let blocks = |other: Ticket| other < ticket && !other.shares_owner_with(ticket) && is_lease(other);
+        self.entries
+            .get(&ticket)
+            .is_some_and(|entry| self.conflicts(&entry.claims).any(|(_, other)| blocks(other)))
     }
 
     /// Whether any entry conflicts with this use of a key.

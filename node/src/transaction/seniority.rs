@@ -34,7 +34,7 @@ impl Seniority {
         request.and_then(|request| self.began_ms.borrow_mut().remove(&request)).unwrap_or(now_ms)
     }
 
-    /// Records a request that timed out. At the limit, the oldest record goes: its client has most likely stopped retrying.
+    /// Records a request that timed out. At the limit, evicts the oldest record, whose client has most likely left.
     pub(super) fn suspend(&self, request: Option<Retried>, began_ms: u64) {
         let mut requests = self.began_ms.borrow_mut();
         requests.extend(request.map(|request| (request, began_ms)));

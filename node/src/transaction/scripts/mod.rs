@@ -9,6 +9,7 @@
 //! | `A read a@1 b@2`, `A scan a..c` | the client remembers the applied versions, for later checks |
 //! | `A commit 1 put:a@1=5 add:b@2=-1 check:c@3 get:d@1 range:a..c` | a transaction that shard 1 coordinates |
 //! | `A batch put:a@1=5 get:b@1` | a write outside a transaction |
+//! | `A get a@1` | a plain read |
 //! | `A lock a@1 shared:b@1`, `A release 1` | a read for update on one shard, and its release |
 //! | `A snapshot 1` | a cluster-wide snapshot that shard 1 coordinates |
 //! | `timeout=500` in a request | its timeout in milliseconds, instead of 20 s |
@@ -201,6 +202,12 @@ impl Script {
                 };
                 self.request(name, request, |_, reply| format!("written{}", values(&reply.results)));
             }
+            "get" => {
+                let operations = vec![operation(client, &format!("get:{}", arguments[0]))];
+                let request =
+                    v1::Batch { shard: shard_of_first(&operations), operations, ..Default::default() };
+                self.request(name, request, |_, reply| format!("read{}", values(&reply.results)));
+            }
             "lock" => {
                 let gets = arguments.iter().map(|word| {
                     let get = v1::OperationGet {
@@ -376,6 +383,7 @@ scripts! {
     in_doubt_transaction,
     late_validation_fails,
     lease_expires,
+    lease_holder_reads_a_locked_key,
     lost_commit_message,
     older_wounds_younger,
     participant_aborts_slow_transaction,
