@@ -13,6 +13,8 @@ pub enum Work {
     Batch,
     /// The same by a transaction.
     Transaction,
+    /// Each client gets two keys of different shards, and puts both by a transaction that checks their versions.
+    Transfer,
 }
 
 /// Clients that each have one call under way at a time.

@@ -65,7 +65,8 @@ pub fn run(stages: &[Stage]) {
             let lane =
                 Lane::new(simulation.runtime(host), simulation.random(), options.clone(), shared.clone());
             let other = data::key_on("other", shard, SHARDS, number / SHARDS as usize);
-            Client { lane, shard, key, other, value }
+            let remote = data::key_on("remote", shard % SHARDS + 1, SHARDS, number / SHARDS as usize);
+            Client { lane, shard, key, other, remote, value }
         })
         .collect();
     // The first one learns the cluster's map for all.
@@ -106,6 +107,8 @@ struct Client {
     key: Bytes,
     /// Another one of the same shard.
     other: Bytes,
+    /// A key of the next shard.
+    remote: Bytes,
     value: Bytes,
 }
 
@@ -123,6 +126,7 @@ impl Client {
                     let kind = CallKind::Write { condition_is_remembered: true };
                     (kind, self.both(stage.work == Work::Transaction))
                 }
+                Work::Transfer => (CallKind::Write { condition_is_remembered: true }, self.transfer().await),
             };
             match self.lane.run(kind, self.shard, request).await {
                 Ok(Response::Write(_) | Response::Batch(_) | Response::Transact(_)) => {}
@@ -130,6 +134,24 @@ impl Client {
                 other => panic!("{other:?}"),
             }
         }
+    }
+
+    /// Reads a key on each of two shards, and returns the transaction that replaces both.
+    async fn transfer(&mut self) -> Request {
+        let mut operations = Vec::new();
+        for (shard, key) in [(self.shard, self.key.clone()), (self.shard % SHARDS + 1, self.remote.clone())] {
+            let get = Request::Get(v1::Get { key: key.clone(), ..Default::default() });
+            let Ok(Response::Get(found)) = self.lane.run(CallKind::Read, shard, get).await else {
+                panic!("cannot get {key:?}")
+            };
+            let put = v1::OperationPut {
+                key,
+                value: self.value.clone(),
+                condition: crate::money::condition(found.version),
+            };
+            operations.push(v1::Operation { operation: Some(v1::operation::Operation::Put(put)) });
+        }
+        Request::Transact(v1::Transact { shard: self.shard, operations, ..v1::Transact::default() })
     }
 
     /// Puts both keys.

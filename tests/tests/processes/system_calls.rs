@@ -131,7 +131,7 @@ async fn work(client: &Client, key: String, stage: Stage) {
     for _ in 0..stage.calls_each {
         match stage.work {
             Work::Put => drop(client.put(key.clone(), value.clone()).await.expect("the cluster serves")),
-            Work::Batch | Work::Transaction => unreachable!("the stages above have none"),
+            Work::Batch | Work::Transaction | Work::Transfer => unreachable!("the stages above have none"),
             Work::Get => {
                 let entry = client.get(key.clone()).await.expect("the cluster serves");
                 assert!(entry.is_some_and(|entry| entry.value == value));

@@ -20,11 +20,12 @@ struct Bound {
     allocations_max: f64,
 }
 
-/// Measured with Rust 1.95: 220,924, 84,666, 16,449 and 16,310 instructions; 65.6, 25.8, 4.2 and 4.2 allocations.
+/// Measured with Rust 1.95: 220,977, 84,229, 16,309, 16,138 and 471,592 instructions; 65.6, 25.8, 4.2, 4.2 and
+/// 198.2 allocations.
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom; those of
 /// allocations have half an allocation. Another seed may give 3 % more for a put and 6 % for a get, and one or two
 /// allocations, and another compiler may need other bounds.
-const BOUNDS: [Bound; 4] = [
+const BOUNDS: [Bound; 5] = [
     Bound {
         stage: Stage { work: Work::Put, clients: 1, calls_each: 100 },
         instructions_max: 228_000.0,
@@ -44,6 +45,11 @@ const BOUNDS: [Bound; 4] = [
         stage: Stage { work: Work::Get, clients: 64, calls_each: 8 },
         instructions_max: 16_800.0,
         allocations_max: 4.7,
+    },
+    Bound {
+        stage: Stage { work: Work::Transfer, clients: 64, calls_each: 4 },
+        instructions_max: 486_000.0,
+        allocations_max: 198.7,
     },
 ];
 
