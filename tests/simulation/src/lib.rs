@@ -26,6 +26,7 @@
 //! - `alone`: one node that is asked by hand: [`held_scans`], what is held still for scans; [`unread`], a client that
 //!   asks for more than it reads; [`lost_run`], a file that the node cannot read; [`wrong_clock`], a clock that is set
 //!   right; [`slow_reads`], reads on a slow disk; [`busy_scans`], scans beside transactions.
+//! - [`isolated_reads`]: reads on a leader that has just been cut off.
 //! - [`old_damage`]: a bad place in a log that a node needs which was away.
 //! - [`shutdown`]: what a clean shutdown leaves to replay.
 //! - [`cost`]: what puts and gets cost.
@@ -49,6 +50,7 @@ pub mod growth;
 pub mod heat;
 pub mod held_scans;
 pub mod installing;
+pub mod isolated_reads;
 pub mod joining;
 mod link;
 mod lists;

@@ -221,11 +221,12 @@ fn an_atomic_batch_is_one_by_whatever_key(nodes: &[Rest]) {
     assert_eq!(nodes[0].get("/v1/kv/any/a").expect(200).body, b"newer");
 }
 
-/// Waits until a node leads a shard: the leadership moves only seconds after it was said who should lead.
-fn await_leader(asked: &Rest, shard: u32, node: usize) {
+/// Transfers a shard's leadership and waits for it. The request is repeated, because the balancer may reverse it.
+fn move_leader(asked: &Rest, shard: u32, node: usize) {
     let name = format!("node{node}");
     let look = |path: &str| asked.get(path).expect(200).json();
     let leads = wait_until("the node leads", PATIENCE, || {
+        has_led(asked, shard, node).ok()?;
         let (cluster, map) = (look("/v1/cluster"), look("/v1/shards"));
         let member = cluster["members"].as_array()?.iter().find(|it| it["node_id"] == name)?;
         let place = map["shards"].as_array()?.iter().find(|it| it["shard"] == shard)?;
@@ -356,8 +357,7 @@ fn scans_never_go_back(nodes: &[Rest]) {
                 nodes[0].put(&format!("/v1/kv/{key}"), &[], format!("{round}").as_bytes()).expect(200);
             }
         }
-        has_led(&nodes[0], shard, node).unwrap_or_else(|error| panic!("{error}"));
-        await_leader(&nodes[node - 1], shard, node);
+        move_leader(&nodes[node - 1], shard, node);
         let page = nodes[node - 1].get(&format!("/v1/scan?prefix=again/&limit=1{cursor}")).expect(200).json();
         let versions = page["versions"].as_array().expect("what each shard is as of");
         let version = versions.iter().find(|version| version["shard"] == json!(shard));

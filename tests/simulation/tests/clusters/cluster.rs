@@ -25,8 +25,6 @@ const REGRESSIONS: &[u64] = &[
     16,
     // On a full disk a batch was written again from its beginning, though a truncation in it had been done: a gap.
     1396,
-    // It catches a planted bug that the first seeds miss: gets of a batch that no quorum has confirmed.
-    24,
 ];
 
 #[test]

@@ -10,6 +10,11 @@ use krita_tests::seeds;
 const RESUME_MAX: Duration = Duration::from_secs(3);
 
 #[test]
+fn batch_of_gets_needs_a_quorum() {
+    krita_simulation::isolated_reads::a_batch_of_gets_needs_a_quorum();
+}
+
+#[test]
 fn calls_go_on_within_three_seconds_when_any_node_dies() {
     for seed in seeds::chosen(1..3) {
         let waits = failover::longest_waits(seed).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
