@@ -42,6 +42,9 @@ impl v1::Operation {
             Kind::Get(get) => Some(&get.key),
             Kind::Check(check) => Some(&check.key),
             Kind::Add(add) => Some(&add.key),
+            Kind::PutExpiring(put) => Some(&put.key),
+            Kind::Touch(touch) => Some(&touch.key),
+            Kind::Renew(renew) => Some(&renew.key),
             Kind::CheckRange(_) => None,
         }
     }

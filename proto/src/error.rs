@@ -43,6 +43,8 @@ pub enum ErrorCode {
     IntegerOverflow = 17,
     /// The value to which an add applies is not a signed 64-bit integer in decimal text. Nothing was applied.
     NotAnInteger = 18,
+    /// The changes after a watch's starting point are no longer stored, or were never recorded.
+    HistoryGone = 19,
 }
 
 /// One row of the error table.
@@ -68,7 +70,7 @@ use ErrorCode as E;
 
 /// All error codes, in numeric order.
 #[rustfmt::skip]
-pub const ERRORS: [ErrorRow; 18] = [
+pub const ERRORS: [ErrorRow; 19] = [
     row(E::InvalidArgument,   "INVALID_ARGUMENT",    3, 400, 1, false, "correct the request; docs/reference/limits.md lists the limits"),
     row(E::WrongCluster,      "WRONG_CLUSTER",       9, 421, 1, false, "check --cluster-name and the address"),
     row(E::Unauthenticated,   "UNAUTHENTICATED",    16, 401, 4, false, "pass a valid token with --token or KRITA_TOKEN"),
@@ -87,6 +89,7 @@ pub const ERRORS: [ErrorRow; 18] = [
     row(E::OutOfBounds,       "OUT_OF_BOUNDS",      11, 409, 1, false, "the sum would violate a bound; change the amount or the bound"),
     row(E::IntegerOverflow,   "INTEGER_OVERFLOW",   11, 409, 1, false, "the sum must fit in a signed 64-bit integer; reset the counter"),
     row(E::NotAnInteger,      "NOT_AN_INTEGER",      9, 409, 1, false, "store a signed 64-bit integer as decimal text, or delete the key"),
+    row(E::HistoryGone,       "HISTORY_GONE",       11, 410, 1, false, "start a new watch with the initial state"),
 ];
 
 const fn row(

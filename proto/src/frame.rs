@@ -203,6 +203,16 @@ kinds! {
     ListLocks = 42, Request;
     /// Answers a list locks.
     ListLocksReply = 43, Reply;
+    /// Acquires a lease, waiting for its turn.
+    Acquire = 44, Request;
+    /// Answers an acquire.
+    AcquireReply = 45, Reply;
+    /// Reads one key once its version has changed.
+    Wait = 46, Request;
+    /// Reads the next changes to a range of keys.
+    Watch = 48, Request;
+    /// Answers a watch.
+    WatchReply = 49, Reply;
     /// Raft messages of many groups, from one core to another.
     RaftBurst = 64, OneWay;
     /// Which nodes exist, and how they are doing.
@@ -284,6 +294,9 @@ requests! {
     Put => WriteReply,
     Delete => WriteReply,
     Get => GetReply,
+    Acquire => AcquireReply,
+    Wait => GetReply,
+    Watch => WatchReply,
     Batch => BatchReply,
     Scan => ScanReply,
     ClusterStatus => ClusterStatusReply,

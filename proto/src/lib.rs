@@ -13,6 +13,7 @@ pub mod batch;
 pub mod condition;
 pub mod counter;
 pub mod error;
+pub mod expiry;
 pub mod frame;
 pub mod keys;
 pub mod merge;

@@ -50,6 +50,12 @@ pub const NAME_BYTES_MAX: usize = 128;
 /// Longest wait that a request may ask for, in milliseconds.
 pub const TIMEOUT_MS_MAX: u32 = 600_000;
 
+/// The longest that one long poll waits, in milliseconds.
+pub const WAIT_MS_MAX: u32 = 60_000;
+
+/// A change always carries a value of up to this many bytes.
+pub const CHANGE_VALUE_BYTES_MAX: usize = 64 * 1024;
+
 // On purpose, a value with the longest key and a copy of itself as a condition does not fit into an entry: the leader
 // turns `if_value` into a version before it proposes. Only the longest key with the longest value must fit.
 const _: () = assert!(KEY_BYTES_MAX + VALUE_BYTES_MAX + 1024 < ENTRY_BYTES_MAX);

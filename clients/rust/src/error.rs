@@ -97,7 +97,7 @@ impl Error {
     /// Creates the variant that matches the detail's code.
     pub fn from_detail(detail: Detail) -> Self {
         match detail.code {
-            ErrorCode::InvalidArgument => Self::InvalidRequest(detail),
+            ErrorCode::InvalidArgument | ErrorCode::HistoryGone => Self::InvalidRequest(detail),
             ErrorCode::WrongCluster => Self::Configuration(detail),
             ErrorCode::Unauthenticated | ErrorCode::PermissionDenied => Self::Denied(detail),
             ErrorCode::ConditionFailed => Self::ConditionFailed { current_version: 0, operation: 0, detail },

@@ -272,6 +272,10 @@ impl Authorizer {
                     false => Err(denied("manage this role or token", permissions, Rights::ADMINISTER)),
                 }
             }
+            MetaChange::Feed(change) => match permissions.may(Rights::ADMINISTER, change.prefix()) {
+                true => Ok(()),
+                false => Err(denied("manage a feed with this prefix", permissions, Rights::ADMINISTER)),
+            },
             MetaChange::RecordBackup => check_range(permissions, Rights::READ, &[], &[]),
             MetaChange::AdvanceVersions(floor) if !is_far_ahead(*floor, (self.now_ms)()) => {
                 match permissions.may_everywhere(Rights::WRITE) {

@@ -130,11 +130,21 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         }
         Some(Change::AdvanceVersions(floor)) => changing("advance versions", floor.to_string()),
         Some(Change::RecordBackup(_)) => changing("backup create", ""),
+        Some(Change::CreateFeed(feed)) => changing("feed create", with_retention(&feed)),
+        Some(Change::UpdateFeed(feed)) => changing("feed update", with_retention(&feed)),
+        Some(Change::DeleteFeed(prefix)) => {
+            changing("feed delete", format!("{:?}", String::from_utf8_lossy(&prefix)))
+        }
         // Only nodes send these.
         Some(Change::Describe(_) | Change::Join(_) | Change::TokenUsed(_)) | None => {
             reading(changing("change between nodes", ""))
         }
     }
+}
+
+/// The prefix of a feed, followed by its retention.
+fn with_retention(feed: &v1::MetaFeed) -> String {
+    format!("{:?}, for {} s", String::from_utf8_lossy(&feed.prefix), feed.retain_ms / 1000)
 }
 
 /// The name of a role or token, followed by its grants.

@@ -95,6 +95,7 @@ impl Failure {
             | ErrorCode::OutOfBounds
             | ErrorCode::IntegerOverflow
             | ErrorCode::NotAnInteger
+            | ErrorCode::HistoryGone
             | ErrorCode::Internal => false,
         }
     }

@@ -11,6 +11,7 @@ use crate::machine::versions::CLOCK_MAX;
 use crate::meta::access::TokenTerms;
 use crate::meta::change_access::AccessChange;
 use crate::meta::command::BACKUP_TIME_SINCE;
+use crate::meta::feeds::{Feed, FeedChange};
 use crate::meta::wire::{join_from_wire, node_from_wire, terms_from_wire};
 use crate::meta::{
     Command, Enters, JobNumber, Join, META_SHARD, MemberState, MetaState, NodeDescription, NodeNumber,
@@ -56,6 +57,8 @@ pub(crate) enum MetaChange {
     AdvanceVersions(u64),
     /// A backup has completed.
     RecordBackup,
+    /// Creates, changes or deletes a feed.
+    Feed(FeedChange),
 }
 
 impl MetaChange {
@@ -116,6 +119,9 @@ impl MetaChange {
                 Err(Failure::invalid(format!("the version to advance to must be between 1 and {CLOCK_MAX}")))
             }
             Wire::RecordBackup(_) => Ok(Self::RecordBackup),
+            Wire::CreateFeed(feed) => Ok(Self::Feed(FeedChange::Create(Feed::from_wire(feed)))),
+            Wire::UpdateFeed(feed) => Ok(Self::Feed(FeedChange::Update(Feed::from_wire(feed)))),
+            Wire::DeleteFeed(prefix) => Ok(Self::Feed(FeedChange::Delete(prefix))),
         }
     }
 
@@ -133,6 +139,7 @@ impl MetaChange {
             | Self::RestoreToken(..)
             | Self::AdvanceVersions(_)
             | Self::RecordBackup
+            | Self::Feed(_)
             | Self::Rebalance { .. } => false,
         }
     }
@@ -203,6 +210,7 @@ impl MetaChange {
             Self::Join(join) => Ok(Some(Command::Join(join.clone()))),
             Self::Rebalance { .. } => Ok(None),
             Self::Access(change) => change.command(state, now_ms),
+            Self::Feed(change) => change.command(&state.feeds),
         }
     }
 }

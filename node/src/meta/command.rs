@@ -4,15 +4,17 @@
 //! an older view changes nothing. Commands are plain data, their bytes are in [`super::wire`], what they do in
 //! [`super::state`].
 
+use bytes::Bytes;
 use krita_raft::ReplicaId;
 
 use crate::identity::ClusterId;
 use crate::meta::access::{Grant, Rights, SEVERAL_PREVIOUS_SINCE, TokenTerms};
+use crate::meta::feeds::Feed;
 use crate::meta::job::{JobState, Reason};
 use crate::meta::map::Replica;
 use crate::meta::member::{MemberState, NodeDescription};
 use crate::meta::settings::Setting;
-use crate::meta::types::{JobNumber, NodeNumber, ShardNumber, Version};
+use crate::meta::types::{JobNumber, NodeNumber, ShardNumber, Version, WATCH_SINCE};
 
 /// One command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -162,6 +164,13 @@ pub enum Command {
         /// When, in log time.
         at_ms: u64,
     },
+    /// Creates a feed, or changes its retention.
+    PutFeed(Feed),
+    /// Deletes a feed.
+    DeleteFeed {
+        /// Its prefix.
+        prefix: Bytes,
+    },
 }
 
 /// The feature version at which all members know [`Command::RecordBackup`].
@@ -235,6 +244,7 @@ impl Command {
             | Self::DeleteToken { .. } => 2,
             Self::UseToken { .. } => 4,
             Self::RecordBackup { .. } => BACKUP_TIME_SINCE,
+            Self::PutFeed(_) | Self::DeleteFeed { .. } => WATCH_SINCE,
         }
     }
 }

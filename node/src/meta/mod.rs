@@ -37,6 +37,7 @@ pub(crate) mod change;
 pub(crate) mod change_access;
 mod command;
 pub mod driver;
+pub(crate) mod feeds;
 mod job;
 mod loss;
 mod map;
@@ -58,6 +59,7 @@ pub(crate) mod tests;
 
 pub use access::{AccessRole, Grant, PreviousSecret, Rights, Token, TokenTerms};
 pub use command::{Command, Enters, Join, StartChange};
+pub use feeds::{FEEDS_MAX, Feed};
 pub use job::{Change, Job, JobKind, JobState, Reason};
 pub use map::{Replica, Role, Shard, ShardMap, equal_arc_start};
 pub use member::{Member, MemberState, NodeDescription, Tombstone};
@@ -66,7 +68,7 @@ pub use settings::{Setting, Settings};
 pub use snapshot::{META_BYTES_MAX, SnapshotError};
 pub use state::MetaState;
 pub use types::{
-    FEATURE_MAX, FEATURE_MIN, JobNumber, META_SHARD, NodeNumber, ShardNumber, VALUES_BESIDE_KEYS_SINCE,
-    Version, generation_of, node_of, replica_id, shard_of,
+    EXPIRY_SINCE, FEATURE_MAX, FEATURE_MIN, JobNumber, META_SHARD, NodeNumber, ShardNumber,
+    VALUES_BESIDE_KEYS_SINCE, Version, WATCH_SINCE, generation_of, node_of, replica_id, shard_of,
 };
 pub use wire::CommandError;

@@ -13,6 +13,7 @@ use prost::Message;
 
 use crate::identity::{ClusterId, NodeUuid};
 use crate::meta::access::{AccessRole, Token};
+use crate::meta::feeds::{Feed, Feeds};
 use crate::meta::job::{Change, Job, JobKind, JobState, Reason};
 use crate::meta::map::{Replica, Role, Shard, ShardMap};
 use crate::meta::member::{Member, MemberState, Tombstone};
@@ -94,6 +95,7 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         nodes_numbered: state.nodes_numbered,
         jobs_numbered: state.jobs_numbered,
         last_backup_ms: state.last_backup_ms,
+        feeds: state.feeds().iter().map(Feed::to_wire).collect(),
         epoch: state.map.epoch,
         members: state.members.values().map(member_to_wire).collect(),
         tombstones: state.tombstones.values().map(tombstone_to_wire).collect(),
@@ -160,6 +162,10 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
             (std::mem::take(&mut token.name), Version(token.version), token.last_used_ms);
         tokens.insert(name, Token { version, last_used_ms, terms: terms_from_wire(token)? });
     }
+    let mut feeds = Feeds::default();
+    for feed in m.feeds {
+        feeds.put(&Feed::from_wire(feed)).map_err(|_| SnapshotError("a feed exceeds a limit"))?;
+    }
     Ok(MetaState {
         cluster_name: m.cluster_name,
         cluster_id: ClusterId::from_bytes(&m.cluster_id)
@@ -178,6 +184,7 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
         roles,
         tokens,
         last_backup_ms: m.last_backup_ms,
+        feeds,
     })
 }
 

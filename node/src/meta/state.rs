@@ -7,6 +7,7 @@ use krita_raft::ReplicaId;
 use crate::identity::{ClusterId, ClusterRecord, NodeUuid};
 use crate::meta::access::{AccessRole, Token};
 use crate::meta::command::Command;
+use crate::meta::feeds::{Feed, Feeds};
 use crate::meta::job::{Job, JobKind, JobState};
 use crate::meta::map::{Replica, Role, Shard, ShardMap, equal_arc_start};
 use crate::meta::member::{Member, MemberState, NodeDescription, Tombstone, WEIGHT_DEFAULT};
@@ -47,6 +48,7 @@ pub struct MetaState {
     pub(crate) tokens: BTreeMap<String, Token>,
     /// When the last backup completed, in log time; 0 = none has been recorded.
     pub(crate) last_backup_ms: u64,
+    pub(crate) feeds: Feeds,
 }
 
 impl MetaState {
@@ -87,6 +89,7 @@ impl MetaState {
             roles: BTreeMap::new(),
             tokens: BTreeMap::new(),
             last_backup_ms: 0,
+            feeds: Feeds::default(),
         }
     }
 
@@ -149,6 +152,8 @@ impl MetaState {
             Command::PutToken { name, expected, terms } => self.put_token(at, name, *expected, terms),
             Command::DeleteToken { name, expected } => self.delete_token(name, *expected),
             Command::UseToken { name, expected, at_ms } => self.use_token(at, name, *expected, *at_ms),
+            Command::PutFeed(feed) => self.feeds.put(feed),
+            Command::DeleteFeed { prefix } => self.feeds.delete(prefix),
             Command::RecordBackup { at_ms } => {
                 self.last_backup_ms = *at_ms;
                 Ok(Effect::Changed)
@@ -244,6 +249,11 @@ impl MetaState {
     /// The settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
+    }
+
+    /// The feeds, sorted by prefix.
+    pub fn feeds(&self) -> &[Feed] {
+        self.feeds.as_slice()
     }
 
     /// Jobs under way, and the last that ended, by number.

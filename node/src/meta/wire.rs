@@ -14,6 +14,7 @@ use prost::Message;
 use crate::identity::{ClusterId, NodeUuid};
 use crate::meta::access::{Grant, PreviousSecret, Rights, TokenTerms};
 use crate::meta::command::{Command, Enters, Join, StartChange};
+use crate::meta::feeds::Feed;
 use crate::meta::job::{JobState, Reason};
 use crate::meta::map::{META_REPLICAS_MAX, Replica, Role};
 use crate::meta::member::{MemberState, NodeDescription};
@@ -163,6 +164,8 @@ fn to_wire(command: &Command) -> Wire {
         Command::DeleteToken { name, expected } => {
             Wire::DeleteToken(v1::MetaDeleteToken { name, expected: expected.0 })
         }
+        Command::PutFeed(feed) => Wire::PutFeed(feed.to_wire()),
+        Command::DeleteFeed { prefix } => Wire::DeleteFeed(prefix),
         Command::RecordBackup { at_ms } => Wire::RecordBackup(v1::MetaRecordBackup { at_ms }),
         Command::UseToken { name, expected, at_ms } => {
             Wire::UseToken(v1::MetaUseToken { name, expected: expected.0, at_ms })
@@ -245,6 +248,8 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
             })?,
         },
         Wire::DeleteToken(m) => Command::DeleteToken { name: m.name, expected: version(m.expected) },
+        Wire::PutFeed(feed) => Command::PutFeed(Feed::from_wire(feed)),
+        Wire::DeleteFeed(prefix) => Command::DeleteFeed { prefix },
         Wire::RecordBackup(m) => Command::RecordBackup { at_ms: m.at_ms },
         Wire::UseToken(m) => {
             Command::UseToken { name: m.name, expected: version(m.expected), at_ms: m.at_ms }

@@ -90,6 +90,11 @@ operations! {
     Verify:        frame Verify,        "verify",        Read,  ADMINISTER, Some("verify");
     Check:                              "check",         Read,  READ,       None;
     Add:                                "add",           Write, WRITE,      None;
+    Touch:                              "touch",         Write, WRITE,      None;
+    Renew:                              "renew",         Write, WRITE,      None;
+    Acquire:       frame Acquire,       "acquire",       Write, WRITE,      None;
+    Wait:          frame Wait,          "wait",          Read,  READ,       None;
+    Watch:         frame Watch,         "watch",         Read,  READ,       None;
     Lock:                               "read for update", Write, WRITE,    None;
     Transact:      frame Transact,      "atomic batch",  Write, None,       None;
     Settle:        frame Settle,        "settle",        Write, WRITE,      None;
@@ -130,7 +135,12 @@ impl OperationKind {
             Self::Get => v1::Get::decode(body)?.key,
             Self::Scan => v1::Scan::decode(body)?.start,
             Self::Settle => v1::Settle::decode(body)?.key,
+            Self::Acquire => v1::Acquire::decode(body)?.key,
+            Self::Wait => v1::Wait::decode(body)?.key,
+            Self::Watch => v1::Watch::decode(body)?.start,
             Self::Batch
+            | Self::Touch
+            | Self::Renew
             | Self::Verify
             | Self::Check
             | Self::Add
@@ -183,6 +193,9 @@ impl<'a> KeyAccess<'a> {
         Some(match operation.operation.as_ref()? {
             Operation::Put(put) => write(OperationKind::Put, &put.key, &put.condition),
             Operation::Delete(delete) => write(OperationKind::Delete, &delete.key, &delete.condition),
+            Operation::PutExpiring(put) => write(OperationKind::Put, &put.key, &put.condition),
+            Operation::Touch(touch) => write(OperationKind::Touch, &touch.key, &touch.condition),
+            Operation::Renew(renew) => Self::key(OperationKind::Renew, &renew.key),
             Operation::Add(add) => {
                 let reveals_value = add.return_value || add.at_least.is_some() || add.at_most.is_some();
                 Self { reveals_value, ..Self::key(OperationKind::Add, &add.key) }

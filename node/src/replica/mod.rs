@@ -614,6 +614,7 @@ fn batch_results(
                     Some(sum) if adds.next().is_some_and(|add| add.return_value) => counter::format(sum),
                     Some(_) | None => Bytes::new(),
                 },
+                deadline: None,
             })
         })
         .collect()

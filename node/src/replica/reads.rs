@@ -158,6 +158,7 @@ pub(crate) fn serve<R: Runtime>(
                     stale: confirmed.is_stale(),
                     applied_index: confirmed.applied_index(),
                     trace: Vec::new(),
+                    deadline: None,
                 }),
                 Ok(None) => responder.message(&v1::GetReply {
                     served_by: Some(served_by),
@@ -240,7 +241,7 @@ pub(crate) fn complete_batch<R: Runtime>(
         let BatchGets { mut results, gets, responder } = batch;
         for ((position, _), found) in gets.iter().zip(values) {
             if let Some((value, version)) = found {
-                results[*position] = v1::OperationResult { version, existed: true, value };
+                results[*position] = v1::OperationResult { version, existed: true, value, deadline: None };
             }
         }
         responder.message(&v1::BatchReply {
@@ -477,7 +478,7 @@ async fn page_of<R: Runtime>(
         };
         bytes += key.len() + value.len();
         let checksum = omitted.then_some(slot.checksum);
-        items.push(v1::ScanItem { key, value, version: slot.version.0, omitted, checksum });
+        items.push(v1::ScanItem { key, value, version: slot.version.0, omitted, checksum, deadline: None });
     }
     let applied_index = view.version;
     Ok(v1::ScanReply { items, more, served_by: None, applied_index, held: false, stale: false })

@@ -458,6 +458,9 @@ pub(super) fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failu
             KeyOperation { key: delete.key, action: Action::Delete, condition: condition(delete.condition)? }
         }
         Some(Kind::Get(get)) => KeyOperation { key: get.key, action: Action::Get, condition: None },
+        Some(Kind::PutExpiring(_) | Kind::Touch(_) | Kind::Renew(_)) => {
+            return Err(Failure::invalid("this node does not support deadlines"));
+        }
         Some(Kind::Check(_) | Kind::CheckRange(_)) => {
             return Err(Failure::invalid(
                 "checks are allowed only in a transaction, not in a single-shard batch",

@@ -337,7 +337,15 @@ fn next_part(machine: &mut Bytes) -> Bytes {
 }
 
 fn item_to_wire(item: SnapshotItem) -> v1::SnapshotItem {
-    v1::SnapshotItem { key: item.key, version: item.version.0, value: item.value, checksum: item.checksum }
+    v1::SnapshotItem {
+        key: item.key,
+        version: item.version.0,
+        value: item.value,
+        checksum: item.checksum,
+        space: 0,
+        deadline_ms: 0,
+        lease_ms: 0,
+    }
 }
 
 #[cfg(test)]

@@ -148,7 +148,15 @@ impl Fixture {
     /// Sends a chunk with the key `k`, or the last, empty chunk if the total is given.
     async fn send_chunk(&self, sequence: u64, items_total: Option<u64>) {
         let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"v"));
-        let item = v1::SnapshotItem { checksum: value_checksum(&key, &value), key, value, version: 9 };
+        let item = v1::SnapshotItem {
+            checksum: value_checksum(&key, &value),
+            key,
+            value,
+            version: 9,
+            space: 0,
+            deadline_ms: 0,
+            lease_ms: 0,
+        };
         let chunk = v1::SnapshotChunk {
             snapshot: 7,
             sequence,

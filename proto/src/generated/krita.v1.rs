@@ -246,8 +246,24 @@ pub struct GetReply {
     /// Set if `stale`: the index of the last entry in the shard's log that the reply reflects.
     #[prost(uint64, tag = "6")]
     pub applied_index: u64,
+    /// Set if the key expires.
+    #[prost(message, optional, tag = "7")]
+    pub deadline: ::core::option::Option<Deadline>,
     #[prost(message, repeated, tag = "15")]
     pub trace: ::prost::alloc::vec::Vec<TraceStep>,
+}
+/// When a key expires.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Deadline {
+    /// In log time: milliseconds since the Unix epoch, by the clocks of most nodes.
+    #[prost(uint64, tag = "1")]
+    pub at_ms: u64,
+    /// Milliseconds that were left when the key was read.
+    #[prost(uint64, tag = "2")]
+    pub remaining_ms: u64,
+    /// The key is a lease.
+    #[prost(bool, tag = "3")]
+    pub lease: bool,
 }
 /// Several operations on keys of one shard, in one round trip. The writes are atomic: either all conditions hold and
 /// all writes are applied, or none is. Gets see the batch's own writes.
@@ -318,7 +334,7 @@ pub struct LockRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Operation {
-    #[prost(oneof = "operation::Operation", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "operation::Operation", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub operation: ::core::option::Option<operation::Operation>,
 }
 /// Nested message and enum types in `Operation`.
@@ -338,6 +354,12 @@ pub mod operation {
         CheckRange(super::OperationCheckRange),
         #[prost(message, tag = "6")]
         Add(super::OperationAdd),
+        #[prost(message, tag = "7")]
+        PutExpiring(super::OperationPutExpiring),
+        #[prost(message, tag = "8")]
+        Touch(super::OperationTouch),
+        #[prost(message, tag = "9")]
+        Renew(super::OperationRenew),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -382,6 +404,224 @@ pub struct OperationAdd {
     /// Return the sum in `OperationResult.value`. Not allowed in a transaction.
     #[prost(bool, tag = "5")]
     pub return_value: bool,
+    /// The TTL of the key if this add creates it, in milliseconds. An existing key keeps its deadline.
+    #[prost(uint64, optional, tag = "6")]
+    pub ttl_ms: ::core::option::Option<u64>,
+}
+/// A put of a key that expires. It is a separate operation so that a node of an older release rejects it, instead of
+/// ignoring the TTL. A plain put removes the key's deadline.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationPutExpiring {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub condition: ::core::option::Option<Condition>,
+    /// Required.
+    #[prost(message, optional, tag = "4")]
+    pub expiry: ::core::option::Option<Expiry>,
+}
+/// How a put sets the key's deadline.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Expiry {
+    #[prost(oneof = "expiry::Expiry", tags = "1, 2, 3")]
+    pub expiry: ::core::option::Option<expiry::Expiry>,
+}
+/// Nested message and enum types in `Expiry`.
+pub mod expiry {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Expiry {
+        /// The key expires this many milliseconds after the put is applied: at least 1, and at most 30 years.
+        #[prost(uint64, tag = "1")]
+        TtlMs(u64),
+        /// The key keeps its deadline, or has none if it had none. Must be true.
+        #[prost(bool, tag = "2")]
+        KeepTtl(bool),
+        /// The key expires at this log time, as in `Deadline.at_ms`. If that time has passed, the key is absent after the
+        /// put. For imports and restores.
+        #[prost(uint64, tag = "3")]
+        AtMs(u64),
+    }
+}
+/// Changes the deadline of a key without changing its value. The key gets a new version. If the key does not exist,
+/// nothing changes and the result's `existed` is false.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationTouch {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The new TTL, with the limits of `Expiry.ttl_ms`. Exactly one of this and `persist` must be set.
+    #[prost(uint64, optional, tag = "2")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    /// Remove the deadline.
+    #[prost(bool, tag = "3")]
+    pub persist: bool,
+    #[prost(message, optional, tag = "4")]
+    pub condition: ::core::option::Option<Condition>,
+}
+/// Extends a lease without changing its version. Fails with CONDITION_FAILED unless the key is a lease with this
+/// version. The holder may rely on the lease for `ttl_ms` from when it sent the request. Not allowed in a transaction.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationRenew {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The lease's fencing number.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// As in Acquire.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+}
+/// Creates a key as a lease once the key does not exist. Requests for the same key wait on the shard's leader and are
+/// granted in order. Requires read and write permission.
+///
+/// A lease ends when it is deleted, or when its TTL has passed since the last renewal, both in log time and on a
+/// monotonic clock. No wall clock can end it early. To release it, delete the key with `if_version`. To commit only
+/// while it is held, add a check of its version to a transaction.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Acquire {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Describes the holder; at most 512 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    /// 100 ms to 24 hours. The holder may rely on the lease for this long from when it sent the request, so after a long
+    /// wait it must renew first.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    /// How long to wait for the key, in milliseconds, capped at 60,000; 0 = do not wait.
+    #[prost(uint32, tag = "4")]
+    pub wait_ms: u32,
+    /// The `ticket` of the previous reply, to keep the place in the queue; 0 = join at the end.
+    #[prost(uint64, tag = "5")]
+    pub ticket: u64,
+    /// Use a new id after each reply.
+    #[prost(message, optional, tag = "6")]
+    pub request_id: ::core::option::Option<RequestId>,
+    /// The timeout in addition to `wait_ms`, in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "7")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcquireReply {
+    #[prost(bool, tag = "1")]
+    pub acquired: bool,
+    /// If `acquired`: the key's version, which is the fencing number. It is greater than that of every earlier grant.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// If not `acquired`: the place in the queue, for the next request.
+    #[prost(uint64, tag = "3")]
+    pub ticket: u64,
+    #[prost(message, optional, tag = "4")]
+    pub served_by: ::core::option::Option<ServedBy>,
+}
+/// A linearizable read that waits until a key's version differs from the given one. It is answered by a GetReply: as
+/// soon as the version differs, or else after `wait_ms` with the unchanged key. It may skip intermediate versions; Watch
+/// does not.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Wait {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The version that the caller knows; 0 = the key does not exist.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// How long to wait, in milliseconds, capped at 60,000; 0 = do not wait.
+    #[prost(uint32, tag = "3")]
+    pub wait_ms: u32,
+    /// The timeout in addition to `wait_ms`, in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+}
+/// Reads the next changes to a range of keys, across all shards, in version order. Any node serves it. It is a long
+/// poll: to follow the range, send it again with the reply's `cursor`. The reply to a request without a cursor does
+/// not wait for changes; every write that starts after that reply is delivered.
+///
+/// Fails with HISTORY_GONE if changes after the starting point are no longer stored, or never were.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Watch {
+    /// First key, inclusive; empty = from the first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// End of the range, exclusive; empty = to the last key. To watch one key, pass it followed by a zero byte.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+    /// How long to wait for a change, in milliseconds, capped at 60,000; 0 = do not wait.
+    #[prost(uint32, tag = "7")]
+    pub wait_ms: u32,
+    /// Maximum number of changes in the reply, capped at 10,000; 0 = the server's default.
+    #[prost(uint32, tag = "8")]
+    pub changes_max: u32,
+    /// The timeout in addition to `wait_ms`, in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "9")]
+    pub timeout_ms: u32,
+    /// Where to start. If none is set, the watch starts now.
+    #[prost(oneof = "watch::From", tags = "3, 4, 5, 6")]
+    pub from: ::core::option::Option<watch::From>,
+}
+/// Nested message and enum types in `Watch`.
+pub mod watch {
+    /// Where to start. If none is set, the watch starts now.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum From {
+        /// After the change or the reply that had this cursor. The range must be the same.
+        #[prost(string, tag = "3")]
+        Cursor(::prost::alloc::string::String),
+        /// With the first change whose version is greater than this.
+        #[prost(uint64, tag = "4")]
+        AfterVersion(u64),
+        /// With the changes of the last so many milliseconds.
+        #[prost(uint64, tag = "5")]
+        SinceMs(u64),
+        /// With the current state of the range, as changes that are marked `initial`. Must be true.
+        #[prost(bool, tag = "6")]
+        Initial(bool),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchReply {
+    /// Empty in a progress report.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<Change>,
+    /// The position after this reply. It is valid on any node.
+    #[prost(string, tag = "2")]
+    pub cursor: ::prost::alloc::string::String,
+    /// Every change up to this version has been delivered; 0 while `initial` changes remain.
+    #[prost(uint64, tag = "3")]
+    pub resolved_version: u64,
+    /// The watch is paused because these shards are unavailable. It continues without a gap once they return.
+    #[prost(uint32, repeated, tag = "4")]
+    pub unavailable_shards: ::prost::alloc::vec::Vec<u32>,
+}
+/// One change to one key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Change {
+    #[prost(enumeration = "ChangeKind", tag = "1")]
+    pub kind: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// For a put, unless `value_omitted`.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub value: ::prost::bytes::Bytes,
+    /// The value is larger than 64 KiB, and the key has changed again since.
+    #[prost(bool, tag = "4")]
+    pub value_omitted: bool,
+    #[prost(uint64, tag = "5")]
+    pub version: u64,
+    /// The same for all changes of one transaction or atomic write, which are delivered consecutively. 0 if `initial`.
+    #[prost(fixed64, tag = "6")]
+    pub transaction: u64,
+    /// No further change of this transaction is in the watched range. The `initial` changes count as one transaction.
+    #[prost(bool, tag = "7")]
+    pub ends_transaction: bool,
+    /// Part of the initial state. A key that changes while that state is read can appear more than once, or as deleted.
+    #[prost(bool, tag = "8")]
+    pub initial: bool,
+    /// Set if the put gave the key a deadline. Its `remaining_ms` is 0.
+    #[prost(message, optional, tag = "9")]
+    pub deadline: ::core::option::Option<Deadline>,
+    /// The position after this change.
+    #[prost(string, tag = "10")]
+    pub cursor: ::prost::alloc::string::String,
 }
 /// Changes nothing. The transaction commits only if the condition holds.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -497,15 +737,18 @@ pub struct BatchReply {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OperationResult {
-    /// Put, Add, Get: the key's version (0 = the key does not exist). Delete: 0.
+    /// The key's version (0 = the key does not exist). Delete: 0.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// Get: whether the key was found. Delete: whether it existed. Put, Add: always false.
+    /// Get: whether the key was found. Delete, Touch, Renew: whether it existed. Put, Add: always false.
     #[prost(bool, tag = "2")]
     pub existed: bool,
     /// Get: the value. Add with `return_value`: the sum, as decimal text.
     #[prost(bytes = "bytes", tag = "3")]
     pub value: ::prost::bytes::Bytes,
+    /// Get: set if the key expires.
+    #[prost(message, optional, tag = "4")]
+    pub deadline: ::core::option::Option<Deadline>,
 }
 /// Reads one page of a shard's keys, in order. The client merges the pages of all shards.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -588,6 +831,9 @@ pub struct ScanItem {
     /// With `omitted`: the CRC-32 of key and value, so that the caller can check its own copy.
     #[prost(fixed32, optional, tag = "5")]
     pub checksum: ::core::option::Option<u32>,
+    /// Set if the key expires.
+    #[prost(message, optional, tag = "6")]
+    pub deadline: ::core::option::Option<Deadline>,
 }
 /// Opens a consistent snapshot of all shards. It contains every write acknowledged before it, and each transaction
 /// either completely or not at all. Opening it blocks writes for a few milliseconds. To read from it, send Scan with
@@ -1277,6 +1523,15 @@ pub struct ShardStatus {
     /// Where the repair of a suspect replica must come from.
     #[prost(enumeration = "RepairSource", tag = "19")]
     pub repair_source: i32,
+    /// The approximate size of the replica's change history, in bytes.
+    #[prost(uint64, tag = "20")]
+    pub history_bytes: u64,
+    /// Changes up to this version have been dropped from the history.
+    #[prost(uint64, tag = "21")]
+    pub history_floor: u64,
+    /// The number of key ranges whose changes are being recorded.
+    #[prost(uint32, tag = "22")]
+    pub recordings: u32,
 }
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -1309,6 +1564,39 @@ impl Consistency {
             "CONSISTENCY_LINEARIZABLE" => Some(Self::Linearizable),
             "CONSISTENCY_ANY" => Some(Self::Any),
             "CONSISTENCY_AVAILABLE" => Some(Self::Available),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ChangeKind {
+    Unspecified = 0,
+    /// A put, an add, a touch, or the grant of a lease. Renewals are not changes.
+    Put = 1,
+    Delete = 2,
+    Expire = 3,
+}
+impl ChangeKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CHANGE_KIND_UNSPECIFIED",
+            Self::Put => "CHANGE_KIND_PUT",
+            Self::Delete => "CHANGE_KIND_DELETE",
+            Self::Expire => "CHANGE_KIND_EXPIRE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CHANGE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "CHANGE_KIND_PUT" => Some(Self::Put),
+            "CHANGE_KIND_DELETE" => Some(Self::Delete),
+            "CHANGE_KIND_EXPIRE" => Some(Self::Expire),
             _ => None,
         }
     }
@@ -1509,7 +1797,7 @@ pub struct MetaCommand {
     pub feature: u32,
     #[prost(
         oneof = "meta_command::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -1555,7 +1843,21 @@ pub mod meta_command {
         UseToken(super::MetaUseToken),
         #[prost(message, tag = "20")]
         RecordBackup(super::MetaRecordBackup),
+        #[prost(message, tag = "21")]
+        PutFeed(super::MetaFeed),
+        /// The feed's prefix.
+        #[prost(bytes, tag = "22")]
+        DeleteFeed(::prost::bytes::Bytes),
     }
+}
+/// A key prefix whose changes are recorded whether or not it is watched.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaFeed {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// How long its changes are retained, disk space permitting, in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub retain_ms: u64,
 }
 /// A node's description of itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1854,6 +2156,9 @@ pub struct MetaSnapshot {
     /// When the last backup completed, in milliseconds since 1970; 0 = none has been recorded.
     #[prost(uint64, tag = "17")]
     pub last_backup_ms: u64,
+    /// Sorted by prefix.
+    #[prost(message, repeated, tag = "18")]
+    pub feeds: ::prost::alloc::vec::Vec<MetaFeed>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaMember {
@@ -2041,7 +2346,7 @@ pub struct ClusterChange {
     pub timeout_ms: u32,
     #[prost(
         oneof = "cluster_change::Change",
-        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24"
+        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
     )]
     pub change: ::core::option::Option<cluster_change::Change>,
 }
@@ -2112,6 +2417,15 @@ pub mod cluster_change {
         /// Records that a backup has just completed, for monitoring. Requires read permission on all keys.
         #[prost(bool, tag = "24")]
         RecordBackup(bool),
+        /// Declares a feed. Fails if its prefix has a feed with another retention. Requires admin permission on the prefix.
+        #[prost(message, tag = "25")]
+        CreateFeed(super::MetaFeed),
+        /// Changes the retention of a feed. Fails if the prefix has no feed.
+        #[prost(message, tag = "26")]
+        UpdateFeed(super::MetaFeed),
+        /// Deletes the feed with this prefix. Fails if there is none.
+        #[prost(bytes, tag = "27")]
+        DeleteFeed(::prost::bytes::Bytes),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2695,6 +3009,15 @@ pub struct SnapshotItem {
     /// The checksum of key and value, computed when the value entered the cluster.
     #[prost(fixed32, tag = "4")]
     pub checksum: u32,
+    /// The key space; 0 = the shard's data. Items are sent in the order of their spaces.
+    #[prost(uint32, tag = "5")]
+    pub space: u32,
+    /// The key's deadline in log time; 0 = none.
+    #[prost(uint64, tag = "6")]
+    pub deadline_ms: u64,
+    /// The TTL of a lease; 0 = the key is not a lease.
+    #[prost(uint32, tag = "7")]
+    pub lease_ms: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotReply {
@@ -3026,6 +3349,52 @@ pub struct KeyAdd {
     #[prost(message, optional, tag = "5")]
     pub request_id: ::core::option::Option<RequestId>,
     #[prost(uint32, tag = "6")]
+    pub timeout_ms: u32,
+    #[prost(uint64, optional, tag = "7")]
+    pub ttl_ms: ::core::option::Option<u64>,
+}
+/// The fields are as in OperationPutExpiring and Put.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyPutExpiring {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub condition: ::core::option::Option<Condition>,
+    #[prost(message, optional, tag = "4")]
+    pub expiry: ::core::option::Option<Expiry>,
+    #[prost(message, optional, tag = "5")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(uint32, tag = "6")]
+    pub timeout_ms: u32,
+}
+/// The fields are as in OperationTouch and Put.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyTouch {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(uint64, optional, tag = "2")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    #[prost(bool, tag = "3")]
+    pub persist: bool,
+    #[prost(message, optional, tag = "4")]
+    pub condition: ::core::option::Option<Condition>,
+    #[prost(message, optional, tag = "5")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(uint32, tag = "6")]
+    pub timeout_ms: u32,
+}
+/// The fields are as in OperationRenew and Put. A renewal is safe to repeat.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyRenew {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    #[prost(uint32, tag = "4")]
     pub timeout_ms: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -491,6 +491,7 @@ pub(super) fn problem(error: &ServerError) -> Problem {
         | ErrorCode::OutOfBounds
         | ErrorCode::IntegerOverflow
         | ErrorCode::NotAnInteger
+        | ErrorCode::HistoryGone
         | ErrorCode::NotReady => false,
     };
     Problem { name: error.code.name().to_owned(), is_unknown }
@@ -511,6 +512,7 @@ pub(super) fn add_operations(postings: &[Posting]) -> Vec<v1::Operation> {
         at_least,
         at_most: None,
         return_value,
+        ttl_ms: None,
     });
     adds.map(v1::operation::Operation::Add).map(operation).collect()
 }

@@ -206,7 +206,9 @@ fn expected_value(operation: &Wire) -> Option<&Bytes> {
     let condition = match operation {
         Wire::Put(put) => &put.condition,
         Wire::Delete(delete) => &delete.condition,
-        Wire::Get(_) | Wire::Add(_) | Wire::Check(_) | Wire::CheckRange(_) => return None,
+        Wire::PutExpiring(put) => &put.condition,
+        Wire::Touch(touch) => &touch.condition,
+        Wire::Get(_) | Wire::Add(_) | Wire::Renew(_) | Wire::Check(_) | Wire::CheckRange(_) => return None,
     };
     match condition.as_ref()?.condition.as_ref()? {
         v1::condition::Condition::IfValue(value) => Some(value),
@@ -217,7 +219,10 @@ fn expected_value(operation: &Wire) -> Option<&Bytes> {
 fn operation_bytes(operation: &Wire) -> usize {
     let data = match operation {
         Wire::Put(put) => put.key.len() + put.value.len(),
+        Wire::PutExpiring(put) => put.key.len() + put.value.len(),
         Wire::Delete(v1::OperationDelete { key, .. })
+        | Wire::Touch(v1::OperationTouch { key, .. })
+        | Wire::Renew(v1::OperationRenew { key, .. })
         | Wire::Get(v1::OperationGet { key, .. })
         | Wire::Add(v1::OperationAdd { key, .. })
         | Wire::Check(v1::OperationCheck { key, .. }) => key.len(),
@@ -269,7 +274,7 @@ impl Plannable for BatchOperation {
                 check_key(&add.key)?;
                 add.check()?;
                 let Add { key, delta, at_least, at_most, return_value } = add.clone();
-                Ok(Wire::Add(v1::OperationAdd { key, delta, at_least, at_most, return_value }))
+                Ok(Wire::Add(v1::OperationAdd { key, delta, at_least, at_most, return_value, ttl_ms: None }))
             }
         }
     }
@@ -287,7 +292,9 @@ pub fn batch_outcome(operation: &v1::Operation, result: v1::OperationResult) -> 
 /// Converts the server's result for one operation.
 pub fn outcome(operation: &v1::Operation, result: v1::OperationResult) -> OperationOutcome {
     match &operation.operation {
-        Some(Wire::Put(_) | Wire::Add(_)) => OperationOutcome::Put(Written { version: result.version }),
+        Some(Wire::Put(_) | Wire::PutExpiring(_) | Wire::Add(_) | Wire::Touch(_) | Wire::Renew(_)) => {
+            OperationOutcome::Put(Written { version: result.version })
+        }
         Some(Wire::Delete(_)) => OperationOutcome::Deleted { existed: result.existed },
         Some(Wire::Get(_) | Wire::Check(_) | Wire::CheckRange(_)) | None => OperationOutcome::Got(
             result.existed.then(|| Entry { value: detached(result.value), version: result.version }),

@@ -284,6 +284,7 @@ impl Call {
             | ErrorCode::Unauthenticated
             | ErrorCode::PermissionDenied
             | ErrorCode::SnapshotEnded
+            | ErrorCode::HistoryGone
             | ErrorCode::Corruption => self.end(error.to_error()),
             // The session records these errors, so they are the outcome of every attempt.
             ErrorCode::OutOfBounds | ErrorCode::IntegerOverflow | ErrorCode::NotAnInteger => {

@@ -309,6 +309,7 @@ impl World {
             Wire::Get(get) => (&get.key, false),
             Wire::Check(check) => (&check.key, true),
             Wire::Add(add) => (&add.key, false),
+            Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) => unreachable!("no test sends it"),
             Wire::CheckRange(_) => unreachable!("it is for transactions"),
         });
         let keys: Vec<_> = keys.collect();
@@ -330,16 +331,24 @@ impl World {
                 Wire::Put(put) => {
                     self.applied += 1;
                     self.data.insert(put.key, (put.value, self.applied));
-                    v1::OperationResult { version: self.applied, existed: false, value: Bytes::new() }
+                    v1::OperationResult {
+                        version: self.applied,
+                        existed: false,
+                        value: Bytes::new(),
+                        deadline: None,
+                    }
                 }
                 Wire::Delete(delete) => {
                     let existed = self.data.remove(&delete.key).is_some();
-                    v1::OperationResult { version: 0, existed, value: Bytes::new() }
+                    v1::OperationResult { version: 0, existed, value: Bytes::new(), deadline: None }
                 }
+                Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) => unreachable!("no test sends it"),
                 Wire::Check(_) | Wire::CheckRange(_) => unreachable!("its condition does not hold"),
                 Wire::Add(_) => unreachable!("no test sends an add"),
                 Wire::Get(get) => match self.data.get(&get.key).cloned() {
-                    Some((value, version)) => v1::OperationResult { version, existed: true, value },
+                    Some((value, version)) => {
+                        v1::OperationResult { version, existed: true, value, deadline: None }
+                    }
                     None => v1::OperationResult::default(),
                 },
             });

@@ -111,12 +111,21 @@ impl ResultKind {
     fn of(operation: &v1::Operation, is_atomic: bool) -> Self {
         use v1::operation::Operation as Kind;
         match operation.operation {
-            Some(Kind::Put(_)) if !is_atomic => Self::Put,
+            Some(Kind::Put(_) | Kind::PutExpiring(_) | Kind::Touch(_) | Kind::Renew(_)) if !is_atomic => {
+                Self::Put
+            }
             Some(Kind::Add(_)) if !is_atomic => Self::Add,
             Some(Kind::Delete(_)) if !is_atomic => Self::Delete,
-            Some(Kind::Put(_) | Kind::Add(_) | Kind::Delete(_) | Kind::Check(_) | Kind::CheckRange(_)) => {
-                Self::Committed
-            }
+            Some(
+                Kind::Put(_)
+                | Kind::PutExpiring(_)
+                | Kind::Touch(_)
+                | Kind::Renew(_)
+                | Kind::Add(_)
+                | Kind::Delete(_)
+                | Kind::Check(_)
+                | Kind::CheckRange(_),
+            ) => Self::Committed,
             Some(Kind::Get(_)) | None => Self::Get,
         }
     }
@@ -157,7 +166,12 @@ mod tests {
     }
 
     fn added(sum: &'static str) -> Option<Outcome> {
-        Some(Outcome::Result(v1::OperationResult { existed: false, version: 3, value: sum.into() }))
+        Some(Outcome::Result(v1::OperationResult {
+            existed: false,
+            version: 3,
+            value: sum.into(),
+            deadline: None,
+        }))
     }
 
     #[test]

@@ -211,6 +211,7 @@ impl FakeCluster {
                         version: item.version,
                         existed: item.version != 0,
                         value: item.value,
+                        deadline: None,
                     });
                 }
                 responder.message(&v1::BatchReply { results, ..v1::BatchReply::default() });

@@ -182,6 +182,9 @@ fn checked_write(write: &BatchOperation, version: Option<u64>) -> Result<Wire> {
     let condition = match &mut wire {
         Wire::Put(put) => Some(&mut put.condition),
         Wire::Delete(delete) => Some(&mut delete.condition),
+        Wire::PutExpiring(put) => Some(&mut put.condition),
+        Wire::Touch(touch) => Some(&mut touch.condition),
+        Wire::Renew(_) => return Err(Error::invalid("a transaction cannot renew a lease")),
         Wire::Add(add) => {
             add.return_value = false;
             None

@@ -34,6 +34,7 @@ impl AddBody {
             at_least: self.at_least.value(Nulls::Ignore)?,
             at_most: self.at_most.value(Nulls::Ignore)?,
             return_value: self.return_value.unwrap_or(true),
+            ttl_ms: None,
         })
     }
 }
@@ -65,6 +66,7 @@ impl BatchAdd {
             at_least: self.at_least.value(nulls)?,
             at_most: self.at_most.value(nulls)?,
             return_value: self.return_value,
+            ttl_ms: None,
         })
     }
 }

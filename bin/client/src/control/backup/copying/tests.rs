@@ -47,7 +47,7 @@ impl Moment for Fixed {
             let checksum = (omitted && self.reports_checksums).then(|| value_checksum(key, value));
             self.values_sent.set(self.values_sent.get() + usize::from(!omitted));
             let value = if omitted { Bytes::new() } else { value.clone() };
-            v1::ScanItem { key: key.clone(), value, version: *version, omitted, checksum }
+            v1::ScanItem { key: key.clone(), value, version: *version, omitted, checksum, deadline: None }
         });
         let items: Vec<v1::ScanItem> = items.collect();
         let more = items.last().filter(|_| items.len() == PAGE);

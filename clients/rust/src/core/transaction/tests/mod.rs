@@ -216,7 +216,7 @@ fn entry(version: u64) -> Option<Entry> {
 }
 
 fn results(count: usize) -> Vec<v1::OperationResult> {
-    vec![v1::OperationResult { version: 2, existed: true, value: "10".into() }; count]
+    vec![v1::OperationResult { version: 2, existed: true, value: "10".into(), deadline: None }; count]
 }
 
 fn granted(count: usize) -> Response {
@@ -257,6 +257,7 @@ fn word(operation: &v1::Operation) -> String {
         Wire::Get(get) => format!("{}{}", text(&get.key), if get.shared { "?" } else { "" }),
         Wire::Check(check) => format!("{}{}", text(&check.key), at(&check.condition)),
         Wire::CheckRange(range) => format!("{}#{}", span(&range.start, &range.end), range.keys),
+        Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) => format!("{operation:?}"),
         Wire::Add(add) => {
             assert!(!add.return_value);
             format!(
