@@ -264,7 +264,7 @@ fn tell_secret(name: &str, secret: &str, print: &mut Printer<'_>) -> Result<(), 
     Ok(())
 }
 
-fn end_list(is_empty: bool, none: &str, print: &mut Printer<'_>) -> Result<(), Failure> {
+pub(super) fn end_list(is_empty: bool, none: &str, print: &mut Printer<'_>) -> Result<(), Failure> {
     if is_empty && print.output() == Output::Text {
         print.bytes(format!("{none}\n").as_bytes())?;
     }

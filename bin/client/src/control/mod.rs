@@ -12,6 +12,7 @@ mod config_check;
 mod config_status;
 pub mod debug;
 mod doctor;
+mod feeds;
 mod files;
 mod inventory;
 mod jobs;
@@ -119,6 +120,9 @@ Examples:
     /// Manage access tokens for applications and users.
     #[command(subcommand)]
     Token(access::Token),
+    /// Manage feeds: prefixes whose changes are always recorded for watches, and retained longer.
+    #[command(subcommand)]
+    Feed(feeds::Feed),
     /// Create, verify and restore consistent backups of the cluster.
     #[command(subcommand)]
     Backup(backup::Backup),
@@ -514,6 +518,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
         Command::Config(Config::Check { file }) => config_check::check(file, print),
         Command::Config(Config::Status) => config_status::status(&target()?, print),
         Command::Cert(command) => cert::run(command, &arguments.connection, print),
+        Command::Feed(command) => feeds::run(&target()?, command, print),
         Command::Role(command) => access::role(&target()?, command, print),
         Command::Token(command) => access::token(&target()?, command, print),
         Command::Shard(Shard::List) => inventory::shards(&target()?, print),
@@ -621,6 +626,8 @@ mod tests {
             "role revoke shop --write order/",
             "role list -o json",
             "role show shop",
+            "feed create pay/ --retain 24h",
+            "feed delete pay/ --yes",
             "role delete shop --yes",
             "token create till --role shop --expires 90d",
             "token create ops --admin=",

@@ -43,6 +43,7 @@ mod changes;
 mod compaction;
 mod conditions;
 mod contention_routes;
+mod feeds;
 mod health;
 mod kv;
 mod locks;
@@ -257,6 +258,9 @@ async fn answer_request<R: Runtime>(
         Endpoint::CreateToken => access::create_token(gateway, &call, body).await,
         Endpoint::RotateToken => access::rotate_token(gateway, &call, body).await,
         Endpoint::RevokeToken => access::revoke_token(gateway, &call).await,
+        Endpoint::GetFeeds => feeds::list(gateway, &call).await,
+        Endpoint::PutFeed => feeds::put(gateway, &call, body).await,
+        Endpoint::DeleteFeed => feeds::delete(gateway, &call).await,
         Endpoint::OpenApi => Ok(openapi::answer()),
         Endpoint::Metrics => metrics::metrics(gateway, &call).await,
         Endpoint::Live => health::live(gateway, &call),

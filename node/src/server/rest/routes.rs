@@ -12,7 +12,7 @@ use super::bodies::scan::Page;
 use super::openapi::Document;
 use super::refusal::Refusal;
 use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
-use super::{access_routes, contention_routes, management_routes};
+use super::{access_routes, contention_routes, feeds, management_routes};
 
 /// What a request is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,6 +53,9 @@ pub(crate) enum Endpoint {
     CreateToken,
     RotateToken,
     RevokeToken,
+    GetFeeds,
+    PutFeed,
+    DeleteFeed,
     OpenApi,
     Metrics,
     Live,
@@ -164,7 +167,7 @@ pub(crate) struct Route {
 }
 
 /// Most characters of a key in a target, or of a bound, which has a byte more: base64url has four for three bytes.
-const KEY_TEXT_MAX: usize = (KEY_BYTES_MAX + 1).div_ceil(3) * 4;
+pub(super) const KEY_TEXT_MAX: usize = (KEY_BYTES_MAX + 1).div_ceil(3) * 4;
 
 pub(super) const KEY: Parameter = Parameter {
     name: "key",
@@ -264,6 +267,7 @@ pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
         .chain(contention_routes::ROUTES)
         .chain(management_routes::ROUTES)
         .chain(access_routes::ROUTES)
+        .chain(feeds::ROUTES)
 }
 
 const ROUTES: &[Route] = &[

@@ -1,0 +1,91 @@
+//! `kritactl feed`: prefixes whose changes are recorded without a watcher, and retained longer.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use kritaclient::v1;
+use kritaclient::v1::cluster_change::Change;
+use serde_json::{Map, Value};
+
+use super::access::end_list;
+use super::changes::begun;
+use crate::confirm;
+use crate::connection::Target;
+use crate::failure::Failure;
+use crate::output::{Printer, insert_bytes, shown};
+
+/// Manage feeds.
+#[derive(Subcommand, Debug)]
+pub enum Feed {
+    /// Create a feed. Recording starts within seconds. Requires admin permission on the prefix.
+    #[command(after_help = "Examples:\n  kritactl feed create pay/ --retain 24h")]
+    Create(FeedArguments),
+    /// Change the retention of a feed.
+    Update(FeedArguments),
+    /// List the feeds.
+    List,
+    /// Delete a feed. Its history then has the default retention, and is recorded only while it is watched.
+    Delete {
+        /// The feed's prefix.
+        prefix: String,
+        /// Do not ask for confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// A prefix and its retention.
+#[derive(Args, Debug)]
+pub struct FeedArguments {
+    /// The key prefix; '' means all keys.
+    pub prefix: String,
+    /// How long changes are retained if disk space allows, such as 24h or 7d.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub retain: Duration,
+}
+
+impl FeedArguments {
+    fn to_wire(&self) -> v1::MetaFeed {
+        let retain_ms = u64::try_from(self.retain.as_millis()).unwrap_or(u64::MAX);
+        v1::MetaFeed { prefix: self.prefix.clone().into(), retain_ms }
+    }
+}
+
+/// Runs a `kritactl feed` command.
+pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> Result<(), Failure> {
+    let client = target.client()?;
+    let action = |verb: &str, prefix: &str| format!("{verb} feed {}", label(prefix.as_bytes()));
+    match command {
+        Feed::Create(feed) => {
+            begun(client, Change::CreateFeed(feed.to_wire()), &action("create", &feed.prefix), print)
+        }
+        Feed::Update(feed) => {
+            begun(client, Change::UpdateFeed(feed.to_wire()), &action("update", &feed.prefix), print)
+        }
+        Feed::List => {
+            let feeds = client.read_cluster(true)?.feeds;
+            for feed in &feeds {
+                let retention = humantime::format_duration(Duration::from_millis(feed.retain_ms));
+                print.item(|out| writeln!(out, "{}  {retention}", label(&feed.prefix)), || to_json(feed))?;
+            }
+            end_list(feeds.is_empty(), "no feeds", print)
+        }
+        Feed::Delete { prefix, yes } => {
+            if !yes {
+                confirm::confirm(&action("delete", prefix))?;
+            }
+            begun(client, Change::DeleteFeed(prefix.clone().into()), &action("delete", prefix), print)
+        }
+    }
+}
+
+fn label(prefix: &[u8]) -> String {
+    if prefix.is_empty() { "(all keys)".to_owned() } else { shown(prefix).into_owned() }
+}
+
+fn to_json(feed: &v1::MetaFeed) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "prefix", &feed.prefix);
+    object.insert("retain_ms".to_owned(), feed.retain_ms.into());
+    object.into()
+}
