@@ -21,11 +21,13 @@ use twox_hash::XxHash3_64;
 
 use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::machine::command::{Action, Condition, Operation, RequestId, WriteCommand};
+use crate::machine::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
 use crate::machine::sessions::{Admission, Asked, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
 use crate::machine::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
 use crate::machine::versions::VersionClock;
 
 pub mod command;
+mod sections;
 pub mod sessions;
 mod steps;
 pub mod transactions;
@@ -39,11 +41,15 @@ const FORMAT_WITH_TRANSACTIONS: u8 = 2;
 /// The format of a machine whose version clock has started. It always includes the transactions.
 const FORMAT_WITH_CLOCK: u8 = 3;
 
+/// Format 3 with [`sections`], and with a clock that may not have started.
+const FORMAT_WITH_SECTIONS: u8 = 4;
+
 const HEADER_BYTES: usize = 1 + 3 * 8;
 const CLOCK_BYTES: usize = 8;
 
 /// Most bytes that an encoded machine takes: it travels in one frame at the head of a snapshot.
-pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES + CLOCK_BYTES + SESSIONS_BYTES_MAX + TRANSACTIONS_BYTES_MAX;
+pub const MACHINE_BYTES_MAX: usize =
+    HEADER_BYTES + CLOCK_BYTES + SECTIONS_OVERHEAD_BYTES_MAX + SESSIONS_BYTES_MAX + TRANSACTIONS_BYTES_MAX;
 
 const _: () = assert!(MACHINE_BYTES_MAX <= krita_proto::routing::VALUE_BYTES_MAX, "a frame has room for it");
 
@@ -69,6 +75,8 @@ pub struct Machine {
     clock: VersionClock,
     sessions: Sessions,
     transactions: Transactions,
+    /// Whether any key of the shard has ever had a deadline.
+    has_deadlines: bool,
 }
 
 /// What applying a command did.
@@ -80,6 +88,17 @@ pub struct Applied {
     pub changes: SmallVec<[Change; 1]>,
     /// The version of all of `changes`.
     pub version: u64,
+    /// Why the keys changed.
+    pub cause: Cause,
+}
+
+/// Why a command changed keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cause {
+    /// A client wrote them.
+    Write,
+    /// The sweeper deleted them, because they had expired.
+    Expiry,
 }
 
 /// How a write ended.
@@ -129,7 +148,7 @@ pub enum Outcome {
 impl Outcome {
     /// An outcome that changes no key.
     fn alone(self) -> Applied {
-        Applied { outcome: self, changes: SmallVec::new(), version: 0 }
+        Applied { outcome: self, changes: SmallVec::new(), version: 0, cause: Cause::Write }
     }
 }
 
@@ -200,7 +219,7 @@ impl Machine {
                 let mut changes = SmallVec::<[Change; 1]>::with_capacity(operations.len());
                 changes.extend(ended.filter_map(|(operation, result)| change(operation, *result)));
                 changes.iter().for_each(|change| self.mix_change(version, change));
-                Applied { outcome: Outcome::Applied(results), changes, version }
+                Applied { outcome: Outcome::Applied(results), changes, version, cause: Cause::Write }
             }
             Err(outcome) => outcome.alone(),
         }
@@ -245,26 +264,35 @@ impl Machine {
     }
 
     /// The machine's part of a checkpoint or snapshot, at most [`MACHINE_BYTES_MAX`] bytes: format version (u8: 1, or 2
-    /// with transactions, or 3 with the version clock), applied index, log time, state hash and, in format 3, the clock
-    /// (u64 each, little-endian), then the sessions, then in formats 2 and 3 the transactions. The caller adds the
-    /// checksum.
+    /// with transactions, 3 with the version clock, 4 with sections), applied index, log time, state hash and, from
+    /// format 3 on, the clock (u64 each, little-endian), then in format 4 the sections, then the sessions, then from
+    /// format 2 on the transactions. The caller adds the checksum.
     pub fn encode(&self) -> Bytes {
+        let sections = Sections { expiry: self.has_deadlines.then(Bytes::new), history: None };
         let (format, clock_bytes, transactions) =
             match (self.clock.has_started(), self.transactions.is_empty()) {
+                _ if !sections.is_empty() => {
+                    (FORMAT_WITH_SECTIONS, CLOCK_BYTES, Some(CommitVersions::Included))
+                }
                 (true, _) => (FORMAT_WITH_CLOCK, CLOCK_BYTES, Some(CommitVersions::Included)),
                 (false, false) => (FORMAT_WITH_TRANSACTIONS, 0, Some(CommitVersions::Omitted)),
                 (false, true) => (FORMAT_VERSION, 0, None),
             };
         let transactions_bytes = transactions.map_or(0, |versions| self.transactions.encoded_bytes(versions));
-        let length = HEADER_BYTES + clock_bytes + self.sessions.encoded_bytes() + transactions_bytes;
+        let length = HEADER_BYTES
+            + clock_bytes
+            + sections.encoded_bytes()
+            + self.sessions.encoded_bytes()
+            + transactions_bytes;
         let mut out = BytesMut::with_capacity(length);
         out.put_u8(format);
         out.put_u64_le(self.applied_index);
         out.put_u64_le(self.log_time_ms);
         out.put_u64_le(self.state_hash);
-        if format == FORMAT_WITH_CLOCK {
+        if format >= FORMAT_WITH_CLOCK {
             out.put_u64_le(self.clock.last());
         }
+        sections.encode(&mut out);
         self.sessions.encode(&mut out);
         if let Some(versions) = transactions {
             self.transactions.encode(&mut out, versions);
@@ -280,7 +308,7 @@ impl Machine {
     pub fn decode(bytes: &[u8]) -> Result<Self, MachineError> {
         let mut rest = bytes;
         let [format] = take::<1>(&mut rest)?;
-        if !(FORMAT_VERSION..=FORMAT_WITH_CLOCK).contains(&format) {
+        if !(FORMAT_VERSION..=FORMAT_WITH_SECTIONS).contains(&format) {
             return Err(MachineError("its format is unknown to this version"));
         }
         let applied_index = take_u64(&mut rest)?;
@@ -291,16 +319,22 @@ impl Machine {
                 0 => return Err(MachineError("its version clock has not started")),
                 last => VersionClock::at(last),
             },
+            FORMAT_WITH_SECTIONS => VersionClock::at(take_u64(&mut rest)?),
             _ => VersionClock::default(),
         };
+        let sections =
+            if format == FORMAT_WITH_SECTIONS { Sections::decode(&mut rest)? } else { Sections::default() };
         let sessions = Sessions::decode(&mut rest, log_time_ms)?;
         let transactions = match (format, rest) {
-            (FORMAT_WITH_CLOCK, rest) => Transactions::decode(rest, CommitVersions::Included)?,
+            (FORMAT_WITH_CLOCK | FORMAT_WITH_SECTIONS, rest) => {
+                Transactions::decode(rest, CommitVersions::Included)?
+            }
             (FORMAT_WITH_TRANSACTIONS, rest) => Transactions::decode(rest, CommitVersions::Omitted)?,
             (_, []) => Transactions::default(),
             (_, _) => return Err(MachineError("unexpected trailing bytes")),
         };
-        Ok(Self { applied_index, log_time_ms, state_hash, clock, sessions, transactions })
+        let has_deadlines = sections.expiry.is_some();
+        Ok(Self { applied_index, log_time_ms, state_hash, clock, sessions, transactions, has_deadlines })
     }
 
     fn mix_change(&mut self, version: u64, change: &Change) {

@@ -108,7 +108,7 @@ fn a_retry_returns_the_first_answer_and_changes_nothing() {
     assert_eq!(shard.apply(&put(NOW, RequestId::default(), "a")).outcome, applied(2, false));
     shard.restart();
     let retry = shard.apply(&put(NOW + 5, request(7, 1), "a"));
-    assert_eq!(retry, Applied { outcome: applied(1, false), changes: SmallVec::new(), version: 0 });
+    assert_eq!(retry, applied(1, false).alone());
     assert_eq!(shard.index.version(b"a"), Some(2));
 }
 
@@ -161,10 +161,7 @@ fn conditions_of_a_batch_hold_together_or_nothing_is_applied() {
     };
     let failing = WriteCommand::new(NOW, request(7, 1), batch(9)).expect("valid");
     let failed = Outcome::ConditionFailed { operation: 1, current_version: 1 };
-    assert_eq!(
-        shard.apply(&failing),
-        Applied { outcome: failed.clone(), changes: SmallVec::new(), version: 0 }
-    );
+    assert_eq!(shard.apply(&failing), failed.clone().alone());
     assert_eq!(shard.index.version(b"b"), None);
     // What failed stays failed for this request, whatever holds by now; a new request is judged anew.
     let holding = WriteCommand::new(NOW, request(7, 1), batch(1)).expect("valid");
