@@ -284,6 +284,10 @@ pub struct Batch {
     /// The batch must be linearizable and contain only gets; it may be empty if `lock` has ranges or is a release.
     #[prost(message, optional, tag = "6")]
     pub lock: ::core::option::Option<LockRequest>,
+    /// Set by nodes, in a batch of gets: the number of the atomic read that has locked these keys. Expiry is judged at the
+    /// time of its locks.
+    #[prost(fixed64, tag = "7")]
+    pub transaction: u64,
     #[prost(bool, tag = "15")]
     pub trace: bool,
 }
