@@ -10,6 +10,7 @@ pub mod descriptors;
 pub mod events;
 pub(crate) mod failure;
 pub(crate) mod log_throttle;
+pub(crate) mod quota;
 pub(crate) mod shares;
 pub(crate) mod tenant;
 pub(crate) mod twin_files;

@@ -29,6 +29,7 @@ use self::sample::CoreSample;
 use self::table::{BUCKETS_US, Id};
 use crate::operation::OperationKind;
 
+mod long_polls;
 mod noteworthy;
 #[cfg(test)]
 mod reference_tests;
@@ -86,10 +87,14 @@ pub(crate) enum Limit {
     SnapshotsPerToken,
     /// A token's share of range transactions and snapshots in progress.
     LocksPerToken,
+    /// The long polls of a core.
+    LongPolls,
+    /// Those of one token.
+    LongPollsPerToken,
 }
 
 impl Limit {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 10] = [
         Self::Connections,
         Self::ConnectionsPerAddress,
         Self::Handshakes,
@@ -98,6 +103,8 @@ impl Limit {
         Self::ScansPerToken,
         Self::SnapshotsPerToken,
         Self::LocksPerToken,
+        Self::LongPolls,
+        Self::LongPollsPerToken,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -110,6 +117,8 @@ impl Limit {
             Self::ScansPerToken => "scans_per_token",
             Self::SnapshotsPerToken => "snapshots_per_token",
             Self::LocksPerToken => "locks_per_token",
+            Self::LongPolls => "long_polls",
+            Self::LongPollsPerToken => "long_polls_per_token",
         }
     }
 }
@@ -184,6 +193,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) raft_messages_received: Cell<u64>,
     pub(crate) reads_fallen_back: Cell<u64>,
     pub(crate) transactions: transactions::TransactionMetrics,
+    pub(crate) long_polls: long_polls::LongPollMetrics,
 }
 
 /// Counts one more.
@@ -212,6 +222,7 @@ impl CoreMetrics {
             raft_messages_received: Cell::new(0),
             reads_fallen_back: Cell::new(0),
             transactions: Default::default(),
+            long_polls: Default::default(),
         })
     }
 
@@ -277,6 +288,7 @@ impl CoreMetrics {
             sample.add_times(Id::ReadStageTimes, &[stage], times);
         }
         sample.add(Id::RequestsInFlight, &[], self.in_flight.get());
+        self.long_polls.sample(sample);
         sample.add_times(Id::LogWriteTimes, &[], &self.log_writes);
         sample.add(Id::ConnectionsAccepted, &[], self.connections_accepted.get());
         sample.add(Id::ConnectionsRefused, &[], self.connections_refused.get());

@@ -57,6 +57,8 @@ metrics! {
     WriteStageTimes, Histogram, "krita_write_stage_duration_seconds", ["stage"], "Write latency by stage, measured on the shard's leader.";
     ReadStageTimes, Histogram, "krita_read_stage_duration_seconds", ["stage"], "Read latency by stage, measured on the shard's leader.";
     RequestsInFlight, Gauge, "krita_requests_in_flight", [], "Data requests in progress.";
+    LongPolls, Gauge, "krita_long_polls", ["operation"], "Open long polls of this node's clients. operation is wait, acquire or watch.";
+    LongPollsEnded, Counter, "krita_long_polls_total", ["operation", "code"], "Long polls completed. code is OK or the error name.";
     TransactionCommits, Counter, "krita_transaction_commits_total", [], "Transactions that this node coordinated and committed.";
     TransactionAborts, Counter, "krita_transaction_aborts_total", ["cause"],
         "Transaction attempts that did not commit. cause is condition (a read was outdated, or a condition or add failed), \

@@ -15,6 +15,7 @@ use crate::peers::cluster::Cluster;
 use crate::server::Handles;
 use crate::server::backend::Management;
 use crate::server::listener::Listener;
+use crate::server::long_polls::LongPolls;
 
 /// Descriptors of one core that do not depend on the data: its rings, manifests, and files being written.
 const DESCRIPTORS_PER_CORE: u64 = 16;
@@ -27,6 +28,14 @@ pub(super) type FrontEnds<R> = Rc<Listener<R, Rc<Core<R>>>>;
 
 /// Builds the front ends, and starts the task that withholds file descriptors from their clients.
 pub(super) fn start<R: Runtime>(core: &Rc<Core<R>>) -> FrontEnds<R> {
+    let long_polls = LongPolls::new(
+        core.runtime.clone(),
+        core.lifecycle.clone(),
+        core.running.clone(),
+        core.authorizer.clone(),
+        core.auditor.clone(),
+        core.metrics.clone(),
+    );
     let handles = Handles {
         runtime: &core.runtime,
         node: &core.node,
@@ -38,6 +47,7 @@ pub(super) fn start<R: Runtime>(core: &Rc<Core<R>>) -> FrontEnds<R> {
         authorizer: &core.authorizer,
         auditor: &core.auditor,
         executor: &core.executor,
+        long_polls: &long_polls,
         metrics: &core.metrics,
         memory: &core.memory,
         tls: core.tls.as_ref(),

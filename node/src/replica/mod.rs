@@ -49,6 +49,7 @@ pub(crate) mod install;
 pub(crate) mod lifecycle;
 mod linearizable;
 pub(crate) mod lock_request;
+pub(crate) mod long_poll;
 mod membership;
 pub(crate) mod proposals;
 pub(crate) mod read_ahead;

@@ -9,7 +9,7 @@ use krita_net::memory::{UNMETERED_BYTES, WAIT_MAX};
 use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_proto::v1;
-use krita_runtime::{Instant, Runtime, timeout};
+use krita_runtime::{Instant, Notify, Runtime, timeout};
 use prost::Message;
 
 use crate::base::budget::{Budget, Share};
@@ -35,6 +35,11 @@ pub(crate) trait ReplySink {
     /// Whether anybody can still get the answer.
     fn is_open(&self) -> bool {
         true
+    }
+
+    /// Notified after [`Self::is_open`] has become false, if the sink detects that.
+    fn abandonment(&self) -> Option<&Notify> {
+        None
     }
 
     /// The budgets of the connection and of its core for large responses, if the reader may fall behind.
@@ -120,6 +125,16 @@ impl Responder {
         self.sink.as_ref().is_some_and(|sink| sink.is_open())
     }
 
+    /// Completes once the response to a long poll is no longer wanted. Only one task may wait.
+    pub(crate) async fn abandoned(&self) {
+        while self.is_wanted() {
+            match self.sink.as_ref().and_then(|sink| sink.abandonment()) {
+                Some(abandonment) => abandonment.notified().await,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
     /// Waits until an answer of so many bytes has room beside those that its reader has not taken yet, but not beyond
     /// the request's deadline.
     pub(crate) async fn room<R: Runtime>(&self, runtime: &R, bytes: u64) -> Result<(), Failure> {
@@ -153,8 +168,8 @@ impl Responder {
     /// The error to send instead of a response with values that does not fit into the memory budget.
     #[cold]
     fn rejection(&self, kind: FrameKind, bytes: usize) -> Option<Failure> {
-        use FrameKind::{BatchReply, GetReply, ScanReply, TransactReply};
-        let has_values = matches!(kind, GetReply | ScanReply | BatchReply | TransactReply)
+        use FrameKind::{BatchReply, GetReply, ScanReply, TransactReply, WatchReply};
+        let has_values = matches!(kind, GetReply | ScanReply | BatchReply | TransactReply | WatchReply)
             && (!self.changes_data || bytes > SMALL_WRITE_RESPONSE_BYTES);
         if !has_values || self.sink.as_ref()?.admit(self.ticket, bytes) {
             return None;

@@ -10,9 +10,11 @@ use krita_runtime::Runtime;
 
 use crate::access::Caller;
 use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
 use crate::context::messages::NodeRequest;
 use crate::core::Core;
 use crate::metrics::Place;
+use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
 use crate::server::backend::Backend;
@@ -52,6 +54,13 @@ impl<R: Runtime> Backend for Rc<Core<R>> {
     #[inline]
     fn execute(&self, request: ShardRequest, responder: Responder) {
         self.route(request, responder);
+    }
+
+    fn execute_long_poll(&self, poll: LongPoll, _tenant: Tenant, responder: Responder) {
+        match poll {
+            LongPoll::Wait(_) | LongPoll::Acquire(_) => responder.fail(&Failure::needs_upgrade("leases")),
+            LongPoll::Watch(_) => responder.fail(&Failure::needs_upgrade("watches")),
+        }
     }
 
     fn execute_on_node(&self, request: NodeRequest, responder: Responder) {

@@ -7,10 +7,12 @@ use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::v1;
 
 use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
 use crate::cluster::readiness::Readiness;
 use crate::context::messages::NodeRequest;
 use crate::metrics::Place;
 use crate::peers::cluster::Cluster;
+use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
 
@@ -25,6 +27,9 @@ pub(crate) trait Backend {
 
     /// Executes a request on the shard's leader, wherever that is.
     fn execute(&self, request: ShardRequest, responder: Responder);
+
+    /// Executes a long poll for a tenant. It must respond soon after [`Responder::abandoned`] completes.
+    fn execute_long_poll(&self, poll: LongPoll, tenant: Tenant, responder: Responder);
 
     /// Executes a request that concerns this node instead of a shard.
     fn execute_on_node(&self, request: NodeRequest, responder: Responder);

@@ -18,12 +18,14 @@ use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
 use crate::context::{Lifecycle, LocalNode, MetaView};
 use crate::metrics::{self, CoreMetrics, Limit};
 use crate::peers::Peers;
+use crate::replica::long_poll::LongPoll;
 use crate::server::Handles;
 use crate::server::admission::Admission;
 use crate::server::backend::{Backend, Management};
 use crate::server::deadline::Deadline;
 use crate::server::executor::{Executor, decode_reply};
 use crate::server::lock_listing::LockLister;
+use crate::server::long_polls::{LongPolls, Received};
 
 /// The header (or gRPC metadata) that carries a token without `authorization: Bearer`.
 pub(super) const TOKEN_HEADER: &str = "token";
@@ -42,6 +44,7 @@ pub(crate) struct Gateway<R: Runtime> {
     authorizer: Rc<Authorizer>,
     auditor: Rc<Auditor>,
     executor: Rc<Executor<R>>,
+    long_polls: Rc<LongPolls<R>>,
     metrics: Rc<CoreMetrics>,
     memory: MemoryBudget,
     locks: Rc<LockLister<R>>,
@@ -68,6 +71,7 @@ impl<R: Runtime> Gateway<R> {
             authorizer: handles.authorizer.clone(),
             auditor: handles.auditor.clone(),
             executor: handles.executor.clone(),
+            long_polls: handles.long_polls.clone(),
             metrics: handles.metrics.clone(),
             memory: handles.memory.clone(),
             locks,
@@ -117,6 +121,10 @@ impl<R: Runtime> Gateway<R> {
             self.auditor.record_if_denied(caller, || self.auditor.describe(kind, &body).event, allowed)?;
             // Boxed, so that other requests do not carry this large future.
             return Ok(Box::pin(self.locks.list(caller, &body, limit)).await?.encode_to_vec().into());
+        }
+        if LongPoll::has_kind(kind) {
+            let received = Received { caller: caller.clone(), kind, body: &body, limit };
+            return self.long_polls.execute(self.backend(), received).await;
         }
         self.executor.execute_with_retries(self.backend(), caller, kind, body, limit).await
     }

@@ -303,6 +303,27 @@ impl ReplySink for LargeSink {
     }
 }
 
+/// Sends the response to a long poll, which does not count as open while it waits.
+pub(super) struct LongPollSink {
+    pub(super) inner: Rc<dyn ReplySink>,
+    pub(super) in_flight: Rc<InFlight>,
+}
+
+impl ReplySink for LongPollSink {
+    fn reply(&self, correlation: u64, kind: FrameKind, body: Bytes) {
+        self.in_flight.begin();
+        self.inner.reply(correlation, kind, body);
+    }
+
+    fn is_open(&self) -> bool {
+        self.inner.is_open()
+    }
+
+    fn admit(&self, ticket: u64, bytes: usize) -> bool {
+        self.inner.admit(ticket, bytes)
+    }
+}
+
 /// The error that another node gets instead of a possibly large response when too many already wait for it. Other
 /// responses are small, and the node has a bounded number of open requests.
 fn instead_of(kind: FrameKind) -> Option<Failure> {

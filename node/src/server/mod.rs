@@ -7,6 +7,7 @@
 //!
 //! A front end authenticates its clients (`admission`), authorizes and audits each request (`access`), and passes it to
 //! a [`Backend`](backend::Backend). It knows nothing about replicas or routing, so its tests use a fake backend.
+//! Requests that wait for a change take a path of their own, through `long_polls`.
 
 mod admission;
 pub(crate) mod backend;
@@ -20,6 +21,7 @@ mod in_flight;
 pub(crate) mod listener;
 mod lock_listing;
 mod locking;
+pub(crate) mod long_polls;
 mod native;
 mod rest;
 mod scanning;
@@ -49,6 +51,7 @@ pub(crate) struct Handles<'a, R: Runtime> {
     pub(crate) authorizer: &'a Rc<Authorizer>,
     pub(crate) auditor: &'a Rc<Auditor>,
     pub(crate) executor: &'a Rc<executor::Executor<R>>,
+    pub(crate) long_polls: &'a Rc<long_polls::LongPolls<R>>,
     pub(crate) metrics: &'a Rc<CoreMetrics>,
     pub(crate) memory: &'a MemoryBudget,
     pub(crate) tls: Option<&'a TlsConfig>,

@@ -22,14 +22,16 @@ use crate::base::failure::Failure;
 use crate::context::messages::NodeRequest;
 use crate::context::{Lifecycle, RunningConfig};
 use crate::metrics::{CoreMetrics, FrontEnd, Limit};
+use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::{ReplySink, Responder};
 use crate::server::Handles;
 use crate::server::admission::Admission;
 use crate::server::backend::{Backend, PeerHandler, unexpected_frame};
 use crate::server::executor::decode_failure;
-use crate::server::in_flight::{ConnectionSink, InFlight, LargeSink, REQUEST_BYTES};
+use crate::server::in_flight::{ConnectionSink, InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
 use crate::server::lock_listing::LockLister;
+use crate::server::long_polls::{self, LongPolls};
 
 /// How many frames of one connection are handled before its task yields.
 const FRAMES_PER_TURN: u32 = 64;
@@ -45,6 +47,7 @@ pub(super) struct NativeFrontEnd<R: Runtime, B> {
     metrics: Rc<CoreMetrics>,
     memory: MemoryBudget,
     locks: Rc<LockLister<R>>,
+    long_polls: Rc<LongPolls<R>>,
     backend: B,
 }
 
@@ -104,6 +107,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             metrics: handles.metrics.clone(),
             memory: handles.memory.clone(),
             locks,
+            long_polls: handles.long_polls.clone(),
             backend,
         }
     }
@@ -217,6 +221,9 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         if let (FrameKind::Gossip, Some(peer)) = (frame.kind, &session.peer) {
             return self.backend.on_gossip(&peer.identity, frame);
         }
+        if LongPoll::has_kind(frame.kind) && session.peer.is_none() {
+            return self.on_long_poll(session, &frame);
+        }
         let shard_count = self.backend.shard_count();
         let decoded = ShardRequest::decode(
             frame.kind,
@@ -265,6 +272,14 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             Some(Err(failure)) => measured_responder(false).fail(&failure),
             None => self.on_node_request(session, frame),
         }
+    }
+
+    fn on_long_poll(&self, session: &Session, frame: &Frame) {
+        let (caller, kind, body) = (session.audited_caller(), frame.kind, &frame.body);
+        let sink =
+            Rc::new(LongPollSink { inner: session.sink.clone(), in_flight: session.in_flight.clone() });
+        let received = long_polls::Received { caller, kind, body, limit: None };
+        self.long_polls.begin(&self.backend, received, sink, frame.correlation);
     }
 
     /// Handles a request that concerns the node instead of a shard.

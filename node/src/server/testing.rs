@@ -20,6 +20,7 @@ use crate::access::testing::{Records, audit_log, encode, state_with_tokens};
 use crate::access::{Auditor, Authorizer, Caller, Origin};
 use crate::base::auth::TokenDigest;
 use crate::base::failure::Failure;
+use crate::base::tenant::Tenant;
 use crate::cluster::readiness::Readiness;
 use crate::context::messages::NodeRequest;
 use crate::context::testing::{TestContext, run_with_config};
@@ -27,6 +28,7 @@ use crate::meta::Rights;
 use crate::metrics::{CoreMetrics, Place};
 use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
+use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
 use crate::server::Handles;
@@ -36,6 +38,7 @@ use crate::server::executor::Executor;
 use crate::server::gateway::Gateway;
 use crate::server::listener::Listener;
 use crate::server::lock_listing::LockLister;
+use crate::server::long_polls::LongPolls;
 
 pub(super) const ADMIN_TOKEN: &str = "admin";
 
@@ -57,6 +60,7 @@ pub(super) struct TestServer {
     pub(super) executor: Rc<Executor<SimRuntime>>,
     pub(super) metrics: Rc<CoreMetrics>,
     context: TestContext,
+    long_polls: Rc<LongPolls<SimRuntime>>,
     auditor: Rc<Auditor>,
     peers: Rc<Peers<SimRuntime>>,
     memory: MemoryBudget,
@@ -86,6 +90,14 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
             metrics.clone(),
             memory.clone(),
         );
+        let long_polls = LongPolls::new(
+            runtime.clone(),
+            context.lifecycle.clone(),
+            context.running.clone(),
+            authorizer.clone(),
+            auditor.clone(),
+            metrics.clone(),
+        );
         let socket = runtime.listen(config.bind_address).await.unwrap();
         let server = TestServer {
             backend: Rc::new(FakeBackend {
@@ -96,6 +108,7 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
             executor: Rc::new(executor),
             address: config.bind_address.to_string(),
             records,
+            long_polls,
             authorizer,
             metrics,
             context,
@@ -121,7 +134,7 @@ impl TestServer {
 
     pub(super) fn handles(&self) -> Handles<'_, SimRuntime> {
         let TestContext { runtime, node, lifecycle, running, meta, mesh, .. } = &self.context;
-        let Self { peers, authorizer, auditor, executor, metrics, memory, .. } = self;
+        let Self { peers, authorizer, auditor, executor, long_polls, metrics, memory, .. } = self;
         Handles {
             runtime,
             node,
@@ -133,6 +146,7 @@ impl TestServer {
             authorizer,
             auditor,
             executor,
+            long_polls,
             metrics,
             memory,
             tls: None,
@@ -180,6 +194,7 @@ pub(super) struct FakeBackend {
     shard_count: Cell<Option<u32>>,
     responses: RefCell<VecDeque<(FrameKind, Bytes)>>,
     requests: RefCell<Vec<ShardRequest>>,
+    long_polls: RefCell<Vec<(FrameKind, Bytes)>>,
     pending: RefCell<Vec<Responder>>,
 }
 
@@ -199,6 +214,18 @@ impl FakeBackend {
         let requests = self.requests.borrow();
         let of_kind = requests.iter().filter(|request| request.kind == M::KIND);
         of_kind.map(|request| M::decode(request.body.clone()).unwrap()).collect()
+    }
+
+    /// The long polls of one kind so far.
+    pub(super) fn long_polls<M: FrameMessage>(&self) -> Vec<M> {
+        let polls = self.long_polls.borrow();
+        let of_kind = polls.iter().filter(|(kind, _)| *kind == M::KIND);
+        of_kind.map(|(_, body)| M::decode(body.clone()).unwrap()).collect()
+    }
+
+    /// Takes the responders of the requests that had no scripted response.
+    pub(super) fn take_parked(&self) -> Vec<Responder> {
+        self.pending.take()
     }
 
     pub(super) fn set_shard_count(&self, count: Option<u32>) {
@@ -224,6 +251,11 @@ impl Backend for Rc<FakeBackend> {
 
     fn execute(&self, request: ShardRequest, responder: Responder) {
         self.requests.borrow_mut().push(request);
+        self.reply(responder);
+    }
+
+    fn execute_long_poll(&self, poll: LongPoll, _: Tenant, responder: Responder) {
+        self.long_polls.borrow_mut().push(poll.encode());
         self.reply(responder);
     }
 
