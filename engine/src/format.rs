@@ -6,19 +6,21 @@ use std::path::Path;
 use krita_runtime::BLOCK_SIZE;
 use twox_hash::XxHash3_64;
 
-/// The version of every structure on disk, except for those of [`VALUES_VERSION`].
+/// The version of every structure on disk, except for those of the later versions.
 pub(crate) const FORMAT_VERSION: u16 = 3;
 /// The version of runs that hold values, and of the manifest of a log that may have such runs.
 pub(crate) const VALUES_VERSION: u16 = 4;
+/// The version of run blocks with deadlines, and of the manifest of a log that may have those or secondary key spaces.
+pub(crate) const SPACES_VERSION: u16 = 5;
 
 /// Whether a run or a manifest of this version can be read.
 pub(crate) fn is_readable(version: u16) -> bool {
-    (FORMAT_VERSION..=VALUES_VERSION).contains(&version)
+    (FORMAT_VERSION..=SPACES_VERSION).contains(&version)
 }
 
 /// For messages about other versions.
 pub(crate) fn what_is_read() -> String {
-    format!("this version of Krita reads formats {FORMAT_VERSION} and {VALUES_VERSION}")
+    format!("this version of Krita reads formats {FORMAT_VERSION} to {SPACES_VERSION}")
 }
 
 /// Alignment of everything that is written, in bytes.

@@ -58,7 +58,7 @@ impl Damages {
     fn mended(&self, shard: ShardId, key: &[u8], slot: &Slot) {
         self.found.borrow_mut().retain(|damage| match damage {
             Damage::Value { shard: damaged, key: at, slot: was, .. } => {
-                (*damaged, &at[..], was) != (shard, key, slot)
+                (*damaged, &at[..]) != (shard, key) || !was.has_same_copy(slot)
             }
             Damage::State { .. } | Damage::Log { .. } => true,
         });
@@ -95,8 +95,8 @@ impl<R: Runtime> Inner<R> {
         let corruption = self.value_damage(shard, slot, error)?;
         let view = self.shards.borrow().get(&shard).map(|state| state.index.view())?;
         match view.get(key).await {
-            Ok(present) if present.as_ref() == Some(slot) => {
-                let damage = Damage::Value { shard, key: key.clone(), slot: slot.clone(), corruption };
+            Ok(Some(present)) if present.has_same_copy(slot) => {
+                let damage = Damage::Value { shard, key: key.clone(), slot: present, corruption };
                 self.report(damage.clone());
                 return Some(damage);
             }
@@ -205,7 +205,8 @@ impl<R: Runtime> Store<R> {
         let Some(state) = shards.get(&shard) else { return 0 };
         let mut values = BTreeMap::new();
         state.index.add_segments(&mut values);
-        values.values().sum::<u64>() + state.index.run_bytes() + state.bytes_behind
+        let run_bytes: u64 = state.runs().map(|run| run.record().length).sum();
+        values.values().sum::<u64>() + run_bytes + state.bytes_behind
     }
 
     /// Free bytes of the file system, reserve included, when last checked, which happens whenever segments or
@@ -277,12 +278,10 @@ async fn repair<R: Runtime>(
             ReadError::Corruption(corruption) => corruption.into(),
             error => LogError::Io(error.to_string()),
         })?;
-        if present.as_ref() != Some(&slot) {
-            return Ok(());
-        }
+        let Some(present) = present.filter(|present| present.has_same_copy(&slot)) else { return Ok(()) };
         let mut shards = inner.shards.borrow_mut();
         let state = shards.get_mut(&shard).ok_or(LogError::UnknownShard(shard))?;
-        match state.index.relocate(&key, &slot, to.clone(), view.generation()) {
+        match state.index.relocate(&key, &present, to.clone(), view.generation()) {
             Relocated::Done => {
                 state.index.note_hidden_damage(&key);
                 inner.damages.mended(shard, &key, &slot);

@@ -15,6 +15,7 @@ use crate::checkpoint::CheckpointIdentity;
 use crate::compact::Compaction;
 use crate::epochs::Epochs;
 use crate::error::{IoFailure, LogError, is_full};
+use crate::format::FORMAT_VERSION;
 use crate::gate::Gate;
 use crate::health::Damages;
 use crate::log::{Log, Room};
@@ -24,7 +25,7 @@ use crate::reclaim::Reclaiming;
 use crate::run::{RunCaches, RunIdentity};
 use crate::segment::{self, Pins, SegmentHeader, Segments};
 use crate::shard::{CheckpointFile, Shard};
-use crate::types::{Budgets, Headroom, Index, Options, Place, SegmentId, ShardId, Statistics};
+use crate::types::{Budgets, Headroom, Index, Options, Place, SegmentId, ShardId, Space, Statistics};
 
 /// How often to check for free space while there was none for the next segment.
 pub(crate) const ROOM_INTERVAL: Duration = Duration::from_millis(500);
@@ -85,8 +86,8 @@ pub(crate) struct Inner<R: Runtime> {
     pub(crate) wants_room: Cell<bool>,
     /// Values up to this length are kept beside their keys; `None` if all go to the log.
     beside_bytes: Cell<Option<usize>>,
-    /// A [`crate::Change::Computed`] was applied, so checkpoints need the format with inline values.
-    pub(crate) has_computed_values: Cell<bool>,
+    /// The format version that the applied changes need. The next checkpoint converts the log to it.
+    pub(crate) format_needed: Cell<u16>,
     /// The last handle was dropped.
     pub(crate) closed: Cell<bool>,
     /// Tasks that may still change files of this log; `task_ended` is notified when one ends.
@@ -155,7 +156,7 @@ impl<R: Runtime> Inner<R> {
             installing: RefCell::default(),
             wants_room: Cell::new(false),
             beside_bytes: Cell::new(beside_bytes),
-            has_computed_values: Cell::new(false),
+            format_needed: Cell::new(FORMAT_VERSION),
             closed: Cell::new(false),
             tasks: Cell::new(0),
             task_ended: Notify::new(),
@@ -209,13 +210,22 @@ impl<R: Runtime> Inner<R> {
         }
     }
 
-    /// See `Store::keep_values_beside_keys`.
-    pub(crate) async fn keep_values_beside_keys(&self) -> Result<(), LogError> {
+    /// Records that a change was applied which older format versions cannot store.
+    pub(crate) fn need_format(&self, version: u16) {
+        self.format_needed.set(self.format_needed.get().max(version));
+    }
+
+    /// Converts the log to a format version, unless it has that or a later one. Durable on return.
+    pub(crate) async fn upgrade_format(&self, version: u16) -> Result<(), LogError> {
+        if self.manifest.version() >= version {
+            return self.check_poison();
+        }
         let appender = self.manifest.appender().await;
         self.check_poison()?;
-        if !self.manifest.allows_values() {
-            appender.allow_values(&self.runtime).await.map_err(|error| self.append_failed(error))?;
+        if self.manifest.version() < version {
+            appender.upgrade(&self.runtime, version).await.map_err(|error| self.append_failed(error))?;
         }
+        // Every version after the first has inline values.
         self.beside_bytes.set(Some(self.options.beside_bytes));
         Ok(())
     }
@@ -255,8 +265,8 @@ impl<R: Runtime> Inner<R> {
         self.gates.borrow_mut().entry(shard).or_default().clone()
     }
 
-    pub(crate) fn run_identity(&self, shard: ShardId, number: u64) -> RunIdentity {
-        RunIdentity { log: self.options.log, shard, number, nonce: self.nonce() }
+    pub(crate) fn run_identity(&self, shard: ShardId, space: Space, number: u64) -> RunIdentity {
+        RunIdentity { log: self.options.log, shard, space, number, nonce: self.nonce() }
     }
 
     pub(crate) fn checkpoint_identity(&self, shard: ShardId, number: u64) -> CheckpointIdentity {

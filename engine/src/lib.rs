@@ -4,7 +4,8 @@
 //! one is kept beside its key, and the log is only there to bring it back after a crash. The index is a memtable for
 //! what is new, and below it immutable sorted runs on disk. Segments that are mostly dead are emptied by moving their
 //! live values. The engine knows nothing of elections or clients: it stores entries, hard states and truncations for
-//! any number of shards, and keeps what their state machines applied.
+//! any number of shards, and keeps what their state machines applied. Besides its data, a shard can have secondary key
+//! spaces ([`Space`]) for queues such as deadlines and history.
 //!
 //! ```text
 //!    write(batch)      apply(index, changes)      get, scan           value(slot)      checkpoint(meta)
@@ -43,7 +44,8 @@
 //!
 //! use bytes::Bytes;
 //! use krita_engine::{
-//!     Change, CheckpointMeta, EntryRecord, Index, LogId, Options, ReplicaId, ShardId, Term, open, value_checksum,
+//!     Change, CheckpointMeta, Deadline, EntryRecord, Index, LogId, Options, ReplicaId, ShardId, Term, open,
+//!     value_checksum,
 //! };
 //! use krita_runtime::sim::{Simulation, SimulationOptions};
 //!
@@ -67,7 +69,8 @@
 //!
 //!     let key = Bytes::from_static(b"greeting");
 //!     let value = Bytes::from_static(b"hello");
-//!     let put = Change::Put { key, payload_offset: 0, payload_length: 9, checksum, value, is_wanted: false };
+//!     let (is_wanted, deadline) = (false, Deadline::NONE);
+//!     let put = Change::Put { key, payload_offset: 0, payload_length: 9, checksum, value, is_wanted, deadline };
 //!     store.apply(shard, index, vec![put]);
 //!     let slot = store.get(shard, b"greeting").await.unwrap().unwrap();
 //!     assert_eq!(slot.version, index);
@@ -75,6 +78,7 @@
 //! });
 //! ```
 
+mod apply;
 mod backlog;
 mod batch;
 mod cache;
@@ -112,6 +116,7 @@ mod scrub;
 mod segment;
 mod shard;
 mod snapshot;
+mod spaces;
 mod store;
 mod submission;
 #[cfg(test)]
@@ -127,8 +132,8 @@ pub use snapshot::{Installer, SnapshotSource};
 pub use store::{NewShard, Store, open};
 pub use submission::Batch;
 pub use types::{
-    BESIDE_BYTES_MAX, Budgets, Change, CheckpointMeta, EntryRecord, Extent, Extents, FindAlive, HardState,
-    Headroom, Held, Index, KEY_BYTES_MAX, KeyRegion, LogId, Options, PAYLOAD_BYTES_MAX, RecoveredShard,
-    RegionsOf, ReplicaId, SegmentId, ShardId, Slot, SnapshotItem, Statistics, Term, VALUE_CHECKSUM_BYTES,
-    VersionNow, value_checksum,
+    BESIDE_BYTES_MAX, Budgets, Change, CheckpointMeta, Deadline, EntryRecord, Extent, Extents, FindAlive,
+    HardState, Headroom, Held, Index, KEY_BYTES_MAX, KeyRegion, KeyState, LogId, Options, PAYLOAD_BYTES_MAX,
+    RecoveredShard, RegionsOf, ReplicaId, SPACE_KEY_BYTES_MAX, SegmentId, ShardId, Slot, SnapshotItem, Space,
+    StateNow, Statistics, Term, VALUE_CHECKSUM_BYTES, value_checksum,
 };

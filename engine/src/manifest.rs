@@ -320,7 +320,12 @@ impl<R: Runtime> Manifest<R> {
 
     /// Whether runs of this log may hold values. Releases that do not know such runs refuse the log.
     pub(crate) fn allows_values(&self) -> bool {
-        self.state.borrow().version >= VALUES_VERSION
+        self.version() >= VALUES_VERSION
+    }
+
+    /// The log's format version.
+    pub(crate) fn version(&self) -> u16 {
+        self.state.borrow().version
     }
 
     /// Waits for the right to append.
@@ -389,11 +394,11 @@ impl<R: Runtime> Appender<'_, R> {
         Ok(false)
     }
 
-    /// Lets runs of this log hold values from now on. Durable on return.
-    pub(crate) async fn allow_values(&self, runtime: &R) -> Result<(), AppendError> {
+    /// Converts the log to a later format version. Durable on return.
+    pub(crate) async fn upgrade(&self, runtime: &R, version: u16) -> Result<(), AppendError> {
         let header = self.manifest.state.borrow().next(self.manifest.identity);
         // Who opens a log looks at the first frame for its version, so this takes a new file.
-        self.roll(runtime, FrameHeader { version: VALUES_VERSION, ..header }, Vec::new()).await
+        self.roll(runtime, FrameHeader { version, ..header }, Vec::new()).await
     }
 
     /// Starts the next file with the state after `changes`.
@@ -557,7 +562,7 @@ mod tests {
 
     use super::*;
     use crate::run::RunRecord;
-    use crate::types::{HardState, Index, Place, ReplicaId, Term};
+    use crate::types::{HardState, Index, Place, ReplicaId, Space, Term};
 
     #[test]
     fn what_lacks_a_descriptor_waits_for_one() {
@@ -589,7 +594,9 @@ mod tests {
             replay: Place { segment: SegmentId(4), sequence: 11 },
             settled: Settled { from: 3, to: 5, before: 9 },
         };
-        let run = |number| RunRecord { number, length: 8192, root: 5, items: 6 };
+        let run = |number| RunRecord { space: Space::DATA, number, length: 8192, root: 5, items: 6 };
+        let with_space = vec![run(9), RunRecord { space: Space(2), ..run(10) }];
+        let floors = BTreeMap::from([(Space(1), Bytes::from_static(b"floor"))]);
         let record = |meta| ShardRecord {
             shard: ShardId(5),
             replica: ReplicaId(6),
@@ -598,6 +605,7 @@ mod tests {
             term: Term(3),
             meta,
             runs: vec![run(8), run(7)],
+            floors: BTreeMap::new(),
             tail,
             suspect: Some("why".to_owned()),
             damaged: true,
@@ -606,6 +614,9 @@ mod tests {
             MetaPlace::Inline { configuration: Bytes::from_static(b"abc"), machine: Bytes::from_static(b"") };
         let file = MetaPlace::File(MetaFileRecord { number: 1, length: 8192, root: 77 });
         let changes = vec![
+            ManifestChange::Put(Box::new(ShardRecord { floors, ..record(file.clone()) })),
+            ManifestChange::Put(Box::new(ShardRecord { runs: with_space.clone(), ..record(file.clone()) })),
+            ManifestChange::Runs(ShardId(5), with_space),
             ManifestChange::Put(Box::new(record(inline))),
             ManifestChange::Put(Box::new(record(file))),
             ManifestChange::Advance(ShardId(5), tail),
@@ -615,7 +626,7 @@ mod tests {
             ManifestChange::Lives { used: vec![SegmentId(7), SegmentId(9)], gone: vec![SegmentId(3)] },
         ];
         let identity = LogIdentity { log: LogId(1), nonce: 99, segment_bytes: 1 << 20 };
-        let version = VALUES_VERSION;
+        let version = crate::format::SPACES_VERSION;
         let (number, sequence, previous, offset) = (1, 8, 9, 4096);
         let header = FrameHeader { version, identity, number, sequence, previous, offset, flags: 0 };
         let (bytes, sum) = encode_frame(&header, &changes);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::format::{Reader, length_u32, put_string};
 use crate::run::RunRecord;
-use crate::types::{CheckpointMeta, HardState, Index, Place, ReplicaId, SegmentId, ShardId, Term};
+use crate::types::{CheckpointMeta, HardState, Index, Place, ReplicaId, SegmentId, ShardId, Space, Term};
 
 /// Where a checkpoint's metadata is: the membership and the state machine's part.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,8 +42,10 @@ pub(crate) struct ShardRecord {
     pub(crate) applied: Index,
     pub(crate) term: Term,
     pub(crate) meta: MetaPlace,
-    /// The index as of `applied`, newest run first.
+    /// The runs of all key spaces as of `applied`. Within a space, the newest comes first.
     pub(crate) runs: Vec<RunRecord>,
+    /// The floors of the secondary spaces that were trimmed, as of `applied`.
+    pub(crate) floors: BTreeMap<Space, Bytes>,
     pub(crate) tail: ReplayRecord,
     /// Set if the replica may have forgotten what it acknowledged: the reason.
     pub(crate) suspect: Option<String>,
@@ -107,8 +109,13 @@ impl ManifestChange {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Put(record) => {
-                out.push(1);
+                let has_spaces = has_spaces(&record.runs) || !record.floors.is_empty();
+                out.push(if has_spaces { 7 } else { 1 });
                 record.encode(out);
+                if has_spaces {
+                    put_spaces(out, &record.runs);
+                    put_floors(out, &record.floors);
+                }
             }
             Self::Advance(shard, tail) => {
                 out.push(2);
@@ -125,9 +132,12 @@ impl ManifestChange {
                 put_reason(out, reason.as_deref());
             }
             Self::Runs(shard, runs) => {
-                out.push(5);
+                out.push(if has_spaces(runs) { 8 } else { 5 });
                 out.extend_from_slice(&shard.0.to_le_bytes());
                 put_runs(out, runs);
+                if has_spaces(runs) {
+                    put_spaces(out, runs);
+                }
             }
             Self::Lives { used, gone } => {
                 out.push(6);
@@ -145,6 +155,16 @@ impl ManifestChange {
             4 => Some(Self::Suspect(ShardId(reader.u32()?), decode_reason(reader)?)),
             6 => Some(Self::Lives { used: decode_lives(reader)?, gone: decode_lives(reader)? }),
             5 => Some(Self::Runs(ShardId(reader.u32()?), decode_runs(reader)?)),
+            7 => {
+                let mut record = ShardRecord::decode(reader)?;
+                decode_spaces(reader, &mut record.runs)?;
+                Some(Self::Put(Box::new(ShardRecord { floors: decode_floors(reader)?, ..record })))
+            }
+            8 => {
+                let (shard, mut runs) = (ShardId(reader.u32()?), decode_runs(reader)?);
+                decode_spaces(reader, &mut runs)?;
+                Some(Self::Runs(shard, runs))
+            }
             _ => None,
         }
     }
@@ -164,9 +184,44 @@ fn decode_runs(reader: &mut Reader<'_>) -> Option<Vec<RunRecord>> {
     let count = reader.u32()?;
     let run = |reader: &mut Reader<'_>| {
         let (number, length) = (reader.u64()?, reader.u64()?);
-        Some(RunRecord { number, length, root: reader.u64()?, items: reader.u64()? })
+        Some(RunRecord { space: Space::DATA, number, length, root: reader.u64()?, items: reader.u64()? })
     };
     (0..count).map(|_| run(reader)).collect()
+}
+
+/// Whether a list of runs needs format 5.
+fn has_spaces(runs: &[RunRecord]) -> bool {
+    runs.iter().any(|run| run.space != Space::DATA)
+}
+
+/// The space (u8) of each run of a list.
+fn put_spaces(out: &mut Vec<u8>, runs: &[RunRecord]) {
+    out.extend(runs.iter().map(|run| run.space.0));
+}
+
+fn decode_spaces(reader: &mut Reader<'_>, runs: &mut [RunRecord]) -> Option<()> {
+    for run in runs {
+        run.space = reader.u8().map(Space).filter(|space| *space == Space::DATA || space.is_secondary())?;
+    }
+    Some(())
+}
+
+/// A list of floors: their number (u32), then each space (u8) and its floor.
+fn put_floors(out: &mut Vec<u8>, floors: &BTreeMap<Space, Bytes>) {
+    out.extend_from_slice(&length_u32(floors.len()).to_le_bytes());
+    for (space, floor) in floors {
+        out.push(space.0);
+        put_string(out, floor);
+    }
+}
+
+fn decode_floors(reader: &mut Reader<'_>) -> Option<BTreeMap<Space, Bytes>> {
+    let count = reader.u32()?;
+    let floor = |reader: &mut Reader<'_>| {
+        let space = reader.u8().map(Space).filter(|space| space.is_secondary())?;
+        Some((space, Bytes::copy_from_slice(reader.string()?)))
+    };
+    (0..count).map(|_| floor(reader)).collect()
 }
 
 /// A list of segments: their number (u32), then each segment.
@@ -268,8 +323,8 @@ impl ShardRecord {
             }
             _ => return None,
         };
-        let runs = decode_runs(reader)?;
-        Some(Self { shard, replica, generation, applied, term, meta, runs, tail, suspect, damaged })
+        let (runs, floors) = (decode_runs(reader)?, BTreeMap::new());
+        Some(Self { shard, replica, generation, applied, term, meta, runs, floors, tail, suspect, damaged })
     }
 
     /// The checkpoint's metadata, if it is in the manifest itself.

@@ -2,6 +2,7 @@
 //!
 //! A merge changes no answer. Its run is written like that of a checkpoint, and published by a frame that lists the
 //! shard's runs. The list is made when it is the frame's turn, since checkpoints may have added newer runs meanwhile.
+//! Runs that a trim has made obsolete are dropped in the same way, by a merge that reads and writes nothing.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -13,10 +14,11 @@ use crate::error::LogError;
 use crate::index::{RunInput, WriteError};
 use crate::inner::{Inner, ROOM_INTERVAL};
 use crate::manifest::ManifestChange;
-use crate::publish::{NewRun, new_run, write_error};
+use crate::publish::{NewRun, RunPlace, new_run, write_error};
 use crate::run::Run;
 use crate::shard::Shard;
-use crate::types::ShardId;
+use crate::spaces::{self, Urgency};
+use crate::types::{ShardId, Space};
 
 /// Merges runs as long as the plan demands it. Ends when the store is closed.
 pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
@@ -29,7 +31,7 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
         let pass = inner.merging.enter().await;
         inner.look_at_room().await;
         let due = if inner.poisoned().is_some() { None } else { due(&inner, &failed) };
-        let Some((shard, range)) = due else {
+        let Some((shard, space, range)) = due else {
             drop(pass);
             if !inner.compaction.borrow().wants_merges() {
                 inner.merging_wake.notified().await;
@@ -42,7 +44,7 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
             }
             continue;
         };
-        if let Err(error) = merge(&inner, shard, range).await {
+        if let Err(error) = merge(&inner, shard, space, range).await {
             tracing::warn!(log = %inner.options.log, %shard, %error, "cannot merge sorted runs");
             failed.push((shard, error));
         }
@@ -52,8 +54,19 @@ pub(crate) async fn run<R: Runtime>(inner: Rc<Inner<R>>) {
 /// See `Store::merge_all_runs`.
 pub(crate) async fn merge_all<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId) -> Result<(), LogError> {
     let _pass = inner.merging.enter().await;
-    inner.look_at_room().await;
-    inner.check_poison()?;
+    // These go first, since they may free the disk space that the data needs.
+    loop {
+        inner.look_at_room().await;
+        inner.check_poison()?;
+        let room = inner.available.get();
+        let due = inner
+            .shards
+            .borrow()
+            .get(&shard)
+            .and_then(|state| state.spaces.reclaim_due(Urgency::Manual, room));
+        let Some((space, range)) = due else { break };
+        merge(inner, shard, space, range).await?;
+    }
     let (runs, needed) = {
         let shards = inner.shards.borrow();
         let state = shards.get(&shard).ok_or(LogError::UnknownShard(shard))?;
@@ -71,30 +84,45 @@ pub(crate) async fn merge_all<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId) 
             "the merge needs up to {needed} bytes, and {available} are free"
         )));
     }
-    merge(inner, shard, 0..runs).await
+    merge(inner, shard, Space::DATA, 0..runs).await
 }
 
-/// The runs to merge next: those of the shard with the most runs among all that are due.
-fn due<R: Runtime>(inner: &Inner<R>, failed: &[(ShardId, LogError)]) -> Option<(ShardId, Range<usize>)> {
+/// The runs to merge next: first those that a trim has made obsolete, then those of the key space with the most runs
+/// among all that are due.
+fn due<R: Runtime>(
+    inner: &Inner<R>,
+    failed: &[(ShardId, LogError)],
+) -> Option<(ShardId, Space, Range<usize>)> {
     let shards = inner.shards.borrow();
     let able = || {
         let has_failed = |id: &ShardId| failed.iter().any(|(failed, _)| failed == id);
         shards.iter().filter(move |(id, shard)| !shard.closing && shard.damaged.is_none() && !has_failed(id))
     };
     let (room, is_short) = (inner.available.get(), inner.compaction.borrow().wants_merges());
-    let due = able().filter_map(|(id, shard)| {
-        // A merge for tombstones alone leaves the reserve alone; on a full disk, `hides_most` decides.
-        let for_tombstones = || shard.index.tombstone_merge_due(inner.bytes_above_reserve());
-        let range = shard.index.merge_due(room, is_short).or_else(for_tombstones)?;
-        Some((shard.index.runs().len(), *id, range))
+    let trimmed = able().find_map(|(id, shard)| {
+        let (space, range) = shard.spaces.reclaim_due(inner.trim_urgency(), room)?;
+        Some((*id, space, range))
     });
-    match due.max_by_key(|(count, id, _)| (*count, std::cmp::Reverse(*id))) {
-        Some((_, shard, range)) => Some((shard, range)),
+    if trimmed.is_some() {
+        return trimmed;
+    }
+    let indexes = able().flat_map(|(id, shard)| shard.indexes().map(|(space, index)| (*id, space, index)));
+    let due = indexes.filter_map(|(id, space, index)| {
+        let by_size = match space == Space::DATA {
+            true => index.merge_due(room, is_short),
+            false => spaces::merge_due(index, room),
+        };
+        // A merge for tombstones alone leaves the reserve alone; on a full disk, `hides_most` decides.
+        let range = by_size.or_else(|| index.tombstone_merge_due(inner.bytes_above_reserve()))?;
+        Some((index.runs().len(), id, space, range))
+    });
+    match due.max_by_key(|(count, id, _, _)| (*count, std::cmp::Reverse(*id))) {
+        Some((_, shard, space, range)) => Some((shard, space, range)),
         None => {
             let fits = |shard: &Shard<R>| shard.index.is_whole() && shard.index.run_bytes() <= room;
             let may = |id| able().any(|(able, shard)| *able == id && fits(shard));
             let shard = inner.hides_most(may, |layers| layers.young)?;
-            Some((shard, 0..shards.get(&shard)?.index.runs().len()))
+            Some((shard, Space::DATA, 0..shards.get(&shard)?.index.runs().len()))
         }
     }
 }
@@ -103,14 +131,18 @@ fn due<R: Runtime>(inner: &Inner<R>, failed: &[(ShardId, LogError)]) -> Option<(
 async fn merge<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,
+    space: Space,
     range: Range<usize>,
 ) -> Result<(), LogError> {
-    let present = inner.shards.borrow().get(&shard).map(|state| state.index.runs()[range.start..].to_vec());
-    let present = present.ok_or(LogError::UnknownShard(shard))?;
+    let (present, floor) = {
+        let shards = inner.shards.borrow();
+        let state = shards.get(&shard).ok_or(LogError::UnknownShard(shard))?;
+        (state.runs_of(space)[range.start..].to_vec(), state.spaces.durable_floor(space))
+    };
     let (runs, below) = present.split_at(range.len());
     let oldest = below.is_empty();
     inner.merge_began_with.set(Some(inner.available.get()));
-    let made = new_run(inner, shard, RunInput::Runs(runs), below).await;
+    let made = new_run(inner, RunPlace { shard, space, below, floor: &floor }, RunInput::Runs(runs)).await;
     inner.merge_began_with.set(None);
     let made = made.map_err(|error| {
         if let WriteError::Read(error) = &error {
@@ -121,7 +153,7 @@ async fn merge<R: Runtime>(
         }
         write_error("cannot write the merged run", error)
     })?;
-    if oldest {
+    if oldest && space == Space::DATA {
         let bytes = |run: &Rc<Run<R>>| run.segments().values().sum::<u64>();
         let (before, after) = (runs.iter().map(bytes).sum(), made.run().map_or(0, bytes));
         let young = runs.split_last().map_or(&[][..], |(_, young)| young);
@@ -135,7 +167,7 @@ async fn merge<R: Runtime>(
         let Some(state) = shards.get(&shard).filter(|_| inner.manifest.tail(shard).is_some()) else {
             return Vec::new();
         };
-        let present = state.index.runs();
+        let present: Vec<_> = state.runs().collect();
         let Some(start) = present.iter().position(|run| Rc::ptr_eq(run, &runs[0])) else { return Vec::new() };
         let same = present[start..].iter().zip(runs).filter(|(one, other)| Rc::ptr_eq(one, other));
         if same.count() < runs.len() {
@@ -151,7 +183,7 @@ async fn merge<R: Runtime>(
         let mut shards = inner.shards.borrow_mut();
         let Some(state) = shards.get_mut(&shard) else { return };
         let new = made.take().and_then(NewRun::keep);
-        state.index.merged(runs, new);
+        state.index_mut(space).expect("the merged runs are in it").merged(runs, new);
         state.note_lives(&inner.lives);
         for run in runs {
             run.retire();

@@ -18,7 +18,7 @@ use crate::format::{Reader, length_u32};
 use crate::inner::Inner;
 use crate::log::{Room, Work};
 use crate::segment::Pin;
-use crate::types::{Extents, Held, Index, KEY_BYTES_MAX, ReplicaId, ShardId, Slot};
+use crate::types::{Deadline, Extents, Held, Index, KEY_BYTES_MAX, ReplicaId, ShardId, Slot};
 
 /// Length of what precedes the first value.
 pub(crate) const PACKED_HEADER_BYTES: usize = 4;
@@ -110,6 +110,7 @@ pub(crate) fn unpack(payload: &Bytes, total: u32) -> Option<Vec<PackedItem>> {
 /// Values that are durable at a new place. Their segments are pinned until this is dropped: by then a slot points
 /// there, or nothing ever will.
 pub(crate) struct RelocatedValues {
+    /// Without deadlines, which only the index stores.
     pub(crate) slots: Vec<(Bytes, Slot)>,
     _pin: Pin,
 }
@@ -165,7 +166,15 @@ impl<R: Runtime> Inner<R> {
             let (payload, pin) = placed.borrow_mut().take().ok_or_else(ended)?;
             let slots = items.into_iter().zip(checksums).map(|(item, checksum)| {
                 let region = payload.part(item.offset, item.length).expect("it was written whole");
-                (item.key, Slot { version: item.version, checksum, held: Held::InLog(region) })
+                (
+                    item.key,
+                    Slot {
+                        version: item.version,
+                        checksum,
+                        held: Held::InLog(region),
+                        deadline: Deadline::NONE,
+                    },
+                )
             });
             Ok(RelocatedValues { slots: slots.collect(), _pin: pin })
         }

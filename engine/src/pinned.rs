@@ -9,8 +9,10 @@ use krita_runtime::Runtime;
 use crate::error::ReadError;
 use crate::index::{Generation, IndexView};
 use crate::inner::Inner;
+use crate::shard::Shard;
+use crate::spaces::SpaceView;
 use crate::store::Store;
-use crate::types::{Index, ShardId, Slot};
+use crate::types::{Index, ShardId, Slot, Space};
 
 /// A shard's keys as of one applied entry; see [`Store::pinned`]. While it is held, [`Store::value`] can read the
 /// slots that it returns.
@@ -23,19 +25,22 @@ pub struct PinnedView<R: Runtime> {
     shard: ShardId,
     applied: Index,
     view: IndexView<R>,
+    /// The secondary spaces that were in use.
+    spaces: Vec<SpaceView<R>>,
 }
 
 /// Identifies the memory that a view keeps. Views with equal values keep the same memory, except for versions that
 /// one of them saw before the index began a new memtable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct KeptMemory(Generation);
+pub struct KeptMemory(Generation, u64);
 
 impl<R: Runtime> Store<R> {
     /// A fixed view of the shard as it is now.
     pub fn pinned(&self, shard: ShardId) -> Result<PinnedView<R>, ReadError> {
         let view = self.view(shard)?;
-        let applied = self.applied(shard).ok_or(ReadError::UnknownShard(shard))?;
-        Ok(PinnedView { inner: self.inner.clone(), shard, applied, view })
+        let pinned = self.with(shard, |state| (state.applied, state.spaces.views()));
+        let (applied, spaces) = pinned.ok_or(ReadError::UnknownShard(shard))?;
+        Ok(PinnedView { inner: self.inner.clone(), shard, applied, view, spaces })
     }
 
     /// How short the log is of space that views keep. Up to 1 it is not short; above, writers are slowed down; at 2 the
@@ -66,16 +71,36 @@ impl<R: Runtime> PinnedView<R> {
         self.inner.scan(self.shard, &self.view, start, end, items_max).await
     }
 
+    /// Like [`Store::scan_space`], as of this view.
+    pub async fn scan_space(
+        &self,
+        space: Space,
+        start: &[u8],
+        end: Option<&[u8]>,
+        items_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, ReadError> {
+        match self.spaces.iter().find(|view| view.space() == space) {
+            Some(view) => view.scan(&self.inner, self.shard, (start, end), items_max, bytes_max).await,
+            None => Ok(Vec::new()),
+        }
+    }
+
     /// Identifies the memory that it may keep.
     pub fn kept_memory(&self) -> KeptMemory {
-        KeptMemory(self.view.generation())
+        let flushes = self.spaces.iter().map(|space| space.index().generation().flushes()).sum();
+        KeptMemory(self.view.generation(), flushes)
     }
 
     /// The most memory that is kept only for this view and others like it, in bytes: 0 while the shard still has the
     /// memtables that the view sees.
     pub fn bytes_held(&self) -> usize {
         let shards = self.inner.shards.borrow();
-        let now = shards.get(&self.shard).map(|shard| shard.index.generation());
-        if now == Some(self.view.generation()) { 0 } else { self.view.memtable_bytes() }
+        let is_current = |view: &IndexView<R>| {
+            let mut indexes = shards.get(&self.shard).into_iter().flat_map(Shard::indexes);
+            indexes.any(|(_, index)| index.generation() == view.generation())
+        };
+        let views = std::iter::once(&self.view).chain(self.spaces.iter().map(SpaceView::index));
+        views.filter(|view| !is_current(view)).map(IndexView::memtable_bytes).sum()
     }
 }

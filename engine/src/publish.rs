@@ -10,10 +10,12 @@
 //! memtable cannot be written, it stays part of the index, and the next checkpoint writes it first.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use krita_runtime::{Instant, Runtime};
 
 use crate::checkpoint;
@@ -25,7 +27,7 @@ use crate::manifest::{ManifestChange, MetaPlace, ShardRecord};
 use crate::run::{self, Run};
 use crate::shard::CheckpointFile;
 use crate::store::{INLINE_BYTES_MAX, Store};
-use crate::types::{CheckpointMeta, SegmentId, ShardId};
+use crate::types::{CheckpointMeta, SegmentId, ShardId, Space};
 
 /// From the first value that was mended to the checkpoint that makes it durable: where one is damaged, more may be, and
 /// one checkpoint does for all of them.
@@ -35,9 +37,9 @@ impl<R: Runtime> Store<R> {
     /// The shard to checkpoint now, if one is due: the one with the most log since its checkpoint, if that is above
     /// the threshold; the one with the largest memtable if all memtables together are too large; the one that holds
     /// the oldest segment if recovery would have to read too many; one whose runs have a damaged value that was mended
-    /// or written again since; one that keeps an evacuated segment from being reused; the one with the most replay
-    /// work if the log has too much; or one whose tombstones are dense or slow down scans. Considers only shards for
-    /// which `may` is true.
+    /// or written again since; one that keeps an evacuated segment from being reused; one whose runs a trim has made
+    /// obsolete; the one with the most replay work if the log has too much; or one whose tombstones are dense or slow
+    /// down scans. Considers only shards for which `may` is true.
     pub fn checkpoint_due(&self, may: impl Fn(ShardId) -> bool) -> Option<ShardId> {
         let inner = &self.inner;
         let head = inner.log.borrow().head.segment;
@@ -50,7 +52,7 @@ impl<R: Runtime> Store<R> {
         {
             return Some(*id);
         }
-        let sizes = || whole().map(|(id, shard)| (shard.index.memtable_bytes(), std::cmp::Reverse(*id)));
+        let sizes = || whole().map(|(id, shard)| (shard.memtable_bytes(), std::cmp::Reverse(*id)));
         if sizes().map(|(bytes, _)| bytes).sum::<usize>() > inner.budgets.get().memtable {
             return sizes().max().map(|(_, id)| id.0);
         }
@@ -69,17 +71,27 @@ impl<R: Runtime> Store<R> {
         let may = |id| whole().any(|(whole, _)| *whole == id);
         let evacuated = || inner.reclaiming.borrow().shard_due(may);
         let hiding = || inner.hides_most(may, |layers| layers.in_memory);
+        let trimmed = || {
+            let urgency = inner.trim_urgency();
+            able().find(|(_, shard)| shard.spaces.is_checkpoint_due(now, urgency)).map(|(id, _)| *id)
+        };
         // These two only save time, so they leave the reserve of a full disk alone.
         let room = inner.bytes_above_reserve();
-        let fitting = || able().filter(|(_, shard)| shard.index.memtable_bytes() as u64 <= room);
+        let fitting = || able().filter(|(_, shard)| shard.memtable_bytes() as u64 <= room);
         let slowest_to_replay = || {
             let work: u64 = able().map(|(_, shard)| shard.replay_work()).sum();
             let over = fitting().filter(|_| work > inner.options.replay_work_max);
             over.max_by_key(|(_, shard)| shard.replay_work()).filter(|(_, shard)| shard.replay_work() > 0)
         };
-        let deleting = || fitting().find(|(_, shard)| shard.index.is_tombstone_checkpoint_due(now));
+        let deleting = || {
+            fitting().find(|(_, shard)| {
+                shard.index.is_tombstone_checkpoint_due(now)
+                    || shard.spaces.indexes().any(|(_, index)| index.is_checkpoint_paid_for())
+            })
+        };
         let optional = || slowest_to_replay().or_else(deleting).map(|(id, _)| *id);
-        oldest.map(|(_, id)| id).or_else(mended).or_else(evacuated).or_else(hiding).or_else(optional)
+        let oldest = oldest.map(|(_, id)| id);
+        oldest.or_else(mended).or_else(evacuated).or_else(trimmed).or_else(hiding).or_else(optional)
     }
 }
 
@@ -87,8 +99,9 @@ impl<R: Runtime> Store<R> {
 pub(crate) struct Started {
     shard: ShardId,
     meta: CheckpointMeta,
-    /// What the checkpoint has to write as new runs, oldest first.
-    memtables: Vec<Rc<Memtable>>,
+    /// What the checkpoint has to write as new runs: by key space, and oldest first.
+    memtables: Vec<(Space, Rc<Memtable>)>,
+    floors: BTreeMap<Space, Bytes>,
     /// Evacuated segments whose reuse waits for this checkpoint.
     evacuated: Vec<SegmentId>,
     _pass: Pass,
@@ -107,15 +120,14 @@ pub(crate) fn start<R: Runtime>(
     let state = shards.get_mut(&shard).ok_or(LogError::UnknownShard(shard))?;
     state.check_whole()?;
     assert_eq!(meta.applied, state.applied, "a checkpoint is taken at the last applied entry");
-    let active = state.index.memtables().next().expect("there is always an active memtable");
-    if !active.is_empty() {
-        state.index.freeze();
+    let mut memtables = Vec::new();
+    for space in state.indexes().map(|(space, _)| space).collect::<Vec<_>>() {
+        let frozen = state.index_mut(space).expect("it was just listed").freeze_for_checkpoint();
+        memtables.extend(frozen.into_iter().map(|memtable| (space, memtable)));
     }
-    state.index.join_frozen();
-    let mut memtables: Vec<Rc<Memtable>> = state.index.memtables().skip(1).cloned().collect();
-    memtables.reverse();
+    let floors = state.spaces.floors();
     let evacuated = inner.reclaiming.borrow().waiting_for(shard);
-    Ok(Started { shard, meta, memtables, evacuated, _pass: pass })
+    Ok(Started { shard, meta, memtables, floors, evacuated, _pass: pass })
 }
 
 /// A run that is durable but not yet published. Its file is removed on drop, unless it is kept.
@@ -146,16 +158,26 @@ impl<R: Runtime> Drop for NewRun<R> {
     }
 }
 
-/// Writes a run and opens it. `below` are all runs of the shard that are older than the input.
+/// Where a new run belongs.
+pub(crate) struct RunPlace<'a, R: Runtime> {
+    pub(crate) shard: ShardId,
+    pub(crate) space: Space,
+    /// All runs of the space that are older than the input.
+    pub(crate) below: &'a [Rc<Run<R>>],
+    /// The space's floor in the checkpoint to which the run will belong.
+    pub(crate) floor: &'a [u8],
+}
+
+/// Writes a run and opens it.
 pub(crate) async fn new_run<R: Runtime>(
     inner: &Rc<Inner<R>>,
-    shard: ShardId,
+    place: RunPlace<'_, R>,
     input: RunInput<'_, R>,
-    below: &[Rc<Run<R>>],
 ) -> Result<NewRun<R>, WriteError> {
-    let identity = inner.run_identity(shard, inner.take_number());
+    let RunPlace { shard, space, below, floor } = place;
+    let identity = inner.run_identity(shard, space, inner.take_number());
     let directory = &inner.options.directory;
-    let target = RunTarget { runtime: &inner.runtime, directory, identity, below };
+    let target = RunTarget { runtime: &inner.runtime, directory, identity, below, floor };
     let made = match write_run(target, input).await {
         Ok(None) => return Ok(NewRun::new(None)),
         Ok(Some(record)) => {
@@ -219,23 +241,36 @@ pub(crate) async fn write_meta<R: Runtime>(
     }
 }
 
+/// Writes a run for each of the checkpoint's memtables.
+async fn write_memtables<R: Runtime>(
+    inner: &Rc<Inner<R>>,
+    started: &Started,
+) -> Result<Vec<NewRun<R>>, LogError> {
+    let shard = started.shard;
+    let mut new_runs = Vec::new();
+    for memtables in started.memtables.chunk_by(|one, other| one.0 == other.0) {
+        let space = memtables[0].0;
+        let floor = started.floors.get(&space).map_or(&[][..], |floor| floor);
+        // A merge may replace these meanwhile, but it adds no key.
+        let mut below =
+            inner.shards.borrow().get(&shard).map_or(Vec::new(), |state| state.runs_of(space).to_vec());
+        for (_, memtable) in memtables {
+            let place = RunPlace { shard, space, below: &below, floor };
+            let made = new_run(inner, place, RunInput::Memtable(memtable)).await;
+            let made = made.map_err(|error| write_error("cannot write a checkpoint", error))?;
+            below.extend(made.run().cloned());
+            new_runs.push(made);
+        }
+    }
+    Ok(new_runs)
+}
+
 /// Writes and publishes the checkpoint.
 pub(crate) async fn run<R: Runtime>(inner: &Rc<Inner<R>>, started: Started) -> Result<(), LogError> {
     let shard = started.shard;
-    // A new log can apply computed values before its node has converted it.
-    if inner.has_computed_values.get() && !inner.manifest.allows_values() {
-        inner.keep_values_beside_keys().await?;
-    }
-    // A merge may replace these meanwhile, but it adds no key.
-    let mut below = inner.shards.borrow().get(&shard).map_or(Vec::new(), |state| state.index.runs().to_vec());
-    let mut new_runs = Vec::new();
-    for memtable in &started.memtables {
-        let made = new_run(inner, shard, RunInput::Memtable(memtable), &below).await;
-        let made = made.map_err(|error| write_error("cannot write a checkpoint", error))?;
-        below.extend(made.run().cloned());
-        new_runs.push(made);
-    }
-    drop(below);
+    // A log is converted only when it must store something new, so that older releases can open it until then.
+    inner.upgrade_format(inner.format_needed.get()).await?;
+    let new_runs = write_memtables(inner, &started).await?;
     let meta = write_meta(inner, shard, &started.meta).await?;
     // The first closure looks at it, the second takes it.
     let made = RefCell::new(Some((new_runs, meta)));
@@ -254,6 +289,7 @@ pub(crate) async fn run<R: Runtime>(inner: &Rc<Inner<R>>, started: Started) -> R
             meta: meta.place.clone(),
             // The runs as they are now: they may have been merged meanwhile.
             runs: new.chain(state.run_records()).collect(),
+            floors: started.floors.clone(),
             tail: inner.tail_behind(shard, state, started.meta.applied),
             suspect: state.suspect.clone(),
             damaged: false,
@@ -262,9 +298,10 @@ pub(crate) async fn run<R: Runtime>(inner: &Rc<Inner<R>>, started: Started) -> R
     let then = || {
         let mut shards = inner.shards.borrow_mut();
         let (Some(state), Some((new_runs, meta))) = (shards.get_mut(&shard), made.take()) else { return };
-        for (memtable, new_run) in started.memtables.iter().zip(new_runs) {
-            state.index.flushed(memtable, new_run.keep());
+        for ((space, memtable), new_run) in started.memtables.iter().zip(new_runs) {
+            state.index_mut(*space).expect("a space stays in use").flushed(memtable, new_run.keep());
         }
+        state.spaces.checkpointed(&started.floors, inner.runtime.now());
         state.note_lives(&inner.lives);
         let kept = inner.options.entries_kept;
         if let Some(old) = state.checkpointed(started.meta.clone(), meta.keep(), kept) {

@@ -10,13 +10,13 @@ use crate::cache::Lookup;
 use crate::error::{Corruption, ReadError};
 use crate::format::Reader;
 use crate::gate::detached;
-use crate::index::IndexView;
+use crate::index::{IndexView, Skipped};
 use crate::inner::Inner;
 use crate::record::{self, RECORD_HEADER_BYTES, RecordHeader, RecordKind};
 use crate::segment::Segments;
 use crate::shard::EntryPlace;
 use crate::types::{
-    EntryRecord, Extent, Held, Index, ReplicaId, SegmentId, ShardId, Slot, VALUE_CHECKSUM_BYTES,
+    EntryRecord, Extent, Held, Index, ReplicaId, SegmentId, ShardId, Slot, Space, VALUE_CHECKSUM_BYTES,
     value_checksum,
 };
 
@@ -76,15 +76,21 @@ impl<R: Runtime> Inner<R> {
     ) -> Result<Vec<(Bytes, Slot)>, ReadError> {
         let found = view.scan_counting(start, end, items_max).await;
         let (items, skipped) = found.inspect_err(|error| self.report_index(shard, error))?;
+        self.record_skips(shard, Space::DATA, skipped);
+        Ok(items)
+    }
+
+    /// Counts the tombstones that a scan has skipped towards a checkpoint or a merge.
+    pub(crate) fn record_skips(&self, shard: ShardId, space: Space, skipped: Skipped) {
         let tombstones = skipped.in_memtables + skipped.in_runs;
         if tombstones > 0 {
             self.statistics.borrow_mut().tombstones_skipped += tombstones;
             let mut shards = self.shards.borrow_mut();
-            if shards.get_mut(&shard).is_some_and(|state| state.index.record_skips(skipped)) {
+            let index = shards.get_mut(&shard).and_then(|state| state.index_mut(space));
+            if index.is_some_and(|index| index.record_skips(skipped)) {
                 self.merging_wake.notify();
             }
         }
-        Ok(items)
     }
 
     /// A value that is beside its key, checked.

@@ -19,7 +19,6 @@ use crate::checkpoint::{self, CheckpointIdentity};
 use crate::epochs::Epochs;
 use crate::error::{Corruption, DamagedState, OpenError, ReadError, is_unreadable};
 use crate::format::{BLOCK, CHECKPOINT_PREFIX, MANIFEST_PREFIX, SEGMENT_PREFIX, number_after};
-use crate::index::ShardIndex;
 use crate::log::Head;
 use crate::manifest::{LogIdentity, Manifest, MetaPlace, ShardRecord};
 use crate::replay::Replaying;
@@ -27,6 +26,7 @@ use crate::run::{self, RUN_PREFIX, Run, RunCaches, RunIdentity, RunRecord};
 use crate::salvage::{Judged, judge, write_header};
 use crate::segment::{SEGMENT_OPEN, SegmentFile, SegmentHeader, Segments};
 use crate::shard::{EntryPlace, Shard};
+use crate::spaces;
 use crate::types::{CheckpointMeta, Options, Place, SegmentId, ShardId};
 
 /// A shard's runs, newest first, or what is wrong with one of them.
@@ -312,7 +312,7 @@ impl<R: Runtime> Recovery<'_, R> {
         let all: Vec<(ShardId, RunRecord)> = all.collect();
         let opening = all.iter().map(|(shard, run)| async move {
             let (log, number, nonce) = (self.options.log, run.number, self.nonce);
-            let identity = RunIdentity { log, shard: *shard, number, nonce };
+            let identity = RunIdentity { log, shard: *shard, space: run.space, number, nonce };
             Run::open(self.runtime, &self.options.directory, identity, *run, &self.run_caches).await
         });
         // Even if one fails, all must finish: a read in flight is never dropped.
@@ -369,12 +369,12 @@ impl<R: Runtime> Recovery<'_, R> {
                 (Vec::new(), known_meta(&record))
             }
         };
-        let index = ShardIndex::new(self.runtime, &self.epochs, runs);
-        let mut shard = Shard::new(record.replica, record.tail.hard_state, meta, None, index);
+        let indexes = spaces::restore(self.runtime, &self.epochs, runs, &record.floors);
+        let mut shard = Shard::new(record.replica, record.tail.hard_state, meta, None, indexes);
         shard.suspect.clone_from(&record.suspect);
         shard.settled = record.tail.settled;
         if damaged.is_some() {
-            shard.runs_unread = record.runs.iter().map(|run| run.number).collect();
+            shard.runs_unread.clone_from(&record.runs);
         }
         shard.damaged = damaged;
         Ok(Replaying::new(shard, record))

@@ -75,7 +75,7 @@ impl<R: Runtime> Inner<R> {
         if !self.manifest.allows_values() {
             return 0;
         }
-        self.shards.borrow().values().map(|shard| shard.index.memtable_bytes() as u64).sum()
+        self.shards.borrow().values().map(|shard| shard.memtable_bytes() as u64).sum()
     }
 
     /// The same, as of a moment ago.

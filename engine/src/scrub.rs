@@ -126,7 +126,7 @@ impl<R: Runtime> Pass<R> {
             let shards = inner.shards.borrow();
             let Some(state) = shards.get(&shard) else { return Ok(()) };
             state.check_whole()?;
-            (state.index.runs().to_vec(), state.file.clone())
+            (state.runs().cloned().collect::<Vec<_>>(), state.file.clone())
         };
         let directory = &inner.options.directory;
         let names = inner.runtime.list_directory(directory).await;
@@ -136,7 +136,7 @@ impl<R: Runtime> Pass<R> {
                 inner.merging_wake.notify();
             }
             inner.statistics.borrow_mut().scrub_bytes += run.record().length;
-            let path = inner.run_identity(shard, run.record().number).path(directory);
+            let path = inner.run_identity(shard, run.record().space, run.record().number).path(directory);
             let is_named = names
                 .as_ref()
                 .map_or(true, |names| names.iter().any(|name| name.file_name() == path.file_name()));
@@ -145,7 +145,7 @@ impl<R: Runtime> Pass<R> {
                 .shards
                 .borrow()
                 .get(&shard)
-                .is_some_and(|state| state.index.runs().iter().any(|present| Rc::ptr_eq(present, &run)));
+                .is_some_and(|state| state.runs().any(|present| Rc::ptr_eq(present, &run)));
             if !is_named && is_current {
                 let what = "the file of a run in use was deleted".to_owned();
                 return Err(Corruption { file: path, offset: 0, what, sequences: None }.into());

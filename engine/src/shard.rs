@@ -18,11 +18,13 @@ use crate::error::Corruption;
 use crate::index::ShardIndex;
 use crate::manifest::{MetaFileRecord, Settled};
 use crate::replayed::Replayed;
-use crate::run::{Now, RunRecord};
+use crate::run::{Now, Run, RunRecord};
 use crate::segment::{Pin, Pins};
+use crate::spaces::Spaces;
 use crate::store::Store;
 use crate::types::{
-    CheckpointMeta, Extents, HardState, Index, Place, RecoveredShard, ReplicaId, SegmentId, ShardId, Term,
+    CheckpointMeta, Extents, HardState, Index, Place, RecoveredShard, ReplicaId, SegmentId, ShardId, Space,
+    Term,
 };
 
 /// Where one durable entry is.
@@ -73,6 +75,8 @@ pub(crate) struct Shard<R: Runtime> {
     pub(crate) last_queued: Index,
     /// Its runs belong to the durable checkpoint; newer changes are in the memtables above them.
     pub(crate) index: ShardIndex<R>,
+    /// The secondary key spaces, of which the same is true.
+    pub(crate) spaces: Spaces<R>,
     /// For each run of the index, by number: the segments to which its slots point.
     lives: BTreeMap<u64, Pin>,
     /// For each snapshot being sent: entries after this one stay readable.
@@ -87,8 +91,8 @@ pub(crate) struct Shard<R: Runtime> {
     pub(crate) settled: Settled,
     /// What is wrong with the durable checkpoint, if anything is. The index is then empty and says nothing.
     pub(crate) damaged: Option<Corruption>,
-    /// The numbers of that checkpoint's runs, whose files go with the shard.
-    pub(crate) runs_unread: Vec<u64>,
+    /// That checkpoint's runs, whose files go with the shard.
+    pub(crate) runs_unread: Vec<RunRecord>,
 }
 
 impl<R: Runtime> Store<R> {
@@ -110,7 +114,7 @@ impl<R: Runtime> Shard<R> {
         hard_state: HardState,
         checkpoint: CheckpointMeta,
         file: Option<Rc<CheckpointFile>>,
-        index: ShardIndex<R>,
+        (index, spaces): (ShardIndex<R>, Spaces<R>),
     ) -> Self {
         let applied = checkpoint.applied;
         Self {
@@ -126,6 +130,7 @@ impl<R: Runtime> Shard<R> {
             applied,
             last_queued: applied,
             index,
+            spaces,
             lives: BTreeMap::new(),
             holds: BTreeMap::new(),
             gap: false,
@@ -147,9 +152,29 @@ impl<R: Runtime> Shard<R> {
         if self.damaged.is_some() { Now::Unknown } else { self.index.get_now(key) }
     }
 
-    /// A key's version, or that it is not there, if memory knows.
-    pub(crate) fn version_now(&self, key: &[u8]) -> Option<Option<Index>> {
-        self.index.version_now(key).filter(|_| self.damaged.is_none())
+    /// The index of each key space that is in use, starting with the data.
+    pub(crate) fn indexes(&self) -> impl Iterator<Item = (Space, &ShardIndex<R>)> {
+        std::iter::once((Space::DATA, &self.index)).chain(self.spaces.indexes())
+    }
+
+    /// The index of a key space that is in use.
+    pub(crate) fn index_mut(&mut self, space: Space) -> Option<&mut ShardIndex<R>> {
+        if space == Space::DATA { Some(&mut self.index) } else { self.spaces.index_mut(space) }
+    }
+
+    /// The runs of the durable checkpoint: by key space, and newest first.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = &Rc<Run<R>>> {
+        self.indexes().flat_map(|(_, index)| index.runs())
+    }
+
+    /// The runs of one key space, newest first.
+    pub(crate) fn runs_of(&self, space: Space) -> &[Rc<Run<R>>] {
+        self.indexes().find(|(other, _)| *other == space).map_or(&[], |(_, index)| index.runs())
+    }
+
+    /// The memory of the memtables of all key spaces, in bytes.
+    pub(crate) fn memtable_bytes(&self) -> usize {
+        self.indexes().map(|(_, index)| index.memtable_bytes()).sum()
     }
 
     pub(crate) fn first(&self) -> Index {
@@ -305,9 +330,9 @@ impl<R: Runtime> Shard<R> {
         }
     }
 
-    /// The runs of the durable checkpoint, newest first, as recorded in the manifest.
+    /// The runs of the durable checkpoint, as recorded in the manifest.
     pub(crate) fn run_records(&self) -> Vec<RunRecord> {
-        self.index.runs().iter().map(|run| *run.record()).collect()
+        self.runs().map(|run| *run.record()).collect()
     }
 
     /// Updates which segments the runs of the index point to, after the runs have changed.

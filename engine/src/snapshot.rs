@@ -1,7 +1,7 @@
 //! Snapshots: reads them from the last durable checkpoint, and installs them.
 
 use std::cell::RefCell;
-use std::ops::Bound;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -9,20 +9,23 @@ use futures_util::future::{join_all, try_join_all};
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::error::{LogError, ReadError};
+use crate::format::{FORMAT_VERSION, SPACES_VERSION};
 use crate::gate::detached;
-use crate::index::{IndexView, MergeCursor, ShardIndex};
+use crate::index::MergeCursor;
 use crate::inner::{Floor, Inner};
 use crate::log::{Room, Work};
 use crate::manifest::{ManifestChange, ReplayRecord, Settled, ShardRecord};
 use crate::packed::Packer;
 use crate::publish::{NewRun, io_error, keep_on_error, write_meta};
-use crate::run::{self, Entry, Run, RunIdentity, RunWriter, Use};
+use crate::run::{self, Entry, Run, RunIdentity, RunWriter};
 use crate::segment::Pin;
 use crate::shard::{EntryPlace, Shard};
+use crate::spaces;
 use crate::store::{close_shard, drain, reopen_on_error, retire_files};
 use crate::types::{
-    CheckpointMeta, EntryRecord, HardState, Held, Index, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX, Place, ReplicaId,
-    ShardId, Slot, SnapshotItem, VALUE_CHECKSUM_BYTES, value_checksum,
+    BESIDE_BYTES_MAX, CheckpointMeta, EntryRecord, HardState, Held, Index, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX,
+    Place, ReplicaId, SPACE_KEY_BYTES_MAX, ShardId, Slot, SnapshotItem, Space, VALUE_CHECKSUM_BYTES,
+    value_checksum,
 };
 
 /// How many values are read at the same time.
@@ -33,6 +36,8 @@ const RUN_ITEMS_MAX: u64 = 1 << 20;
 /// An installation looks for room each time it has written this part of a segment beside the log. A shorter one may
 /// take it from the reserve: its group may need this replica to delete anything.
 const ROOM_SHARE: u64 = 16;
+/// About what an item takes besides its key and value, if it has a deadline or is in a secondary space.
+const ITEM_OVERHEAD_BYTES: u64 = 24;
 
 /// A shard as of its last durable checkpoint, read item by item. While this exists, nothing that it needs is reused,
 /// and the entries after the checkpoint stay readable as long as there are not too many.
@@ -41,35 +46,34 @@ pub struct SnapshotSource<R: Runtime> {
     shard: ShardId,
     meta: CheckpointMeta,
     items_estimate: u64,
-    /// The checkpoint's runs.
-    view: IndexView<R>,
-    /// The segments to which their slots point.
+    /// The segments to which the slots of the checkpoint's runs point.
     _pin: Pin,
-    /// The last key that was returned.
-    last: Option<Bytes>,
-    state: Reading<R>,
+    /// The key spaces that are not read completely. `None` after a read that failed or was dropped.
+    sections: Option<VecDeque<Section<R>>>,
     floor: u64,
 }
 
-enum Reading<R: Runtime> {
-    /// The next item is the one after `last`.
-    At(Box<Cursor<R>>),
-    /// Everything was returned.
-    Ended,
-    /// A read failed or was dropped.
-    Lost,
-}
-
-struct Cursor<R: Runtime> {
+/// The rest of one key space in a snapshot.
+struct Section<R: Runtime> {
+    space: Space,
+    /// The space's floor, until it is returned; empty if there is none.
+    floor: Bytes,
     cursor: MergeCursor<R>,
     /// An item that did not fit into the last answer.
     waiting: Option<(Bytes, Slot)>,
 }
 
-impl<R: Runtime> Cursor<R> {
-    fn new(view: &IndexView<R>, after: Option<&Bytes>) -> Box<Self> {
-        let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(&after[..]));
-        Box::new(Self { cursor: view.cursor(from, Use::Merge), waiting: None })
+impl<R: Runtime> Section<R> {
+    async fn next(&mut self) -> Result<Option<(Bytes, Slot)>, ReadError> {
+        if let Some(item) = self.waiting.take() {
+            return Ok(Some(item));
+        }
+        while let Some((key, entry)) = self.cursor.next().await? {
+            if let Entry::Put(slot) = entry {
+                return Ok(Some((key, slot)));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -80,23 +84,24 @@ impl<R: Runtime> SnapshotSource<R> {
         state.check_whole()?;
         // Pins hold exactly the segments that these runs need. Sending may take hours, and an epoch would keep every
         // segment that dies in the meantime.
-        let runs = state.index.runs().to_vec();
-        let pin = inner.pins.pin(runs.iter().flat_map(|run| run.segments().keys().copied()));
-        let index = ShardIndex::new(&inner.runtime, &Rc::default(), runs);
+        let pin = inner.pins.pin(state.runs().flat_map(|run| run.segments().keys().copied()));
+        let sections = state.indexes().map(|(space, index)| {
+            let floor = state.spaces.durable_floor(space);
+            let cursor = MergeCursor::over_runs(&inner.runtime, index.runs(), &floor);
+            Section { space, floor, cursor, waiting: None }
+        });
+        let sections = Some(sections.collect());
         let floor = inner.take_number();
         let segment = state.first_needed().map_or(inner.log.borrow().head.segment, |place| place.segment);
         inner.floors.borrow_mut().insert(floor, Floor { segment, snapshot_of: Some(shard), lasts: false });
         state.hold(floor);
-        let view = index.view();
         Ok(Self {
             inner: inner.clone(),
             shard,
             meta: state.checkpoint.clone(),
-            items_estimate: index.items_estimate(),
-            last: None,
-            state: Reading::At(Cursor::new(&view, None)),
-            view,
+            items_estimate: state.index.run_items_estimate(),
             _pin: pin,
+            sections,
             floor,
         })
     }
@@ -114,44 +119,30 @@ impl<R: Runtime> SnapshotSource<R> {
         &self.meta
     }
 
-    /// About how many items there are in all; overwritten and deleted keys may count until runs are merged.
+    /// About how many data keys there are; overwritten and deleted keys may count until runs are merged.
     pub fn items_estimate(&self) -> u64 {
         self.items_estimate
     }
 
-    /// The next items in key order: at least one, and no more than about `bytes_max` bytes of keys and values. Empty
-    /// at the end. After an error, or if the future was dropped, every further call is an error until
-    /// [`SnapshotSource::resume`].
+    /// The next items in order, all of one key space: at least one, and no more than about `bytes_max` bytes of keys and
+    /// values. Empty at the end. After an error, or if the future was dropped, every further call is an error.
     pub async fn next(&mut self, bytes_max: usize) -> Result<Vec<SnapshotItem>, ReadError> {
-        let cursor = match std::mem::replace(&mut self.state, Reading::Lost) {
-            Reading::At(cursor) => cursor,
-            Reading::Ended => {
-                self.state = Reading::Ended;
-                return Ok(Vec::new());
-            }
-            Reading::Lost => return Err(ReadError::Closed),
-        };
+        let mut sections = self.sections.take().ok_or(ReadError::Closed)?;
         let (inner, shard) = (self.inner.clone(), self.shard);
-        let read = async move { read_items(&inner, shard, cursor, bytes_max).await };
+        let read = async move {
+            while let Some(section) = sections.front_mut() {
+                let items = read_items(&inner, shard, section, bytes_max).await?;
+                if !items.is_empty() {
+                    return Ok((sections, items));
+                }
+                sections.pop_front();
+            }
+            Ok((sections, Vec::new()))
+        };
         let read = detached(&self.inner.runtime, TaskClass::Background, "snapshot read", read).await;
-        let (cursor, items) = read.unwrap_or(Err(ReadError::Closed))?;
-        self.state = cursor.map_or(Reading::Ended, Reading::At);
-        if let Some(item) = items.last() {
-            self.last = Some(item.key.clone());
-        }
+        let (sections, items) = read.unwrap_or(Err(ReadError::Closed))?;
+        self.sections = Some(sections);
         Ok(items)
-    }
-
-    /// Continues after a key, whatever was returned before: the receiver has everything up to it. `None` starts from
-    /// the beginning.
-    pub fn resume(&mut self, after: Option<Bytes>) {
-        self.state = Reading::At(Cursor::new(&self.view, after.as_ref()));
-        self.last = after;
-    }
-
-    /// The last key that was returned.
-    pub fn last_key(&self) -> Option<&Bytes> {
-        self.last.as_ref()
     }
 }
 
@@ -165,32 +156,25 @@ impl<R: Runtime> Drop for SnapshotSource<R> {
     }
 }
 
-type ReadItems<R> = (Option<Box<Cursor<R>>>, Vec<SnapshotItem>);
-
+/// The next items of a section; empty at its end.
 async fn read_items<R: Runtime>(
     inner: &Rc<Inner<R>>,
     shard: ShardId,
-    mut cursor: Box<Cursor<R>>,
+    section: &mut Section<R>,
     bytes_max: usize,
-) -> Result<ReadItems<R>, ReadError> {
+) -> Result<Vec<SnapshotItem>, ReadError> {
+    let space = section.space;
+    if !section.floor.is_empty() {
+        return Ok(vec![SnapshotItem::floor(space, std::mem::take(&mut section.floor))]);
+    }
     let (mut chosen, mut bytes) = (Vec::new(), 0);
-    let mut ended = false;
-    loop {
-        let next = match cursor.waiting.take() {
-            Some(item) => Some(item),
-            None => match cursor.cursor.next().await.inspect_err(|error| inner.report_index(shard, error))? {
-                Some((key, Entry::Put(slot))) => Some((key, slot)),
-                Some((_, Entry::Tombstone(_))) => continue,
-                None => None,
-            },
-        };
-        let Some((key, slot)) = next else {
-            ended = true;
-            break;
-        };
-        bytes += key.len() as u64 + slot.value_length();
+    while let Some((key, slot)) =
+        section.next().await.inspect_err(|error| inner.report_index(shard, error))?
+    {
+        let is_plain = space == Space::DATA && slot.deadline.is_none();
+        bytes += key.len() as u64 + slot.value_length() + if is_plain { 0 } else { ITEM_OVERHEAD_BYTES };
         if !chosen.is_empty() && bytes > bytes_max as u64 {
-            cursor.waiting = Some((key, slot));
+            section.waiting = Some((key, slot));
             break;
         }
         chosen.push((key, slot));
@@ -202,7 +186,13 @@ async fn read_items<R: Runtime>(
         for ((key, slot), read) in slice.iter().zip(join_all(reads).await) {
             match read {
                 Ok((checksum, value)) => {
-                    items.push(SnapshotItem { key: key.clone(), version: slot.version, checksum, value });
+                    let (key, version, deadline) = (key.clone(), slot.version, slot.deadline);
+                    items.push(SnapshotItem { space, key, version, deadline, checksum, value });
+                }
+                // Only data keys can be repaired one by one.
+                Err(error) if space != Space::DATA => {
+                    inner.report_index(shard, &error);
+                    return Err(error);
                 }
                 // The others are read all the same: each damaged one that is not reported would cost another attempt.
                 Err(error) => {
@@ -213,7 +203,7 @@ async fn read_items<R: Runtime>(
         }
         inner.runtime.pause().await;
     }
-    failed.map_or(Ok(((!ended).then_some(cursor), items)), Err)
+    failed.map_or(Ok(items), Err)
 }
 
 /// A snapshot that is being received. The shard stays as it is until [`Installer::finish`] returns; dropping the
@@ -233,7 +223,11 @@ pub struct Installer<R: Runtime> {
 struct Staged<R: Runtime> {
     inner: Rc<Inner<R>>,
     shard: ShardId,
-    last_key: Option<Bytes>,
+    /// The space and key of the last item; no key if that was a floor.
+    last: Option<(Space, Option<Bytes>)>,
+    floors: BTreeMap<Space, Bytes>,
+    /// The format version that the items need.
+    format_needed: u16,
     items_expected: u64,
     /// What was written beside the log since the last look for room.
     unchecked_bytes: u64,
@@ -249,6 +243,8 @@ struct Writing<R: Runtime> {
     writer: RunWriter<R>,
     identity: RunIdentity,
     items: u64,
+    /// In a secondary space, the run ends after this many more bytes of keys and values.
+    bytes_left: u64,
 }
 
 impl<R: Runtime> Drop for Staged<R> {
@@ -265,24 +261,45 @@ impl<R: Runtime> Drop for Staged<R> {
 impl<R: Runtime> Staged<R> {
     fn check(&mut self, items: &[SnapshotItem]) -> Result<(), LogError> {
         for item in items {
-            if self.last_key.as_ref().is_some_and(|last| *last >= item.key) {
+            let key = (!item.is_floor()).then_some(&item.key);
+            let last = self.last.as_ref().map(|(space, key)| (*space, key.as_ref()));
+            let is_trimmed = self.floors.get(&item.space).is_some_and(|floor| item.key < *floor);
+            if last >= Some((item.space, key)) || is_trimmed {
                 return Err(LogError::Refused("the snapshot's keys are not in order".to_owned()));
             }
-            if item.key.len() > KEY_BYTES_MAX || item.value.len() > PAYLOAD_BYTES_MAX {
+            let (key_bytes_max, value_bytes_max) = match item.space {
+                Space::DATA => (KEY_BYTES_MAX, PAYLOAD_BYTES_MAX),
+                space if space.is_secondary() => (SPACE_KEY_BYTES_MAX, BESIDE_BYTES_MAX),
+                space => {
+                    return Err(LogError::Refused(format!("the snapshot has an unknown key space: {space}")));
+                }
+            };
+            if item.key.len() > key_bytes_max || item.value.len() > value_bytes_max {
                 return Err(LogError::Refused("a key or value is too long".to_owned()));
             }
             if value_checksum(&item.key, &item.value) != item.checksum {
                 return Err(LogError::Refused(format!("a value of {} is corrupt", self.shard)));
             }
             // Copy the key: the original may keep the whole frame alive in which it came.
-            self.last_key = Some(Bytes::copy_from_slice(&item.key));
+            let copy = Bytes::copy_from_slice(&item.key);
+            if item.is_floor() {
+                self.floors.insert(item.space, copy.clone());
+            }
+            self.last = Some((item.space, key.map(|_| copy)));
+            if item.space != Space::DATA || !item.deadline.is_none() {
+                self.format_needed = SPACES_VERSION;
+            }
         }
         Ok(())
     }
 
+    fn is_inline(&self, item: &SnapshotItem) -> bool {
+        item.space != Space::DATA || self.inner.is_beside(item.value.len())
+    }
+
     /// Looks now and then whether what goes to runs leaves the reserve alone. The log sees to that by itself.
     async fn check_room(&mut self, items: &[SnapshotItem]) -> Result<(), LogError> {
-        let beside = items.iter().filter(|item| self.inner.is_beside(item.value.len()));
+        let beside = items.iter().filter(|item| self.is_inline(item));
         let bytes: u64 = beside.map(|item| (item.key.len() + item.value.len()) as u64).sum();
         self.unchecked_bytes += bytes;
         let share = u64::from(self.inner.segment_bytes()) / ROOM_SHARE;
@@ -299,7 +316,7 @@ impl<R: Runtime> Staged<R> {
         self.check_room(&items).await?;
         let inner = self.inner.clone();
         let (mut packer, mut written) = (Packer::default(), Vec::new());
-        for item in items.iter().filter(|item| !inner.is_beside(item.value.len())) {
+        for item in items.iter().filter(|item| !self.is_inline(item)) {
             let region_bytes = u64::from(VALUE_CHECKSUM_BYTES) + item.value.len() as u64;
             if !packer.fits(&item.key, region_bytes, inner.packed_bytes_max()) {
                 let full = std::mem::take(&mut packer);
@@ -313,31 +330,41 @@ impl<R: Runtime> Staged<R> {
         // They keep their segments until the slots below do.
         let in_log = try_join_all(written).await?;
         let mut in_log = in_log.iter().flat_map(|values| &values.slots).peekable();
-        for SnapshotItem { key, version, checksum, value } in items {
-            let slot = match in_log.next_if(|(moved, _)| *moved == key) {
-                Some((_, slot)) => slot.clone(),
-                None => Slot { version, checksum, held: Held::Here(value[..].into()) },
+        for item in items.into_iter().filter(|item| !item.is_floor()) {
+            let SnapshotItem { space, key, version, deadline, checksum, value } = item;
+            let held = match in_log.next_if(|(moved, _)| space == Space::DATA && *moved == key) {
+                Some((_, slot)) => slot.held.clone(),
+                None => Held::Here(value[..].into()),
             };
-            self.add_slot(&key, slot).await.map_err(|error| io_error("cannot write a run", &error))?;
+            let slot = Slot { version, checksum, held, deadline };
+            self.add_slot(space, &key, slot).await.map_err(|error| io_error("cannot write a run", &error))?;
         }
         Ok(())
     }
 
-    async fn add_slot(&mut self, key: &[u8], slot: Slot) -> std::io::Result<()> {
+    async fn add_slot(&mut self, space: Space, key: &[u8], slot: Slot) -> std::io::Result<()> {
         for extent in slot.extents() {
             self.pin.add(extent.segment);
         }
-        if self.writing.as_ref().is_some_and(|writing| writing.items >= self.items_expected) {
+        let is_full = |writing: &Writing<R>| match space == Space::DATA {
+            true => writing.items >= self.items_expected,
+            false => writing.bytes_left == 0,
+        };
+        if self.writing.as_ref().is_some_and(|writing| writing.identity.space != space || is_full(writing)) {
             self.close_run().await?;
         }
         if self.writing.is_none() {
             let inner = &self.inner;
-            let identity = inner.run_identity(self.shard, inner.take_number());
+            let identity = inner.run_identity(self.shard, space, inner.take_number());
             let directory = &inner.options.directory;
             let writer = RunWriter::create(&inner.runtime, directory, identity, self.items_expected).await?;
-            self.writing = Some(Writing { writer, identity, items: 0 });
+            let records = self.runs.iter().filter_map(NewRun::run).map(|run| run.record());
+            let written = records.filter(|run| run.space == space).map(|run| run.length).sum();
+            let bytes_left = spaces::installed_run_bytes(written);
+            self.writing = Some(Writing { writer, identity, items: 0, bytes_left });
         }
         if let Some(writing) = &mut self.writing {
+            writing.bytes_left = writing.bytes_left.saturating_sub(key.len() as u64 + slot.value_length());
             writing.writer.add(key, &Entry::Put(slot)).await?;
             writing.items += 1;
         }
@@ -370,7 +397,9 @@ impl<R: Runtime> Installer<R> {
         let staged = Staged {
             inner: inner.clone(),
             shard,
-            last_key: None,
+            last: None,
+            floors: BTreeMap::new(),
+            format_needed: FORMAT_VERSION,
             items_expected: RUN_ITEMS_MAX,
             unchecked_bytes: 0,
             writing: None,
@@ -388,13 +417,7 @@ impl<R: Runtime> Installer<R> {
         }
     }
 
-    /// The last key that was added: an interrupted transfer continues after it. Also `None` after an addition that
-    /// failed or was dropped; then the installation can only be abandoned.
-    pub fn last_key(&self) -> Option<&Bytes> {
-        self.staged.as_ref().and_then(|staged| staged.last_key.as_ref())
-    }
-
-    /// Writes items, in ascending key order over all calls, to the log. Their checksums are checked first. After an
+    /// Writes items, in the order of [`SnapshotSource::next`] over all calls, to the log. Their checksums are checked first. After an
     /// error, or if the future was dropped, the installation can only be abandoned.
     pub async fn add(&mut self, items: Vec<SnapshotItem>) -> Result<(), LogError> {
         self.inner.check_poison()?;
@@ -523,6 +546,7 @@ async fn replace<R: Runtime>(
 ) -> Result<(), LogError> {
     let (inner, id) = (&installer.inner, installer.shard);
     check(installer, &meta, &hard_state)?;
+    inner.upgrade_format(staged.format_needed).await?;
     let new_meta = write_meta(inner, id, &meta).await?;
     let entries = installer.entries.take();
     let first_entry = entries.first().map(|(_, entry)| entry.place);
@@ -546,6 +570,7 @@ async fn replace<R: Runtime>(
             term: meta.term,
             meta: new_meta.place.clone(),
             runs: runs.iter().filter_map(NewRun::run).map(|run| *run.record()).collect(),
+            floors: staged.floors.clone(),
             tail,
             // The node decides whether an installation makes the replica sound again; the mark stays until then.
             suspect: suspect.clone(),
@@ -555,8 +580,8 @@ async fn replace<R: Runtime>(
     let then = || {
         let Some((runs, new_meta)) = made.take() else { return };
         let runs = runs.into_iter().filter_map(NewRun::keep).collect();
-        let index = ShardIndex::new(&inner.runtime, &inner.epochs, runs);
-        let mut state = Shard::new(installer.replica, hard_state, meta.clone(), new_meta.keep(), index);
+        let indexes = spaces::restore(&inner.runtime, &inner.epochs, runs, &staged.floors);
+        let mut state = Shard::new(installer.replica, hard_state, meta.clone(), new_meta.keep(), indexes);
         for (index, entry) in entries {
             state.append(index, entry);
         }

@@ -2,6 +2,7 @@
 
 use std::borrow::Borrow;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -9,8 +10,9 @@ use krita_runtime::{Runtime, TaskClass};
 
 use crate::compact;
 use crate::error::{Damage, LogError, OpenError, ReadError};
+use crate::format::VALUES_VERSION;
 use crate::gate::{Gate, Pass, detached};
-use crate::index::{IndexView, ShardIndex};
+use crate::index::IndexView;
 use crate::inner::{self, Inner, Parts};
 use crate::log::{self, Log, PIECE_BYTES_MIN, Room, Work};
 use crate::manifest::{ManifestChange, MetaPlace, ShardRecord};
@@ -23,10 +25,11 @@ use crate::run::{self, Entry, Now};
 use crate::segment::SEGMENT_BODY;
 use crate::shard::Shard;
 use crate::snapshot::{Installer, SnapshotSource};
+use crate::spaces;
 use crate::submission::{self, Batch};
 use crate::types::{
-    BESIDE_BYTES_MAX, Budgets, Change, CheckpointMeta, EntryRecord, HardState, Held, Index, KEY_BYTES_MAX,
-    Options, RecoveredShard, ReplicaId, ShardId, Slot, Statistics, Term, VALUE_CHECKSUM_BYTES, VersionNow,
+    BESIDE_BYTES_MAX, Budgets, CheckpointMeta, EntryRecord, HardState, Index, Options, RecoveredShard,
+    ReplicaId, ShardId, Slot, Statistics, Term,
 };
 
 /// Metadata up to this length is kept in the manifest itself.
@@ -46,7 +49,7 @@ pub async fn open<R: Runtime>(
         Err(OpenError::Options("the node shut down while the log was being opened".to_owned()))
     })?;
     let options = fitted(options, recovered.manifest.identity.segment_bytes);
-    let mut shards = std::collections::BTreeMap::new();
+    let mut shards = BTreeMap::new();
     let mut files = Vec::new();
     for (id, (shard, record)) in recovered.shards {
         if let MetaPlace::File(file) = record.meta {
@@ -255,7 +258,7 @@ impl<R: Runtime> Store<R> {
         read::entries(&self.inner, shard, from, through, bytes_max).await
     }
 
-    fn with<T>(&self, shard: ShardId, ask: impl FnOnce(&Shard<R>) -> T) -> Option<T> {
+    pub(crate) fn with<T>(&self, shard: ShardId, ask: impl FnOnce(&Shard<R>) -> T) -> Option<T> {
         self.inner.shards.borrow().get(&shard).map(ask)
     }
 
@@ -289,56 +292,6 @@ impl<R: Runtime> Store<R> {
         self.with(shard, |shard| shard.checkpoint.clone())
     }
 
-    /// Applies the changes of entry `index` to the keys. The entry must be durable here and follow the last applied
-    /// one. For an entry that changes no key, pass no changes. Held in memory until a checkpoint.
-    ///
-    /// Panics if the entry is not durable, not the next one, or shorter than a change says.
-    pub fn apply(&self, shard: ShardId, index: Index, changes: impl IntoIterator<Item = Change>) {
-        self.apply_at(shard, index, index, changes);
-    }
-
-    /// Like [`Store::apply`], but the changed keys get `version` instead of the entry's index. The store only records
-    /// versions; the caller ensures that a key's version grows.
-    pub fn apply_at(
-        &self,
-        shard: ShardId,
-        index: Index,
-        version: Index,
-        changes: impl IntoIterator<Item = Change>,
-    ) {
-        let mut shards = self.inner.shards.borrow_mut();
-        let shard = shards.get_mut(&shard).expect("entries are applied to shards of this log");
-        assert_eq!(index, shard.applied.next(), "entries are applied one by one, in order");
-        let payload =
-            shard.entry(index).expect("an entry is durable here before it is applied").payload.clone();
-        shard.apply(index);
-        for change in changes {
-            match change {
-                Change::Put { key, payload_offset, payload_length, checksum, value, is_wanted } => {
-                    assert!(key.len() <= KEY_BYTES_MAX && payload_length >= VALUE_CHECKSUM_BYTES);
-                    let held = if self.inner.is_beside(value.len()) {
-                        Held::Here(value[..].into())
-                    } else {
-                        let region = payload.part(payload_offset, payload_length);
-                        let region = region.expect("a value lies inside the entry that carried it");
-                        self.inner.point_to(&region);
-                        if is_wanted {
-                            self.inner.cache.borrow_mut().insert_copy(region.as_slice()[0], &value);
-                        }
-                        Held::InLog(region)
-                    };
-                    shard.index.put(&key, Slot { version, checksum, held });
-                }
-                Change::Computed { key, checksum, value } => {
-                    assert!(key.len() <= KEY_BYTES_MAX && value.len() <= BESIDE_BYTES_MAX);
-                    self.inner.has_computed_values.set(true);
-                    shard.index.put(&key, Slot { version, checksum, held: Held::Here(value[..].into()) });
-                }
-                Change::Delete { key } => shard.index.delete(&key, version),
-            }
-        }
-    }
-
     /// A key's slot in the index, as of the first poll. Completes at the first poll if the answer is in memory.
     pub async fn get(&self, shard: ShardId, key: &[u8]) -> Result<Option<Slot>, ReadError> {
         let known = self.with(shard, |shard| known_slot(shard.get_now(key)));
@@ -348,13 +301,8 @@ impl<R: Runtime> Store<R> {
         }
     }
 
-    /// A key's slot, if the key exists and finding it needs no I/O.
-    pub fn slot_now(&self, shard: ShardId, key: &[u8]) -> Option<Slot> {
-        self.with(shard, |shard| known_slot(shard.get_now(key)))??
-    }
-
     /// Reports damage that an index lookup has found, so that it is repaired.
-    fn noting<T>(&self, shard: ShardId, outcome: Result<T, ReadError>) -> Result<T, ReadError> {
+    pub(crate) fn noting<T>(&self, shard: ShardId, outcome: Result<T, ReadError>) -> Result<T, ReadError> {
         if let Err(error) = &outcome {
             self.inner.report_index(shard, error);
         }
@@ -379,28 +327,6 @@ impl<R: Runtime> Store<R> {
         Ok(state.index.view())
     }
 
-    /// A key's version, if it is in memory: for applying entries, which does not wait.
-    pub fn version_now(&self, shard: ShardId, key: &[u8]) -> VersionNow {
-        match self.with(shard, |shard| shard.version_now(key)) {
-            Some(Some(version)) => VersionNow::Known(version),
-            Some(None) => VersionNow::Unknown,
-            None => VersionNow::Known(None),
-        }
-    }
-
-    /// Loads these keys for [`Store::version_now`]. Only the latest few thousand keys, or 4 MiB of them, are kept.
-    pub async fn prefetch(&self, shard: ShardId, keys: Vec<Bytes>) -> Result<(), ReadError> {
-        loop {
-            let prefetched = self.noting(shard, self.view(shard)?.prefetch(keys.clone()).await)?;
-            let mut shards = self.inner.shards.borrow_mut();
-            let state = shards.get_mut(&shard).ok_or(ReadError::UnknownShard(shard))?;
-            // A checkpoint was published meanwhile, which is rare: its run may hold the keys.
-            if state.index.remember(prefetched) {
-                return Ok(());
-            }
-        }
-    }
-
     /// A slot's value, from the cache or the disk; always checked. [`ReadError::Stale`] means that the slot was
     /// replaced meanwhile: look the key up again.
     pub async fn value(&self, shard: ShardId, key: &[u8], slot: &Slot) -> Result<Bytes, ReadError> {
@@ -412,9 +338,9 @@ impl<R: Runtime> Store<R> {
             Ok(_) | Err(_) => None,
         };
         let Some(corruption) = corruption else { return read };
-        // An old slot is merely stale. If the index still holds this very slot, the place is damaged.
-        if Box::pin(self.get(shard, key)).await?.as_ref() == Some(slot) {
-            let (key, slot) = (Bytes::copy_from_slice(key), slot.clone());
+        // An old slot is merely stale. If the index still refers to this very copy, the place is damaged.
+        if let Some(slot) = Box::pin(self.get(shard, key)).await?.filter(|now| now.has_same_copy(slot)) {
+            let key = Bytes::copy_from_slice(key);
             self.inner.report(Damage::Value { shard, key, slot, corruption: corruption.clone() });
             return Err(corruption.into());
         }
@@ -484,7 +410,7 @@ impl<R: Runtime> Store<R> {
     /// later openings; calling it again does nothing.
     pub async fn keep_values_beside_keys(&self) -> Result<(), LogError> {
         let inner = self.inner.clone();
-        let allow = async move { inner.keep_values_beside_keys().await };
+        let allow = async move { inner.upgrade_format(VALUES_VERSION).await };
         self.detached(TaskClass::Foreground, "new format", allow).await
     }
 
@@ -502,7 +428,7 @@ impl<R: Runtime> Store<R> {
     pub fn statistics(&self) -> Statistics {
         let inner = &self.inner;
         let (segments, shards) = (inner.segments.borrow(), inner.shards.borrow());
-        let runs = || shards.values().flat_map(|shard| shard.index.runs());
+        let runs = || shards.values().flat_map(Shard::runs);
         Statistics {
             segments: (segments.used.len() + segments.spare.len()) as u64,
             segments_spare: segments.spare.len() as u64,
@@ -513,7 +439,7 @@ impl<R: Runtime> Store<R> {
             run_bytes: runs().map(|run| run.record().length).sum(),
             run_memory_bytes: runs().map(|run| run.resident_bytes() as u64).sum(),
             filter_bytes: inner.run_caches.filter_bytes() as u64,
-            memtable_bytes: shards.values().map(|shard| shard.index.memtable_bytes() as u64).sum(),
+            memtable_bytes: shards.values().map(|shard| shard.memtable_bytes() as u64).sum(),
             tombstones: shards.values().map(|shard| shard.index.counts().tombstones).sum(),
             entries_to_replay: shards.values().map(Shard::entries_to_replay).sum(),
             block_cache_bytes: inner.run_caches.block_bytes() as u64,
@@ -643,8 +569,8 @@ async fn create_shards<R: Runtime>(inner: &Rc<Inner<R>>, shards: Vec<NewShard>) 
     let changes = || {
         let (mut changes, made) = (Vec::new(), made.borrow());
         for (new, meta) in shards.iter().zip(made.iter().flatten()) {
-            let index = ShardIndex::new(&inner.runtime, &inner.epochs, Vec::new());
-            let shard = Shard::new(new.replica, new.hard_state, new.meta.clone(), None, index);
+            let indexes = spaces::restore(&inner.runtime, &inner.epochs, Vec::new(), &BTreeMap::new());
+            let shard = Shard::new(new.replica, new.hard_state, new.meta.clone(), None, indexes);
             let record = ShardRecord {
                 shard: new.shard,
                 replica: new.replica,
@@ -653,6 +579,7 @@ async fn create_shards<R: Runtime>(inner: &Rc<Inner<R>>, shards: Vec<NewShard>) 
                 term: new.meta.term,
                 meta: meta.place.clone(),
                 runs: Vec::new(),
+                floors: BTreeMap::new(),
                 tail: inner.tail_now(new.shard, &shard),
                 suspect: None,
                 damaged: false,
@@ -683,11 +610,11 @@ pub(crate) fn retire_files<R: Runtime>(inner: &Rc<Inner<R>>, id: ShardId, shard:
     if let Some(file) = &shard.file {
         file.retired.set(true);
     }
-    for run in shard.index.runs() {
+    for run in shard.runs() {
         run.retire();
     }
-    for number in shard.runs_unread {
-        let (task, identity) = (inner.clone(), inner.run_identity(id, number));
+    for unread in shard.runs_unread {
+        let (task, identity) = (inner.clone(), inner.run_identity(id, unread.space, unread.number));
         inner.spawn(TaskClass::Background, "damaged run removal", async move {
             run::remove_failed(&task.runtime, &task.options.directory, &identity).await;
         });

@@ -52,6 +52,21 @@ number!(
     /// files are. A pointer into a recycled file therefore leads nowhere, not to new bytes.
     SegmentId(u64), "segment"
 );
+number!(
+    /// One of a shard's key spaces: [`Space::DATA`], or a secondary space from 1 to 7. A secondary space is an ordered
+    /// map with inline values and no versions. It is checkpointed, pinned and sent in snapshots with the shard's data.
+    Space(u8), "space"
+);
+
+impl Space {
+    /// The shard's own keys.
+    pub const DATA: Self = Self(0);
+
+    /// Whether this is a valid secondary space.
+    pub const fn is_secondary(self) -> bool {
+        matches!(self.0, 1..=7)
+    }
+}
 
 impl Index {
     /// The next index.
@@ -260,6 +275,9 @@ pub const PAYLOAD_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 /// Longest key in bytes.
 pub const KEY_BYTES_MAX: usize = 4096;
 
+/// Longest key of a secondary [`Space`], in bytes. Such a key usually contains a data key.
+pub const SPACE_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + 64;
+
 /// A shard as it was found on disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecoveredShard {
@@ -284,11 +302,44 @@ pub struct RecoveredShard {
     pub state_damaged: bool,
 }
 
-/// A key's version, as far as memory knows it.
+/// When a key expires. The engine stores it with the key and never interprets it.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Deadline {
+    /// The log time at which the key expires, in milliseconds; 0 if it never does.
+    pub at_ms: u64,
+    /// The TTL of a lease in milliseconds; 0 if the key is not a lease.
+    pub lease_ms: u32,
+}
+
+impl Deadline {
+    /// The key never expires.
+    pub const NONE: Self = Self { at_ms: 0, lease_ms: 0 };
+
+    /// Whether this is [`Deadline::NONE`].
+    pub const fn is_none(self) -> bool {
+        self.at_ms == 0 && self.lease_ms == 0
+    }
+
+    /// Whether the key is a lease.
+    pub const fn is_lease(self) -> bool {
+        self.lease_ms != 0
+    }
+}
+
+/// What a state machine needs to know of an existing key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum VersionNow {
-    /// The index of the entry that last changed the key, or none if the key is absent.
-    Known(Option<Index>),
+pub struct KeyState {
+    /// The version with which the key was last changed.
+    pub version: Index,
+    /// When it expires.
+    pub deadline: Deadline,
+}
+
+/// A key's state, as far as memory knows it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StateNow {
+    /// The key's state, or none if the key is absent.
+    Known(Option<KeyState>),
     /// It is on disk: load it with [`crate::Store::prefetch`].
     Unknown,
 }
@@ -321,6 +372,8 @@ pub enum Change {
         value: Bytes,
         /// It may soon be read here, so it should be in the cache.
         is_wanted: bool,
+        /// When the key expires.
+        deadline: Deadline,
     },
     /// The key now has a value that was computed when the entry was applied. It is not in the payload, so it is always
     /// stored inline. Until the next checkpoint, only replaying the entry restores it.
@@ -331,11 +384,52 @@ pub enum Change {
         checksum: u32,
         /// The value: at most [`BESIDE_BYTES_MAX`] bytes.
         value: Bytes,
+        /// When the key expires.
+        deadline: Deadline,
     },
     /// The key is deleted.
     Delete {
         /// The key.
         key: Bytes,
+    },
+    /// The key keeps its value, and gets a new deadline and the entry's version. The key must exist, and
+    /// [`crate::Store::slot_now`] must know it.
+    Touch {
+        /// The key.
+        key: Bytes,
+        /// When the key expires.
+        deadline: Deadline,
+    },
+    /// Like [`Change::Touch`], but the key also keeps its version.
+    Renew {
+        /// The key.
+        key: Bytes,
+        /// When the key expires.
+        deadline: Deadline,
+    },
+    /// A key of a secondary space now has this value. Ignored below the space's floor.
+    Insert {
+        /// A secondary space.
+        space: Space,
+        /// At most [`SPACE_KEY_BYTES_MAX`] bytes.
+        key: Bytes,
+        /// At most [`BESIDE_BYTES_MAX`] bytes.
+        value: Bytes,
+    },
+    /// A key of a secondary space is deleted, if it exists.
+    Remove {
+        /// A secondary space.
+        space: Space,
+        /// At most [`SPACE_KEY_BYTES_MAX`] bytes.
+        key: Bytes,
+    },
+    /// Raises the floor of a secondary space: all keys below it are deleted permanently, without tombstones. Ignored if
+    /// the floor is already as high.
+    Trim {
+        /// A secondary space.
+        space: Space,
+        /// The new floor: at most [`SPACE_KEY_BYTES_MAX`] bytes.
+        below: Bytes,
     },
 }
 
@@ -425,12 +519,24 @@ pub struct Slot {
     pub checksum: u32,
     /// The value, or where it is.
     pub held: Held,
+    /// When the key expires.
+    pub deadline: Deadline,
 }
 
 // A memtable has one for each key.
-const _: () = assert!(size_of::<Slot>() == 40);
+const _: () = assert!(size_of::<Slot>() == 56);
 
 impl Slot {
+    /// The key's version and deadline.
+    pub fn state(&self) -> KeyState {
+        KeyState { version: self.version, deadline: self.deadline }
+    }
+
+    /// Whether both slots refer to the same copy of a value. A touch or a renewal changes a slot, but not this.
+    pub(crate) fn has_same_copy(&self, other: &Self) -> bool {
+        self.checksum == other.checksum && self.held == other.held
+    }
+
     /// The length of the value in bytes.
     pub fn value_length(&self) -> u64 {
         match &self.held {
@@ -471,17 +577,38 @@ pub fn value_checksum(key: &[u8], value: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// One key of a snapshot.
+/// One item of a snapshot. Items ascend by space, then by key.
+///
+/// The keys of a secondary space have version 0. If the space has a floor, its first item is not a key but that floor,
+/// with [`SnapshotItem::FLOOR_VERSION`] and an empty value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotItem {
+    /// The key's space.
+    pub space: Space,
     /// The key.
     pub key: Bytes,
-    /// The index of the entry that last changed it.
+    /// The version with which it was last changed.
     pub version: Index,
+    /// When it expires.
+    pub deadline: Deadline,
     /// See [`value_checksum`].
     pub checksum: u32,
     /// The value.
     pub value: Bytes,
+}
+
+impl SnapshotItem {
+    /// Marks the item that carries the floor of a secondary space.
+    pub const FLOOR_VERSION: Index = Index(1);
+
+    pub(crate) fn floor(space: Space, key: Bytes) -> Self {
+        let (version, checksum) = (Self::FLOOR_VERSION, value_checksum(&key, &[]));
+        Self { space, key, version, deadline: Deadline::NONE, checksum, value: Bytes::new() }
+    }
+
+    pub(crate) fn is_floor(&self) -> bool {
+        self.space != Space::DATA && self.version == Self::FLOOR_VERSION
+    }
 }
 
 /// Counters of one store since it was opened, and current sizes.

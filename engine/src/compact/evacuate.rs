@@ -392,11 +392,11 @@ impl<R: Runtime> Pass<R> {
         }
     }
 
-    /// Whether the key still has this slot.
+    /// Whether the key still refers to this copy of its value.
     async fn is_current(&self, alive: &Alive) -> Result<bool, Failure> {
         let Some(view) = view(&self.inner, alive.shard) else { return Ok(false) };
         let slot = view.get(&alive.key).await.map_err(|error| Failure::Index(alive.shard, error))?;
-        Ok(slot.as_ref() == Some(&alive.slot))
+        Ok(slot.is_some_and(|slot| slot.has_same_copy(&alive.slot)))
     }
 
     fn damaged(&mut self, alive: Alive, corruption: Corruption) {
@@ -474,16 +474,16 @@ impl<R: Runtime> Pass<R> {
         self.rest(SLICE_BYTES).await
     }
 
-    /// Compare-and-set: returns false if the key has changed meanwhile.
+    /// Compare-and-set: returns false if the key has another value by now.
     async fn point_to(&self, alive: &Alive, to: Held) -> Result<bool, Failure> {
-        let mut generation = alive.generation;
+        let (mut from, mut generation) = (alive.slot.clone(), alive.generation);
         loop {
             let relocated = self
                 .inner
                 .shards
                 .borrow_mut()
                 .get_mut(&alive.shard)
-                .map(|state| state.index.relocate(&alive.key, &alive.slot, to.clone(), generation));
+                .map(|state| state.index.relocate(&alive.key, &from, to.clone(), generation));
             match relocated {
                 Some(Relocated::Done) => {
                     if let (Some(from), Held::InLog(to)) = (alive.slot.extents().first(), &to) {
@@ -496,10 +496,9 @@ impl<R: Runtime> Pass<R> {
             }
             let Some(view) = view(&self.inner, alive.shard) else { return Ok(false) };
             let slot = view.get(&alive.key).await.map_err(|error| Failure::Index(alive.shard, error))?;
-            if slot.as_ref() != Some(&alive.slot) {
-                return Ok(false);
-            }
-            generation = view.generation();
+            // A touch or a renewal leaves the value where it is, so it must still be moved.
+            let Some(slot) = slot.filter(|slot| slot.has_same_copy(&from)) else { return Ok(false) };
+            (from, generation) = (slot, view.generation());
         }
     }
 

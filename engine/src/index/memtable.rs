@@ -167,6 +167,15 @@ impl Memtable {
         large.map(Key::to_bytes).collect()
     }
 
+    /// The memory that the newest versions of the keys from `start` up to but not including `end` take, in bytes.
+    pub(crate) fn bytes_between(&self, start: &[u8], end: &[u8]) -> usize {
+        let state = self.state.borrow();
+        let range = state.newest.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)));
+        range
+            .map(|(key, newest)| KEY_COST + Key::heap_bytes(key.as_slice()) + heap_bytes(&newest.entry))
+            .sum()
+    }
+
     /// How many keys there are, tombstones included.
     pub(crate) fn len(&self) -> usize {
         self.state.borrow().newest.len()

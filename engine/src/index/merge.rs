@@ -186,6 +186,15 @@ impl<R: Runtime> MergeCursor<R> {
         Self { runtime: runtime.clone(), sources, steps: 0, at: 0 }
     }
 
+    /// Walks these runs, given newest first, from `start` on and in the background. Those that end before are not read.
+    pub(crate) fn over_runs(runtime: &R, runs: &[Rc<Run<R>>], start: &[u8]) -> Self {
+        let runs = runs.iter().filter(|run| run.last_key() >= start);
+        Self::new(
+            runtime,
+            runs.map(|run| Source::run(run.cursor(Bound::Included(start), Use::Merge))).collect(),
+        )
+    }
+
     /// Whether the last key of [`MergeCursor::next`] came from a run and not from a memtable.
     pub(super) fn is_at_run(&self) -> bool {
         matches!(self.sources[self.at].layer, Layer::Run(_))
@@ -245,6 +254,8 @@ pub(crate) struct RunTarget<'a, R: Runtime> {
     pub(crate) identity: RunIdentity,
     /// All runs that are older than the new one. A tombstone is dropped unless one of them may hold its key.
     pub(crate) below: &'a [Rc<Run<R>>],
+    /// Keys below this one are left out. Empty, except in a secondary space that was trimmed.
+    pub(crate) floor: &'a [u8],
 }
 
 /// The source of a new run.
@@ -272,16 +283,16 @@ pub(crate) async fn write_run<R: Runtime>(
     target: RunTarget<'_, R>,
     input: RunInput<'_, R>,
 ) -> Result<Option<RunRecord>, WriteError> {
-    let (sources, items) = match input {
+    let (mut cursor, items) = match input {
         RunInput::Memtable(memtable) => {
-            (vec![Source::memtable(memtable, Bound::Unbounded)], memtable.len() as u64)
+            let source = Source::memtable(memtable, Bound::Included(target.floor));
+            (MergeCursor::new(target.runtime, vec![source]), memtable.len() as u64)
         }
         RunInput::Runs(runs) => {
-            let cursors = runs.iter().map(|run| Source::run(run.cursor(Bound::Unbounded, Use::Merge)));
-            (cursors.collect(), runs.iter().map(|run| run.record().items).sum())
+            let items = runs.iter().map(|run| run.record().items).sum();
+            (MergeCursor::over_runs(target.runtime, runs, target.floor), items)
         }
     };
-    let mut cursor = MergeCursor::new(target.runtime, sources);
     let mut writer = None;
     while let Some((key, entry)) = cursor.next().await? {
         if matches!(entry, Entry::Tombstone(_)) && !target.below.iter().any(|run| run.may_hold(&key)) {

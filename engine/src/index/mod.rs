@@ -33,12 +33,13 @@ use krita_runtime::{Instant, Runtime};
 use crate::compact::{Layers, Newer};
 use crate::epochs::Epochs;
 use crate::run::{Entry, Now, Run};
-use crate::types::{Held, Index, SegmentId, Slot};
+use crate::types::{Deadline, Held, Index, KeyState, SegmentId, Slot};
 
 use known::Known;
 pub(crate) use memtable::Memtable;
-pub(crate) use merge::{MergeCursor, RunInput, RunTarget, WriteError, write_run};
-use tombstones::{CHECKPOINT_DELAY, Counts, SkipTotals, Skipped};
+pub(crate) use merge::{MergeCursor, RunInput, RunTarget, WriteError, merge_plan, write_run};
+pub(crate) use tombstones::Skipped;
+use tombstones::{CHECKPOINT_DELAY, Counts, SkipTotals};
 pub(crate) use view::{IndexView, Prefetched};
 
 /// Most frozen memtables that are kept apart.
@@ -50,6 +51,13 @@ const FROZEN_MAX: usize = 8;
 pub(crate) struct Generation {
     index: u64,
     flushes: u64,
+}
+
+impl Generation {
+    /// How many memtables the index had flushed.
+    pub(crate) fn flushes(self) -> u64 {
+        self.flushes
+    }
 }
 
 /// What became of a value's move.
@@ -106,23 +114,31 @@ impl<R: Runtime> ShardIndex<R> {
         self.active.set(key, Entry::Tombstone(version));
     }
 
-    /// Moves a key's value to another place, if the key still maps to that of `from`; the version stays. `looked_up`
-    /// is the generation at which a lookup returned `from`.
+    /// Gives a key another deadline, and another version if one is given. [`ShardIndex::slot_now`] must know the key.
+    pub(crate) fn set_deadline(&mut self, key: &[u8], deadline: Deadline, version: Option<Index>) {
+        let slot = self.slot_now(key).expect("a key is in memory before it is touched or renewed");
+        self.known.release_slot(key);
+        self.put(key, Slot { version: version.unwrap_or(slot.version), deadline, ..slot });
+    }
+
+    /// Moves a key's value to another place, if the key still maps to that of `from`. The key keeps its present version
+    /// and deadline, which a touch may have changed since. `looked_up` is the generation at which a lookup returned
+    /// `from`.
     pub(crate) fn relocate(&mut self, key: &[u8], from: &Slot, to: Held, looked_up: Generation) -> Relocated {
-        let version = match self.in_memtables(key) {
-            Some(Entry::Put(slot)) if slot.held == from.held => slot.version,
-            Some(Entry::Put(_) | Entry::Tombstone(_)) => return Relocated::Superseded,
+        let present = match self.in_memtables(key) {
+            Some(entry) => entry.into_slot(),
             // The runs' answer is the same as then.
-            None if looked_up == self.generation => from.version,
-            None => match self.get_now(key) {
-                Now::Found(Entry::Put(slot)) if slot.held == from.held => slot.version,
-                Now::Found(Entry::Put(_) | Entry::Tombstone(_)) | Now::Absent => {
-                    return Relocated::Superseded;
-                }
+            None if looked_up == self.generation => Some(from.clone()),
+            None => match view::in_runs_now(&self.runs, key) {
+                Now::Found(entry) => entry.into_slot(),
+                Now::Absent => None,
                 Now::Unknown => return Relocated::Ask,
             },
         };
-        self.active.set(key, Entry::Put(Slot { version, checksum: from.checksum, held: to }));
+        let Some(present) = present.filter(|slot| slot.has_same_copy(from)) else {
+            return Relocated::Superseded;
+        };
+        self.put(key, Slot { held: to, ..present });
         Relocated::Done
     }
 
@@ -134,16 +150,25 @@ impl<R: Runtime> ShardIndex<R> {
         }
     }
 
-    /// A key's version, or that it is not there, if memory knows: what was read ahead counts.
-    pub(crate) fn version_now(&self, key: &[u8]) -> Option<Option<Index>> {
+    /// A key's state, or that it is not there, if memory knows, including what was read ahead.
+    pub(crate) fn state_now(&self, key: &[u8]) -> Option<Option<KeyState>> {
         if let Some(entry) = self.in_memtables(key) {
-            return Some(entry.present_version());
+            return Some(entry.state());
         }
-        self.known.get(key).or_else(|| match view::in_runs_now(&self.runs, key) {
-            Now::Found(entry) => Some(entry.present_version()),
+        self.known.state(key).or_else(|| match view::in_runs_now(&self.runs, key) {
+            Now::Found(entry) => Some(entry.state()),
             Now::Absent => Some(None),
             Now::Unknown => None,
         })
+    }
+
+    /// A key's slot, if the key exists and memory has the slot, including what was read ahead.
+    pub(crate) fn slot_now(&self, key: &[u8]) -> Option<Slot> {
+        match self.get_now(key) {
+            Now::Found(entry) => entry.into_slot(),
+            Now::Absent => None,
+            Now::Unknown => self.known.slot(key),
+        }
     }
 
     fn in_memtables(&self, key: &[u8]) -> Option<Entry> {
@@ -181,14 +206,32 @@ impl<R: Runtime> ShardIndex<R> {
         self.generation
     }
 
-    /// Remembers what was fetched from the runs, so that [`ShardIndex::version_now`] knows it. Returns false if the
+    /// Remembers what was fetched from the runs, so that [`ShardIndex::state_now`] knows it. Returns false if the
     /// runs have changed since: then fetch it again. Keeps the latest [`known::KEYS_MAX`] keys at most.
-    pub(crate) fn remember(&mut self, prefetched: Prefetched) -> bool {
+    pub(crate) fn remember_states(&mut self, prefetched: Prefetched<KeyState>) -> bool {
         let fresh = prefetched.generation == self.generation;
         if fresh {
-            self.known.insert(prefetched.items);
+            self.known.insert_states(prefetched.items);
         }
         fresh
+    }
+
+    /// The same for [`ShardIndex::slot_now`]. Keeps all of these keys, instead of those of the last call.
+    pub(crate) fn remember_slots(&mut self, prefetched: Prefetched<Slot>) -> bool {
+        let fresh = prefetched.generation == self.generation;
+        if fresh {
+            self.known.replace_slots(prefetched.items);
+        }
+        fresh
+    }
+
+    /// Freezes what a checkpoint must write, and returns it, oldest first.
+    pub(crate) fn freeze_for_checkpoint(&mut self) -> Vec<Rc<Memtable>> {
+        if !self.active.is_empty() {
+            self.freeze();
+        }
+        self.join_frozen();
+        self.frozen.iter().rev().cloned().collect()
     }
 
     /// Freezes the active memtable and starts a new one. The frozen one stays part of the index until
@@ -272,8 +315,12 @@ impl<R: Runtime> ShardIndex<R> {
         // If the runs are dense by themselves, their merge comes first.
         let makes_dense =
             || memtables.tombstones > 0 && is_dense(self.counts()) && !is_dense(counts_of(&self.runs));
-        memtables.is_paid_for_by(self.skips.since_checkpoint)
-            || (now.since(since) >= CHECKPOINT_DELAY && makes_dense())
+        self.is_checkpoint_paid_for() || (now.since(since) >= CHECKPOINT_DELAY && makes_dense())
+    }
+
+    /// Whether scans have spent as much on skipping tombstones in the memtables as a checkpoint would cost.
+    pub(crate) fn is_checkpoint_paid_for(&self) -> bool {
+        self.memtable_counts().is_paid_for_by(self.skips.since_checkpoint)
     }
 
     /// Which runs to merge because of their tombstones, if they fit into `room` bytes; see [`tombstones`].
@@ -343,8 +390,12 @@ impl<R: Runtime> ShardIndex<R> {
 
     /// About how many keys there are; keys in several layers count several times.
     pub(crate) fn items_estimate(&self) -> u64 {
-        let counts = self.counts();
-        counts.puts().saturating_sub(counts.tombstones)
+        self.counts().keys_estimate()
+    }
+
+    /// The same for the runs alone.
+    pub(crate) fn run_items_estimate(&self) -> u64 {
+        counts_of(&self.runs).keys_estimate()
     }
 
     /// Adds up the bytes (keys and regions) to which the slots of all layers point, by segment. This is an upper

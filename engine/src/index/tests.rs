@@ -16,7 +16,7 @@ use super::memtable::{MemtableView, contributions};
 use super::merge::merge_plan;
 use super::*;
 use crate::run::{RunCaches, RunIdentity};
-use crate::types::{Extent, Extents, LogId, ShardId};
+use crate::types::{Extent, Extents, LogId, ShardId, Space};
 
 type Model = BTreeMap<Bytes, Slot>;
 
@@ -34,7 +34,7 @@ fn slot(number: u64, version: u64) -> Slot {
         1..6 => Held::Here(number.to_le_bytes()[..].into()),
         _ => Held::InLog(Extents::One(extent(0))),
     };
-    Slot { version: Index(version), checksum: number as u32, held }
+    Slot { version: Index(version), checksum: number as u32, held, deadline: Deadline::NONE }
 }
 
 fn key(number: u8) -> Bytes {
@@ -142,9 +142,9 @@ impl<R: Runtime> Bench<R> {
     /// Writes and opens a run; `None` if there was nothing to write.
     async fn write(&mut self, input: RunInput<'_, R>, below: &[Rc<Run<R>>]) -> Option<Rc<Run<R>>> {
         let number = self.take_number();
-        let identity = RunIdentity { log: LogId(0), shard: SHARD, number, nonce: 77 };
+        let identity = RunIdentity { log: LogId(0), shard: SHARD, space: Space::DATA, number, nonce: 77 };
         let (runtime, directory) = (&self.runtime, &self.directory);
-        let target = RunTarget { runtime, directory, identity, below };
+        let target = RunTarget { runtime, directory, identity, below, floor: &[] };
         let record = write_run(target, input).await.expect("the disk is well")?;
         let run = Run::open(runtime, directory, identity, record, &self.caches).await;
         Some(run.expect("the run was just written"))
@@ -192,7 +192,7 @@ impl<R: Runtime> Bench<R> {
         };
         assert_eq!(outcome == Relocated::Done, alive, "a relocation is a compare-and-set");
         if alive {
-            self.model.insert(key, Slot { version: from.version, checksum: from.checksum, held: to });
+            self.model.insert(key, Slot { held: to, ..from });
         }
     }
 
@@ -203,8 +203,8 @@ impl<R: Runtime> Bench<R> {
             Now::Found(Entry::Tombstone(_)) | Now::Absent => assert_eq!(self.model.get(key), None),
             Now::Unknown => {}
         }
-        if let Some(version) = self.index.version_now(key) {
-            assert_eq!(version, self.model.get(key).map(|slot| slot.version));
+        if let Some(state) = self.index.state_now(key) {
+            assert_eq!(state, self.model.get(key).map(Slot::state));
         }
     }
 
@@ -258,11 +258,11 @@ impl<R: Runtime> Bench<R> {
             }
             Step::Prefetch(numbers) => {
                 let keys: Vec<Bytes> = numbers.into_iter().map(key).collect();
-                let prefetched = self.index.view().prefetch(keys.clone()).await.expect("the disk is well");
-                assert!(self.index.remember(prefetched), "the runs did not change meanwhile");
+                let prefetched = self.index.view().prefetch(keys.clone(), |slot| slot.state()).await.unwrap();
+                assert!(self.index.remember_states(prefetched), "the runs did not change meanwhile");
                 for key in keys {
-                    let version = self.model.get(&key).map(|slot| slot.version);
-                    assert_eq!(self.index.version_now(&key), Some(version), "what was fetched is known");
+                    let state = self.model.get(&key).map(Slot::state);
+                    assert_eq!(self.index.state_now(&key), Some(state), "what was fetched is known");
                 }
             }
         }
@@ -476,7 +476,7 @@ fn relocation_asks_when_memory_cannot_tell() {
             assert_eq!(bench.index.relocate(b"k", &from, to.clone(), generation), Relocated::Done);
         }
         let moved = bench.index.view().get(b"k").await.expect("the disk is well");
-        assert_eq!(moved, Some(Slot { version: from.version, checksum: from.checksum, held: to.clone() }));
+        assert_eq!(moved, Some(Slot { held: to.clone(), ..from.clone() }));
         let generation = bench.index.view().generation();
         assert_eq!(bench.index.relocate(b"k", &from, to, generation), Relocated::Superseded);
     });

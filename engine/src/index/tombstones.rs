@@ -16,6 +16,10 @@
 use std::ops::Add;
 use std::time::Duration;
 
+use krita_runtime::Runtime;
+
+use super::MergeCursor;
+
 /// How long the oldest tombstone stays in the memtables before density asks for a checkpoint. A bulk delete then causes
 /// one checkpoint per shard in this time, however fast it is.
 pub(super) const CHECKPOINT_DELAY: Duration = Duration::from_secs(10);
@@ -44,6 +48,11 @@ impl Counts {
     /// The items that are values.
     pub(crate) fn puts(self) -> u64 {
         self.items - self.tombstones
+    }
+
+    /// About how many keys exist, if each tombstone hides one value.
+    pub(super) fn keys_estimate(self) -> u64 {
+        self.puts().saturating_sub(self.tombstones)
     }
 
     /// Whether these layers have so many tombstones that they should be merged. `log_bytes` returns how much of the log
@@ -75,6 +84,13 @@ impl Add for Counts {
 pub(crate) struct Skipped {
     pub(crate) in_memtables: u64,
     pub(crate) in_runs: u64,
+}
+
+impl Skipped {
+    /// Counts the tombstone that a cursor has just returned.
+    pub(crate) fn count<R: Runtime>(&mut self, cursor: &MergeCursor<R>) {
+        *(if cursor.is_at_run() { &mut self.in_runs } else { &mut self.in_memtables }) += 1;
+    }
 }
 
 /// The tombstones that scans of one index have skipped, counted towards each kind of rewrite.

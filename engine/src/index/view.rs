@@ -15,15 +15,15 @@ use super::{Generation, Now};
 use crate::epochs::Epoch;
 use crate::error::ReadError;
 use crate::run::{Entry, Run, Use};
-use crate::types::{Index, SegmentId, Slot};
+use crate::types::{SegmentId, Slot};
 
 /// How many lookups of one call may read at the same time.
 const READS_AT_ONCE: usize = 16;
 
-/// Which versions the runs hold of some keys; `None`: the key is not there.
-pub(crate) struct Prefetched {
+/// What the runs hold of some keys; `None`: the key is not there.
+pub(crate) struct Prefetched<T> {
     pub(super) generation: Generation,
-    pub(super) items: Vec<(Bytes, Option<Index>)>,
+    pub(super) items: Vec<(Bytes, Option<T>)>,
 }
 
 /// A fixed state of the index; see the module. Its futures may be dropped.
@@ -101,7 +101,7 @@ impl<R: Runtime> IndexView<R> {
             Some(entry) => Some(entry),
             None => in_runs(&self.runs, key).await?,
         };
-        Ok(entry.and_then(slot_of))
+        Ok(entry.and_then(Entry::into_slot))
     }
 
     /// The slot of each key, in the order of `keys`.
@@ -147,8 +147,7 @@ impl<R: Runtime> IndexView<R> {
             }
             match entry {
                 Entry::Put(slot) => items.push((key, slot)),
-                Entry::Tombstone(_) if cursor.is_at_run() => skipped.in_runs += 1,
-                Entry::Tombstone(_) => skipped.in_memtables += 1,
+                Entry::Tombstone(_) => skipped.count(&cursor),
             }
         }
         Ok((items, skipped))
@@ -159,6 +158,18 @@ impl<R: Runtime> IndexView<R> {
         self.merged(from, self.runs.iter().map(|run| Source::run(run.cursor(from, purpose))))
     }
 
+    /// Prepares the first stage of a scan from `start` to `end`: a cursor over the layers that may hold `start`, and
+    /// the key at which the next run begins, if that is before `end`. The cursor is valid only below that key. So a
+    /// scan of many runs with disjoint keys reads only those that it reaches.
+    pub(crate) fn scan_stage(&self, start: &[u8], end: Option<&[u8]>) -> (MergeCursor<R>, Option<&[u8]>) {
+        let later = self.runs.iter().map(|run| run.first_key()).filter(|first| *first > start);
+        let next = later.min().filter(|first| end.is_none_or(|end| *first < end));
+        let from = Bound::Included(start);
+        let runs = self.runs.iter().filter(|run| (run.first_key()..=run.last_key()).contains(&start));
+        let runs = runs.map(|run| Source::run(run.cursor(from, Use::Scan).expecting(0, next.or(end))));
+        (self.merged(from, runs), next)
+    }
+
     /// The memtables above these cursors over the runs.
     fn merged(&self, from: Bound<&[u8]>, runs: impl Iterator<Item = Source<R>>) -> MergeCursor<R> {
         let mut sources = vec![Source::view(self.active.clone(), from)];
@@ -167,22 +178,18 @@ impl<R: Runtime> IndexView<R> {
         MergeCursor::new(&self.runtime, sources)
     }
 
-    /// Reads which versions the runs hold of the keys, for [`super::ShardIndex::remember`].
-    pub(crate) async fn prefetch(&self, keys: Vec<Bytes>) -> Result<Prefetched, ReadError> {
+    /// Reads what the runs hold of the keys, and keeps the part of each slot that `keep` returns.
+    pub(crate) async fn prefetch<T>(
+        &self,
+        keys: Vec<Bytes>,
+        keep: impl Fn(Slot) -> T,
+    ) -> Result<Prefetched<T>, ReadError> {
         let lookups = keys.into_iter().map(|key| async {
             let entry = in_runs(&self.runs, &key).await?;
-            Ok::<_, ReadError>((key, entry.and_then(|entry| entry.present_version())))
+            Ok::<_, ReadError>((key, entry.and_then(Entry::into_slot).map(&keep)))
         });
         let items = stream::iter(lookups).buffered(READS_AT_ONCE).try_collect().await?;
         Ok(Prefetched { generation: self.generation, items })
-    }
-}
-
-/// An entry's slot, or `None` for a tombstone.
-pub(super) fn slot_of(entry: Entry) -> Option<Slot> {
-    match entry {
-        Entry::Put(slot) => Some(slot),
-        Entry::Tombstone(_) => None,
     }
 }
 

@@ -5,7 +5,8 @@
 //!
 //! ```text
 //!   payload   item  item  …  item │ restart u16 │ … │ restart u16      one for every sixteen items begun
-//!   item      shared │ suffix length × 4 + form │ suffix │ version │ slot
+//!   item      shared, + 8192 with a deadline │ suffix length × 4 + form │ suffix │ version │ deadline │ slot
+//!   deadline  nothing; or its time, and the TTL of a lease
 //!   slot      form 0: nothing, a tombstone; 1: checksum u32, one extent; 2: checksum u32, number of extents, extents;
 //!             3: checksum u32, length, the value itself
 //!   extent    segment │ offset │ length
@@ -22,11 +23,11 @@ use krita_runtime::BLOCK_SIZE;
 
 use super::Entry;
 use super::envelope::{BlockKind, Envelope, RUN_HEADER_BYTES, reopen};
-use crate::format::padded;
+use crate::format::{FORMAT_VERSION, SPACES_VERSION, VALUES_VERSION, padded};
 use crate::log::PIECE_BYTES_MIN;
 use crate::types::{
-    BESIDE_BYTES_MAX, Extent, Extents, Held, Index, KEY_BYTES_MAX, PAYLOAD_BYTES_MAX, SegmentId, Slot,
-    VALUE_CHECKSUM_BYTES,
+    BESIDE_BYTES_MAX, Deadline, Extent, Extents, Held, Index, PAYLOAD_BYTES_MAX, SPACE_KEY_BYTES_MAX,
+    SegmentId, Slot, VALUE_CHECKSUM_BYTES,
 };
 
 /// Items from one restart to the next.
@@ -37,14 +38,18 @@ const FORM_ONE: u64 = 1;
 const FORM_MANY: u64 = 2;
 const FORM_HERE: u64 = 3;
 
+/// Added to an item's shared length if a deadline follows its version. So other items are encoded as in format 4.
+const HAS_DEADLINE: usize = 1 << 13;
+const _: () = assert!(SPACE_KEY_BYTES_MAX < HAS_DEADLINE);
+
 /// Bytes with a valid checksum that are still no items, so something other than this codec has written them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Malformed;
 
 // A restart fits into its two bytes: no item is longer than a value in the smallest pieces with the longest key.
-const ITEM_BYTES_MAX: usize = 64 + KEY_BYTES_MAX + 20 * (PAYLOAD_BYTES_MAX / PIECE_BYTES_MIN + 2);
+const ITEM_BYTES_MAX: usize = 64 + SPACE_KEY_BYTES_MAX + 20 * (PAYLOAD_BYTES_MAX / PIECE_BYTES_MIN + 2);
 const _: () = assert!(ITEM_BYTES_MAX + BLOCK_SIZE <= u16::MAX as usize);
-const _: () = assert!(64 + KEY_BYTES_MAX + BESIDE_BYTES_MAX <= ITEM_BYTES_MAX);
+const _: () = assert!(64 + SPACE_KEY_BYTES_MAX + BESIDE_BYTES_MAX <= ITEM_BYTES_MAX);
 
 /// Appends an unsigned LEB128 number.
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
@@ -97,17 +102,24 @@ impl<'a> Varints<'a> {
         (length > 0).then_some(Extent { segment, offset, length })
     }
 
-    fn entry(&mut self, form: u64) -> Option<Entry> {
-        let version = Index(self.number()?);
-        if form == FORM_TOMBSTONE {
+    fn deadline(&mut self, head: &Head<'_>) -> Option<Deadline> {
+        if !head.has_deadline {
+            return Some(Deadline::NONE);
+        }
+        Some(Deadline { at_ms: self.number()?, lease_ms: self.narrow()? })
+    }
+
+    fn entry(&mut self, head: &Head<'_>) -> Option<Entry> {
+        let (version, deadline) = (Index(self.number()?), self.deadline(head)?);
+        if head.form == FORM_TOMBSTONE {
             return Some(Entry::Tombstone(version));
         }
         let checksum = u32::from_le_bytes(self.take(4)?.try_into().ok()?);
-        let region = match form {
+        let region = match head.form {
             FORM_HERE => {
                 let length = self.length()?;
                 let held = Held::Here(self.take(length)?.into());
-                return Some(Entry::Put(Slot { version, checksum, held }));
+                return Some(Entry::Put(Slot { version, checksum, held, deadline }));
             }
             FORM_ONE => Extents::One(self.extent()?),
             FORM_MANY => {
@@ -121,17 +133,18 @@ impl<'a> Varints<'a> {
             _ => return None,
         };
         let whole = region.length() >= u64::from(VALUE_CHECKSUM_BYTES);
-        whole.then_some(Entry::Put(Slot { version, checksum, held: Held::InLog(region) }))
+        whole.then_some(Entry::Put(Slot { version, checksum, held: Held::InLog(region), deadline }))
     }
 
     /// Passes over an entry, which costs less than reading it.
-    fn skip_entry(&mut self, form: u64) -> Option<()> {
+    fn skip_entry(&mut self, head: &Head<'_>) -> Option<()> {
         self.number()?;
-        if form == FORM_TOMBSTONE {
+        self.deadline(head)?;
+        if head.form == FORM_TOMBSTONE {
             return Some(());
         }
         self.take(4)?;
-        match form {
+        match head.form {
             FORM_HERE => {
                 let length = self.length()?;
                 self.take(length)?;
@@ -147,11 +160,12 @@ impl<'a> Varints<'a> {
     }
 
     fn head(&mut self) -> Option<Head<'a>> {
-        let shared = self.length()?;
+        let marked = self.length()?;
+        let (shared, has_deadline) = (marked & !HAS_DEADLINE, marked & HAS_DEADLINE != 0);
         let packed = self.number()?;
         let suffix = self.take(usize::try_from(packed >> 2).ok()?)?;
-        let fits = shared.checked_add(suffix.len())? <= KEY_BYTES_MAX;
-        fits.then_some(Head { shared, suffix, form: packed & 3 })
+        let fits = shared.checked_add(suffix.len())? <= SPACE_KEY_BYTES_MAX;
+        fits.then_some(Head { shared, suffix, form: packed & 3, has_deadline })
     }
 }
 
@@ -160,6 +174,7 @@ struct Head<'a> {
     shared: usize,
     suffix: &'a [u8],
     form: u64,
+    has_deadline: bool,
 }
 
 /// Length of the common prefix of two keys.
@@ -177,10 +192,15 @@ fn encode(out: &mut Vec<u8>, shared: usize, key: &[u8], entry: &Entry) {
             Held::InLog(_) => FORM_MANY,
         },
     };
-    put_varint(out, shared as u64);
+    let deadline = entry.state().map(|state| state.deadline).filter(|deadline| !deadline.is_none());
+    put_varint(out, (shared + deadline.map_or(0, |_| HAS_DEADLINE)) as u64);
     put_varint(out, (suffix.len() as u64) << 2 | form);
     out.extend_from_slice(suffix);
     put_varint(out, entry.version().0);
+    if let Some(Deadline { at_ms, lease_ms }) = deadline {
+        put_varint(out, at_ms);
+        put_varint(out, u64::from(lease_ms));
+    }
     let Entry::Put(slot) = entry else { return };
     out.extend_from_slice(&slot.checksum.to_le_bytes());
     if let Held::Here(value) = &slot.held {
@@ -197,13 +217,23 @@ fn encode(out: &mut Vec<u8>, shared: usize, key: &[u8], entry: &Entry) {
     }
 }
 
+/// The oldest format version that can express an entry.
+fn version_for(entry: &Entry) -> u16 {
+    match entry {
+        Entry::Put(slot) if !slot.deadline.is_none() => SPACES_VERSION,
+        Entry::Put(Slot { held: Held::Here(_), .. }) => VALUES_VERSION,
+        Entry::Put(Slot { held: Held::InLog(_), .. }) | Entry::Tombstone(_) => FORMAT_VERSION,
+    }
+}
+
 /// Collects the items of one block.
 #[derive(Default)]
 pub(super) struct BlockBuilder {
     items: Vec<u8>,
     restarts: Vec<u16>,
     count: u32,
-    has_values: bool,
+    /// The highest version that an item needs; 0 without items.
+    version: u16,
     /// Usually one unit. A block is longer only if its first item alone needs more.
     payload_max: usize,
     first: Vec<u8>,
@@ -249,7 +279,7 @@ impl BlockBuilder {
         self.last.clear();
         self.last.extend_from_slice(key);
         self.count += 1;
-        self.has_values |= matches!(entry, Entry::Put(Slot { held: Held::Here(_), .. }));
+        self.version = self.version.max(version_for(entry));
         true
     }
 
@@ -259,8 +289,8 @@ impl BlockBuilder {
         for restart in self.restarts.drain(..) {
             payload.extend_from_slice(&restart.to_le_bytes());
         }
-        let (count, has_values) = (std::mem::take(&mut self.count), std::mem::take(&mut self.has_values));
-        Built { payload, count, has_values }
+        let (count, version) = (std::mem::take(&mut self.count), std::mem::take(&mut self.version));
+        Built { payload, count, version }
     }
 }
 
@@ -268,12 +298,12 @@ impl BlockBuilder {
 pub(super) struct Built {
     payload: Vec<u8>,
     count: u32,
-    has_values: bool,
+    version: u16,
 }
 
 impl Built {
     pub(super) fn envelope(&self, kind: BlockKind) -> Envelope<'_> {
-        Envelope { kind, count: self.count, has_values: self.has_values, payload: &self.payload }
+        Envelope { kind, count: self.count, version: self.version, payload: &self.payload }
     }
 }
 
@@ -340,13 +370,13 @@ pub(super) fn search(block: &[u8], key: &[u8]) -> Result<Option<Entry>, Malforme
             Ordering::Equal => {
                 let rest = &key[common..];
                 match head.suffix.cmp(rest) {
-                    Ordering::Equal => return reader.entry(head.form).map(Some).ok_or(Malformed),
+                    Ordering::Equal => return reader.entry(&head).map(Some).ok_or(Malformed),
                     Ordering::Greater => return Ok(None),
                     Ordering::Less => common += shared_prefix(head.suffix, rest),
                 }
             }
         }
-        reader.skip_entry(head.form).ok_or(Malformed)?;
+        reader.skip_entry(&head).ok_or(Malformed)?;
     }
     Ok(None)
 }
@@ -395,8 +425,8 @@ impl BlockCursor {
             self.key.truncate(head.shared);
             self.key.extend_from_slice(head.suffix);
             let entry = match is_wanted(&self.key) {
-                true => Some(reader.entry(head.form).ok_or(Malformed)?),
-                false => reader.skip_entry(head.form).map(|()| None).ok_or(Malformed)?,
+                true => Some(reader.entry(&head).ok_or(Malformed)?),
+                false => reader.skip_entry(&head).map(|()| None).ok_or(Malformed)?,
             };
             self.offset = items.items.len() - reader.0.len();
             self.read += 1;

@@ -17,7 +17,7 @@ use std::cmp::Ordering;
 use krita_runtime::BLOCK_SIZE;
 
 use super::block::{Varints, put_varint, shared_prefix};
-use crate::types::KEY_BYTES_MAX;
+use crate::types::SPACE_KEY_BYTES_MAX;
 
 /// Separators in a group.
 const GROUP: usize = 32;
@@ -78,7 +78,7 @@ pub(super) struct BlocksDecoder {
 impl BlocksDecoder {
     pub(super) fn new(encoded: Vec<u8>) -> Option<Self> {
         let mut reader = Varints(&encoded);
-        let length = reader.length().filter(|length| *length <= KEY_BYTES_MAX)?;
+        let length = reader.length().filter(|length| *length <= SPACE_KEY_BYTES_MAX)?;
         let last_key = reader.take(length)?.into();
         let left = reader.length()?;
         let offset = encoded.len() - reader.0.len();
@@ -97,7 +97,7 @@ impl BlocksDecoder {
             let suffix = reader.take(length)?;
             let first = self.blocks.units.len() == 1;
             let ascends = self.separator.get(shared..)? < suffix || first;
-            if !ascends || shared + suffix.len() > KEY_BYTES_MAX {
+            if !ascends || shared + suffix.len() > SPACE_KEY_BYTES_MAX {
                 return None;
             }
             self.separator.truncate(shared);
@@ -155,6 +155,15 @@ impl Blocks {
             self.ends.push(end);
         }
         Some(())
+    }
+
+    /// The run's first key; empty if it has none.
+    pub(super) fn first_key(&self) -> Vec<u8> {
+        self.groups.first().map_or(Vec::new(), |group| [self.prefix(group), self.own(0, 0)].concat())
+    }
+
+    pub(super) fn last_key(&self) -> &[u8] {
+        &self.last_key
     }
 
     /// How many blocks there are.

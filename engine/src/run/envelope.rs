@@ -12,7 +12,7 @@
 use krita_runtime::BLOCK_SIZE;
 
 use super::RunIdentity;
-use crate::format::{FORMAT_VERSION, Reader, VALUES_VERSION, checksum, is_readable, length_u32, padded};
+use crate::format::{FORMAT_VERSION, Reader, checksum, is_readable, length_u32, padded};
 use crate::types::{LogId, ShardId};
 
 /// Length of a block's header.
@@ -83,8 +83,7 @@ pub(super) fn seal(
     let end = start + padded(RUN_HEADER_BYTES + content.payload.len());
     out.extend_from_slice(&[0; 8]);
     out.extend_from_slice(&RUN_MAGIC.to_le_bytes());
-    let version = if content.has_values { VALUES_VERSION } else { FORMAT_VERSION };
-    out.extend_from_slice(&version.to_le_bytes());
+    out.extend_from_slice(&content.version.to_le_bytes());
     out.extend_from_slice(&identity.log.0.to_le_bytes());
     out.extend_from_slice(&identity.shard.0.to_le_bytes());
     out.extend_from_slice(&content.kind.code().to_le_bytes());
@@ -105,15 +104,15 @@ pub(super) struct Envelope<'a> {
     pub(super) kind: BlockKind,
     /// The number of items in a block of items, otherwise 0.
     pub(super) count: u32,
-    /// Some of the items hold their values.
-    pub(super) has_values: bool,
+    /// The oldest format version that can express all its items.
+    pub(super) version: u16,
     pub(super) payload: &'a [u8],
 }
 
 impl<'a> Envelope<'a> {
     /// A block without items.
     pub(super) fn part(kind: BlockKind, payload: &'a [u8]) -> Self {
-        Self { kind, count: 0, has_values: false, payload }
+        Self { kind, count: 0, version: FORMAT_VERSION, payload }
     }
 }
 
@@ -156,8 +155,7 @@ pub(super) fn check<'a>(
         && stands_at == position
         && checksum(seed, &bytes[8..]) == sum;
     let kind = BlockKind::from_code(kind).filter(|_| mine)?;
-    let has_values = version == VALUES_VERSION;
-    Some(Checked { content: Envelope { kind, count, has_values, payload }, sum, bytes })
+    Some(Checked { content: Envelope { kind, count, version, payload }, sum, bytes })
 }
 
 /// The number of items and the payload of a block that was checked when it was read.

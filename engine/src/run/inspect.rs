@@ -12,7 +12,7 @@ use super::footer::Footer;
 use super::{Entry, RunIdentity, count_segments, decode_segments, parse_name};
 use crate::format::{Reader, is_readable, what_is_read};
 use crate::inspect::{Findings, LogContext, ReadAt, Window};
-use crate::types::{Index, LogId, SegmentId, ShardId, Slot};
+use crate::types::{Index, LogId, SegmentId, ShardId, Slot, Space};
 
 /// The longest block that is read: one item whose value is in the smallest pieces, or a part of what is read in full.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
@@ -134,7 +134,8 @@ fn identity(footer: &[u8], name: &str, context: LogContext) -> RunIdentity {
     let shard = ShardId(reader.u32().unwrap_or(0));
     let number = Reader::new(footer.get(24..).unwrap_or(&[])).u64().unwrap_or(0);
     let (shard, number) = parse_name(name.as_ref()).unwrap_or((shard, number));
-    RunIdentity { log: context.log.unwrap_or(log), shard, number, nonce: context.nonce }
+    // The file does not name its key space, and checking it does not depend on that.
+    RunIdentity { log: context.log.unwrap_or(log), shard, space: Space::DATA, number, nonce: context.nonce }
 }
 
 fn without_footer(block: &[u8]) -> String {

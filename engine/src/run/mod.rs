@@ -29,7 +29,7 @@ use krita_runtime::{BLOCK_SIZE, Runtime, TaskClass};
 
 use crate::cache::{BlockCache, BlockKey};
 use crate::error::{Corruption, ReadError};
-use crate::types::{Index, LogId, SegmentId, ShardId, Slot};
+use crate::types::{Index, KeyState, LogId, SegmentId, ShardId, Slot, Space};
 
 mod block;
 mod blocks;
@@ -83,10 +83,18 @@ impl Entry {
         }
     }
 
-    /// The version that the key has; none if it was deleted.
-    pub(crate) fn present_version(&self) -> Option<Index> {
+    /// The key's state; none if it was deleted.
+    pub(crate) fn state(&self) -> Option<KeyState> {
         match self {
-            Self::Put(slot) => Some(slot.version),
+            Self::Put(slot) => Some(slot.state()),
+            Self::Tombstone(_) => None,
+        }
+    }
+
+    /// The key's slot; none if it was deleted.
+    pub(crate) fn into_slot(self) -> Option<Slot> {
+        match self {
+            Self::Put(slot) => Some(slot),
             Self::Tombstone(_) => None,
         }
     }
@@ -97,12 +105,19 @@ impl Entry {
 pub(crate) struct RunIdentity {
     pub(crate) log: LogId,
     pub(crate) shard: ShardId,
+    /// Only the manifest records this.
+    pub(crate) space: Space,
     pub(crate) number: u64,
     /// The log's seed for checksums and filters.
     pub(crate) nonce: u64,
 }
 
 impl RunIdentity {
+    /// Secondary spaces are only scanned. Their runs have a filter of the smallest size, which is never loaded.
+    fn uses_filter(&self) -> bool {
+        self.space == Space::DATA
+    }
+
     pub(crate) fn path(&self, directory: &Path) -> PathBuf {
         directory.join(format!("{RUN_PREFIX}{}-{}", self.shard.0, self.number))
     }
@@ -117,6 +132,8 @@ pub(crate) fn parse_name(path: &Path) -> Option<(ShardId, u64)> {
 /// What the manifest records of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RunRecord {
+    /// The key space to which it belongs.
+    pub(crate) space: Space,
     /// The number in the file's name.
     pub(crate) number: u64,
     /// The file's length in bytes.
@@ -225,6 +242,7 @@ pub(crate) struct Run<R: Runtime> {
     footer: Footer,
     seed: u64,
     blocks: Blocks,
+    first_key: Box<[u8]>,
     filter: Option<(Filter, FilterLease)>,
     segments: BTreeMap<SegmentId, u64>,
     caches: Rc<RunCaches>,
@@ -246,7 +264,8 @@ impl<R: Runtime> Run<R> {
         let source = Source::open(runtime, directory, identity, &record).await?;
         let (footer, footer_sum) = read_footer(&source, &record).await?;
         let seed = content_seed(identity.nonce, footer.salt);
-        let lease = usize::try_from(footer.filter_bytes).ok().and_then(|bytes| caches.lease(bytes));
+        let filter_bytes = usize::try_from(footer.filter_bytes).ok().filter(|_| identity.uses_filter());
+        let lease = filter_bytes.and_then(|bytes| caches.lease(bytes));
         let mut parts = Parts { root: footer.data_root, ..Parts::default() };
         let mut filter = lease.map(|lease| (Filter::empty(identity.nonce, lease.bytes), lease));
         let span = Walk {
@@ -295,6 +314,7 @@ impl<R: Runtime> Run<R> {
             record,
             footer,
             seed,
+            first_key: blocks.first_key().into(),
             blocks,
             filter,
             segments,
@@ -327,6 +347,22 @@ impl<R: Runtime> Run<R> {
     /// False if the filter or the block index proves that the run has nothing for this key. No I/O.
     pub(crate) fn may_hold(&self, key: &[u8]) -> bool {
         self.locate(key).is_some()
+    }
+
+    pub(crate) fn first_key(&self) -> &[u8] {
+        &self.first_key
+    }
+
+    pub(crate) fn last_key(&self) -> &[u8] {
+        self.blocks.last_key()
+    }
+
+    /// The bytes of the file that only keys below `key` need: all of them if the run ends below it. No I/O.
+    pub(crate) fn bytes_below(&self, key: &[u8]) -> u64 {
+        if self.last_key() < key {
+            return self.record.length;
+        }
+        self.blocks.find_before(key).and_then(|block| self.blocks.start(block)).unwrap_or(0)
     }
 
     /// The block that would hold a key, unless memory shows that the run does not have it.
@@ -416,6 +452,7 @@ impl<R: Runtime> Run<R> {
         let filter = self.filter.as_ref().map_or(0, |(filter, _)| filter.bytes());
         size_of::<Self>()
             + filter
+            + self.first_key.len()
             + self.blocks.bytes()
             + self.segments.len() * 2 * size_of::<(SegmentId, u64)>()
     }

@@ -12,10 +12,11 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::error::Corruption;
-use crate::types::{BESIDE_BYTES_MAX, Extent, Extents, Held, KEY_BYTES_MAX, value_checksum};
+use crate::types::{BESIDE_BYTES_MAX, Deadline, Extent, Extents, Held, KEY_BYTES_MAX, value_checksum};
 
 const DIRECTORY: &str = "/data/log0";
-const IDENTITY: RunIdentity = RunIdentity { log: LogId(3), shard: ShardId(7), number: 42, nonce: 0x5eed };
+const IDENTITY: RunIdentity =
+    RunIdentity { log: LogId(3), shard: ShardId(7), space: Space::DATA, number: 42, nonce: 0x5eed };
 
 type Model = BTreeMap<Bytes, Entry>;
 type SimRun = Rc<Run<SimRuntime>>;
@@ -129,13 +130,13 @@ fn put(number: u64) -> Entry {
         return small(number, &number.to_string().repeat(1 + (number % 9) as usize));
     }
     let held = Held::InLog(Extents::One(extent(number)));
-    Entry::Put(Slot { version: Index(number), checksum: number as u32, held })
+    Entry::Put(Slot { version: Index(number), checksum: number as u32, held, deadline: Deadline::NONE })
 }
 
 /// A value beside its key, still without its checksum: see [`sound`].
 fn small(number: u64, value: &str) -> Entry {
     let held = Held::Here(value.as_bytes().into());
-    Entry::Put(Slot { version: Index(number), checksum: 0, held })
+    Entry::Put(Slot { version: Index(number), checksum: 0, held, deadline: Deadline::NONE })
 }
 
 /// Gives a value beside its key the checksum that belongs to both.
@@ -148,7 +149,12 @@ fn sound((key, mut entry): (Bytes, Entry)) -> (Bytes, Entry) {
 
 fn large(number: u64, extents: u64) -> Entry {
     let region = Extents::from_vec((0..extents).map(|part| extent(number + part)).collect());
-    Entry::Put(Slot { version: Index(number), checksum: number as u32, held: Held::InLog(region) })
+    Entry::Put(Slot {
+        version: Index(number),
+        checksum: number as u32,
+        held: Held::InLog(region),
+        deadline: Deadline::NONE,
+    })
 }
 
 /// `items` keys of 16 to 20 bytes; some are deleted and a few have large values.
@@ -190,7 +196,7 @@ fn entries() -> impl Strategy<Value = Entry> {
     prop_oneof![
         1 => any::<u64>().prop_map(|version| Entry::Tombstone(Index(version))),
         4 => (any::<(u64, u32)>(), held).prop_map(|((version, checksum), held)| {
-            Entry::Put(Slot { version: Index(version), checksum, held })
+            Entry::Put(Slot { version: Index(version), checksum, held, deadline: Deadline::NONE })
         }),
     ]
 }
@@ -282,7 +288,7 @@ proptest! {
         key in keys(),
     ) {
         let mut bytes = Vec::new();
-        let content = envelope::Envelope { kind: BlockKind::Data, count, has_values: true, payload: &payload };
+        let content = envelope::Envelope { kind: BlockKind::Data, count, version: 5, payload: &payload };
         envelope::seal(&mut bytes, 0, &IDENTITY, 1, &content);
         let _ = block::search(&bytes, &key);
         let mut cursor = BlockCursor::new(Bytes::from(bytes));

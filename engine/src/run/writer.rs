@@ -14,7 +14,7 @@ use super::envelope::{BlockKind, Envelope, PART_BYTES, content_seed, fold, seal}
 use super::filter::{Filter, LINE_BYTES};
 use super::footer::Footer;
 use super::{Entry, RunIdentity, RunRecord, count_segments};
-use crate::types::{KEY_BYTES_MAX, SegmentId};
+use crate::types::{SPACE_KEY_BYTES_MAX, SegmentId};
 
 /// Blocks are collected up to this length before they are written.
 const WRITE_BYTES: usize = 256 << 10;
@@ -61,6 +61,7 @@ impl<R: Runtime> RunWriter<R> {
         let options = OpenOptions { write: true, create: true, durable_writes: false };
         let file = runtime.open(&path, options).await?;
         let salt = runtime.random_u64();
+        let items_expected = if identity.uses_filter() { items_expected } else { 0 };
         Ok(Self {
             runtime: runtime.clone(),
             directory: directory.to_owned(),
@@ -83,7 +84,7 @@ impl<R: Runtime> RunWriter<R> {
 
     /// Adds an item after the others. Usually this only changes memory; now and then it writes.
     pub(crate) async fn add(&mut self, key: &[u8], entry: &Entry) -> io::Result<()> {
-        assert!(key.len() <= KEY_BYTES_MAX, "keys are bounded at the front door");
+        assert!(key.len() <= SPACE_KEY_BYTES_MAX, "keys are bounded at the front door");
         assert!(self.footer.items == 0 || self.last_key() < key, "a run's keys ascend");
         if !self.block.add(key, entry) {
             self.close_data();
@@ -195,7 +196,7 @@ impl<R: Runtime> RunWriter<R> {
         self.file.sync_data().await?;
         self.runtime.sync_directory(&self.directory).await?;
         let (number, items) = (self.identity.number, self.footer.items);
-        Ok(RunRecord { number, length: self.written, root: self.root, items })
+        Ok(RunRecord { space: self.identity.space, number, length: self.written, root: self.root, items })
     }
 
     async fn finish_large(&mut self) -> io::Result<()> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_engine::VersionNow;
+use krita_engine::StateNow;
 use krita_proto::frame::FrameKind;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
@@ -196,9 +196,9 @@ impl<R: Runtime> Shard for DataShard<'_, R> {
     }
 
     fn cached_version(&self, key: &[u8]) -> Option<u64> {
-        match self.replica.store().version_now(self.replica.engine_shard(), key) {
-            VersionNow::Known(version) => Some(version.map_or(0, |version| version.0)),
-            VersionNow::Unknown => None,
+        match self.replica.store().state_now(self.replica.engine_shard(), key) {
+            StateNow::Known(state) => Some(state.map_or(0, |state| state.version.0)),
+            StateNow::Unknown => None,
         }
     }
 

@@ -13,7 +13,7 @@
 //! or none. No key occurs twice in a command, so operations cannot see one another.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_engine::Change;
+use krita_engine::{Change, Deadline};
 use krita_proto::counter::{self, AddError};
 use krita_proto::routing::value_checksum;
 use smallvec::SmallVec;
@@ -29,6 +29,7 @@ use crate::machine::versions::VersionClock;
 pub mod command;
 mod sections;
 pub mod sessions;
+pub mod spaces;
 mod steps;
 pub mod transactions;
 pub mod versions;
@@ -343,6 +344,9 @@ impl Machine {
                 self.mix(version, 1 << 32 | u64::from(*checksum), key)
             }
             Change::Delete { key } => self.mix(version, 2 << 32, key),
+            Change::Touch { key, .. } | Change::Renew { key, .. } => self.mix(version, 3 << 32, key),
+            // These are derived from the changes above.
+            Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } => {}
         }
     }
 
@@ -416,10 +420,16 @@ fn change(operation: &Operation, result: OperationOutcome) -> Option<Change> {
             checksum: put.checksum,
             value: put.value.clone(),
             is_wanted: true,
+            deadline: Deadline::NONE,
         }),
         Action::Add { .. } => {
             let value = counter::format(result.sum.expect("an add has a sum"));
-            Some(Change::Computed { checksum: value_checksum(&key, &value), key, value })
+            Some(Change::Computed {
+                checksum: value_checksum(&key, &value),
+                key,
+                value,
+                deadline: Deadline::NONE,
+            })
         }
         Action::Delete if result.existed => Some(Change::Delete { key }),
         Action::Delete | Action::Check | Action::Get => None,

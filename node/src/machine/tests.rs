@@ -44,6 +44,11 @@ impl Shard {
                     self.index.0.insert(key.clone(), (at, value.clone()))
                 }
                 Change::Delete { key } => self.index.0.remove(key),
+                Change::Touch { .. }
+                | Change::Renew { .. }
+                | Change::Insert { .. }
+                | Change::Remove { .. }
+                | Change::Trim { .. } => None,
             };
         }
         applied

@@ -11,7 +11,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use krita_engine::{ReadError, ShardId, Slot, Store, VersionNow};
+use krita_engine::{ReadError, ShardId, Slot, StateNow, Store};
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use krita_runtime::Runtime;
 
@@ -121,13 +121,13 @@ impl ReadAhead {
             let Ok(command) = WriteCommand::decode(payload) else { break };
             for operation in command.operations().iter().filter(|operation| needs_version(operation)) {
                 let key = &operation.key;
-                let version = store.version_now(shard, key);
-                if is_alone || version == VersionNow::Unknown {
+                let version = store.state_now(shard, key);
+                if is_alone || version == StateNow::Unknown {
                     bytes += key.len();
                     versions.push(key.clone());
                 }
                 let is_missing =
-                    || version != VersionNow::Known(None) && counter_in_memory(store, shard, key).is_none();
+                    || version != StateNow::Known(None) && counter_in_memory(store, shard, key).is_none();
                 if operation.action.is_add() && (is_alone || is_missing()) {
                     bytes += key.len();
                     counters.push(key.clone());
@@ -160,9 +160,9 @@ impl ReadAhead {
 
     /// The key's version, or that it is absent. `None`: it must be read.
     fn version<R: Runtime>(&self, store: &Store<R>, shard: ShardId, key: &[u8]) -> Option<Option<u64>> {
-        find(&self.versions, key).or_else(|| match store.version_now(shard, key) {
-            VersionNow::Known(version) => Some(version.map(|version| version.0)),
-            VersionNow::Unknown => None,
+        find(&self.versions, key).or_else(|| match store.state_now(shard, key) {
+            StateNow::Known(state) => Some(state.map(|state| state.version.0)),
+            StateNow::Unknown => None,
         })
     }
 }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use krita_engine::{CheckpointMeta, Installer, ShardId, SnapshotItem};
+use krita_engine::{CheckpointMeta, Deadline, Installer, ShardId, SnapshotItem, Space};
 use krita_proto::v1;
 use krita_raft::{Index, Membership, Position, ReplicaId, SnapshotMeta, Term};
 use krita_runtime::{Instant, Runtime, TaskClass};
@@ -323,6 +323,9 @@ fn undecodable_machine(error: ShardMachineError) -> Failure {
 
 fn item_from_wire(item: v1::SnapshotItem) -> SnapshotItem {
     SnapshotItem {
+        // The installer rejects a space that it does not know.
+        space: Space(u8::try_from(item.space).unwrap_or(u8::MAX)),
+        deadline: Deadline { at_ms: item.deadline_ms, lease_ms: item.lease_ms },
         key: item.key,
         version: krita_engine::Index(item.version),
         checksum: item.checksum,

@@ -337,15 +337,9 @@ fn next_part(machine: &mut Bytes) -> Bytes {
 }
 
 fn item_to_wire(item: SnapshotItem) -> v1::SnapshotItem {
-    v1::SnapshotItem {
-        key: item.key,
-        version: item.version.0,
-        value: item.value,
-        checksum: item.checksum,
-        space: 0,
-        deadline_ms: 0,
-        lease_ms: 0,
-    }
+    let SnapshotItem { space, key, version, deadline, checksum, value } = item;
+    let (space, deadline_ms, lease_ms) = (u32::from(space.0), deadline.at_ms, deadline.lease_ms);
+    v1::SnapshotItem { key, version: version.0, value, checksum, space, deadline_ms, lease_ms }
 }
 
 #[cfg(test)]

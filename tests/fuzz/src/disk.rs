@@ -11,8 +11,8 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use krita_engine::inspect::inspect_log;
 use krita_engine::{
-    Change, CheckpointMeta, EntryRecord, HardState, Index, LogId, Options, ReplicaId, ShardId, Store, Term,
-    open as open_store, value_checksum,
+    Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, LogId, Options, ReplicaId, ShardId,
+    Store, Term, open as open_store, value_checksum,
 };
 use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
 use krita_runtime::{Disk, File, OpenOptions};
@@ -61,7 +61,15 @@ async fn fill(store: &Store<SimRuntime>) {
         store.write(batch).await.expect("the disk is sound");
         let change = match number % 10 {
             0 => Change::Delete { key },
-            _ => Change::Put { key, payload_offset: 0, payload_length, checksum, value, is_wanted: false },
+            _ => Change::Put {
+                key,
+                payload_offset: 0,
+                payload_length,
+                checksum,
+                value,
+                is_wanted: false,
+                deadline: Deadline::NONE,
+            },
         };
         store.apply(SHARD, index, vec![change]);
         // One run says where its values lie, the next one holds them.

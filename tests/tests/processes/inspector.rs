@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{
-    Batch, Change, CheckpointMeta, EntryRecord, HardState, Index, LogId, Options, ReplicaId, ShardId, Store,
-    Term, open, value_checksum,
+    Batch, Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, LogId, Options, ReplicaId,
+    ShardId, Store, Term, open, value_checksum,
 };
 use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
 use krita_tests::process::{Answer, Cluster, TestDirectory, command_path, run};
@@ -86,7 +86,15 @@ async fn put(store: &Store<SimRuntime>, index: u64, key: Vec<u8>, length: usize)
     store.write(batch).await.unwrap();
     let payload_length = payload.len() as u32;
     let (key, value) = (key.into(), value.into());
-    let change = Change::Put { key, payload_offset: 0, payload_length, checksum, value, is_wanted: false };
+    let change = Change::Put {
+        key,
+        payload_offset: 0,
+        payload_length,
+        checksum,
+        value,
+        is_wanted: false,
+        deadline: Deadline::NONE,
+    };
     store.apply(SHARD, Index(index), vec![change]);
 }
 

@@ -24,8 +24,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, poll_immediate};
 use krita_engine::{
-    Change, CheckpointMeta, EntryRecord, HardState, Index, KeyRegion, LogError, LogId, NewShard, Options,
-    ReadError, RecoveredShard, ReplicaId, ShardId, Store, Term, VALUE_CHECKSUM_BYTES, open, value_checksum,
+    Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, KeyRegion, LogError, LogId, NewShard,
+    Options, ReadError, RecoveredShard, ReplicaId, ShardId, Store, Term, VALUE_CHECKSUM_BYTES, open,
+    value_checksum,
 };
 use krita_runtime::glommio::{GlommioRuntime, NodeOptions, block_on};
 use krita_runtime::{Clock, Disk, Spawn, TaskClass};
@@ -185,7 +186,15 @@ fn changes(payload: &Bytes) -> Vec<Change> {
                 .expect("it was written whole");
             let (payload_offset, checksum) = (REGION_AT as u32, u32::from_le_bytes(sum));
             let value = payload.slice(REGION_AT + VALUE_CHECKSUM_BYTES as usize..);
-            vec![Change::Put { key, payload_offset, payload_length, checksum, value, is_wanted: false }]
+            vec![Change::Put {
+                key,
+                payload_offset,
+                payload_length,
+                checksum,
+                value,
+                is_wanted: false,
+                deadline: Deadline::NONE,
+            }]
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{
-    Change, CheckpointMeta, EntryRecord, HardState, Index, KeyRegion, LogId, NewShard, Options, ReadError,
+    Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, KeyRegion, LogId, NewShard, Options, ReadError,
     RecoveredShard, ReplicaId, ShardId, Slot, Term, VALUE_CHECKSUM_BYTES, open, value_checksum,
 };
 use krita_runtime::glommio::GlommioRuntime;
@@ -105,7 +105,7 @@ fn change(payload: &Bytes) -> Result<Change, Failure> {
         payload_length: u32::try_from(payload.len() - region)?,
         checksum: u32::from_le_bytes(payload[region..region + 4].try_into()?),
         value: payload.slice(value..),
-        is_wanted: true,
+        is_wanted: true, deadline: Deadline::NONE,
     })
 }
 

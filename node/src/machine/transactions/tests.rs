@@ -42,6 +42,11 @@ impl Shard {
             match change {
                 Change::Put { key, .. } | Change::Computed { key, .. } => drop(self.index.0.insert(key, at)),
                 Change::Delete { key } => drop(self.index.0.remove(&key)),
+                Change::Touch { .. }
+                | Change::Renew { .. }
+                | Change::Insert { .. }
+                | Change::Remove { .. }
+                | Change::Trim { .. } => {}
             }
         }
         let bytes = self.machine.encode();

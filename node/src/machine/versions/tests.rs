@@ -45,6 +45,11 @@ impl Shard {
                     self.keys.0.insert(key, applied.version);
                 }
                 Change::Delete { key } => drop(self.keys.0.remove(&key)),
+                Change::Touch { .. }
+                | Change::Renew { .. }
+                | Change::Insert { .. }
+                | Change::Remove { .. }
+                | Change::Trim { .. } => {}
             }
         }
         let restarted = Machine::decode(&self.machine.encode()).unwrap();

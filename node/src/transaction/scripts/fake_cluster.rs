@@ -155,6 +155,11 @@ impl FakeCluster {
                         store.0.insert(key, (value, applied.version))
                     }
                     Change::Delete { key } => store.0.remove(&key),
+                    Change::Touch { .. }
+                    | Change::Renew { .. }
+                    | Change::Insert { .. }
+                    | Change::Remove { .. }
+                    | Change::Trim { .. } => None,
                 };
             }
             (self.observer)(number, &command, &applied.outcome);

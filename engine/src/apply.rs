@@ -1,0 +1,149 @@
+//! Applies the changes of committed entries to a shard's indexes, and tells the state machine what it must know first.
+//!
+//! Applying never waits. A put or a delete is blind. Anything that depends on a key's present state needs that state in
+//! memory, so the caller checks for it, prefetches what is missing, and checks again.
+
+use bytes::Bytes;
+use krita_runtime::Runtime;
+
+use crate::error::ReadError;
+use crate::format::{SPACES_VERSION, VALUES_VERSION};
+use crate::index::{Prefetched, ShardIndex};
+use crate::inner::Inner;
+use crate::shard::Shard;
+use crate::spaces::KeySpace;
+use crate::store::Store;
+use crate::types::{
+    BESIDE_BYTES_MAX, Change, Deadline, Extents, Held, Index, KEY_BYTES_MAX, ShardId, Slot, Space, StateNow,
+    VALUE_CHECKSUM_BYTES,
+};
+
+impl<R: Runtime> Store<R> {
+    /// Applies the changes of entry `index` to the keys. The entry must be durable here and follow the last applied
+    /// one. For an entry that changes no key, pass no changes. Held in memory until a checkpoint.
+    ///
+    /// Panics if the entry is not durable, not the next one, or shorter than a change says, and if a [`Change`] breaks
+    /// its own rules.
+    pub fn apply(&self, shard: ShardId, index: Index, changes: impl IntoIterator<Item = Change>) {
+        self.apply_at(shard, index, index, changes);
+    }
+
+    /// Like [`Store::apply`], but the changed keys get `version` instead of the entry's index. The store only records
+    /// versions; the caller ensures that a key's version grows.
+    pub fn apply_at(
+        &self,
+        shard: ShardId,
+        index: Index,
+        version: Index,
+        changes: impl IntoIterator<Item = Change>,
+    ) {
+        let mut shards = self.inner.shards.borrow_mut();
+        let shard = shards.get_mut(&shard).expect("entries are applied to shards of this log");
+        assert_eq!(index, shard.applied.next(), "entries are applied one by one, in order");
+        let payload =
+            shard.entry(index).expect("an entry is durable here before it is applied").payload.clone();
+        shard.apply(index);
+        for change in changes {
+            self.inner.apply_change(shard, &payload, version, change);
+        }
+    }
+
+    /// A key's version and deadline, if they are in memory.
+    pub fn state_now(&self, shard: ShardId, key: &[u8]) -> StateNow {
+        match self.with(shard, |shard| shard.index.state_now(key).filter(|_| shard.damaged.is_none())) {
+            Some(Some(state)) => StateNow::Known(state),
+            Some(None) => StateNow::Unknown,
+            None => StateNow::Known(None),
+        }
+    }
+
+    /// A key's slot, if the key exists and finding it needs no I/O.
+    pub fn slot_now(&self, shard: ShardId, key: &[u8]) -> Option<Slot> {
+        self.with(shard, |shard| shard.index.slot_now(key).filter(|_| shard.damaged.is_none()))?
+    }
+
+    /// Loads these keys for [`Store::state_now`]. Only the latest few thousand keys, or 4 MiB of them, are kept.
+    pub async fn prefetch(&self, shard: ShardId, keys: Vec<Bytes>) -> Result<(), ReadError> {
+        self.prefetch_with(shard, keys, |slot| slot.state(), ShardIndex::remember_states).await
+    }
+
+    /// Loads these keys for [`Store::slot_now`] and [`Store::state_now`], so that they can be touched or renewed. Each
+    /// is kept, with its inline value, until it is touched or renewed, or until the next call for the shard. So the
+    /// caller limits their number, and a call without keys releases all.
+    pub async fn prefetch_slots(&self, shard: ShardId, keys: Vec<Bytes>) -> Result<(), ReadError> {
+        self.prefetch_with(shard, keys, |slot| slot, ShardIndex::remember_slots).await
+    }
+
+    async fn prefetch_with<T>(
+        &self,
+        shard: ShardId,
+        keys: Vec<Bytes>,
+        keep: fn(Slot) -> T,
+        remember: fn(&mut ShardIndex<R>, Prefetched<T>) -> bool,
+    ) -> Result<(), ReadError> {
+        loop {
+            let prefetched = self.noting(shard, self.view(shard)?.prefetch(keys.clone(), keep).await)?;
+            let mut shards = self.inner.shards.borrow_mut();
+            let state = shards.get_mut(&shard).ok_or(ReadError::UnknownShard(shard))?;
+            // A checkpoint was published meanwhile, which is rare: its run may hold the keys.
+            if remember(&mut state.index, prefetched) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl<R: Runtime> Inner<R> {
+    #[inline]
+    fn apply_change(&self, shard: &mut Shard<R>, payload: &Extents, version: Index, change: Change) {
+        match change {
+            Change::Put { key, payload_offset, payload_length, checksum, value, is_wanted, deadline } => {
+                assert!(key.len() <= KEY_BYTES_MAX && payload_length >= VALUE_CHECKSUM_BYTES);
+                let held = if self.is_beside(value.len()) {
+                    Held::Here(value[..].into())
+                } else {
+                    let region = payload.part(payload_offset, payload_length);
+                    let region = region.expect("a value lies inside the entry that carried it");
+                    self.point_to(&region);
+                    if is_wanted {
+                        self.cache.borrow_mut().insert_copy(region.as_slice()[0], &value);
+                    }
+                    Held::InLog(region)
+                };
+                self.need_format_for(deadline);
+                shard.index.put(&key, Slot { version, checksum, held, deadline });
+            }
+            Change::Computed { key, checksum, value, deadline } => {
+                assert!(key.len() <= KEY_BYTES_MAX && value.len() <= BESIDE_BYTES_MAX);
+                self.need_format(VALUES_VERSION);
+                self.need_format_for(deadline);
+                shard
+                    .index
+                    .put(&key, Slot { version, checksum, held: Held::Here(value[..].into()), deadline });
+            }
+            Change::Delete { key } => shard.index.delete(&key, version),
+            Change::Touch { key, deadline } => {
+                self.need_format_for(deadline);
+                shard.index.set_deadline(&key, deadline, Some(version));
+            }
+            Change::Renew { key, deadline } => {
+                self.need_format_for(deadline);
+                shard.index.set_deadline(&key, deadline, None);
+            }
+            Change::Insert { space, key, value } => self.use_space(shard, space).insert(&key, &value),
+            Change::Remove { space, key } => self.use_space(shard, space).remove(&key),
+            Change::Trim { space, below } => self.use_space(shard, space).trim(&below, self.runtime.now()),
+        }
+    }
+
+    fn need_format_for(&self, deadline: Deadline) {
+        if !deadline.is_none() {
+            self.need_format(SPACES_VERSION);
+        }
+    }
+
+    fn use_space<'a>(&self, shard: &'a mut Shard<R>, space: Space) -> &'a mut KeySpace<R> {
+        self.need_format(SPACES_VERSION);
+        shard.spaces.get_or_create(&self.runtime, space)
+    }
+}

@@ -1,0 +1,184 @@
+//! A shard's secondary key spaces: ordered maps beside its data, for queues such as deadlines and history.
+//!
+//! Each space is an index of its own, with a memtable and runs, whose values are all inline. A checkpoint flushes all
+//! spaces and publishes them in the shard's one manifest frame, so they are always consistent with the data.
+//!
+//! A queue is emptied at its low end by raising the space's *floor*. That hides all keys below it at once and writes no
+//! tombstones. The disk space returns in two steps: a checkpoint makes the floor durable, and the merge task then drops
+//! the runs below it. Only the durable floor may remove anything from a run, because recovery and Raft snapshots start
+//! from the checkpoint. [`policy`] decides what is dropped, rewritten and merged.
+
+mod policy;
+mod view;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_runtime::{Instant, Runtime};
+
+use crate::epochs::Epochs;
+use crate::index::ShardIndex;
+use crate::inner::Inner;
+use crate::run::Run;
+use crate::types::{
+    BESIDE_BYTES_MAX, Deadline, Held, Index, SPACE_KEY_BYTES_MAX, Slot, Space, value_checksum,
+};
+use policy::RunSize;
+pub(crate) use policy::{Urgency, installed_run_bytes};
+pub(crate) use view::SpaceView;
+
+/// The secondary spaces of one shard. A space exists from its first change on.
+pub(crate) struct Spaces<R: Runtime> {
+    spaces: BTreeMap<Space, KeySpace<R>>,
+}
+
+/// One secondary space.
+pub(crate) struct KeySpace<R: Runtime> {
+    index: ShardIndex<R>,
+    /// Keys below this one do not exist. It never falls.
+    floor: Bytes,
+    /// The floor of the last checkpoint: `durable_floor <= floor`.
+    durable_floor: Bytes,
+    /// Since when the floor has been above the durable one.
+    trimmed_since: Option<Instant>,
+    /// The memory that the memtables still use for keys below the floor, in bytes.
+    trimmed_memtable_bytes: usize,
+}
+
+/// The data index and the secondary spaces of a checkpoint. Within a space, the newest run comes first.
+pub(crate) fn restore<R: Runtime>(
+    runtime: &R,
+    epochs: &Rc<Epochs>,
+    runs: Vec<Rc<Run<R>>>,
+    floors: &BTreeMap<Space, Bytes>,
+) -> (ShardIndex<R>, Spaces<R>) {
+    let mut by_space: BTreeMap<Space, Vec<_>> = floors.keys().map(|space| (*space, Vec::new())).collect();
+    for run in runs {
+        by_space.entry(run.record().space).or_default().push(run);
+    }
+    let data = ShardIndex::new(runtime, epochs, by_space.remove(&Space::DATA).unwrap_or_default());
+    let spaces = by_space.into_iter().map(|(space, runs)| {
+        (space, KeySpace::new(runtime, runs, floors.get(&space).cloned().unwrap_or_default()))
+    });
+    (data, Spaces { spaces: spaces.collect() })
+}
+
+/// Which runs of a secondary space to merge so that their number stays small, if they fit into `room` bytes.
+pub(crate) fn merge_due<R: Runtime>(index: &ShardIndex<R>, room: u64) -> Option<Range<usize>> {
+    policy::merge(&run_sizes(index, &[]), room)
+}
+
+impl<R: Runtime> Inner<R> {
+    /// How soon background work should free the disk space of trimmed keys.
+    pub(crate) fn trim_urgency(&self) -> Urgency {
+        if self.wants_room.get() { Urgency::DiskFull } else { Urgency::Normal }
+    }
+}
+
+impl<R: Runtime> Spaces<R> {
+    pub(crate) fn get_or_create(&mut self, runtime: &R, space: Space) -> &mut KeySpace<R> {
+        assert!(space.is_secondary(), "{space} is a secondary space");
+        self.spaces.entry(space).or_insert_with(|| KeySpace::new(runtime, Vec::new(), Bytes::new()))
+    }
+
+    pub(crate) fn indexes(&self) -> impl Iterator<Item = (Space, &ShardIndex<R>)> {
+        self.spaces.iter().map(|(space, keys)| (*space, &keys.index))
+    }
+
+    pub(crate) fn index_mut(&mut self, space: Space) -> Option<&mut ShardIndex<R>> {
+        self.spaces.get_mut(&space).map(|keys| &mut keys.index)
+    }
+
+    /// A fixed view of each space.
+    pub(crate) fn views(&self) -> Vec<SpaceView<R>> {
+        self.spaces.iter().map(|(space, keys)| SpaceView::new(*space, keys)).collect()
+    }
+
+    /// The floors that a checkpoint records if it starts now.
+    pub(crate) fn floors(&self) -> BTreeMap<Space, Bytes> {
+        let trimmed = self.spaces.iter().filter(|(_, keys)| !keys.floor.is_empty());
+        trimmed.map(|(space, keys)| (*space, keys.floor.clone())).collect()
+    }
+
+    /// A space's floor as of the last checkpoint; empty if it had none.
+    pub(crate) fn durable_floor(&self, space: Space) -> Bytes {
+        self.spaces.get(&space).map(|keys| keys.durable_floor.clone()).unwrap_or_default()
+    }
+
+    /// A checkpoint with these floors is durable, and its memtables are flushed.
+    pub(crate) fn checkpointed(&mut self, floors: &BTreeMap<Space, Bytes>, now: Instant) {
+        for (space, keys) in &mut self.spaces {
+            keys.durable_floor = floors.get(space).cloned().unwrap_or_default();
+            keys.trimmed_since = (keys.floor > keys.durable_floor).then_some(now);
+            keys.trimmed_memtable_bytes = keys.memtable_bytes_between(&[], &keys.floor);
+        }
+    }
+
+    /// Whether a checkpoint should make a floor durable, so that the disk space below it can be freed.
+    pub(crate) fn is_checkpoint_due(&self, now: Instant, urgency: Urgency) -> bool {
+        self.spaces.values().any(|keys| {
+            keys.trimmed_since.is_some_and(|since| now.since(since) >= urgency.checkpoint_delay())
+                && policy::reclaim(&run_sizes(&keys.index, &keys.floor), urgency, u64::MAX).is_some()
+        })
+    }
+
+    /// Which runs to drop or rewrite because of their trimmed keys. A new run may take `room` bytes.
+    pub(crate) fn reclaim_due(&self, urgency: Urgency, room: u64) -> Option<(Space, Range<usize>)> {
+        self.spaces.iter().find_map(|(space, keys)| {
+            Some((*space, policy::reclaim(&run_sizes(&keys.index, &keys.durable_floor), urgency, room)?))
+        })
+    }
+}
+
+impl<R: Runtime> KeySpace<R> {
+    fn new(runtime: &R, runs: Vec<Rc<Run<R>>>, floor: Bytes) -> Self {
+        // No slot points into the log, so views of this index need not keep segments from being reused.
+        let index = ShardIndex::new(runtime, &Rc::default(), runs);
+        Self { index, durable_floor: floor.clone(), floor, trimmed_since: None, trimmed_memtable_bytes: 0 }
+    }
+
+    pub(crate) fn insert(&mut self, key: &[u8], value: &[u8]) {
+        assert!(key.len() <= SPACE_KEY_BYTES_MAX && value.len() <= BESIDE_BYTES_MAX);
+        if *key >= *self.floor {
+            let (checksum, held) = (value_checksum(key, value), Held::Here(value.into()));
+            self.index.put(key, Slot { version: Index(0), checksum, held, deadline: Deadline::NONE });
+        }
+    }
+
+    pub(crate) fn remove(&mut self, key: &[u8]) {
+        assert!(key.len() <= SPACE_KEY_BYTES_MAX);
+        if *key >= *self.floor {
+            self.index.delete(key, Index(0));
+        }
+    }
+
+    pub(crate) fn trim(&mut self, below: &[u8], now: Instant) {
+        assert!(below.len() <= SPACE_KEY_BYTES_MAX);
+        if *below > *self.floor {
+            self.trimmed_memtable_bytes += self.memtable_bytes_between(&self.floor, below);
+            self.floor = Bytes::copy_from_slice(below);
+            self.trimmed_since.get_or_insert(now);
+        }
+    }
+
+    /// About how many bytes the keys from the floor on take, on disk and in memory.
+    fn live_bytes(&self) -> u64 {
+        let runs = self.index.runs().iter().map(|run| run.record().length - run.bytes_below(&self.floor));
+        runs.sum::<u64>() + self.index.memtable_bytes().saturating_sub(self.trimmed_memtable_bytes) as u64
+    }
+
+    fn memtable_bytes_between(&self, start: &[u8], end: &[u8]) -> usize {
+        self.index.memtables().map(|memtable| memtable.bytes_between(start, end)).sum()
+    }
+}
+
+fn run_sizes<R: Runtime>(index: &ShardIndex<R>, floor: &[u8]) -> Vec<RunSize> {
+    let size = |run: &Rc<Run<R>>| RunSize {
+        bytes: run.record().length,
+        trimmed_bytes: run.bytes_below(floor),
+        is_damaged: run.is_damaged(),
+    };
+    index.runs().iter().map(size).collect()
+}

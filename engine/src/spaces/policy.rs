@@ -1,0 +1,182 @@
+//! Decides which runs of a secondary key space are dropped, rewritten or merged. Pure: sizes in, positions out.
+//!
+//! The policy suits a queue, whose runs hardly overlap and die in the order of their age. Merging everything into one
+//! base run, as the data index does, would rewrite the whole queue again and again. Instead, as in Cassandra's
+//! time-window compaction, only small runs are merged. A run of [`sealed_bytes`] is *sealed*: it stays as it is until
+//! the floor passes it, and is then dropped without being read. A queue in its steady state writes each item about twice.
+//!
+//! A run that is only partly trimmed is rewritten if that frees at least as much as it writes, and if trimmed keys take
+//! half of the space or the disk is full.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::index::merge_plan;
+
+/// The smallest sealed run.
+const SEALED_BYTES_MIN: u64 = 8 << 20;
+/// In a large space, a sealed run holds at least one part in this many. That limits the number of open files.
+const SEALED_SHARE: u64 = 16;
+/// With more runs than this, sealed ones are merged too.
+const RUNS_MAX: usize = 32;
+
+/// How soon the disk space of trimmed keys is wanted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Urgency {
+    /// There is enough disk space.
+    Normal,
+    /// The disk is nearly full.
+    DiskFull,
+    /// An operator has asked for a compaction.
+    Manual,
+}
+
+impl Urgency {
+    /// How long a trim waits for a checkpoint of its own. A busy shard takes one anyway in this time.
+    pub(super) fn checkpoint_delay(self) -> Duration {
+        match self {
+            Self::Normal => Duration::from_secs(60),
+            Self::DiskFull | Self::Manual => Duration::from_secs(1),
+        }
+    }
+}
+
+/// What the policy knows of a run. Lists of them have the newest run first.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RunSize {
+    pub(super) bytes: u64,
+    /// The part below the floor. Equal to `bytes` if, and only if, all its keys are trimmed.
+    pub(super) trimmed_bytes: u64,
+    /// A merge could not read it.
+    pub(super) is_damaged: bool,
+}
+
+impl RunSize {
+    fn live_bytes(&self) -> u64 {
+        self.bytes - self.trimmed_bytes
+    }
+}
+
+/// The size from which a run is sealed, in a space of `total_bytes`.
+fn sealed_bytes(total_bytes: u64) -> u64 {
+    SEALED_BYTES_MIN.max(total_bytes / SEALED_SHARE)
+}
+
+/// How large the next run of a Raft snapshot should be, after `written_bytes` of the same space. The total is not known
+/// yet, so these runs grow quickly.
+pub(crate) fn installed_run_bytes(written_bytes: u64) -> u64 {
+    4 * sealed_bytes(written_bytes)
+}
+
+/// Which neighbouring runs to drop, or which one to rewrite into at most `room` bytes, because of trimmed keys.
+pub(super) fn reclaim(runs: &[RunSize], urgency: Urgency, room: u64) -> Option<Range<usize>> {
+    if let Some(start) = runs.iter().position(|run| run.live_bytes() == 0) {
+        return Some(start..start + runs[start..].iter().take_while(|run| run.live_bytes() == 0).count());
+    }
+    let is_half_trimmed = runs.iter().map(|run| run.trimmed_bytes).sum::<u64>() >= live_bytes(runs);
+    let is_worthwhile = |run: &RunSize| match urgency {
+        Urgency::Normal => is_half_trimmed && run.trimmed_bytes >= run.live_bytes(),
+        Urgency::DiskFull => run.trimmed_bytes >= run.live_bytes(),
+        Urgency::Manual => run.trimmed_bytes > 0,
+    };
+    let able = (0..runs.len()).filter(|at| is_worthwhile(&runs[*at]) && can_merge(&runs[*at..=*at], room));
+    able.max_by_key(|at| runs[*at].trimmed_bytes).map(|at| at..at + 1)
+}
+
+/// Which neighbouring runs to merge into at most `room` bytes, so that their number stays small.
+pub(super) fn merge(runs: &[RunSize], room: u64) -> Option<Range<usize>> {
+    let sealed = sealed_bytes(live_bytes(runs));
+    let small = runs.iter().take_while(|run| run.bytes < sealed && !run.is_damaged).map(|run| run.bytes);
+    // To the scheme of the data index, the sealed runs are a base that is never merged.
+    let sizes: Vec<u64> = small.chain([0]).collect();
+    let smallest_pair = || {
+        let pairs =
+            (1..runs.len()).map(|at| at - 1..at + 1).filter(|pair| can_merge(&runs[pair.clone()], room));
+        pairs.min_by_key(|pair| live_bytes(&runs[pair.clone()]))
+    };
+    let due = merge_plan(&sizes, u64::MAX).filter(|range| can_merge(&runs[range.clone()], room));
+    due.or_else(|| if runs.len() > RUNS_MAX { smallest_pair() } else { None })
+}
+
+fn live_bytes(runs: &[RunSize]) -> u64 {
+    runs.iter().map(RunSize::live_bytes).sum()
+}
+
+fn can_merge(runs: &[RunSize], room: u64) -> bool {
+    live_bytes(runs) <= room && !runs.iter().any(|run| run.is_damaged)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn run(bytes: u64, trimmed_bytes: u64) -> RunSize {
+        RunSize { bytes, trimmed_bytes, is_damaged: false }
+    }
+
+    /// Runs a queue of `queue_bytes` until ten times as much has passed through it. Returns its write amplification, and
+    /// the most runs and bytes that it had at rest.
+    fn run_queue(flush_bytes: u64, queue_bytes: u64) -> (f64, usize, u64) {
+        let (mut runs, mut written, mut runs_max, mut bytes_max) = (Vec::new(), 0, 0, 0);
+        let flushes = 10 * queue_bytes / flush_bytes;
+        for _ in 0..flushes {
+            runs.insert(0, run(flush_bytes, 0));
+            written += flush_bytes;
+            let mut kept = queue_bytes;
+            for run in &mut runs {
+                run.trimmed_bytes = run.bytes.saturating_sub(kept);
+                kept -= run.live_bytes();
+            }
+            while let Some(due) = reclaim(&runs, Urgency::Normal, u64::MAX).or_else(|| merge(&runs, u64::MAX))
+            {
+                let bytes = live_bytes(&runs[due.clone()]);
+                written += bytes;
+                runs.splice(due, (bytes > 0).then_some(run(bytes, 0)));
+            }
+            runs_max = runs_max.max(runs.len());
+            bytes_max = bytes_max.max(runs.iter().map(|run| run.bytes).sum());
+        }
+        (written as f64 / (flushes * flush_bytes) as f64, runs_max, bytes_max)
+    }
+
+    #[test]
+    fn queue_is_rarely_rewritten_and_stays_compact() {
+        for (flush_bytes, queue_bytes, amplification_max) in [
+            (MIB, 128 * MIB, 2.1),
+            (16 * MIB, 128 * MIB, 1.0),
+            (16 * MIB, 4096 * MIB, 3.0),
+            (MIB / 8, 64 * MIB, 3.5),
+        ] {
+            let (amplification, runs, bytes) = run_queue(flush_bytes, queue_bytes);
+            assert!(amplification <= amplification_max, "{flush_bytes} {queue_bytes}: {amplification}");
+            assert!(runs <= RUNS_MAX && bytes <= queue_bytes * 5 / 4, "{runs} runs of {bytes} bytes");
+        }
+    }
+
+    #[test]
+    fn trimmed_runs_are_dropped_without_disk_space_even_if_corrupt() {
+        let runs = [run(10, 0), run(10, 10), RunSize { is_damaged: true, ..run(20, 20) }, run(10, 9)];
+        assert_eq!(reclaim(&runs, Urgency::Normal, 0), Some(1..3));
+    }
+
+    #[test]
+    fn partly_trimmed_run_is_rewritten_sooner_if_urgent() {
+        let due = |runs: &[RunSize]| {
+            [Urgency::Normal, Urgency::DiskFull, Urgency::Manual]
+                .map(|urgency| reclaim(runs, urgency, 50).is_some())
+        };
+        assert_eq!(due(&[run(10, 0), run(100, 60)]), [true, true, true]);
+        assert_eq!(due(&[run(100, 0), run(100, 60)]), [false, true, true]);
+        assert_eq!(due(&[run(50, 10)]), [false, false, true]);
+        assert_eq!(due(&[run(200, 140)]), [false, false, false], "the rest does not fit");
+    }
+
+    #[test]
+    fn small_runs_between_sealed_ones_are_merged_once_there_are_too_many() {
+        let runs = [run(100 * MIB, 0), run(1, 0), run(1, 0)].repeat(11);
+        assert_eq!(merge(&runs[..RUNS_MAX], u64::MAX), None);
+        assert_eq!(merge(&runs, u64::MAX), Some(1..3));
+    }
+}

@@ -1,0 +1,106 @@
+//! Reads secondary key spaces: fixed views, scans and sizes.
+
+use bytes::Bytes;
+use krita_runtime::Runtime;
+
+use super::KeySpace;
+use crate::error::ReadError;
+use crate::index::{IndexView, Skipped};
+use crate::inner::Inner;
+use crate::run::Entry;
+use crate::store::Store;
+use crate::types::{ShardId, Space};
+
+impl<R: Runtime> Store<R> {
+    /// The keys and values of a secondary space in order, from `start` up to but not including `end`, or to the last key
+    /// without an `end`. As of the first poll. The scan stops once it has `items_max` items, or `bytes_max` bytes of keys
+    /// and values, so a result below both limits has reached the end.
+    pub async fn scan_space(
+        &self,
+        shard: ShardId,
+        space: Space,
+        start: &[u8],
+        end: Option<&[u8]>,
+        items_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, ReadError> {
+        self.with(shard, |state| state.check_whole()).ok_or(ReadError::UnknownShard(shard))??;
+        match self.with_space(shard, space, |keys| SpaceView::new(space, keys)) {
+            Some(view) => view.scan(&self.inner, shard, (start, end), items_max, bytes_max).await,
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// About how many bytes a secondary space takes on disk and in memory, without its trimmed keys. This differs
+    /// between replicas, so a state machine must not depend on it.
+    pub fn space_bytes(&self, shard: ShardId, space: Space) -> u64 {
+        self.with_space(shard, space, KeySpace::live_bytes).unwrap_or(0)
+    }
+
+    /// The highest bound that [`crate::Change::Trim`] has set for a secondary space; empty if there is none.
+    pub fn space_floor(&self, shard: ShardId, space: Space) -> Bytes {
+        self.with_space(shard, space, |keys| keys.floor.clone()).unwrap_or_default()
+    }
+
+    fn with_space<T>(&self, shard: ShardId, space: Space, read: impl FnOnce(&KeySpace<R>) -> T) -> Option<T> {
+        self.with(shard, |state| state.spaces.spaces.get(&space).map(read))?
+    }
+}
+
+/// A fixed state of one secondary space. Its futures may be dropped.
+pub(crate) struct SpaceView<R: Runtime> {
+    space: Space,
+    floor: Bytes,
+    index: IndexView<R>,
+}
+
+impl<R: Runtime> SpaceView<R> {
+    pub(super) fn new(space: Space, keys: &KeySpace<R>) -> Self {
+        Self { space, floor: keys.floor.clone(), index: keys.index.view() }
+    }
+
+    pub(crate) fn space(&self) -> Space {
+        self.space
+    }
+
+    pub(crate) fn index(&self) -> &IndexView<R> {
+        &self.index
+    }
+
+    /// See [`Store::scan_space`]. Reports corruption, and counts the skipped tombstones.
+    pub(crate) async fn scan(
+        &self,
+        inner: &Inner<R>,
+        shard: ShardId,
+        (start, end): (&[u8], Option<&[u8]>),
+        items_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, ReadError> {
+        let (mut items, mut bytes, mut skipped) = (Vec::new(), 0, Skipped::default());
+        let report = |error: &ReadError| inner.report_index(shard, error);
+        let is_before = |key: &[u8], end: Option<&[u8]>| end.is_none_or(|end| key < end);
+        let mut next = Some(start.max(&self.floor)).filter(|start| is_before(start, end));
+        while let Some(start) = next {
+            let mut cursor;
+            (cursor, next) = self.index.scan_stage(start, end);
+            loop {
+                if items.len() >= items_max || bytes >= bytes_max {
+                    next = None;
+                    break;
+                }
+                let found = cursor.next().await.inspect_err(report)?;
+                match found.filter(|(key, _)| is_before(key, next.or(end))) {
+                    Some((key, Entry::Put(slot))) => {
+                        let (_, value) = inner.read_value(shard, &key, &slot).await.inspect_err(report)?;
+                        bytes += key.len() + value.len();
+                        items.push((key, value));
+                    }
+                    Some((_, Entry::Tombstone(_))) => skipped.count(&cursor),
+                    None => break,
+                }
+            }
+        }
+        inner.record_skips(shard, self.space, skipped);
+        Ok(items)
+    }
+}

@@ -1,0 +1,8 @@
+//! The secondary key spaces of a shard. Their numbers are stored on disk and sent in Raft snapshots.
+
+use krita_engine::Space;
+
+/// The keys with a TTL, ordered by deadline.
+pub const DEADLINES: Space = Space(1);
+/// The recorded changes, ordered by version.
+pub const HISTORY: Space = Space(2);
