@@ -28,6 +28,7 @@
 //! | `replication` | Group commit, checkpoints, snapshot transfer and replica membership |
 //! | `repair` | Scrubbing, divergence checks and the repair of corruption |
 //! | `transaction` | Two-phase commit and cluster-wide snapshots |
+//! | `history` | Reads, merges and trims the change history that watches follow |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
 //! | `server` | The front ends: the native protocol, gRPC and REST |
 //! | `core` | Builds the components, and drives the replicas: step, tick and emit |
@@ -45,6 +46,7 @@ mod cluster;
 pub mod config;
 mod context;
 mod core;
+mod history;
 pub mod identity;
 pub mod machine;
 pub mod meta;

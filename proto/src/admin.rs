@@ -22,7 +22,7 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// Every setting of the cluster, by number. All are whole numbers; `docs/reference/cluster_settings.md` says what they
 /// do.
-pub const SETTINGS: [SettingRow; 9] = [
+pub const SETTINGS: [SettingRow; 11] = [
     SettingRow { number: 1, name: "replication_factor", least: 1, default: 3, most: 7 },
     SettingRow { number: 2, name: "replace_after_ms", least: 1_000, default: 300_000, most: 30 * DAY_MS },
     SettingRow { number: 3, name: "meta_replace_after_ms", least: 1_000, default: 30_000, most: 30 * DAY_MS },
@@ -32,6 +32,8 @@ pub const SETTINGS: [SettingRow; 9] = [
     SettingRow { number: 7, name: "move_bytes_per_second_max", least: 0, default: 64 << 20, most: 1 << 40 },
     SettingRow { number: 8, name: "read_fallback", least: 0, default: 0, most: 1 },
     SettingRow { number: 9, name: "balance", least: 0, default: 1, most: 1 },
+    SettingRow { number: 10, name: "history_retain_ms", least: 1_000, default: 3_600_000, most: 30 * DAY_MS },
+    SettingRow { number: 11, name: "history_disk_percent", least: 1, default: 10, most: 90 },
 ];
 
 impl SettingRow {

@@ -251,6 +251,10 @@ kinds! {
     TransactionStep = 82, Request;
     /// Answers a transaction step.
     TransactionStepReply = 83, Reply;
+    /// Reads the change history of the shards that one core leads.
+    ReadHistory = 84, Request;
+    /// Answers a read history.
+    ReadHistoryReply = 85, Reply;
 }
 
 impl std::fmt::Display for FrameKind {
@@ -320,6 +324,7 @@ requests! {
     Moment => MomentReply,
     ListLocks => ListLocksReply,
     TransactionStep => TransactionStepReply,
+    ReadHistory => ReadHistoryReply,
 }
 
 /// The flags byte.

@@ -17,6 +17,13 @@ use crate::types::{Entry, EntryKind, Index, Payload, Term, Time};
 /// The lost replicas would need more than two months for this many elections.
 const TERMS_AHEAD: u64 = 1 << 24;
 
+impl Term {
+    /// Whether [`Raft::recover_alone`] was called between an entry of term `previous` and the next, of this term.
+    pub fn follows_recovery(self, previous: Term) -> bool {
+        self.0.saturating_sub(previous.0) >= TERMS_AHEAD
+    }
+}
+
 impl<P: Payload> Raft<P> {
     /// Makes this replica its whole group, whatever the others say. Returns the index of the entry that does it; the
     /// replica leads once that is durable. `recover.rs` says what this loses, and what the driver must have done

@@ -222,6 +222,9 @@ impl Command {
     /// ever meets a kind that it does not know.
     pub fn feature(&self) -> u32 {
         match self {
+            Self::SetSetting { setting: Setting::HistoryRetainMs | Setting::HistoryDiskPercent, .. } => {
+                WATCH_SINCE
+            }
             Self::Join(_)
             | Self::UpdateMember { .. }
             | Self::SetMemberState { .. }

@@ -27,11 +27,15 @@ pub enum Setting {
     ReadFallback,
     /// 0: replicas move for repair and on request only; 1: also to balance.
     Balance,
+    /// How long changes are retained for watches, in milliseconds, unless a feed asks for longer.
+    HistoryRetainMs,
+    /// The size limit of a node's change history, as a percentage of its free disk space.
+    HistoryDiskPercent,
 }
 
 impl Setting {
     /// All of them, by number.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::ReplicationFactor,
         Self::ReplaceAfterMs,
         Self::MetaReplaceAfterMs,
@@ -41,6 +45,8 @@ impl Setting {
         Self::MoveBytesPerSecondMax,
         Self::ReadFallback,
         Self::Balance,
+        Self::HistoryRetainMs,
+        Self::HistoryDiskPercent,
     ];
 
     /// Stable for ever.
@@ -55,6 +61,8 @@ impl Setting {
             Self::MoveBytesPerSecondMax => 7,
             Self::ReadFallback => 8,
             Self::Balance => 9,
+            Self::HistoryRetainMs => 10,
+            Self::HistoryDiskPercent => 11,
         }
     }
 

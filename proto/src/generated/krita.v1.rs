@@ -3294,6 +3294,82 @@ pub struct RangeContent {
     #[prost(fixed64, tag = "2")]
     pub digest: u64,
 }
+/// Reads the change history of several shards that one core leads. docs/internals/watch.md describes the protocol.
+/// In every mode, the request extends the recordings of its ranges.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadHistory {
+    #[prost(enumeration = "HistoryMode", tag = "1")]
+    pub mode: i32,
+    /// They may overlap.
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<HistoryRange>,
+    /// The shards, and where to continue in each.
+    #[prost(message, repeated, tag = "3")]
+    pub positions: ::prost::alloc::vec::Vec<HistoryPosition>,
+    /// Every command that a leader proposes from now on must get a greater version. It never comes from a client.
+    #[prost(uint64, tag = "4")]
+    pub resolve: u64,
+    /// The longest time to wait for what the mode asks for, in milliseconds.
+    #[prost(uint32, tag = "5")]
+    pub wait_ms: u32,
+    /// A shard's page ends with the change that reaches this many bytes.
+    #[prost(uint32, tag = "6")]
+    pub page_bytes_max: u32,
+}
+/// The changes to a range of keys whose versions are greater than `after`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryRange {
+    /// As in Watch.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "3")]
+    pub after: u64,
+}
+/// A place in a shard's history, which is ordered by version, transaction and ordinal.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryPosition {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    #[prost(fixed64, tag = "3")]
+    pub transaction: u64,
+    /// Counts the recorded changes of the transaction on this shard, in key order, from 0.
+    #[prost(uint32, tag = "4")]
+    pub ordinal: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadHistoryReply {
+    /// In the order of the request's positions.
+    #[prost(message, repeated, tag = "1")]
+    pub shards: ::prost::alloc::vec::Vec<ShardHistory>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShardHistory {
+    /// Every change before this position has been returned, and the shard will never record another one before it.
+    #[prost(message, optional, tag = "1")]
+    pub next: ::core::option::Option<HistoryPosition>,
+    /// Without cursors and `ends_transaction`. Every value over 64 KiB is omitted.
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<Change>,
+    /// The page is full, and further changes may be readable.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+    /// Every command that is proposed from now on gets a greater version.
+    #[prost(uint64, tag = "4")]
+    pub clock: u64,
+    /// The version of the shard's last command, except for those that maintain the history.
+    #[prost(uint64, tag = "5")]
+    pub latest: u64,
+    /// The coordinator of the prepared transaction that holds `next` back; 0 = there is none.
+    #[prost(uint32, tag = "6")]
+    pub blocking_shard: u32,
+    /// If set, `next` is the requested position, and all other fields are empty.
+    #[prost(message, optional, tag = "7")]
+    pub error: ::core::option::Option<Error>,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum TransactionState {
@@ -3335,6 +3411,45 @@ impl TransactionState {
             "TRANSACTION_STATE_COMMITTED" => Some(Self::Committed),
             "TRANSACTION_STATE_GIVEN_UP" => Some(Self::GivenUp),
             "TRANSACTION_STATE_UNDECIDED" => Some(Self::Undecided),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum HistoryMode {
+    Unspecified = 0,
+    /// Confirm leadership, and start recording the ranges. Returns no changes.
+    Start = 1,
+    /// Reply once every shard's `clock` has reached `resolve`. Returns no changes.
+    Resolve = 2,
+    /// Reply once every shard has returned its changes up to `resolve`, or a full page.
+    Fetch = 3,
+    /// Reply once any shard has a change.
+    Wait = 4,
+}
+impl HistoryMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "HISTORY_MODE_UNSPECIFIED",
+            Self::Start => "HISTORY_MODE_START",
+            Self::Resolve => "HISTORY_MODE_RESOLVE",
+            Self::Fetch => "HISTORY_MODE_FETCH",
+            Self::Wait => "HISTORY_MODE_WAIT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HISTORY_MODE_UNSPECIFIED" => Some(Self::Unspecified),
+            "HISTORY_MODE_START" => Some(Self::Start),
+            "HISTORY_MODE_RESOLVE" => Some(Self::Resolve),
+            "HISTORY_MODE_FETCH" => Some(Self::Fetch),
+            "HISTORY_MODE_WAIT" => Some(Self::Wait),
             _ => None,
         }
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 21] = [
+const LAYERS: [&str; 22] = [
     "base",
     "machine",
     "identity",
@@ -25,6 +25,7 @@ const LAYERS: [&str; 21] = [
     "replication",
     "repair",
     "transaction",
+    "history",
     "cluster",
     "server",
     "core",

@@ -1,0 +1,3 @@
+//! The change history from which watches read.
+
+pub(crate) mod api;
