@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::{
-    Add, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Entry, Error, ErrorCode,
-    MemberHealth, Operation, OperationOutcome, Read, ScanItem, Written, v1,
+    Add, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Error, ErrorCode, ExpiringPut,
+    MemberHealth, Operation, OperationOutcome, Record, RecordRead, Touch, Written, v1,
 };
 use pyo3::exceptions::{PyOverflowError, PyTypeError, PyValueError};
 use pyo3::intern;
@@ -13,6 +13,8 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyByteArray, PyBytes, PyDict, PyList, PyMemoryView, PyString, PyTuple};
 
+use crate::expiry::{ExpiryArguments, expiry, ttl};
+use crate::lock::Lock;
 use crate::transaction::Attempt;
 
 /// What a call returns when it succeeds.
@@ -21,17 +23,19 @@ pub(crate) enum Reply {
     Settled(Option<u64>),
     Secret(String),
     Written(Written),
-    Read(Read),
-    Found(Read),
+    Flag(bool),
+    Read(RecordRead),
+    Found(RecordRead),
     Deleted(Deleted),
     Versions(Vec<Result<Written, Error>>),
-    Reads(Vec<Result<Read, Error>>),
+    Reads(Vec<Result<RecordRead, Error>>),
     Outcomes(Vec<Result<BatchOutcome, Error>>),
-    Items(Vec<ScanItem>),
+    Items(Vec<(Bytes, Record)>),
     Health(Vec<MemberHealth>),
     Sum(Option<i64>),
     Locks(v1::ListLocksReply),
     Attempt(Attempt),
+    Lock(Option<Lock>),
 }
 
 /// Keys and values: text as UTF-8, and everything that is bytes.
@@ -90,10 +94,12 @@ pub(crate) fn addition(
     delta: &Bound<'_, PyAny>,
     at_least: Option<&Bound<'_, PyAny>>,
     at_most: Option<&Bound<'_, PyAny>>,
+    lifetime: Option<&Bound<'_, PyAny>>,
 ) -> PyResult<Add> {
     let mut add = Add::new(data(key)?, integer(delta, "delta")?);
     add.at_least = at_least.map(|bound| integer(bound, "at_least")).transpose()?;
     add.at_most = at_most.map(|bound| integer(bound, "at_most")).transpose()?;
+    add.ttl = lifetime.map(ttl).transpose()?;
     Ok(add)
 }
 
@@ -111,34 +117,39 @@ fn integer(object: &Bound<'_, PyAny>, name: &str) -> PyResult<i64> {
     }
 }
 
-/// One operation of a batch, as `kritaclient._values` encodes it: a tuple that starts with the kind.
+/// One operation of a batch, as `kritaclient._values` encodes it: `(kind, key, further arguments)`.
 pub(crate) fn operation(object: &Bound<'_, PyAny>) -> PyResult<BatchOperation> {
     type Any<'py> = Bound<'py, PyAny>;
-    type Parts<'py> = (Any<'py>, Any<'py>, Any<'py>, Option<Any<'py>>, Option<Any<'py>>, bool);
-    if !object.get_item(0)?.eq(intern!(object.py(), "add"))? {
-        return basic_operation(object).map(Into::into);
-    }
-    let (_, key, delta, at_least, at_most, return_value): Parts<'_> = object.extract()?;
-    let mut add = addition(&key, &delta, at_least.as_ref(), at_most.as_ref())?;
-    add.return_value = return_value;
-    Ok(add.into())
-}
-
-/// `(kind, key, value, if_version, if_value)`.
-fn basic_operation(object: &Bound<'_, PyAny>) -> PyResult<Operation> {
-    type Parts<'py> = (String, Bound<'py, PyAny>, Bound<'py, PyAny>, Option<u64>, Option<Bound<'py, PyAny>>);
-    let (kind, key, value, if_version, if_value): Parts<'_> = object.extract()?;
-    let key = data(&key)?;
-    match kind.as_str() {
-        "put" => Ok(Operation::Put {
-            key,
-            value: data(&value)?,
-            condition: condition(if_version, if_value.as_ref())?,
-        }),
-        "delete" => Ok(Operation::Delete { key, condition: condition(if_version, if_value.as_ref())? }),
-        "get" => Ok(Operation::Get { key }),
-        other => Err(PyValueError::new_err(format!("unknown operation {other:?}"))),
-    }
+    let (kind, key, rest): (String, Any<'_>, Any<'_>) = object.extract()?;
+    let condition =
+        |(if_version, if_value): (Option<u64>, Option<Any<'_>>)| condition(if_version, if_value.as_ref());
+    Ok(match kind.as_str() {
+        "get" => BatchOperation::GetRecord(data(&key)?),
+        "delete" => Operation::Delete { key: data(&key)?, condition: condition(rest.extract()?)? }.into(),
+        "put" => {
+            let (value, wanted, arguments): (Any<'_>, _, ExpiryArguments<'_>) = rest.extract()?;
+            let put = ExpiringPut::new(data(&key)?, data(&value)?, expiry(object.py(), &arguments)?);
+            put.condition(condition(wanted)?).into()
+        }
+        "touch" => {
+            let (lifetime, wanted): (Any<'_>, _) = rest.extract()?;
+            Touch::new(data(&key)?, ttl(&lifetime)?).condition(condition(wanted)?).into()
+        }
+        "persist" => Touch::persist(data(&key)?).condition(condition(rest.extract()?)?).into(),
+        "add" => {
+            let (delta, at_least, at_most, lifetime, return_value): (
+                Any<'_>,
+                Option<_>,
+                Option<_>,
+                Option<_>,
+                _,
+            ) = rest.extract()?;
+            let mut add = addition(&key, &delta, at_least.as_ref(), at_most.as_ref(), lifetime.as_ref())?;
+            add.return_value = return_value;
+            add.into()
+        }
+        other => return Err(PyValueError::new_err(format!("unknown operation {other:?}"))),
+    })
 }
 
 /// An object of the Python half, looked up once.
@@ -153,14 +164,24 @@ fn of_package<'py>(
 }
 
 /// A value as people see it: `kritaclient.Value`.
-fn value(py: Python<'_>, entry: &Entry, stale_at: Option<u64>) -> PyResult<Py<PyAny>> {
+fn value(py: Python<'_>, record: &Record, stale_at: Option<u64>) -> PyResult<Py<PyAny>> {
     static VALUE: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     let class = of_package(py, &VALUE, "kritaclient._values", "Value")?;
-    class.call1((PyBytes::new(py, &entry.value), entry.version, stale_at)).map(Bound::unbind)
+    let value = class.call1((PyBytes::new(py, &record.value), record.version, stale_at))?;
+    if let Some(deadline) = record.deadline {
+        value.setattr(intern!(py, "expires_in"), deadline.expires_in.as_secs_f64())?;
+        value.setattr(intern!(py, "expires_at"), Duration::from_millis(deadline.at_ms()).as_secs_f64())?;
+    }
+    Ok(value.unbind())
 }
 
-fn optional_value(py: Python<'_>, entry: Option<&Entry>) -> PyResult<Py<PyAny>> {
-    entry.map_or_else(|| Ok(py.None()), |entry| value(py, entry, None))
+fn optional_value(py: Python<'_>, read: &RecordRead) -> PyResult<Py<PyAny>> {
+    read.record.as_ref().map_or_else(|| Ok(py.None()), |record| value(py, record, read.stale_at))
+}
+
+/// A read that a quorum confirmed.
+pub(crate) fn confirmed(record: Option<Record>) -> RecordRead {
+    RecordRead { record, stale_at: None }
 }
 
 /// The exception for an error, of the class that belongs to its code.
@@ -177,10 +198,15 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
         Error::ConditionFailed { current_version, operation, .. } => (*current_version, *operation, &[][..]),
         Error::WriteConditionFailed { key, current_version, .. } => (*current_version, 0, &key[..]),
         Error::AddFailed { key, operation, .. } => (0, *operation, &key[..]),
+        Error::LockLost { key, .. } => (0, 0, &key[..]),
         _others => (0, 0, &[][..]),
     };
     static DATA: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     let key = of_package(py, &DATA, "kritaclient._values", "Data")?.call1((PyBytes::new(py, key),))?;
+    if let Error::LockLost { .. } = error {
+        static LOCK_LOST: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+        return of_package(py, &LOCK_LOST, "kritaclient.errors", "LockLost")?.call1((&detail.message, key));
+    }
     let write_id = error.write_id().map(|id| (id.session, id.sequence));
     make.call1((
         detail.code as u32,
@@ -218,28 +244,21 @@ impl Reply {
             Self::Settled(version) => Ok(version.is_some().into_pyobject(py)?.to_owned().into_any().unbind()),
             Self::Secret(secret) => Ok(PyString::new(py, &secret).into_any().unbind()),
             Self::Written(written) => version(written),
-            Self::Read(Read { entry: Some(entry), stale_at }) => value(py, &entry, stale_at),
-            Self::Read(Read { entry: None, .. }) => Ok(py.None()),
-            Self::Found(Read { entry, stale_at }) => {
-                let value = match &entry {
-                    Some(entry) => value(py, entry, stale_at)?,
-                    None => py.None(),
-                };
-                Ok((value, stale_at).into_pyobject(py)?.into_any().unbind())
+            Self::Flag(flag) => Ok(flag.into_pyobject(py)?.to_owned().into_any().unbind()),
+            Self::Read(read) => optional_value(py, &read),
+            Self::Found(read) => {
+                Ok((optional_value(py, &read)?, read.stale_at).into_pyobject(py)?.into_any().unbind())
             }
             Self::Deleted(deleted) => Ok(deleted.existed.into_pyobject(py)?.to_owned().into_any().unbind()),
             Self::Versions(results) => list(py, results, |result| result_or_exception(py, result, version)),
-            Self::Reads(results) => list(py, results, |result| {
-                result_or_exception(py, result, |Read { entry, stale_at }| match &entry {
-                    Some(entry) => value(py, entry, stale_at),
-                    None => Ok(py.None()),
-                })
-            }),
+            Self::Reads(results) => {
+                list(py, results, |result| result_or_exception(py, result, |read| optional_value(py, &read)))
+            }
             Self::Outcomes(results) => list(py, results, |result| {
                 result_or_exception(py, result, |outcome| self::outcome(py, outcome))
             }),
-            Self::Items(items) => list(py, items, |item| {
-                let parts = (PyBytes::new(py, &item.key), PyBytes::new(py, &item.value), item.version);
+            Self::Items(items) => list(py, items, |(key, record)| {
+                let parts = (PyBytes::new(py, &key), value(py, &record, None)?);
                 Ok(parts.into_pyobject(py)?.into_any().unbind())
             }),
             Self::Health(members) => list(py, members, |member| health(py, &member)),
@@ -249,6 +268,7 @@ impl Reply {
                 Ok((locks, reply.unreachable_shards, reply.truncated).into_pyobject(py)?.into_any().unbind())
             }
             Self::Attempt(attempt) => Ok(Py::new(py, attempt)?.into_any()),
+            Self::Lock(lock) => Ok(lock.into_pyobject(py)?.unbind()),
         }
     }
 }
@@ -262,13 +282,16 @@ fn outcome(py: Python<'_>, outcome: BatchOutcome) -> PyResult<Py<PyAny>> {
         BatchOutcome::Basic(OperationOutcome::Deleted { existed }) => {
             (None::<u64>, existed, py.None()).into_pyobject(py)?
         }
-        BatchOutcome::Basic(OperationOutcome::Got(entry)) => {
-            let version = entry.as_ref().map(|entry| entry.version);
-            (version, entry.is_some(), optional_value(py, entry.as_ref())?).into_pyobject(py)?
+        BatchOutcome::Record(record) => {
+            let version = record.as_ref().map(|record| record.version);
+            (version, record.is_some(), optional_value(py, &confirmed(record))?).into_pyobject(py)?
+        }
+        BatchOutcome::Touched(written) => {
+            (written.map(|written| written.version), written.is_some(), py.None()).into_pyobject(py)?
         }
         BatchOutcome::Added(Added { value, version }) => {
-            let entry = value.map(|sum| Entry { value: sum.to_string().into(), version });
-            (version, None::<bool>, optional_value(py, entry.as_ref())?).into_pyobject(py)?
+            let sum = value.map(|sum| Record::new(sum.to_string().into(), version));
+            (version, None::<bool>, optional_value(py, &confirmed(sum))?).into_pyobject(py)?
         }
         other => return Err(PyTypeError::new_err(format!("cannot convert the result {other:?}"))),
     };

@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::{
-    Client, Error, ErrorCode, Options, Profile, Read, ReadOptions, ScanOptions, Security, TokenRights,
+    Client, Error, ErrorCode, LockOptions, Options, Profile, ReadOptions, ScanOptions, Security, TokenRights,
     TransactionAttempt, WriteOptions,
 };
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
 use crate::call::Call;
-use crate::convert::{Reply, addition, condition, data, duration, failure, freshness, operation};
+use crate::convert::{Reply, addition, condition, confirmed, data, duration, failure, freshness, operation};
+use crate::expiry::{self, ExpiryArguments};
+use crate::lock::Lock;
 use crate::process::{Owned, Process};
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
@@ -143,28 +145,35 @@ impl Handle {
         value: &Bound<'_, PyAny>,
         if_version: Option<u64>,
         if_value: Option<&Bound<'_, PyAny>>,
+        expiry: ExpiryArguments<'_>,
         timeout: Option<f64>,
     ) -> PyResult<Call> {
+        let expiry = expiry::expiry(key.py(), &expiry)?;
         let (py, value, wanted) = (key.py(), data(value)?, condition(if_version, if_value)?);
         let (key, options) = (data(key)?, WriteOptions { condition: wanted, timeout: duration(timeout)? });
-        self.call(
-            py,
-            move |client| async move { client.put_with(key, value, options).await.map(Reply::Written) },
-        )
+        self.call(py, move |client| async move {
+            client.put_expiring_with(key, value, expiry, options).await.map(Reply::Written)
+        })
     }
 
     /// Reads a key. Gives the value, or `None`.
     fn get(&self, key: &Bound<'_, PyAny>, consistency: &str, timeout: Option<f64>) -> PyResult<Call> {
         let options = ReadOptions { timeout: duration(timeout)?, consistency: freshness(consistency)? };
         let (py, key) = (key.py(), data(key)?);
-        self.call(py, move |client| async move { client.read_with(key, options).await.map(Reply::Read) })
+        self.call(
+            py,
+            move |client| async move { client.read_record_with(key, options).await.map(Reply::Read) },
+        )
     }
 
     /// Reads a key. Gives the value or `None`, and as of which entry that is if no quorum confirmed it, or `None`.
     fn read(&self, key: &Bound<'_, PyAny>, consistency: &str, timeout: Option<f64>) -> PyResult<Call> {
         let options = ReadOptions { timeout: duration(timeout)?, consistency: freshness(consistency)? };
         let (py, key) = (key.py(), data(key)?);
-        self.call(py, move |client| async move { client.read_with(key, options).await.map(Reply::Found) })
+        self.call(
+            py,
+            move |client| async move { client.read_record_with(key, options).await.map(Reply::Found) },
+        )
     }
 
     /// Removes a key. Gives whether it was there.
@@ -192,7 +201,7 @@ impl Handle {
         let options = ReadOptions { timeout: duration(timeout)?, consistency: freshness(consistency)? };
         self.call(
             py,
-            move |client| async move { Ok(Reply::Reads(client.read_many_with(keys, options).await)) },
+            move |client| async move { Ok(Reply::Reads(client.read_records_with(keys, options).await)) },
         )
     }
 
@@ -201,13 +210,15 @@ impl Handle {
         &self,
         py: Python<'_>,
         pairs: Vec<(Bound<'_, PyAny>, Bound<'_, PyAny>)>,
+        expiry: ExpiryArguments<'_>,
         timeout: Option<f64>,
     ) -> PyResult<Call> {
-        let pairs = pairs.iter().map(|(key, value)| Ok((data(key)?, data(value)?)));
-        let pairs = pairs.collect::<PyResult<Vec<(Bytes, Bytes)>>>()?;
+        let expiry = expiry::expiry(py, &expiry)?;
+        let pairs = pairs.iter().map(|(key, value)| Ok((data(key)?, data(value)?, expiry)));
+        let pairs = pairs.collect::<PyResult<Vec<_>>>()?;
         let timeout = duration(timeout)?;
         self.call(py, move |client| async move {
-            Ok(Reply::Versions(with_timeout(client, timeout).put_many(pairs).await))
+            Ok(Reply::Versions(with_timeout(client, timeout).put_many_expiring(pairs).await))
         })
     }
 
@@ -257,8 +268,8 @@ impl Handle {
         let keys = keys.iter().map(data).collect::<PyResult<Vec<_>>>()?;
         let timeout = duration(timeout)?;
         self.call(py, move |client| async move {
-            let found = with_timeout(client, timeout).get_together(keys).await?;
-            Ok(Reply::Reads(found.into_iter().map(|entry| Ok(Read { entry, stale_at: None })).collect()))
+            let found = with_timeout(client, timeout).get_records_together(keys).await?;
+            Ok(Reply::Reads(found.into_iter().map(|record| Ok(confirmed(record))).collect()))
         })
     }
 
@@ -278,7 +289,12 @@ impl Handle {
     }
 
     /// Starts a transaction, and returns its first attempt. Does no I/O.
-    fn begin_transaction(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<Attempt> {
+    fn begin_transaction(
+        &self,
+        py: Python<'_>,
+        timeout: Option<f64>,
+        fence: Option<&Lock>,
+    ) -> PyResult<Attempt> {
         // A caller may pass what is left of its own deadline. Without time, the first request fails as not applied.
         let timeout = if timeout.is_some_and(|seconds| seconds <= 0.0) {
             Some(Duration::ZERO)
@@ -288,7 +304,44 @@ impl Handle {
         let (process, client) =
             self.on_connection(py, |connection| (connection.process(), connection.client().cloned()))?;
         let client = with_timeout(client.map_err(|error| failure(py, &error))?, timeout);
-        Ok(Attempt::new(process, TransactionAttempt::begin(&client)))
+        let attempt = match fence {
+            Some(lock) => TransactionAttempt::begin_fenced(&client, lock.fence(py)?),
+            None => Ok(TransactionAttempt::begin(&client)),
+        };
+        Ok(Attempt::new(process, attempt.map_err(|error| failure(py, &error))?))
+    }
+
+    /// Sets a key's TTL. Returns whether the key exists.
+    fn touch(&self, key: &Bound<'_, PyAny>, ttl: &Bound<'_, PyAny>, timeout: Option<f64>) -> PyResult<Call> {
+        let (py, key, ttl, timeout) = (key.py(), data(key)?, expiry::ttl(ttl)?, duration(timeout)?);
+        self.call(py, move |client| async move {
+            with_timeout(client, timeout).touch(key, ttl).await.map(Reply::Flag)
+        })
+    }
+
+    /// Removes a key's deadline. Returns whether the key exists.
+    fn persist(&self, key: &Bound<'_, PyAny>, timeout: Option<f64>) -> PyResult<Call> {
+        let (py, key, timeout) = (key.py(), data(key)?, duration(timeout)?);
+        self.call(py, move |client| async move {
+            with_timeout(client, timeout).persist(key).await.map(Reply::Flag)
+        })
+    }
+
+    /// Waits for a lock. Returns it, or `None` after the timeout.
+    fn lock(
+        &self,
+        key: &Bound<'_, PyAny>,
+        ttl: &Bound<'_, PyAny>,
+        timeout: Option<&Bound<'_, PyAny>>,
+        value: &Bound<'_, PyAny>,
+    ) -> PyResult<Call> {
+        let mut options = LockOptions::new(expiry::positive_duration(ttl)?).value(data(value)?);
+        options.wait = expiry::wait_limit(timeout)?;
+        let (py, key) = (key.py(), data(key)?);
+        let process = Process::current(py)?;
+        self.call(py, move |client| async move {
+            Ok(Reply::Lock(client.lock_with(key, options).await?.map(|lock| Lock::new(process, lock))))
+        })
     }
 
     /// Adds to a key's value. Returns the sum.
@@ -298,9 +351,10 @@ impl Handle {
         delta: &Bound<'_, PyAny>,
         at_least: Option<&Bound<'_, PyAny>>,
         at_most: Option<&Bound<'_, PyAny>>,
+        ttl: Option<&Bound<'_, PyAny>>,
         timeout: Option<f64>,
     ) -> PyResult<Call> {
-        let (add, timeout) = (addition(key, delta, at_least, at_most)?, duration(timeout)?);
+        let (add, timeout) = (addition(key, delta, at_least, at_most, ttl)?, duration(timeout)?);
         self.call(key.py(), move |client| async move {
             with_timeout(client, timeout).add_with(add).await.map(|added| Reply::Sum(added.value))
         })

@@ -8,6 +8,8 @@
 //! | [`scan`] | a scan, a few items at a time |
 //! | [`snapshot`] | all shards as of one moment |
 //! | [`transaction`] | one attempt of a transaction |
+//! | [`lock`] | a distributed lock that was granted |
+//! | [`expiry`] | TTLs and deadlines as arguments |
 //! | [`convert`] | Python's arguments in, Python's values out |
 //! | [`command`] | the command `kritaclient` |
 //!
@@ -18,7 +20,9 @@
 mod call;
 mod command;
 mod convert;
+mod expiry;
 mod handle;
+mod lock;
 mod process;
 mod scan;
 mod snapshot;
@@ -39,6 +43,8 @@ mod native {
     use crate::convert::error_table;
     #[pymodule_export]
     use crate::handle::Handle;
+    #[pymodule_export]
+    use crate::lock::Lock;
     #[pymodule_export]
     use crate::scan::Scan;
     #[pymodule_export]

@@ -6,7 +6,8 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-use kritaclient::{Error, ErrorCode, ScanOptions, ShardVersion, Snapshot};
+use bytes::Bytes;
+use kritaclient::{Error, ErrorCode, Record, ScanOptions, ShardVersion, Snapshot};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -100,7 +101,7 @@ impl Scan {
 }
 
 impl State {
-    async fn step(&mut self) -> Result<Vec<kritaclient::ScanItem>, Error> {
+    async fn step(&mut self) -> Result<Vec<(Bytes, Record)>, Error> {
         let items = match &self.failure {
             Some(error) => Err(error.clone()),
             None => self.items().await,
@@ -115,7 +116,7 @@ impl State {
         items
     }
 
-    async fn items(&mut self) -> Result<Vec<kritaclient::ScanItem>, Error> {
+    async fn items(&mut self) -> Result<Vec<(Bytes, Record)>, Error> {
         if let Some(options) = self.options.clone() {
             let scan = match self.held.take() {
                 Some(held) => held?.scan(options),
@@ -125,12 +126,12 @@ impl State {
         }
         let no_scan = || Error::new(ErrorCode::Internal, "the scan was not started");
         let scan = self.scan.as_mut().ok_or_else(no_scan)?;
-        let mut items = match scan.next().await {
+        let mut items = match scan.next_record().await {
             Some(item) => vec![item?],
             None => return Ok(Vec::new()),
         };
         while items.len() < ITEMS_MAX {
-            match ready_now(scan.next()) {
+            match ready_now(scan.next_record()) {
                 Some(Some(Ok(item))) => items.push(item),
                 Some(Some(Err(error))) => {
                     self.failure = Some(error);

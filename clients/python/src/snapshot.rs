@@ -3,11 +3,11 @@
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use kritaclient::{Error, ErrorCode, Read, ScanOptions};
+use kritaclient::{Error, ErrorCode, ScanOptions};
 use pyo3::prelude::*;
 
 use crate::call::Call;
-use crate::convert::{Reply, data, duration};
+use crate::convert::{Reply, confirmed, data, duration};
 use crate::handle::{Connection, scan_options};
 use crate::process::Owned;
 use crate::scan::Scan;
@@ -79,18 +79,15 @@ impl Snapshot {
     /// Reads a key. Gives the value, or `None`.
     fn get(&self, key: &Bound<'_, PyAny>, timeout: Option<f64>) -> PyResult<Call> {
         let key = data(key)?;
-        self.call(timeout, |held| async move {
-            let entry = held.get(key).await?;
-            Ok(Reply::Read(Read { entry, stale_at: None }))
-        })
+        self.call(timeout, |held| async move { Ok(Reply::Read(confirmed(held.get_record(key).await?))) })
     }
 
     /// Reads many keys. Gives a list of values, `None` and exceptions.
     fn get_many(&self, keys: Vec<Bound<'_, PyAny>>, timeout: Option<f64>) -> PyResult<Call> {
         let keys = keys.iter().map(data).collect::<PyResult<Vec<_>>>()?;
         self.call(timeout, |held| async move {
-            let found = held.get_many(keys).await.into_iter();
-            let found = found.map(|entry| entry.map(|entry| Read { entry, stale_at: None }));
+            let found = held.get_records(keys).await.into_iter();
+            let found = found.map(|record| record.map(confirmed));
             Ok(Reply::Reads(found.collect()))
         })
     }

@@ -1,14 +1,17 @@
 //! One attempt of a transaction. Python runs the caller's function; the Rust client decides everything else.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use bytes::Bytes;
 use kritaclient::core::transaction::{FunctionOutcome, Intent};
-use kritaclient::{Read, ScanOptions, TransactionAttempt};
+use kritaclient::{ScanOptions, TransactionAttempt};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
 use crate::call::Call;
-use crate::convert::{Reply, addition, condition, data};
+use crate::convert::{Reply, addition, condition, confirmed, data};
+use crate::expiry::{self, ExpiryArguments};
 use crate::handle::scan_options;
 use crate::process::{Owned, Process};
 
@@ -37,6 +40,11 @@ impl Attempt {
             None => Err(PyRuntimeError::new_err("the transaction has ended")),
         }
     }
+
+    fn rewrite(&self, key: Bytes, ttl: Option<Duration>) -> PyResult<Call> {
+        let (process, attempt) = self.running()?;
+        Ok(Call::new(process, async move { attempt.touch(key, ttl).await.map(Reply::Flag) }))
+    }
 }
 
 #[pymethods]
@@ -48,11 +56,11 @@ impl Attempt {
         let (process, attempt) = self.running()?;
         Ok(Call::new(process, async move {
             let entries = attempt.get_many(keys, intent).await?;
-            Ok(Reply::Reads(entries.into_iter().map(|entry| Ok(Read { entry, stale_at: None })).collect()))
+            Ok(Reply::Reads(entries.into_iter().map(|record| Ok(confirmed(record))).collect()))
         }))
     }
 
-    /// Reads a range. Returns a list of `(key, value, version)`.
+    /// Reads a range. Returns a list of `(key, value)`.
     fn scan(
         &self,
         prefix: Option<&Bound<'_, PyAny>>,
@@ -73,9 +81,21 @@ impl Attempt {
         value: &Bound<'_, PyAny>,
         if_version: Option<u64>,
         if_value: Option<&Bound<'_, PyAny>>,
+        expiry: ExpiryArguments<'_>,
     ) -> PyResult<()> {
+        let expiry = expiry::expiry(key.py(), &expiry)?;
         let (key, value, condition) = (data(key)?, data(value)?, condition(if_version, if_value)?);
-        self.running().map(|(_, attempt)| attempt.put(key, value, condition))
+        self.running().map(|(_, attempt)| attempt.put_expiring(key, value, expiry, condition))
+    }
+
+    /// Reads a key and buffers a put of its value with a new TTL. Returns whether the key exists.
+    fn touch(&self, key: &Bound<'_, PyAny>, ttl: &Bound<'_, PyAny>) -> PyResult<Call> {
+        self.rewrite(data(key)?, Some(expiry::ttl(ttl)?))
+    }
+
+    /// Like `touch`, but removes the deadline.
+    fn persist(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
+        self.rewrite(data(key)?, None)
     }
 
     /// Buffers a delete.
@@ -96,8 +116,9 @@ impl Attempt {
         delta: &Bound<'_, PyAny>,
         at_least: Option<&Bound<'_, PyAny>>,
         at_most: Option<&Bound<'_, PyAny>>,
+        ttl: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<()> {
-        let add = addition(key, delta, at_least, at_most)?;
+        let add = addition(key, delta, at_least, at_most, ttl)?;
         self.running().map(|(_, attempt)| attempt.add(&add))
     }
 

@@ -1,5 +1,7 @@
 //! The synchronous client. It has the same methods as the async client.
 
+mod expiry;
+
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -9,6 +11,7 @@ use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use tokio::runtime::Runtime;
 
+pub use self::expiry::Lock;
 use crate::access::TokenRights;
 use crate::error::{Error, Result};
 use crate::options::Options;
@@ -273,10 +276,17 @@ impl Client {
     }
 
     /// See [`crate::Client::transact`].
-    pub fn transact<T>(&self, mut body: impl FnMut(&mut Transaction) -> Result<T>) -> Result<T> {
+    pub fn transact<T>(&self, body: impl FnMut(&mut Transaction) -> Result<T>) -> Result<T> {
+        self.run_transaction(crate::Transaction::begin(&self.client), body)
+    }
+
+    fn run_transaction<T>(
+        &self,
+        mut transaction: crate::Transaction,
+        mut body: impl FnMut(&mut Transaction) -> Result<T>,
+    ) -> Result<T> {
         // `body` may spawn tasks and create timers.
         let _entered = self.runtime.enter();
-        let mut transaction = crate::Transaction::begin(&self.client);
         loop {
             let mut attempt = Transaction { transaction, runtime: self.runtime.clone() };
             let result = body(&mut attempt);

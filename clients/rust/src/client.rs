@@ -1,5 +1,7 @@
 //! The async client on tokio.
 
+mod expiry;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,13 +11,12 @@ use krita_proto::error::ErrorCode;
 
 use crate::cluster::map::keep_map;
 use crate::cluster::{Cluster, in_parallel, unexpected};
-use crate::core::batch::{
-    Group, Plan, Plannable, at_once, batch_outcome, detached, plan_atomic, plan_pieces,
-};
+use crate::core::batch::{Group, Plan, Plannable, added, at_once, basic_outcome, batch_outcome, plan_atomic};
 use crate::core::call::{Call, CallKind};
 use crate::core::message::{Request, Response, check_key, check_value, condition_to_wire};
 use crate::core::retry::milliseconds;
 use crate::error::{Error, Result};
+use crate::expiry::{Record, RecordRead};
 use crate::options::Options;
 use crate::scan::Scan;
 use crate::types::{
@@ -137,11 +138,16 @@ impl Client {
 
     /// Reads a key, with options.
     pub async fn get_with(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<Option<Entry>> {
-        self.read_with(key, options).await.map(|read| read.entry)
+        self.read_record_with(key, options).await.map(|read| read.record.map(Entry::from))
     }
 
     /// Reads a key, with options, and reports whether the result may be stale.
     pub async fn read_with(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<Read> {
+        self.read_record_with(key, options).await.map(Read::from)
+    }
+
+    /// Like [`Client::read_with`], and also returns the key's deadline.
+    pub async fn read_record_with(&self, key: impl Into<Bytes>, options: ReadOptions) -> Result<RecordRead> {
         let key = key.into();
         check_key(&key)?;
         let mut call = self.call(CallKind::Read, options.timeout);
@@ -153,9 +159,9 @@ impl Client {
             trace: false,
         });
         match self.cluster.run(call, CallKind::Read, shard, request).await? {
-            Response::Get(reply) => Ok(Read {
-                entry: reply.found.then(|| Entry { value: detached(reply.value), version: reply.version }),
+            Response::Get(reply) => Ok(RecordRead {
                 stale_at: reply.stale.then_some(reply.applied_index),
+                record: Record::of_get(reply),
             }),
             other => Err(unexpected(&other)),
         }
@@ -191,17 +197,23 @@ impl Client {
     /// # Errors
     /// [`Error::AddFailed`], also if the sum would violate a bound.
     pub async fn add_with(&self, add: Add) -> Result<Added> {
-        let operation = BatchOperation::Add(add);
-        let operations = vec![v1::Operation { operation: Some(operation.to_wire()?) }];
+        self.write_one(add.into(), None).await.map(|result| added(&result))
+    }
+
+    /// Sends a write that has no request of its own, as a batch of one.
+    async fn write_one(
+        &self,
+        operation: BatchOperation,
+        timeout: Option<Duration>,
+    ) -> Result<v1::OperationResult> {
+        let operations = [v1::Operation { operation: Some(operation.to_wire()?) }];
         let kind = CallKind::Write { condition_is_remembered: true };
-        let mut call = self.call(kind, None);
+        let mut call = self.call(kind, timeout);
         let shard =
             self.cluster.with_topology(&mut call, |topology| topology.shard_of(operation.key())).await?;
-        match send_batch(&self.cluster, (call, kind), shard, &operations, Consistency::default()).await?.pop()
-        {
-            Some((BatchOutcome::Added(added), _)) => Ok(added),
-            Some((BatchOutcome::Basic(_), _)) | None => Err(mixed_up()),
-        }
+        let mut results =
+            send_batch(&self.cluster, (call, kind), shard, &operations, Consistency::default()).await?;
+        results.pop().map(|(result, _)| result).ok_or_else(mixed_up)
     }
 
     async fn write(&self, key: &[u8], request: Request, options: &WriteOptions) -> Result<v1::WriteReply> {
@@ -258,26 +270,29 @@ impl Client {
     /// atomically, but the batch as a whole is not: use [`Client::transact`] for that. Returns one result per
     /// operation, in order. If a shard's group fails, each of its operations gets the error. Keys must be unique.
     pub async fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
-        let results = self.run_batch(operations.into_iter().map(Into::into).collect()).await;
-        results.into_iter().map(|result| basic(result?)).collect()
+        let results = self.grouped(&operations, plan_atomic, ReadOptions::default()).await;
+        operations
+            .iter()
+            .zip(results)
+            .map(|(operation, result)| Ok(basic_outcome(operation, result?.0)))
+            .collect()
     }
 
-    /// Like [`Client::batch`], and also accepts adds. A failed add fails all operations on its shard.
+    /// Like [`Client::batch`], and also accepts adds and deadlines. A failed add fails all operations on its shard.
     pub async fn run_batch(&self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome>> {
-        let results = self.grouped(operations, plan_atomic, ReadOptions::default()).await;
-        results.into_iter().map(|result| result.map(|(outcome, _)| outcome)).collect()
+        let results = self.grouped(&operations, plan_atomic, ReadOptions::default()).await;
+        operations
+            .iter()
+            .zip(results)
+            .map(|(operation, result)| Ok(batch_outcome(operation, result?.0)))
+            .collect()
     }
 
     /// Writes many keys in chunks, for bulk loading. Each chunk succeeds or fails independently. Returns one result per
     /// pair, in order. Keys must be unique.
     pub async fn put_many(&self, pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<Written>> {
-        let operations = pairs.into_iter().map(|(key, value)| Operation::put(key, value)).collect();
-        let results = self.grouped(operations, plan_pieces, ReadOptions::default()).await;
-        let written = results.into_iter().map(|result| match basic(result?.0)? {
-            OperationOutcome::Put(written) => Ok(written),
-            OperationOutcome::Deleted { .. } | OperationOutcome::Got(_) => Err(mixed_up()),
-        });
-        written.collect()
+        let puts: Vec<_> = pairs.into_iter().map(|(key, value)| Operation::put(key, value)).collect();
+        self.put_in_chunks(&puts).await
     }
 
     /// Reads many keys in chunks. Each chunk is read atomically, but different chunks may be read at different times.
@@ -294,27 +309,19 @@ impl Client {
 
     /// Like [`Client::get_many_with`], and also reports whether each result may be stale.
     pub async fn read_many_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<Read>> {
-        let operations = keys.into_iter().map(Operation::get).collect();
-        let results = self.grouped(operations, plan_pieces, options).await;
-        let reads = results.into_iter().map(|result| {
-            let (outcome, stale_at) = result?;
-            match basic(outcome)? {
-                OperationOutcome::Got(entry) => Ok(Read { entry, stale_at }),
-                OperationOutcome::Put(_) | OperationOutcome::Deleted { .. } => Err(mixed_up()),
-            }
-        });
-        reads.collect()
+        let reads = self.read_records_with(keys, options).await;
+        reads.into_iter().map(|read| read.map(Read::from)).collect()
     }
 
     async fn grouped<O>(
         &self,
-        operations: Vec<O>,
+        operations: &[O],
         plan: fn(&[O], u32) -> Plan,
         options: ReadOptions,
     ) -> Vec<Result<Outcome>> {
         let mut call = self.call(CallKind::Read, options.timeout);
         let planned =
-            self.cluster.with_topology(&mut call, |topology| plan(&operations, topology.shard_count())).await;
+            self.cluster.with_topology(&mut call, |topology| plan(operations, topology.shard_count())).await;
         let plan = match planned {
             Ok(plan) => plan,
             Err(error) => return operations.iter().map(|_| Err(error.clone())).collect(),
@@ -518,7 +525,7 @@ async fn ask_health(cluster: Arc<Cluster>, member: v1::Member, cluster_id: Bytes
 }
 
 /// What an operation did. For a get: if no quorum confirmed it, the last log entry that it takes into account.
-type Outcome = (BatchOutcome, Option<u64>);
+type Outcome = (v1::OperationResult, Option<u64>);
 
 /// Sends one group; one result per operation, with its position in the caller's list. Gets whose values do not fit one
 /// answer are sent in parts.
@@ -567,8 +574,7 @@ async fn send_batch(
     match response.map_err(|error| error.with_add_key(|position| operations.get(position)?.key()))? {
         Response::Batch(reply) if reply.results.len() == operations.len() => {
             let stale_at = reply.stale.then_some(reply.applied_index);
-            let outcomes = operations.iter().zip(reply.results);
-            Ok(outcomes.map(|(operation, result)| (batch_outcome(operation, result), stale_at)).collect())
+            Ok(reply.results.into_iter().map(|result| (result, stale_at)).collect())
         }
         other => Err(unexpected(&other)),
     }
@@ -580,13 +586,6 @@ fn in_callers_terms(mut error: Error, positions: &[usize]) -> Error {
         *operation = positions.get(*operation).copied().unwrap_or(*operation);
     }
     error
-}
-
-fn basic(outcome: BatchOutcome) -> Result<OperationOutcome> {
-    match outcome {
-        BatchOutcome::Basic(outcome) => Ok(outcome),
-        BatchOutcome::Added(_) => Err(mixed_up()),
-    }
 }
 
 fn mixed_up() -> Error {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::routing::{OnMismatch, Recipient};
+use self::routing::{OnMismatch, Recipient, connection_timed_out};
 use crate::core::Moment;
 use crate::core::call::{Attempt, Call, CallKind, Next, Retry};
 use crate::core::message::{Request, Response};
@@ -242,6 +242,7 @@ impl Cluster {
     }
 
     /// Takes a call on one shard from its first attempt to its end. A write whose outcome stays unknown can be settled.
+    /// A long poll has its wait in addition to the call's timeout.
     pub(crate) async fn run(
         &self,
         call: Call,
@@ -252,6 +253,10 @@ impl Cluster {
         let sent_at = self.clocks();
         self.wake_up(sent_at);
         let cluster_id = self.id();
+        let call = match request.wait_ms() {
+            0 => call,
+            wait_ms => call.with_wait(wait_ms, sent_at.steady),
+        };
         let mut ticket = match kind {
             CallKind::Read => None,
             CallKind::Write { .. } => Some(self.begin_write(shard, &call).await?),
@@ -311,6 +316,7 @@ impl Cluster {
                 ));
             };
             request.set_timeout_ms(server_timeout_ms(attempt_ms));
+            request.set_wait_ms(call.wait_ms(now));
             if let Request::Settle(settle) = &mut request {
                 // The write gets older while its shard cannot be reached.
                 let asked = self.clocks();
@@ -406,17 +412,18 @@ impl Cluster {
         let route = match tokio::time::timeout_at(patience.until(), route).await {
             Ok(Ok(route)) => route,
             Ok(Err(error)) => return Err(Attempt::NotSent(error)),
-            Err(_) => {
-                let message = format!("cannot reach {}: the connection timed out", target.address);
-                return Err(Attempt::NotSent(Error::new(ErrorCode::Unavailable, message)));
-            }
+            Err(_) => return Err(connection_timed_out(target)),
         };
         *target = route.target;
         // A different cluster's log time must not be used for this cluster's sessions.
         if recipient.accepts(&route.link, target) {
             self.learn_log_time(route.link.take_log_time());
         }
-        route.link.call(request, patience).await
+        if request.wait_ms() == 0 {
+            return route.link.call(request, patience).await;
+        }
+        // Boxed, so that the future of an ordinary call stays small.
+        Box::pin(self.long_poll(target, recipient, request, patience)).await
     }
 
     fn learn_log_time(&self, log_time_ms: Option<u64>) {
@@ -434,7 +441,8 @@ impl Cluster {
             // Registered before the look, so that no end is missed between the two.
             ended.as_mut().enable();
             let now = self.now();
-            if let Some(ticket) = self.state().sessions.begin(shard, now, random) {
+            let begin = if call.wait_ms(now) == 0 { Sessions::begin } else { Sessions::begin_long_poll };
+            if let Some(ticket) = begin(&mut self.state().sessions, shard, now, random) {
                 return Ok(OpenTicket { cluster: self, ticket });
             }
             let deadline = self.instant(call.deadline());
@@ -450,7 +458,7 @@ impl Cluster {
         let now = self.now();
         let mut state = self.state();
         state.budget.succeeded();
-        if let Some(open) = ticket {
+        if let Some(open) = ticket.filter(|_| response.registers_session()) {
             state.sessions.succeeded(&open.ticket);
         }
         if let Some(topology) = &mut state.topology {
@@ -594,6 +602,7 @@ pub(crate) fn more_telling(first: Option<Error>, second: Error) -> Error {
         | Error::SnapshotEnded(_)
         | Error::WriteConditionFailed { .. }
         | Error::AddFailed { .. }
+        | Error::LockLost { .. }
         | Error::ConditionFailed { .. } => 1,
         Error::Unavailable(_) => 0,
     };

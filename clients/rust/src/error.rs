@@ -56,6 +56,15 @@ pub enum Error {
         /// The error's code and message.
         detail: Detail,
     },
+    /// The lock that fences a transaction was lost or released. Stop the work, or acquire the lock again. Nothing was
+    /// applied.
+    #[error("{detail}")]
+    LockLost {
+        /// The lock's key.
+        key: Bytes,
+        /// The error's code, which is `CONDITION_FAILED`, and its message.
+        detail: Detail,
+    },
     /// A temporary failure: no leader, overload, a full disk, an expired node certificate, or a timeout before the
     /// request was processed. Retry later. Nothing was applied.
     #[error("{0}")]
@@ -120,6 +129,12 @@ impl Error {
         Self::new(ErrorCode::InvalidArgument, message)
     }
 
+    pub(crate) fn lock_lost(key: &Bytes, reason: &str) -> Self {
+        let message = format!("the lock {:?} is no longer held: {reason}", String::from_utf8_lossy(key));
+        let detail = Detail { code: ErrorCode::ConditionFailed, message, retry_after: None };
+        Self::LockLost { key: key.clone(), detail }
+    }
+
     /// Fills in the key of a failed add, which the server identifies only by its position in the request.
     pub(crate) fn with_add_key<'k>(mut self, key_at: impl FnOnce(usize) -> Option<&'k Bytes>) -> Self {
         if let Self::AddFailed { key, operation, .. } = &mut self {
@@ -142,6 +157,7 @@ impl Error {
             | Self::ConditionFailed { detail, .. }
             | Self::WriteConditionFailed { detail, .. }
             | Self::AddFailed { detail, .. }
+            | Self::LockLost { detail, .. }
             | Self::Unavailable(detail)
             | Self::UnknownOutcome(detail)
             | Self::SnapshotEnded(detail)

@@ -13,6 +13,7 @@
 
 pub mod core;
 mod error;
+mod expiry;
 pub mod node_file;
 mod options;
 pub mod profile;
@@ -26,6 +27,8 @@ pub mod blocking;
 mod client;
 #[cfg(feature = "tokio")]
 mod cluster;
+#[cfg(feature = "tokio")]
+mod lock;
 #[cfg(feature = "tokio")]
 mod orders;
 #[cfg(feature = "tokio")]
@@ -57,8 +60,10 @@ pub use access::TokenRights;
 pub use bytes::Bytes;
 #[cfg(feature = "tokio")]
 pub use client::Client;
+pub use core::lock::LockOptions;
 pub use core::retry::RetryPolicy;
 pub use error::{Detail, Error, Result};
+pub use expiry::{Deadline, ExpiringPut, Expiry, Record, RecordRead, Touch};
 /// Names and descriptions for cluster metadata.
 pub use krita_proto::admin;
 /// The status strings that nodes report.
@@ -72,6 +77,8 @@ pub use krita_proto::routing::shard_of;
 pub use krita_proto::routing::value_checksum;
 /// The protocol messages, as returned by status and admin calls.
 pub use krita_proto::v1;
+#[cfg(feature = "tokio")]
+pub use lock::{Fence, Lock};
 pub use options::{Options, Security};
 pub use profile::Profile;
 #[cfg(feature = "tokio")]

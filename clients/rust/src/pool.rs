@@ -1,4 +1,7 @@
 //! The connections of one client: one per node and core, made when first needed, shared by all calls.
+//!
+//! Long polls use further connections. A node stops reading from a connection that has too many open requests, so on a
+//! shared one they could hold up every other call, including the write that would end their wait.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,9 +10,13 @@ use krita_proto::error::ErrorCode;
 use tokio::time::Instant;
 
 use crate::error::{Error, Result};
-use crate::transport::{Connector, Link};
+use crate::transport::{Connector, Link, PollSlot};
 
-type Place = (String, Option<u16>);
+/// An address, a core and a lane: 0 for ordinary calls, and from 1 for long polls.
+type Place = (String, Option<u16>, u8);
+
+/// The most connections for long polls to one core.
+const POLL_LANES_MAX: u8 = 32;
 
 #[derive(Default)]
 struct Slot {
@@ -21,7 +28,7 @@ struct Slot {
 /// All connections of a client.
 pub(crate) struct Pool {
     connector: Arc<Connector>,
-    /// Bounded by the members of the cluster times their cores: see `retain`.
+    /// Bounded by the members of the cluster times their cores and lanes: see `retain`.
     slots: Mutex<BTreeMap<Place, Arc<tokio::sync::Mutex<Slot>>>>,
 }
 
@@ -32,9 +39,27 @@ impl Pool {
 
     /// The connection to a core of a node, made if there is none. Many callers share one attempt to make it.
     pub(crate) async fn link(&self, address: &str, core: Option<u16>) -> Result<Arc<Link>> {
+        self.link_in(address, core, 0).await
+    }
+
+    /// Returns the first connection for long polls that has a free slot, and that slot.
+    pub(crate) async fn poll_link(&self, address: &str, core: Option<u16>) -> Result<(Arc<Link>, PollSlot)> {
+        for lane in 1..=POLL_LANES_MAX {
+            let link = self.link_in(address, core, lane).await?;
+            if let Some(slot) = link.reserve() {
+                return Ok((link, slot));
+            }
+        }
+        Err(Error::new(
+            ErrorCode::Overloaded,
+            format!("this client has too many requests waiting on {address}"),
+        ))
+    }
+
+    async fn link_in(&self, address: &str, core: Option<u16>, lane: u8) -> Result<Arc<Link>> {
         let slot = {
             let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-            slots.entry((address.to_owned(), core)).or_default().clone()
+            slots.entry((address.to_owned(), core, lane)).or_default().clone()
         };
         let began = Instant::now();
         let mut slot = slot.lock_owned().await;
@@ -69,13 +94,13 @@ impl Pool {
     pub(crate) fn open_link(&self, address: &str, core: Option<u16>) -> Option<Arc<Link>> {
         let slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
         // A locked slot is connecting. Holding `slots` stops two callers of this method from locking each other out.
-        let slot = slots.get(&(address.to_owned(), core))?.try_lock().ok()?;
+        let slot = slots.get(&(address.to_owned(), core, 0))?.try_lock().ok()?;
         slot.link.clone().filter(|link| link.is_open())
     }
 
     /// Forgets the connections to nodes that are not wanted any more. Calls in flight on them go on.
     pub(crate) fn retain(&self, is_wanted: impl Fn(&str) -> bool) {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-        slots.retain(|(address, _), _| is_wanted(address));
+        slots.retain(|(address, ..), _| is_wanted(address));
     }
 }

@@ -10,12 +10,12 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, in_parallel, unexpected};
-use crate::core::batch::detached;
 use crate::core::call::CallKind;
 use crate::core::merge::{Fetch, Merge, Merged};
 use crate::core::message::{Request, Response};
 use crate::core::topology::Topology;
 use crate::error::{Error, Result};
+use crate::expiry::Record;
 use crate::random::unpredictable;
 use crate::snapshot::Held;
 use crate::types::{ScanItem, ScanOptions, ShardVersion};
@@ -80,6 +80,11 @@ impl Scan {
     /// Returns the next item in key order, or `None` at the end. An error ends the scan; to resume, start a new scan at
     /// the last key plus a zero byte. This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<ScanItem>> {
+        Some(self.next_record().await?.map(|(key, record)| record.into_item(key)))
+    }
+
+    /// Like [`Scan::next`], but returns a key and its record, which has the deadline.
+    pub async fn next_record(&mut self) -> Option<Result<(Bytes, Record)>> {
         if self.has_ended || self.options.limit.is_some_and(|limit| self.returned >= limit) {
             self.stop();
             return None;
@@ -87,8 +92,7 @@ impl Scan {
         match self.advance().await {
             Ok(Some(item)) => {
                 self.returned += 1;
-                let value = detached(item.value);
-                Some(Ok(ScanItem { key: detached(item.key), value, version: item.version }))
+                Some(Ok(Record::of_item(item)))
             }
             Ok(None) => {
                 self.stop();

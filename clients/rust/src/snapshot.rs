@@ -11,10 +11,10 @@ use tokio::runtime::Handle;
 
 use crate::client::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
-use crate::core::batch::detached;
 use crate::core::call::CallKind;
 use crate::core::message::{Request, Response, check_key};
 use crate::error::{Error, Result};
+use crate::expiry::Record;
 use crate::scan::{Scan, release};
 use crate::types::{Consistency, Entry, ScanOptions};
 
@@ -134,6 +134,11 @@ impl Snapshot {
     /// # Errors
     /// [`Error::SnapshotEnded`], or [`Error::InvalidRequest`] if the key is outside the snapshot's range.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Entry>> {
+        Ok(self.get_record(key).await?.map(Entry::from))
+    }
+
+    /// Like [`Snapshot::get`], and also returns the key's deadline. A snapshot judges expiry at the time it was taken.
+    pub async fn get_record(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
         let key = key.into();
         check_key(&key)?;
         self.check_range(&key, &successor(&key))?;
@@ -143,10 +148,15 @@ impl Snapshot {
 
     /// Reads many keys from the snapshot. Returns one result per key, in order.
     pub async fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Entry>>> {
+        self.get_records(keys).await.into_iter().map(|record| Ok(record?.map(Entry::from))).collect()
+    }
+
+    /// Like [`Snapshot::get_many`], and also returns the deadlines.
+    pub async fn get_records(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Record>>> {
         let snapshot = self.clone();
         let get = move |_: Arc<Cluster>, key: Bytes| {
             let snapshot = snapshot.clone();
-            async move { snapshot.get(key).await }
+            async move { snapshot.get_record(key).await }
         };
         in_parallel(keys, GETS_AT_ONCE, get, &self.held.cluster).await
     }
@@ -245,10 +255,10 @@ impl Held {
     }
 }
 
-async fn read_key(held: Arc<Held>, mut call: crate::core::call::Call, key: Bytes) -> Result<Option<Entry>> {
+async fn read_key(held: Arc<Held>, mut call: crate::core::call::Call, key: Bytes) -> Result<Option<Record>> {
     let shard = held.cluster.with_topology(&mut call, |topology| topology.shard_of(&key)).await?;
     let end = successor(&key);
     let request = v1::Scan { start: key, end, items_max: 1, ..held.page_of(shard) };
     let found = held.ask(call, request).await?.items.pop();
-    Ok(found.map(|item| Entry { value: detached(item.value), version: item.version }))
+    Ok(found.map(|item| Record::of_item(item).1))
 }

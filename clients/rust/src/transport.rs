@@ -20,7 +20,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, lookup_host};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
@@ -70,8 +70,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 struct Outgoing {
     request: Request,
-    answer: oneshot::Sender<Result<Response, Attempt>>,
+    caller: Caller,
 }
+
+struct Caller {
+    answer: oneshot::Sender<Result<Response, Attempt>>,
+    slot: Option<PollSlot>,
+}
+
+/// A long poll's share of a connection. It is taken until the response arrives, even if the caller has left.
+pub(crate) type PollSlot = OwnedSemaphorePermit;
 
 /// A connection that has said hello. Requests share it.
 #[derive(Debug)]
@@ -79,6 +87,7 @@ pub(crate) struct Link {
     sender: mpsc::Sender<Outgoing>,
     shared: Arc<Shared>,
     task: AbortHandle,
+    poll_slots: Arc<Semaphore>,
     /// The log time of the hello's answer until somebody has learnt it; then 0.
     log_time_ms: AtomicU64,
     /// The cluster of which the node said it is; empty = of none yet. `None`: it did not say.
@@ -347,7 +356,8 @@ impl Link {
         let task = tokio::spawn(driver.run()).abort_handle();
         let cluster_id = hello.node.as_ref().map(|node| node.cluster_id.clone());
         let node_number = hello.node.as_ref().map(|node| node.node_number).filter(|number| *number != 0);
-        Self { sender, shared, task, log_time_ms: AtomicU64::new(hello.log_time_ms), cluster_id, node_number }
+        let (poll_slots, log_time_ms) = (Arc::new(Semaphore::new(IN_FLIGHT_MAX)), hello.log_time_ms.into());
+        Self { sender, shared, task, poll_slots, log_time_ms, cluster_id, node_number }
     }
 
     /// Whether requests may be sent on it.
@@ -375,13 +385,43 @@ impl Link {
     }
 
     /// Sends a request and waits for its answer.
-    pub(crate) async fn call(&self, request: Request, patience: Patience) -> Result<Response, Attempt> {
-        let began_ms = self.shared.elapsed_ms();
+    pub(crate) fn call(
+        &self,
+        request: Request,
+        patience: Patience,
+    ) -> impl Future<Output = Result<Response, Attempt>> {
+        self.exchange(request, None, patience)
+    }
+
+    /// Takes a slot for a long poll, unless all are in use.
+    pub(crate) fn reserve(&self) -> Option<PollSlot> {
+        self.poll_slots.clone().try_acquire_owned().ok()
+    }
+
+    /// Like [`Link::call`]. The timeout, and the silence that marks a dead connection, start at the end of the wait.
+    pub(crate) async fn long_poll(
+        &self,
+        request: Request,
+        slot: PollSlot,
+        patience: Patience,
+    ) -> Result<Response, Attempt> {
+        let began = patience.began + Duration::from_millis(request.wait_ms().into());
+        self.exchange(request, Some(slot), Patience { began, ..patience }).await
+    }
+
+    async fn exchange(
+        &self,
+        request: Request,
+        slot: Option<PollSlot>,
+        patience: Patience,
+    ) -> Result<Response, Attempt> {
+        let began_ms = self.shared.elapsed_ms() + u64::from(request.wait_ms());
         let is_large = request.bytes() >= LARGE_BYTES;
         let mut until = patience.until();
         let (answer, mut wait) = oneshot::channel();
         let not_sent = |reason: &str| Attempt::NotSent(Error::new(ErrorCode::Unavailable, reason));
-        match timeout_at(until, self.sender.send(Outgoing { request, answer })).await {
+        match timeout_at(until, self.sender.send(Outgoing { request, caller: Caller { answer, slot } })).await
+        {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(not_sent("the connection closed before the request was sent")),
             Err(_) => return Err(not_sent("the connection's request queue is full")),
@@ -419,13 +459,13 @@ impl Link {
     }
 }
 
-/// The task of one connection. Ends when the peer is gone, or when nobody holds the link and all is answered.
+/// The task of one connection. Ends when the peer is gone, or when nobody holds the link and only long polls are open.
 struct Driver {
     stream: Box<dyn Stream>,
     connection: Connection,
     receiver: mpsc::Receiver<Outgoing>,
     /// By correlation id; those in flight on `connection`.
-    waiting: BTreeMap<u64, oneshot::Sender<Result<Response, Attempt>>>,
+    waiting: BTreeMap<u64, Caller>,
     shared: Arc<Shared>,
     is_flushed: bool,
     /// The peer did not take what was last written.
@@ -445,10 +485,10 @@ impl Driver {
                 ErrorCode::Unavailable,
                 format!("the connection closed before the request was sent: {end}"),
             );
-            let _gone = outgoing.answer.send(Err(Attempt::NotSent(error)));
+            let _gone = outgoing.caller.answer.send(Err(Attempt::NotSent(error)));
         }
-        for answer in std::mem::take(&mut self.waiting).into_values() {
-            let _gone = answer.send(Err(Attempt::Lost(end.clone())));
+        for caller in std::mem::take(&mut self.waiting).into_values() {
+            let _gone = caller.answer.send(Err(Attempt::Lost(end.clone())));
         }
     }
 
@@ -460,7 +500,7 @@ impl Driver {
                 return Poll::Ready(error.to_string());
             }
             self.shared.leaving_bytes.store(self.connection.outgoing().len(), Ordering::Relaxed);
-            if self.is_abandoned && self.waiting.is_empty() {
+            if self.is_abandoned && self.waiting.values().all(|caller| caller.slot.is_some()) {
                 return Poll::Ready("no longer in use".to_owned());
             }
             match self.read(context) {
@@ -485,16 +525,16 @@ impl Driver {
     }
 
     fn encode(&mut self, outgoing: Outgoing) {
-        if outgoing.answer.is_closed() {
+        if outgoing.caller.answer.is_closed() {
             return;
         }
         match self.connection.send(&outgoing.request) {
             Ok(correlation) => {
-                self.waiting.insert(correlation, outgoing.answer);
+                self.waiting.insert(correlation, outgoing.caller);
             }
             Err(error) => {
                 let error = Error::invalid(error.to_string());
-                let _gone = outgoing.answer.send(Err(Attempt::NotSent(error)));
+                let _gone = outgoing.caller.answer.send(Err(Attempt::NotSent(error)));
             }
         }
     }
@@ -560,7 +600,7 @@ impl Driver {
                     self.shared.arriving_bytes.store(0, Ordering::Relaxed);
                     let Some(waiting) = self.waiting.remove(&correlation) else { continue };
                     // Whoever asked may have stopped waiting.
-                    let _gone = waiting.send(answer.map_err(Attempt::Refused));
+                    let _gone = waiting.answer.send(answer.map_err(Attempt::Refused));
                 }
                 Ok(Some(Event::Ready(_))) => {
                     return Poll::Ready(Err("the server sent a second handshake".to_owned()));
@@ -656,6 +696,20 @@ mod tests {
         let _node = tokio::spawn(answer(node.await.unwrap(), found));
         assert_eq!(link.call(put, patience(2_000, 4_000)).await, Err(Attempt::TimedOut), "the end of it all");
         assert!(!link.is_open(), "the rest of it would keep others waiting");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_poll_is_silent_without_ending_the_connection() {
+        let (link, _far) = connected();
+        let wait = Request::Wait(v1::Wait { key: "k".into(), wait_ms: 30_000, ..Default::default() });
+        let poll =
+            |timeout_ms| link.long_poll(wait.clone(), link.reserve().unwrap(), patience(timeout_ms, 60_000));
+        let began = Instant::now();
+        assert_eq!(poll(10).await, Err(Attempt::TimedOut));
+        assert!(began.elapsed() >= Duration::from_millis(30_010) && link.is_open());
+        assert_eq!(link.poll_slots.available_permits(), IN_FLIGHT_MAX - 1, "the node still holds the poll");
+        assert_eq!(poll(SILENCE_MS_MAX).await, Err(Attempt::TimedOut));
+        assert!(!link.is_open(), "the response is overdue");
     }
 
     #[test]

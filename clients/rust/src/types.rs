@@ -7,6 +7,8 @@ use krita_proto::keys::prefix_end;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 
+use crate::expiry::{ExpiringPut, Record, Touch, ttl_ms};
+
 /// The precondition of a write.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Condition {
@@ -205,12 +207,14 @@ pub struct Add {
     pub at_most: Option<i64>,
     /// Whether to return the sum. A transaction never does.
     pub return_value: bool,
+    /// The key's TTL if this add creates it. An existing key keeps its deadline.
+    pub ttl: Option<Duration>,
 }
 
 impl Add {
     /// An add without bounds that returns the sum.
     pub fn new(key: impl Into<Bytes>, delta: i64) -> Self {
-        Self { key: key.into(), delta, at_least: None, at_most: None, return_value: true }
+        Self { key: key.into(), delta, at_least: None, at_most: None, return_value: true, ttl: None }
     }
 
     /// Requires the sum to be at least `bound`.
@@ -225,6 +229,12 @@ impl Add {
         Self { at_most: Some(bound), ..self }
     }
 
+    /// Makes the key expire after `ttl` if this add creates it, as for the window of a rate limiter.
+    #[must_use]
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl: Some(ttl), ..self }
+    }
+
     /// Does not return the sum, for a token without read permission.
     #[must_use]
     pub fn without_value(self) -> Self {
@@ -232,6 +242,7 @@ impl Add {
     }
 
     pub(crate) fn check(&self) -> crate::Result<()> {
+        self.ttl.map(ttl_ms).transpose()?;
         match (self.at_least, self.at_most) {
             (Some(at_least), Some(at_most)) if at_least > at_most => Err(crate::Error::invalid(format!(
                 "at_least ({at_least}) must not be greater than at_most ({at_most})"
@@ -258,6 +269,12 @@ pub enum BatchOperation {
     Basic(Operation),
     /// An add.
     Add(Add),
+    /// A put that sets the key's deadline. Its outcome is that of a plain put.
+    Put(ExpiringPut),
+    /// A change of a key's deadline.
+    Touch(Touch),
+    /// A get that also returns the key's deadline.
+    GetRecord(Bytes),
 }
 
 impl BatchOperation {
@@ -265,7 +282,10 @@ impl BatchOperation {
     pub fn key(&self) -> &Bytes {
         match self {
             Self::Basic(operation) => operation.key(),
-            Self::Add(add) => &add.key,
+            Self::Add(Add { key, .. })
+            | Self::Put(ExpiringPut { key, .. })
+            | Self::Touch(Touch { key, .. })
+            | Self::GetRecord(key) => key,
         }
     }
 
@@ -273,7 +293,8 @@ impl BatchOperation {
     pub fn is_write(&self) -> bool {
         match self {
             Self::Basic(operation) => operation.is_write(),
-            Self::Add(_) => true,
+            Self::Add(_) | Self::Put(_) | Self::Touch(_) => true,
+            Self::GetRecord(_) => false,
         }
     }
 }
@@ -290,6 +311,18 @@ impl From<Add> for BatchOperation {
     }
 }
 
+impl From<ExpiringPut> for BatchOperation {
+    fn from(put: ExpiringPut) -> Self {
+        Self::Put(put)
+    }
+}
+
+impl From<Touch> for BatchOperation {
+    fn from(touch: Touch) -> Self {
+        Self::Touch(touch)
+    }
+}
+
 /// The result of a [`BatchOperation`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -298,6 +331,10 @@ pub enum BatchOutcome {
     Basic(OperationOutcome),
     /// The add was applied.
     Added(Added),
+    /// The result of a touch, or `None` if the key does not exist.
+    Touched(Option<Written>),
+    /// The result of [`BatchOperation::GetRecord`], or `None` if the key does not exist.
+    Record(Option<Record>),
 }
 
 /// The range and options of a scan.

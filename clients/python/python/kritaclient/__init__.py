@@ -20,6 +20,7 @@ from __future__ import annotations
 from . import errors
 from ._asyncio import AsyncKritaClient, AsyncScan, AsyncSnapshot
 from ._client import KritaClient, Scan, Snapshot
+from ._lock import AsyncDistributedLock, DistributedLock
 from ._native import VERSION as __version__  # noqa: N811
 from ._transaction import AsyncTransaction, Transaction
 from ._values import (
@@ -32,11 +33,13 @@ from ._values import (
     LockList,
     MemberHealth,
     Operation,
+    Persist,
     Put,
     Read,
     Result,
     Secret,
     ShardVersion,
+    Touch,
     Value,
 )
 from .errors import (
@@ -47,6 +50,8 @@ from .errors import (
     FailedError,
     IntegerOverflow,
     KritaError,
+    LockLost,
+    LockTimeout,
     ManyFailed,
     NotAnInteger,
     NotApplied,
@@ -62,6 +67,7 @@ __all__ = [
     "AccessError",
     "Add",
     "AddFailed",
+    "AsyncDistributedLock",
     "AsyncKritaClient",
     "AsyncScan",
     "AsyncSnapshot",
@@ -70,6 +76,7 @@ __all__ = [
     "ConfigurationError",
     "Data",
     "Delete",
+    "DistributedLock",
     "FailedError",
     "Get",
     "IntegerOverflow",
@@ -78,6 +85,8 @@ __all__ = [
     "KritaError",
     "Lock",
     "LockList",
+    "LockLost",
+    "LockTimeout",
     "ManyFailed",
     "MemberHealth",
     "NotAnInteger",
@@ -85,6 +94,7 @@ __all__ = [
     "Operation",
     "OutOfBounds",
     "OutcomeUnknown",
+    "Persist",
     "Put",
     "Read",
     "RequestError",
@@ -94,6 +104,7 @@ __all__ = [
     "ShardVersion",
     "Snapshot",
     "SnapshotEnded",
+    "Touch",
     "Transaction",
     "UnavailableError",
     "Value",

@@ -13,7 +13,19 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from . import _calls, _native
-from ._values import Bytes, Consistency, LockList, MemberHealth, Operation, Read, Result, Secret, Value
+from ._values import (
+    Bytes,
+    Consistency,
+    Duration,
+    LockList,
+    MemberHealth,
+    Operation,
+    Read,
+    Result,
+    Secret,
+    Timestamp,
+    Value,
+)
 from .errors import OutcomeUnknown
 
 P = ParamSpec("P")
@@ -170,6 +182,9 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
         *,
         if_version: int | None = None,
         if_value: Bytes | None = None,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        expires_at: Timestamp | None = None,
         timeout: float | None = None,
     ) -> int:
         """Sets a key's value and returns its new version. On return, the write is durable on a majority of replicas.
@@ -177,15 +192,20 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
         :param if_version: write only if the key has this version. 0 means that the key must not exist.
         :param if_value: write only if the key has this value. ``None`` means no condition; to require that the key does
             not exist, use ``if_version=0``.
+        :param ttl: the key expires after this many seconds, or this ``timedelta``: more than 0, and at most 30 years.
+            Without ``ttl``, ``keep_ttl`` or ``expires_at``, the put removes the key's deadline.
+        :param keep_ttl: the key keeps its deadline.
+        :param expires_at: the key expires at this time by the cluster's clocks: seconds since 1970, or a ``datetime``
+            with a time zone. If that time has passed, the key is absent after the put.
         :raises kritaclient.ConditionFailed: the condition did not hold, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the write may have been applied, or may still be. See :meth:`settle`.
         """
-        return await self._run(self._handle.put(key, value, if_version, if_value, timeout))
+        return await self._run(self._handle.put(key, value, if_version, if_value, (ttl, keep_ttl, expires_at), timeout))
 
     async def get(
         self, key: Bytes, *, consistency: Consistency = "linearizable", timeout: float | None = None
     ) -> Value | None:
-        """Returns a key's value, or ``None`` if the key does not exist. The value has a ``version`` attribute.
+        """Returns a key's value, or ``None`` if the key does not exist. The value has ``version`` and ``expires_in``.
 
         :param consistency: ``"linearizable"`` sees every write that completed before the call. ``"any"`` reads from any
             replica and may be stale. ``"available"`` is linearizable if possible, and falls back to ``"any"`` if no
@@ -217,6 +237,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
         *,
         at_least: int | None = None,
         at_most: int | None = None,
+        ttl: Duration | None = None,
         timeout: float | None = None,
     ) -> int:
         """Atomically adds to a key's value and returns the sum. The add is applied exactly once.
@@ -227,12 +248,24 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
         :param delta: the amount to add, which may be negative.
         :param at_least: fail if the sum is less than this.
         :param at_most: fail if the sum is greater than this.
+        :param ttl: the key's TTL if this add creates it. An existing key keeps its deadline.
         :raises kritaclient.OutOfBounds: the sum would violate a bound, and nothing was written.
         :raises kritaclient.IntegerOverflow: the sum does not fit in 64 bits, and nothing was written.
         :raises kritaclient.NotAnInteger: the key holds something else, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the add may have been applied, or may still be. See :meth:`settle`.
         """
-        return await self._run(self._handle.add(key, delta, at_least, at_most, timeout))
+        return await self._run(self._handle.add(key, delta, at_least, at_most, ttl, timeout))
+
+    async def touch(self, key: Bytes, ttl: Duration, *, timeout: float | None = None) -> bool:
+        """Makes a key expire ``ttl`` from now, and keeps its value. Returns ``False`` if the key does not exist.
+
+        The key gets a new version. To remove its deadline, use :meth:`persist`.
+        """
+        return await self._run(self._handle.touch(key, ttl, timeout))
+
+    async def persist(self, key: Bytes, *, timeout: float | None = None) -> bool:
+        """Removes a key's deadline, and keeps its value. Returns ``False`` if the key does not exist."""
+        return await self._run(self._handle.persist(key, timeout))
 
     async def settle(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
         """Resolves an unknown outcome: ``True`` if the write was applied, ``False`` if it was not and never will be.
@@ -271,17 +304,27 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
         distinct = _calls.Distinct(keys)
         return distinct.spread(await self._run(self._handle.get_together(distinct.keys, timeout)))
 
-    async def put_many(self, pairs: _calls.Pairs, *, timeout: float | None = None) -> list[int]:
+    async def put_many(
+        self,
+        pairs: _calls.Pairs,
+        *,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        expires_at: Timestamp | None = None,
+        timeout: float | None = None,
+    ) -> list[int]:
         """Writes a mapping or ``(key, value)`` pairs in few round trips. Returns one version per pair, in order.
 
         The pairs are sent in chunks that succeed or fail independently. For an atomic write, use :meth:`batch` with
-        ``atomic=True``. Keys must be unique.
+        ``atomic=True``. Keys must be unique. ``ttl``, ``keep_ttl`` and ``expires_at`` apply to each key, as in
+        :meth:`put`.
 
         :param timeout: the timeout for each chunk. A large call is split into many chunks.
         :raises kritaclient.ManyFailed: some writes failed. Its ``results`` has a version or an error for each pair.
         """
         return _calls.all_or_raise(
-            await self._run(self._handle.put_many(_calls.pairs_of(pairs), timeout)), self._settler
+            await self._run(self._handle.put_many(_calls.pairs_of(pairs), (ttl, keep_ttl, expires_at), timeout)),
+            self._settler,
         )
 
     async def batch(

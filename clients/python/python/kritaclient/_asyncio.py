@@ -11,8 +11,9 @@ from typing import TypeVar
 
 from . import _calls, _native
 from ._api import ClientMethods, SnapshotMethods
+from ._lock import AsyncDistributedLock, BaseLock, grant_of
 from ._transaction import AsyncTransaction
-from ._values import Data, Item, ShardVersion
+from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import is_exiting
 
 T = TypeVar("T")
@@ -72,9 +73,21 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
             task.abort()
             raise
 
-    async def transact(self, body: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: float | None = None) -> T:
+    def lock(
+        self, key: Bytes, ttl: Duration, *, timeout: Duration | None = None, value: Bytes = b""
+    ) -> AsyncDistributedLock:
+        """See :meth:`kritaclient.KritaClient.lock`. Use ``async with``. A blocked event loop does not stop renewals."""
+        return AsyncDistributedLock(self, key, ttl, timeout, value)
+
+    async def transact(
+        self,
+        body: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        fence: BaseLock | None = None,
+        timeout: float | None = None,
+    ) -> T:
         """See :meth:`kritaclient.KritaClient.transact`. Here ``body`` must be an ``async def`` function."""
-        attempt: _native.Attempt | None = self._handle.begin_transaction(timeout)
+        attempt: _native.Attempt | None = self._handle.begin_transaction(timeout, grant_of(fence))
         while attempt is not None:
             current = attempt
             try:
@@ -113,9 +126,9 @@ class AsyncScan(AsyncIterator[Item]):
     def __init__(self, client: AsyncKritaClient, scan: _native.Scan) -> None:
         self._client = client
         self._scan = scan
-        self._fetched: deque[tuple[bytes, bytes, int]] = deque()
+        self._fetched: deque[tuple[bytes, Value]] = deque()
         #: What fetches the next items, also if nobody waits for it any more.
-        self._step: tuple[asyncio.Future[list[tuple[bytes, bytes, int]]], _native.Task] | None = None
+        self._step: tuple[asyncio.Future[list[tuple[bytes, Value]]], _native.Task] | None = None
 
     def __del__(self) -> None:
         if self._step is not None:

@@ -19,9 +19,11 @@ from ._values import (
     LockList,
     MemberHealth,
     Operation,
+    Persist,
     Put,
     Result,
     ShardVersion,
+    Touch,
     Value,
 )
 from .errors import KritaError, ManyFailed, OutcomeUnknown, RequestError
@@ -34,7 +36,7 @@ Authority = Union[str, bytes, "os.PathLike[str]"]
 Pairs = Union[Mapping[Any, Bytes], Iterable[tuple[Bytes, Bytes]]]
 
 _STRINGS = (str, bytes, bytearray, memoryview)
-_OPERATIONS = (Put, Delete, Get, Add)
+_OPERATIONS = (Put, Delete, Get, Add, Touch, Persist)
 
 
 def handle(
@@ -140,7 +142,7 @@ def pairs_of(pairs: Pairs) -> list[tuple[Bytes, Bytes]]:
 
 def operations_of(operations: Iterable[Operation]) -> list[Operation]:
     """Returns the operations of a batch as a list, and rejects anything else."""
-    expected = "operations must be a collection of Put, Delete, Get and Add objects"
+    expected = "operations must be a collection of Put, Delete, Get, Add, Touch and Persist objects"
     if isinstance(operations, (*_STRINGS, *_OPERATIONS)):
         raise TypeError(f"{expected}, not a single {type(operations).__name__}")
     listed = list(operations)
@@ -202,10 +204,10 @@ def results_read(operations: Sequence[Operation], values: Sequence[Value | None]
     ]
 
 
-def item_of(parts: tuple[bytes, bytes, int]) -> Item:
+def item_of(parts: tuple[bytes, Value]) -> Item:
     """Converts one native scan item."""
-    key, value, version = parts
-    return Item(Data(key), Value(value, version))
+    key, value = parts
+    return Item(Data(key), value)
 
 
 def members_of(told: Sequence[dict[str, Any]]) -> list[MemberHealth]:

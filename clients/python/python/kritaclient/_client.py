@@ -10,8 +10,9 @@ from typing import TypeVar
 
 from . import _calls, _native
 from ._api import BaseClient, BaseSnapshot, ClientMethods, SnapshotMethods, blocking
+from ._lock import BaseLock, DistributedLock, grant_of
 from ._transaction import Transaction
-from ._values import Data, Item, ShardVersion
+from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import BackgroundCall, is_cooperative, wait
 from .errors import OutcomeUnknown
 
@@ -91,6 +92,8 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot"]):
     read = blocking(ClientMethods.read)
     delete = blocking(ClientMethods.delete)
     add = blocking(ClientMethods.add)
+    touch = blocking(ClientMethods.touch)
+    persist = blocking(ClientMethods.persist)
     settle = blocking(ClientMethods.settle)
     get_many = blocking(ClientMethods.get_many)
     get_together = blocking(ClientMethods.get_together)
@@ -102,7 +105,30 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot"]):
     health = blocking(ClientMethods.health)
     list_locks = blocking(ClientMethods.list_locks)
 
-    def transact(self, body: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+    def lock(
+        self, key: Bytes, ttl: Duration, *, timeout: Duration | None = None, value: Bytes = b""
+    ) -> DistributedLock:
+        """Returns a lock that all clients of the cluster share. A ``with`` block waits for its turn, renews the lock
+        in the background, and releases it at the end::
+
+            with client.lock('leader', ttl=5) as held:
+                while held:
+                    client.transact(work, fence=held)
+
+        A lock can be lost at any time, for example during a long pause of the process. It is then false. Pass it as
+        ``fence`` to :meth:`transact` for writes that must happen only while it is held. Locks are not reentrant, and a
+        forked child does not hold its parent's.
+
+        :param ttl: how long the lock outlives a holder that has died or is cut off: 0.1 seconds to 24 hours.
+        :param timeout: how many seconds to wait for the lock. ``None`` means no limit, and 0 means one try. After it,
+            ``with`` raises :class:`kritaclient.LockTimeout` and :meth:`DistributedLock.acquire` returns ``False``.
+        :param value: the value of the lock's key, which describes the holder to readers. At most 512 bytes.
+        """
+        return DistributedLock(self, key, ttl, timeout, value)
+
+    def transact(
+        self, body: Callable[[Transaction], T], *, fence: BaseLock | None = None, timeout: float | None = None
+    ) -> T:
         """Runs ``body`` as a serializable transaction, commits its writes atomically, and returns its result::
 
             def pay(t):
@@ -119,15 +145,17 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot"]):
 
         ``body`` must be a regular function, and must not use the transaction after it returns.
 
+        :param fence: a lock from :meth:`lock`. The transaction commits only while that lock is held.
         :param timeout: the timeout in seconds for all attempts together, including their reads. Default: the client's
             timeout.
+        :raises kritaclient.LockLost: the ``fence`` was lost or released, and nothing was written.
         :raises kritaclient.WriteConditionFailed: a write's condition did not hold, and nothing was written.
         :raises kritaclient.ConditionFailed: conflicts used up the time, and nothing was written.
         :raises kritaclient.AddFailed: an add failed, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the transaction wrote something, and may have committed or may still commit.
         :raises TypeError: ``body`` is an ``async def`` or a generator function.
         """
-        attempt: _native.Attempt | None = self._handle.begin_transaction(timeout)
+        attempt: _native.Attempt | None = self._handle.begin_transaction(timeout, grant_of(fence))
         while attempt is not None:
             current = attempt
             try:
@@ -188,9 +216,9 @@ class Scan(Iterator[Item]):
     def __init__(self, scan: _native.Scan) -> None:
         self._scan = scan
         self._lock = threading.RLock()
-        self._fetched: deque[tuple[bytes, bytes, int]] = deque()
+        self._fetched: deque[tuple[bytes, Value]] = deque()
         #: Under gevent: the fetch in progress. It outlives a ``gevent.Timeout``, so that no items are lost.
-        self._step: BackgroundCall[list[tuple[bytes, bytes, int]]] | None = None
+        self._step: BackgroundCall[list[tuple[bytes, Value]]] | None = None
 
     def __iter__(self) -> Scan:
         return self

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from . import _calls, _native
 from ._api import Runner, blocking
-from ._values import Bytes, Item, Value
+from ._values import Bytes, Duration, Item, Timestamp, Value
 from .errors import KritaError
 
 T = TypeVar("T")
@@ -67,25 +67,45 @@ class BaseTransaction(Runner):
         self._was_used = True
         return self._attempt
 
-    def put(self, key: Bytes, value: Bytes, *, if_version: int | None = None, if_value: Bytes | None = None) -> None:
+    def put(
+        self,
+        key: Bytes,
+        value: Bytes,
+        *,
+        if_version: int | None = None,
+        if_value: Bytes | None = None,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        expires_at: Timestamp | None = None,
+    ) -> None:
         """Sets a key's value when the transaction commits.
 
         The conditions are those of :meth:`kritaclient.KritaClient.put`, and refer to the key as it was before this
         transaction. If one does not hold, ``transact`` raises :class:`kritaclient.WriteConditionFailed` at once.
+
+        ``ttl``, ``keep_ttl`` and ``expires_at`` are also those of that method. A TTL counts from the commit.
         """
-        self._use().put(key, value, if_version, if_value)
+        self._use().put(key, value, if_version, if_value, (ttl, keep_ttl, expires_at))
 
     def delete(self, key: Bytes, *, if_version: int | None = None, if_value: Bytes | None = None) -> None:
         """Deletes a key when the transaction commits. The conditions are the same as for :meth:`put`."""
         self._use().delete(key, if_version, if_value)
 
-    def add(self, key: Bytes, delta: int = 1, *, at_least: int | None = None, at_most: int | None = None) -> None:
+    def add(
+        self,
+        key: Bytes,
+        delta: int = 1,
+        *,
+        at_least: int | None = None,
+        at_most: int | None = None,
+        ttl: Duration | None = None,
+    ) -> None:
         """Adds to a key's integer value when the transaction commits; see :meth:`kritaclient.KritaClient.add`.
 
         Adds do not conflict with each other, unless the transaction also reads the key. If the add fails, ``transact``
         raises :class:`kritaclient.AddFailed` without retrying, and nothing is written.
         """
-        self._use().add(key, delta, at_least, at_most)
+        self._use().add(key, delta, at_least, at_most, ttl)
 
 
 class TransactionMethods(BaseTransaction):
@@ -102,6 +122,14 @@ class TransactionMethods(BaseTransaction):
     async def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[Value | None]:
         """Like :meth:`get` for many keys, in few round trips. If any read fails, it raises that read's error."""
         return await self._run(self._use().get_many(_calls.collection_of(keys, "keys"), for_update))
+
+    async def touch(self, key: Bytes, ttl: Duration) -> bool:
+        """Reads a key and writes its value back with a new TTL. Returns ``False`` if the key does not exist."""
+        return await self._run(self._use().touch(key, ttl))
+
+    async def persist(self, key: Bytes) -> bool:
+        """Like :meth:`touch`, but removes the key's deadline."""
+        return await self._run(self._use().persist(key))
 
     async def scan(
         self,
@@ -130,6 +158,8 @@ class Transaction(BaseTransaction):
 
     get = blocking(TransactionMethods.get)
     get_many = blocking(TransactionMethods.get_many)
+    touch = blocking(TransactionMethods.touch)
+    persist = blocking(TransactionMethods.persist)
     scan = blocking(TransactionMethods.scan)
 
     def _call(self, body: Callable[[Transaction], T]) -> T:
@@ -142,7 +172,7 @@ class Transaction(BaseTransaction):
 
 
 class AsyncTransaction(TransactionMethods):
-    """One attempt of :meth:`kritaclient.AsyncKritaClient.transact`. Await its reads, but not its writes.
+    """One attempt of :meth:`kritaclient.AsyncKritaClient.transact`. Await its reads, ``touch`` and ``persist``.
 
     It is valid only while the transaction function runs. Afterwards, its methods raise :class:`RuntimeError`.
     """

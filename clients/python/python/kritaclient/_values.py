@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 from typing import Any, Literal, NamedTuple, Union
 
 from .errors import KritaError
 
 #: The accepted types of keys and values. A ``str`` is stored as UTF-8.
 Bytes = Union[str, bytes, bytearray, memoryview]
+
+#: A length of time: seconds, or a ``timedelta``.
+Duration = Union[float, timedelta]
+
+#: A point in time: seconds since 1970, or a ``datetime`` with a time zone.
+Timestamp = Union[float, datetime]
+
+#: The arguments ``ttl``, ``keep_ttl`` and ``expires_at`` of a put.
+_Expiry = tuple[Duration | None, bool, Timestamp | None]
 
 #: The consistency level of a read.
 Consistency = Literal["linearizable", "available", "any"]
@@ -54,7 +64,7 @@ class Data(bytes):
 
 
 class Value(Data):
-    """A key's value, together with its version."""
+    """A key's value, together with its version and deadline."""
 
     #: The key's version, for use with ``if_version``. It increases with every change, and is otherwise opaque.
     version: int
@@ -62,6 +72,12 @@ class Value(Data):
     #: ``None`` if a quorum confirmed the read. Otherwise the value may be stale, and this is the index of the shard's
     #: last log entry that it reflects. Only reads with a weaker ``consistency`` can be stale.
     stale_at: int | None
+
+    #: The seconds that were left when the key was read, or ``None`` if it does not expire.
+    expires_in: float | None = None
+
+    #: When the key expires, in seconds since 1970 by the cluster's clocks, or ``None`` if it does not.
+    expires_at: float | None = None
 
     def __new__(cls, data: bytes | str, version: int = 0, stale_at: int | None = None) -> Value:
         value = super().__new__(cls, data.encode("utf-8") if isinstance(data, str) else data)
@@ -117,9 +133,16 @@ class Put:
     if_version: int | None = None
     #: Apply the operation only if the key has this value.
     if_value: Bytes | None = None
+    #: The key expires after this long; see :meth:`kritaclient.KritaClient.put`.
+    ttl: Duration | None = field(default=None, kw_only=True)
+    #: The key keeps its deadline.
+    keep_ttl: bool = field(default=False, kw_only=True)
+    #: The key expires at this time.
+    expires_at: Timestamp | None = field(default=None, kw_only=True)
 
     def _native(self) -> tuple[Any, ...]:
-        return ("put", self.key, self.value, self.if_version, self.if_value)
+        expiry = (self.ttl, self.keep_ttl, self.expires_at)
+        return ("put", self.key, (self.value, (self.if_version, self.if_value), expiry))
 
 
 @dataclass(frozen=True)
@@ -133,7 +156,7 @@ class Delete:
     if_value: Bytes | None = None
 
     def _native(self) -> tuple[Any, ...]:
-        return ("delete", self.key, None, self.if_version, self.if_value)
+        return ("delete", self.key, (self.if_version, self.if_value))
 
 
 @dataclass(frozen=True)
@@ -143,7 +166,7 @@ class Get:
     key: Bytes
 
     def _native(self) -> tuple[Any, ...]:
-        return ("get", self.key, None, None, None)
+        return ("get", self.key, None)
 
 
 @dataclass(frozen=True)
@@ -158,12 +181,43 @@ class Add:
     at_most: int | None = None
     #: Whether to return the sum. Without the sum and without bounds, an add needs only write permission.
     return_value: bool = True
+    #: The key's TTL if this add creates it.
+    ttl: Duration | None = field(default=None, kw_only=True)
 
     def _native(self) -> tuple[Any, ...]:
-        return ("add", self.key, self.delta, self.at_least, self.at_most, self.return_value)
+        return ("add", self.key, (self.delta, self.at_least, self.at_most, self.ttl, self.return_value))
 
 
-Operation = Union[Put, Delete, Get, Add]
+@dataclass(frozen=True)
+class Touch:
+    """A batch operation that sets a key's TTL; see :meth:`kritaclient.KritaClient.touch`."""
+
+    key: Bytes
+    ttl: Duration
+    #: Apply the operation only if the key has this version.
+    if_version: int | None = None
+    #: Apply the operation only if the key has this value.
+    if_value: Bytes | None = None
+
+    def _native(self) -> tuple[Any, ...]:
+        return ("touch", self.key, (self.ttl, (self.if_version, self.if_value)))
+
+
+@dataclass(frozen=True)
+class Persist:
+    """A batch operation that removes a key's deadline; see :meth:`kritaclient.KritaClient.persist`."""
+
+    key: Bytes
+    #: Apply the operation only if the key has this version.
+    if_version: int | None = None
+    #: Apply the operation only if the key has this value.
+    if_value: Bytes | None = None
+
+    def _native(self) -> tuple[Any, ...]:
+        return ("persist", self.key, (self.if_version, self.if_value))
+
+
+Operation = Union[Put, Delete, Get, Add, Touch, Persist]
 
 
 @dataclass(frozen=True)
@@ -174,9 +228,9 @@ class Result:
     operation: Operation
     #: The value that a get returned, or the sum of an add as text. ``None`` for a missing key and for other writes.
     value: Value | None = None
-    #: The key's new version after a put or an add, or its current version for a get.
+    #: The key's new version after a put, an add or a touch, or its current version for a get.
     version: int | None = None
-    #: For a get or a delete, whether the key existed.
+    #: For a get, a delete, a touch or a persist, whether the key existed.
     existed: bool | None = None
     #: The error, if the operation failed or its outcome is unknown.
     error: KritaError | None = None
@@ -222,7 +276,7 @@ class MemberHealth:
 
 @dataclass(frozen=True)
 class Lock:
-    """The locks of one transaction on one shard."""
+    """The locks of one transaction on one shard. For a lock that a program holds, see ``DistributedLock``."""
 
     #: The shard.
     shard: int

@@ -30,6 +30,8 @@ the deadline whether the write was applied. The client retries internally, and r
      |    +-- ConditionFailed
      |    |    +-- WriteConditionFailed
      |    +-- SnapshotEnded
+     |    +-- LockLost
+     |    +-- LockTimeout
      +-- OutcomeUnknown
      +-- ManyFailed
 """
@@ -327,6 +329,26 @@ class SnapshotEnded(NotApplied):
     advice = "open a new snapshot and read again"
     retryable = False
     exit_code = 1
+
+
+class LockLost(NotApplied):
+    """The lock that fences a transaction was lost or released. Stop the work, or acquire the lock again."""
+
+    name = "LOCK_LOST"
+    advice = "stop the work, or acquire the lock again"
+
+    def __init__(self, message: str = "", key: bytes = b"") -> None:
+        super().__init__(message)
+        #: The lock's key.
+        self.key = cast("Data", key)
+
+
+class LockTimeout(NotApplied):
+    """Another client held the lock for the whole timeout."""
+
+    name = "LOCK_TIMEOUT"
+    advice = "try again later, or wait longer"
+    retryable = True
 
 
 class ManyFailed(KritaError):

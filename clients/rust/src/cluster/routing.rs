@@ -12,11 +12,13 @@ use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 
 use super::Cluster;
+use crate::core::call::Attempt;
+use crate::core::message::{Request, Response};
 use crate::core::topology::Target;
 use crate::error::{Error, Result};
 use crate::reachability::Plan;
 use crate::staggered::first_success;
-use crate::transport::Link;
+use crate::transport::{Link, Patience};
 
 /// How long the advertised address may take to connect before a seed is used. The connection attempt continues in the
 /// background, and later requests use it if it succeeds.
@@ -152,6 +154,26 @@ impl Cluster {
         }
     }
 
+    /// Sends a long poll once, to the target of a route.
+    pub(super) async fn long_poll(
+        &self,
+        target: &Target,
+        recipient: &Recipient,
+        request: Request,
+        patience: Patience,
+    ) -> Result<Response, Attempt> {
+        let connecting = self.pool.poll_link(&target.address, target.core);
+        let (link, slot) = match tokio::time::timeout_at(patience.until(), connecting).await {
+            Ok(connected) => connected.map_err(Attempt::NotSent)?,
+            Err(_) => return Err(connection_timed_out(target)),
+        };
+        if !recipient.accepts(&link, target) {
+            link.leave_if_early();
+            return Err(Attempt::NotSent(mismatch(target, recipient)));
+        }
+        link.long_poll(request, slot, patience).await
+    }
+
     fn direct(&self, target: &Target, recipient: &Recipient, link: Arc<Link>) -> Route {
         match recipient {
             Recipient::Address => {}
@@ -229,6 +251,11 @@ impl Cluster {
             topology.failed(target.node_number, now);
         }
     }
+}
+
+pub(super) fn connection_timed_out(target: &Target) -> Attempt {
+    let message = format!("cannot reach {}: the connection timed out", target.address);
+    Attempt::NotSent(Error::new(ErrorCode::Unavailable, message))
 }
 
 fn through_seed(address: String, link: Arc<Link>) -> Route {

@@ -10,6 +10,7 @@ use krita_proto::v1::operation::Operation as Wire;
 
 use crate::core::message::{check_key, check_value, condition_to_wire};
 use crate::error::{Error, Result};
+use crate::expiry::{ExpiringPut, Record, Touch, ttl_ms};
 use crate::types::{Add, Added, BatchOperation, BatchOutcome, Entry, Operation, OperationOutcome, Written};
 
 /// Bytes that one operation takes beside its key and value, at most.
@@ -108,7 +109,7 @@ fn atomic_group(shard: u32, part: &Part<&impl Plannable>) -> Result<Group> {
 }
 
 /// Groups operations into chunks that succeed or fail independently. Keys must be unique.
-pub fn plan_pieces(operations: &[Operation], shard_count: u32) -> Plan {
+pub fn plan_pieces<O: Plannable>(operations: &[O], shard_count: u32) -> Plan {
     let mut plan = Plan::default();
     for (shard, part) in split_by_shard(operations, shard_count, |operation| operation.key()) {
         let mut group = Group::piece(shard);
@@ -205,9 +206,9 @@ impl Group {
 fn expected_value(operation: &Wire) -> Option<&Bytes> {
     let condition = match operation {
         Wire::Put(put) => &put.condition,
-        Wire::Delete(delete) => &delete.condition,
         Wire::PutExpiring(put) => &put.condition,
         Wire::Touch(touch) => &touch.condition,
+        Wire::Delete(delete) => &delete.condition,
         Wire::Get(_) | Wire::Add(_) | Wire::Renew(_) | Wire::Check(_) | Wire::CheckRange(_) => return None,
     };
     match condition.as_ref()?.condition.as_ref()? {
@@ -268,37 +269,76 @@ impl Plannable for BatchOperation {
     }
 
     fn to_wire(&self) -> Result<Wire> {
-        match self {
-            Self::Basic(operation) => operation.to_wire(),
+        check_key(self.key())?;
+        Ok(match self.clone() {
+            Self::Basic(operation) => return operation.to_wire(),
+            Self::GetRecord(key) => return Operation::Get { key }.to_wire(),
             Self::Add(add) => {
-                check_key(&add.key)?;
                 add.check()?;
-                let Add { key, delta, at_least, at_most, return_value } = add.clone();
-                Ok(Wire::Add(v1::OperationAdd { key, delta, at_least, at_most, return_value, ttl_ms: None }))
+                let Add { key, delta, at_least, at_most, return_value, ttl } = add;
+                let ttl_ms = ttl.map(ttl_ms).transpose()?;
+                Wire::Add(v1::OperationAdd { key, delta, at_least, at_most, return_value, ttl_ms })
             }
-        }
+            Self::Put(ExpiringPut { key, value, expiry, condition }) => {
+                check_value(&value)?;
+                let condition = condition_to_wire(&condition)?;
+                match expiry.to_wire()? {
+                    None => Wire::Put(v1::OperationPut { key, value, condition }),
+                    expiry => Wire::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
+                }
+            }
+            Self::Touch(Touch { key, ttl, condition }) => Wire::Touch(v1::OperationTouch {
+                key,
+                ttl_ms: ttl.map(ttl_ms).transpose()?,
+                persist: ttl.is_none(),
+                condition: condition_to_wire(&condition)?,
+            }),
+        })
     }
 }
 
 /// Converts the server's result for one operation of any kind.
-pub fn batch_outcome(operation: &v1::Operation, result: v1::OperationResult) -> BatchOutcome {
-    if let Some(Wire::Add(_)) = operation.operation {
-        let value = krita_proto::counter::parse(&result.value);
-        return BatchOutcome::Added(Added { value, version: result.version });
+pub fn batch_outcome(operation: &BatchOperation, result: v1::OperationResult) -> BatchOutcome {
+    match operation {
+        BatchOperation::Basic(operation) => BatchOutcome::Basic(basic_outcome(operation, result)),
+        BatchOperation::Put(_) => {
+            BatchOutcome::Basic(OperationOutcome::Put(Written { version: result.version }))
+        }
+        BatchOperation::Add(_) => BatchOutcome::Added(added(&result)),
+        BatchOperation::Touch(_) => BatchOutcome::Touched(touched(&result)),
+        BatchOperation::GetRecord(_) => BatchOutcome::Record(Record::of_result(result)),
     }
-    BatchOutcome::Basic(outcome(operation, result))
 }
 
-/// Converts the server's result for one operation.
+/// Converts the server's result for a put, a delete or a get.
+pub fn basic_outcome(operation: &Operation, result: v1::OperationResult) -> OperationOutcome {
+    match operation {
+        Operation::Put { .. } => OperationOutcome::Put(Written { version: result.version }),
+        Operation::Delete { .. } => OperationOutcome::Deleted { existed: result.existed },
+        Operation::Get { .. } => OperationOutcome::Got(Record::of_result(result).map(Entry::from)),
+    }
+}
+
+/// Converts the server's result for an add.
+pub fn added(result: &v1::OperationResult) -> Added {
+    Added { value: krita_proto::counter::parse(&result.value), version: result.version }
+}
+
+/// Converts the server's result for a touch.
+pub fn touched(result: &v1::OperationResult) -> Option<Written> {
+    result.existed.then_some(Written { version: result.version })
+}
+
+/// Like [`basic_outcome`], given the operation's protocol message.
 pub fn outcome(operation: &v1::Operation, result: v1::OperationResult) -> OperationOutcome {
     match &operation.operation {
         Some(Wire::Put(_) | Wire::PutExpiring(_) | Wire::Add(_) | Wire::Touch(_) | Wire::Renew(_)) => {
             OperationOutcome::Put(Written { version: result.version })
         }
         Some(Wire::Delete(_)) => OperationOutcome::Deleted { existed: result.existed },
-        Some(Wire::Get(_) | Wire::Check(_) | Wire::CheckRange(_)) | None => OperationOutcome::Got(
-            result.existed.then(|| Entry { value: detached(result.value), version: result.version }),
-        ),
+        Some(Wire::Get(_) | Wire::Check(_) | Wire::CheckRange(_)) | None => {
+            OperationOutcome::Got(Record::of_result(result).map(Entry::from))
+        }
     }
 }
 

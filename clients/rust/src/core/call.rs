@@ -102,6 +102,8 @@ pub struct Call {
     policy: RetryPolicy,
     began: Moment,
     deadline: Moment,
+    /// The end of a long poll's wait; `began` for any other call.
+    wait_until: Moment,
     attempts: u32,
     pauses: u32,
     redirects: u32,
@@ -123,6 +125,7 @@ impl Call {
             policy,
             began: now,
             deadline: now.after(timeout_ms),
+            wait_until: now,
             attempts: 0,
             pauses: 0,
             redirects: 0,
@@ -142,6 +145,19 @@ impl Call {
         self
     }
 
+    /// The same call for a long poll, which the node may hold for `wait_ms` from now. The timeout applies on top of the
+    /// wait, both to the call and to each attempt. An attempt waits only for [`Call::wait_ms`].
+    #[must_use]
+    pub fn with_wait(mut self, wait_ms: u32, now: Moment) -> Self {
+        (self.wait_until, self.deadline) = (now.after(wait_ms.into()), self.deadline.after(wait_ms.into()));
+        self
+    }
+
+    /// Returns how much of a long poll's wait is left, in milliseconds.
+    pub fn wait_ms(&self, now: Moment) -> u32 {
+        u32::try_from(self.wait_until.since(now)).unwrap_or(u32::MAX)
+    }
+
     /// The same call for a transaction that reads and writes a key, and so might avoid lock waits by using `add`.
     #[must_use]
     pub(crate) fn with_add_advice(mut self) -> Self {
@@ -156,7 +172,7 @@ impl Call {
 
     /// Like [`Call::attempt_ms`], with extra time to replicate and store a request of `request_bytes`.
     pub fn attempt_ms_of(&self, request_bytes: usize, now: Moment) -> Option<u64> {
-        let rest = self.deadline.since(now);
+        let rest = self.deadline.since(now.max(self.wait_until));
         let storing_ms = request_bytes as u64 / STORED_BYTES_PER_MS;
         let least_ms = milliseconds(self.policy.attempt_timeout).max(1);
         // What is more than storing takes leaves time for another attempt: the node may be gone.
@@ -199,6 +215,7 @@ impl Call {
                     | Error::UnknownOutcome(_)
                     | Error::SnapshotEnded(_)
                     | Error::AddFailed { .. }
+                    | Error::LockLost { .. }
                     | Error::Failed(_) => true,
                 };
                 self.last = Some(error.clone());
@@ -509,6 +526,15 @@ mod tests {
         assert_eq!(times, [Some(2_000), Some(2_000), Some(2_256), Some(5_000)]);
         assert_eq!(call.attempt_ms_of(8 << 20, Moment(0)), Some(2_560), "storing it takes 2 s");
         assert_eq!(call.attempt_ms_of(16 << 20, Moment(5_000)), None);
+    }
+
+    #[test]
+    fn long_poll_has_its_timeout_on_top_of_the_remaining_wait() {
+        let call = Call::new(CallKind::Read, RetryPolicy::default(), Moment(0), 500);
+        let call = call.with_wait(30_000, Moment(0));
+        let times =
+            [0, 20_000, 30_400, 30_500].map(|now| (call.wait_ms(Moment(now)), call.attempt_ms(Moment(now))));
+        assert_eq!(times, [(30_000, Some(500)), (10_000, Some(500)), (0, Some(100)), (0, None)]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{self, Flags, Frame, FrameError, FrameKind};
-use krita_proto::routing::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use krita_proto::routing::{KEY_BYTES_MAX, VALUE_BYTES_MAX, WAIT_MS_MAX};
 use krita_proto::v1;
 
 use crate::error::{Detail, Error, Result};
@@ -46,6 +46,12 @@ pub enum Request {
     NodeOrder(v1::NodeOrder),
     /// Lists the oldest locks of all shards.
     ListLocks(v1::ListLocks),
+    /// Acquires a lease, waiting for its turn.
+    Acquire(v1::Acquire),
+    /// Reads one key once its version has changed.
+    Wait(v1::Wait),
+    /// Reads the next changes to a range of keys.
+    Watch(v1::Watch),
 }
 
 impl Request {
@@ -69,6 +75,9 @@ impl Request {
             Self::ShardOrder(_) => FrameKind::ShardOrder,
             Self::NodeOrder(_) => FrameKind::NodeOrder,
             Self::ListLocks(_) => FrameKind::ListLocks,
+            Self::Acquire(_) => FrameKind::Acquire,
+            Self::Wait(_) => FrameKind::Wait,
+            Self::Watch(_) => FrameKind::Watch,
         }
     }
 
@@ -92,6 +101,9 @@ impl Request {
             Self::ShardOrder(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::NodeOrder(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::ListLocks(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::Acquire(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::Wait(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::Watch(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
         }
     }
 
@@ -118,6 +130,9 @@ impl Request {
             Self::ShardOrder(message) => of(message),
             Self::NodeOrder(message) => of(message),
             Self::ListLocks(message) => of(message),
+            Self::Acquire(message) => of(message),
+            Self::Wait(message) => of(message),
+            Self::Watch(message) => of(message),
         }
     }
 
@@ -128,7 +143,10 @@ impl Request {
             Self::Delete(message) => message.request_id = Some(id),
             Self::Batch(message) => message.request_id = Some(id),
             Self::Transact(message) => message.request_id = Some(id),
+            Self::Acquire(message) => message.request_id = Some(id),
             Self::Get(_)
+            | Self::Wait(_)
+            | Self::Watch(_)
             | Self::Settle(_)
             | Self::Moment(_)
             | Self::Scan(_)
@@ -163,6 +181,9 @@ impl Request {
             | Self::ClusterChange(_)
             | Self::ShardOrder(_)
             | Self::ListLocks(_)
+            | Self::Acquire(_)
+            | Self::Wait(_)
+            | Self::Watch(_)
             | Self::NodeOrder(_) => return false,
         };
         *trace = true;
@@ -188,9 +209,34 @@ impl Request {
             | Self::ClusterChange(_)
             | Self::ShardOrder(_)
             | Self::ListLocks(_)
+            | Self::Acquire(_)
+            | Self::Wait(_)
+            | Self::Watch(_)
             | Self::NodeOrder(_) => return false,
         };
         consistency == v1::Consistency::Any as i32
+    }
+
+    /// How long the node may hold the request before it responds, in milliseconds. Unless this is 0, the request is a
+    /// long poll: see [`Call::with_wait`](crate::core::call::Call::with_wait).
+    pub fn wait_ms(&self) -> u32 {
+        if let Self::Acquire(v1::Acquire { wait_ms, .. })
+        | Self::Wait(v1::Wait { wait_ms, .. })
+        | Self::Watch(v1::Watch { wait_ms, .. }) = self
+        {
+            return WAIT_MS_MAX.min(*wait_ms);
+        }
+        0
+    }
+
+    /// Sets how long a long poll waits, in milliseconds. Has no effect on other requests.
+    pub fn set_wait_ms(&mut self, milliseconds: u32) {
+        if let Self::Acquire(v1::Acquire { wait_ms, .. })
+        | Self::Wait(v1::Wait { wait_ms, .. })
+        | Self::Watch(v1::Watch { wait_ms, .. }) = self
+        {
+            *wait_ms = milliseconds;
+        }
     }
 
     /// Sets the server-side timeout in milliseconds. Has no effect on status requests.
@@ -209,6 +255,9 @@ impl Request {
             Self::ClusterChange(message) => message.timeout_ms = milliseconds,
             Self::ShardOrder(message) => message.timeout_ms = milliseconds,
             Self::ListLocks(message) => message.timeout_ms = milliseconds,
+            Self::Acquire(message) => message.timeout_ms = milliseconds,
+            Self::Wait(message) => message.timeout_ms = milliseconds,
+            Self::Watch(message) => message.timeout_ms = milliseconds,
             Self::ClusterStatus(_) | Self::NodeStatus(_) | Self::Scrub(_) | Self::NodeOrder(_) => {}
         }
     }
@@ -219,7 +268,7 @@ impl Request {
 pub enum Response {
     /// The response to a put or a delete.
     Write(v1::WriteReply),
-    /// The response to a get.
+    /// The response to a get or a wait.
     Get(v1::GetReply),
     /// The response to a batch.
     Batch(v1::BatchReply),
@@ -249,6 +298,10 @@ pub enum Response {
     NodeOrder(v1::NodeOrderReply),
     /// The response to a lock listing.
     ListLocks(v1::ListLocksReply),
+    /// The response to an acquire.
+    Acquire(v1::AcquireReply),
+    /// The response to a watch.
+    Watch(v1::WatchReply),
 }
 
 impl Response {
@@ -271,6 +324,8 @@ impl Response {
             FrameKind::ShardView => frame.decode().map(Self::ShardView),
             FrameKind::NodeOrderReply => frame.decode().map(Self::NodeOrder),
             FrameKind::ListLocksReply => frame.decode().map(Self::ListLocks),
+            FrameKind::AcquireReply => frame.decode().map(Self::Acquire),
+            FrameKind::WatchReply => frame.decode().map(Self::Watch),
             other => unreachable!("no request of a client is answered by a {other} frame"),
         }
     }
@@ -293,8 +348,16 @@ impl Response {
             | Self::ClusterChange(_)
             | Self::ShardView(_)
             | Self::ListLocks(_)
+            | Self::Acquire(_)
+            | Self::Watch(_)
             | Self::NodeOrder(_) => &[],
         }
+    }
+
+    /// Whether the write with this response reached the log, and so registered its session. An acquire does only if it
+    /// is granted.
+    pub fn registers_session(&self) -> bool {
+        !matches!(self, Self::Acquire(v1::AcquireReply { acquired: false, .. }))
     }
 
     /// The shard's leader, if the response identifies it. A read that any replica may serve does not.
@@ -308,6 +371,7 @@ impl Response {
             Self::Moment(reply) => reply.served_by.as_ref(),
             Self::Scan(reply) => reply.served_by.as_ref().filter(|_| !reply.stale && !reply.held),
             Self::ShardView(reply) => reply.served_by.as_ref(),
+            Self::Acquire(reply) => reply.served_by.as_ref(),
             // Where the cluster's own state is kept is nobody's business but the nodes'.
             Self::ClusterStatus(_)
             | Self::NodeStatus(_)
@@ -316,6 +380,7 @@ impl Response {
             | Self::ClusterRead(_)
             | Self::ClusterChange(_)
             | Self::ListLocks(_)
+            | Self::Watch(_)
             | Self::NodeOrder(_) => None,
         }
     }

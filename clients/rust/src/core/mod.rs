@@ -11,6 +11,7 @@
 //! | [`batch`] | the grouping of operations by shard |
 //! | [`merge`] | the ordered merge of a scan across shards |
 //! | [`transaction`] | a transaction's reads, writes, locks and retries |
+//! | [`lock`] | the acquisition, renewal and validity of a distributed lock |
 //!
 //! Nothing here uses a clock, a socket or a random source. Time and randomness are arguments, so every decision can be
 //! tested and replayed.
@@ -18,6 +19,7 @@
 pub mod batch;
 pub mod call;
 pub mod connection;
+pub mod lock;
 pub mod merge;
 pub mod message;
 pub mod retry;

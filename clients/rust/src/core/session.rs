@@ -5,6 +5,9 @@
 //! every sequence number from the lowest unacknowledged one. The first write registers the session, but only until a
 //! log time that is fixed when the session is opened. So a retry that arrives after the shard has expired the session
 //! cannot register it again and apply twice.
+//!
+//! A write that is a long poll stays unacknowledged for its whole wait, which would fill the window of the writes after
+//! it. Such writes get further sessions of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +32,9 @@ const HELD_UP_AFTER_MS: u64 = 1_000;
 
 /// A session this close to the end of its registration is not begun with: its writes would arrive too late.
 const REGISTRATION_MARGIN_MS: u64 = 10_000;
+
+/// The most sessions per shard for long polls.
+const POLL_SESSIONS_MAX: u8 = 64;
 
 /// An estimate of the cluster's log time: the last reported value plus the local time elapsed since.
 #[derive(Clone, Copy, Debug, Default)]
@@ -57,6 +63,8 @@ impl LogClock {
 pub struct Ticket {
     /// The shard.
     pub shard: u32,
+    /// 0 for ordinary writes, and from 1 for long polls.
+    lane: u8,
     session: u64,
     sequence: u64,
     /// As of its beginning; a lower bound for ever.
@@ -96,7 +104,8 @@ pub struct Sessions {
     clock: LogClock,
     /// Of shards that have refused a session: their own log time, which may be far from the latest one heard.
     shard_clocks: BTreeMap<u32, LogClock>,
-    by_shard: BTreeMap<u32, Session>,
+    /// By shard and lane.
+    by_shard: BTreeMap<(u32, u8), Session>,
 }
 
 impl Sessions {
@@ -108,9 +117,18 @@ impl Sessions {
     /// Allocates a sequence number for a write to `shard`. Returns `None` if the window is full; try again after a
     /// write has ended. `random` must be 64 unpredictable bits, and becomes the id if a session is opened.
     pub fn begin(&mut self, shard: u32, now: Moment, random: u64) -> Option<Ticket> {
+        self.begin_in(shard, 0, now, random)
+    }
+
+    /// Like [`Sessions::begin`], for a write that is a long poll.
+    pub fn begin_long_poll(&mut self, shard: u32, now: Moment, random: u64) -> Option<Ticket> {
+        (1..=POLL_SESSIONS_MAX).find_map(|lane| self.begin_in(shard, lane, now, random))
+    }
+
+    fn begin_in(&mut self, shard: u32, lane: u8, now: Moment, random: u64) -> Option<Ticket> {
         let clock = self.shard_clocks.get(&shard).unwrap_or(&self.clock);
         let log_time_ms = clock.estimate(now);
-        let is_usable = self.by_shard.get(&shard).is_some_and(|session| {
+        let is_usable = self.by_shard.get(&(shard, lane)).is_some_and(|session| {
             let is_fresh = log_time_ms + REGISTRATION_MARGIN_MS < session.register_until_ms;
             let is_known = is_fresh || (session.is_registered && log_time_ms < session.used_ms + IDLE_MS);
             is_known && !session.is_held_up(log_time_ms)
@@ -125,9 +143,9 @@ impl Sessions {
                 next_sequence: 1,
                 outstanding: BTreeSet::new(),
             };
-            self.by_shard.insert(shard, session);
+            self.by_shard.insert((shard, lane), session);
         }
-        let session = self.by_shard.get_mut(&shard)?;
+        let session = self.by_shard.get_mut(&(shard, lane))?;
         let lowest_unacknowledged = session.lowest_unacknowledged();
         if session.next_sequence - lowest_unacknowledged >= WINDOW {
             return None;
@@ -137,7 +155,7 @@ impl Sessions {
         session.used_ms = log_time_ms;
         session.outstanding.insert(sequence);
         let register_until_ms = session.register_until_ms;
-        Some(Ticket { shard, session: session.id, sequence, lowest_unacknowledged, register_until_ms })
+        Some(Ticket { shard, lane, session: session.id, sequence, lowest_unacknowledged, register_until_ms })
     }
 
     /// Returns the request id for an attempt. The session and sequence number are the same for every attempt; the other
@@ -169,7 +187,7 @@ impl Sessions {
     pub fn refused(&mut self, ticket: &Ticket, log_time_ms: u64, now: Moment) {
         self.shard_clocks.insert(ticket.shard, LogClock { heard_ms: log_time_ms, at: now });
         if self.current(ticket).is_some() {
-            self.by_shard.remove(&ticket.shard);
+            self.by_shard.remove(&(ticket.shard, ticket.lane));
         }
     }
 
@@ -177,7 +195,7 @@ impl Sessions {
     /// record.
     pub fn leave(&mut self, ticket: &Ticket) {
         if self.current(ticket).is_some() {
-            self.by_shard.remove(&ticket.shard);
+            self.by_shard.remove(&(ticket.shard, ticket.lane));
         }
     }
 
@@ -189,11 +207,11 @@ impl Sessions {
     }
 
     fn current(&self, ticket: &Ticket) -> Option<&Session> {
-        self.by_shard.get(&ticket.shard).filter(|session| session.id == ticket.session)
+        self.by_shard.get(&(ticket.shard, ticket.lane)).filter(|session| session.id == ticket.session)
     }
 
     fn current_mut(&mut self, ticket: &Ticket) -> Option<&mut Session> {
-        self.by_shard.get_mut(&ticket.shard).filter(|session| session.id == ticket.session)
+        self.by_shard.get_mut(&(ticket.shard, ticket.lane)).filter(|session| session.id == ticket.session)
     }
 }
 
@@ -278,6 +296,16 @@ mod tests {
         let next = sessions.begin(1, now, 79).unwrap();
         let id = sessions.request_id(&next);
         assert_eq!((id.session, id.sequence, id.lowest_unacknowledged), (78, WINDOW + 1, 2));
+    }
+
+    #[test]
+    fn long_polls_do_not_fill_the_window_of_other_writes() {
+        let mut sessions = sessions();
+        let polls: Vec<_> =
+            (0..3 * WINDOW).map(|n| sessions.begin_long_poll(1, Moment(0), 100 + n).unwrap()).collect();
+        assert_eq!(polls.iter().map(|poll| poll.session).collect::<BTreeSet<_>>().len(), 3);
+        let write = sessions.begin(1, Moment(0), 77).unwrap();
+        assert_eq!((write.session, write.sequence), (77, 1));
     }
 
     #[test]

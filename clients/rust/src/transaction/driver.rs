@@ -13,10 +13,12 @@ use crate::core::transaction::{
     Attempt, Context, Exchange, FunctionOutcome, Intent, KeyRange, LockPlan, RangeRead, Source, Step,
     Transaction,
 };
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::expiry::{Expiry, Record};
+use crate::lock::Fence;
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
-use crate::types::{Add, Condition, Entry, ScanItem, ScanOptions};
+use crate::types::{Add, Condition, ReadOptions, ScanOptions};
 
 /// A read is canceled this long after the deadline, so that its own, more specific error normally arrives first.
 const DEADLINE_GRACE: Duration = Duration::from_millis(50);
@@ -44,29 +46,46 @@ struct Shared {
     locking: tokio::sync::Mutex<()>,
     /// The runtime that sent the requests. It also sends the releases, even if another thread drops the transaction.
     runtime: OnceLock<Handle>,
+    fence: Option<Fence>,
 }
 
 impl TransactionAttempt {
     /// Starts a transaction with the client's timeout, and returns its first attempt. Does no I/O.
     pub fn begin(client: &Client) -> Self {
-        let transaction = Transaction::new(client.cluster().now(), client.timeout_ms());
+        Self::first(client, None)
+    }
+
+    /// Like [`TransactionAttempt::begin`], for [`Client::transact_fenced`].
+    ///
+    /// # Errors
+    /// [`Error::LockLost`] if the lock is already known to be lost.
+    pub fn begin_fenced(client: &Client, fence: &Fence) -> Result<Self> {
+        fence.remaining().map(|_| Self::first(client, Some(fence.clone())))
+    }
+
+    fn first(client: &Client, fence: Option<Fence>) -> Self {
+        let mut transaction = Transaction::new(client.cluster().now(), client.timeout_ms());
+        if let Some(fence) = &fence {
+            transaction = transaction.fenced(fence.key(), fence.number());
+        }
         let shared = Shared {
             client: client.clone(),
             transaction: Mutex::new(transaction),
             locking: tokio::sync::Mutex::default(),
             runtime: OnceLock::new(),
+            fence,
         };
         Self { shared: Arc::new(shared), number: 0, snapshot: None }
     }
 
     /// Reads keys, including the attempt's own writes, which have version 0. Returns one result per key, in order.
-    pub async fn get_many(&self, keys: Vec<Bytes>, intent: Intent) -> Result<Vec<Option<Entry>>> {
+    pub async fn get_many(&self, keys: Vec<Bytes>, intent: Intent) -> Result<Vec<Option<Record>>> {
         self.before_deadline(self.fetch(&keys, intent)).await?;
         self.with_attempt(|attempt| keys.iter().map(|key| attempt.get(key)).collect())?
     }
 
     /// See [`crate::Transaction::scan`]. The attempt's own writes have version 0.
-    pub async fn scan(&self, options: ScanOptions) -> Result<Vec<ScanItem>> {
+    pub async fn scan(&self, options: ScanOptions) -> Result<Vec<(Bytes, Record)>> {
         let read = self.with_attempt(|attempt| attempt.begin_scan(options))?;
         let (read, source) = self.before_deadline(self.fetch_range(read)).await?;
         self.with_attempt(|attempt| attempt.end_scan(read, source))?
@@ -78,6 +97,19 @@ impl TransactionAttempt {
     /// Like the other writes, if the attempt has finished.
     pub fn put(&self, key: Bytes, value: Bytes, condition: Condition) {
         self.write(|attempt| attempt.put(key, value, condition));
+    }
+
+    /// See [`crate::Transaction::put_expiring_if`].
+    pub fn put_expiring(&self, key: Bytes, value: Bytes, expiry: Expiry, condition: Condition) {
+        self.write(|attempt| attempt.put_expiring(key, value, expiry, condition));
+    }
+
+    /// See [`crate::Transaction::touch`]. Without a TTL, it removes the deadline.
+    pub async fn touch(&self, key: Bytes, ttl: Option<Duration>) -> Result<bool> {
+        let expiry = ttl.map_or(Expiry::Never, Expiry::After);
+        expiry.check()?;
+        self.before_deadline(self.fetch(std::slice::from_ref(&key), Intent::Read)).await?;
+        self.with_attempt(|attempt| attempt.touch(key, expiry))?
     }
 
     /// See [`crate::Transaction::delete_if`].
@@ -105,7 +137,12 @@ impl TransactionAttempt {
         loop {
             step = match step {
                 Step::Run(number) => return Ok(Some(Self { shared, number, snapshot })),
-                Step::Done(result) => return result.map(|()| None),
+                Step::Done(result) => {
+                    if let (Err(error @ Error::LockLost { .. }), Some(fence)) = (&result, &shared.fence) {
+                        fence.end(error.clone());
+                    }
+                    return result.map(|()| None);
+                }
                 Step::Sleep(milliseconds) => {
                     tokio::time::sleep(Duration::from_millis(milliseconds)).await;
                     shared.decide(|transaction, context| transaction.slept(context))
@@ -141,16 +178,19 @@ impl TransactionAttempt {
         self.with_attempt(|attempt| attempt.fetched(missing, entries, source))
     }
 
-    async fn read_keys(&self, keys: &[Bytes]) -> Result<(Vec<Option<Entry>>, Source)> {
+    async fn read_keys(&self, keys: &[Bytes]) -> Result<(Vec<Option<Record>>, Source)> {
         if let Some(snapshot) = self.snapshot_of(keys.iter().map(KeyRange::of_key))?
-            && let Ok(entries) = snapshot.get_many(keys.to_vec()).await.into_iter().collect()
+            && let Ok(entries) = snapshot.get_records(keys.to_vec()).await.into_iter().collect()
         {
             return Ok((entries, Source::Atomic));
         }
         let client = self.shared.client_until_deadline()?;
         let entries = match keys {
-            [key] => vec![client.get(key.clone()).await?],
-            _ => client.get_many(keys.to_vec()).await.into_iter().collect::<Result<_>>()?,
+            [key] => vec![client.get_record(key.clone()).await?],
+            _ => {
+                let reads = client.read_records_with(keys.to_vec(), ReadOptions::default()).await;
+                reads.into_iter().map(|read| Ok(read?.record)).collect::<Result<_>>()?
+            }
         };
         Ok((entries, Source::Separate))
     }
@@ -253,8 +293,9 @@ impl Drop for Shared {
 }
 
 async fn fill(mut read: RangeRead, mut scan: Scan) -> Result<RangeRead> {
-    while let Some(item) = scan.next().await {
-        read.push(item?)?;
+    while let Some(item) = scan.next_record().await {
+        let (key, record) = item?;
+        read.push(key, record)?;
     }
     Ok(read)
 }

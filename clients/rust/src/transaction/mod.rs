@@ -2,6 +2,8 @@
 
 mod driver;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 pub use self::driver::TransactionAttempt;
@@ -9,6 +11,8 @@ use crate::client::Client;
 use crate::core::message::check_key;
 use crate::core::transaction::{Commit, Exchange, FunctionOutcome, Intent, entries_of};
 use crate::error::Result;
+use crate::expiry::{Expiry, Record};
+use crate::lock::Fence;
 use crate::types::{Add, BatchOperation, Condition, Entry, Operation, ScanOptions, ScannedRange};
 
 /// One attempt of a transaction; see [`Client::transact`].
@@ -23,6 +27,11 @@ impl Transaction {
     /// Reads a key, including this transaction's own writes. Returns `None` if it does not exist.
     pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
         Ok(self.values(vec![key.into()], Intent::Read).await?.remove(0))
+    }
+
+    /// Like [`Transaction::get`], with the key's version and deadline. This transaction's own writes have neither yet.
+    pub async fn get_record(&mut self, key: impl Into<Bytes>) -> Result<Option<Record>> {
+        Ok(self.attempt.get_many(vec![key.into()], Intent::Read).await?.remove(0))
     }
 
     /// Like [`Transaction::get`] for many keys, in few round trips. Returns one result per key, in order.
@@ -47,7 +56,7 @@ impl Transaction {
     /// involves every shard in its commit.
     pub async fn scan(&mut self, options: ScanOptions) -> Result<Vec<(Bytes, Bytes)>> {
         let items = self.attempt.scan(options).await?;
-        Ok(items.into_iter().map(|item| (item.key, item.value)).collect())
+        Ok(items.into_iter().map(|(key, record)| (key, record.value)).collect())
     }
 
     /// Sets a key's value when the transaction commits.
@@ -59,6 +68,37 @@ impl Transaction {
     /// transaction fails with [`Error::WriteConditionFailed`](crate::Error::WriteConditionFailed) and is not retried.
     pub fn put_if(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, condition: Condition) {
         self.attempt.put(key.into(), value.into(), condition);
+    }
+
+    /// Like [`Transaction::put`], and sets the key's deadline. A TTL counts from the commit.
+    pub fn put_expiring(
+        &mut self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        expiry: impl Into<Expiry>,
+    ) {
+        self.put_expiring_if(key, value, expiry, Condition::None);
+    }
+
+    /// Like [`Transaction::put_expiring`], with a condition as for [`Transaction::put_if`].
+    pub fn put_expiring_if(
+        &mut self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        expiry: impl Into<Expiry>,
+        condition: Condition,
+    ) {
+        self.attempt.put_expiring(key.into(), value.into(), expiry.into(), condition);
+    }
+
+    /// Reads a key and writes its value back with a new TTL. Returns `false` if the key does not exist.
+    pub async fn touch(&mut self, key: impl Into<Bytes>, ttl: Duration) -> Result<bool> {
+        self.attempt.touch(key.into(), Some(ttl)).await
+    }
+
+    /// Like [`Transaction::touch`], but removes the key's deadline.
+    pub async fn persist(&mut self, key: impl Into<Bytes>) -> Result<bool> {
+        self.attempt.touch(key.into(), None).await
     }
 
     /// Deletes a key when the transaction commits.
@@ -90,6 +130,21 @@ impl Transaction {
 
     pub(crate) fn begin(client: &Client) -> Self {
         Self { attempt: TransactionAttempt::begin(client) }
+    }
+
+    pub(crate) fn begin_fenced(client: &Client, fence: &Fence) -> Result<Self> {
+        TransactionAttempt::begin_fenced(client, fence).map(|attempt| Self { attempt })
+    }
+
+    /// Runs `body` as this attempt, and as each further one.
+    async fn run<T>(mut self, mut body: impl AsyncFnMut(&mut Self) -> Result<T>) -> Result<T> {
+        loop {
+            let result = body(&mut self).await;
+            match self.finish(&result).await? {
+                Some(next) => self = next,
+                None => return result,
+            }
+        }
     }
 
     /// Ends this attempt with its function's `result`. Returns the next attempt, or `None` if the result stands.
@@ -129,20 +184,32 @@ impl Client {
     /// - [`Error::WriteConditionFailed`](crate::Error::WriteConditionFailed) if a write's condition did not hold.
     /// - [`Error::ConditionFailed`](crate::Error::ConditionFailed) if conflicts used up the time. It names the key.
     /// - [`Error::UnknownOutcome`](crate::Error::UnknownOutcome) if the transaction wrote and may have committed.
-    pub async fn transact<T>(&self, mut body: impl AsyncFnMut(&mut Transaction) -> Result<T>) -> Result<T> {
-        let mut transaction = Transaction::begin(self);
-        loop {
-            let result = body(&mut transaction).await;
-            match transaction.finish(&result).await? {
-                Some(next) => transaction = next,
-                None => return result,
-            }
-        }
+    pub async fn transact<T>(&self, body: impl AsyncFnMut(&mut Transaction) -> Result<T>) -> Result<T> {
+        Transaction::begin(self).run(body).await
+    }
+
+    /// Like [`Client::transact`], but succeeds only while a lock is held. The commit itself checks the lock, so no
+    /// clock or pause can let it through after another client has acquired the lock.
+    ///
+    /// # Errors
+    /// Those of [`Client::transact`], and [`Error::LockLost`](crate::Error::LockLost), which is not retried.
+    pub async fn transact_fenced<T>(
+        &self,
+        fence: &Fence,
+        body: impl AsyncFnMut(&mut Transaction) -> Result<T>,
+    ) -> Result<T> {
+        Transaction::begin_fenced(self, fence)?.run(body).await
     }
 
     /// Reads keys atomically across shards. Returns one result per key, in order. Keys must be unique. It costs more
     /// than [`Client::get_many`], which may read different keys at different times.
     pub async fn get_together(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>> {
+        let records = self.get_records_together(keys).await?;
+        Ok(records.into_iter().map(|record| record.map(Entry::from)).collect())
+    }
+
+    /// Like [`Client::get_together`], and also returns the deadlines.
+    pub async fn get_records_together(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Record>>> {
         keys.iter().try_for_each(|key| check_key(key))?;
         let Some(exchange) = Exchange::atomic_read(&keys) else { return Ok(Vec::new()) };
         entries_of(self.cluster().exchange(exchange, self.timeout()).await?, keys.len())
@@ -173,7 +240,7 @@ impl Client {
         self.commit_batch(checks, ranges, operations.into_iter().map(Into::into).collect()).await
     }
 
-    /// Like [`Client::commit_scanned`], and also accepts adds. It does not return their sums.
+    /// Like [`Client::commit_scanned`], and also accepts adds, expiring puts and touches. It returns no results.
     ///
     /// # Errors
     /// The same as for [`Client::commit_scanned`], and [`Error::AddFailed`](crate::Error::AddFailed).

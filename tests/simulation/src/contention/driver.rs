@@ -12,7 +12,7 @@ use kritaclient::core::transaction::{
     Attempt, Context, Exchange, FunctionOutcome, HotKeys, Intent, KeyRange, LockPlan, Source, Step,
     Transaction,
 };
-use kritaclient::{Entry, Error, ScanItem, ScanOptions};
+use kritaclient::{Error, Record, ScanOptions};
 
 use crate::client::Lane;
 
@@ -90,9 +90,9 @@ impl Driver<'_> {
             self.fetch_range(&range).await
         };
         let (items, source) = fetched.await.map_err(|error| self.read_failed(error))?;
-        items.into_iter().try_for_each(|item| read.push(item))?;
+        items.into_iter().try_for_each(|(key, record)| read.push(key, record))?;
         let items = self.attempt().end_scan(read, source)?;
-        Ok(items.into_iter().map(|item| (item.key, number_of(&item.value))).collect())
+        Ok(items.into_iter().map(|(key, record)| (key, number_of(&record.value))).collect())
     }
 
     /// The current attempt, for writes.
@@ -149,13 +149,13 @@ impl Driver<'_> {
         if !self.attempt().missing(&keys).is_empty() {
             let shard = shard_of(key, self.session.shard_count);
             let (mut items, source) = self.fetch_from(shard..=shard, &KeyRange::of_key(key)).await?;
-            let entry = items.pop().map(|item| Entry { value: item.value, version: item.version });
+            let entry = items.pop().map(|(_, record)| record);
             self.attempt().fetched(keys, vec![entry], source);
         }
         Ok(())
     }
 
-    async fn fetch_range(&mut self, range: &KeyRange) -> Result<(Vec<ScanItem>, Source), Error> {
+    async fn fetch_range(&mut self, range: &KeyRange) -> Result<(Vec<(Bytes, Record)>, Source), Error> {
         self.fetch_from(1..=self.session.shard_count, range).await
     }
 
@@ -164,7 +164,7 @@ impl Driver<'_> {
         &mut self,
         shards: std::ops::RangeInclusive<u32>,
         range: &KeyRange,
-    ) -> Result<(Vec<ScanItem>, Source), Error> {
+    ) -> Result<(Vec<(Bytes, Record)>, Source), Error> {
         if let Some(snapshot) = self.snapshot.clone()
             && let Ok(items) = self.scan_shards(shards.clone(), range, Some(&snapshot)).await
         {
@@ -178,8 +178,8 @@ impl Driver<'_> {
         shards: std::ops::RangeInclusive<u32>,
         range: &KeyRange,
         snapshot: Option<&v1::MomentReply>,
-    ) -> Result<Vec<ScanItem>, Error> {
-        let mut items: Vec<ScanItem> = Vec::new();
+    ) -> Result<Vec<(Bytes, Record)>, Error> {
+        let mut items: Vec<(Bytes, Record)> = Vec::new();
         for shard in shards {
             let mut scan =
                 v1::Scan { shard, start: range.start.clone(), end: range.end.clone(), ..v1::Scan::default() };
@@ -198,19 +198,13 @@ impl Driver<'_> {
                 );
                 let Response::Scan(page) = response.await? else { panic!("unexpected response to a scan") };
                 scan.start = page.items.last().map_or(scan.start, |last| KeyRange::of_key(&last.key).end);
-                items.extend(
-                    page.items.into_iter().map(|v1::ScanItem { key, value, version, .. }| ScanItem {
-                        key,
-                        value,
-                        version,
-                    }),
-                );
+                items.extend(page.items.into_iter().map(Record::of_item));
                 if !page.more {
                     break;
                 }
             }
         }
-        items.sort_by(|a, b| a.key.cmp(&b.key));
+        items.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(items)
     }
 

@@ -11,7 +11,7 @@ use krita_runtime::{Clock, Rng};
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request as Wire, Response};
 use kritaclient::core::transaction::{Context, Exchange, FunctionOutcome, Intent, Source, Step, Transaction};
-use kritaclient::{Condition, Entry, Error, ErrorCode};
+use kritaclient::{Condition, Error, ErrorCode, Record};
 
 use super::{Native, add_operations, problem, timeout_ms};
 use crate::accounts::Posting;
@@ -104,9 +104,9 @@ impl Native {
         Ok(())
     }
 
-    async fn entry(&self, worker: u32, key: Bytes) -> kritaclient::Result<Option<Entry>> {
+    async fn entry(&self, worker: u32, key: Bytes) -> kritaclient::Result<Option<Record>> {
         let found = self.get(worker, key).await.map_err(client_error)?;
-        Ok(found.map(|found| Entry { value: found.value, version: found.version }))
+        Ok(found.map(|found| Record::new(found.value, found.version)))
     }
 
     async fn exchange(&self, worker: u32, exchange: Exchange) -> kritaclient::Result<Response> {

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use super::scan::{KeyRange, RangeRead, ScannedItems};
 use super::write::{PendingAdd, Write, check_condition};
 use crate::error::{Error, Result};
-use crate::types::{Add, BatchOperation, Condition, Entry, ScanItem, ScanOptions, ScannedRange};
+use crate::expiry::{Expiry, Record};
+use crate::types::{Add, BatchOperation, Condition, ScanOptions, ScannedRange};
 
 /// Where the result of a read came from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,7 +22,7 @@ pub enum Source {
 /// A key's state in the cluster.
 #[derive(Debug)]
 struct Stored {
-    entry: Option<Entry>,
+    entry: Option<Record>,
     source: Source,
     /// Whether the attempt depends on it. A prefetched key that the function never reads is not validated.
     is_read: bool,
@@ -55,7 +56,7 @@ impl Attempt {
     }
 
     /// Records one entry per key. A key that the function has already read keeps the entry that it saw.
-    pub fn fetched(&mut self, keys: Vec<Bytes>, entries: Vec<Option<Entry>>, source: Source) {
+    pub fn fetched(&mut self, keys: Vec<Bytes>, entries: Vec<Option<Record>>, source: Source) {
         assert_eq!(keys.len(), entries.len(), "each key has one result");
         for (key, entry) in keys.into_iter().zip(entries) {
             if !self.stored.get(&key).is_some_and(|stored| stored.is_read) {
@@ -64,15 +65,16 @@ impl Attempt {
         }
     }
 
-    /// Reads a key that is not [missing](Attempt::missing). The attempt's own writes have version 0.
+    /// Reads a key that is not [missing](Attempt::missing). The attempt's own writes have version 0 and no
+    /// deadline.
     ///
     /// # Errors
     /// The attempt's adds to the key fail on its current value.
-    pub fn get(&mut self, key: &Bytes) -> Result<Option<Entry>> {
+    pub fn get(&mut self, key: &Bytes) -> Result<Option<Record>> {
         let needs_stored = self.writes.get(key).is_none_or(Write::needs_stored_value);
         let stored = if needs_stored { self.read(key).expect("the key is not missing") } else { None };
         match self.writes.get(key) {
-            Some(write) => Ok(write.apply(key, stored.as_ref())?.map(|value| Entry { value, version: 0 })),
+            Some(write) => Ok(write.apply(key, stored.as_ref())?.map(|value| Record::new(value, 0))),
             None => Ok(stored),
         }
     }
@@ -86,7 +88,7 @@ impl Attempt {
     ///
     /// # Errors
     /// The attempt's adds to a key in the range fail on its current value.
-    pub fn end_scan(&mut self, scan: RangeRead, source: Source) -> Result<Vec<ScanItem>> {
+    pub fn end_scan(&mut self, scan: RangeRead, source: Source) -> Result<Vec<(Bytes, Record)>> {
         let (items, scanned) = scan.finish();
         self.scans.extend(scanned.map(|scanned| (scanned, source)));
         items
@@ -94,8 +96,25 @@ impl Attempt {
 
     /// Buffers a put.
     pub fn put(&mut self, key: Bytes, value: Bytes, condition: Condition) {
-        let result = self.overwrite(key, Write::Put(value), condition);
+        self.put_expiring(key, value, Expiry::Never, condition);
+    }
+
+    /// Buffers a put that sets the key's deadline. [`Expiry::Keep`] sees the attempt's earlier writes.
+    pub fn put_expiring(&mut self, key: Bytes, value: Bytes, expiry: Expiry, condition: Condition) {
+        let expiry =
+            if expiry == Expiry::Keep { self.kept_expiry(&key) } else { expiry.check().map(|()| expiry) };
+        let result = expiry.and_then(|expiry| self.overwrite(key, Write::Put(value, expiry), condition));
         self.record_error(result);
+    }
+
+    /// Buffers a put of the current value of a key that is not [missing](Attempt::missing). Returns whether it exists.
+    ///
+    /// # Errors
+    /// Those of [`Attempt::get`].
+    pub fn touch(&mut self, key: Bytes, expiry: Expiry) -> Result<bool> {
+        let Some(record) = self.get(&key)? else { return Ok(false) };
+        self.put_expiring(key, record.value, expiry, Condition::None);
+        Ok(true)
     }
 
     /// Buffers a delete.
@@ -176,8 +195,7 @@ impl Attempt {
                 Some(stored) if depends_on_stored => {
                     stored.is_read = true;
                     check_condition(key, &condition, stored.entry.as_ref())?;
-                    let value = write.apply(key, stored.entry.as_ref())?;
-                    value.map_or(Write::Delete, Write::Put).operation(key, Condition::None)?
+                    write.evaluated(key, stored.entry.as_ref())?.operation(key, Condition::None)?
                 }
                 Some(_) | None => write.operation(key, condition)?,
             };
@@ -187,7 +205,7 @@ impl Attempt {
     }
 
     /// Returns a key's state in the cluster, and makes the attempt depend on it. `None` if it is not known.
-    fn read(&mut self, key: &Bytes) -> Option<Option<Entry>> {
+    fn read(&mut self, key: &Bytes) -> Option<Option<Record>> {
         match self.stored.get_mut(key) {
             Some(stored) => {
                 stored.is_read = true;
@@ -195,6 +213,15 @@ impl Attempt {
             }
             None => self.scans.iter().find_map(|(scan, _)| scan.entry(key)),
         }
+    }
+
+    /// Returns how a put keeps the deadline that the key has after the writes so far.
+    fn kept_expiry(&mut self, key: &Bytes) -> Result<Expiry> {
+        let Some(earlier) = self.writes.get(key).cloned() else { return Ok(Expiry::Keep) };
+        let expiry = earlier.expiry(None).or_else(|| earlier.expiry(Some(self.read(key)?.as_ref())));
+        expiry.ok_or_else(|| {
+            Error::invalid("cannot keep the TTL of a key after an add with a TTL: read the key first")
+        })
     }
 
     fn overwrite(&mut self, key: Bytes, write: Write, condition: Condition) -> Result<()> {

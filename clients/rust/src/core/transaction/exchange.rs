@@ -7,12 +7,11 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
 use crate::core::Moment;
-use crate::core::batch::detached;
 use crate::core::call::{Call, CallKind};
 use crate::core::message::{Request, Response};
 use crate::core::retry::RetryPolicy;
 use crate::error::{Error, Result};
-use crate::types::Entry;
+use crate::expiry::Record;
 
 /// One request of a transaction. The driver sends it like any other: with retries, always to the same shard, and with a
 /// request id if its [kind](Exchange::kind) is a write.
@@ -94,7 +93,7 @@ impl Exchange {
 ///
 /// # Errors
 /// The response does not have one result per key.
-pub fn entries_of(response: Response, count: usize) -> Result<Vec<Option<Entry>>> {
+pub fn entries_of(response: Response, count: usize) -> Result<Vec<Option<Record>>> {
     match response {
         Response::Transact(reply) if reply.results.len() == count => Ok(entries(reply.results)),
         _other => {
@@ -104,9 +103,6 @@ pub fn entries_of(response: Response, count: usize) -> Result<Vec<Option<Entry>>
     }
 }
 
-pub(super) fn entries(results: Vec<v1::OperationResult>) -> Vec<Option<Entry>> {
-    let entry = |result: v1::OperationResult| {
-        result.existed.then(|| Entry { value: detached(result.value), version: result.version })
-    };
-    results.into_iter().map(entry).collect()
+pub(super) fn entries(results: Vec<v1::OperationResult>) -> Vec<Option<Record>> {
+    results.into_iter().map(Record::of_result).collect()
 }

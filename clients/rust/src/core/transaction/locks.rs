@@ -17,7 +17,7 @@ use super::exchange::{Exchange, entries};
 use super::scan::KeyRange;
 use crate::core::message::Response;
 use crate::error::{Error, Result};
-use crate::types::Entry;
+use crate::expiry::Record;
 
 /// The first attempt's lease, and the longest that a node grants.
 const LEASE_MS_MIN: u64 = 1_000;
@@ -128,7 +128,7 @@ impl Locks {
         &mut self,
         plan: &mut LockPlan,
         response: Result<Response>,
-    ) -> Result<(Vec<Bytes>, Vec<Option<Entry>>)> {
+    ) -> Result<(Vec<Bytes>, Vec<Option<Record>>)> {
         let (shard, keys) = plan.shards.pop_first().expect("a lock request is in flight");
         let reply = match response {
             Ok(Response::Batch(reply)) if reply.results.len() == keys.len() => reply,

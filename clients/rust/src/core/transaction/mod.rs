@@ -32,6 +32,7 @@
 mod attempt;
 mod commit;
 mod exchange;
+mod fence;
 mod hot_keys;
 mod locks;
 mod scan;
@@ -49,6 +50,7 @@ pub use self::attempt::{Attempt, Source};
 pub use self::commit::Commit;
 use self::commit::{Failure, Subject};
 pub use self::exchange::{Exchange, entries_of};
+use self::fence::Fence;
 pub use self::hot_keys::HotKeys;
 pub use self::locks::LockPlan;
 use self::locks::{LockMode, Locks};
@@ -212,6 +214,7 @@ pub struct Transaction {
     rejected: BTreeSet<Bytes>,
     footprint: Footprint,
     locks: Locks,
+    fence: Fence,
 }
 
 impl Transaction {
@@ -232,7 +235,15 @@ impl Transaction {
             rejected: BTreeSet::new(),
             footprint: Footprint::default(),
             locks: Locks::default(),
+            fence: Fence::default(),
         }
+    }
+
+    /// Makes the transaction succeed only while the lock on `key` has this fencing number. Otherwise it fails with
+    /// [`Error::LockLost`].
+    #[must_use]
+    pub fn fenced(self, key: Bytes, version: u64) -> Self {
+        Self { fence: Fence::new(key, version), ..self }
     }
 
     /// Returns the read and write sets of attempt `number`.
@@ -363,12 +374,15 @@ impl Transaction {
             FunctionOutcome::Failed => self.attempt.discard_writes(),
         }
         let writes = match self.attempt.writes() {
-            Ok(writes) if writes.is_empty() => return self.validate(Ok(()), context),
+            Ok(writes) if writes.is_empty() => {
+                let checks_fence = self.fence.is_set() && outcome == FunctionOutcome::Returned;
+                let validate = if checks_fence { Self::send_validation } else { Self::validate };
+                return validate(self, Ok(()), context);
+            }
             Ok(writes) => writes,
             Err(error) => return self.validate(Err(error), context),
         };
-        let (checks, ranges) = self.attempt.reads();
-        match Commit::new(checks, ranges, writes) {
+        match self.fence.commit(&self.attempt, writes) {
             Ok(mut commit) => {
                 let exchange = commit.exchange(&self.locks, context.hot_keys);
                 self.send(exchange, Phase::Committing(commit), context.now)
@@ -467,8 +481,7 @@ impl Transaction {
     }
 
     fn send_validation(&mut self, result: Result<()>, context: &mut Context<'_>) -> Step {
-        let (checks, ranges) = self.attempt.reads();
-        match Commit::new(checks, ranges, Vec::new()) {
+        match self.fence.commit(&self.attempt, Vec::new()) {
             Ok(mut commit) => {
                 let exchange = commit.exchange(&self.locks, context.hot_keys);
                 self.send(exchange, Phase::Validating(commit, result), context.now)
@@ -492,7 +505,7 @@ impl Transaction {
             }
             Err(error) => error,
         };
-        match commit.failure(error) {
+        match commit.failure(error).and_then(|failure| self.fence.check(failure)) {
             Ok(Failure { subject: Subject::Write(key), error }) if self.attempt.has_reads() => {
                 // The write's arguments may come from reads that were already stale when it was evaluated.
                 self.rejected.insert(key);

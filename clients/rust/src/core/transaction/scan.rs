@@ -9,7 +9,8 @@ use krita_proto::routing::TRANSACTION_RANGE_KEYS_MAX;
 
 use super::write::Write;
 use crate::error::{Error, Result};
-use crate::types::{Entry, ScanItem, ScanOptions, ScannedRange};
+use crate::expiry::Record;
+use crate::types::{ScanOptions, ScannedRange};
 
 /// A range of keys. The default is all keys.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -59,7 +60,7 @@ pub struct RangeRead {
     options: ScanOptions,
     /// The transaction's writes in the range when the scan started.
     writes: BTreeMap<Bytes, Write>,
-    found: Vec<ScanItem>,
+    found: Vec<(Bytes, Record)>,
 }
 
 impl RangeRead {
@@ -84,44 +85,43 @@ impl RangeRead {
     ///
     /// # Errors
     /// The range has too many keys for a transaction.
-    pub fn push(&mut self, item: ScanItem) -> Result<()> {
+    pub fn push(&mut self, key: Bytes, record: Record) -> Result<()> {
         if self.found.len() == TRANSACTION_RANGE_KEYS_MAX {
             return Err(Error::invalid(format!(
                 "a transaction can scan at most {TRANSACTION_RANGE_KEYS_MAX} keys: use a snapshot instead"
             )));
         }
-        self.found.push(item);
+        self.found.push((key, record));
         Ok(())
     }
 
     /// Returns the items that the function sees, and what to validate unless the scan covered no key.
-    pub(super) fn finish(self) -> (Result<Vec<ScanItem>>, Option<ScannedItems>) {
+    pub(super) fn finish(self) -> (Result<Vec<(Bytes, Record)>>, Option<ScannedItems>) {
         let Self { options, writes, mut found } = self;
         let requested = KeyRange::of_scan(&options);
         if options.limit == Some(0) || requested.is_empty() {
             return (Ok(Vec::new()), None);
         }
-        let mut merged: BTreeMap<&Bytes, Option<&ScanItem>> = writes.keys().map(|key| (key, None)).collect();
-        merged.extend(found.iter().map(|item| (&item.key, Some(item))));
+        let mut merged: BTreeMap<&Bytes, Option<&Record>> = writes.keys().map(|key| (key, None)).collect();
+        merged.extend(found.iter().map(|(key, record)| (key, Some(record))));
         merged.retain(|key, _| writes.get(*key) != Some(&Write::Delete));
 
         let limit = options.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
         // The function learns nothing about the keys after the limit.
         let end = merged.keys().nth(limit - 1).map_or(options.end, |last| successor(last));
         let items = merged.into_iter().take(limit).map(|(key, stored)| match (writes.get(key), stored) {
-            (None, Some(item)) => Ok(item.clone()),
+            (None, Some(record)) => Ok((key.clone(), record.clone())),
             (Some(write), _) if !options.keys_only => {
-                let value = write.apply(key, stored.map(entry_of).as_ref())?.unwrap_or_default();
-                Ok(ScanItem { key: key.clone(), value, version: 0 })
+                Ok((key.clone(), Record::new(write.apply(key, stored)?.unwrap_or_default(), 0)))
             }
-            (Some(_) | None, _) => Ok(ScanItem { key: key.clone(), value: Bytes::new(), version: 0 }),
+            (Some(_) | None, _) => Ok((key.clone(), Record::new(Bytes::new(), 0))),
         });
         let items = items.collect();
 
         let covered = KeyRange { start: options.start, end };
-        found.retain(|item| covered.contains(&item.key));
+        found.retain(|(key, _)| covered.contains(key));
         let mut summary = ScannedRange { start: covered.start, end: covered.end, ..ScannedRange::default() };
-        found.iter().for_each(|item| summary.add(&item.key, item.version));
+        found.iter().for_each(|(key, record)| summary.add(key, record.version));
         (items, Some(ScannedItems { requested, summary, items: found, has_values: !options.keys_only }))
     }
 }
@@ -133,7 +133,7 @@ pub(super) struct ScannedItems {
     requested: KeyRange,
     summary: ScannedRange,
     /// In key order.
-    items: Vec<ScanItem>,
+    items: Vec<(Bytes, Record)>,
     has_values: bool,
 }
 
@@ -147,18 +147,14 @@ impl ScannedItems {
     }
 
     /// Returns a key's stored state, or `None` if this scan does not determine it.
-    pub(super) fn entry(&self, key: &Bytes) -> Option<Option<Entry>> {
+    pub(super) fn entry(&self, key: &Bytes) -> Option<Option<Record>> {
         let ScannedRange { start, end, .. } = &self.summary;
         if key < start || (!end.is_empty() && key >= end) {
             return None;
         }
-        match self.items.binary_search_by(|item| item.key.cmp(key)) {
-            Ok(index) => self.has_values.then(|| Some(entry_of(&self.items[index]))),
+        match self.items.binary_search_by(|(found, _)| found.cmp(key)) {
+            Ok(index) => self.has_values.then(|| Some(self.items[index].1.clone())),
             Err(_) => Some(None),
         }
     }
-}
-
-fn entry_of(item: &ScanItem) -> Entry {
-    Entry { value: item.value.clone(), version: item.version }
 }

@@ -1,17 +1,20 @@
 //! The buffered write of one key, and the local evaluation of adds and conditions.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use krita_proto::counter::{self, AddError, Addition};
 use krita_proto::error::ErrorCode;
 
 use super::commit::Subject;
 use crate::error::{Error, Result};
-use crate::types::{Add, BatchOperation, Condition, Entry, Operation};
+use crate::expiry::{ExpiringPut, Expiry, Record};
+use crate::types::{Add, BatchOperation, Condition, Operation};
 
 /// The combined effect of a transaction's writes to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Write {
-    Put(Bytes),
+    Put(Bytes, Expiry),
     Delete,
     Add(PendingAdd),
 }
@@ -23,6 +26,8 @@ pub(super) struct PendingAdd {
     delta: i128,
     at_least: Option<i128>,
     at_most: Option<i128>,
+    /// The TTL of the first add, which is the only one that can create the key.
+    ttl: Option<Duration>,
 }
 
 impl Write {
@@ -31,19 +36,41 @@ impl Write {
     }
 
     /// Returns the key's value after this write, or `None` if it is deleted.
-    pub(super) fn apply(&self, key: &Bytes, stored: Option<&Entry>) -> Result<Option<Bytes>> {
+    pub(super) fn apply(&self, key: &Bytes, stored: Option<&Record>) -> Result<Option<Bytes>> {
         match self {
-            Self::Put(value) => Ok(Some(value.clone())),
+            Self::Put(value, _) => Ok(Some(value.clone())),
             Self::Delete => Ok(None),
             Self::Add(add) => add.sum(key, stored.map(|entry| &entry.value)).map(Some),
         }
     }
 
+    /// Returns how a put must set the deadline to leave it as this write would. `stored` is the key's state, or `None`
+    /// if that is unknown; the result is `None` if it is needed.
+    pub(super) fn expiry(&self, stored: Option<Option<&Record>>) -> Option<Expiry> {
+        match (self, stored) {
+            (Self::Put(_, expiry), _) => Some(*expiry),
+            (Self::Delete, _) => Some(Expiry::Never),
+            (Self::Add(add), Some(None)) => Some(add.expiry_of_new_key()),
+            // A plain put also works on a cluster that is too old for deadlines.
+            (Self::Add(_), Some(Some(Record { deadline: None, .. }))) => Some(Expiry::Never),
+            (Self::Add(_), Some(Some(_))) | (Self::Add(PendingAdd { ttl: None, .. }), None) => {
+                Some(Expiry::Keep)
+            }
+            (Self::Add(_), None) => None,
+        }
+    }
+
+    /// Returns the put or delete that has the same effect as this write on `stored`.
+    pub(super) fn evaluated(&self, key: &Bytes, stored: Option<&Record>) -> Result<Self> {
+        let expiry = self.expiry(Some(stored)).expect("the key's state is known");
+        Ok(self.apply(key, stored)?.map_or(Self::Delete, |value| Self::Put(value, expiry)))
+    }
+
     /// Returns the effect of this write followed by `add`.
     pub(super) fn then_add(&self, key: &Bytes, add: PendingAdd) -> Result<Self> {
         match self {
-            Self::Put(value) => add.sum(key, Some(value)).map(Self::Put),
-            Self::Delete => add.sum(key, None).map(Self::Put),
+            Self::Put(value, expiry) => Ok(Self::Put(add.sum(key, Some(value))?, *expiry)),
+            Self::Delete => Ok(Self::Put(add.sum(key, None)?, add.expiry_of_new_key())),
             Self::Add(earlier) => Ok(Self::Add(earlier.then(add))),
         }
     }
@@ -51,7 +78,9 @@ impl Write {
     /// Returns the operation to send. An add never has a condition, because it turns a conditional write into a put.
     pub(super) fn operation(&self, key: &Bytes, condition: Condition) -> Result<BatchOperation> {
         Ok(match self {
-            Self::Put(value) => Operation::Put { key: key.clone(), value: value.clone(), condition }.into(),
+            Self::Put(value, expiry) => {
+                ExpiringPut::new(key.clone(), value.clone(), *expiry).condition(condition).into()
+            }
             Self::Delete => Operation::Delete { key: key.clone(), condition }.into(),
             Self::Add(add) => add.narrowed(key)?.into(),
         })
@@ -62,7 +91,11 @@ impl PendingAdd {
     pub(super) fn new(add: &Add) -> Result<Self> {
         add.check()?;
         let (at_least, at_most) = (add.at_least.map(i128::from), add.at_most.map(i128::from));
-        Ok(Self { delta: add.delta.into(), at_least, at_most })
+        Ok(Self { delta: add.delta.into(), at_least, at_most, ttl: add.ttl })
+    }
+
+    fn expiry_of_new_key(self) -> Expiry {
+        self.ttl.map_or(Expiry::Never, Expiry::After)
     }
 
     pub(super) fn is_bounded(self) -> bool {
@@ -75,6 +108,7 @@ impl PendingAdd {
             delta: self.delta + next.delta,
             at_least: shifted(self.at_least).chain(next.at_least).max(),
             at_most: shifted(self.at_most).chain(next.at_most).min(),
+            ttl: self.ttl,
         }
     }
 
@@ -87,6 +121,7 @@ impl PendingAdd {
             (Ok(lowest), Ok(highest)) if lowest <= highest => Ok(Add {
                 at_least: self.at_least.map(|_| lowest),
                 at_most: self.at_most.map(|_| highest),
+                ttl: self.ttl,
                 ..Add::new(key.clone(), delta).without_value()
             }),
             _unsatisfiable => Err(add_failed(AddError::OutOfBounds, key)),
@@ -105,7 +140,7 @@ fn add_failed(error: AddError, key: &Bytes) -> Error {
 }
 
 /// Fails like the cluster would if `condition` does not hold for `stored`.
-pub(super) fn check_condition(key: &Bytes, condition: &Condition, stored: Option<&Entry>) -> Result<()> {
+pub(super) fn check_condition(key: &Bytes, condition: &Condition, stored: Option<&Record>) -> Result<()> {
     let current_version = stored.map_or(0, |entry| entry.version);
     let holds = match condition {
         Condition::None => true,

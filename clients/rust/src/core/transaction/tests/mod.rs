@@ -1,5 +1,6 @@
 //! Scenarios for the state machine. Each plays the cluster's responses and checks the requests, rendered as text.
 
+mod expiry;
 mod timeouts;
 
 use krita_proto::routing::shard_of;
@@ -10,7 +11,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::core::call::CallKind;
 use crate::core::message::Request;
-use crate::types::{Add, Condition, Entry, ScanItem, ScanOptions};
+use crate::expiry::Record;
+use crate::types::{Add, Condition, ScanOptions};
 
 const TIMEOUT_MS: u64 = 10_000;
 
@@ -143,10 +145,10 @@ impl Driver {
     fn scan(&mut self, options: ScanOptions, stored: &[&str], source: Source) -> Vec<String> {
         let mut scan = self.attempt().begin_scan(options);
         for key in stored {
-            scan.push(ScanItem { key: bytes(key), value: "10".into(), version: 1 }).unwrap();
+            scan.push(bytes(key), Record::new("10".into(), 1)).unwrap();
         }
         let items = self.attempt().end_scan(scan, source).unwrap();
-        items.iter().map(|item| format!("{}={}", text(&item.key), text(&item.value))).collect()
+        items.iter().map(|(key, record)| format!("{}={}", text(key), text(&record.value))).collect()
     }
 
     fn put(&mut self, key: &str) {
@@ -211,8 +213,8 @@ fn span(start: &[u8], end: &[u8]) -> String {
     format!("[{},{})", text(start), text(end))
 }
 
-fn entry(version: u64) -> Option<Entry> {
-    Some(Entry { value: "10".into(), version })
+fn entry(version: u64) -> Option<Record> {
+    Some(Record::new("10".into(), version))
 }
 
 fn results(count: usize) -> Vec<v1::OperationResult> {
@@ -243,7 +245,7 @@ fn atomically_read(count: usize) -> Response {
     Response::Transact(v1::TransactReply { results: results(count), ..Default::default() })
 }
 
-/// `k=v` is a put, `-k` a delete, `k+n` an add, `@n` a version condition, and `k?` a shared lock.
+/// `k=v` is a put, `-k` a delete, `k+n` an add, `~n` a TTL, `@n` a version condition, and `k?` a shared lock.
 fn word(operation: &v1::Operation) -> String {
     let at = |condition: &Option<v1::Condition>| match condition.as_ref().and_then(|c| c.condition.as_ref()) {
         Some(v1::condition::Condition::IfVersion(version)) => format!("@{version}"),
@@ -257,15 +259,23 @@ fn word(operation: &v1::Operation) -> String {
         Wire::Get(get) => format!("{}{}", text(&get.key), if get.shared { "?" } else { "" }),
         Wire::Check(check) => format!("{}{}", text(&check.key), at(&check.condition)),
         Wire::CheckRange(range) => format!("{}#{}", span(&range.start, &range.end), range.keys),
-        Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) => format!("{operation:?}"),
+        Wire::PutExpiring(put) => {
+            let ttl = match put.expiry.and_then(|expiry| expiry.expiry).unwrap() {
+                v1::expiry::Expiry::TtlMs(ms) | v1::expiry::Expiry::AtMs(ms) => ms.to_string(),
+                v1::expiry::Expiry::KeepTtl(_) => "keep".to_owned(),
+            };
+            format!("{}={}~{ttl}{}", text(&put.key), text(&put.value), at(&put.condition))
+        }
+        Wire::Touch(_) | Wire::Renew(_) => format!("{operation:?}"),
         Wire::Add(add) => {
             assert!(!add.return_value);
             format!(
-                "{}{:+}{}{}",
+                "{}{:+}{}{}{}",
                 text(&add.key),
                 add.delta,
                 bound(">=", add.at_least),
-                bound("<=", add.at_most)
+                bound("<=", add.at_most),
+                bound("~", add.ttl_ms.map(|ms| ms as i64))
             )
         }
     }

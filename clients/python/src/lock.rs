@@ -1,0 +1,80 @@
+//! A distributed lock that was granted. The Rust client renews it on the network threads, so a thread that holds the
+//! GIL cannot delay a renewal.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use kritaclient::{Error, ErrorCode, Fence};
+use pyo3::prelude::*;
+
+use crate::call::Call;
+use crate::convert::{Reply, failure};
+use crate::process::{Owned, Process};
+
+/// A lock from its grant on. It belongs to the process that acquired it: a forked child neither holds nor releases it.
+#[pyclass(frozen, module = "kritaclient._native")]
+pub(crate) struct Lock {
+    /// `None` once it is released. Only locked with the GIL held, so a forked child never finds it locked.
+    lock: Mutex<Option<Owned<kritaclient::Lock>>>,
+    fence: Owned<Fence>,
+    /// Copies for a forked child, which must not touch `fence`.
+    key: bytes::Bytes,
+    /// The fencing number.
+    #[pyo3(get)]
+    number: u64,
+}
+
+impl Lock {
+    pub(crate) fn new(process: &'static Process, lock: kritaclient::Lock) -> Self {
+        let fence = lock.fence().clone();
+        let (key, number) = (fence.key(), fence.number());
+        Self {
+            lock: Mutex::new(Some(Owned::new(process, lock))),
+            fence: Owned::new(process, fence),
+            key,
+            number,
+        }
+    }
+
+    /// Returns the fence, or raises `LockLost` in a forked child.
+    pub(crate) fn fence(&self, py: Python<'_>) -> PyResult<&Fence> {
+        self.own_fence().ok_or_else(|| {
+            let error =
+                Error::new(ErrorCode::ConditionFailed, "a forked child does not hold its parent's lock");
+            failure(py, &Error::LockLost { key: self.key.clone(), detail: error.detail().clone() })
+        })
+    }
+
+    fn own_fence(&self) -> Option<&Fence> {
+        self.fence.process().is_this_one().then_some(&self.fence)
+    }
+}
+
+#[pymethods]
+impl Lock {
+    /// For how many seconds the lock is certain to last; 0 once it is lost or released.
+    fn remaining(&self) -> f64 {
+        self.own_fence().and_then(|fence| fence.remaining().ok()).unwrap_or_default().as_secs_f64()
+    }
+
+    /// Waits until the lock is lost or released. Returns `False` if the timeout passed first.
+    fn wait_lost(&self, py: Python<'_>, timeout: Option<&Bound<'_, PyAny>>) -> PyResult<Call> {
+        let timeout = crate::expiry::wait_limit(timeout)?.unwrap_or(Duration::MAX);
+        let fence = self.own_fence().cloned();
+        Ok(Call::new(Process::current(py)?, async move {
+            let Some(fence) = fence else { return Ok(Reply::Flag(true)) };
+            Ok(Reply::Flag(tokio::time::timeout(timeout, fence.lost()).await.is_ok()))
+        }))
+    }
+
+    /// Releases the lock. Returns whether the cluster still had it. A call that is dropped releases it in the
+    /// background.
+    fn release(&self, py: Python<'_>) -> PyResult<Call> {
+        let lock =
+            self.lock.lock().unwrap_or_else(PoisonError::into_inner).take().and_then(Owned::into_inner);
+        Ok(Call::new(Process::current(py)?, async move {
+            let Some(lock) = lock else { return Ok(Reply::Flag(false)) };
+            lock.release().await.map(Reply::Flag)
+        }))
+    }
+}

@@ -1,0 +1,144 @@
+//! A granted lease: how long the holder may rely on it, when to renew it, and why it ended.
+
+use bytes::Bytes;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
+
+use super::{LockRequest, WRITE};
+use crate::core::Moment;
+use crate::core::call::CallKind;
+use crate::core::message::{Request, Response};
+use crate::error::{Error, Result};
+
+/// The holder gives up this share of the TTL, for clocks that run at different rates. NTP slews a clock by at most
+/// 0.05 %.
+const DRIFT_DIVISOR: u64 = 100;
+
+/// A renewal gets a third of the TTL, which leaves time to try another node, but at least this long.
+const RENEWAL_TIMEOUT_MS_MIN: u64 = 500;
+
+/// The longest pause after a failed renewal.
+const RENEWAL_PAUSE_MS_MAX: u64 = 250;
+
+/// What the holder's driver does next.
+#[derive(Clone, PartialEq, Debug)]
+pub enum LeaseStep {
+    /// Wait this many milliseconds, then call [`Lease::step`] again.
+    Sleep(u64),
+    /// Send the request, then call [`Lease::renewed`].
+    Renew(LockRequest),
+    /// The lease has ended, with this [`Error::LockLost`].
+    Lost(Error),
+}
+
+/// A lease as its holder sees it. Once it has ended, it never becomes valid again.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Lease {
+    key: Bytes,
+    version: u64,
+    ttl_ms: u64,
+    /// When the last request that succeeded was sent.
+    confirmed_at: Moment,
+    /// When the last renewal was sent.
+    sent_at: Moment,
+    renew_at: Moment,
+    /// Why the last renewal failed, if it did.
+    failure: Option<Error>,
+    ended: Option<Error>,
+}
+
+impl Lease {
+    pub(super) fn new(key: Bytes, version: u64, ttl_ms: u64, sent_at: Moment) -> Self {
+        let renew_at = sent_at.after(ttl_ms / 3);
+        Self { key, version, ttl_ms, confirmed_at: sent_at, sent_at, renew_at, failure: None, ended: None }
+    }
+
+    /// The lock's key.
+    pub fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    /// The fencing number: the key's version, which is greater than that of every earlier grant.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Until this time, exclusive, the shard does not expire the lease.
+    pub fn valid_until(&self) -> Moment {
+        // One more millisecond, because both sides truncate their times.
+        self.confirmed_at.after(self.ttl_ms - self.ttl_ms / DRIFT_DIVISOR - 1)
+    }
+
+    /// Returns for how many more milliseconds the holder may rely on the lease.
+    ///
+    /// # Errors
+    /// [`Error::LockLost`] if the lease has ended.
+    pub fn remaining_ms(&mut self, now: Moment) -> Result<u64> {
+        if self.ended.is_none() && now >= self.valid_until() {
+            let reason = match &self.failure {
+                Some(error) => format!("it was not renewed within its TTL; last error: {error}"),
+                None => "it was not renewed within its TTL".to_owned(),
+            };
+            self.end(Error::lock_lost(&self.key, &reason));
+        }
+        self.ended.clone().map_or(Ok(self.valid_until().since(now)), Err)
+    }
+
+    /// Returns what to do next. At most one renewal may be in flight.
+    pub fn step(&mut self, now: Moment) -> LeaseStep {
+        match self.remaining_ms(now) {
+            Err(error) => LeaseStep::Lost(error),
+            Ok(remaining_ms) if now < self.renew_at => {
+                LeaseStep::Sleep(self.renew_at.since(now).min(remaining_ms))
+            }
+            Ok(remaining_ms) => {
+                self.sent_at = now;
+                let timeout_ms = (self.ttl_ms / 3).max(RENEWAL_TIMEOUT_MS_MIN).min(remaining_ms);
+                LeaseStep::Renew(renewal(&self.key, self.version, self.ttl_ms, timeout_ms))
+            }
+        }
+    }
+
+    /// Continues after [`LeaseStep::Renew`].
+    pub fn renewed(&mut self, response: Result<Response>, now: Moment) {
+        if self.remaining_ms(now).is_err() {
+            return;
+        }
+        match response {
+            Ok(_) => *self = Self::new(self.key.clone(), self.version, self.ttl_ms, self.sent_at),
+            Err(Error::ConditionFailed { .. }) => {
+                self.end(Error::lock_lost(&self.key, "its key was deleted or overwritten"));
+            }
+            Err(error) => {
+                self.renew_at = now.after((self.ttl_ms / 20).min(RENEWAL_PAUSE_MS_MAX));
+                self.failure = Some(error);
+            }
+        }
+    }
+
+    /// Records a loss that another request discovered, such as a fenced commit.
+    pub fn end(&mut self, error: Error) {
+        self.ended.get_or_insert(error);
+    }
+
+    /// Ends the lease, and returns the request that deletes its key. Send it even if the lease was lost, because a late
+    /// renewal may have extended it. It fails with [`Error::ConditionFailed`] if the shard has ended the lease.
+    pub fn release(&mut self, timeout_ms: u64) -> LockRequest {
+        self.end(Error::lock_lost(&self.key, "it was released"));
+        // After one TTL the lease has expired anyway.
+        release(&self.key, self.version, timeout_ms.min(self.ttl_ms.max(RENEWAL_TIMEOUT_MS_MIN)))
+    }
+}
+
+pub(super) fn renewal(key: &Bytes, version: u64, ttl_ms: u64, timeout_ms: u64) -> LockRequest {
+    let renew = Wire::Renew(v1::OperationRenew { key: key.clone(), version, ttl_ms });
+    let batch =
+        v1::Batch { operations: vec![v1::Operation { operation: Some(renew) }], ..Default::default() };
+    LockRequest { kind: CallKind::Read, timeout_ms, key: key.clone(), request: Request::Batch(batch) }
+}
+
+pub(super) fn release(key: &Bytes, version: u64, timeout_ms: u64) -> LockRequest {
+    let condition = Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) });
+    let delete = v1::Delete { key: key.clone(), condition, ..Default::default() };
+    LockRequest { kind: WRITE, timeout_ms, key: key.clone(), request: Request::Delete(delete) }
+}

@@ -1,0 +1,45 @@
+//! The lock that a transaction depends on. Its version is checked by every commit, like that of a key that was read.
+//! Unlike a conflict, a failed check ends the transaction, because a lock never returns to an earlier version.
+
+use bytes::Bytes;
+
+use super::attempt::Attempt;
+use super::commit::{Commit, Failure, Subject};
+use crate::error::{Error, Result};
+use crate::types::BatchOperation;
+
+const REASON: &str = "it has expired, or its key was deleted or overwritten; nothing was written";
+
+/// A lock's key and fencing number, if the transaction has one.
+#[derive(Debug, Default)]
+pub(super) struct Fence(Option<(Bytes, u64)>);
+
+impl Fence {
+    pub(super) fn new(key: Bytes, version: u64) -> Self {
+        Self(Some((key, version)))
+    }
+
+    pub(super) fn is_set(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Combines `writes` with the checks of the attempt's reads and of the lock.
+    pub(super) fn commit(&self, attempt: &Attempt, writes: Vec<BatchOperation>) -> Result<Commit> {
+        let (mut checks, ranges) = attempt.reads();
+        if let Some((key, version)) = &self.0 {
+            if checks.iter().any(|(read, read_version)| read == key && read_version != version) {
+                return Err(Error::lock_lost(key, REASON));
+            }
+            checks.push((key.clone(), *version));
+        }
+        Commit::new(checks, ranges, writes)
+    }
+
+    /// Returns the failure unchanged, unless it is that of the lock's check.
+    pub(super) fn check(&self, failure: Failure) -> Result<Failure> {
+        match (&self.0, &failure.subject) {
+            (Some((key, _)), Subject::Read(failed)) if failed == key => Err(Error::lock_lost(key, REASON)),
+            (_, Subject::Read(_) | Subject::Write(_) | Subject::Range(_)) => Ok(failure),
+        }
+    }
+}
