@@ -12,7 +12,7 @@ use krita_runtime::{CoreId, Runtime};
 use crate::base::clock::median_ahead_ms;
 use crate::cluster::host::CoreRequests;
 use crate::context::messages::NodeRequest;
-use crate::context::{Handles, LocalNode, MetaView, ReplicaSet, RunningConfig, Serving};
+use crate::context::{Handles, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig, Serving};
 use crate::metrics::sample::CoreSample;
 use crate::metrics::table::Id;
 use crate::metrics::{CoreMetrics, text};
@@ -33,6 +33,7 @@ pub(crate) struct Scraper<R: Runtime> {
     cores: u16,
     node: Rc<LocalNode>,
     replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
     meta: Rc<MetaView>,
     running: Rc<RunningConfig>,
     peers: Rc<Peers<R>>,
@@ -49,6 +50,7 @@ impl<R: Runtime> Scraper<R> {
             cores: handles.mesh.cores(),
             node: handles.node.clone(),
             replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
             meta: handles.meta.clone(),
             running: handles.running.clone(),
             peers: handles.peers.clone(),
@@ -81,6 +83,7 @@ impl<R: Runtime> Scraper<R> {
         self.sample_core(&mut sample);
         if let Some(serving) = self.replicas.serving().as_ref() {
             sample_shards(serving, shards, &mut sample);
+            self.sample_history(serving, &mut sample);
             let lacking = under_replicated(&self.peers, &self.meta.gossip_view(), serving);
             sample.add(Id::ShardsUnderReplicated, &[], u64::from(lacking));
             for log in &serving.logs {
@@ -115,6 +118,20 @@ impl<R: Runtime> Scraper<R> {
             sample.add(Id::PeerConnections, &[&member.node_id], state.connections);
             sample.add(Id::PeerBurstsDropped, &[&member.node_id], state.bursts_dropped);
         }
+    }
+
+    fn sample_history(&self, serving: &Serving<R>, sample: &mut CoreSample) {
+        let histories = || serving.replicas.values().filter_map(Replica::history);
+        sample.add(Id::HistoryBytes, &[], histories().map(|history| history.buckets().bytes()).sum());
+        sample.add(
+            Id::HistoryRecordings,
+            &[],
+            histories().map(|history| history.recordings().len() as u64).sum(),
+        );
+        sample.add(Id::HistorySpaceTrims, &[], self.counters.history_trims_for_space.get());
+        let oldest_ms = histories().filter_map(|history| history.buckets().oldest_ms()).min();
+        let age_ms = oldest_ms.map_or(0, |oldest_ms| self.clock.now_ms().saturating_sub(oldest_ms));
+        sample.add_fraction(Id::HistoryAge, &[&self.runtime.core().0.to_string()], age_ms as f64 / 1e3);
     }
 
     fn sample_node(&self, sample: &mut CoreSample) {

@@ -318,9 +318,9 @@ fn shard_status<R: Runtime>(core: CoreId, replica: &Replica<R>, copies: Copies) 
         copies: copies.current,
         copies_wanted: copies.wanted,
         needed_nodes: copies.needed_nodes,
-        history_bytes: 0,
-        history_floor: 0,
-        recordings: 0,
+        history_bytes: replica.history().map_or(0, |history| history.buckets().bytes()),
+        history_floor: replica.history().map_or(0, |history| history.floor()),
+        recordings: replica.history().map_or(0, |history| history.recordings().len() as u32),
     }
 }
 

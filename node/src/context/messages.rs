@@ -144,6 +144,8 @@ pub enum NodeRequest {
     CoreCompact(v1::NodeCompact),
     /// Which node leads each shard of this core: (shard, node) pairs in a ClusterStatusReply.
     CoreLeaders,
+    /// Reads the history of shards that one core leads.
+    ReadHistory(Box<v1::ReadHistory>),
 }
 
 /// What a core needs to start serving.

@@ -12,6 +12,7 @@ use crate::replication::metadata::MetadataObserver;
 impl<R: Runtime> MetadataObserver for Core<R> {
     fn on_state(&self, state: &Arc<MetaState>) {
         self.authorizer.follow(state);
+        self.history.upkeep.on_new_metadata();
     }
 
     fn on_cluster(&self, cluster: &Cluster) {

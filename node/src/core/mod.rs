@@ -28,6 +28,7 @@ use crate::context::{
     CoreMesh, Handles, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig,
 };
 use crate::core::cluster::ClusterServices;
+use crate::core::history::HistoryComponents;
 use crate::core::transaction_host::TransactionHost;
 use crate::identity::Identity;
 use crate::metrics::CoreMetrics;
@@ -43,6 +44,7 @@ use crate::transaction::TransactionService;
 
 mod cluster;
 mod emit;
+pub(crate) mod history;
 mod metadata;
 mod step;
 mod tick;
@@ -60,6 +62,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) running: Rc<RunningConfig>,
     pub(crate) replication: Replication<R>,
     pub(crate) repair: Repair<R>,
+    pub(crate) history: HistoryComponents<R>,
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) authorizer: Rc<Authorizer>,
     pub(crate) auditor: Rc<Auditor>,
@@ -146,7 +149,9 @@ impl<R: Runtime> Core<R> {
         let replication = Replication::new(&handles, opener.clone());
         let repair = Repair::new(&handles, &replication.suspects);
         let cluster = ClusterServices::new(&handles, memory.clone());
+        let history = HistoryComponents::prepare(&handles);
         Ok(Rc::new_cyclic(|core| Self {
+            history: history(core.clone()),
             transactions: TransactionService::new(TransactionHost {
                 runtime: runtime.clone(),
                 lifecycle: lifecycle.clone(),

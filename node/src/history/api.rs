@@ -4,10 +4,11 @@ use krita_proto::v1;
 use krita_runtime::Instant;
 
 use crate::base::failure::Failure;
+use crate::machine::command::history::RECORD_RANGES_MAX;
 use crate::machine::command::step::KeyRange;
 
 /// The most ranges in one call. Every poll carries all of them, so a long-lived reader should have far fewer.
-pub(crate) const RANGES_MAX: usize = 64;
+pub(crate) const RANGES_MAX: usize = RECORD_RANGES_MAX;
 
 /// The change history of the cluster, as one core sees it.
 pub(crate) trait History {

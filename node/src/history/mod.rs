@@ -1,3 +1,33 @@
-//! The change history from which watches read.
+//! The change history from which watches read. `docs/internals/watch.md` describes the design.
+//!
+//! Each shard records the changes to watched keys when it applies them (`machine::history`), and its leader knows up to
+//! which version that record is complete (`replica::history`). Every core runs these components on top:
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `api` | The traits that the front ends use |
+//! | `client` | Implements them: starts recordings, and creates readers |
+//! | `reader` | Polls the shards for one reader |
+//! | `merge` | Orders the changes of several shards |
+//! | `router` | Finds the leaders, and batches requests by their cores |
+//! | `service` | Answers those requests for the shards that this core leads |
+//! | `page` | Reads changes from a shard's store |
+//! | `upkeep` | Drops old changes, stops idle recordings and records feeds |
 
 pub(crate) mod api;
+mod client;
+mod merge;
+mod page;
+mod reader;
+mod router;
+mod service;
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
+mod upkeep;
+
+pub(crate) use client::HistoryClient;
+pub(crate) use router::Host;
+pub(crate) use service::HistoryService;
+pub(crate) use upkeep::HistoryUpkeep;

@@ -50,6 +50,7 @@ use krita_proto::routing::{
 };
 
 pub(crate) mod digest;
+pub mod history;
 mod operation;
 mod reader;
 mod regions;
@@ -58,7 +59,7 @@ pub mod step;
 pub use operation::{Action, Condition, Operation, PutValue};
 pub(super) use operation::{decode_add_error, encode_add_error};
 pub(super) use reader::Reader;
-pub use regions::{is_sound_put, regions_of, stores_values};
+pub use regions::{is_sound_put, log_time_of, regions_of, stores_values};
 use step::Step;
 
 /// The format of every command until the cluster is at [`MAKES_ROOM_SINCE`].

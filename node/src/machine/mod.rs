@@ -21,12 +21,14 @@ use twox_hash::XxHash3_64;
 
 use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::machine::command::{Action, Condition, Operation, RequestId, WriteCommand};
+use crate::machine::history::{HISTORY_BYTES_MAX, History};
 use crate::machine::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
 use crate::machine::sessions::{Admission, Asked, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
 use crate::machine::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
 use crate::machine::versions::VersionClock;
 
 pub mod command;
+pub mod history;
 mod sections;
 pub mod sessions;
 pub mod spaces;
@@ -49,8 +51,12 @@ const HEADER_BYTES: usize = 1 + 3 * 8;
 const CLOCK_BYTES: usize = 8;
 
 /// Most bytes that an encoded machine takes: it travels in one frame at the head of a snapshot.
-pub const MACHINE_BYTES_MAX: usize =
-    HEADER_BYTES + CLOCK_BYTES + SECTIONS_OVERHEAD_BYTES_MAX + SESSIONS_BYTES_MAX + TRANSACTIONS_BYTES_MAX;
+pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
+    + CLOCK_BYTES
+    + SECTIONS_OVERHEAD_BYTES_MAX
+    + HISTORY_BYTES_MAX
+    + SESSIONS_BYTES_MAX
+    + TRANSACTIONS_BYTES_MAX;
 
 const _: () = assert!(MACHINE_BYTES_MAX <= krita_proto::routing::VALUE_BYTES_MAX, "a frame has room for it");
 
@@ -76,6 +82,7 @@ pub struct Machine {
     clock: VersionClock,
     sessions: Sessions,
     transactions: Transactions,
+    history: History,
     /// Whether any key of the shard has ever had a deadline.
     has_deadlines: bool,
 }
@@ -186,10 +193,14 @@ impl Machine {
             self.clock.tick(index, self.log_time_ms);
         }
 
-        match command.step() {
+        let mut applied = match command.step() {
             None => self.write(command, versions),
             Some(step) => self.apply_step(index, step, command, versions),
+        };
+        if !self.history.recordings().is_empty() {
+            self.record_changes(command, &mut applied);
         }
+        applied
     }
 
     /// A write by itself, or a transaction's part on the shard that decides it.
@@ -269,7 +280,8 @@ impl Machine {
     /// format 3 on, the clock (u64 each, little-endian), then in format 4 the sections, then the sessions, then from
     /// format 2 on the transactions. The caller adds the checksum.
     pub fn encode(&self) -> Bytes {
-        let sections = Sections { expiry: self.has_deadlines.then(Bytes::new), history: None };
+        let sections =
+            Sections { expiry: self.has_deadlines.then(Bytes::new), history: self.history.encode() };
         let (format, clock_bytes, transactions) =
             match (self.clock.has_started(), self.transactions.is_empty()) {
                 _ if !sections.is_empty() => {
@@ -334,8 +346,18 @@ impl Machine {
             (_, []) => Transactions::default(),
             (_, _) => return Err(MachineError("unexpected trailing bytes")),
         };
+        let history = History::decode(sections.history.as_ref())?;
         let has_deadlines = sections.expiry.is_some();
-        Ok(Self { applied_index, log_time_ms, state_hash, clock, sessions, transactions, has_deadlines })
+        Ok(Self {
+            applied_index,
+            log_time_ms,
+            state_hash,
+            clock,
+            sessions,
+            transactions,
+            history,
+            has_deadlines,
+        })
     }
 
     fn mix_change(&mut self, version: u64, change: &Change) {

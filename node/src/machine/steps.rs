@@ -43,7 +43,11 @@ impl Machine {
             Step::Decide { transaction, others, .. } => {
                 self.decide(index, *transaction, others, command, versions)
             }
-            Step::AdvanceClock(_) => Outcome::Finished.alone(),
+            Step::AdvanceClock(_) => {
+                self.end_recordings();
+                Outcome::Finished.alone()
+            }
+            Step::History(step) => self.apply_history_step(step),
             &Step::Refuse { operation, current_version } => {
                 self.refuse(command, Outcome::ConditionFailed { operation, current_version }).alone()
             }

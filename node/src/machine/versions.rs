@@ -20,6 +20,12 @@ pub const CLOCK_MAX: u64 = 8_000_000_000_000_000;
 
 const VERSIONS_PER_MS: u64 = 1_000;
 
+/// The lowest version that a command with this log time can get.
+#[inline]
+pub fn version_at(log_time_ms: u64) -> u64 {
+    log_time_ms.saturating_mul(VERSIONS_PER_MS).min(CLOCK_MAX)
+}
+
 /// Whether a version is more than a day ahead of a log time. Advancing a clock that far cannot be undone, and detaches
 /// versions from time for as long.
 pub(crate) fn is_far_ahead(version: u64, log_time_ms: u64) -> bool {
@@ -51,7 +57,7 @@ impl VersionClock {
 
     /// Starts the clock if necessary, and issues the version of the command at `index`.
     pub(super) fn tick(&mut self, index: u64, log_time_ms: u64) -> u64 {
-        let time = log_time_ms.saturating_mul(VERSIONS_PER_MS).min(CLOCK_MAX);
+        let time = version_at(log_time_ms);
         // Keys written before the clock started have log indexes as versions.
         self.last = self.last.saturating_add(1).max(time).max(index);
         self.last

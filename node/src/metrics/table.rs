@@ -127,6 +127,11 @@ metrics! {
     Damages, Counter, "krita_storage_damages_total", [], "Corruptions detected by scrubbing or by reads.";
     Repaired, Counter, "krita_storage_values_repaired_total", [], "Corrupt values repaired from another replica.";
     Divergences, Counter, "krita_storage_divergences_total", [], "Times the replicas of a shard were found to differ.";
+    HistoryBytes, Gauge, "krita_history_bytes", [], "Size of the changes that this node's replicas retain for watches.";
+    HistoryAge, Gauge, "krita_history_age_seconds", ["core"], "Age of the oldest changes that the core's replicas retain for watches.";
+    HistoryRecordings, Gauge, "krita_history_recordings", [], "Key ranges whose changes are being recorded, summed over this node's replicas.";
+    HistorySpaceTrims, Counter, "krita_history_space_trims_total", [],
+        "Times a shard led by this node dropped changes because its history exceeded history_disk_percent.";
     DiskFree, Gauge, "krita_disk_free_bytes", [], "Free space on the file system of the data directory.";
     DiskFull, Gauge, "krita_disk_full", [], "1 while puts are rejected because the disk is full.";
     PeerConnected, Gauge, "krita_peer_connected", ["peer"], "1 while this node is connected to the peer.";

@@ -124,6 +124,11 @@ impl<R: Runtime> PeerHandler for Rc<Core<R>> {
                     self.repair.repairer.on_fetch_value(fetch, responder)
                 });
             }
+            (FrameKind::ReadHistory, Some(_)) => {
+                decode_then(frame, responder, |read, responder| {
+                    self.history.service.on_request(read, responder)
+                });
+            }
             (FrameKind::CompareHashes, Some(_)) => {
                 decode_then(frame, responder, |hashes, responder| {
                     self.repair.divergence.on_compare_hashes(hashes, responder)

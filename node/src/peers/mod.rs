@@ -510,6 +510,15 @@ impl<R: Runtime> Peers<R> {
         cores.all(|(_, heard)| heard.is_silent)
     }
 
+    /// Whether the core that owns a shard on another node has been silent for an election time-out.
+    pub(crate) fn is_silent_for_shard(&self, node_number: u32, shard: u32) -> bool {
+        let state = self.state.borrow();
+        let heard = state
+            .core_of_shard(node_number, shard)
+            .and_then(|core| state.heard.get(&PeerCore { node_number, core }));
+        heard.map_or_else(|| self.is_silent(node_number), |heard| heard.is_silent)
+    }
+
     /// When any core of the node was last heard.
     pub(crate) fn heard_at(&self, node_number: u32) -> Option<Instant> {
         let state = self.state.borrow();

@@ -106,6 +106,7 @@ impl<R: Runtime> Replica<R> {
             }
             self.raft.applied(self.applied);
             self.serve_confirmed();
+            self.wake_history_reads();
         }
         waits_for
     }
@@ -153,8 +154,17 @@ impl<R: Runtime> Replica<R> {
                 Some(Answer::Meta(outcome))
             }
             (EntryKind::TermStart | EntryKind::Configuration, machine) => {
-                if let ShardMachine::Meta(machine) = machine {
-                    machine.pass(entry.index.0);
+                match machine {
+                    ShardMachine::Meta(machine) => machine.pass(entry.index.0),
+                    // A term never begins with a command.
+                    ShardMachine::Keys(machine) if entry.term != self.applied_term => {
+                        machine.start_term();
+                        if entry.term.follows_recovery(self.applied_term) {
+                            machine.start_after_recovery();
+                        }
+                        self.source.machine_version.set(machine.version());
+                    }
+                    ShardMachine::Keys(_) => {}
                 }
                 self.store.apply(shard, index, []);
                 None

@@ -8,11 +8,11 @@ use crate::base::failure::Failure;
 use crate::base::wire::Payload;
 use crate::machine::command::step::TransactionId;
 use crate::machine::transactions::Transactions;
+use crate::replica::Replica;
 use crate::replica::proposals::Waiter;
 use crate::replica::reads::{self, BatchGets, Confirmed, PendingRead, Read};
 use crate::replica::refusals::lock_timeout;
 use crate::replica::request::{KeyOperation, Scan};
-use crate::replica::{Replica, raft_time};
 
 /// Most requests of one shard that wait so.
 const BLOCKED_MAX: usize = 4096;
@@ -117,7 +117,7 @@ impl<R: Runtime> Replica<R> {
                     self.blocked.push(blocked)
                 }
                 Blocked::Write { payload, waiter, deadline, .. } => {
-                    match self.raft.propose(raft_time(now), payload) {
+                    match self.propose_command(now, payload) {
                         Ok(at) => self.proposals.push(now, at, deadline, waiter),
                         Err(error) => waiter.fail(self.propose_failure(error)),
                     }

@@ -28,6 +28,7 @@ use crate::meta::node_of;
 use crate::meta::replicated::entry_of;
 use crate::replica::blocked::Blocked;
 use crate::replica::hashes::Hashes;
+use crate::replica::history::HistoryLeader;
 use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::membership::RemovalWatch;
 use crate::replica::proposals::{Answer, AnswerShape, BatchAdd, Proposals, Stamp, Waiter};
@@ -45,6 +46,7 @@ pub(crate) mod admin;
 pub(crate) mod applying;
 pub(crate) mod blocked;
 pub(crate) mod hashes;
+pub(crate) mod history;
 pub(crate) mod install;
 pub(crate) mod lifecycle;
 mod linearizable;
@@ -104,6 +106,7 @@ pub(crate) struct Replica<R: Runtime> {
     startup: Startup,
     log_time: LogTime,
     proposals: Proposals,
+    history: HistoryLeader,
     reads: BTreeMap<u64, PendingRead>,
     /// Confirmed reads, each with the index that must be applied first.
     confirmed: VecDeque<(Index, PendingRead)>,
@@ -189,6 +192,7 @@ impl<R: Runtime> Replica<R> {
             shard_count,
             log_time: LogTime::default(),
             proposals: Proposals::default(),
+            history: HistoryLeader::default(),
             reads: BTreeMap::new(),
             confirmed: VecDeque::new(),
             blocked: Vec::new(),
@@ -281,7 +285,7 @@ impl<R: Runtime> Replica<R> {
             Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
         };
-        match self.raft.propose(raft_time(now), Payload(command.encode())) {
+        match self.propose_command(now, Payload(command.encode())) {
             Ok(at) => {
                 self.log_time.proposed(now, log_time_ms);
                 self.proposals.push(now, at, deadline, Waiter::Write { responder, shape });
@@ -320,7 +324,7 @@ impl<R: Runtime> Replica<R> {
                 return receiver;
             }
         };
-        match self.raft.propose(raft_time(now), Payload(command.encode())) {
+        match self.propose_command(now, Payload(command.encode())) {
             Ok(at) => {
                 self.log_time.proposed(now, log_time_ms);
                 self.proposals.push(now, at, deadline, waiter);
@@ -413,11 +417,13 @@ impl<R: Runtime> Replica<R> {
                 tracing::debug!(name: events::BECAME_LEADER, shard = self.shard, term = term.0, "became leader");
                 self.leader = Some(self.id);
                 self.log_time.leads(now);
+                self.history = HistoryLeader::default();
                 self.is_newly_elected = true;
                 self.source.views.new_leader(self.shard);
             }
             RaftChange::LostLeadership { term } => {
                 tracing::debug!(shard = self.shard, term = term.0, "lost leadership");
+                self.history = HistoryLeader::default();
                 if self.leader == Some(self.id) {
                     self.leader = None;
                     self.led_until = Some(now);

@@ -510,7 +510,7 @@ pub(crate) async fn content_of<R: Runtime>(
 }
 
 /// An error of the index as a caller sees it. A damaged index makes the replica give up its leadership.
-fn index_failure(error: &ReadError) -> Failure {
+pub(crate) fn index_failure(error: &ReadError) -> Failure {
     match error {
         ReadError::Corruption(corruption) => {
             tracing::error!(%corruption, "a read found corruption in the index");

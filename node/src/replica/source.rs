@@ -30,6 +30,8 @@ const KEY_BYTES_SHOWN: usize = 64;
 pub(crate) struct Counters {
     pub(crate) values_repaired: Cell<u64>,
     pub(crate) divergences: Cell<u64>,
+    /// How often history was dropped because it exceeded its share of the disk.
+    pub(crate) history_trims_for_space: Cell<u64>,
     /// How many logs are being scrubbed now.
     pub(crate) scrubs_running: Cell<u32>,
     /// What is lost, since no other replica holds it.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Runtime, TaskClass, timeout};
@@ -16,6 +17,7 @@ use crate::cluster::host::CoreRequests;
 use crate::context::messages::{CoreMessage, NodeRequest};
 use crate::core::Core;
 use crate::replica::responder::{ReplySink, Responder};
+use crate::requests::ask::decode_failure;
 use crate::requests::router::MeshSink;
 
 /// How long a core has to respond to another core.
@@ -37,6 +39,25 @@ impl<R: Runtime> Core<R> {
     /// Has core 0 answer a request.
     pub(crate) fn answer_node_request(self: &Rc<Self>, request: NodeRequest, responder: Responder) {
         send(self, CoreId(0), request, responder);
+    }
+
+    /// Sends a request to a core, which may be this one, and waits for its response.
+    pub(crate) async fn ask_core<M: Message + Default>(
+        self: &Rc<Self>,
+        core: CoreId,
+        request: NodeRequest,
+        limit: Duration,
+    ) -> Result<M, Failure> {
+        let (sender, receiver) = oneshot::channel();
+        let sink = Rc::new(LocalSink(RefCell::new(Some(sender))));
+        send(self, core, request, Responder::new(sink, 0, false));
+        match timeout(&self.runtime, limit, receiver).await {
+            Ok(Ok((FrameKind::Error, body))) => Err(decode_failure(&body)),
+            Ok(Ok((_, body))) => {
+                M::decode(body).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
+            }
+            Ok(Err(_)) | Err(_) => Err(Failure::unavailable(format!("{core} did not respond"))),
+        }
     }
 
     /// Serves a request from another core.
@@ -69,14 +90,7 @@ impl<R: Runtime> Core<R> {
 
 impl<R: Runtime> CoreRequests for Rc<Core<R>> {
     async fn query_core<M: Message + Default>(&self, core: CoreId, request: NodeRequest) -> Option<M> {
-        let (sender, receiver) = oneshot::channel();
-        let sink = Rc::new(LocalSink(RefCell::new(Some(sender))));
-        send(self, core, request, Responder::new(sink, 0, false));
-        let (kind, body) = timeout(&self.runtime, CORE_TIMEOUT, receiver).await.ok()?.ok()?;
-        if kind == FrameKind::Error {
-            return None;
-        }
-        M::decode(body).ok()
+        self.ask_core(core, request, CORE_TIMEOUT).await.ok()
     }
 }
 
@@ -118,6 +132,7 @@ fn serve<R: Runtime>(core: &Rc<Core<R>>, request: NodeRequest, responder: Respon
             });
         }
         NodeRequest::CoreStatus { shards } => responder.message(&cluster.status.core_status(shards)),
+        NodeRequest::ReadHistory(read) => core.history.service.on_request(*read, responder),
         NodeRequest::CoreLeaders => responder.message(&cluster.status.core_leaders()),
         NodeRequest::CoreMetrics { shards } => {
             respond_to_core(responder, &cluster.scraper.core_sample(shards));

@@ -37,8 +37,13 @@ const LAYERS: [&str; 22] = [
 const WIRING: [&str; 3] = ["core", "requests", "node"];
 
 /// A file, what it may use from higher layers, and why.
-const EXCEPTIONS: [(&str, &[&str], &str); 2] = [
+const EXCEPTIONS: [(&str, &[&str], &str); 3] = [
     ("core/cluster.rs", &["ask", "barrier"], "the cluster components send requests through the router"),
+    (
+        "core/history.rs",
+        &["ask", "ask_core"],
+        "readers of the history send requests through the router and the mesh",
+    ),
     (
         "core/transaction_host.rs",
         &["requests::ask", "barrier", "resolve"],

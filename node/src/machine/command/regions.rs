@@ -15,6 +15,11 @@ pub fn regions_of(payload: &[u8]) -> Vec<KeyRegion> {
     operations_of(payload).filter_map(|(_, region)| region).collect()
 }
 
+/// The log time of an encoded command; 0 if it is truncated.
+pub fn log_time_of(payload: &[u8]) -> u64 {
+    payload.get(2..).and_then(<[u8]>::first_chunk).map_or(0, |time| u64::from_le_bytes(*time))
+}
+
 /// Whether applying the payload may store a value; see [`super::Action::stores_value`].
 pub fn stores_values(payload: &[u8]) -> bool {
     operations_of(payload).any(|(kind, _)| matches!(kind, OPERATION_PUT | OPERATION_ADD))

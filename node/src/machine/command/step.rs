@@ -6,7 +6,7 @@
 //!      0     1  step: 1 = prepare, 2 = commit, 3 = give up, 4 = decide, 5 = refuse, 6 = settle, 7 = forget,
 //!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
-//!               13 = refuse an add
+//!               13 = refuse an add; 30 to 34: see `history`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, give up, decide, settle, freeze, prepare with ranges:
@@ -37,6 +37,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::counter::AddError;
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
 
+use super::history::{self, HistoryStep};
 use super::{CommandError, Reader, decode_add_error, encode_add_error};
 use crate::machine::versions::VERSION_MAX;
 
@@ -113,11 +114,24 @@ impl KeyRange {
         self.start <= *key && (self.end.is_empty() || *key < self.end[..])
     }
 
-    fn encoded_bytes(&self) -> usize {
+    /// Whether it has no key.
+    pub fn is_empty(&self) -> bool {
+        !self.end.is_empty() && self.start >= self.end
+    }
+
+    /// The keys that are in both ranges, if there are any.
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
+        let end = [&self.end, &other.end].into_iter().filter(|end| !end.is_empty()).min();
+        let common =
+            Self { start: (&self.start).max(&other.start).clone(), end: end.cloned().unwrap_or_default() };
+        (!common.is_empty()).then_some(common)
+    }
+
+    pub(super) fn encoded_bytes(&self) -> usize {
         2 + self.start.len() + 2 + self.end.len()
     }
 
-    fn encode(&self, out: &mut BytesMut) {
+    pub(in crate::machine) fn encode(&self, out: &mut BytesMut) {
         for bound in [&self.start, &self.end] {
             out.put_u16_le(bound.len() as u16); // At most a byte longer than a key, as requests are checked.
             out.put_slice(bound);
@@ -125,7 +139,7 @@ impl KeyRange {
     }
 
     /// With bytes of its own: a range that is kept keeps no frame in memory.
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+    pub(in crate::machine) fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         let mut bound = || {
             let length = usize::from(reader.u16("length of a range's bound")?);
             Ok(Bytes::copy_from_slice(&reader.slice(length, "bound of a range")?))
@@ -210,7 +224,10 @@ pub enum Step {
         /// What it has scanned.
         ranges: Vec<KeyRange>,
     },
-    /// Makes every later version of the shard greater than this one. Belongs to no transaction.
+    /// Maintains the change history. Belongs to no transaction.
+    History(HistoryStep),
+    /// Starts a restore: makes every later version of the shard greater than this one, and ends its recordings. Belongs
+    /// to no transaction.
     AdvanceClock(u64),
 }
 
@@ -225,6 +242,7 @@ impl Step {
             | Self::RefuseAdd { .. }
             | Self::Settle(_)
             | Self::Forget(_)
+            | Self::History(_)
             | Self::Freeze(_)
             | Self::PrepareRanges { .. } => 0,
         }
@@ -235,6 +253,7 @@ impl Step {
         match self {
             Self::AdvanceClock(0) => Err(CommandError::StepVersion(0)),
             _ if self.version() > VERSION_MAX => Err(CommandError::StepVersion(self.version())),
+            Self::History(step) => step.check(),
             Self::Decide { others, .. } if others.len() > SHARDS_MAX => {
                 Err(CommandError::StepCount(others.len()))
             }
@@ -256,6 +275,7 @@ impl Step {
             Self::Decide { others, .. } => TRANSACTION_BYTES + 2 + 4 * others.len(),
             Self::Refuse { .. } => 2 + 8,
             Self::RefuseAdd { .. } => 2 + 1,
+            Self::History(step) => step.fields_bytes(),
             Self::Forget(transactions) => 2 + TRANSACTION_BYTES * transactions.len(),
             Self::PrepareRanges { ranges, .. } => {
                 TRANSACTION_BYTES + 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>()
@@ -298,6 +318,7 @@ impl Step {
                 out.put_u16_le(*operation);
                 out.put_u8(encode_add_error(*error));
             }
+            Self::History(step) => step.encode(out),
             Self::Settle(transaction) => {
                 out.put_u8(SETTLE);
                 transaction.encode(out);
@@ -351,6 +372,7 @@ impl Step {
                 let error = decode_add_error(code).ok_or(CommandError::UnknownAddError(code))?;
                 Self::RefuseAdd { operation, error }
             }
+            _ if history::STEPS.contains(&step) => Self::History(HistoryStep::decode(step, reader)?),
             SETTLE => Self::Settle(TransactionId::decode(reader)?),
             FORGET => {
                 let count = count(reader, "number of transactions")?;

@@ -1,0 +1,102 @@
+//! Implements [`History`] for the watches of one core, on top of the router.
+
+use std::rc::Rc;
+
+use futures_util::future::join_all;
+use krita_proto::v1::{self, HistoryMode};
+use krita_runtime::{Clock as _, Instant, timeout};
+
+use crate::base::failure::Failure;
+use crate::history::api::{History, HistoryError, RANGES_MAX, RangeAfter, Shards};
+use crate::history::page::position_to_wire;
+use crate::history::reader::Reader;
+use crate::history::router::{Host, Router, retry_delay};
+use crate::machine::command::step::KeyRange;
+use crate::machine::history::Position;
+
+/// How long a leader waits for its entry to commit before the request is sent again.
+const COMMIT_WAIT_MS: u32 = 1_000;
+
+/// Cheap to clone.
+pub(crate) struct HistoryClient<H> {
+    router: Rc<Router<H>>,
+}
+
+impl<H> Clone for HistoryClient<H> {
+    fn clone(&self) -> Self {
+        Self { router: self.router.clone() }
+    }
+}
+
+impl<H: Host> HistoryClient<H> {
+    pub(crate) fn new(host: H) -> Self {
+        Self { router: Rc::new(Router::new(host)) }
+    }
+
+    /// Repeats a request until each shard has answered it, and returns the shards with their clocks.
+    async fn send_to_all(
+        &self,
+        mut missing: Vec<u32>,
+        request: v1::ReadHistory,
+        deadline: Instant,
+    ) -> Result<Vec<(u32, u64)>, HistoryError> {
+        let runtime = self.router.host().runtime();
+        let (mut clocks, mut failure, mut failures) = (Vec::new(), Failure::deadline(), 0);
+        while !missing.is_empty() {
+            if failures > 0 {
+                runtime.sleep(retry_delay(failures).min(deadline.since(runtime.now()))).await;
+            }
+            let left = deadline.since(runtime.now());
+            if left.is_zero() {
+                return Err(HistoryError::Unavailable { shards: missing, failure });
+            }
+            let positions = missing.iter().map(|shard| position_to_wire(*shard, Position::after(0)));
+            let batches = self.router.batches(positions.collect()).into_iter();
+            let sent = batches.map(|batch| timeout(runtime, left, self.router.send(batch, request.clone())));
+            for (position, result) in join_all(sent).await.into_iter().flatten().flatten() {
+                match result {
+                    Ok(part) => {
+                        clocks.push((position.shard, part.clock));
+                        missing.retain(|shard| *shard != position.shard);
+                    }
+                    Err(error) => failure = error,
+                }
+            }
+            failures += 1;
+        }
+        Ok(clocks)
+    }
+}
+
+impl<H: Host> History for HistoryClient<H> {
+    type Reader = Reader<H>;
+
+    async fn start(
+        &self,
+        shards: Shards,
+        ranges: &[KeyRange],
+        deadline: Instant,
+    ) -> Result<u64, HistoryError> {
+        assert!(ranges.len() <= RANGES_MAX, "the caller coalesces its ranges");
+        let ranges =
+            ranges.iter().cloned().map(|KeyRange { start, end }| v1::HistoryRange { start, end, after: 0 });
+        let request = |mode: HistoryMode| v1::ReadHistory {
+            mode: mode.into(),
+            wait_ms: COMMIT_WAIT_MS,
+            ..Default::default()
+        };
+        let start = v1::ReadHistory { ranges: ranges.collect(), ..request(HistoryMode::Start) };
+        let clocks = self.send_to_all(self.router.numbers(shards).collect(), start, deadline).await?;
+        let version = clocks.iter().map(|(_, clock)| *clock).max().unwrap_or(0);
+        // Otherwise a shard with a slow clock could give a later write a version below the start.
+        let behind = clocks.iter().filter(|(_, clock)| *clock < version).map(|(shard, _)| *shard);
+        let resolve = v1::ReadHistory { resolve: version, ..request(HistoryMode::Resolve) };
+        self.send_to_all(behind.collect(), resolve, deadline).await?;
+        Ok(version)
+    }
+
+    fn reader(&self, shards: Shards, ranges: Vec<RangeAfter>) -> Reader<H> {
+        assert!((1..=RANGES_MAX).contains(&ranges.len()), "the caller coalesces its ranges");
+        Reader::new(self.router.clone(), shards, ranges)
+    }
+}

@@ -1,0 +1,375 @@
+//! Follows the history of a set of shards for one reader, on the core that serves the watch. It has no task: requests are
+//! sent and responses are processed only while the reader is polled, so a slow reader costs the shards nothing.
+//!
+//! Each shard that has been read to its end has a long poll open. A change from one shard raises the reader's *target*,
+//! and the other shards are then *fetched* up to that version. The long polls stay open meanwhile, so a change costs one
+//! round trip to each leading core.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{FutureExt as _, LocalBoxFuture};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_proto::v1::{self, HistoryMode};
+use krita_runtime::{Clock as _, Instant, timeout};
+
+use crate::base::failure::Failure;
+use crate::history::api::{ChangeReader, HistoryError, Page, PageLimits, RangeAfter, Shards};
+use crate::history::merge::Merge;
+use crate::history::page::{position_from_wire, position_to_wire};
+use crate::history::router::{Host, Router, ShardResult, retry_delay};
+use crate::history::service::{REPLY_BYTES_MAX, WAIT_MAX};
+use crate::machine::versions::VERSION_MAX;
+
+/// How long a leader may wait for the target before it returns what it has.
+const FETCH_WAIT: Duration = Duration::from_millis(500);
+
+/// A shard that holds the reader up for this long is reported as unavailable.
+const STALL_MAX: Duration = Duration::from_secs(2);
+
+/// How often the target follows writes outside the ranges. It is shorter than a long poll, whose response reports them.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
+
+/// How often the recording is extended on a shard that is not read because its buffer is full.
+const EXTEND_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The reader fetches this many of its caller's pages at a time, and at least so many bytes from each shard.
+const PAGES_AHEAD: usize = 4;
+const SHARD_PAGE_BYTES_MIN: usize = 4 << 10;
+
+pub(crate) struct Reader<H> {
+    router: Rc<Router<H>>,
+    ranges: Vec<v1::HistoryRange>,
+    /// The number of `shards[0]`; the others follow.
+    first_shard: u32,
+    shards: Vec<Shard>,
+    merge: Merge,
+    /// The change that follows the last page, if it has left the merge.
+    following: Option<Following>,
+    /// At most three requests for each shard, and one get.
+    requests: FuturesUnordered<LocalBoxFuture<'static, Response>>,
+    /// Every shard is asked to resolve this version. It never comes from a client.
+    target: u64,
+    /// The highest version that any shard has given to a write.
+    latest: u64,
+    progress_at: Instant,
+    gone: Option<Failure>,
+    /// The last page, without its changes.
+    reported: Page,
+}
+
+#[derive(Default)]
+struct Shard {
+    state: State,
+    is_fetching: bool,
+    is_waiting: bool,
+    /// When a request was last sent.
+    sent_at: Instant,
+    /// Since when the shard has failed or stayed below the target.
+    stalled_since: Option<Instant>,
+    /// The coordinator of a transaction that keeps it below the target.
+    blocking_shard: Option<u32>,
+    /// It has confirmed that its history reaches back far enough.
+    has_answered: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+enum State {
+    /// It may have further changes to return.
+    #[default]
+    Behind,
+    /// It has returned everything up to its resolved version.
+    CaughtUp,
+    /// The last requests have failed.
+    Failing { failures: u32, retry_at: Instant },
+}
+
+struct Following {
+    shard: usize,
+    change: v1::Change,
+    value: Value,
+}
+
+/// Whether the value of a change must still be read from the key, because the history has no copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Value {
+    Final,
+    Needed,
+    Requested { since: Instant },
+}
+
+enum Response {
+    History { mode: HistoryMode, target: u64, results: Vec<ShardResult> },
+    Value(v1::GetReply),
+}
+
+impl<H: Host> Reader<H> {
+    pub(super) fn new(router: Rc<Router<H>>, shards: Shards, ranges: Vec<RangeAfter>) -> Self {
+        let wire =
+            |RangeAfter { range, after }| v1::HistoryRange { start: range.start, end: range.end, after };
+        let after = ranges.iter().map(|range| range.after).fold(VERSION_MAX, u64::min);
+        let numbers = router.numbers(shards);
+        let (first_shard, shards) = (*numbers.start(), numbers.map(|_| Shard::default()).collect::<Vec<_>>());
+        Self {
+            ranges: ranges.into_iter().map(wire).collect(),
+            first_shard,
+            merge: Merge::new(shards.len(), after),
+            shards,
+            following: None,
+            requests: FuturesUnordered::new(),
+            target: 0,
+            latest: 0,
+            progress_at: router.host().runtime().now() + PROGRESS_INTERVAL,
+            gone: None,
+            reported: Page::default(),
+            router,
+        }
+    }
+
+    /// Removes the changes that are ready from the merge.
+    fn take_changes(&mut self, limits: PageLimits) -> Vec<v1::Change> {
+        let (mut changes, mut bytes) = (Vec::new(), 0);
+        while changes.is_empty() || (changes.len() < limits.changes_max && bytes < limits.bytes_max) {
+            if self.following.is_none() {
+                self.following = self.merge.pop().map(|(shard, change)| Following {
+                    shard,
+                    value: if change.value_omitted { Value::Needed } else { Value::Final },
+                    change,
+                });
+            }
+            let fits =
+                |change: &v1::Change| changes.is_empty() || bytes + change.value.len() <= PAGE_BYTES_MAX;
+            let is_ready =
+                |following: &mut Following| following.value == Value::Final && fits(&following.change);
+            let Some(Following { change, .. }) = self.following.take_if(is_ready) else { break };
+            bytes += change.key.len() + change.value.len();
+            changes.push(change);
+        }
+        changes
+    }
+
+    /// Creates the requests that are due. They are sent when `requests` is next polled.
+    fn request(&mut self, now: Instant, limits: PageLimits) {
+        if now >= self.progress_at && self.latest > self.target {
+            (self.target, self.progress_at) = (self.latest, now + PROGRESS_INTERVAL);
+        }
+        let bytes = limits.bytes_max.saturating_mul(PAGES_AHEAD).min(REPLY_BYTES_MAX);
+        let page_bytes = (bytes / self.shards.len()).max(SHARD_PAGE_BYTES_MIN);
+        let (mut fetch, mut wait, mut extend) = (Vec::new(), Vec::new(), Vec::new());
+        for (index, shard) in self.shards.iter_mut().enumerate().filter(|(_, shard)| !shard.is_fetching) {
+            let next = self.merge.next(index);
+            let list = match shard.state {
+                State::Failing { retry_at, .. } if now < retry_at => continue,
+                _ if self.merge.buffered_bytes(index) >= page_bytes => {
+                    shard.stalled_since = None;
+                    if now < shard.sent_at + EXTEND_INTERVAL {
+                        continue;
+                    }
+                    &mut extend
+                }
+                State::CaughtUp if next.version > self.target => {
+                    shard.stalled_since = None;
+                    if std::mem::replace(&mut shard.is_waiting, true) {
+                        continue;
+                    }
+                    &mut wait
+                }
+                State::CaughtUp | State::Behind | State::Failing { .. } => {
+                    shard.is_fetching = true;
+                    shard.stalled_since.get_or_insert(now);
+                    &mut fetch
+                }
+            };
+            shard.sent_at = now;
+            list.push(position_to_wire(self.first_shard + index as u32, next));
+        }
+        self.send(HistoryMode::Fetch, fetch, page_bytes);
+        self.send(HistoryMode::Wait, wait, page_bytes);
+        self.send(HistoryMode::Resolve, extend, page_bytes);
+        if let Some(following) = self.following.as_mut().filter(|following| following.value == Value::Needed)
+        {
+            following.value = Value::Requested { since: now };
+            self.requests.push(get(self.router.clone(), following.change.key.clone()).boxed_local());
+        }
+    }
+
+    fn send(&self, mode: HistoryMode, positions: Vec<v1::HistoryPosition>, page_bytes: usize) {
+        let (target, wait) =
+            if mode == HistoryMode::Fetch { (self.target, FETCH_WAIT) } else { (0, WAIT_MAX) };
+        for batch in self.router.batches(positions) {
+            let request = v1::ReadHistory {
+                mode: mode.into(),
+                ranges: self.ranges.clone(),
+                positions: Vec::new(),
+                resolve: target,
+                wait_ms: wait.as_millis() as u32,
+                page_bytes_max: page_bytes as u32,
+            };
+            let router = self.router.clone();
+            let response =
+                async move { Response::History { mode, target, results: router.send(batch, request).await } };
+            self.requests.push(response.boxed_local());
+        }
+    }
+
+    /// Sends the new requests, and processes the responses that have arrived. Returns whether there were any.
+    fn receive_ready(&mut self) -> bool {
+        let mut has_received = false;
+        while let Some(Some(response)) = self.requests.next().now_or_never() {
+            self.receive(response);
+            has_received = true;
+        }
+        has_received
+    }
+
+    fn receive(&mut self, response: Response) {
+        match response {
+            Response::Value(reply) => {
+                let Following { change, value, .. } =
+                    self.following.as_mut().expect("it waits for its value");
+                if reply.found && reply.version == change.version {
+                    (change.value, change.value_omitted) = (reply.value, false);
+                }
+                *value = Value::Final;
+            }
+            // It only extended the recordings.
+            Response::History { mode: HistoryMode::Resolve, .. } => {}
+            Response::History { mode, target, results } => {
+                for (requested, result) in results {
+                    let index = (requested.shard - self.first_shard) as usize;
+                    let shard = &mut self.shards[index];
+                    *(if mode == HistoryMode::Fetch {
+                        &mut shard.is_fetching
+                    } else {
+                        &mut shard.is_waiting
+                    }) = false;
+                    match result {
+                        Ok(part) => {
+                            self.receive_page(index, (mode == HistoryMode::Fetch).then_some(target), part)
+                        }
+                        Err(failure) => self.receive_failure(index, &requested, failure),
+                    }
+                }
+            }
+        }
+    }
+
+    /// `target` is that of a fetch.
+    fn receive_page(&mut self, index: usize, target: Option<u64>, part: v1::ShardHistory) {
+        let Some(next) = part.next.as_ref().and_then(position_from_wire) else { return };
+        let shard = &mut self.shards[index];
+        if next >= self.merge.next(index) {
+            shard.state = if part.more { State::Behind } else { State::CaughtUp };
+        }
+        if target.is_some_and(|target| part.more || next.version > target) {
+            shard.stalled_since = None;
+        }
+        shard.has_answered = true;
+        shard.blocking_shard = (part.blocking_shard != 0).then_some(part.blocking_shard);
+        self.latest = self.latest.max(part.latest);
+        self.target = self.target.max(part.changes.last().map_or(0, |change| change.version));
+        self.merge.push(index, part.changes, next);
+    }
+
+    fn receive_failure(&mut self, index: usize, requested: &v1::HistoryPosition, failure: Failure) {
+        // A concurrent request may have returned the changes before they were dropped.
+        if failure.code == ErrorCode::HistoryGone
+            && position_from_wire(requested) == Some(self.merge.next(index))
+        {
+            self.gone = Some(failure);
+            return;
+        }
+        let (shard, now) = (&mut self.shards[index], self.router.host().runtime().now());
+        let failures = match shard.state {
+            State::Failing { failures, .. } => failures.saturating_add(1),
+            State::Behind | State::CaughtUp => 1,
+        };
+        shard.state = State::Failing { failures, retry_at: now + retry_delay(failures) };
+        shard.stalled_since.get_or_insert(now);
+        shard.blocking_shard = None;
+    }
+
+    /// The shards that hold the reader up, each with the time at which it counts as unavailable.
+    fn stalls(&self) -> impl Iterator<Item = (u32, Instant)> {
+        let shards = (self.first_shard..).zip(&self.shards);
+        let reads = shards.filter_map(|(number, shard)| {
+            Some((shard.blocking_shard.unwrap_or(number), shard.stalled_since?))
+        });
+        let get = self.following.as_ref().and_then(|following| match following.value {
+            Value::Requested { since } => Some((self.first_shard + following.shard as u32, since)),
+            Value::Final | Value::Needed => None,
+        });
+        reads.chain(get).map(|(shard, since)| (shard, since + STALL_MAX))
+    }
+
+    /// A page without changes.
+    fn status(&self, now: Instant) -> Page {
+        let mut unavailable: Vec<u32> =
+            self.stalls().filter(|(_, at)| *at <= now).map(|(shard, _)| shard).collect();
+        unavailable.sort_unstable();
+        unavailable.dedup();
+        let resolved = match &self.following {
+            _ if self.shards.iter().any(|shard| !shard.has_answered) => 0,
+            Some(following) => following.change.version.saturating_sub(1),
+            None => self.merge.resolved(),
+        };
+        Page { changes: Vec::new(), resolved, unavailable }
+    }
+
+    /// The next time at which there is something to do without a response.
+    fn next_timer(&self, now: Instant) -> Instant {
+        let retries = self.shards.iter().filter_map(|shard| match shard.state {
+            State::Failing { retry_at, .. } => Some(retry_at),
+            State::Behind | State::CaughtUp => None,
+        });
+        let timers = retries.chain(self.stalls().map(|(_, at)| at)).filter(|at| *at > now);
+        timers.fold(now + EXTEND_INTERVAL, Instant::min)
+    }
+}
+
+impl<H: Host> ChangeReader for Reader<H> {
+    async fn next(&mut self, limits: PageLimits, until: Instant) -> Result<Page, HistoryError> {
+        let runtime = self.router.host().runtime().clone();
+        loop {
+            self.receive_ready();
+            let changes = self.take_changes(limits);
+            if let (Some(failure), true) = (&self.gone, changes.is_empty()) {
+                return Err(HistoryError::Gone(failure.clone()));
+            }
+            let now = runtime.now();
+            self.request(now, limits);
+            let status = self.status(now);
+            let has_received = self.receive_ready();
+            if !changes.is_empty() || status != self.reported || now >= until {
+                self.reported = status.clone();
+                return Ok(Page { changes, ..status });
+            }
+            let left = self.next_timer(now).min(until).since(now);
+            if self.requests.is_empty() && !has_received {
+                runtime.sleep(left).await;
+            } else if !has_received
+                && let Ok(Some(response)) = timeout(&runtime, left, self.requests.next()).await
+            {
+                self.receive(response);
+            }
+        }
+    }
+
+    fn advance_to(&mut self, version: u64) {
+        self.target = self.target.max(version);
+    }
+}
+
+/// Reads a key, and retries until that succeeds.
+async fn get<H: Host>(router: Rc<Router<H>>, key: bytes::Bytes) -> Response {
+    let mut failures = 0_u32;
+    loop {
+        match router.host().get(key.clone()).await {
+            Ok(reply) => return Response::Value(reply),
+            Err(_) => failures = failures.saturating_add(1),
+        }
+        router.host().runtime().sleep(retry_delay(failures)).await;
+    }
+}

@@ -1,0 +1,102 @@
+//! The log entries that maintain a shard's change history. They are encoded as steps, since feature version 13;
+//! `machine::history` applies them.
+//!
+//! ```text
+//! offset  size  field, little-endian
+//!      0     1  step: 30 = record, 31 = stop idle recordings, 32 = reserve, 33 = advance, 34 = trim
+//!  record:
+//!      1     -  the ranges, as in a prepare with ranges
+//!  reserve, advance and trim:
+//!      1     8  the version
+//! ```
+
+use std::ops::RangeInclusive;
+
+use bytes::{BufMut, BytesMut};
+
+use super::step::KeyRange;
+use super::{CommandError, Reader};
+use crate::machine::versions::VERSION_MAX;
+
+/// The most ranges in one [`HistoryStep::Record`].
+pub const RECORD_RANGES_MAX: usize = 64;
+
+/// The step numbers of [`HistoryStep`].
+pub(super) const STEPS: RangeInclusive<u8> = RECORD..=TRIM;
+
+const RECORD: u8 = 30;
+const STOP_IDLE: u8 = 31;
+const RESERVE: u8 = 32;
+const ADVANCE: u8 = 33;
+const TRIM: u8 = 34;
+
+/// A command that concerns the history, and changes no key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum HistoryStep {
+    /// Starts recording these ranges, or extends their recordings.
+    Record(Vec<KeyRange>),
+    /// Stops the recordings that were not extended in time.
+    StopIdle,
+    /// Raises the ceiling: the leader may promise versions up to this one without another entry.
+    Reserve(u64),
+    /// Keeps such a promise: every later version is greater than this one.
+    Advance(u64),
+    /// Drops the changes up to this version.
+    Trim(u64),
+}
+
+impl HistoryStep {
+    pub(super) fn check(&self) -> Result<(), CommandError> {
+        match self {
+            Self::Record(ranges) if ranges.len() > RECORD_RANGES_MAX => {
+                Err(CommandError::StepCount(ranges.len()))
+            }
+            Self::Reserve(version) | Self::Advance(version) | Self::Trim(version)
+                if *version > VERSION_MAX =>
+            {
+                Err(CommandError::StepVersion(*version))
+            }
+            Self::Record(_) | Self::StopIdle | Self::Reserve(_) | Self::Advance(_) | Self::Trim(_) => Ok(()),
+        }
+    }
+
+    /// The length of the encoding after the step number.
+    pub(super) fn fields_bytes(&self) -> usize {
+        match self {
+            Self::Record(ranges) => 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>(),
+            Self::StopIdle => 0,
+            Self::Reserve(_) | Self::Advance(_) | Self::Trim(_) => size_of::<u64>(),
+        }
+    }
+
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        let (step, version) = match self {
+            Self::Record(ranges) => {
+                out.put_u8(RECORD);
+                out.put_u16_le(ranges.len() as u16);
+                return ranges.iter().for_each(|range| range.encode(out));
+            }
+            Self::StopIdle => return out.put_u8(STOP_IDLE),
+            Self::Reserve(version) => (RESERVE, version),
+            Self::Advance(version) => (ADVANCE, version),
+            Self::Trim(version) => (TRIM, version),
+        };
+        out.put_u8(step);
+        out.put_u64_le(*version);
+    }
+
+    /// Reads the fields that follow the step number.
+    pub(super) fn decode(step: u8, reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        Ok(match step {
+            RECORD => {
+                let count = reader.u16("number of ranges")?;
+                Self::Record((0..count).map(|_| KeyRange::decode(reader)).collect::<Result<_, _>>()?)
+            }
+            STOP_IDLE => Self::StopIdle,
+            RESERVE => Self::Reserve(reader.u64("version")?),
+            ADVANCE => Self::Advance(reader.u64("version")?),
+            TRIM => Self::Trim(reader.u64("version")?),
+            step => return Err(CommandError::UnknownStep(step)),
+        })
+    }
+}

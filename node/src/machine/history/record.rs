@@ -1,0 +1,266 @@
+//! How one change is stored in a shard's history key space: as a record, split into chunks that the engine keeps inline.
+//!
+//! ```text
+//! key, big-endian:
+//!      0     8  version
+//!      8     8  transaction id, not 0
+//!     16     2  ordinal: counts the transaction's recorded changes on this shard, in key order
+//!     18     1  chunk, from 0
+//!
+//! record, little-endian:
+//!      0     1  kind: 1 = put, 2 = put without its value, 3 = delete, 4 = expire; plus 128 if a deadline follows
+//!      1     2  key length
+//!      3     4  value length
+//!      7    12  if announced: the deadline in log time (8), and the TTL of a lease or 0 (4)
+//!      -     -  key, then value
+//! ```
+
+use bytes::{BufMut, Bytes, BytesMut};
+use krita_engine::{BESIDE_BYTES_MAX, Change, Deadline};
+use krita_proto::routing::KEY_BYTES_MAX;
+use krita_proto::v1::{self, ChangeKind};
+
+use crate::machine::MachineError;
+use crate::machine::command::{CommandError, OPERATIONS_MAX, Reader};
+use crate::machine::spaces::HISTORY;
+
+/// The history holds its own copy of values up to this size.
+pub const COPIED_VALUE_BYTES_MAX: usize = 64 << 10;
+
+const KEY_BYTES: usize = 8 + 8 + 2 + 1;
+const HEADER_BYTES: usize = 1 + 2 + 4;
+const DEADLINE_BYTES: usize = 8 + 4;
+const RECORD_BYTES_MAX: usize = HEADER_BYTES + DEADLINE_BYTES + KEY_BYTES_MAX + COPIED_VALUE_BYTES_MAX;
+const CHUNK_BYTES: usize = BESIDE_BYTES_MAX;
+
+const PUT: u8 = 1;
+const PUT_OMITTED: u8 = 2;
+const DELETE: u8 = 3;
+const EXPIRE: u8 = 4;
+const HAS_DEADLINE: u8 = 128;
+
+const CORRUPT: MachineError = MachineError("a history record is corrupt");
+
+const _: () =
+    assert!(RECORD_BYTES_MAX / CHUNK_BYTES < u8::MAX as usize && OPERATIONS_MAX < u16::MAX as usize);
+
+/// A place in a shard's history.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Position {
+    /// The version of the change.
+    pub version: u64,
+    /// Its transaction id; 0 is before every change of the version.
+    pub transaction: u64,
+    /// Its rank among the transaction's changes.
+    pub ordinal: u16,
+}
+
+impl Position {
+    /// The position that follows all changes up to this version.
+    pub fn after(version: u64) -> Self {
+        Self { version: version.saturating_add(1), transaction: 0, ordinal: 0 }
+    }
+
+    /// The lowest key of the history space at or after this position.
+    pub fn key(self) -> [u8; KEY_BYTES] {
+        let mut key = [0; KEY_BYTES];
+        key[..8].copy_from_slice(&self.version.to_be_bytes());
+        key[8..16].copy_from_slice(&self.transaction.to_be_bytes());
+        key[16..18].copy_from_slice(&self.ordinal.to_be_bytes());
+        key
+    }
+
+    /// The position and the chunk number of a key.
+    fn of_key(key: &[u8]) -> Option<(Self, u8)> {
+        let (version, rest) = key.split_first_chunk()?;
+        let (transaction, &[high, low, chunk]) = rest.split_first_chunk()? else { return None };
+        let (version, transaction) = (u64::from_be_bytes(*version), u64::from_be_bytes(*transaction));
+        Some((Self { version, transaction, ordinal: u16::from_be_bytes([high, low]) }, chunk))
+    }
+}
+
+/// What happened to a key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Event {
+    /// The value is `None` if the history keeps no copy.
+    Put {
+        value: Option<Bytes>,
+        deadline: Deadline,
+    },
+    Delete,
+    Expire,
+}
+
+/// Returns the inserts that store an event, and their size.
+pub(super) fn inserts(
+    position: Position,
+    key: &[u8],
+    event: &Event,
+) -> (impl Iterator<Item = Change> + use<>, u64) {
+    let (kind, value, deadline) = match event {
+        Event::Put { value: Some(value), deadline } => (PUT, &value[..], *deadline),
+        Event::Put { value: None, deadline } => (PUT_OMITTED, &[][..], *deadline),
+        Event::Delete => (DELETE, &[][..], Deadline::NONE),
+        Event::Expire => (EXPIRE, &[][..], Deadline::NONE),
+    };
+    assert!(value.len() <= COPIED_VALUE_BYTES_MAX, "a larger value is omitted");
+    let length = HEADER_BYTES + if deadline.is_none() { 0 } else { DEADLINE_BYTES } + key.len() + value.len();
+    let chunks = length.div_ceil(CHUNK_BYTES);
+    // One allocation holds the keys of all chunks, and then the record.
+    let mut out = Vec::with_capacity(chunks * KEY_BYTES + length);
+    for chunk in 0..chunks {
+        out.put_slice(&position.key()[..KEY_BYTES - 1]);
+        out.put_u8(chunk as u8);
+    }
+    out.put_u8(if deadline.is_none() { kind } else { kind | HAS_DEADLINE });
+    out.put_u16_le(key.len() as u16);
+    out.put_u32_le(value.len() as u32);
+    if !deadline.is_none() {
+        out.put_u64_le(deadline.at_ms);
+        out.put_u32_le(deadline.lease_ms);
+    }
+    out.put_slice(key);
+    out.put_slice(value);
+    let bytes = out.len() as u64;
+    let mut record = Bytes::from(out);
+    let mut keys = record.split_to(chunks * KEY_BYTES);
+    let inserts = (0..chunks).map(move |_| Change::Insert {
+        space: HISTORY,
+        key: keys.split_to(KEY_BYTES),
+        value: record.split_to(record.len().min(CHUNK_BYTES)),
+    });
+    (inserts, bytes)
+}
+
+/// Turns consecutive items of the history space back into changes.
+#[derive(Default)]
+pub struct Assembler {
+    /// The chunks of a record that is not complete yet.
+    partial: BytesMut,
+    /// Where that record is stored.
+    position: Option<Position>,
+}
+
+impl Assembler {
+    /// Takes the next item. If it completes a record, returns the change and the position after it.
+    ///
+    /// # Errors
+    /// The items are not what the state machine wrote.
+    pub fn push(&mut self, key: &[u8], chunk: Bytes) -> Result<Option<(v1::Change, Position)>, MachineError> {
+        let (position, number) = Position::of_key(key).ok_or(CORRUPT)?;
+        let is_next = usize::from(number) * CHUNK_BYTES == self.partial.len();
+        if !is_next || self.position.replace(position).is_some_and(|expected| expected != position) {
+            return Err(CORRUPT);
+        }
+        let first = if number == 0 { &chunk[..] } else { &self.partial[..] };
+        if self.partial.len() + chunk.len() < record_bytes(first).ok_or(CORRUPT)? {
+            self.partial.extend_from_slice(&chunk);
+            return Ok(None);
+        }
+        let record = match number {
+            0 => chunk,
+            _ => {
+                self.partial.extend_from_slice(&chunk);
+                self.partial.split().freeze()
+            }
+        };
+        self.position = None;
+        let change = decode(position, &record).ok().flatten().ok_or(CORRUPT)?;
+        Ok(Some((change, Position { ordinal: position.ordinal.checked_add(1).ok_or(CORRUPT)?, ..position })))
+    }
+
+    /// Ends the input.
+    ///
+    /// # Errors
+    /// The last item did not end a record.
+    pub fn finish(self) -> Result<(), MachineError> {
+        self.position.map_or(Ok(()), |_| Err(CORRUPT))
+    }
+}
+
+/// The length of the record that starts with these bytes.
+fn record_bytes(first: &[u8]) -> Option<usize> {
+    let &[kind, key_low, key_high, a, b, c, d] = first.first_chunk::<HEADER_BYTES>()?;
+    let deadline_bytes = if kind & HAS_DEADLINE == 0 { 0 } else { DEADLINE_BYTES };
+    let (key_bytes, value_bytes) =
+        (u16::from_le_bytes([key_low, key_high]), u32::from_le_bytes([a, b, c, d]));
+    Some(HEADER_BYTES + deadline_bytes + usize::from(key_bytes) + value_bytes as usize)
+}
+
+/// `None`: the kind is unknown, or bytes follow the value.
+fn decode(position: Position, record: &Bytes) -> Result<Option<v1::Change>, CommandError> {
+    let mut reader = Reader::new(record);
+    let (flags, key_bytes, value_bytes) = (reader.u8("kind")?, reader.u16("key")?, reader.u32("value")?);
+    let deadline = match flags & HAS_DEADLINE {
+        0 => None,
+        _ => Some(v1::Deadline {
+            at_ms: reader.u64("deadline")?,
+            remaining_ms: 0,
+            lease: reader.u32("lease")? != 0,
+        }),
+    };
+    let (kind, value_omitted) = match flags & !HAS_DEADLINE {
+        PUT => (ChangeKind::Put, false),
+        PUT_OMITTED => (ChangeKind::Put, true),
+        DELETE => (ChangeKind::Delete, false),
+        EXPIRE => (ChangeKind::Expire, false),
+        _ => return Ok(None),
+    };
+    let change = v1::Change {
+        kind: kind.into(),
+        key: reader.slice(key_bytes.into(), "key")?,
+        value: reader.slice(value_bytes as usize, "value")?,
+        value_omitted,
+        version: position.version,
+        transaction: position.transaction,
+        deadline,
+        ..v1::Change::default()
+    };
+    Ok(reader.is_at_end().then_some(change))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const POSITION: Position = Position { version: 7, transaction: 9, ordinal: 3 };
+
+    fn items(key: &[u8], event: &Event) -> Vec<(Bytes, Bytes)> {
+        let item = |change| match change {
+            Change::Insert { key, value, .. } => (key, value),
+            other => panic!("not an insert: {other:?}"),
+        };
+        inserts(POSITION, key, event).0.map(item).collect()
+    }
+
+    #[test]
+    fn records_of_any_size_survive_chunking() {
+        let exact = CHUNK_BYTES - HEADER_BYTES - DEADLINE_BYTES - 1;
+        let mut assembler = Assembler::default();
+        for (key_bytes, value_bytes) in
+            [(1, 0), (1, exact), (1, exact + 1), (KEY_BYTES_MAX, COPIED_VALUE_BYTES_MAX)]
+        {
+            let (key, value) =
+                (vec![b'k'; key_bytes], (0..value_bytes).map(|at| at as u8).collect::<Bytes>());
+            let event =
+                Event::Put { value: Some(value.clone()), deadline: Deadline { at_ms: 5, lease_ms: 100 } };
+            let pushed =
+                items(&key, &event).into_iter().map(|(key, chunk)| assembler.push(&key, chunk).unwrap());
+            let [(change, next)] = &pushed.flatten().collect::<Vec<_>>()[..] else { panic!("one change") };
+            assert_eq!((&change.key[..], &change.value, change.version), (&key[..], &value, 7));
+            assert_eq!(change.deadline, Some(v1::Deadline { at_ms: 5, remaining_ms: 0, lease: true }));
+            assert_eq!(next.ordinal, 4);
+        }
+        assert_eq!(assembler.finish(), Ok(()));
+    }
+
+    #[test]
+    fn a_missing_chunk_is_an_error() {
+        let event = Event::Put { value: Some(vec![0; 3 * CHUNK_BYTES].into()), deadline: Deadline::NONE };
+        for missing in 0..3 {
+            let (mut items, mut assembler) = (items(b"k", &event), Assembler::default());
+            items.remove(missing);
+            assert!(items.into_iter().any(|(key, chunk)| assembler.push(&key, chunk).is_err()));
+        }
+    }
+}
