@@ -1,6 +1,7 @@
 //! The synchronous client. It has the same methods as the async client.
 
 mod expiry;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -12,6 +13,7 @@ use krita_proto::error::ErrorCode;
 use tokio::runtime::Runtime;
 
 pub use self::expiry::Lock;
+pub use self::watch::Watch;
 use crate::access::TokenRights;
 use crate::error::{Error, Result};
 use crate::options::Options;

@@ -600,6 +600,7 @@ pub(crate) fn more_telling(first: Option<Error>, second: Error) -> Error {
         Error::Failed(_)
         | Error::UnknownOutcome(_)
         | Error::SnapshotEnded(_)
+        | Error::HistoryGone(_)
         | Error::WriteConditionFailed { .. }
         | Error::AddFailed { .. }
         | Error::LockLost { .. }

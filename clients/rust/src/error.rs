@@ -75,6 +75,9 @@ pub enum Error {
     /// The snapshot has expired or was released. Take a new one.
     #[error("{0}")]
     SnapshotEnded(Detail),
+    /// Changes after a watch's position are not stored. Start a new watch with the initial state.
+    #[error("{0}")]
+    HistoryGone(Detail),
     /// Data corruption or a bug. Check the node's log. Nothing was applied.
     #[error("{0}")]
     Failed(Detail),
@@ -106,7 +109,7 @@ impl Error {
     /// Creates the variant that matches the detail's code.
     pub fn from_detail(detail: Detail) -> Self {
         match detail.code {
-            ErrorCode::InvalidArgument | ErrorCode::HistoryGone => Self::InvalidRequest(detail),
+            ErrorCode::InvalidArgument => Self::InvalidRequest(detail),
             ErrorCode::WrongCluster => Self::Configuration(detail),
             ErrorCode::Unauthenticated | ErrorCode::PermissionDenied => Self::Denied(detail),
             ErrorCode::ConditionFailed => Self::ConditionFailed { current_version: 0, operation: 0, detail },
@@ -121,6 +124,7 @@ impl Error {
             | ErrorCode::NotReady => Self::Unavailable(detail),
             ErrorCode::UnknownOutcome => Self::UnknownOutcome(detail),
             ErrorCode::SnapshotEnded => Self::SnapshotEnded(detail),
+            ErrorCode::HistoryGone => Self::HistoryGone(detail),
             ErrorCode::Corruption | ErrorCode::Internal => Self::Failed(detail),
         }
     }
@@ -161,6 +165,7 @@ impl Error {
             | Self::Unavailable(detail)
             | Self::UnknownOutcome(detail)
             | Self::SnapshotEnded(detail)
+            | Self::HistoryGone(detail)
             | Self::Failed(detail) => detail,
         }
     }

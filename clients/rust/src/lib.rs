@@ -53,6 +53,8 @@ mod transaction;
 mod transport;
 #[cfg(feature = "tokio")]
 mod unsettled;
+#[cfg(feature = "tokio")]
+mod watch;
 
 #[cfg(feature = "tokio")]
 pub use access::TokenRights;
@@ -96,3 +98,5 @@ pub use types::{
 };
 #[cfg(feature = "tokio")]
 pub use unsettled::WriteId;
+#[cfg(feature = "tokio")]
+pub use watch::{Change, ChangeKind, Pause, ValueOmitted, Watch, WatchFrom, WatchOptions, WatchPage};

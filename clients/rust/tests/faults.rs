@@ -3,6 +3,7 @@
 
 mod fake;
 mod tunnel;
+mod watching;
 
 use std::time::{Duration, Instant};
 

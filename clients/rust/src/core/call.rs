@@ -214,6 +214,7 @@ impl Call {
                     | Error::WriteConditionFailed { .. }
                     | Error::UnknownOutcome(_)
                     | Error::SnapshotEnded(_)
+                    | Error::HistoryGone(_)
                     | Error::AddFailed { .. }
                     | Error::LockLost { .. }
                     | Error::Failed(_) => true,

@@ -68,6 +68,10 @@ pub(crate) struct World {
     pub(crate) page_items_max: Option<usize>,
     /// By which name each page was asked for.
     pub(crate) scan_ids: Vec<u64>,
+    /// The replies to the next watch requests.
+    pub(crate) pages: VecDeque<v1::WatchReply>,
+    /// The watch requests that were served.
+    pub(crate) watches: Vec<v1::Watch>,
 }
 
 pub(crate) struct Fake {
@@ -253,9 +257,10 @@ impl World {
                     self.write_once(delete.request_id, |world, _| world.data.remove(&delete.key).is_some());
                 send(out, correlation, &reply);
             }
-            FrameKind::Get => {
-                let get: v1::Get = frame.decode().unwrap();
-                let found = self.data.get(&get.key).cloned();
+            FrameKind::Get | FrameKind::Wait => {
+                let key = frame.decode().map(|get: v1::Get| get.key);
+                let key = key.or_else(|_| frame.decode().map(|wait: v1::Wait| wait.key));
+                let found = self.data.get(&key.unwrap()).cloned();
                 let served_by = Some(self.served_by(1));
                 let (value, version) = found.clone().unwrap_or_default();
                 let reply =
@@ -272,6 +277,10 @@ impl World {
                 let version = self.answers.get(&(id.session, id.sequence)).map(|answer| answer.version);
                 let (applied, version) = (version.is_some(), version.unwrap_or_default());
                 send(out, correlation, &v1::SettleReply { applied, version, ..Default::default() });
+            }
+            FrameKind::Watch => {
+                self.watches.push(frame.decode().unwrap());
+                send(out, correlation, &self.pages.pop_front().expect("the test has scripted a page"));
             }
             FrameKind::Scrub => send(out, correlation, &v1::ScrubReply::default()),
             FrameKind::Batch => self.batch(&frame.decode().unwrap(), correlation, out),

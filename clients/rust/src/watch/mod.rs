@@ -1,0 +1,276 @@
+//! Watching a range of keys, and waiting for one key to change.
+//!
+//! The nodes order the changes and issue the cursors. A [`Watch`] only long-polls one node with its latest cursor, and
+//! moves to another node if that one fails or reports a pause. It holds at most one page and one request, so a slow
+//! reader needs no queue.
+
+mod types;
+
+use std::collections::VecDeque;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_core::Stream;
+use krita_proto::routing::WAIT_MS_MAX;
+use tokio::time::Instant;
+
+pub use self::types::{Change, ChangeKind, Pause, ValueOmitted, WatchFrom, WatchOptions, WatchPage};
+use crate::client::Client;
+use crate::cluster::{Cluster, unexpected};
+use crate::core::call::CallKind;
+use crate::core::message::{Request, Response, check_key};
+use crate::core::retry::milliseconds;
+use crate::error::{Error, Result};
+use crate::expiry::Record;
+use crate::random::unpredictable;
+use crate::v1;
+
+/// The delay before the next request of a paused watch.
+const PAUSE_BACKOFF: Duration = Duration::from_millis(250);
+
+impl Client {
+    /// Starts to watch a prefix, a range or one key. Every write that starts after this returns is delivered.
+    ///
+    /// # Errors
+    /// [`Error::HistoryGone`] if the changes after the starting point are not stored; start again with
+    /// [`WatchOptions::initial`]. [`Error::Denied`] without read permission on the whole range.
+    pub async fn watch(&self, options: WatchOptions) -> Result<Watch> {
+        if let Some(key) = options.only_key() {
+            check_key(key)?;
+        }
+        if !options.end.is_empty() && options.start >= options.end {
+            return Err(Error::invalid("the start of the range must be before its end"));
+        }
+        let start_cursor = match &options.from {
+            WatchFrom::Cursor(cursor) => Some(cursor.clone()),
+            WatchFrom::Now | WatchFrom::Initial | WatchFrom::AfterVersion(_) | WatchFrom::Since(_) => None,
+        };
+        let poller = Poller {
+            cluster: self.cluster().clone(),
+            options: WatchOptions { timeout: options.timeout.or(self.timeout()), ..options },
+            first_choice: unpredictable()? as u32,
+            moves: 0,
+        };
+        let first = poller.fetch(poller.options.from.clone(), 0).await?;
+        let position = if first.changes.is_empty() { Some(first.cursor.clone()) } else { start_cursor };
+        let mut watch =
+            Watch { poller, position, latest: Progress::default(), unread: None, fetch: None, failure: None };
+        watch.accept(first);
+        Ok(watch)
+    }
+
+    /// Waits until a key's version differs from `after_version`, and returns the key, or `None` if it does not exist.
+    /// Version 0 waits for the key to be created. After `timeout`, it returns the unchanged key; `Duration::MAX` waits
+    /// indefinitely.
+    ///
+    /// The result is linearizable, but may skip intermediate versions. Use [`Client::watch`] to see all of them.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the key's shard stays unavailable, as for a get.
+    pub async fn wait(
+        &self,
+        key: impl Into<Bytes>,
+        after_version: u64,
+        timeout: Duration,
+    ) -> Result<Option<Record>> {
+        let (key, began) = (key.into(), Instant::now());
+        check_key(&key)?;
+        loop {
+            let mut call = self.call(CallKind::Read, None);
+            let shard = self.cluster().with_topology(&mut call, |topology| topology.shard_of(&key)).await?;
+            let wait_ms = long_poll_ms(timeout.saturating_sub(began.elapsed()));
+            let request = v1::Wait { key: key.clone(), version: after_version, wait_ms, timeout_ms: 0 };
+            let record = match self.cluster().run(call, CallKind::Read, shard, Request::Wait(request)).await?
+            {
+                Response::Get(reply) => Record::of_get(reply),
+                other => return Err(unexpected(&other)),
+            };
+            let version = record.as_ref().map_or(0, |record| record.version);
+            if version != after_version || began.elapsed() >= timeout {
+                return Ok(record);
+            }
+        }
+    }
+}
+
+/// An established watch: a [`Stream`] of changes, each delivered once and in version order. Drop it to stop watching.
+///
+/// It outlasts any outage: it reports a [`Pause`], keeps retrying, and continues without a gap. Any other error ends
+/// it, such as [`Error::HistoryGone`] for a reader that has fallen behind the retention period.
+pub struct Watch {
+    poller: Poller,
+    /// The cursor after the last change or page that the caller has received.
+    position: Option<String>,
+    latest: Progress,
+    /// The changes of the latest page that the caller has not received; `None` once it has received the whole page.
+    unread: Option<VecDeque<Change>>,
+    /// The request for the next page. It is kept here so that a cancelled wait loses nothing.
+    fetch: Option<Fetch>,
+    /// The error that ended the watch.
+    failure: Option<Error>,
+}
+
+type Fetch = Pin<Box<dyn Future<Output = Result<WatchPage>> + Send>>;
+
+/// The latest page, without its changes.
+#[derive(Default)]
+struct Progress {
+    cursor: String,
+    resolved_version: u64,
+    pause: Option<Pause>,
+}
+
+impl Watch {
+    /// Returns the next change, or the error that ends the watch and then `None`. This method is cancel safe.
+    pub async fn next(&mut self) -> Option<Result<Change>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    /// Returns the next changes, or an empty page that reports progress or a pause. The first page is available at
+    /// once. This method is cancel safe, and can be mixed with [`Watch::next`].
+    ///
+    /// # Errors
+    /// The error that ended the watch, on every later call too. An outage is not an error; see [`WatchPage::pause`].
+    pub async fn next_page(&mut self) -> Result<WatchPage> {
+        poll_fn(|context| self.poll_unread(context)).await?;
+        let Progress { cursor, resolved_version, pause } = &self.latest;
+        self.position = Some(cursor.clone());
+        Ok(WatchPage {
+            changes: self.unread.take().unwrap_or_default().into(),
+            cursor: cursor.clone(),
+            resolved_version: *resolved_version,
+            pause: pause.clone(),
+        })
+    }
+
+    /// Returns the position after everything that the caller has received. It advances while the caller waits on an
+    /// idle watch. It is `None` only before the first change of a watch that starts in the past without a cursor.
+    pub fn cursor(&self) -> Option<&str> {
+        self.position.as_deref()
+    }
+
+    /// Returns why the watch is paused, if it is.
+    pub fn pause(&self) -> Option<&Pause> {
+        self.latest.pause.as_ref()
+    }
+
+    /// Fetches a page, unless part of the latest one is unread.
+    fn poll_unread(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
+        if let Some(error) = &self.failure {
+            return Poll::Ready(Err(error.clone()));
+        }
+        if self.unread.is_some() {
+            return Poll::Ready(Ok(()));
+        }
+        let fetch = self.fetch.get_or_insert_with(|| self.poller.fetch_after(&self.latest));
+        let fetched = ready!(fetch.as_mut().poll(context));
+        self.fetch = None;
+        match fetched {
+            Ok(page) => self.accept(page),
+            Err(error @ Error::Unavailable(_)) => self.accept(WatchPage {
+                changes: Vec::new(),
+                cursor: self.latest.cursor.clone(),
+                resolved_version: self.latest.resolved_version,
+                pause: Some(Pause::Nodes(error)),
+            }),
+            Err(error) => return Poll::Ready(Err(self.failure.insert(error).clone())),
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn accept(&mut self, page: WatchPage) {
+        let WatchPage { changes, cursor, resolved_version, pause } = page;
+        match (&self.latest.pause, &pause) {
+            (None, Some(pause)) => tracing::warn!(%pause, "the watch is paused"),
+            (Some(_), None) => tracing::info!("the watch has resumed"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+        if pause.is_some() {
+            // The node may be the one that is cut off.
+            self.poller.moves = self.poller.moves.wrapping_add(1);
+        }
+        self.latest = Progress { cursor, resolved_version, pause };
+        self.unread = Some(changes.into());
+    }
+}
+
+impl Stream for Watch {
+    type Item = Result<Change>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let watch = self.get_mut();
+        if watch.failure.is_some() {
+            return Poll::Ready(None);
+        }
+        loop {
+            ready!(watch.poll_unread(context))?;
+            if let Some(change) = watch.unread.as_mut().and_then(VecDeque::pop_front) {
+                watch.position = Some(change.cursor.clone());
+                return Poll::Ready(Some(Ok(change)));
+            }
+            watch.unread = None;
+            watch.position = Some(watch.latest.cursor.clone());
+        }
+    }
+}
+
+impl std::fmt::Debug for Watch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Watch").field("cursor", &self.position).finish_non_exhaustive()
+    }
+}
+
+/// Sends a watch's requests. Any node serves them, so it picks some shard and uses the routing and failover for that.
+#[derive(Clone)]
+struct Poller {
+    cluster: Arc<Cluster>,
+    options: WatchOptions,
+    /// A random number that spreads the watches of ranges over nodes and cores.
+    first_choice: u32,
+    /// How often the watch has moved on to the next shard's leader.
+    moves: u32,
+}
+
+impl Poller {
+    fn fetch_after(&self, latest: &Progress) -> Fetch {
+        let (poller, from) = (self.clone(), WatchFrom::Cursor(latest.cursor.clone()));
+        let is_paused = latest.pause.is_some();
+        Box::pin(async move {
+            if is_paused {
+                tokio::time::sleep(PAUSE_BACKOFF).await;
+            }
+            poller.fetch(from, long_poll_ms(poller.options.progress_interval).max(1)).await
+        })
+    }
+
+    async fn fetch(&self, from: WatchFrom, wait_ms: u32) -> Result<WatchPage> {
+        let options = &self.options;
+        let mut call = self.cluster.call(CallKind::Read, options.timeout);
+        let shard = self.cluster.with_topology(&mut call, |topology| {
+            let first = options.only_key().map_or(self.first_choice, |key| topology.shard_of(key) - 1);
+            first.wrapping_add(self.moves) % topology.shard_count() + 1
+        });
+        let shard = shard.await?;
+        let request = v1::Watch {
+            start: options.start.clone(),
+            end: options.end.clone(),
+            from: from.into_wire(),
+            wait_ms,
+            changes_max: options.page_changes,
+            timeout_ms: 0,
+        };
+        match self.cluster.run(call, CallKind::Read, shard, Request::Watch(request)).await? {
+            Response::Watch(reply) => WatchPage::from_wire(reply),
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+/// The part of `duration` that one long poll can wait.
+fn long_poll_ms(duration: Duration) -> u32 {
+    u32::try_from(milliseconds(duration)).unwrap_or(u32::MAX).min(WAIT_MS_MAX)
+}

@@ -1,0 +1,280 @@
+//! The options and results of a watch.
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::error::ErrorCode;
+use krita_proto::keys::{prefix_end, successor};
+use krita_proto::routing::CHANGE_VALUE_BYTES_MAX;
+
+use crate::core::batch::detached;
+use crate::core::retry::milliseconds;
+use crate::error::{Error, Result};
+use crate::expiry::Deadline;
+use crate::v1;
+
+const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
+
+/// Where a watch starts.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum WatchFrom {
+    /// With the writes that start after the watch is established.
+    #[default]
+    Now,
+    /// With the current state of the range, followed by every later change, without a gap.
+    Initial,
+    /// After a cursor that a watch of the same range returned.
+    Cursor(String),
+    /// With the first change whose version is greater than this.
+    AfterVersion(u64),
+    /// With the changes of this period before now.
+    Since(Duration),
+}
+
+impl WatchFrom {
+    pub(super) fn into_wire(self) -> Option<v1::watch::From> {
+        use v1::watch::From as Wire;
+        match self {
+            Self::Now => None,
+            Self::Initial => Some(Wire::Initial(true)),
+            Self::Cursor(cursor) => Some(Wire::Cursor(cursor)),
+            Self::AfterVersion(version) => Some(Wire::AfterVersion(version)),
+            Self::Since(period) => Some(Wire::SinceMs(milliseconds(period))),
+        }
+    }
+}
+
+/// The range and options of a watch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct WatchOptions {
+    /// The start of the range, inclusive. Empty means the first key.
+    pub start: Bytes,
+    /// The end of the range, exclusive. Empty means no upper bound.
+    pub end: Bytes,
+    /// Where the watch starts.
+    pub from: WatchFrom,
+    /// The maximum number of changes per page, up to 10,000. 0 selects the server's default.
+    pub page_changes: u32,
+    /// How often an idle watch reports its progress, from 1 ms to 60 s; 10 s by default. A node that stops responding
+    /// without closing the connection is detected only after this time.
+    pub progress_interval: Duration,
+    /// How long to try to establish the watch, and later to reach a node before reporting a [`Pause`]. `None` means
+    /// the client's default.
+    pub timeout: Option<Duration>,
+}
+
+impl WatchOptions {
+    /// Selects the keys from `start`, inclusive, to `end`, exclusive. An empty bound is open.
+    pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
+        Self {
+            start: start.into(),
+            end: end.into(),
+            from: WatchFrom::Now,
+            page_changes: 0,
+            progress_interval: PROGRESS_INTERVAL_DEFAULT,
+            timeout: None,
+        }
+    }
+
+    /// Selects all keys that start with `prefix`.
+    pub fn prefix(prefix: impl Into<Bytes>) -> Self {
+        let start = prefix.into();
+        let end = prefix_end(&start);
+        Self::range(start, end)
+    }
+
+    /// Selects one key. Such a watch depends only on that key's shard.
+    pub fn key(key: impl Into<Bytes>) -> Self {
+        let start = key.into();
+        let end = successor(&start);
+        Self::range(start, end)
+    }
+
+    /// See [`WatchFrom::Initial`].
+    #[must_use]
+    pub fn initial(self) -> Self {
+        Self { from: WatchFrom::Initial, ..self }
+    }
+
+    /// See [`WatchFrom::Cursor`].
+    #[must_use]
+    pub fn after(self, cursor: impl Into<String>) -> Self {
+        Self { from: WatchFrom::Cursor(cursor.into()), ..self }
+    }
+
+    /// See [`WatchFrom::AfterVersion`].
+    #[must_use]
+    pub fn after_version(self, version: u64) -> Self {
+        Self { from: WatchFrom::AfterVersion(version), ..self }
+    }
+
+    /// See [`WatchFrom::Since`].
+    #[must_use]
+    pub fn since(self, period: Duration) -> Self {
+        Self { from: WatchFrom::Since(period), ..self }
+    }
+
+    /// Returns the key, if the range contains exactly one.
+    pub(super) fn only_key(&self) -> Option<&Bytes> {
+        (self.end.strip_suffix(&[0]) == Some(&self.start)).then_some(&self.start)
+    }
+}
+
+/// How a key changed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ChangeKind {
+    /// A put, an add, a touch, or the grant of a lock.
+    Put,
+    /// The key was deleted.
+    Delete,
+    /// The key's deadline passed.
+    Expire,
+}
+
+impl ChangeKind {
+    /// Returns `put`, `delete` or `expire`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Delete => "delete",
+            Self::Expire => "expire",
+        }
+    }
+}
+
+/// One committed change to one key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Change {
+    /// How the key changed.
+    pub kind: ChangeKind,
+    /// The key.
+    pub key: Bytes,
+    /// `None` unless this is a put whose value was delivered.
+    value: Option<Bytes>,
+    /// The version of the change.
+    pub version: u64,
+    /// The deadline that a put gave the key. Its `expires_in` is zero.
+    pub deadline: Option<Deadline>,
+    /// The id that all changes of one transaction or atomic write share, or 0 in the initial state.
+    pub transaction: u64,
+    /// Whether this is its transaction's last change in the watched range. The initial state is one transaction.
+    pub ends_transaction: bool,
+    /// Whether this is part of the initial state. A key that changes while that state is read can appear in it more
+    /// than once, or as deleted.
+    pub initial: bool,
+    /// The position after this change, for [`WatchOptions::after`].
+    pub cursor: String,
+}
+
+impl Change {
+    /// Returns the new value, or `None` if the key was deleted or has expired.
+    ///
+    /// # Errors
+    /// The value is larger than 64 KiB and the key has changed again since. That later change is still to be delivered.
+    pub fn value(&self) -> Result<Option<&Bytes>, ValueOmitted> {
+        match (self.kind, &self.value) {
+            (ChangeKind::Put, None) => Err(ValueOmitted { key: self.key.clone(), version: self.version }),
+            (ChangeKind::Put | ChangeKind::Delete | ChangeKind::Expire, value) => Ok(value.as_ref()),
+        }
+    }
+
+    fn from_wire(change: v1::Change) -> Result<Self> {
+        let (kind, value) = match change.kind() {
+            v1::ChangeKind::Put => (ChangeKind::Put, (!change.value_omitted).then(|| detached(change.value))),
+            v1::ChangeKind::Delete => (ChangeKind::Delete, None),
+            v1::ChangeKind::Expire => (ChangeKind::Expire, None),
+            v1::ChangeKind::Unspecified => {
+                let message = format!("cannot read a change of kind {}: upgrade the client", change.kind);
+                return Err(Error::new(ErrorCode::Internal, message));
+            }
+        };
+        Ok(Self {
+            kind,
+            key: detached(change.key),
+            value,
+            version: change.version,
+            deadline: change.deadline.map(Deadline::from),
+            transaction: change.transaction,
+            ends_transaction: change.ends_transaction,
+            initial: change.initial,
+            cursor: change.cursor,
+        })
+    }
+}
+
+/// The error of [`Change::value`]. It converts into [`Error::HistoryGone`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "cannot read version {version} of \"{}\": the value is larger than {} KiB and has been overwritten; \
+     a later change has the key's current state",
+    key.escape_ascii(),
+    CHANGE_VALUE_BYTES_MAX / 1024
+)]
+#[non_exhaustive]
+pub struct ValueOmitted {
+    /// The key of the change.
+    pub key: Bytes,
+    /// The version of the change.
+    pub version: u64,
+}
+
+impl From<ValueOmitted> for Error {
+    fn from(omitted: ValueOmitted) -> Self {
+        Self::new(ErrorCode::HistoryGone, omitted.to_string())
+    }
+}
+
+/// Why a watch cannot deliver further changes for now. It continues without a gap once the cause is gone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Pause {
+    /// These shards are unavailable.
+    Shards(Vec<u32>),
+    /// No node served the watch within the timeout; this was the last error.
+    Nodes(Error),
+}
+
+impl fmt::Display for Pause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Shards(shards) => {
+                let names = shards.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
+                match shards.len() {
+                    1 => write!(f, "shard {names} is unavailable"),
+                    _ => write!(f, "shards {names} are unavailable"),
+                }
+            }
+            Self::Nodes(error) => write!(f, "no node can serve the watch: {error}"),
+        }
+    }
+}
+
+/// Consecutive changes of a watch, and its progress after them. A transaction can span pages.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct WatchPage {
+    /// The changes, in order. Empty in a progress report.
+    pub changes: Vec<Change>,
+    /// The position after this page, for [`WatchOptions::after`].
+    pub cursor: String,
+    /// Every change up to this version is in this page or an earlier one. 0 until the initial state is complete.
+    pub resolved_version: u64,
+    /// Set while the watch is paused.
+    pub pause: Option<Pause>,
+}
+
+impl WatchPage {
+    pub(super) fn from_wire(reply: v1::WatchReply) -> Result<Self> {
+        if reply.cursor.is_empty() {
+            return Err(Error::new(ErrorCode::Internal, "the node's reply to a watch has no cursor"));
+        }
+        Ok(Self {
+            changes: reply.changes.into_iter().map(Change::from_wire).collect::<Result<_>>()?,
+            cursor: reply.cursor,
+            resolved_version: reply.resolved_version,
+            pause: (!reply.unavailable_shards.is_empty()).then_some(Pause::Shards(reply.unavailable_shards)),
+        })
+    }
+}
