@@ -117,7 +117,7 @@ pub fn scanned(print: &mut Printer<'_>, item: &ScanItem, has_value: bool) -> io:
 }
 
 /// Bytes as they are; on a terminal without what would steer it.
-fn bytes(out: &mut dyn Write, bytes: &[u8], style: Style) -> io::Result<()> {
+pub(crate) fn bytes(out: &mut dyn Write, bytes: &[u8], style: Style) -> io::Result<()> {
     if !style.is_terminal() {
         return out.write_all(bytes);
     }

@@ -8,6 +8,7 @@ use clap_complete::Shell;
 use kritaclient::{Condition, Consistency};
 
 use super::forms::Columns;
+use super::watch::{WAIT_HELP, WATCH_HELP, WaitArguments, WatchArguments};
 use crate::connection::{ConnectionArguments, PROFILE_HELP};
 use crate::failure::{EXIT_CODES, Failure};
 use crate::output::{Output, base64_decoded};
@@ -93,6 +94,12 @@ Examples:
   kritaclient scan capital: -o table
   kritaclient scan --start user:0100 --end user:0200 -o json")]
     Scan(RangeArguments),
+    /// Print the changes to a prefix, a range or one key as they happen.
+    #[command(after_help = WATCH_HELP)]
+    Watch(WatchArguments),
+    /// Wait until a key exists or changes, and print its value.
+    #[command(after_help = WAIT_HELP)]
+    Wait(WaitArguments),
     /// Run many operations with one round trip per shard. Atomic per shard, or across all shards with --atomic.
     #[command(after_help = "\
 Write one JSON object per line. A JSON array also works, as does a CSV or TSV table with these column names. Each key \
@@ -263,6 +270,8 @@ impl Command {
             | Self::Delete(_)
             | Self::ListKeys(_)
             | Self::Scan(_)
+            | Self::Watch(_)
+            | Self::Wait(_)
             | Self::Export { .. }
             | Self::HealthCheck { .. }
             | Self::Shell

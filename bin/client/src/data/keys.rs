@@ -45,23 +45,31 @@ pub(super) fn list(
 
 /// The range that was typed: within the prefix, and narrowed by the ends.
 fn options(range: &RangeArguments) -> Result<ScanOptions, Failure> {
-    let bytes = |text: &Option<String>| {
-        text.as_ref().map(|text| key_bytes(text, range.base64)).transpose().map(Option::unwrap_or_default)
-    };
-    let mut options = ScanOptions::prefix(key_bytes(&range.prefix, range.base64)?);
-    options.start = options.start.max(bytes(&range.start)?);
-    if range.start_after.is_some() {
-        options.start = options.start.max(successor(&bytes(&range.start_after)?));
-    }
-    let end = bytes(&range.end)?;
-    // An empty end is no end.
-    if !end.is_empty() && (options.end.is_empty() || end < options.end) {
-        options.end = end;
+    let decode = |text: &str| key_bytes(text, range.base64);
+    let mut options = narrowed(&range.prefix, [&range.start, &range.end], decode)?;
+    if let Some(after) = &range.start_after {
+        options.start = options.start.max(successor(&decode(after)?));
     }
     options.limit = range.limit;
     options.consistency = range.consistency.consistency();
     if is_empty_range(&options) {
         options.limit = Some(0);
+    }
+    Ok(options)
+}
+
+/// Returns the keys of a prefix between a start and an end, which `decode` converts from the command line.
+pub(super) fn narrowed(
+    prefix: &str,
+    [start, end]: [&Option<String>; 2],
+    decode: impl Fn(&str) -> Result<Bytes, Failure>,
+) -> Result<ScanOptions, Failure> {
+    let mut options = ScanOptions::prefix(decode(prefix)?);
+    options.start = options.start.max(decode(start.as_deref().unwrap_or_default())?);
+    let end = decode(end.as_deref().unwrap_or_default())?;
+    // An empty end is no end.
+    if !end.is_empty() && (options.end.is_empty() || end < options.end) {
+        options.end = end;
     }
     Ok(options)
 }

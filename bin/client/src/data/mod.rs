@@ -22,6 +22,7 @@ pub(crate) mod source;
 mod spaces;
 mod table;
 mod warnings;
+mod watch;
 pub(crate) mod write;
 
 use clap::CommandFactory;
@@ -64,6 +65,8 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
         },
         Command::ListKeys(range) => keys::list(range, keys::What::Keys, target, print),
         Command::Scan(range) => keys::list(range, keys::What::Values, target, print),
+        Command::Watch(arguments) => watch::watch(arguments, target, print),
+        Command::Wait(arguments) => watch::wait(arguments, target, print),
         Command::Batch { file, atomic, dry_run } => {
             let way = if *atomic { batch::Way::Together } else { batch::Way::ByShard };
             batch::run(file, way, *dry_run, target, print)

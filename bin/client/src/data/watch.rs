@@ -1,0 +1,269 @@
+//! `watch` and `wait`: print changes as they happen, and block until a key changes.
+
+use std::io::{self, IsTerminal, Write};
+use std::time::Duration;
+
+use clap::Args;
+use kritaclient::{Change, Entry, Error, ErrorCode, Pause, WatchFrom, WatchOptions, WatchPage};
+use serde_json::{Map, Value, json};
+
+use super::arguments::key_bytes;
+use super::keys;
+use crate::connection::Target;
+use crate::failure::Failure;
+use crate::note;
+use crate::output::{Output, Printer, insert_bytes};
+use crate::print;
+
+pub(super) const WATCH_HELP: &str = "\
+Each change is printed once, in version order, until Ctrl-C. Text output has the kind (put, delete or expire), the key \
+and the value. A value above 64 KiB that has since been overwritten has the kind \"omitted\". JSON output also has the \
+version, the transaction, and a cursor for --after.
+
+The watch continues after node failures without a gap, and reports pauses on stderr.
+
+Examples:
+  kritaclient watch flag/
+  kritaclient watch flag/ --initial -o json
+  kritaclient watch pay/ --since 10m
+  kritaclient watch --key config --limit 1";
+
+pub(super) const WAIT_HELP: &str = "\
+The exit code is 3 if the key was deleted, and 5 if it has not changed within --timeout.
+
+Examples:
+  kritaclient wait job/17/result --timeout 5m
+  kritaclient wait config --after-version 41 --forever -o json";
+
+/// What to watch.
+#[derive(Args, Debug)]
+pub struct WatchArguments {
+    /// The key prefix [default: all keys].
+    #[arg(default_value = "", hide_default_value = true)]
+    prefix: String,
+    /// Watch only this key.
+    #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
+    key: Option<String>,
+    /// Start the range at this key (inclusive).
+    #[arg(long, value_name = "KEY")]
+    start: Option<String>,
+    /// End the range before this key (exclusive).
+    #[arg(long, value_name = "KEY")]
+    end: Option<String>,
+    /// Decode the prefix, the key and the range bounds from base64 (RFC 4648).
+    #[arg(long)]
+    base64: bool,
+    /// Print the current keys first, then every later change.
+    #[arg(long, group = "from")]
+    initial: bool,
+    /// Start with the changes of this past period, such as 90s or 10m. They must have been recorded.
+    #[arg(long, group = "from", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    since: Option<Duration>,
+    /// Resume after this cursor, which a watch of the same range printed.
+    #[arg(long, group = "from", value_name = "CURSOR", allow_hyphen_values = true)]
+    after: Option<String>,
+    /// Start with the first change whose version is greater than this.
+    #[arg(long, group = "from", value_name = "VERSION")]
+    after_version: Option<u64>,
+    /// Exit after this many changes.
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    /// Also print the cursor, with the kind "progress", after each batch of changes and while the watch is idle.
+    #[arg(long)]
+    progress: bool,
+}
+
+/// What to wait for.
+#[derive(Args, Debug)]
+pub struct WaitArguments {
+    /// The key.
+    key: String,
+    /// Wait until the key's version differs from this one; 0 waits until the key exists.
+    #[arg(long, value_name = "VERSION", default_value_t = 0)]
+    after_version: u64,
+    /// Keep waiting after --timeout.
+    #[arg(long)]
+    forever: bool,
+    /// Decode the key from base64 (RFC 4648).
+    #[arg(long)]
+    base64: bool,
+}
+
+impl WatchArguments {
+    fn options(&self) -> Result<WatchOptions, Failure> {
+        let mut options = match &self.key {
+            Some(key) => WatchOptions::key(key_bytes(key, self.base64)?),
+            None => {
+                let range = keys::narrowed(&self.prefix, [&self.start, &self.end], |text| {
+                    key_bytes(text, self.base64)
+                })?;
+                WatchOptions::range(range.start, range.end)
+            }
+        };
+        let starts = [
+            self.initial.then_some(WatchFrom::Initial),
+            self.since.map(WatchFrom::Since),
+            self.after.clone().map(WatchFrom::Cursor),
+            self.after_version.map(WatchFrom::AfterVersion),
+        ];
+        options.from = starts.into_iter().flatten().next().unwrap_or_default();
+        Ok(options)
+    }
+}
+
+/// Prints changes until the limit is reached or the watch fails.
+pub(super) fn watch(
+    arguments: &WatchArguments,
+    target: &Target,
+    print: &mut Printer<'_>,
+) -> Result<(), Failure> {
+    let options = arguments.options()?;
+    let mut watch = target.client()?.watch(options).map_err(with_advice)?;
+    if io::stderr().is_terminal() && arguments.limit.is_none() {
+        note::say("note: watching; press Ctrl-C to stop");
+    }
+    let mut remaining = arguments.limit.unwrap_or(u64::MAX);
+    let mut reported = None;
+    loop {
+        let page = watch.next_page().map_err(with_advice)?;
+        for change in &page.changes {
+            print_change(print, change)?;
+            remaining -= 1;
+            if remaining == 0 {
+                return Ok(print.end_list()?);
+            }
+        }
+        if arguments.progress {
+            print_progress(print, &page)?;
+        }
+        print.flush()?;
+        if let Some(notice) = pause_notice(reported.as_ref(), page.pause.as_ref()) {
+            note::say(notice);
+        }
+        reported = page.pause;
+    }
+}
+
+/// Prints a key once its version has changed.
+pub(super) fn wait(
+    arguments: &WaitArguments,
+    target: &Target,
+    print: &mut Printer<'_>,
+) -> Result<(), Failure> {
+    let key = key_bytes(&arguments.key, arguments.base64)?;
+    let timeout = if arguments.forever { Duration::MAX } else { target.options()?.timeout };
+    let record = target.client()?.wait(key, arguments.after_version, timeout)?;
+    if record.as_ref().map_or(0, |record| record.version) == arguments.after_version {
+        let message = format!("the key did not change within {}", humantime::format_duration(timeout));
+        let error = Error::new(ErrorCode::DeadlineExceeded, message);
+        return Err(Failure::Interrupted { error, done: "raise --timeout, or pass --forever".to_owned() });
+    }
+    let record = record.ok_or(Failure::Absent)?;
+    Ok(print::entry(print, &Entry { value: record.value, version: record.version })?)
+}
+
+fn with_advice(error: Error) -> Failure {
+    if matches!(error, Error::HistoryGone(_)) {
+        return Failure::Interrupted { error, done: "run the command with --initial instead".to_owned() };
+    }
+    error.into()
+}
+
+/// Returns what to report when a watch pauses, resumes, or waits for different shards.
+fn pause_notice(before: Option<&Pause>, now: Option<&Pause>) -> Option<String> {
+    match (before, now) {
+        (None, None) | (Some(Pause::Nodes(_)), Some(Pause::Nodes(_))) => None,
+        (Some(_), None) => Some("note: the watch has resumed".to_owned()),
+        (_, Some(pause)) => (before != now).then(|| format!("note: the watch is paused: {pause}")),
+    }
+}
+
+fn print_change(print: &mut Printer<'_>, change: &Change) -> io::Result<()> {
+    let (kind, value) = change.value().map_or(("omitted", None), |value| (change.kind.name(), value));
+    let value = value.map(|value| &value[..]);
+    if print.output() == Output::Raw {
+        return print_raw(print, [kind.as_bytes(), &change.key, value.unwrap_or_default()]);
+    }
+    let style = print.style();
+    let text = |out: &mut dyn Write| {
+        out.write_all(kind.as_bytes())?;
+        for field in [Some(&change.key[..]), value].into_iter().flatten() {
+            out.write_all(b"\t")?;
+            print::bytes(out, field, style)?;
+        }
+        out.write_all(b"\n")
+    };
+    print.item(text, || change_value(change))
+}
+
+fn change_value(change: &Change) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", &change.key);
+    match change.value() {
+        Ok(Some(value)) => insert_bytes(&mut object, "value", value),
+        Ok(None) => {}
+        Err(_) => drop(object.insert("value_omitted".to_owned(), true.into())),
+    }
+    let mut value = Value::Object(object);
+    value["kind"] = change.kind.name().into();
+    value["version"] = change.version.into();
+    // As a number it would lose digits in JavaScript.
+    value["transaction"] = format!("{:016x}", change.transaction).into();
+    value["ends_transaction"] = change.ends_transaction.into();
+    value["initial"] = change.initial.into();
+    value["cursor"] = change.cursor.as_str().into();
+    value
+}
+
+fn print_progress(print: &mut Printer<'_>, page: &WatchPage) -> io::Result<()> {
+    if print.output() == Output::Raw {
+        return print_raw(print, [b"progress", b"", page.cursor.as_bytes()]);
+    }
+    print.item(
+        |out| writeln!(out, "progress\t{}", page.cursor),
+        || json!({ "kind": "progress", "cursor": page.cursor, "resolved_version": page.resolved_version }),
+    )
+}
+
+fn print_raw(print: &mut Printer<'_>, fields: [&[u8]; 3]) -> io::Result<()> {
+    fields.into_iter().try_for_each(|field| print.bytes(field).and_then(|()| print.bytes(b"\0")))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::data::{Arguments, Command};
+
+    fn options(line: &str) -> Option<WatchOptions> {
+        let words = ["kritaclient", "watch"].into_iter().chain(line.split_whitespace());
+        let Command::Watch(watch) = Arguments::try_parse_from(words).ok()?.command else { panic!("{line}") };
+        watch.options().ok()
+    }
+
+    #[test]
+    fn flags_select_the_range_and_the_start() {
+        for (line, expected) in [
+            ("", Some(WatchOptions::prefix(""))),
+            ("a/ --since 10m", Some(WatchOptions::prefix("a/").since(Duration::from_secs(600)))),
+            ("--key a --initial", Some(WatchOptions::key("a").initial())),
+            ("b --start b5 --end z --after -x", Some(WatchOptions::range("b5", "c").after("-x"))),
+            ("YQ== --base64 --after-version 7", Some(WatchOptions::prefix("a").after_version(7))),
+            ("a/ --key b", None),
+            ("a/ --initial --since 1m", None),
+            ("a/ --since soon", None),
+        ] {
+            assert_eq!(options(line), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn pause_is_reported_once_and_names_the_shards() {
+        let pause = Pause::Shards(vec![3, 7]);
+        let notice = pause_notice(None, Some(&pause));
+        assert_eq!(notice.as_deref(), Some("note: the watch is paused: shards 3, 7 are unavailable"));
+        assert_eq!(pause_notice(Some(&pause), Some(&pause)), None);
+        assert_eq!(pause_notice(Some(&pause), None).as_deref(), Some("note: the watch has resumed"));
+    }
+}
