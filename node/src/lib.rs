@@ -29,6 +29,7 @@
 //! | `repair` | Scrubbing, divergence checks and the repair of corruption |
 //! | `transaction` | Two-phase commit and cluster-wide snapshots |
 //! | `history` | Reads, merges and trims the change history that watches follow |
+//! | `watch` | Serves watches: cursors, shared buffers of recent changes, and the initial state |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
 //! | `server` | The front ends: the native protocol, gRPC and REST |
 //! | `core` | Builds the components, and drives the replicas: step, tick and emit |
@@ -63,6 +64,7 @@ mod requests;
 mod server;
 mod storage;
 mod transaction;
+mod watch;
 
 pub use base::addresses::Addresses;
 pub use base::descriptors::Descriptors;

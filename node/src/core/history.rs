@@ -18,13 +18,14 @@ use crate::core::Core;
 use crate::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
 use crate::meta::WATCH_SINCE;
 use crate::peers::Peers;
+use crate::watch::Hub;
 
 /// How often a request checks that its node is still heard. A long poll would otherwise outlast an election.
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const SILENCE_RECENT: Duration = Duration::from_secs(30);
 
 pub(crate) struct HistoryComponents<R: Runtime> {
-    pub(crate) client: HistoryClient<HistoryHost<R>>,
+    pub(crate) hub: Rc<Hub<R, HistoryClient<HistoryHost<R>>>>,
     pub(crate) service: Rc<HistoryService<R>>,
     pub(crate) upkeep: Rc<HistoryUpkeep<R>>,
 }
@@ -44,9 +45,13 @@ impl<R: Runtime> HistoryComponents<R> {
     pub(super) fn prepare(handles: &Handles<'_, R>) -> impl FnOnce(Weak<Core<R>>) -> Self + use<R> {
         let (service, upkeep) = (Rc::new(HistoryService::new(handles)), Rc::new(HistoryUpkeep::new(handles)));
         let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
-        let (meta, peers) = (handles.meta.clone(), handles.peers.clone());
+        let (meta, peers, metrics) = (handles.meta.clone(), handles.peers.clone(), handles.metrics.clone());
         move |core| Self {
-            client: HistoryClient::new(HistoryHost { runtime, replicas, meta, peers, core }),
+            hub: Hub::new(
+                runtime.clone(),
+                HistoryClient::new(HistoryHost { runtime, replicas, meta, peers, core }),
+                metrics,
+            ),
             service,
             upkeep,
         }

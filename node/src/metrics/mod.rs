@@ -39,6 +39,7 @@ pub(crate) mod sample;
 pub(crate) mod table;
 pub(crate) mod text;
 pub(crate) mod transactions;
+mod watches;
 
 pub(crate) use text::CONTENT_TYPE;
 
@@ -194,6 +195,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) reads_fallen_back: Cell<u64>,
     pub(crate) transactions: transactions::TransactionMetrics,
     pub(crate) long_polls: long_polls::LongPollMetrics,
+    pub(crate) watches: watches::WatchMetrics,
 }
 
 /// Counts one more.
@@ -223,6 +225,7 @@ impl CoreMetrics {
             reads_fallen_back: Cell::new(0),
             transactions: Default::default(),
             long_polls: Default::default(),
+            watches: Default::default(),
         })
     }
 
@@ -298,6 +301,7 @@ impl CoreMetrics {
         for (cause, count) in self.failed_handshakes.borrow().iter() {
             sample.add(Id::HandshakesFailed, &[cause], *count);
         }
+        self.watches.sample(sample);
         sample.add(Id::ReadsFallenBack, &[], self.reads_fallen_back.get());
         sample.add(Id::RaftMessages, &["sent"], self.raft_messages_sent.get());
         sample.add(Id::RaftMessages, &["received"], self.raft_messages_received.get());

@@ -59,6 +59,11 @@ metrics! {
     RequestsInFlight, Gauge, "krita_requests_in_flight", [], "Data requests in progress.";
     LongPolls, Gauge, "krita_long_polls", ["operation"], "Open long polls of this node's clients. operation is wait, acquire or watch.";
     LongPollsEnded, Counter, "krita_long_polls_total", ["operation", "code"], "Long polls completed. code is OK or the error name.";
+    WatchChanges, Counter, "krita_watch_changes_total", [], "Changes delivered to watchers, counted once per watcher.";
+    WatchCatchUpReads, Counter, "krita_watch_catch_up_reads_total", [], "Pages of history read for watchers that were behind the buffer of recent changes.";
+    WatchTails, Gauge, "krita_watch_tails", [], "Key ranges that this node follows for its watchers.";
+    WatchTailsPaused, Gauge, "krita_watch_tails_paused", [], "Followed key ranges that are paused because a shard is unavailable.";
+    WatchBufferBytes, Gauge, "krita_watch_buffer_bytes", [], "Memory used to buffer recent changes for watchers.";
     TransactionCommits, Counter, "krita_transaction_commits_total", [], "Transactions that this node coordinated and committed.";
     TransactionAborts, Counter, "krita_transaction_aborts_total", ["cause"],
         "Transaction attempts that did not commit. cause is condition (a read was outdated, or a condition or add failed), \

@@ -59,7 +59,7 @@ impl<R: Runtime> Backend for Rc<Core<R>> {
     fn execute_long_poll(&self, poll: LongPoll, _tenant: Tenant, responder: Responder) {
         match poll {
             LongPoll::Wait(_) | LongPoll::Acquire(_) => responder.fail(&Failure::needs_upgrade("leases")),
-            LongPoll::Watch(_) => responder.fail(&Failure::needs_upgrade("watches")),
+            LongPoll::Watch(watch) => super::watches::serve(self, watch, responder),
         }
     }
 

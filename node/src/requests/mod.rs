@@ -5,4 +5,5 @@ pub(crate) mod fallback;
 mod node_requests;
 pub(crate) mod router;
 mod tenants;
+mod watches;
 pub(crate) mod writes;

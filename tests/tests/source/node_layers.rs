@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 22] = [
+const LAYERS: [&str; 23] = [
     "base",
     "machine",
     "identity",
@@ -26,6 +26,7 @@ const LAYERS: [&str; 22] = [
     "repair",
     "transaction",
     "history",
+    "watch",
     "cluster",
     "server",
     "core",

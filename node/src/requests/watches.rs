@@ -1,0 +1,45 @@
+//! Connects this core's hub to the front ends, and lets it scan the shards through the router.
+
+use std::pin::pin;
+use std::rc::Rc;
+
+use futures_util::future::{Either, select};
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_runtime::{Runtime, TaskClass};
+
+use crate::access::Caller;
+use crate::base::failure::Failure;
+use crate::core::Core;
+use crate::meta::WATCH_SINCE;
+use crate::replica::responder::Responder;
+use crate::watch::{ClusterInfo, ShardScanner};
+
+/// Serves an authorized request in a task of its own, until the front end abandons it.
+pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responder: Responder) {
+    let Some(cluster) = core.replicas.cluster() else { return responder.fail(&core.replicas.not_serving()) };
+    if core.meta.feature() < WATCH_SINCE {
+        return responder.fail(&Failure::needs_upgrade("watches"));
+    }
+    let (id, shard_count) = (cluster.record.cluster_id, cluster.shard_count());
+    let (cluster, owned) = (ClusterInfo { id, shard_count, log_time_ms: core.clock.now_ms() }, core.clone());
+    core.runtime.spawn(TaskClass::Foreground, "watch", async move {
+        let result =
+            match select(pin!(owned.history.hub.poll(&owned, cluster, request)), pin!(responder.abandoned()))
+                .await
+            {
+                Either::Left((result, _)) => result,
+                Either::Right(_) => return,
+            };
+        match result {
+            Ok(reply) => responder.body(FrameKind::WatchReply, reply),
+            Err(failure) => responder.fail(&failure),
+        }
+    });
+}
+
+impl<R: Runtime> ShardScanner for Rc<Core<R>> {
+    async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure> {
+        self.ask(&Caller::Node, &request).await
+    }
+}

@@ -1,0 +1,54 @@
+//! Reads the history of one range in batches of whole versions, which is what a buffer holds.
+
+use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_proto::v1;
+use krita_runtime::Instant;
+
+use super::range::WatchRange;
+use crate::history::api::{ChangeReader, History, HistoryError, PageLimits, RangeAfter, Shards};
+
+const PAGE_LIMITS: PageLimits = PageLimits { changes_max: 4_096, bytes_max: PAGE_BYTES_MAX };
+
+/// A reader that holds back the changes of a version until it has all of them.
+pub(super) struct BatchReader<C> {
+    reader: C,
+    /// The changes above `resolved`. The size limit of a transaction bounds them.
+    incomplete: Vec<v1::Change>,
+    resolved: u64,
+}
+
+/// All changes after the previous batch, up to version `resolved`.
+pub(super) struct Batch {
+    pub(super) changes: Vec<v1::Change>,
+    pub(super) resolved: u64,
+    /// The shards that hold back further changes.
+    pub(super) unavailable: Vec<u32>,
+}
+
+impl<C: ChangeReader> BatchReader<C> {
+    pub(super) fn new(
+        history: &impl History<Reader = C>,
+        shards: Shards,
+        range: &WatchRange,
+        after: u64,
+    ) -> Self {
+        let reader = history.reader(shards, vec![RangeAfter { range: range.to_key_range(), after }]);
+        Self { reader, incomplete: Vec::new(), resolved: after }
+    }
+
+    /// As [`ChangeReader::next`]. Dropping the future loses nothing.
+    pub(super) async fn next(&mut self, until: Instant) -> Result<Batch, HistoryError> {
+        let page = self.reader.next(PAGE_LIMITS, until).await?;
+        self.resolved = self.resolved.max(page.resolved);
+        self.incomplete.extend(page.changes);
+        let complete = self.incomplete.partition_point(|change| change.version <= self.resolved);
+        let rest = self.incomplete.split_off(complete);
+        let changes = std::mem::replace(&mut self.incomplete, rest);
+        Ok(Batch { changes, resolved: self.resolved, unavailable: page.unavailable })
+    }
+
+    /// As [`ChangeReader::advance_to`]: the version must not come from a client.
+    pub(super) fn advance_to(&mut self, version: u64) {
+        self.reader.advance_to(version);
+    }
+}

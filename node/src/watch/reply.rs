@@ -1,0 +1,68 @@
+//! The reply to one poll of a watch. Its changes are encoded one by one, so that the watchers of a range can share
+//! them, and a further watcher costs only a copy.
+
+use std::rc::Rc;
+
+use bytes::{Bytes, BytesMut};
+use krita_proto::v1;
+use prost::Message as _;
+use prost::encoding::message;
+
+/// The field number of `WatchReply.changes`.
+const CHANGES_FIELD: u32 = 1;
+
+/// The fields of a `v1::WatchReply`.
+pub(super) struct Reply {
+    pub(super) changes: Vec<EncodedChange>,
+    pub(super) cursor: String,
+    pub(super) resolved_version: u64,
+    pub(super) unavailable_shards: Vec<u32>,
+}
+
+/// One element of `WatchReply.changes`, with its tag and length.
+#[derive(Clone)]
+pub(super) struct EncodedChange(Rc<Vec<u8>>);
+
+impl Reply {
+    /// Encodes the `v1::WatchReply`. The fields of a protobuf message can be concatenated in any order.
+    pub(super) fn encode(self) -> Bytes {
+        let Self { changes, cursor, resolved_version, unavailable_shards } = self;
+        let rest = v1::WatchReply { changes: Vec::new(), cursor, resolved_version, unavailable_shards };
+        let changes_bytes: usize = changes.iter().map(|change| change.0.len()).sum();
+        let mut encoded = BytesMut::with_capacity(changes_bytes + rest.encoded_len());
+        changes.iter().for_each(|change| encoded.extend_from_slice(&change.0));
+        rest.encode_raw(&mut encoded);
+        encoded.freeze()
+    }
+}
+
+impl EncodedChange {
+    pub(super) fn new(change: &v1::Change) -> Self {
+        let mut field = Vec::with_capacity(message::encoded_len(CHANGES_FIELD, change));
+        message::encode(CHANGES_FIELD, change, &mut field);
+        Self(Rc::new(field))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concatenated_encoding_is_a_watch_reply() {
+        let changes = ["a", "b"].map(|key| v1::Change { key: key.into(), version: 7, ..Default::default() });
+        let reply = Reply {
+            changes: changes.iter().map(EncodedChange::new).collect(),
+            cursor: "c".to_owned(),
+            resolved_version: 9,
+            unavailable_shards: vec![3],
+        };
+        let expected = v1::WatchReply {
+            changes: changes.to_vec(),
+            cursor: "c".to_owned(),
+            resolved_version: 9,
+            unavailable_shards: vec![3],
+        };
+        assert_eq!(v1::WatchReply::decode(reply.encode()).unwrap(), expected);
+    }
+}
