@@ -28,6 +28,7 @@ mod scanning;
 mod settling;
 #[cfg(test)]
 mod testing;
+mod watching;
 
 use std::rc::Rc;
 

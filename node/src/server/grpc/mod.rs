@@ -13,6 +13,7 @@ mod framing;
 mod health;
 mod reflection;
 mod status;
+mod watch;
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -129,6 +130,7 @@ async fn answer<R: Runtime>(
         "/krita.v1.Krita/NodeStatus" => data::native(&call, FrameKind::NodeStatus, body).await,
         "/krita.v1.Krita/Batch" => data::batch(&call, body).await,
         "/krita.v1.Krita/Scan" => data::scan(call, body).await,
+        "/krita.v1.Krita/Watch" => watch::watch(call, body).await,
         "/grpc.health.v1.Health/Check" => health::check(&call, body).await,
         "/grpc.health.v1.Health/Watch" => health::watch(call, body).await,
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"

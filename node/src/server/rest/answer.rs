@@ -8,6 +8,7 @@ use serde::Serialize;
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const BYTES: &str = "application/octet-stream";
 pub(crate) const NDJSON: &str = "application/x-ndjson";
+pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 
 /// A JSON response. It ends with a line feed, for people at terminals.
 pub(crate) fn json<T: Serialize>(status: StatusCode, body: &T) -> Response<OutgoingBody> {

@@ -6,7 +6,7 @@
 //!
 //! - `query`, `conditions`: what stands in the target and in the headers. `bodies`: the JSON types.
 //! - `unused`: rejects requests that would be partly ignored.
-//! - `kv`, `batch`, `scan`, `locks`: data. `access`: roles and tokens.
+//! - `kv`, `batch`, `scan`, `watch`, `locks`: data. `access`: roles and tokens.
 //! - `management`, `changes`, `health`, `metrics`: the cluster.
 //! - `answer`, `refusal`: what goes out. `openapi`: the table as a document.
 
@@ -56,6 +56,8 @@ mod refusal;
 mod routes;
 mod scan;
 mod unused;
+mod watch;
+mod watch_routes;
 
 /// A request that has been let in, and whose query is well formed.
 pub(crate) struct Call<'a> {
@@ -226,6 +228,7 @@ async fn answer_request<R: Runtime>(
         Endpoint::PutKey => kv::put(gateway, &call, body).await,
         Endpoint::DeleteKey => kv::delete(gateway, &call).await,
         Endpoint::Scan => scan::scan(gateway, &call).await,
+        Endpoint::Watch => watch::watch(gateway, &call).await,
         Endpoint::Batch => batch::batch(gateway, &call, body).await,
         Endpoint::Settle => kv::settle(gateway, &call).await,
         Endpoint::Add => kv::add(gateway, &call, body).await,

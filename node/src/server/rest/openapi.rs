@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 use super::answer;
 use super::bodies::error::ErrorBody;
 use super::routes::{Access, Answer, Content, Kind, Location, Operation, Parameter, routes};
+use crate::machine::versions::VERSION_MAX;
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Anything")]
@@ -145,6 +146,9 @@ fn parameter_object(parameter: &Parameter) -> Value {
             json!({ "type": "integer", "format": "int64", "minimum": least, "maximum": most })
         }
         Kind::Number { least, most } => json!({ "type": "integer", "minimum": least, "maximum": most }),
+        Kind::LargeNumber => {
+            json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": VERSION_MAX })
+        }
         Kind::Switch => json!({ "type": "boolean" }),
         Kind::Flag => json!({ "type": "string", "enum": ["", "true", "false"] }),
         Kind::OneOf(words) => json!({ "type": "string", "enum": words }),
@@ -193,6 +197,7 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
         409 => {
             "An add is out of bounds, overflows, or applies to a value that is not an integer. Nothing was applied."
         }
+        410 => "The changes after the starting point are no longer stored, or were never recorded.",
         412 => "The condition failed; current_version is the key's current version. Nothing was applied.",
         413 => "The request body is too large.",
         415 => "The request body has an unsupported Content-Type or Content-Encoding.",

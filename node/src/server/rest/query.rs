@@ -2,12 +2,15 @@
 //! parameter that the operation does not know, or that comes twice, is an error: a misspelt one must not be ignored.
 
 use std::borrow::Cow;
+use std::fmt::Display;
+use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
-use krita_proto::routing::TIMEOUT_MS_MAX;
+use krita_proto::keys::prefix_end;
+use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX};
 use krita_proto::v1;
 use percent_encoding::percent_decode_str;
 
@@ -97,7 +100,10 @@ impl Query {
     }
 
     /// A whole number within bounds.
-    pub(crate) fn number(&self, name: &str, least: u32, most: u32) -> Result<Option<u32>, Refusal> {
+    pub(crate) fn number<N>(&self, name: &str, least: N, most: N) -> Result<Option<N>, Refusal>
+    where
+        N: FromStr + PartialOrd + Display + Copy,
+    {
         let Some(text) = self.text(name)? else { return Ok(None) };
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let number = digits.then(|| text.parse().ok()).flatten();
@@ -129,6 +135,20 @@ impl Query {
     pub(crate) fn key(&self, name: &str) -> Result<Option<Bytes>, Refusal> {
         let encoding = self.key_encoding()?;
         self.bytes(name).map(|bytes| encoding.decode(bytes.to_vec(), name)).transpose()
+    }
+
+    /// The start and the end of the keys that `prefix`, `start` and `end` all allow. An empty end means unbounded.
+    pub(crate) fn range(&self) -> Result<(Bytes, Bytes), Refusal> {
+        let bound = |name| match self.key(name)?.unwrap_or_default() {
+            // One more than a key: what follows the longest key begins with it and a zero byte.
+            key if key.len() > KEY_BYTES_MAX + 1 => {
+                Err(Refusal::invalid(format!("{name} is longer than the maximum key length")))
+            }
+            key => Ok(key),
+        };
+        let (prefix, start, end) = (bound("prefix")?, bound("start")?, bound("end")?);
+        let end = [end, prefix_end(&prefix)].into_iter().filter(|end| !end.is_empty()).min();
+        Ok((start.max(prefix), end.unwrap_or_default()))
     }
 
     /// `consistency`: how fresh the answer must be.

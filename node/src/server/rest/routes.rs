@@ -12,7 +12,7 @@ use super::bodies::scan::Page;
 use super::openapi::Document;
 use super::refusal::Refusal;
 use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
-use super::{access_routes, contention_routes, feeds, management_routes};
+use super::{access_routes, contention_routes, feeds, management_routes, watch_routes};
 
 /// What a request is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,6 +21,7 @@ pub(crate) enum Endpoint {
     PutKey,
     DeleteKey,
     Scan,
+    Watch,
     Batch,
     Settle,
     Add,
@@ -92,6 +93,8 @@ pub(crate) enum Kind {
     Pattern(&'static str, usize),
     /// A whole number.
     Number { least: u32, most: u32 },
+    /// A whole number from 0 to 2^53 - 1, the largest that JSON holds exactly.
+    LargeNumber,
     /// `true` or `false`.
     Switch,
     /// The same; given by itself it is on.
@@ -265,6 +268,7 @@ pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
     ROUTES
         .iter()
         .chain(contention_routes::ROUTES)
+        .chain(watch_routes::ROUTES)
         .chain(management_routes::ROUTES)
         .chain(access_routes::ROUTES)
         .chain(feeds::ROUTES)

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use base64::Engine as _;
 use bytes::Bytes;
 use krita_net::http::{BodySender, OutgoingBody, ReaderGone, Response, StatusCode};
-use krita_proto::keys::{prefix_end, successor};
+use krita_proto::keys::successor;
 use krita_proto::routing::{KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
@@ -55,25 +55,14 @@ struct Range {
 
 impl Range {
     fn of(query: &Query) -> Result<Self, Refusal> {
-        let [prefix, start, end] = ["prefix", "start", "end"].map(|name| query.key(name));
-        let (prefix, start, end) = (prefix?, start?, end?);
-        for (name, key) in [("prefix", &prefix), ("start", &start), ("end", &end)] {
-            // One more than a key: what follows the longest key begins with it and a zero byte.
-            if key.as_ref().is_some_and(|key| key.len() > KEY_BYTES_MAX + 1) {
-                return Err(Refusal::invalid(format!("{name} is longer than the maximum key length")));
-            }
-        }
+        let (start, end) = query.range()?;
         let mut mark = crc32fast::Hasher::new();
-        for key in [&prefix, &start, &end] {
+        for name in ["prefix", "start", "end"] {
+            let key = query.key(name)?;
             let length = key.as_ref().map_or(u32::MAX, |key| u32::try_from(key.len()).unwrap_or(u32::MAX));
             mark.update(&length.to_le_bytes());
             mark.update(key.as_deref().unwrap_or_default());
         }
-        let prefix = prefix.unwrap_or_default();
-        let start = start.unwrap_or_default().max(prefix.clone());
-        // An empty end is none.
-        let ends = [end.unwrap_or_default(), prefix_end(&prefix)];
-        let end = ends.into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default();
         let range = Self { start, end, mark: mark.finalize().to_le_bytes(), resumed: None };
         match query.text("cursor")? {
             None => Ok(range),

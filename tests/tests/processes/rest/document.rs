@@ -164,6 +164,8 @@ fn every_answer_is_as_it_says(cluster: &Cluster, checker: &Path, directory: &Pat
     }
     // Random locks would make the other writes wait for their leases.
     command.args(["--exclude-operation-id", "readForUpdate"]);
+    // Its response never ends; `watches` tests it.
+    command.args(["--exclude-operation-id", "watch"]);
     command.args(["--phases", "coverage,fuzzing", "--generation-deterministic", "--no-shrink", "--no-color"]);
     let mut answer = run(&mut command, b"");
     if answer.code != Some(0) && answer.text().contains("503") {

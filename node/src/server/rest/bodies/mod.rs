@@ -29,6 +29,7 @@ pub(super) mod locks;
 mod object;
 mod rules;
 pub(super) mod scan;
+pub(super) mod watch;
 
 /// Parses a request body, which must be a JSON object. The error gives the line and column, followed by `advice`.
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8], advice: impl fmt::Display) -> Result<T, Refusal> {
