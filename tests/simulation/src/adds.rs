@@ -168,6 +168,35 @@ pub fn the_session_records_the_error_of_a_participant(seed: u64) {
     });
 }
 
+/// The disk fills up, and then has space again.
+///
+/// # Panics
+/// If an add is accepted or applied on the full disk, or the sum is wrong afterwards.
+pub fn adds_are_refused_on_a_full_disk(seed: u64) {
+    let scene = begin(seed, 10);
+    let disk = scene.disk();
+    scene.ask(move |mut alone, runtime| async move {
+        let single = single(1, 5, Some(first_of(7, &mut alone).await));
+        let transfer = transaction(None, [add(1, -3), add(2, 3)]);
+        disk.set_capacity(Some(disk.used_bytes() + (1 << 20)));
+        runtime.sleep(2 * PAUSE).await;
+        for request in [&single, &transfer, &transaction(None, [add(1, 1)])] {
+            let error = call(&mut alone, request).await.expect_err("the disk is full");
+            assert_eq!(ErrorCode::from_number(error.code), ErrorCode::ResourceExhausted, "{error:?}");
+        }
+        assert_eq!([counter_of(&mut alone, 1).await, counter_of(&mut alone, 2).await], [Some(10), Some(10)]);
+        disk.set_capacity(None);
+        runtime.sleep(2 * PAUSE).await;
+        // The session has not recorded the refusal, so the same request id is applied now.
+        assert_eq!(sum(&mut alone, &single).await, Some(15));
+        call(&mut alone, &transfer).await.expect("it commits");
+    });
+    scene.set_clock(0);
+    scene.ask(|mut alone, _| async move {
+        assert_eq!([counter_of(&mut alone, 1).await, counter_of(&mut alone, 2).await], [Some(12), Some(13)]);
+    });
+}
+
 /// A batch whose adds follow a get.
 ///
 /// # Panics

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::Clock;
-use krita_runtime::sim::{HostId, Random, SimRuntime, Simulation};
+use krita_runtime::sim::{DiskControl, HostId, Random, SimRuntime, Simulation};
 use krita_tests::data::key_on;
 use kritaclient::ErrorCode;
 use kritaclient::core::call::Attempt;
@@ -44,6 +44,11 @@ impl Scene {
         self.cluster.kill(0);
         self.simulation.step_wall_clock(self.cluster.nodes[0].host, by_ms);
         self.cluster.boot(0);
+    }
+
+    /// The node's disk.
+    pub(super) fn disk(&self) -> DiskControl {
+        self.simulation.disk(self.cluster.nodes[0].host)
     }
 
     /// Has somebody ask the node, once it serves.

@@ -26,3 +26,8 @@ fn the_session_records_the_error_of_a_participant() {
 fn a_batch_reports_by_position() {
     adds::a_batch_reports_by_position(1);
 }
+
+#[test]
+fn adds_are_refused_on_a_full_disk() {
+    adds::adds_are_refused_on_a_full_disk(1);
+}
