@@ -6,6 +6,7 @@
 
 pub mod callgrind;
 pub mod data;
+pub mod expiry;
 pub mod history;
 pub mod linearizability;
 pub mod machine;
@@ -20,3 +21,4 @@ pub mod serializability;
 pub mod source;
 pub mod stage;
 pub mod strace;
+pub mod watch;
