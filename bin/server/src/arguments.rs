@@ -1,5 +1,6 @@
 //! The command lines of `kritad` and `init`.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
@@ -45,7 +46,11 @@ pub enum InitNode {
 /// What `kritad` does.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Run a local cluster with example data until Ctrl-C.
+    /// Run a local cluster with example data until Ctrl-C, or a temporary one for tests.
+    #[command(after_help = "\
+Examples:
+  kritad demo
+  kritad demo --temporary --port 0 -- pytest")]
     Demo(DemoArguments),
     /// Create krita.yaml, certificates and an admin token in the current directory, and load example data.
     Init(InitArguments),
@@ -120,15 +125,24 @@ pub struct NodeArguments {
 /// How the demo is run.
 #[derive(Args, Debug)]
 pub struct DemoArguments {
-    /// The number of nodes [default: 3, or the number in the previous run].
+    /// The number of nodes [default: 3, or the number in the previous run; 1 with --temporary].
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: Option<u16>,
-    /// The first node's port; the others use the next ports [default: 8080, or the port of the previous run].
-    #[arg(long, alias = "base-port", value_parser = clap::value_parser!(u16).range(1..=65_000))]
+    /// The first node's port; the others use the next ports. With --temporary, 0 picks free ports [default: 8080, or
+    /// the port of the previous run; 0 with --temporary].
+    #[arg(long, alias = "base-port", value_parser = clap::value_parser!(u16).range(0..=65_000))]
     pub port: Option<u16>,
     /// The directory for the demo's configuration and data.
     #[arg(long, value_name = "FOLDER", default_value = ".krita-demo")]
     pub directory: PathBuf,
+    /// Start an empty cluster in a new directory under TMPDIR, and delete it on exit. Without a command, print the
+    /// KRITA_* variables that connect to it.
+    #[arg(long, conflicts_with = "directory")]
+    pub temporary: bool,
+    /// Run this command with the KRITA_* variables set, then stop the temporary cluster and exit with the command's
+    /// exit code.
+    #[arg(last = true, requires = "temporary")]
+    pub command: Vec<OsString>,
 }
 
 /// What `init` lays out.

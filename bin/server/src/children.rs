@@ -1,6 +1,7 @@
 //! Nodes as child processes of a command. They stop when the command closes their standard input, so that none
 //! is left behind however the command ends.
 
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -10,6 +11,15 @@ use crate::wait;
 
 /// How long a node may take to stop before it is killed.
 const STOP_MAX: Duration = Duration::from_secs(10);
+
+/// The process group of a node, which decides whether the terminal's Ctrl-C reaches it.
+#[derive(Clone, Copy)]
+pub(crate) enum ProcessGroup {
+    /// The group of this command.
+    Shared,
+    /// A new group.
+    Own,
+}
 
 /// How a node is started.
 pub(crate) struct NodeStart<'a> {
@@ -23,6 +33,8 @@ pub(crate) struct NodeStart<'a> {
     pub(crate) output: Option<PathBuf>,
     /// Keys that win over its file.
     pub(crate) set: &'a [&'a str],
+    /// Its process group.
+    pub(crate) group: ProcessGroup,
 }
 
 /// A node that this command started.
@@ -53,6 +65,10 @@ impl NodeProcess {
         }
         for name in crate::systemd::VARIABLES {
             command.env_remove(name);
+        }
+        match start.group {
+            ProcessGroup::Shared => {}
+            ProcessGroup::Own => _ = command.process_group(0),
         }
         command.stdin(Stdio::piped());
         if let Some(path) = &start.output {

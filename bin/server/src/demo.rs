@@ -13,17 +13,18 @@ use std::time::{Duration, Instant};
 
 use krita_node::config::{self, Config, Sources};
 use krita_runtime::glommio::{Signals, signals};
+use kritaclient::blocking::Client;
 
 use crate::Failure;
 use crate::arguments::DemoArguments;
-use crate::children::{NodeProcess, NodeStart, stop_all};
+use crate::children::{NodeProcess, NodeStart, ProcessGroup, stop_all};
 use crate::examples::{self, LocalCluster};
 use crate::files::{CONFIG_FILE, Secrecy, config_text, write_new};
 use crate::layout::{self, NodeFile, check_ports};
 use crate::say::say;
 use crate::wait::{self, Vain};
 
-const CLUSTER_NAME: &str = "krita-demo";
+pub(crate) const CLUSTER_NAME: &str = "krita-demo";
 const DEFAULT_NODES: u16 = 3;
 const DEFAULT_PORT: u16 = 8080;
 const DEFAULT_DIRECTORY: &str = ".krita-demo";
@@ -32,9 +33,11 @@ const LOADED_FILE: &str = "examples.loaded";
 /// How long the cluster may take to become healthy. It takes a second or two.
 const READY_MAX: Duration = Duration::from_secs(30);
 
-/// Small segments, so that a demo takes little disk; two cores, so that shards over cores are real.
+/// Two cores, so that shards are really spread over cores.
+const SETTINGS: &str = "cores: 2\n";
+
+/// Small segments, so that a demo takes little disk.
 const MORE_KEYS: &str = "# Small sizes, suitable for a demo only.\n\
-    cores: 2\n\
     segment_bytes: \"4MiB\"\n\
     checkpoint_after_bytes: \"16MiB\"\n\
     disk_reserve_bytes: \"32MiB\"\n\
@@ -50,11 +53,10 @@ const MORE_KEYS: &str = "# Small sizes, suitable for a demo only.\n\
 /// It cannot start, or every node has ended.
 pub fn run(arguments: &DemoArguments) -> Result<(), Failure> {
     let started = Instant::now();
-    let signals =
-        signals().map_err(|error| Failure::new(format!("cannot install the Ctrl-C handler: {error}")))?;
+    let signals = install_signal_handlers()?;
     let demo = Demo::plan(arguments)?;
     check_ports(&demo.ports, "--port")?;
-    let token = demo.lay_out()?;
+    let token = demo.lay_out(SETTINGS)?;
     let mut nodes = Vec::new();
     let result = demo.serve(&mut nodes, &token, &signals, started);
     say("stopping");
@@ -66,14 +68,24 @@ pub fn run(arguments: &DemoArguments) -> Result<(), Failure> {
     result
 }
 
-struct Demo {
-    directory: PathBuf,
-    ports: Vec<u16>,
+pub(crate) fn install_signal_handlers() -> Result<Signals, Failure> {
+    signals().map_err(|error| Failure::new(format!("cannot install the Ctrl-C handler: {error}")))
+}
+
+/// A local cluster with one node per port.
+pub(crate) struct Demo {
+    pub(crate) directory: PathBuf,
+    pub(crate) ports: Vec<u16>,
 }
 
 impl Demo {
     /// What this run consists of: as asked, as it was before, or as usual.
     fn plan(arguments: &DemoArguments) -> Result<Self, Failure> {
+        if arguments.port == Some(0) {
+            return Err(Failure::new(
+                "--port 0 requires --temporary: a demo that keeps its data needs fixed ports",
+            ));
+        }
         let directory = arguments.directory.clone();
         refuse_other_nodes(&directory)?;
         let before = ports_before(&directory)?;
@@ -94,7 +106,8 @@ impl Demo {
         self.directory.join(format!("node{number}"))
     }
 
-    fn lay_out(&self) -> Result<String, Failure> {
+    /// Writes the files that do not exist yet, with `settings` in each krita.yaml. Returns the admin token.
+    pub(crate) fn lay_out(&self, settings: &str) -> Result<String, Failure> {
         layout::certificates(&self.directory, &[])?;
         let token = layout::admin_token(&self.directory)?;
         for (number, port) in (1..).zip(&self.ports) {
@@ -109,7 +122,7 @@ impl Demo {
                     data_directory: "data",
                     tls_cert_path: "../certs",
                     token: token.digest(),
-                    more: MORE_KEYS,
+                    more: &format!("{MORE_KEYS}{settings}"),
                 };
                 file.write(&folder)?;
             }
@@ -117,7 +130,42 @@ impl Demo {
         Ok(token.text)
     }
 
-    /// Starts the nodes, makes all ready, and waits for the end.
+    /// Starts the nodes and waits until the cluster is healthy. Returns a client, or `None` after a signal.
+    pub(crate) fn start(
+        &self,
+        nodes: &mut Vec<NodeProcess>,
+        group: ProcessGroup,
+        token: &str,
+        signals: &Signals,
+    ) -> Result<Option<Client>, Failure> {
+        for number in 1..=self.ports.len() {
+            let folder = self.folder(number);
+            nodes.push(NodeProcess::start(&NodeStart {
+                name: format!("node{number}"),
+                config: &folder.join(CONFIG_FILE),
+                pid_file: Some(folder.join("kritad.pid")),
+                output: Some(folder.join("kritad.log")),
+                set: &[],
+                group,
+            })?);
+        }
+        let certificates = self.directory.join(layout::CERTIFICATES_FOLDER);
+        let cluster =
+            LocalCluster { name: CLUSTER_NAME, ports: &self.ports, certificates: &certificates, token };
+        let healthy = cluster.await_health(READY_MAX, signals, || self.fail_on_end(nodes));
+        match healthy {
+            Ok(client) => client.map(Some),
+            Err(Vain::Interrupted) => Ok(None),
+            Err(Vain::Late) => Err(Failure::new(format!(
+                "the cluster is not healthy after {} s; check {}. The log of node1 ends with:\n{}",
+                READY_MAX.as_secs(),
+                self.directory.join("node*/kritad.log").display(),
+                last_lines(&self.folder(1).join("kritad.log"))
+            ))),
+        }
+    }
+
+    /// Starts the nodes, loads the example data, and waits for Ctrl-C.
     fn serve(
         &self,
         nodes: &mut Vec<NodeProcess>,
@@ -127,31 +175,7 @@ impl Demo {
     ) -> Result<(), Failure> {
         let count = self.ports.len();
         say(format_args!("starting {count} nodes; their data is stored in {}", self.directory.display()));
-        for number in 1..=self.ports.len() {
-            let folder = self.folder(number);
-            nodes.push(NodeProcess::start(&NodeStart {
-                name: format!("node{number}"),
-                config: &folder.join(CONFIG_FILE),
-                pid_file: Some(folder.join("kritad.pid")),
-                output: Some(folder.join("kritad.log")),
-                set: &[],
-            })?);
-        }
-        let certificates = self.directory.join(layout::CERTIFICATES_FOLDER);
-        let cluster =
-            LocalCluster { name: CLUSTER_NAME, ports: &self.ports, certificates: &certificates, token };
-        let healthy = cluster.await_health(READY_MAX, signals, || self.fail_on_end(nodes));
-        let client = match healthy {
-            Ok(client) => client?,
-            Err(Vain::Interrupted) => return Ok(()),
-            Err(Vain::Late) => {
-                return Err(Failure::new(format!(
-                    "the cluster is not healthy after {} s; check {}",
-                    READY_MAX.as_secs(),
-                    self.directory.join("node*/kritad.log").display()
-                )));
-            }
-        };
+        let Some(client) = self.start(nodes, ProcessGroup::Shared, token, signals)? else { return Ok(()) };
         let loaded = self.directory.join(LOADED_FILE);
         if !loaded.exists() {
             let count = examples::load(&client)?;
@@ -165,7 +189,7 @@ impl Demo {
     }
 
     /// A node that ends while the cluster starts will not get better by waiting.
-    fn fail_on_end(&self, nodes: &mut [NodeProcess]) -> Result<(), Failure> {
+    pub(crate) fn fail_on_end(&self, nodes: &mut [NodeProcess]) -> Result<(), Failure> {
         for (number, node) in (1..).zip(nodes) {
             if let Some(status) = node.newly_ended() {
                 let log = self.folder(number).join("kritad.log");

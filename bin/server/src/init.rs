@@ -11,7 +11,7 @@ use kritaclient::profile::{DEFAULT_CLUSTER_NAME, DEFAULT_PORT};
 
 use crate::Failure;
 use crate::arguments::InitArguments;
-use crate::children::{NodeProcess, NodeStart, stop_all};
+use crate::children::{NodeProcess, NodeStart, ProcessGroup, stop_all};
 use crate::demo::command_line;
 use crate::examples::{self, LocalCluster};
 use crate::files::{CONFIG_FILE, Secrecy, TOKEN_FILE, config_text, write_new};
@@ -217,6 +217,7 @@ fn load_examples(
             pid_file: None,
             output: None,
             set: &["log_level=error", &peers, &address],
+            group: ProcessGroup::Shared,
         })?);
     }
     let certificates = Path::new(CERTIFICATES_FOLDER);

@@ -4,7 +4,7 @@
 //! - [`node`]: runs a node in this process. [`log`]: where its log lines go. `audit`: its audit log. `memory`: what
 //!   budgets are shares of. `certificates`: which certificate sets it accepts. `systemd`: start and reload results.
 //! - [`demo`] and [`init`] lay out folders (`layout`), run nodes as child processes (`children`) and load example
-//!   data (`examples`).
+//!   data (`examples`). `temporary` runs a demo cluster for the duration of a test.
 //!
 //! Only here, above all parts, may code touch files, processes and threads. The server process never uses tokio; the
 //! commands that act as clients use the client library.
@@ -33,6 +33,7 @@ mod reload;
 mod say;
 mod streams;
 mod systemd;
+mod temporary;
 mod wait;
 
 use std::process::ExitCode;
@@ -67,6 +68,9 @@ pub fn kritad(arguments: &Arguments) -> ExitCode {
         None if arguments.node.check => files::check(&arguments.node),
         None => node::run(&arguments.node),
         Some(Command::Node(node)) => node::run(node),
+        Some(Command::Demo(demo)) if demo.temporary => {
+            return temporary::run(demo).unwrap_or_else(|failure| finish("kritad", Err(failure)));
+        }
         Some(Command::Demo(demo)) => demo::run(demo),
         Some(Command::Init(init)) => init::run(init),
         Some(Command::Reload { pid }) => systemd::reload(*pid),
