@@ -51,6 +51,7 @@ the deadline whether the write was applied. The client retries internally, and r
      |    +-- LockTimeout
      +-- OutcomeUnknown
      +-- ManyFailed
+     +-- ValueOmitted
 """
 
 from __future__ import annotations
@@ -129,6 +130,11 @@ ADD = '''
         self.operation = operation
 '''
 
+HISTORY = '''
+    def __str__(self) -> str:
+        return f"{super().__str__()}; discard your copy of the data, and call watch with initial=True"
+'''
+
 UNKNOWN = '''
     #: The client that sent the write, if it is a synchronous client.
     client: Any = None
@@ -193,6 +199,13 @@ class ManyFailed(KritaError):
     def errors(self) -> list[KritaError]:
         """The errors of the operations that failed."""
         return [result for result in self.results if isinstance(result, KritaError)]
+
+
+class ValueOmitted(KritaError):
+    """A change does not carry its value, because it is larger than 64 KiB and the key has changed again."""
+
+    name = "VALUE_OMITTED"
+    advice = "check value_omitted first; a later change has the key's current state"
 
 
 BY_CODE: dict[int, type[KritaError]] = {
@@ -269,9 +282,11 @@ def generate() -> str:
         if row[4] == "Condition":
             classes += [row_class(row, "NotApplied"), CONDITION]
             tree += [f"     |    +-- {class_name(row[1])}", "     |    |    +-- WriteConditionFailed"]
-        elif row[4] == "Snapshot":
+        elif row[4] in ("Snapshot", "History"):
             classes.append(row_class(row, "NotApplied"))
             tree.append(f"     |    +-- {class_name(row[1])}")
+            if row[4] == "History":
+                classes.append(HISTORY)
         elif row[4] == "Unknown":
             classes += [row_class(row, "KritaError"), UNKNOWN]
         else:

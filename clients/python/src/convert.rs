@@ -352,6 +352,7 @@ fn category(error: &Error) -> &'static str {
         Error::Unavailable(_) => "Unavailable",
         Error::UnknownOutcome(_) => "Unknown",
         Error::SnapshotEnded(_) => "Snapshot",
+        Error::HistoryGone(_) => "History",
         Error::Failed(_) => "Failed",
         // The enum may grow; a new kind shows in the test that compares the table with the classes.
         _new => "New",

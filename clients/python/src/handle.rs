@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::{
-    Client, Error, ErrorCode, LockOptions, Options, Profile, ReadOptions, ScanOptions, Security, TokenRights,
-    TransactionAttempt, WriteOptions,
+    Client, Error, ErrorCode, LockOptions, Options, Profile, ReadOptions, RecordRead, ScanOptions, Security,
+    TokenRights, TransactionAttempt, WatchFrom, WatchOptions, WriteOptions,
 };
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
@@ -21,11 +21,13 @@ use crate::process::{Owned, Process};
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
 use crate::transaction::Attempt;
+use crate::watch::{Closed, Watch, waiting_time};
 
 /// What one process has of a client: connections, and sessions under which its writes count once.
 pub(crate) struct Connection {
     /// Or what is wrong with the options: the first call says so.
     client: Result<Client, Error>,
+    closed: Closed,
 }
 
 impl Connection {
@@ -78,7 +80,7 @@ impl Handle {
 fn new_connection(py: Python<'_>, options: Options) -> PyResult<Owned<Arc<Connection>>> {
     let process = Process::current(py)?;
     let _on_its_threads = process.runtime.enter();
-    Ok(Owned::new(process, Arc::new(Connection { client: Client::new(options) })))
+    Ok(Owned::new(process, Arc::new(Connection { client: Client::new(options), closed: Closed::default() })))
 }
 
 #[pymethods]
@@ -116,9 +118,12 @@ impl Handle {
         Ok(Self { options, current: Mutex::new(Some(connection)) })
     }
 
-    /// Closes the connections once the calls that are under way have ended.
+    /// Closes the connections once the calls that are under way have ended. Ends watches and waits at once.
     fn close(&self) {
-        drop(self.current.lock().unwrap_or_else(PoisonError::into_inner).take());
+        let connection = self.current.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(connection) = connection.and_then(Owned::into_inner) {
+            connection.closed.set();
+        }
     }
 
     /// Whether `close` was called.
@@ -389,6 +394,57 @@ impl Handle {
             ..scan_options(prefix, start, end)?
         };
         self.on_connection(py, |connection| Scan::new(connection, options))
+    }
+
+    /// Creates a watch. Does no I/O. The caller has checked that the arguments do not conflict.
+    #[pyo3(signature = (*, prefix, start, end, key, initial, after, after_version, since, timeout))]
+    #[expect(clippy::too_many_arguments, reason = "they have names where they are called")]
+    fn watch(
+        &self,
+        py: Python<'_>,
+        prefix: Option<&Bound<'_, PyAny>>,
+        start: Option<&Bound<'_, PyAny>>,
+        end: Option<&Bound<'_, PyAny>>,
+        key: Option<&Bound<'_, PyAny>>,
+        initial: bool,
+        after: Option<String>,
+        after_version: Option<u64>,
+        since: Option<f64>,
+        timeout: Option<f64>,
+    ) -> PyResult<Watch> {
+        let mut options = match key {
+            Some(key) => WatchOptions::key(data(key)?),
+            None => {
+                scan_options(prefix, start, end).map(|range| WatchOptions::range(range.start, range.end))?
+            }
+        };
+        let starts = [
+            initial.then_some(WatchFrom::Initial),
+            after.map(WatchFrom::Cursor),
+            after_version.map(WatchFrom::AfterVersion),
+            duration(since)?.map(WatchFrom::Since),
+        ];
+        options.from = starts.into_iter().flatten().next().unwrap_or_default();
+        options.timeout = duration(timeout)?;
+        let watch = self.on_connection(py, |connection| {
+            let client = connection.client()?.clone();
+            Ok(Watch::new(connection.process(), client, connection.closed.clone(), options))
+        });
+        watch?.map_err(|error| failure(py, &error))
+    }
+
+    /// Waits for a key's version to change. Returns the value, or `None`.
+    fn wait(&self, key: &Bound<'_, PyAny>, after_version: u64, timeout: Option<f64>) -> PyResult<Call> {
+        let (py, key, timeout) = (key.py(), data(key)?, waiting_time(timeout)?);
+        let closed = self.on_connection(py, |connection| connection.closed.clone())?;
+        self.call(py, move |client| async move {
+            tokio::select! {
+                record = client.wait(key, after_version, timeout) => {
+                    Ok(Reply::Read(RecordRead { record: record?, stale_at: None }))
+                }
+                () = closed.wait() => Err(Error::new(ErrorCode::Unavailable, "the client was closed")),
+            }
+        })
     }
 
     /// All shards as of one moment, which its `begin` brings about.

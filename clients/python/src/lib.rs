@@ -10,6 +10,7 @@
 //! | [`transaction`] | one attempt of a transaction |
 //! | [`lock`] | a distributed lock that was granted |
 //! | [`expiry`] | TTLs and deadlines as arguments |
+//! | [`watch`] | a watch, one page at a time |
 //! | [`convert`] | Python's arguments in, Python's values out |
 //! | [`command`] | the command `kritaclient` |
 //!
@@ -27,6 +28,7 @@ mod process;
 mod scan;
 mod snapshot;
 mod transaction;
+mod watch;
 
 use pyo3::prelude::*;
 
@@ -51,6 +53,8 @@ mod native {
     use crate::snapshot::Snapshot;
     #[pymodule_export]
     use crate::transaction::Attempt;
+    #[pymodule_export]
+    use crate::watch::Watch;
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {

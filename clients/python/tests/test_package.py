@@ -28,7 +28,7 @@ def test_every_row_of_the_table_has_its_class() -> None:
         found = errors._from_code(number, "why", 1.5, 7, 3)
         assert (found.code, found.name, found.exit_code) == (number, name, exit_code)
         assert (found.retryable, found.advice, found.retry_after) == (retryable, advice, 1.5)
-        assert str(found) == f"{name}: why" and isinstance(found, KritaError)
+        assert str(found).partition(";")[0] == f"{name}: why" and isinstance(found, KritaError)
         assert not isinstance(found, errors.WriteConditionFailed)
         assert isinstance(found, NotApplied) == (category != "Unknown")
         assert isinstance(found, OutcomeUnknown) == (name == "UNKNOWN_OUTCOME")
@@ -38,6 +38,7 @@ def test_every_row_of_the_table_has_its_class() -> None:
 def test_what_is_handed_out_can_be_copied_and_sent_to_other_processes() -> None:
     """All but what is bound to a connection."""
     bound = {
+        *(kritaclient.Watch, kritaclient.AsyncWatch),
         *(KritaClient, kritaclient.Scan, kritaclient.Snapshot, kritaclient.Transaction),
         *(AsyncKritaClient, kritaclient.AsyncScan, kritaclient.AsyncSnapshot, kritaclient.AsyncTransaction),
     }
@@ -53,6 +54,9 @@ def test_what_is_handed_out_can_be_copied_and_sent_to_other_processes() -> None:
     lock = kritaclient.Lock(1, "write", 7, 2, 0.5, kritaclient.Data(b"k"), 1, 0)
     made += [lock, kritaclient.LockList([lock], [3], False), kritaclient.Add("k", 2, at_least=0)]
     made.append(errors.OutOfBounds("why", key=kritaclient.Data(b"k"), operation=3))
+    change = kritaclient.Change("put", kritaclient.Data(b"k"), value, 7, 9, True, False, None, "cursor")
+    pause = kritaclient.Pause("why", (3,), failed)
+    made += [change, pause, kritaclient.WatchPage([change], "cursor", 7, pause)]
     public = {member for member in vars(kritaclient).values() if inspect.isclass(member)}
     classes = {member for member in vars(errors).values() if inspect.isclass(member)}
     of_errors = {member for member in classes if issubclass(member, KritaError)}

@@ -67,7 +67,7 @@ fn the_packages_own_tests_pass() {
     let mut command = Command::new(python);
     command.args(["-m", "pytest", "-p", "no:cacheprovider", "--durations=5"]).arg(&tests);
     command.env("PYTHONDONTWRITEBYTECODE", "1").current_dir(root().join("clients/python"));
-    with_cluster(&mut command, &cluster);
+    with_cluster(&mut command, &cluster).env("KRITAD", command_path("kritad"));
     let log = target().join("python/pytest.log");
     match run(&mut command, &log, TESTS_MAX) {
         Ok(said) => println!("{said}"),

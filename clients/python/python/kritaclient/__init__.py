@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from . import errors
 from ._asyncio import AsyncKritaClient, AsyncScan, AsyncSnapshot
+from ._changes import Change, Pause, WatchPage
 from ._client import KritaClient, Scan, Snapshot
 from ._lock import AsyncDistributedLock, DistributedLock
 from ._native import VERSION as __version__  # noqa: N811
@@ -42,12 +43,14 @@ from ._values import (
     Touch,
     Value,
 )
+from ._watch import AsyncWatch, Watch
 from .errors import (
     AccessError,
     AddFailed,
     ConditionFailed,
     ConfigurationError,
     FailedError,
+    HistoryGone,
     IntegerOverflow,
     KritaError,
     LockLost,
@@ -60,6 +63,7 @@ from .errors import (
     RequestError,
     SnapshotEnded,
     UnavailableError,
+    ValueOmitted,
     WriteConditionFailed,
 )
 
@@ -72,6 +76,8 @@ __all__ = [
     "AsyncScan",
     "AsyncSnapshot",
     "AsyncTransaction",
+    "AsyncWatch",
+    "Change",
     "ConditionFailed",
     "ConfigurationError",
     "Data",
@@ -79,6 +85,7 @@ __all__ = [
     "DistributedLock",
     "FailedError",
     "Get",
+    "HistoryGone",
     "IntegerOverflow",
     "Item",
     "KritaClient",
@@ -94,6 +101,7 @@ __all__ = [
     "Operation",
     "OutOfBounds",
     "OutcomeUnknown",
+    "Pause",
     "Persist",
     "Put",
     "Read",
@@ -108,6 +116,9 @@ __all__ = [
     "Transaction",
     "UnavailableError",
     "Value",
+    "ValueOmitted",
+    "Watch",
+    "WatchPage",
     "WriteConditionFailed",
     "__version__",
     "errors",

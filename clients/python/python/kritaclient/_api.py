@@ -26,13 +26,14 @@ from ._values import (
     Timestamp,
     Value,
 )
-from .errors import OutcomeUnknown
+from .errors import OutcomeUnknown, RequestError
 
 P = ParamSpec("P")
 T = TypeVar("T")
 ScanT = TypeVar("ScanT")
 KeysT = TypeVar("KeysT")
 SnapshotT = TypeVar("SnapshotT")
+WatchT = TypeVar("WatchT")
 
 
 def blocking(definition: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
@@ -61,7 +62,7 @@ class Runner(ABC):
         """Runs a call and returns its result."""
 
 
-class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT]):
+class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT, WatchT]):
     """The client methods that are not coroutines in either API."""
 
     def __init__(
@@ -93,6 +94,9 @@ class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT]):
     @abstractmethod
     def _wrap_snapshot(self, snapshot: _native.Snapshot) -> SnapshotT: ...
 
+    @abstractmethod
+    def _wrap_watch(self, watch: _native.Watch, cursor: str | None) -> WatchT: ...
+
     @property
     def _settler(self) -> object:
         """The client to attach to an unknown outcome, so that ``error.settle()`` works. ``None`` with asyncio."""
@@ -102,7 +106,7 @@ class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT]):
         return f"<{type(self).__name__} {self._handle.description}{' (closed)' if self._handle.is_closed else ''}>"
 
     def close(self) -> None:
-        """Closes the connections once the calls in flight have finished.
+        """Closes the connections once the calls in flight have finished. Watches and waits end at once.
 
         Later calls raise :class:`RuntimeError`. Closing twice has no effect.
         """
@@ -164,6 +168,59 @@ class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT]):
         """
         return self._wrap_snapshot(self._handle.snapshot(prefix, timeout))
 
+    def watch(
+        self,
+        prefix: Bytes | None = None,
+        *,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        key: Bytes | None = None,
+        initial: bool = False,
+        after: str | None = None,
+        after_version: int | None = None,
+        since: Duration | None = None,
+        timeout: float | None = None,
+    ) -> WatchT:
+        """Iterates over the changes to a prefix, a range or one key, each once and in version order::
+
+            for change in client.watch('flag/', initial=True):
+                flags[change.key] = change.value
+
+        Every write that starts after this call returns is delivered. With asyncio, that holds once the result has been
+        awaited or entered with ``async with``. The watch outlasts any outage, and then continues without a gap.
+
+        Pass at most one of ``initial``, ``after``, ``after_version`` and ``since``.
+
+        :param prefix: watch only keys that start with this prefix.
+        :param start: the start of the range, inclusive.
+        :param end: the end of the range, exclusive.
+        :param key: watch only this key, instead of a prefix or range.
+        :param initial: start with the current state of the range.
+        :param after: resume after this cursor, which a watch of the same range returned.
+        :param after_version: start with the first change whose version is greater than this.
+        :param since: start with the changes of the last so many seconds.
+        :param timeout: the timeout for establishing the watch. To wait for a change with a timeout, use
+            :meth:`Watch.poll`.
+        :raises kritaclient.HistoryGone: changes after the starting point are not stored. The iteration also raises it
+            if the reader falls behind the retention period. Start again with ``initial=True``.
+        """
+        if key is not None and (prefix, start, end) != (None, None, None):
+            raise RequestError("pass either key, or a prefix or range, not both")
+        if sum([bool(initial), after is not None, after_version is not None, since is not None]) > 1:
+            raise RequestError("pass at most one of initial, after, after_version and since")
+        watch = self._handle.watch(
+            prefix=prefix,
+            start=start,
+            end=end,
+            key=key,
+            initial=initial,
+            after=after,
+            after_version=after_version,
+            since=_calls.seconds_of(since),
+            timeout=timeout,
+        )
+        return self._wrap_watch(watch, after)
+
     def list_keys(self, prefix: Bytes = b"", *, limit: int | None = None) -> KeysT:
         """Iterates over the keys that start with ``prefix``, in order. Pages are fetched on demand.
 
@@ -172,7 +229,7 @@ class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT]):
         return self._wrap_keys(self.scan(prefix, keys_only=True, limit=limit))
 
 
-class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
+class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT]):
     """The client methods that wait for the cluster."""
 
     async def put(
@@ -218,6 +275,16 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
     ) -> Read:
         """Like :meth:`get`, but also reports whether a "not found" result may be stale."""
         return Read(*await self._run(self._handle.read(key, consistency, timeout)))
+
+    async def wait(self, key: Bytes, *, after_version: int = 0, timeout: Duration | None = None) -> Value | None:
+        """Waits until a key's version differs from ``after_version``. Returns its value, or ``None`` if it is absent.
+
+        It may skip intermediate versions; :meth:`watch` does not.
+
+        :param after_version: the version that the caller knows. 0 waits until the key exists.
+        :param timeout: return the unchanged key after this many seconds. ``None`` waits indefinitely.
+        """
+        return await self._run(self._handle.wait(key, after_version, _calls.seconds_of(timeout)))
 
     async def delete(
         self,
@@ -399,7 +466,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT]):
 class BaseSnapshot(Runner, Generic[ScanT]):
     """The snapshot methods that are not coroutines in either API."""
 
-    def __init__(self, client: BaseClient[ScanT, Any, Any], snapshot: _native.Snapshot) -> None:
+    def __init__(self, client: BaseClient[ScanT, Any, Any, Any], snapshot: _native.Snapshot) -> None:
         self._client = client
         self._snapshot = snapshot
 

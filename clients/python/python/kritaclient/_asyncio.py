@@ -15,6 +15,7 @@ from ._lock import AsyncDistributedLock, BaseLock, grant_of
 from ._transaction import AsyncTransaction
 from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import is_exiting
+from ._watch import AsyncWatch
 
 T = TypeVar("T")
 
@@ -23,7 +24,7 @@ T = TypeVar("T")
 _EXIT_POLL_INTERVAL = 0.05
 
 
-class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSnapshot"]):
+class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSnapshot", AsyncWatch]):
     """The asyncio version of :class:`kritaclient.KritaClient`, with the same parameters. The first call connects.
 
     Tasks can share one client. If a task is cancelled during a write, the write may or may not be applied.
@@ -53,6 +54,9 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
 
     def _wrap_snapshot(self, snapshot: _native.Snapshot) -> AsyncSnapshot:
         return AsyncSnapshot(self, snapshot)
+
+    def _wrap_watch(self, watch: _native.Watch, cursor: str | None) -> AsyncWatch:
+        return AsyncWatch(self, watch, cursor)
 
     def _begin(self, call: _native.Call[T]) -> tuple[asyncio.Future[T], _native.Task]:
         """Starts a call whose result is delivered to the running loop. It runs until it finishes or is aborted."""

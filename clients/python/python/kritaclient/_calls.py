@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import timedelta
 from typing import Any, SupportsIndex, TypeVar, Union
 
 from . import _native
@@ -13,6 +14,7 @@ from ._values import (
     Bytes,
     Data,
     Delete,
+    Duration,
     Get,
     Item,
     Lock,
@@ -84,6 +86,11 @@ def data_of(key: Bytes) -> bytes:
     if isinstance(key, (bytes, bytearray, memoryview)):
         return bytes(key)
     raise TypeError(f"a key or value must be str or bytes, not {type(key).__name__}")
+
+
+def seconds_of(duration: Duration | None) -> float | None:
+    """Returns a duration as a number of seconds."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 def collection_of(values: Iterable[T], name: str) -> list[T]:

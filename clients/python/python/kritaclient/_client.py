@@ -14,12 +14,13 @@ from ._lock import BaseLock, DistributedLock, grant_of
 from ._transaction import Transaction
 from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import BackgroundCall, is_cooperative, wait
+from ._watch import Watch
 from .errors import OutcomeUnknown
 
 T = TypeVar("T")
 
 
-class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot"]):
+class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch]):
     """A client for one cluster. It is thread-safe, and calls from different threads share its connections.
 
     Connect to any node: the client discovers the shard leaders, follows leader changes, and retries until the timeout.
@@ -87,9 +88,15 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot"]):
         wait(snapshot.begin())
         return Snapshot(self, snapshot)
 
+    def _wrap_watch(self, watch: _native.Watch, cursor: str | None) -> Watch:
+        established = Watch(self, watch, cursor)
+        established._blocking_establish()
+        return established
+
     put = blocking(ClientMethods.put)
     get = blocking(ClientMethods.get)
     read = blocking(ClientMethods.read)
+    wait = blocking(ClientMethods.wait)
     delete = blocking(ClientMethods.delete)
     add = blocking(ClientMethods.add)
     touch = blocking(ClientMethods.touch)

@@ -36,7 +36,7 @@ class BaseLock(Runner):
     """The lock methods that are not coroutines in either API."""
 
     def __init__(
-        self, client: BaseClient[Any, Any, Any], key: Bytes, ttl: Duration, timeout: Duration | None, value: Bytes
+        self, client: BaseClient[Any, Any, Any, Any], key: Bytes, ttl: Duration, timeout: Duration | None, value: Bytes
     ) -> None:
         #: The lock's key.
         self.key = Data(_calls.data_of(key))

@@ -21,6 +21,7 @@ __all__ = [
     "Scan",
     "Snapshot",
     "Task",
+    "Watch",
     "error_table",
     "run_command",
 ]
@@ -50,6 +51,14 @@ class Completions:
 class Scan:
     def versions(self) -> list[tuple[int, int, bytes, bool, bool]]: ...
     def step(self) -> Call[list[tuple[bytes, Value]]]: ...
+
+@final
+class Watch:
+    @property
+    def is_closed(self) -> bool: ...
+    def step(self, timeout: float | None) -> Call[None]: ...
+    def take_into(self, events: deque[Any]) -> None: ...
+    def close(self) -> None: ...
 
 @final
 class Snapshot:
@@ -167,6 +176,20 @@ class Handle:
         consistency: str,
         timeout: float | None,
     ) -> Scan: ...
+    def watch(
+        self,
+        *,
+        prefix: Bytes | None,
+        start: Bytes | None,
+        end: Bytes | None,
+        key: Bytes | None,
+        initial: bool,
+        after: str | None,
+        after_version: int | None,
+        since: float | None,
+        timeout: float | None,
+    ) -> Watch: ...
+    def wait(self, key: Bytes, after_version: int, timeout: float | None) -> Call[Value | None]: ...
     def snapshot(self, prefix: Bytes | None, timeout: float | None) -> Snapshot: ...
     def create_token(
         self,

@@ -30,10 +30,12 @@ the deadline whether the write was applied. The client retries internally, and r
      |    +-- ConditionFailed
      |    |    +-- WriteConditionFailed
      |    +-- SnapshotEnded
+     |    +-- HistoryGone
      |    +-- LockLost
      |    +-- LockTimeout
      +-- OutcomeUnknown
      +-- ManyFailed
+     +-- ValueOmitted
 """
 
 from __future__ import annotations
@@ -331,6 +333,19 @@ class SnapshotEnded(NotApplied):
     exit_code = 1
 
 
+class HistoryGone(NotApplied):
+    """Start a new watch with the initial state."""
+
+    code = 19
+    name = "HISTORY_GONE"
+    advice = "start a new watch with the initial state"
+    retryable = False
+    exit_code = 1
+
+    def __str__(self) -> str:
+        return f"{super().__str__()}; discard your copy of the data, and call watch with initial=True"
+
+
 class LockLost(NotApplied):
     """The lock that fences a transaction was lost or released. Stop the work, or acquire the lock again."""
 
@@ -374,6 +389,13 @@ class ManyFailed(KritaError):
         return [result for result in self.results if isinstance(result, KritaError)]
 
 
+class ValueOmitted(KritaError):
+    """A change does not carry its value, because it is larger than 64 KiB and the key has changed again."""
+
+    name = "VALUE_OMITTED"
+    advice = "check value_omitted first; a later change has the key's current state"
+
+
 BY_CODE: dict[int, type[KritaError]] = {
     1: InvalidArgument,
     2: WrongCluster,
@@ -393,6 +415,7 @@ BY_CODE: dict[int, type[KritaError]] = {
     16: OutOfBounds,
     17: IntegerOverflow,
     18: NotAnInteger,
+    19: HistoryGone,
 }
 
 

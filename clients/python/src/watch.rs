@@ -1,0 +1,181 @@
+//! A watch, one page at a time. A fetched page stays here until Python takes it, so an interrupt or a cancellation
+//! during the wait loses no changes.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+
+use kritaclient::{Change, Client, Error, Pause, WatchOptions, WatchPage};
+use pyo3::exceptions::{PyRuntimeError, PyValueError};
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PyTuple};
+use tokio::sync::watch::Sender;
+
+use crate::call::Call;
+use crate::convert::{Reply, failure};
+use crate::process::{Owned, Process};
+
+/// Set once a client or a watch is closed, which ends the calls that could otherwise wait indefinitely.
+#[derive(Clone, Default)]
+pub(crate) struct Closed(Sender<bool>);
+
+impl Closed {
+    pub(crate) fn set(&self) {
+        self.0.send_replace(true);
+    }
+
+    fn is_set(&self) -> bool {
+        *self.0.borrow()
+    }
+
+    pub(crate) async fn wait(&self) {
+        let mut receiver = self.0.subscribe();
+        drop(receiver.wait_for(|is_closed| *is_closed).await.expect("self holds a sender"));
+    }
+}
+
+/// A watch. Its first step establishes it.
+#[pyclass(frozen, module = "kritaclient._native")]
+pub(crate) struct Watch {
+    shared: Owned<Arc<Shared>>,
+}
+
+struct Shared {
+    state: tokio::sync::Mutex<State>,
+    /// The page that Python has not taken yet.
+    page: Mutex<Option<WatchPage>>,
+    closed: Closed,
+    client_closed: Closed,
+}
+
+enum State {
+    New(Client, WatchOptions),
+    Established(Box<kritaclient::Watch>),
+    Closed,
+}
+
+impl Watch {
+    pub(crate) fn new(
+        process: &'static Process,
+        client: Client,
+        client_closed: Closed,
+        options: WatchOptions,
+    ) -> Self {
+        let state = tokio::sync::Mutex::new(State::New(client, options));
+        let shared = Shared { state, page: Mutex::default(), closed: Closed::default(), client_closed };
+        Self { shared: Owned::new(process, Arc::new(shared)) }
+    }
+
+    fn shared(&self) -> PyResult<&Arc<Shared>> {
+        let message =
+            "cannot continue a watch in a forked child process: start a new watch with after=watch.cursor";
+        self.shared
+            .process()
+            .is_this_one()
+            .then_some(&*self.shared)
+            .ok_or_else(|| PyRuntimeError::new_err(message))
+    }
+}
+
+#[pymethods]
+impl Watch {
+    /// Waits until a page is available, the watch is closed, or `timeout` seconds have passed.
+    fn step(&self, timeout: Option<f64>) -> PyResult<Call> {
+        let (shared, timeout) = (self.shared()?.clone(), waiting_time(timeout)?);
+        Ok(Call::new(self.shared.process(), async move {
+            tokio::select! {
+                biased;
+                () = shared.closed.wait() => {}
+                () = shared.client_closed.wait() => {}
+                fetched = shared.fetch() => fetched?,
+                () = tokio::time::sleep(timeout) => {}
+            }
+            Ok(Reply::Nothing)
+        }))
+    }
+
+    /// Moves the available page, if any, to the end of `events`: a tuple for each change, then one for its progress.
+    /// `kritaclient._watch` describes the tuples.
+    fn take_into(&self, events: &Bound<'_, PyAny>) -> PyResult<()> {
+        let (py, shared) = (events.py(), self.shared()?);
+        let Some(page) = shared.page().clone() else { return Ok(()) };
+        let mut tuples =
+            page.changes.iter().map(|change| change_tuple(py, change)).collect::<PyResult<Vec<_>>>()?;
+        let (shards, error) = match &page.pause {
+            None => (Vec::new(), None),
+            Some(Pause::Shards(shards)) => (shards.clone(), None),
+            Some(Pause::Nodes(error)) => (Vec::new(), Some(failure(py, error).into_value(py))),
+        };
+        let pause = page.pause.as_ref().map(|pause| (pause.to_string(), shards, error));
+        tuples.push(("progress", page.cursor, page.resolved_version, pause).into_pyobject(py)?);
+        // Creating the exception runs Python code, which a signal can interrupt. The rest does not.
+        if shared.page().take().is_some() {
+            events.call_method1("extend", (tuples,))?;
+        }
+        Ok(())
+    }
+
+    /// Ends the watch, and any step that is waiting.
+    fn close(&self) {
+        let Ok(shared) = self.shared().cloned() else { return };
+        shared.closed.set();
+        self.shared.process().runtime.spawn(async move { *shared.state.lock().await = State::Closed });
+    }
+
+    /// Whether the watch or its client has been closed.
+    #[getter]
+    fn is_closed(&self) -> PyResult<bool> {
+        self.shared().map(|shared| shared.closed.is_set() || shared.client_closed.is_set())
+    }
+}
+
+impl Shared {
+    fn page(&self) -> MutexGuard<'_, Option<WatchPage>> {
+        self.page.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Fetches a page unless one is available. This is cancel safe.
+    async fn fetch(&self) -> Result<(), Error> {
+        let mut state = self.state.lock().await;
+        while self.page().is_none() {
+            match &mut *state {
+                State::New(client, options) => {
+                    *state = State::Established(Box::new(client.watch(options.clone()).await?));
+                }
+                State::Established(watch) => {
+                    let page = watch.next_page().await?;
+                    *self.page() = Some(page);
+                }
+                State::Closed => break,
+            }
+        }
+        Ok(())
+    }
+}
+
+fn change_tuple<'py>(py: Python<'py>, change: &Change) -> PyResult<Bound<'py, PyTuple>> {
+    let value = change.value().ok().flatten().map(|value| PyBytes::new(py, value));
+    let expires_at = change.deadline.and_then(|deadline| deadline.expires_at.duration_since(UNIX_EPOCH).ok());
+    (
+        change.kind.name(),
+        PyBytes::new(py, &change.key),
+        value,
+        change.version,
+        change.transaction,
+        change.ends_transaction,
+        change.initial,
+        expires_at.map(|since_epoch| since_epoch.as_secs_f64()),
+        &change.cursor,
+    )
+        .into_pyobject(py)
+}
+
+/// Converts seconds to wait. Zero is allowed, and `None` or infinity means no limit.
+pub(crate) fn waiting_time(seconds: Option<f64>) -> PyResult<Duration> {
+    match seconds {
+        None => Ok(Duration::MAX),
+        Some(seconds) if seconds >= 0.0 => Ok(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)),
+        Some(seconds) => {
+            Err(PyValueError::new_err(format!("timeout must not be negative, but is {seconds}")))
+        }
+    }
+}
