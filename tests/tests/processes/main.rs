@@ -54,5 +54,7 @@ mod snapshots;
 mod storage_faults;
 mod storage_soak;
 mod system_calls;
+mod temporary;
 mod transactions;
 mod tunnel;
+mod watch_clients;

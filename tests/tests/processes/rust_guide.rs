@@ -59,6 +59,17 @@ fn restock(client: &Client) -> Result<i64> {
     items.map(|item| Ok(parse(Some(item?.value)))).sum()
 }
 
+fn follow(client: &Client, mut apply: impl FnMut(&Bytes, Option<&Bytes>) -> bool) -> Result<()> {
+    for change in client.watch(kritaclient::WatchOptions::prefix("fruit/").initial())? {
+        let change = change?;
+        // The value is `None` if the key was deleted or has expired.
+        if !apply(&change.key, change.value()?) {
+            break;
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn the_rust_examples_run() {
     let cluster = Cluster::start(1);
@@ -68,6 +79,7 @@ fn the_rust_examples_run() {
     assert_eq!([pay(&client, "receipt/1", 4).unwrap(), pay(&client, "receipt/2", 4).unwrap()], [true, false]);
     assert_eq!([increment(&client, "counter").unwrap(), increment(&client, "counter").unwrap()], [1, 2]);
     assert_eq!(restock(&client).unwrap(), 3);
+    follow(&client, |key, value| !(key == "fruit/fig" && value.is_some())).unwrap();
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (node, ca) = (format!("127.0.0.1:{}", cluster.port(1)), cluster.certificates().display().to_string());
