@@ -30,6 +30,7 @@
 //! | `transaction` | Two-phase commit and cluster-wide snapshots |
 //! | `history` | Reads, merges and trims the change history that watches follow |
 //! | `watch` | Serves watches: cursors, shared buffers of recent changes, and the initial state |
+//! | `expiry` | The sweeper, which deletes expired keys and ends leases |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
 //! | `server` | The front ends: the native protocol, gRPC and REST |
 //! | `core` | Builds the components, and drives the replicas: step, tick and emit |
@@ -47,6 +48,7 @@ mod cluster;
 pub mod config;
 mod context;
 mod core;
+mod expiry;
 mod history;
 pub mod identity;
 pub mod machine;

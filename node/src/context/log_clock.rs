@@ -1,6 +1,7 @@
 //! The time that one core writes into log entries. `base::clock` has the algorithm.
 
 use std::cell::Cell;
+use std::rc::Rc;
 
 use krita_runtime::{Instant, Runtime};
 
@@ -10,18 +11,23 @@ use crate::context::LocalNode;
 /// A clock that follows the majority of the nodes' wall clocks.
 pub(crate) struct LogClock<R: Runtime> {
     runtime: R,
-    clock: Cell<Clock>,
+    clock: Rc<Cell<Clock>>,
 }
 
 impl<R: Runtime> LogClock<R> {
     /// Starts from the wall clock at the node's start.
     pub(crate) fn new(runtime: R, node: &LocalNode) -> Self {
-        Self { runtime, clock: Cell::new(Clock::new(node.started_at(), node.started_wall().0)) }
+        Self { runtime, clock: Rc::new(Cell::new(Clock::new(node.started_at(), node.started_wall().0))) }
     }
 
     /// The time in milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> u64 {
         self.clock.get().tell(self.runtime.now())
+    }
+
+    /// The clock's state, for replicas to read.
+    pub(crate) fn shared(&self) -> Rc<Cell<Clock>> {
+        self.clock.clone()
     }
 
     /// Whether it is time to call [`Self::adjust`].

@@ -204,6 +204,7 @@ pub(crate) fn run_with_config(settings: &str, test: impl AsyncFnOnce(TestContext
     let running = Rc::new(RunningConfig::new(&input));
     let peers = Rc::new(Peers::new(&runtime, &input, None, MemoryBudget::new(64 << 20)));
     let (counters, views) = (Rc::new(Counters::default()), Rc::new(Views::new()));
+    let clock = Rc::new(LogClock::new(runtime.clone(), &node));
     let opener = Rc::new(ReplicaOpener::new(
         runtime.clone(),
         node.clone(),
@@ -211,6 +212,7 @@ pub(crate) fn run_with_config(settings: &str, test: impl AsyncFnOnce(TestContext
         peers.clone(),
         counters.clone(),
         views.clone(),
+        clock.clone(),
     ));
     let metrics_clock = runtime.clone();
     let context = TestContext {
@@ -218,7 +220,7 @@ pub(crate) fn run_with_config(settings: &str, test: impl AsyncFnOnce(TestContext
         host,
         runtime: runtime.clone(),
         replicas: Rc::new(ReplicaSet::new()),
-        clock: Rc::new(LogClock::new(runtime.clone(), &node)),
+        clock,
         mesh: Rc::new(CoreMesh::new(runtime.clone(), endpoint, lifecycle.clone())),
         meta: Rc::default(),
         running,

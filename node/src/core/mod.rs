@@ -30,6 +30,7 @@ use crate::context::{
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
 use crate::core::transaction_host::TransactionHost;
+use crate::expiry::Sweeper;
 use crate::identity::Identity;
 use crate::metrics::CoreMetrics;
 use crate::peers::Peers;
@@ -63,6 +64,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) replication: Replication<R>,
     pub(crate) repair: Repair<R>,
     pub(crate) history: HistoryComponents<R>,
+    pub(crate) sweeper: Rc<Sweeper<R>>,
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) authorizer: Rc<Authorizer>,
     pub(crate) auditor: Rc<Auditor>,
@@ -103,6 +105,7 @@ impl<R: Runtime> Core<R> {
         let node = Rc::new(LocalNode::new(&runtime, input.clone(), identity));
         let lifecycle = Rc::new(Lifecycle::new(input.stop.clone()));
         let (counters, views) = (Rc::new(Counters::default()), Rc::new(Views::new()));
+        let clock = Rc::new(LogClock::new(runtime.clone(), &node));
         let opener = Rc::new(ReplicaOpener::new(
             runtime.clone(),
             node.clone(),
@@ -110,8 +113,8 @@ impl<R: Runtime> Core<R> {
             peers.clone(),
             counters.clone(),
             views.clone(),
+            clock.clone(),
         ));
-        let clock = Rc::new(LogClock::new(runtime.clone(), &node));
         let (replicas, meta) = (Rc::new(ReplicaSet::new()), Rc::<MetaView>::default());
         let (log_clock, wall_clock, monotonic_clock) = (clock.clone(), runtime.clone(), runtime.clone());
         let metrics = CoreMetrics::new(move || monotonic_clock.now());
@@ -148,6 +151,7 @@ impl<R: Runtime> Core<R> {
         };
         let replication = Replication::new(&handles, opener.clone());
         let repair = Repair::new(&handles, &replication.suspects);
+        let sweeper = Rc::new(Sweeper::new(&handles));
         let cluster = ClusterServices::new(&handles, memory.clone());
         let history = HistoryComponents::prepare(&handles);
         Ok(Rc::new_cyclic(|core| Self {
@@ -167,6 +171,7 @@ impl<R: Runtime> Core<R> {
             meta,
             replication,
             repair,
+            sweeper,
             runtime,
             node,
             lifecycle,

@@ -82,6 +82,7 @@ impl<R: Runtime> Core<R> {
         self.transactions.resolver.tick(has_transactions);
         if is_expire_due {
             self.views.expire(now);
+            self.sweeper.tick(now);
         }
         if is_expire_due || !superseded.is_empty() {
             self.replication.snapshot_receiver.abort_stale(now, &superseded);

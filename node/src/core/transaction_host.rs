@@ -16,10 +16,12 @@ use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
 use crate::context::{Lifecycle, LogClock, MetaView, ReplicaSet};
 use crate::core::Core;
-use crate::machine::command::step::Step;
+use crate::machine::command::step::{Step, TransactionId};
+use crate::machine::expiry::Queue;
 use crate::machine::{Machine, command};
 use crate::metrics::CoreMetrics;
 use crate::replica::Replica;
+use crate::replica::expiry::Basis;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::{AsOf, PendingRead, Read, content_of};
 use crate::replica::request::{ClientRequest, KeyOperation, ShardRequest, Write};
@@ -129,18 +131,28 @@ impl<R: Runtime> Host for TransactionHost<R> {
         }
         let core = self.core()?;
         let as_of = core.barrier(shard, deadline).await?;
-        let mut write = Write { operations, request_id: v1::RequestId::default(), is_batch: true };
+        let mut write =
+            Write { operations, request_id: v1::RequestId::default(), is_batch: true, transaction: 0 };
         core.resolve(shard, as_of, &mut write, deadline).await?;
         Ok(write.operations)
     }
 
-    async fn digest_ranges(&self, shard: u32, ranges: &[ScannedRange]) -> Result<Vec<RangeDigest>, Failure> {
-        let source = self.replicas.inspect(shard, |replica| replica.source().clone());
-        let source = source.ok_or_else(|| Failure::unavailable("the shard has moved; retry"))?;
-        let as_of = AsOf::now(&source);
+    async fn digest_ranges(
+        &self,
+        shard: u32,
+        transaction: &TransactionId,
+        ranges: &[ScannedRange],
+    ) -> Result<Vec<RangeDigest>, Failure> {
+        let moved = || Failure::unavailable("the shard has moved; retry");
+        let source = self.replicas.inspect(shard, |replica| replica.source().clone()).ok_or_else(moved)?;
+        let (as_of, basis) = (AsOf::now(&source), Basis::Lock(transaction.number));
         let mut digests = Vec::with_capacity(ranges.len());
         for ScannedRange { range, seen } in ranges {
-            digests.push(content_of(&source, as_of, range, seen.keys).await?);
+            let time = self
+                .replicas
+                .inspect(shard, |replica| replica.time_of_range(basis, range))
+                .ok_or_else(moved)?;
+            digests.push(content_of(&source, as_of, &time, range, seen.keys).await?);
         }
         Ok(digests)
     }
@@ -197,6 +209,8 @@ impl<R: Runtime> Shard for DataShard<'_, R> {
 
     fn cached_version(&self, key: &[u8]) -> Option<u64> {
         match self.replica.store().state_now(self.replica.engine_shard(), key) {
+            // It may have expired.
+            StateNow::Known(Some(state)) if Queue::of(state.deadline) == Some(Queue::Ttls) => None,
             StateNow::Known(state) => Some(state.map_or(0, |state| state.version.0)),
             StateNow::Unknown => None,
         }

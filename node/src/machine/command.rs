@@ -25,19 +25,23 @@
 //!
 //! operation:
 //!      0     1  kind: 1 = put, 2 = delete, 3 = check: nothing but the condition (in steps alone);
-//!               since feature version 11: 4 = add
+//!               since feature version 11: 4 = add; since feature version 12: 5 = put with an expiry, 6 = touch,
+//!               7 = renew, 8 = add with a TTL
 //!      1     1  condition: 0 = none, 1 = if_version
 //!      2     8  if_version (0 = the key must be absent); without a condition zero
 //!     10     2  key length, 1 to 4,096
 //!     12     -  key
-//!  then, for a put only:
+//!  then, for a put, with or without an expiry:
 //!      0     4  value length, 0 to 16 MiB
 //!      4     4  checksum of (key, value)   \ the region that the
 //!      8     -  value                      / storage index points to
-//!  for an add only, all signed:
+//!  for an add, with or without a TTL, all signed:
 //!      0     8  delta
 //!      8     8  lowest allowed sum
 //!     16     8  highest allowed sum
+//!  last, for kinds 5 to 8:
+//!      0     1  expiry: 0 = none (touch only), 1 = TTL, 2 = log time, 3 = keep the deadline, 4 = TTL of a lease
+//!      1     8  its milliseconds; 0 for none and keep
 //! ```
 //!
 //! A command holds no key twice, so the order of its operations has no meaning. An unknown format version, kind
@@ -55,12 +59,14 @@ mod operation;
 mod reader;
 mod regions;
 pub mod step;
+mod sweep;
 
-pub use operation::{Action, Condition, Operation, PutValue};
+pub use operation::{Action, Condition, Expiry, Operation, PutValue};
 pub(super) use operation::{decode_add_error, encode_add_error};
 pub(super) use reader::Reader;
 pub use regions::{is_sound_put, log_time_of, regions_of, stores_values};
 use step::Step;
+pub use sweep::{DueKey, SWEEP_KEYS_MAX, Sweep};
 
 /// The format of every command until the cluster is at [`MAKES_ROOM_SINCE`].
 pub const FORMAT_VERSION: u8 = 1;
@@ -110,6 +116,10 @@ const OPERATION_PUT: u8 = 1;
 const OPERATION_DELETE: u8 = 2;
 const OPERATION_CHECK: u8 = 3;
 const OPERATION_ADD: u8 = 4;
+const OPERATION_PUT_EXPIRING: u8 = 5;
+const OPERATION_TOUCH: u8 = 6;
+const OPERATION_RENEW: u8 = 7;
+const OPERATION_ADD_EXPIRING: u8 = 8;
 const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_VERSION: u8 = 1;
 
@@ -118,6 +128,7 @@ const OPERATION_HEADER_BYTES: usize = 1 + 1 + 8 + 2;
 const VALUE_LENGTH_BYTES: usize = 4;
 const CHECKSUM_BYTES: usize = 4;
 const ADDITION_BYTES: usize = 3 * 8;
+const EXPIRY_BYTES: usize = 1 + 8;
 const DIGEST_BYTES: usize = 4;
 
 const _: () = {
@@ -132,6 +143,7 @@ const _: () = {
             + VALUE_LENGTH_BYTES
             + CHECKSUM_BYTES
             + VALUE_BYTES_MAX
+            + EXPIRY_BYTES
             <= ENTRY_BYTES_MAX,
         "the longest key fits beside the longest value"
     );
@@ -187,6 +199,12 @@ pub enum CommandError {
     /// A step carries a version that no shard can have issued.
     #[error("version {0} in a transaction step is out of range")]
     StepVersion(u64),
+    /// An expiry is unknown, out of range, or not allowed for its operation.
+    #[error("operation {0} has an invalid expiry")]
+    InvalidExpiry(usize),
+    /// A sweep exceeds a limit, names an unknown queue, or has unsorted keys.
+    #[error("the list of expired keys is invalid")]
+    InvalidSweep,
     /// The bytes end within a field.
     #[error("the command is truncated in its {0}")]
     Truncated(&'static str),
@@ -247,6 +265,8 @@ impl CommandError {
             | Self::UnknownCondition { .. } => true,
             Self::StepCount(_)
             | Self::StepVersion(_)
+            | Self::InvalidExpiry(_)
+            | Self::InvalidSweep
             | Self::Truncated(_)
             | Self::TrailingBytes(_)
             | Self::StrayVersion(_)
@@ -331,7 +351,7 @@ impl WriteCommand {
         for operation in &mut operations {
             let region = position + OPERATION_HEADER_BYTES + operation.key.len() + VALUE_LENGTH_BYTES;
             position += operation.encoded_bytes();
-            if let Action::Put(put) = &mut operation.action {
+            if let Action::Put(put) | Action::PutExpiring(put, _) = &mut operation.action {
                 put.payload_offset = region as u32; // Within ENTRY_BYTES_MAX, as checked.
             }
         }
@@ -383,6 +403,11 @@ impl WriteCommand {
     /// What it does for a transaction; `None`: it is a write.
     pub fn step(&self) -> Option<&Step> {
         self.step.as_deref()
+    }
+
+    /// The keys that a sweep checks; empty for any other command.
+    pub fn due_keys(&self) -> &[DueKey] {
+        if let Some(Step::Expire(sweep)) = self.step() { &sweep.keys } else { &[] }
     }
 
     /// Bytes that [`WriteCommand::encode`] makes.
@@ -487,14 +512,20 @@ fn check_limits(operations: &[Operation], step: Option<&Step>) -> Result<(), Com
             return Err(CommandError::KeyLength { operation, length });
         }
         match &entry.action {
-            Action::Put(put) if put.value.len() > VALUE_BYTES_MAX => {
+            Action::Put(put) | Action::PutExpiring(put, _) if put.value.len() > VALUE_BYTES_MAX => {
                 return Err(CommandError::ValueLength { operation, length: put.value.len() });
             }
             Action::Check if step.is_none() => {
                 return Err(CommandError::UnknownOperation { operation, kind: OPERATION_CHECK });
             }
             Action::Get => unreachable!("a get is answered from the index and never logged"),
-            Action::Put(_) | Action::Delete | Action::Check | Action::Add { .. } => {}
+            Action::Put(_)
+            | Action::PutExpiring(..)
+            | Action::Delete
+            | Action::Check
+            | Action::Add { .. }
+            | Action::Touch { .. }
+            | Action::Renew { .. } => {}
         }
         length_sum += entry.encoded_bytes();
     }

@@ -7,20 +7,21 @@
 //! the clock for [`versions`], and a rolling hash by which replicas compare themselves. That is its part of a
 //! checkpoint and of a snapshot.
 //!
-//! A transaction over several shards takes several commands; see [`crate::machine::transactions`].
+//! A transaction over several shards takes several commands; see [`crate::machine::transactions`]. For keys that
+//! expire, see [`expiry`].
 //!
 //! One command is atomic: all conditions are checked against the state before it, then all of its operations apply
 //! or none. No key occurs twice in a command, so operations cannot see one another.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::{Change, Deadline};
-use krita_proto::counter::{self, AddError};
-use krita_proto::routing::value_checksum;
+use krita_proto::counter::AddError;
 use smallvec::SmallVec;
 use twox_hash::XxHash3_64;
 
 use crate::machine::command::step::{Decision, Step, TransactionId};
-use crate::machine::command::{Action, Condition, Operation, RequestId, WriteCommand};
+use crate::machine::command::{Operation, RequestId, WriteCommand};
+use crate::machine::evaluate::Evaluation;
 use crate::machine::history::{HISTORY_BYTES_MAX, History};
 use crate::machine::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
 use crate::machine::sessions::{Admission, Asked, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
@@ -28,6 +29,8 @@ use crate::machine::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Trans
 use crate::machine::versions::VersionClock;
 
 pub mod command;
+mod evaluate;
+pub mod expiry;
 pub mod history;
 mod sections;
 pub mod sessions;
@@ -35,6 +38,8 @@ pub mod spaces;
 mod steps;
 pub mod transactions;
 pub mod versions;
+
+pub use evaluate::needs_version;
 
 const FORMAT_VERSION: u8 = 1;
 
@@ -61,15 +66,23 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
 const _: () = assert!(MACHINE_BYTES_MAX <= krita_proto::routing::VALUE_BYTES_MAX, "a frame has room for it");
 
 /// What the machine reads from the storage index, in the order of a command's operations, and only for operations
-/// for which [`needs_version`] is true. All others are blind writes.
+/// for which [`needs_version`] is true. All others are blind writes. A sweep reads each of its keys.
 pub trait KeyVersions {
     /// The key's version, `None` if it is absent.
     fn version(&self, key: &[u8]) -> Option<u64>;
+
+    /// The deadline of the existing key whose version was just read. The default is for indexes that store none.
+    fn deadline(&self, _key: &[u8]) -> Deadline {
+        Deadline::NONE
+    }
 
     /// The value of an existing key to which the command adds; `None` if it is not a counter. A value that cannot be
     /// read is not `None`: the caller must not apply the command then, or the replicas would diverge.
     fn counter(&self, key: &[u8]) -> Option<i64>;
 }
+
+/// What one command does to the index.
+pub type Changes = SmallVec<[Change; 1]>;
 
 /// The state of one shard that is not keys and values.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -93,7 +106,7 @@ pub struct Applied {
     /// The answer for the client.
     pub outcome: Outcome,
     /// What the index must take up; empty unless something was applied.
-    pub changes: SmallVec<[Change; 1]>,
+    pub changes: Changes,
     /// The version of all of `changes`.
     pub version: u64,
     /// Why the keys changed.
@@ -163,9 +176,9 @@ impl Outcome {
 /// How one operation ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OperationOutcome {
-    /// The version of this write; 0 for the delete of an absent key.
+    /// The version of this write; 0 if it gave the key no new version.
     pub version: u64,
-    /// Of a delete: the key was there before. Of a put always false: nobody looked.
+    /// Of a delete, a touch or a renewal: the key was there before. Of a put always false: nobody looked.
     pub existed: bool,
     /// Of an add: the key's new value.
     pub sum: Option<i64>,
@@ -208,37 +221,58 @@ impl Machine {
         if let Some(holder) = self.transactions.locks().conflict(command.operations()) {
             return Outcome::Locked(holder).alone();
         }
-        self.write_unlocked(command, versions)
+        self.write_unlocked(command, self.log_time_ms, versions)
     }
 
     /// The same where no other transaction keeps a key of it.
-    fn write_unlocked(&mut self, command: &WriteCommand, versions: &impl KeyVersions) -> Applied {
+    fn write_unlocked(
+        &mut self,
+        command: &WriteCommand,
+        judged_ms: u64,
+        versions: &impl KeyVersions,
+    ) -> Applied {
         let (asked, operations) = (Asked::of(command), command.operations());
         match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
             Admission::Apply => {}
             Admission::Answer(outcome) => return outcome.alone(),
         }
-        let applied = self.change(self.version(), operations, versions);
-        self.sessions.remember(asked, applied.version, &applied.outcome);
+        let applied = self.change(self.version(), judged_ms, operations, versions);
+        if !matches!(applied.outcome, Outcome::Locked(_)) {
+            self.sessions.remember(asked, applied.version, &applied.outcome);
+        }
         applied
     }
 
-    /// Checks the conditions, and makes the changes at `version` if all hold.
-    fn change(&mut self, version: u64, operations: &[Operation], versions: &impl KeyVersions) -> Applied {
-        match evaluate(self.version(), version, operations, versions) {
+    /// Checks the conditions, and makes the changes at `version` if all hold. Expiry is judged at `judged_ms`.
+    fn change(
+        &mut self,
+        version: u64,
+        judged_ms: u64,
+        operations: &[Operation],
+        versions: &impl KeyVersions,
+    ) -> Applied {
+        let mut changes = Changes::with_capacity(operations.len());
+        match self.evaluation(version, judged_ms).run(operations, versions, &mut changes) {
             Ok(results) => {
-                let ended = operations.iter().zip(&results);
-                let mut changes = SmallVec::<[Change; 1]>::with_capacity(operations.len());
-                changes.extend(ended.filter_map(|(operation, result)| change(operation, *result)));
-                changes.iter().for_each(|change| self.mix_change(version, change));
+                changes.iter().for_each(|change| self.record_change(version, change));
                 Applied { outcome: Outcome::Applied(results), changes, version, cause: Cause::Write }
             }
             Err(outcome) => outcome.alone(),
         }
     }
 
+    fn evaluation(&self, version: u64, judged_ms: u64) -> Evaluation<'_> {
+        let (command_version, now_ms) = (self.version(), self.log_time_ms);
+        Evaluation { command_version, version, now_ms, judged_ms, transactions: &self.transactions }
+    }
+
+    /// Whether any key of the shard has ever had a deadline.
+    pub fn has_deadlines(&self) -> bool {
+        self.has_deadlines
+    }
+
     /// Rolling hash over the index of every command applied and over every change (key, version, the value's
-    /// checksum or that it was deleted): equal on equal replicas at the same index.
+    /// checksum or that it was deleted, the deadline): equal on equal replicas at the same index.
     pub fn state_hash(&self) -> u64 {
         self.state_hash
     }
@@ -360,15 +394,22 @@ impl Machine {
         })
     }
 
-    fn mix_change(&mut self, version: u64, change: &Change) {
-        match change {
-            Change::Put { key, checksum, .. } | Change::Computed { key, checksum, .. } => {
-                self.mix(version, 1 << 32 | u64::from(*checksum), key)
+    /// Adds a change of a key to the state hash. The other key spaces follow from those changes.
+    fn record_change(&mut self, version: u64, change: &Change) {
+        let (what, key, deadline) = match change {
+            Change::Put { key, checksum, deadline, .. }
+            | Change::Computed { key, checksum, deadline, .. } => {
+                (1 << 32 | u64::from(*checksum), key, *deadline)
             }
-            Change::Delete { key } => self.mix(version, 2 << 32, key),
-            Change::Touch { key, .. } | Change::Renew { key, .. } => self.mix(version, 3 << 32, key),
-            // These are derived from the changes above.
-            Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } => {}
+            Change::Delete { key } => (2 << 32, key, Deadline::NONE),
+            Change::Touch { key, deadline } => (5 << 32, key, *deadline),
+            Change::Renew { key, deadline } => (6 << 32, key, *deadline),
+            Change::Insert { .. } | Change::Remove { .. } | Change::Trim { .. } => return,
+        };
+        self.mix(version, what, key);
+        if !deadline.is_none() {
+            self.has_deadlines = true;
+            self.mix(deadline.at_ms, 7 << 32 | u64::from(deadline.lease_ms), &[]);
         }
     }
 
@@ -380,81 +421,6 @@ impl Machine {
         if !key.is_empty() {
             self.state_hash = XxHash3_64::oneshot_with_seed(self.state_hash, key);
         }
-    }
-}
-
-/// Whether applying the operation depends on the version that its key has: a condition does, and so does a delete, of
-/// which the client is told whether the key was there. An add reads the key. An unconditional put is blind.
-pub fn needs_version(operation: &Operation) -> bool {
-    match (operation.condition, &operation.action) {
-        (Condition::IfVersion(_), _) | (Condition::None, Action::Delete | Action::Add { .. }) => true,
-        (Condition::None, Action::Put(_) | Action::Check | Action::Get) => false,
-    }
-}
-
-/// Computes the result of each operation. An error is the first condition or add that fails.
-/// `command_version` is the version of the command that is being applied, `version` the one that the changes get.
-fn evaluate(
-    command_version: u64,
-    version: u64,
-    operations: &[Operation],
-    versions: &impl KeyVersions,
-) -> Result<Vec<OperationOutcome>, Outcome> {
-    let mut results = Vec::with_capacity(operations.len());
-    for (position, operation) in operations.iter().enumerate() {
-        let current = if needs_version(operation) { versions.version(&operation.key) } else { None };
-        let is_earlier = |current| (1..command_version).contains(&current);
-        assert!(current.is_none_or(is_earlier), "a key's version comes from an earlier command");
-        let current_version = current.unwrap_or(0);
-        let position = || u16::try_from(position).expect("a command has at most OPERATIONS_MAX operations");
-        match operation.condition {
-            Condition::IfVersion(wanted) if wanted != current_version => {
-                return Err(Outcome::ConditionFailed { operation: position(), current_version });
-            }
-            Condition::IfVersion(_) | Condition::None => {}
-        }
-        let existed = current.is_some();
-        results.push(match &operation.action {
-            // Never told, also where a condition has made it known: a put's answer must not depend on that.
-            Action::Put(_) => OperationOutcome { version, existed: false, sum: None },
-            Action::Delete => {
-                OperationOutcome { version: if existed { version } else { 0 }, existed, sum: None }
-            }
-            Action::Add { addition, .. } => {
-                let before = if existed { versions.counter(&operation.key) } else { Some(0) };
-                let sum = before.ok_or(AddError::NotAnInteger).and_then(|before| addition.apply(before));
-                let sum = sum.map_err(|error| Outcome::AddFailed { operation: position(), error })?;
-                OperationOutcome { version, existed: false, sum: Some(sum) }
-            }
-            Action::Check | Action::Get => OperationOutcome { version: 0, existed: false, sum: None },
-        });
-    }
-    Ok(results)
-}
-
-fn change(operation: &Operation, result: OperationOutcome) -> Option<Change> {
-    let key = operation.key.clone();
-    match &operation.action {
-        Action::Put(put) => Some(Change::Put {
-            key,
-            payload_offset: put.payload_offset(),
-            payload_length: put.payload_length(),
-            checksum: put.checksum,
-            value: put.value.clone(),
-            is_wanted: true,
-            deadline: Deadline::NONE,
-        }),
-        Action::Add { .. } => {
-            let value = counter::format(result.sum.expect("an add has a sum"));
-            Some(Change::Computed {
-                checksum: value_checksum(&key, &value),
-                key,
-                value,
-                deadline: Deadline::NONE,
-            })
-        }
-        Action::Delete if result.existed => Some(Change::Delete { key }),
-        Action::Delete | Action::Check | Action::Get => None,
     }
 }
 

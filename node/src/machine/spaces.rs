@@ -6,3 +6,5 @@ use krita_engine::Space;
 pub const DEADLINES: Space = Space(1);
 /// The recorded changes, ordered by version.
 pub const HISTORY: Space = Space(2);
+/// The leases, ordered by deadline.
+pub const LEASES: Space = Space(3);

@@ -3,12 +3,13 @@
 
 use std::borrow::Cow;
 
-use krita_proto::counter;
+use krita_engine::Change;
 
 use crate::machine::command::step::{Decision, Step, TransactionId};
-use crate::machine::command::{Operation, WriteCommand};
+use crate::machine::command::{Action, Expiry, Operation, PutValue, WriteCommand};
 use crate::machine::sessions::{Admission, Asked};
-use crate::machine::{Applied, KeyVersions, Machine, OperationOutcome, Outcome, evaluate};
+use crate::machine::transactions::LockTime;
+use crate::machine::{Applied, Changes, KeyVersions, Machine, Outcome};
 
 impl Machine {
     pub(super) fn apply_step(
@@ -31,6 +32,7 @@ impl Machine {
                 }
             }
             Step::Finish { transaction, decision } => {
+                let judged_ms = self.judged_at(transaction);
                 let was_prepared = self.transactions.finish(*transaction, now_ms);
                 self.mix_step(index, transaction, decision.commits());
                 let version = match decision {
@@ -38,7 +40,10 @@ impl Machine {
                     Decision::Commit { version } if was_prepared => *version,
                     Decision::Commit { .. } | Decision::Abort => return Outcome::Finished.alone(),
                 };
-                Applied { outcome: Outcome::Finished, ..self.change(version, operations, versions) }
+                Applied {
+                    outcome: Outcome::Finished,
+                    ..self.change(version, judged_ms, operations, versions)
+                }
             }
             Step::Decide { transaction, others, .. } => {
                 self.decide(index, *transaction, others, command, versions)
@@ -48,6 +53,7 @@ impl Machine {
                 Outcome::Finished.alone()
             }
             Step::History(step) => self.apply_history_step(step),
+            Step::Expire(sweep) => self.sweep(sweep, versions),
             &Step::Refuse { operation, current_version } => {
                 self.refuse(command, Outcome::ConditionFailed { operation, current_version }).alone()
             }
@@ -70,6 +76,11 @@ impl Machine {
                 Outcome::Finished.alone()
             }
         }
+    }
+
+    /// The log time at which a transaction's writes find their keys. A key does not expire while it is locked.
+    fn judged_at(&self, transaction: &TransactionId) -> u64 {
+        self.transactions.lock_time(transaction).map_or(self.log_time_ms, |lock| lock.at_ms)
     }
 
     /// Records the failure in the session, unless the request already has an outcome.
@@ -106,7 +117,7 @@ impl Machine {
         // A transaction with ranges has prepared here too, so the locks on its keys are its own.
         let holds_locks = self.transactions.locks().holds_ranges(&transaction);
         let applied = match holds_locks {
-            true => self.write_unlocked(command, versions),
+            true => self.write_unlocked(command, self.judged_at(&transaction), versions),
             false => self.write(command, versions),
         };
         if remembered.is_none() && matches!(applied.outcome, Outcome::Applied(_)) {
@@ -143,11 +154,16 @@ impl Machine {
         if let Some(holder) = self.transactions.locks().conflict(operations) {
             return Outcome::Locked(holder);
         }
-        let operations = match evaluate(version, version, operations, versions) {
-            Ok(results) => adds_as_puts(operations, &results),
-            Err(refused) => return refused,
-        };
-        if !self.transactions.prepare(transaction, step, &operations) {
+        let mut changes = Changes::new();
+        if let Err(refused) =
+            self.evaluation(version, self.log_time_ms).run(operations, versions, &mut changes)
+        {
+            return refused;
+        }
+        // Replicas of older releases record no time, and all replicas must encode the same state.
+        let lock =
+            LockTime { at_ms: if self.has_deadlines { self.log_time_ms } else { 0 }, holder: transaction };
+        if !self.transactions.prepare(lock, step, &adds_as_puts(operations, &changes)) {
             return Outcome::NoRoom;
         }
         self.mix_step(index, &transaction, true);
@@ -160,13 +176,19 @@ impl Machine {
 }
 
 /// Replaces each add with a put of its sum. The lock keeps the sum valid, and the commit then cannot fail.
-fn adds_as_puts<'a>(operations: &'a [Operation], results: &[OperationOutcome]) -> Cow<'a, [Operation]> {
+fn adds_as_puts<'a>(operations: &'a [Operation], changes: &[Change]) -> Cow<'a, [Operation]> {
+    let adds = (0..operations.len()).filter(|position| operations[*position].action.is_add());
+    let sums = changes.iter().filter_map(|change| {
+        let Change::Computed { key, value, deadline, .. } = change else { return None };
+        let value = PutValue::new(key, value.clone());
+        Some(match deadline.at_ms {
+            0 => Action::Put(value),
+            at_ms => Action::PutExpiring(value, Expiry::At { at_ms }),
+        })
+    });
     let mut operations = Cow::Borrowed(operations);
-    for (position, result) in results.iter().enumerate() {
-        if let Some(sum) = result.sum {
-            let add = &mut operations.to_mut()[position];
-            *add = Operation::put(add.key.clone(), counter::format(sum), add.condition);
-        }
+    for (position, put) in adds.zip(sums) {
+        operations.to_mut()[position].action = put;
     }
     operations
 }

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use krita_proto::counter;
+
 use super::*;
-use crate::machine::command::{DIGESTS_SINCE, MAKES_ROOM_SINCE, RequestId};
+use crate::machine::command::{Condition, DIGESTS_SINCE, MAKES_ROOM_SINCE, RequestId};
 use crate::machine::sessions::{
     IDLE_MS, REGISTER_WINDOW_MAX_MS, RESULT_BYTES_MAX, SEQUENCE_WINDOW, SESSION_TTL_MS, SESSIONS_MAX,
 };

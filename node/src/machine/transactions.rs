@@ -46,6 +46,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_engine::Deadline;
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
 
 use crate::machine::MachineError;
@@ -98,10 +99,26 @@ struct Committed {
     version: u64,
 }
 
+/// When a prepared transaction took its locks. The order is by time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct LockTime {
+    /// The log time of the prepare; 0 if no key of the shard had had a deadline by then.
+    pub at_ms: u64,
+    /// The transaction.
+    pub holder: TransactionId,
+}
+
+impl LockTime {
+    /// Whether the holder may have seen a key with this deadline before it expired.
+    pub fn precedes(self, deadline: Deadline) -> bool {
+        self.at_ms < deadline.at_ms
+    }
+}
+
 /// The transactions in which a shard participates. Deterministic, like the rest of the state machine.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Transactions {
-    /// The prepare command of each, without conditions.
+    /// The prepare command of each, without conditions. Its log time is that of [`LockTime`].
     prepared: BTreeMap<TransactionId, WriteCommand>,
     /// Exactly the locks of `prepared`.
     locks: LockTable,
@@ -137,6 +154,16 @@ impl Transactions {
     /// Whether the transaction is prepared here, and therefore holds its locks.
     pub fn is_prepared(&self, transaction: &TransactionId) -> bool {
         self.prepared.contains_key(transaction)
+    }
+
+    /// When the transaction took its locks; `None` if it is not prepared.
+    pub fn lock_time(&self, transaction: &TransactionId) -> Option<LockTime> {
+        Some(LockTime { at_ms: self.prepared.get(transaction)?.log_time_ms(), holder: *transaction })
+    }
+
+    /// The oldest lock of any kind that covers the key.
+    pub fn oldest_lock(&self, key: &[u8]) -> Option<LockTime> {
+        self.locks.holders(key, true).filter_map(|holder| self.lock_time(&holder)).min()
     }
 
     /// The writes that a commit of the transaction applies; `None` if it is not prepared.
@@ -183,12 +210,12 @@ impl Transactions {
     /// Stores the operations and takes the locks of a prepare step. Returns false if a limit is reached.
     pub(super) fn prepare(
         &mut self,
-        transaction: TransactionId,
+        LockTime { at_ms, holder: transaction }: LockTime,
         step: &Step,
         operations: &[Operation],
     ) -> bool {
         let operations = operations.iter().map(Operation::kept).collect();
-        let Ok(command) = WriteCommand::of_step(0, RequestId::default(), operations, step.clone()) else {
+        let Ok(command) = WriteCommand::of_step(at_ms, RequestId::default(), operations, step.clone()) else {
             return false;
         };
         let span = match step {
@@ -307,7 +334,8 @@ impl Transactions {
             };
             let is_free = transactions.locks.conflict_ignoring_freezes(command.operations()).is_none()
                 && transactions.locks.range_conflict(ranges).is_none();
-            if !is_free || !transactions.prepare(*transaction, step, command.operations()) {
+            let lock = LockTime { at_ms: command.log_time_ms(), holder: *transaction };
+            if !is_free || !transactions.prepare(lock, step, command.operations()) {
                 return Err(MachineError("prepared transactions hold conflicting locks"));
             }
         }

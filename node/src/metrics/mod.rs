@@ -29,6 +29,7 @@ use self::sample::CoreSample;
 use self::table::{BUCKETS_US, Id};
 use crate::operation::OperationKind;
 
+pub(crate) mod expiry;
 mod long_polls;
 mod noteworthy;
 #[cfg(test)]
@@ -194,6 +195,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) raft_messages_received: Cell<u64>,
     pub(crate) reads_fallen_back: Cell<u64>,
     pub(crate) transactions: transactions::TransactionMetrics,
+    pub(crate) expiry: expiry::ExpiryMetrics,
     pub(crate) long_polls: long_polls::LongPollMetrics,
     pub(crate) watches: watches::WatchMetrics,
 }
@@ -224,6 +226,7 @@ impl CoreMetrics {
             raft_messages_received: Cell::new(0),
             reads_fallen_back: Cell::new(0),
             transactions: Default::default(),
+            expiry: Default::default(),
             long_polls: Default::default(),
             watches: Default::default(),
         })

@@ -13,6 +13,7 @@ use crate::cluster::refresh::MembershipRefresher;
 use crate::cluster::reports::Reporter;
 use crate::context::messages::Serve;
 use crate::core::Core;
+use crate::expiry::return_postponed_reads;
 use crate::peers::cluster::Cluster;
 
 impl<R: Runtime> Startup for Rc<Core<R>> {
@@ -91,6 +92,9 @@ impl<R: Runtime> Core<R> {
         self.runtime.spawn(TaskClass::Background, "token-uses", report);
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "transactions", core.transactions.resolver.clone().run());
+        self.sweeper.start();
+        let return_reads = return_postponed_reads(&self.handles(), self.opener.postponed_reads());
+        self.runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
         if self.node.is_first_core() {
             let leader = MetaLeader::new(&self.handles(), self.clone());
             self.runtime.spawn(TaskClass::Foreground, "lead", leader.run());

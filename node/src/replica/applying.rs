@@ -126,7 +126,8 @@ impl<R: Runtime> Replica<R> {
                     return Ok(false);
                 };
                 let frees = match command.step() {
-                    Some(Step::Finish { .. }) => true,
+                    // Reads may wait for a sweep, because it advances log time.
+                    Some(Step::Finish { .. } | Step::Expire(_)) => true,
                     // It frees what its shard has scanned for the transaction.
                     Some(Step::Decide { transaction, .. }) => {
                         machine.transactions().locks().holds_ranges(transaction)
@@ -135,6 +136,9 @@ impl<R: Runtime> Replica<R> {
                 };
                 let applied = machine.apply(entry.index.0, &command, &versions);
                 self.has_freed_keys |= frees;
+                if machine.has_deadlines() {
+                    self.deadlines.observe(&applied.changes, || self.source.runtime.now());
+                }
                 // Only leaders are asked for values, so only they cache them.
                 let is_read_here = self.leader == Some(self.id);
                 let changes = applied.changes.into_iter().map(|mut change| {

@@ -9,6 +9,7 @@ use crate::base::wire::Payload;
 use crate::machine::command::step::TransactionId;
 use crate::machine::transactions::Transactions;
 use crate::replica::Replica;
+use crate::replica::expiry::{Basis, Postponed, ReadTime};
 use crate::replica::proposals::Waiter;
 use crate::replica::reads::{self, BatchGets, Confirmed, PendingRead, Read};
 use crate::replica::refusals::lock_timeout;
@@ -29,6 +30,8 @@ pub(crate) enum Blocked {
     Read { read: PendingRead, since: Instant },
     /// The gets of a batch whose writes are applied.
     Gets { gets: BatchGets, deadline: Instant },
+    /// One of the two kinds of reads, which has met a key that is expiring.
+    Postponed { read: Box<Blocked>, postponed: Postponed },
 }
 
 impl Blocked {
@@ -36,26 +39,54 @@ impl Blocked {
         match self {
             Self::Write { deadline, .. } | Self::Gets { deadline, .. } => *deadline,
             Self::Read { read, .. } => read.deadline,
+            Self::Postponed { read, .. } => read.deadline(),
         }
     }
 
-    fn fail(self, failure: Failure) {
+    pub(crate) fn fail(self, failure: Failure) {
         match self {
             Self::Write { waiter, .. } => waiter.fail(failure),
             Self::Read { read, .. } => read.fail(failure),
             Self::Gets { gets, .. } => reads::gets_failed(gets, failure),
+            Self::Postponed { read, .. } => read.fail(failure),
         }
     }
 }
 
 impl<R: Runtime> Replica<R> {
     /// Answers a confirmed read, or blocks it while a transaction has a write lock on what it reads.
-    pub(super) fn serve_waiting(&mut self, read: PendingRead, since: Option<Instant>) {
+    pub(super) fn serve_waiting(&mut self, read: PendingRead, since: Option<Instant>, basis: Basis) {
         if self.machine.has_locks() && self.is_kept(&read.read) {
             let since = since.unwrap_or_else(|| self.source.runtime.now());
             return self.block(Blocked::Read { read, since });
         }
-        reads::serve(&self.source, self.served_by, Confirmed::Yes, read.read);
+        let (time, postponed) = match &read.read {
+            Read::Get { key, .. } => (self.time_of_keys(basis, std::iter::once(key)), None),
+            Read::Scan { scan, .. } => {
+                // A snapshot's freeze is its time, and holds back the expiry of keys for all other reads.
+                let time =
+                    self.time_of_range(if scan.of_moment { Basis::Applied } else { basis }, &scan.range());
+                let postponed = self.obstacle_to_pinning(&time).filter(|_| scan.scan_id != 0);
+                (time, postponed)
+            }
+            Read::Barrier(_) => (ReadTime::default(), None),
+        };
+        match postponed {
+            None => reads::serve(&self.source, self.served_by, Confirmed::Yes, time, read.read),
+            Some(postponed) => reads::postpone(&self.source, read.read, postponed),
+        }
+    }
+
+    /// Starts a postponed read again, or blocks it while its obstacle is there.
+    pub(super) fn resume_or_block(&mut self, read: Blocked, postponed: Postponed) {
+        match read {
+            _ if self.is_obstacle(postponed.obstacle) => {
+                self.block(Blocked::Postponed { read: Box::new(read), postponed })
+            }
+            Blocked::Read { read, since } => self.serve_waiting(read, Some(since), postponed.basis),
+            Blocked::Gets { gets, .. } => self.serve_gets(gets, postponed.basis),
+            Blocked::Write { .. } | Blocked::Postponed { .. } => unreachable!("only reads are postponed"),
+        }
     }
 
     /// Whether a scan has waited for long in whose range a transaction with these operations would keep keys.
@@ -73,14 +104,15 @@ impl<R: Runtime> Replica<R> {
     }
 
     /// The same for the gets of a batch.
-    pub(crate) fn serve_gets(&mut self, gets: BatchGets) {
+    pub(crate) fn serve_gets(&mut self, gets: BatchGets, basis: Basis) {
         let is_kept =
             self.machine.has_locks() && gets.gets.iter().any(|(_, key)| self.machine.is_written(key));
         if is_kept {
             let deadline = gets.responder.deadline().unwrap_or_default();
             return self.block(Blocked::Gets { gets, deadline });
         }
-        reads::complete_batch(&self.source, self.served_by, Confirmed::Yes, gets);
+        let time = self.time_of_keys(basis, gets.gets.iter().map(|(_, key)| key));
+        reads::complete_batch(&self.source, self.served_by, Confirmed::Yes, time, gets);
     }
 
     fn is_kept(&self, read: &Read) -> bool {
@@ -111,8 +143,9 @@ impl<R: Runtime> Replica<R> {
         }
         for blocked in std::mem::take(&mut self.blocked) {
             match blocked {
-                Blocked::Read { read, since } => self.serve_waiting(read, Some(since)),
-                Blocked::Gets { gets, .. } => self.serve_gets(gets),
+                Blocked::Read { read, since } => self.serve_waiting(read, Some(since), Basis::Now),
+                Blocked::Gets { gets, .. } => self.serve_gets(gets, Basis::Now),
+                Blocked::Postponed { read, postponed } => self.resume_or_block(*read, postponed),
                 Blocked::Write { holder, .. } if self.machine.is_prepared(&holder) => {
                     self.blocked.push(blocked)
                 }
@@ -152,7 +185,7 @@ impl<R: Runtime> Replica<R> {
         let named = match blocked {
             Blocked::Read { read: PendingRead { read: Read::Get { key, .. }, .. }, .. } => of_key(0, key),
             Blocked::Gets { gets, .. } => gets.gets.iter().find_map(|(position, key)| of_key(*position, key)),
-            Blocked::Read { .. } | Blocked::Write { .. } => None,
+            Blocked::Read { .. } | Blocked::Write { .. } | Blocked::Postponed { .. } => None,
         };
         named.unwrap_or_else(Failure::deadline)
     }

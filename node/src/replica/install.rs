@@ -5,6 +5,7 @@ use krita_raft::{Index, ReplicaId, SnapshotMeta, Time};
 use krita_runtime::Runtime;
 
 use crate::replica::Replica;
+use crate::replica::expiry::Deadlines;
 use crate::replica::shard_machine::ShardMachine;
 
 /// A replica's answer to the offer of a snapshot.
@@ -59,6 +60,7 @@ impl<R: Runtime> Replica<R> {
             "the replica installed a snapshot in place of the log entries, so the write's outcome is unknown",
         );
         self.source.machine_version.set(machine.version());
+        self.deadlines = Deadlines::new(machine.log_time_ms(), self.source.runtime.now());
         self.machine = machine;
         self.applied = meta.position.index;
         self.applied_term = meta.position.term;

@@ -9,6 +9,7 @@ use krita_raft::{ReadOutcome, ReadToken};
 use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
+use crate::replica::expiry::{Basis, ReadTime};
 use crate::replica::reads::{self, Confirmed, PendingRead};
 use crate::replica::{Replica, raft_time};
 
@@ -93,12 +94,14 @@ impl<R: Runtime> Replica<R> {
         self.confirmed = waiting;
     }
 
-    /// Answers a confirmed read whose index is applied, unless it must wait for a transaction's lock.
+    /// Answers a confirmed read whose index is applied, unless it must wait for a transaction's lock or for expiry.
     #[inline]
     fn serve(&mut self, read: PendingRead) {
-        match self.machine.has_locks() {
-            true => self.serve_waiting(read, None),
-            false => reads::serve(&self.source, self.served_by, Confirmed::Yes, read.read),
+        match self.machine.has_locks() || self.machine.has_deadlines() {
+            true => self.serve_waiting(read, None, Basis::Now),
+            false => {
+                reads::serve(&self.source, self.served_by, Confirmed::Yes, ReadTime::default(), read.read)
+            }
         }
     }
 

@@ -27,6 +27,7 @@ use crate::meta;
 use crate::meta::node_of;
 use crate::meta::replicated::entry_of;
 use crate::replica::blocked::Blocked;
+use crate::replica::expiry::{Basis, Deadlines};
 use crate::replica::hashes::Hashes;
 use crate::replica::history::HistoryLeader;
 use crate::replica::lifecycle::ReplicaLifecycle;
@@ -45,6 +46,7 @@ mod accessors;
 pub(crate) mod admin;
 pub(crate) mod applying;
 pub(crate) mod blocked;
+pub(crate) mod expiry;
 pub(crate) mod hashes;
 pub(crate) mod history;
 pub(crate) mod install;
@@ -105,6 +107,7 @@ pub(crate) struct Replica<R: Runtime> {
     shard_count: u32,
     startup: Startup,
     log_time: LogTime,
+    deadlines: Deadlines,
     proposals: Proposals,
     history: HistoryLeader,
     reads: BTreeMap<u64, PendingRead>,
@@ -171,6 +174,7 @@ impl<R: Runtime> Replica<R> {
         let replica = Self {
             lifecycle: ReplicaLifecycle::new(suspect_mark),
             removal_watch: RemovalWatch::new(raft.applied_membership(), id, now),
+            deadlines: Deadlines::new(machine.log_time_ms(), now),
             startup: Startup::new(&raft.status(), now),
             shard,
             id,
@@ -428,6 +432,7 @@ impl<R: Runtime> Replica<R> {
                     self.leader = None;
                     self.led_until = Some(now);
                 }
+                self.abandon_postponed();
                 match self.raft.status().term > term {
                     true => self.proposals.limit(now),
                     // It stepped down since it hears no quorum: whoever settles this will not be heard here either.
@@ -471,7 +476,8 @@ impl<R: Runtime> Replica<R> {
                 if let Some(milestones) = milestones {
                     responder.applied(milestones);
                 }
-                self.answer(responder, shape, &outcome);
+                // The gets belong to the same instant as the writes, so they must not wait.
+                self.answer(responder, shape, &outcome, Basis::Applied);
             }
             // Whoever waits may have gone away: nothing to tell then.
             (Some(Answer::Meta(outcome)), Waiter::Meta(sender)) => drop(sender.send(Ok(outcome))),
@@ -482,7 +488,7 @@ impl<R: Runtime> Replica<R> {
         }
     }
 
-    fn answer(&mut self, responder: Responder, shape: AnswerShape, outcome: &Outcome) {
+    fn answer(&mut self, responder: Responder, shape: AnswerShape, outcome: &Outcome, basis: Basis) {
         let results = match outcome {
             Outcome::Applied(results) => results,
             refused => return responder.fail(&self.refusal(refused, &shape)),
@@ -496,9 +502,10 @@ impl<R: Runtime> Replica<R> {
                 let (version, existed, served_by) = (result.version, result.existed, Some(self.served_by));
                 responder.message(&v1::WriteReply { version, existed, served_by, trace: Vec::new() });
             }
-            AnswerShape::Batch { operations, gets, adds } => {
-                let results = batch_results(operations, &gets, &adds, results);
-                self.serve_gets(reads::BatchGets { results, gets, responder });
+            AnswerShape::Batch { operations, gets, adds, renewals } => {
+                let mut results = batch_results(operations, &gets, &adds, results);
+                renewals.iter().for_each(|(position, version)| results[*position].version = *version);
+                self.serve_gets(reads::BatchGets { results, gets, responder }, basis);
             }
         }
     }
@@ -538,12 +545,13 @@ impl<R: Runtime> Replica<R> {
 
     /// Answers a batch of gets whose read is confirmed.
     pub(crate) fn answer_reads(&mut self, write: Write, responder: Responder) {
-        self.answer(responder, answer_shape(&write), &Outcome::Applied(Vec::new()));
+        let basis = if write.transaction == 0 { Basis::Now } else { Basis::Lock(write.transaction) };
+        self.serve_gets(gets_of(&write, responder), basis);
     }
 
     /// Answers a write with the outcome of an earlier attempt.
     pub(crate) fn answer_remembered(&mut self, write: &Write, responder: Responder, outcome: &Outcome) {
-        self.answer(responder, answer_shape(write), outcome);
+        self.answer(responder, answer_shape(write), outcome, Basis::Now);
     }
 }
 
@@ -564,13 +572,24 @@ fn answer_shape(write: &Write) -> AnswerShape {
     let gets =
         write.operations.iter().enumerate().filter_map(|(position, operation)| match operation.action {
             Action::Get => Some((position, operation.key.clone())),
-            Action::Put(_) | Action::Delete | Action::Add { .. } | Action::Check => None,
+            Action::Put(_)
+            | Action::PutExpiring(..)
+            | Action::Delete
+            | Action::Add { .. }
+            | Action::Touch { .. }
+            | Action::Renew { .. }
+            | Action::Check => None,
         });
     let adds = write.operations.iter().enumerate().filter_map(|(position, operation)| {
         let Action::Add { return_value, .. } = operation.action else { return None };
         Some(BatchAdd { position, key: operation.key.clone(), return_value })
     });
-    AnswerShape::Batch { operations: write.operations.len(), gets: gets.collect(), adds: adds.collect() }
+    let renewals = write.operations.iter().enumerate().filter_map(|(position, operation)| {
+        let Some(Condition::Version(version)) = operation.condition else { return None };
+        operation.action.is_renewal().then_some((position, version))
+    });
+    let (gets, adds, renewals) = (gets.collect(), adds.collect(), renewals.collect());
+    AnswerShape::Batch { operations: write.operations.len(), gets, adds, renewals }
 }
 
 fn build_command(

@@ -91,8 +91,14 @@ pub(crate) enum Answer {
 pub(crate) enum AnswerShape {
     /// By a WriteReply.
     Single,
-    /// By a BatchReply with this many results; the gets among them by position.
-    Batch { operations: usize, gets: Vec<(usize, Bytes)>, adds: Box<[BatchAdd]> },
+    /// By a BatchReply with this many results; the gets among them by position, and the renewals with the version
+    /// that they keep.
+    Batch {
+        operations: usize,
+        gets: Vec<(usize, Bytes)>,
+        adds: Box<[BatchAdd]>,
+        renewals: Box<[(usize, u64)]>,
+    },
 }
 
 /// What the response needs to know about an add.

@@ -4,6 +4,8 @@
 //! Usually that is inline and in memory. Otherwise it is read here, and tagged with its version: an earlier entry of
 //! the same window may overwrite the key, and the tag then no longer matches.
 //!
+//! A touch or a renewal copies the key's slot, so the store holds the slots of those keys for the window.
+//!
 //! Every replica must see the same state, so a read error is returned and never replaced by a default. The replica
 //! then needs a snapshot. It cannot fetch the value from a peer, which has applied the add and so overwritten it.
 
@@ -11,7 +13,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use krita_engine::{ReadError, ShardId, Slot, StateNow, Store};
+use krita_engine::{Deadline, ReadError, ShardId, Slot, StateNow, Store};
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use krita_runtime::Runtime;
 
@@ -22,6 +24,9 @@ use crate::machine::{KeyVersions, needs_version};
 const WINDOW_ENTRIES_MAX: usize = 256;
 const WINDOW_KEY_BYTES_MAX: usize = 1 << 20;
 
+/// What a held slot, or a key of a sweep, counts towards the window besides the key.
+const SLOT_BYTES: usize = 512;
+
 /// After this many reads for one entry, its versions are held here, because they may not fit into the store's cache.
 const ATTEMPTS_MAX: u32 = 2;
 
@@ -31,13 +36,16 @@ const READS_AT_ONCE: usize = 16;
 /// Items sorted by key.
 type ByKey<T> = Vec<(Bytes, T)>;
 
+/// A key's version and deadline; `None` if it is absent.
+type Stored = Option<(u64, Deadline)>;
+
 /// What has been read for the next entries of one replica.
 #[derive(Default)]
 pub(crate) struct ReadAhead {
     /// The number of reads since the last entry was applied.
     attempts: u32,
     /// The versions that the next entry needs. Nothing is applied between the read and that entry.
-    versions: Option<ByKey<Option<u64>>>,
+    versions: Option<ByKey<Stored>>,
     counters: Option<ByKey<Counter>>,
 }
 
@@ -54,6 +62,7 @@ pub(crate) struct Wanted {
     scope: Scope,
     versions: Vec<Bytes>,
     counters: Vec<Bytes>,
+    slots: Vec<Bytes>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,13 +75,13 @@ enum Scope {
 
 /// The result of [`Wanted::read`].
 pub(crate) struct Fetched {
-    versions: Option<ByKey<Option<u64>>>,
+    versions: Option<ByKey<Stored>>,
     counters: ByKey<Counter>,
 }
 
 /// The state of one command's keys, in the order in which the machine asks for it.
 pub(crate) struct KeyState<'a> {
-    versions: Vec<(&'a [u8], Option<u64>)>,
+    versions: Vec<(&'a [u8], Stored)>,
     counters: Vec<Option<i64>>,
     next_version: Cell<usize>,
     next_counter: Cell<usize>,
@@ -90,12 +99,18 @@ impl ReadAhead {
         let (mut versions, mut counters) = (Vec::new(), Vec::new());
         for operation in command.operations().iter().filter(|operation| needs_version(operation)) {
             let key = &operation.key[..];
-            let version = self.version(store, shard, key)?;
-            versions.push((key, version));
-            if let Some(version) = version.filter(|_| operation.action.is_add()) {
+            let stored = self.stored(store, shard, key)?;
+            versions.push((key, stored));
+            if stored.is_some() && operation.action.keeps_value() {
+                store.slot_now(shard, key)?;
+            }
+            if let Some((version, _)) = stored.filter(|_| operation.action.is_add()) {
                 let read = find(&self.counters, key).filter(|counter| counter.version == version);
                 counters.push(read.or_else(|| counter_in_memory(store, shard, key))?.value);
             }
+        }
+        for due in command.due_keys() {
+            versions.push((&due.key, self.stored(store, shard, &due.key)?));
         }
         Some(KeyState { versions, counters, next_version: Cell::new(0), next_counter: Cell::new(0) })
     }
@@ -112,7 +127,7 @@ impl ReadAhead {
         let is_alone = self.attempts > ATTEMPTS_MAX;
         let (scope, window) =
             if is_alone { (Scope::NextEntry, 1) } else { (Scope::Window, WINDOW_ENTRIES_MAX) };
-        let (mut versions, mut counters, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let (mut versions, mut counters, mut slots, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
         for payload in payloads.take(window) {
             if bytes > WINDOW_KEY_BYTES_MAX {
                 break;
@@ -132,13 +147,22 @@ impl ReadAhead {
                     bytes += key.len();
                     counters.push(key.clone());
                 }
+                if operation.action.keeps_value() {
+                    bytes += key.len() + SLOT_BYTES;
+                    slots.push(key.clone());
+                }
+            }
+            let is_wanted = |key: &&Bytes| is_alone || store.state_now(shard, key) == StateNow::Unknown;
+            for key in command.due_keys().iter().map(|due| &due.key).filter(is_wanted) {
+                bytes += key.len() + SLOT_BYTES;
+                versions.push(key.clone());
             }
         }
-        for keys in [&mut versions, &mut counters] {
+        for keys in [&mut versions, &mut counters, &mut slots] {
             keys.sort_unstable();
             keys.dedup();
         }
-        Wanted { scope, versions, counters }
+        Wanted { scope, versions, counters, slots }
     }
 
     /// Stores the result of the last plan, unless a snapshot has reset this since.
@@ -158,10 +182,10 @@ impl ReadAhead {
         self.counters = None;
     }
 
-    /// The key's version, or that it is absent. `None`: it must be read.
-    fn version<R: Runtime>(&self, store: &Store<R>, shard: ShardId, key: &[u8]) -> Option<Option<u64>> {
+    /// The key's state. `None`: it must be read.
+    fn stored<R: Runtime>(&self, store: &Store<R>, shard: ShardId, key: &[u8]) -> Option<Stored> {
         find(&self.versions, key).or_else(|| match store.state_now(shard, key) {
-            StateNow::Known(state) => Some(state.map(|state| state.version.0)),
+            StateNow::Known(state) => Some(state.map(|state| (state.version.0, state.deadline))),
             StateNow::Unknown => None,
         })
     }
@@ -178,9 +202,16 @@ impl Wanted {
             Scope::Window => store.prefetch(shard, self.versions).await.map(|()| None)?,
             Scope::NextEntry => {
                 let slots = slots_of(store, shard, self.versions).await?;
-                Some(slots.map(|(key, slot)| (key, slot.map(|slot| slot.version.0))).collect())
+                Some(
+                    slots
+                        .map(|(key, slot)| (key, slot.map(|slot| (slot.version.0, slot.deadline))))
+                        .collect(),
+                )
             }
         };
+        if !self.slots.is_empty() {
+            store.prefetch_slots(shard, self.slots).await?;
+        }
         let slots = slots_of(store, shard, self.counters).await?;
         let reads = slots.filter_map(|(key, slot)| Some((key, slot?))).map(|(key, slot)| async move {
             let value = match is_too_long(&slot) {
@@ -196,9 +227,15 @@ impl Wanted {
 
 impl KeyVersions for KeyState<'_> {
     fn version(&self, key: &[u8]) -> Option<u64> {
-        let (expected, version) = self.versions[self.next_version.replace(self.next_version.get() + 1)];
+        let (expected, stored) = self.versions[self.next_version.replace(self.next_version.get() + 1)];
         assert_eq!(expected, key, "the machine asks in the order of the operations");
-        version
+        stored.map(|(version, _)| version)
+    }
+
+    fn deadline(&self, key: &[u8]) -> Deadline {
+        let (expected, stored) = self.versions[self.next_version.get() - 1];
+        assert_eq!(expected, key, "the machine asks for the version first");
+        stored.map_or(Deadline::NONE, |(_, deadline)| deadline)
     }
 
     fn counter(&self, key: &[u8]) -> Option<i64> {

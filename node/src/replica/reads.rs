@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_engine::{Index, ReadError, Slot};
+use krita_engine::{Deadline, Index, ReadError, Slot};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PAGE_BYTES_MAX, RangeDigest};
 use krita_proto::v1;
@@ -21,6 +21,9 @@ use crate::base::budget::Share;
 use crate::base::events;
 use crate::base::failure::Failure;
 use crate::machine::command::step::KeyRange;
+use crate::replica::blocked::Blocked;
+use crate::replica::expiry::live_keys::{Effort, LiveKeys, PageError, live_keys};
+use crate::replica::expiry::{Postponed, ReadTime};
 use crate::replica::request::Scan;
 use crate::replica::responder::Responder;
 use crate::replica::source::{ShardView, Source};
@@ -143,14 +146,15 @@ pub(crate) fn serve<R: Runtime>(
     source: &Rc<Source<R>>,
     served_by: v1::ServedBy,
     confirmed: Confirmed,
+    time: ReadTime,
     read: Read,
 ) {
     let (runtime, source) = (&source.runtime, source.clone());
     match read {
         Read::Get { key, mut responder } => run(runtime, "get", async move {
             responder.confirmed(None);
-            match value_for(&source, &key, &responder).await {
-                Ok(Some((value, version))) => responder.message(&v1::GetReply {
+            match value_for(&source, &time, &key, &responder).await {
+                Ok(Some(Stored { value, version, deadline })) => responder.message(&v1::GetReply {
                     found: true,
                     value,
                     version,
@@ -158,7 +162,7 @@ pub(crate) fn serve<R: Runtime>(
                     stale: confirmed.is_stale(),
                     applied_index: confirmed.applied_index(),
                     trace: Vec::new(),
-                    deadline: None,
+                    deadline: source.deadline_to_wire(deadline, &time),
                 }),
                 Ok(None) => responder.message(&v1::GetReply {
                     served_by: Some(served_by),
@@ -166,22 +170,41 @@ pub(crate) fn serve<R: Runtime>(
                     applied_index: confirmed.applied_index(),
                     ..Default::default()
                 }),
-                Err(failure) => responder.fail(&failure),
+                Err(Stopped::Failed(failure)) => responder.fail(&failure),
+                Err(Stopped::Postponed(postponed)) => {
+                    postpone(&source, Read::Get { key, responder }, postponed)
+                }
             }
         }),
         Read::Scan { scan, mut responder } => run(runtime, "scan", async move {
             responder.confirmed(None);
-            match read_page(&source, &scan, confirmed, &responder).await {
+            match read_page(&source, &scan, confirmed, time, &responder).await {
                 Ok(reply) => responder.message(&v1::ScanReply {
                     served_by: Some(served_by),
                     stale: confirmed.is_stale(),
                     ..reply
                 }),
-                Err(failure) => responder.fail(&failure),
+                Err(Stopped::Failed(failure)) => responder.fail(&failure),
+                Err(Stopped::Postponed(postponed)) => {
+                    postpone(&source, Read::Scan { scan, responder }, postponed)
+                }
             }
         }),
         Read::Barrier(sender) => drop(sender.send(Ok(AsOf::now(&source)))),
     }
+}
+
+/// Returns a read to its replica, which starts it again once the obstacle is gone.
+#[cold]
+pub(super) fn postpone<R: Runtime>(source: &Source<R>, read: Read, postponed: Postponed) {
+    let deadline = match &read {
+        Read::Get { responder, .. } | Read::Scan { responder, .. } => {
+            responder.deadline().unwrap_or_default()
+        }
+        Read::Barrier(_) => unreachable!("a barrier reads no key"),
+    };
+    let read = Blocked::Read { read: PendingRead { read, deadline }, since: source.runtime.now() };
+    source.postponed.push(source.shard.0, read, postponed);
 }
 
 /// Answers a page of a scan from what is held for it, which a quorum has confirmed. Nobody has confirmed what is
@@ -227,6 +250,7 @@ pub(crate) fn complete_batch<R: Runtime>(
     source: &Rc<Source<R>>,
     served_by: v1::ServedBy,
     confirmed: Confirmed,
+    time: ReadTime,
     batch: BatchGets,
 ) {
     let (runtime, source) = (&source.runtime, source.clone());
@@ -234,14 +258,24 @@ pub(crate) fn complete_batch<R: Runtime>(
         let keys: Vec<&[u8]> = batch.gets.iter().map(|(_, key)| &key[..]).collect();
         // Keeps all values readable that are seen now.
         let _view = (keys.len() > 1).then(|| source.store.pinned(source.shard));
-        let values = match values_of(&source, AsOf::now(&source), &keys, Some(&batch.responder)).await {
+        let values = match values_of(&source, AsOf::now(&source), &time, &keys, Some(&batch.responder)).await
+        {
             Ok(values) => values,
-            Err(failure) => return gets_failed(batch, failure),
+            Err(Stopped::Failed(failure)) => return gets_failed(batch, failure),
+            Err(Stopped::Postponed(postponed)) => {
+                let deadline = batch.responder.deadline().unwrap_or_default();
+                return source.postponed.push(
+                    source.shard.0,
+                    Blocked::Gets { gets: batch, deadline },
+                    postponed,
+                );
+            }
         };
         let BatchGets { mut results, gets, responder } = batch;
         for ((position, _), found) in gets.iter().zip(values) {
-            if let Some((value, version)) = found {
-                results[*position] = v1::OperationResult { version, existed: true, value, deadline: None };
+            if let Some(Stored { value, version, deadline }) = found {
+                let deadline = source.deadline_to_wire(deadline, &time);
+                results[*position] = v1::OperationResult { version, existed: true, value, deadline };
             }
         }
         responder.message(&v1::BatchReply {
@@ -256,26 +290,69 @@ pub(crate) fn complete_batch<R: Runtime>(
     });
 }
 
-/// A key's value and its version; `None` if the key is absent.
-type Found = Option<(Bytes, u64)>;
+/// What a read finds; `None` if the key is absent.
+type Found = Option<Stored>;
 
-/// A key's value and version as the index has them now, which must be no less than `as_of`.
+/// An existing key.
+pub(crate) struct Stored {
+    pub(crate) value: Bytes,
+    pub(crate) version: u64,
+    pub(crate) deadline: Deadline,
+}
+
+/// Why a read has no result.
+enum Stopped {
+    Failed(Failure),
+    Postponed(Postponed),
+}
+
+impl From<Failure> for Stopped {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl From<PageError> for Stopped {
+    fn from(error: PageError) -> Self {
+        match error {
+            PageError::Index(error) => Self::Failed(index_failure(&error)),
+            PageError::Value(error) => Self::Failed(read_failure(&error)),
+            PageError::Postponed(postponed) => Self::Postponed(postponed),
+        }
+    }
+}
+
+impl Stopped {
+    /// For a caller that cannot be postponed, and retries instead.
+    fn into_failure(self) -> Failure {
+        match self {
+            Self::Failed(failure) => failure,
+            Self::Postponed(_) => {
+                Failure::unavailable("a key is expiring while a transaction holds its lock: retry")
+            }
+        }
+    }
+}
+
+/// A key as the index has it now, which must be no less than `as_of`, even if it has expired.
 pub(crate) async fn value_of<R: Runtime>(
     source: &Rc<Source<R>>,
     as_of: AsOf,
     key: &[u8],
 ) -> Result<Found, Failure> {
-    let mut values = values_of(source, as_of, &[key], None).await?;
+    let mut values =
+        values_of(source, as_of, &ReadTime::default(), &[key], None).await.map_err(Stopped::into_failure)?;
     Ok(values.pop().flatten())
 }
 
 /// The same for an answer, as long as somebody waits for it.
 async fn value_for<R: Runtime>(
     source: &Rc<Source<R>>,
+    time: &ReadTime,
     key: &[u8],
     responder: &Responder,
-) -> Result<Found, Failure> {
-    let mut values = values_of(source, AsOf::now(source), &[key], Some(responder)).await?;
+) -> Result<Found, Stopped> {
+    let mut values = values_of(source, AsOf::now(source), time, &[key], Some(responder)).await?;
     Ok(values.pop().flatten())
 }
 
@@ -285,20 +362,29 @@ async fn value_for<R: Runtime>(
 async fn values_of<R: Runtime>(
     source: &Rc<Source<R>>,
     as_of: AsOf,
+    time: &ReadTime,
     keys: &[&[u8]],
     responder: Option<&Responder>,
-) -> Result<Vec<Found>, Failure> {
+) -> Result<Vec<Found>, Stopped> {
     let mut has_room = false;
     'moment: for _ in 0..STALE_RETRIES_MAX {
         as_of.check(source)?;
         // Every slot before the first value: reading one may wait for the disk, and the shard goes on meanwhile.
-        let slots: Vec<Option<Slot>> =
+        let mut slots: Vec<Option<Slot>> =
             source.store.get_many(source.shard, keys).await.map_err(|error| index_failure(&error))?;
+        for (key, slot) in keys.iter().zip(&mut slots) {
+            if let Some(Slot { deadline, .. }) = slot
+                && !time.is_live(key, *deadline).map_err(Stopped::Postponed)?
+            {
+                *slot = None;
+            }
+        }
         let bytes = slots.iter().flatten().map(|slot| slot.value_length() + FOUND_BYTES).sum::<u64>();
         if bytes > ENTRY_BYTES_MAX as u64 {
             return Err(Failure::invalid(
                 "the values read by the batch are too large for one response: get fewer keys",
-            ));
+            )
+            .into());
         }
         let is_large = bytes > READING_COUNTED;
         if let (true, false, Some(responder)) = (is_large, has_room, responder) {
@@ -310,7 +396,7 @@ async fn values_of<R: Runtime>(
             false => None,
         };
         if responder.is_some_and(|responder| !responder.is_wanted()) {
-            return Err(Failure::unavailable("the client is no longer waiting for the response"));
+            return Err(Failure::unavailable("the client is no longer waiting for the response").into());
         }
         let mut values = Vec::with_capacity(keys.len());
         for (key, slot) in keys.iter().zip(slots) {
@@ -318,14 +404,15 @@ async fn values_of<R: Runtime>(
                 values.push(None);
                 continue;
             };
+            let stored = |value| Some(Stored { value, version: slot.version.0, deadline: slot.deadline });
             match source.value(key, &slot).await {
-                Ok(value) => values.push(Some((value, slot.version.0))),
+                Ok(value) => values.push(stored(value)),
                 Err(ReadError::Stale) if keys.len() > 1 => {
                     let value = Box::pin(mended_value(source, key, slot.version)).await;
-                    values.push(Some((value.map_err(|error| read_failure(&error))?, slot.version.0)));
+                    values.push(stored(value.map_err(|error| read_failure(&error))?));
                 }
                 Err(ReadError::Stale) => continue 'moment,
-                Err(error) => return Err(read_failure(&error)),
+                Err(error) => return Err(read_failure(&error).into()),
             }
         }
         return Ok(values);
@@ -333,7 +420,7 @@ async fn values_of<R: Runtime>(
     Err(Failure::overloaded(
         "the keys are changing faster than they can be read, or a corrupt value cannot be fetched from another replica \
          right now",
-    ))
+    ).into())
 }
 
 /// The value that a key had in a view which is still held, after it was found damaged there: it may have been mended
@@ -381,7 +468,7 @@ async fn held_page<R: Runtime>(
     held: &ShardView<R>,
     scan: &Scan,
 ) -> Option<v1::ScanReply> {
-    let page = page_of(source, held, scan).await.ok();
+    let page = page_of(source, held, scan, Effort::Bounded).await.ok();
     let goes_on = source.views.goes_on(source.shard.0, scan);
     if page.as_ref().is_none_or(|page| !page.more && !scan.keep) {
         source.views.release(source.shard.0, scan.scan_id);
@@ -394,12 +481,13 @@ async fn read_page<R: Runtime>(
     source: &Rc<Source<R>>,
     scan: &Scan,
     confirmed: Confirmed,
+    time: ReadTime,
     responder: &Responder,
-) -> Result<v1::ScanReply, Failure> {
+) -> Result<v1::ScanReply, Stopped> {
     let as_of = AsOf::now(source);
     // In this moment no transaction keeps what is read. A later one might show a write, and not a transaction before
     // it.
-    let view = source.pinned();
+    let view = source.pinned(time);
     let _share = share_of_page(source, scan, responder).await?;
     let wanted = if confirmed.is_stale() { ViewKind::Any } else { ViewKind::Confirmed };
     if let Some(held) = source.views.find(source.shard.0, scan, wanted, source.runtime.now())
@@ -408,11 +496,17 @@ async fn read_page<R: Runtime>(
         return Ok(page);
     }
     if scan.of_moment && scan.applied_index != 0 {
-        return Err(moment_ended());
+        return Err(moment_ended().into());
     }
     as_of.check(source)?;
     let view = Rc::new(view.map_err(|error| index_failure(&error))?);
-    let page = page_of(source, &view, scan).await.map_err(PageError::told)?;
+    let effort = match (scan.of_moment, scan.scan_id != 0 && scan.applied_index == 0) {
+        (true, _) => Effort::None,
+        (false, true) => Effort::Bounded,
+        // The scan pins no view, or has lost one.
+        (false, false) => Effort::Until(responder.deadline().unwrap_or_default()),
+    };
+    let page = page_of(source, &view, scan, effort).await?;
     if scan.scan_id != 0 && (page.more || scan.keep) {
         source.views.hold(source, scan, view, !confirmed.is_stale())?;
     }
@@ -426,31 +520,16 @@ pub(crate) fn moment_ended() -> Failure {
     Failure::new(ErrorCode::SnapshotEnded, message)
 }
 
-/// Why a view gives no page.
-enum PageError {
-    Index(ReadError),
-    Value(ReadError),
-}
-
-impl PageError {
-    fn told(self) -> Failure {
-        match self {
-            Self::Index(error) => index_failure(&error),
-            Self::Value(error) => read_failure(&error),
-        }
-    }
-}
-
 /// One page of a view. It ends before it would hold more than [`PAGE_BYTES_MAX`] bytes, and once it has taken
-/// [`PAGE_TIME_MAX`], but not without an item.
+/// [`PAGE_TIME_MAX`], but not before its first live key.
 async fn page_of<R: Runtime>(
     source: &Rc<Source<R>>,
     view: &ShardView<R>,
     scan: &Scan,
+    effort: Effort,
 ) -> Result<v1::ScanReply, PageError> {
-    let end = (!scan.end.is_empty()).then_some(&scan.end[..]);
-    let slots = view.keys.scan(&scan.start, end, scan.items_max).await.map_err(PageError::Index)?;
-    let mut more = slots.len() == scan.items_max;
+    let LiveKeys { slots, mut more } =
+        live_keys(&source.runtime, view, &scan.range(), scan.items_max, effort).await?;
     let mut items = Vec::with_capacity(slots.len());
     let mut bytes = 0;
     let began = source.runtime.now();
@@ -478,7 +557,8 @@ async fn page_of<R: Runtime>(
         };
         bytes += key.len() + value.len();
         let checksum = omitted.then_some(slot.checksum);
-        items.push(v1::ScanItem { key, value, version: slot.version.0, omitted, checksum, deadline: None });
+        let deadline = source.deadline_to_wire(slot.deadline, &view.time);
+        items.push(v1::ScanItem { key, value, version: slot.version.0, omitted, checksum, deadline });
     }
     let applied_index = view.version;
     Ok(v1::ScanReply { items, more, served_by: None, applied_index, held: false, stale: false })
@@ -488,6 +568,7 @@ async fn page_of<R: Runtime>(
 pub(crate) async fn content_of<R: Runtime>(
     source: &Rc<Source<R>>,
     as_of: AsOf,
+    time: &ReadTime,
     range: &KeyRange,
     keys_max: u64,
 ) -> Result<RangeDigest, Failure> {
@@ -497,7 +578,14 @@ pub(crate) async fn content_of<R: Runtime>(
     let (mut content, mut start) = (RangeDigest::default(), range.start.to_vec());
     loop {
         let slots = view.scan(&start, end, LOOK_ITEMS).await.map_err(|error| index_failure(&error))?;
-        slots.iter().for_each(|(key, slot)| content.add(key, slot.version.0));
+        for (key, slot) in &slots {
+            if time
+                .is_live(key, slot.deadline)
+                .map_err(|postponed| Stopped::Postponed(postponed).into_failure())?
+            {
+                content.add(key, slot.version.0);
+            }
+        }
         match slots.last() {
             Some((last, _)) if slots.len() == LOOK_ITEMS && content.keys <= keys_max => {
                 start = [&last[..], b"\0"].concat();

@@ -21,6 +21,7 @@ use crate::meta::change::MetaChange;
 use crate::meta::order::Order;
 use crate::meta::recovery::Recovery;
 use crate::operation::{KeyAccess, OperationKind};
+use crate::replica::expiry::request as expiry_request;
 use crate::replica::lock_request::{self, LockRequest};
 use crate::replica::transaction::{self, StepRequest, Transaction};
 
@@ -85,6 +86,8 @@ pub(crate) struct Write {
     pub(crate) request_id: v1::RequestId,
     /// A Batch is answered by a BatchReply, Put and Delete by a WriteReply.
     pub(crate) is_batch: bool,
+    /// Of a batch of gets: the number of the atomic read that has locked its keys; 0 = none.
+    pub(crate) transaction: u64,
 }
 
 /// A write with such a value takes a while on slow lines and disks.
@@ -125,14 +128,16 @@ impl KeyOperation {
     /// The operation as the authorizer sees it.
     pub(crate) fn access(&self) -> KeyAccess<'_> {
         let kind = match self.action {
-            Action::Put(_) => OperationKind::Put,
+            Action::Put(_) | Action::PutExpiring(..) => OperationKind::Put,
+            Action::Touch { .. } => OperationKind::Touch,
+            Action::Renew { .. } => OperationKind::Renew,
             Action::Delete => OperationKind::Delete,
             Action::Get => OperationKind::Get,
             Action::Add { .. } => OperationKind::Add,
             Action::Check => OperationKind::Check,
         };
         let reveals_value = matches!(self.condition, Some(Condition::Value(_)))
-            || matches!(self.action, Action::Add { addition, return_value } if return_value || addition.is_bounded());
+            || matches!(self.action, Action::Add { addition, return_value, .. } if return_value || addition.is_bounded());
         KeyAccess { reveals_value, ..KeyAccess::key(kind, &self.key) }
     }
 }
@@ -213,6 +218,12 @@ pub(crate) struct Scan {
     pub(crate) held_by: u32,
     /// As [`ShardRequest::tenant`].
     pub(crate) tenant: Tenant,
+}
+
+impl Scan {
+    pub(crate) fn range(&self) -> KeyRange {
+        KeyRange { start: self.start.clone(), end: self.end.clone() }
+    }
 }
 
 impl ShardRequest {
@@ -430,7 +441,12 @@ fn decode_batch(body: &Bytes, shard_count: u32) -> Decoded {
         )));
     }
     check_distinct(&operations)?;
-    let write = Write { operations, request_id: batch.request_id.unwrap_or_default(), is_batch: true };
+    let write = Write {
+        operations,
+        request_id: batch.request_id.unwrap_or_default(),
+        is_batch: true,
+        transaction: batch.transaction,
+    };
     let consistency = consistency(batch.consistency)?;
     if consistency != v1::Consistency::Linearizable && write.changes_data() {
         return Err(Failure::invalid("a batch with writes must use linearizable consistency"));
@@ -458,9 +474,16 @@ pub(super) fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failu
             KeyOperation { key: delete.key, action: Action::Delete, condition: condition(delete.condition)? }
         }
         Some(Kind::Get(get)) => KeyOperation { key: get.key, action: Action::Get, condition: None },
-        Some(Kind::PutExpiring(_) | Kind::Touch(_) | Kind::Renew(_)) => {
-            return Err(Failure::invalid("this node does not support deadlines"));
+        Some(Kind::PutExpiring(put)) => {
+            check_value(&put.value)?;
+            let action = Action::PutExpiring(put.value, expiry_request::expiry(put.expiry)?);
+            KeyOperation { key: put.key, action, condition: condition(put.condition)? }
         }
+        Some(Kind::Touch(touch)) => {
+            let action = expiry_request::touch(&touch)?;
+            KeyOperation { key: touch.key, action, condition: condition(touch.condition)? }
+        }
+        Some(Kind::Renew(renew)) => expiry_request::renewal(renew)?,
         Some(Kind::Check(_) | Kind::CheckRange(_)) => {
             return Err(Failure::invalid(
                 "checks are allowed only in a transaction, not in a single-shard batch",
@@ -471,7 +494,8 @@ pub(super) fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failu
             if addition.at_least > addition.at_most {
                 return Err(Failure::invalid("at_least must not be greater than at_most"));
             }
-            let action = Action::Add { addition, return_value: add.return_value };
+            let ttl_ms = add.ttl_ms.map(expiry_request::ttl).transpose()?;
+            let action = Action::Add { addition, return_value: add.return_value, ttl_ms };
             KeyOperation { key: add.key, action, condition: None }
         }
         None => {
@@ -581,7 +605,7 @@ fn decode_meta_change(body: &Bytes) -> Decoded {
 
 fn single(operation: KeyOperation, request_id: Option<v1::RequestId>) -> ShardOperation {
     let request_id = request_id.unwrap_or_default();
-    ShardOperation::Write(Write { operations: vec![operation], request_id, is_batch: false })
+    ShardOperation::Write(Write { operations: vec![operation], request_id, is_batch: false, transaction: 0 })
 }
 
 fn condition(wire: Option<v1::Condition>) -> Result<Option<Condition>, Failure> {

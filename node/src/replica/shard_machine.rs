@@ -106,6 +106,11 @@ impl ShardMachine {
         self.transactions().is_some_and(|transactions| !transactions.is_empty())
     }
 
+    /// Whether any key of the shard has ever had a deadline.
+    pub(crate) fn has_deadlines(&self) -> bool {
+        self.data().is_some_and(Machine::has_deadlines)
+    }
+
     /// Whether a transaction keeps any key.
     pub(crate) fn has_locks(&self) -> bool {
         self.transactions().is_some_and(|transactions| transactions.locks().has_key_locks())

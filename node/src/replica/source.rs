@@ -5,12 +5,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_engine::{Corruption, Index, PinnedView, ReadError, ShardId, Slot, Store, value_checksum};
+use krita_engine::{
+    Corruption, Deadline, Index, PinnedView, ReadError, ShardId, Slot, Store, value_checksum,
+};
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::budget::Budget;
+use crate::base::clock::Clock;
+use crate::machine::command::step::KeyRange;
 use crate::peers::Peers;
+use crate::replica::expiry::{PostponedReads, ReadTime};
 use crate::replica::views::Views;
 
 /// How long one peer has to answer with a value.
@@ -62,6 +67,10 @@ pub(crate) struct Source<R: Runtime> {
     pub(crate) reading: Rc<Budget>,
     /// The version of the last command that the shard's state machine has applied to `store`.
     pub(crate) machine_version: Cell<u64>,
+    /// The core's clock for the log.
+    pub(crate) clock: Rc<Cell<Clock>>,
+    /// Takes the reads that must wait because a key is expiring.
+    pub(crate) postponed: Rc<PostponedReads>,
 }
 
 /// A pinned view of a shard, with the shard's version at that point.
@@ -69,6 +78,10 @@ pub(crate) struct ShardView<R: Runtime> {
     pub(crate) keys: PinnedView<R>,
     /// See [`Source::version_at`].
     pub(crate) version: u64,
+    /// Which of its keys have expired.
+    pub(crate) time: ReadTime,
+    /// A range in which a page found only expired keys.
+    pub(crate) skipped: RefCell<Option<KeyRange>>,
 }
 
 impl<R: Runtime> Source<R> {
@@ -79,9 +92,19 @@ impl<R: Runtime> Source<R> {
     }
 
     /// Pins the shard as it is now.
-    pub(crate) fn pinned(&self) -> Result<ShardView<R>, ReadError> {
+    pub(crate) fn pinned(&self, time: ReadTime) -> Result<ShardView<R>, ReadError> {
         let keys = self.store.pinned(self.shard)?;
-        Ok(ShardView { version: self.version_at(keys.applied().0), keys })
+        Ok(ShardView { version: self.version_at(keys.applied().0), keys, time, skipped: RefCell::default() })
+    }
+
+    /// A deadline as the reply to a read reports it.
+    #[inline]
+    pub(crate) fn deadline_to_wire(&self, deadline: Deadline, time: &ReadTime) -> Option<v1::Deadline> {
+        (!deadline.is_none()).then(|| {
+            let now_ms = self.clock.get().tell(self.runtime.now()).max(time.reached_ms());
+            let remaining_ms = deadline.at_ms.saturating_sub(now_ms);
+            v1::Deadline { at_ms: deadline.at_ms, remaining_ms, lease: deadline.is_lease() }
+        })
     }
 
     /// Reads the value of a slot. A damaged one is fetched from a peer, and repaired here in the background.

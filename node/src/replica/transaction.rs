@@ -41,6 +41,10 @@ impl Transaction {
         self.operations.iter().any(|(_, operation)| operation.action.is_add())
     }
 
+    pub(crate) fn has_expiry(&self) -> bool {
+        self.operations.iter().any(|(_, operation)| operation.action.has_expiry())
+    }
+
     /// The key of the operation at this position of the request.
     pub(crate) fn key_at(&self, position: usize) -> Option<&Bytes> {
         self.operations.iter().find(|(at, _)| *at == position).map(|(_, operation)| &operation.key)
@@ -208,6 +212,9 @@ fn operations_of(wire: Vec<v1::Operation>) -> Result<Vec<KeyOperation>, Failure>
             }
             _ => batch_operation(operation)?,
         });
+    }
+    if operations.iter().any(|operation| operation.action.is_renewal()) {
+        return Err(Failure::invalid("cannot renew a lease in a transaction: send the renewal on its own"));
     }
     check_distinct(&operations)?;
     Ok(operations)

@@ -9,6 +9,7 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::base::failure::Failure;
+use crate::replica::expiry::ReadTime;
 use crate::replica::reads::{self, Confirmed, Read};
 use crate::replica::request::{RESUMED, Scan, ShardOperation, ShardRequest};
 use crate::replica::responder::Responder;
@@ -84,12 +85,13 @@ impl<R: Runtime> Replica<R> {
     /// Answers a stale read from the applied state.
     pub(crate) fn serve_unconfirmed(&self, operation: ShardOperation, responder: Responder) {
         let confirmed = Confirmed::No { applied_index: self.source.version_at(self.applied.0) };
+        let time = ReadTime::stale(self.machine.log_time_ms());
         let read = match operation {
             ShardOperation::Get { key } => Read::Get { key, responder },
             ShardOperation::Scan(scan) => Read::Scan { scan, responder },
             ShardOperation::Write(write) => {
                 let gets = gets_of(&write, responder);
-                return reads::complete_batch(&self.source, self.served_by, confirmed, gets);
+                return reads::complete_batch(&self.source, self.served_by, confirmed, time, gets);
             }
             ShardOperation::Verify
             | ShardOperation::Order(_)
@@ -102,6 +104,6 @@ impl<R: Runtime> Replica<R> {
             | ShardOperation::Lock(_)
             | ShardOperation::Step(_) => unreachable!("only reads of keys are answered by any replica"),
         };
-        reads::serve(&self.source, self.served_by, confirmed, read);
+        reads::serve(&self.source, self.served_by, confirmed, time, read);
     }
 }

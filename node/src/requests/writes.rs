@@ -9,6 +9,7 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 use crate::base::failure::Failure;
 use crate::core::Core;
 use crate::machine::command::CONTENTION_SINCE;
+use crate::meta::EXPIRY_SINCE;
 use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::{self, AsOf, PendingRead, Read};
@@ -21,6 +22,15 @@ const VERSION_NEVER: u64 = u64::MAX;
 /// How often whoever waits for a key looks whether a transaction still keeps it.
 const KEPT_LOOK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);
 
+/// What the write uses that the cluster's feature version does not allow yet.
+#[inline]
+fn missing_feature(write: &Write, feature: impl Fn() -> u32) -> Option<&'static str> {
+    write.operations.iter().find_map(|KeyOperation { action, .. }| match action.has_expiry() {
+        true => (feature() < EXPIRY_SINCE).then_some("TTLs and leases"),
+        false => (action.is_add() && feature() < CONTENTION_SINCE).then_some("adds"),
+    })
+}
+
 impl<R: Runtime> Core<R> {
     /// Takes a write to a shard that this core leads.
     pub(crate) fn submit_write(
@@ -30,10 +40,8 @@ impl<R: Runtime> Core<R> {
         deadline: Instant,
         responder: Responder,
     ) {
-        if write.operations.iter().any(|operation| operation.action.is_add())
-            && self.meta.feature() < CONTENTION_SINCE
-        {
-            return responder.fail(&Failure::needs_upgrade("adds"));
+        if let Some(missing) = missing_feature(&write, || self.meta.feature()) {
+            return responder.fail(&Failure::needs_upgrade(missing));
         }
         if let Some(failure) = self.replication.disk_space.rejection(replica, write.operations.iter()) {
             // An earlier attempt may have been applied: then that is the answer.
@@ -150,10 +158,12 @@ impl<R: Runtime> Core<R> {
             self.not_kept(shard, &operation.key, deadline).await?;
             let found = reads::value_of(&source, as_of, &operation.key).await?;
             let (matches, version) = match &found {
-                Some((value, version)) => (value == wanted, *version),
+                Some(found) => (found.value == wanted, found.version),
                 None => (false, 0),
             };
-            if !matches && write.request_id.session == 0 {
+            // Only the state machine knows whether a key has expired, which the error must report.
+            let may_have_expired = found.is_some_and(|found| !found.deadline.is_none());
+            if !matches && write.request_id.session == 0 && !may_have_expired {
                 return Err(Failure {
                     current_version: version,
                     operation: u32::try_from(position).unwrap_or(u32::MAX),

@@ -20,11 +20,12 @@ use crate::base::failure::NodeFailure;
 use crate::base::wire;
 use crate::config::Config;
 use crate::context::log_writer::{LogWriter, OpenedLog};
-use crate::context::{LocalNode, RunningConfig, Serving};
+use crate::context::{LocalNode, LogClock, RunningConfig, Serving};
 use crate::machine::command;
 use crate::meta::{META_SHARD, shard_of};
 use crate::peers::Peers;
 use crate::peers::cluster::{Cluster, META_LOG};
+use crate::replica::expiry::PostponedReads;
 use crate::replica::reads::READING_BYTES_MAX;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::{Counters, Source};
@@ -95,6 +96,8 @@ pub(crate) struct ReplicaOpener<R: Runtime> {
     views: Rc<Views<R>>,
     /// Limits the memory of values that all replicas of the core read for responses.
     reading: Rc<Budget>,
+    clock: Rc<LogClock<R>>,
+    postponed: Rc<PostponedReads>,
 }
 
 impl<R: Runtime> ReplicaOpener<R> {
@@ -105,8 +108,15 @@ impl<R: Runtime> ReplicaOpener<R> {
         peers: Rc<Peers<R>>,
         counters: Rc<Counters>,
         views: Rc<Views<R>>,
+        clock: Rc<LogClock<R>>,
     ) -> Self {
-        Self { runtime, node, running, peers, counters, views, reading: Budget::new(READING_BYTES_MAX) }
+        let (reading, postponed) = (Budget::new(READING_BYTES_MAX), Rc::default());
+        Self { runtime, node, running, peers, counters, views, reading, clock, postponed }
+    }
+
+    /// Where the replicas put reads that must wait because a key is expiring.
+    pub(crate) fn postponed_reads(&self) -> Rc<PostponedReads> {
+        self.postponed.clone()
     }
 
     /// Opens all logs that this core owns and restores their replicas. `timing` returns the current Raft timeouts,
@@ -268,6 +278,8 @@ impl<R: Runtime> ReplicaOpener<R> {
                 views: self.views.clone(),
                 reading: self.reading.clone(),
                 machine_version,
+                clock: self.clock.shared(),
+                postponed: self.postponed.clone(),
             },
             now: self.runtime.now(),
             served_by: v1::ServedBy {

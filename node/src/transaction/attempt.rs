@@ -231,6 +231,7 @@ impl<H: Host> Attempt<'_, H> {
                 shard: *shard,
                 operations: part.iter().map(get).collect(),
                 timeout_ms,
+                transaction: self.id.number,
                 ..v1::Batch::default()
             };
             async move { self.host.get(&batch).await }

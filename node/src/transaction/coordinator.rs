@@ -17,6 +17,7 @@ use crate::base::tenant::Tenant;
 use crate::machine::command::step::{Step, TransactionId};
 use crate::machine::command::{CONTENTION_SINCE, RANGES_SINCE, RequestId, TRANSACTIONS_SINCE};
 use crate::machine::transactions::ATTEMPT_TTL_MS;
+use crate::meta::EXPIRY_SINCE;
 use crate::metrics::transactions::AbortCause;
 use crate::replica::refusals::name_add_key;
 use crate::replica::request::{ClientRequest, Condition};
@@ -259,6 +260,7 @@ fn check_feature(feature: u32, transaction: &Transaction) -> Result<(), Failure>
         _ if feature < TRANSACTIONS_SINCE => "transactions",
         _ if feature < RANGES_SINCE && !transaction.ranges.is_empty() => "range checks",
         _ if feature < CONTENTION_SINCE && transaction.has_adds() => "adds",
+        _ if feature < EXPIRY_SINCE && transaction.has_expiry() => "TTLs",
         _ => return Ok(()),
     };
     Err(Failure::needs_upgrade(missing))

@@ -32,7 +32,7 @@ pub(crate) trait Shard {
     /// Whether it has applied everything that earlier leaders committed.
     fn is_current(&self) -> bool;
 
-    /// A key's applied version (0 = absent), unless that takes a disk read.
+    /// A key's applied version (0 = absent), unless that takes a disk read or the key has a TTL.
     fn cached_version(&self, key: &[u8]) -> Option<u64>;
 
     /// The applied state.
@@ -108,8 +108,13 @@ pub(crate) trait Host: Clone + 'static {
         deadline: Instant,
     ) -> Result<Vec<KeyOperation>, Failure>;
 
-    /// Digests the shard's part of each range.
-    async fn digest_ranges(&self, shard: u32, ranges: &[ScannedRange]) -> Result<Vec<RangeDigest>, Failure>;
+    /// Digests the shard's part of each range, which the transaction has locked.
+    async fn digest_ranges(
+        &self,
+        shard: u32,
+        transaction: &TransactionId,
+        ranges: &[ScannedRange],
+    ) -> Result<Vec<RangeDigest>, Failure>;
 
     /// Sends an encoded request to the leader of its shard, on any node, and returns the encoded response.
     async fn send(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure>;

@@ -386,7 +386,7 @@ pub(super) fn stale_condition<'a>(
 }
 
 fn mode_of(operation: &KeyOperation) -> Mode {
-    if operation.is_write() { Mode::Write } else { Mode::Read }
+    if operation.action.is_exclusive() { Mode::Write } else { Mode::Read }
 }
 
 /// The replicated locks that conflict with the claims. An advisory lock needs only a current value, like a read.

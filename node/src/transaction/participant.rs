@@ -142,7 +142,7 @@ impl<H: Host> Participant<H> {
         drop(guard);
         if !scanned.is_empty() {
             // The ranges are locked, so they cannot change while they are read.
-            let digests = self.host.digest_ranges(shard, &scanned).await?.into_iter();
+            let digests = self.host.digest_ranges(shard, &transaction, &scanned).await?.into_iter();
             reply.ranges =
                 digests.map(|found| v1::RangeContent { keys: found.keys, digest: found.digest }).collect();
         }

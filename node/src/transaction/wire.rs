@@ -11,6 +11,7 @@ use prost::Message as _;
 
 use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
+use crate::machine::command::Expiry;
 use crate::machine::command::step::{KeyRange, TransactionId};
 use crate::replica::request::{Action, Condition, KeyOperation};
 use crate::replica::transaction::{ScannedRange, id_to_wire};
@@ -71,11 +72,34 @@ pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
     let operation = match action {
         Action::Put(value) => Wire::Put(v1::OperationPut { key, value, condition }),
         Action::Delete => Wire::Delete(v1::OperationDelete { key, condition }),
-        Action::Add { addition, .. } => Wire::Add(addition.to_wire(key)),
+        Action::Add { addition, ttl_ms, .. } => {
+            Wire::Add(v1::OperationAdd { ttl_ms, ..addition.to_wire(key) })
+        }
+        Action::PutExpiring(value, expiry) => Wire::PutExpiring(v1::OperationPutExpiring {
+            key,
+            value,
+            condition,
+            expiry: Some(expiry_to_wire(expiry)),
+        }),
+        Action::Touch { ttl_ms } => {
+            Wire::Touch(v1::OperationTouch { key, ttl_ms, persist: ttl_ms.is_none(), condition })
+        }
+        Action::Renew { .. } => unreachable!("a transaction with a renewal is rejected when it is decoded"),
         Action::Check => Wire::Check(v1::OperationCheck { key, condition }),
         Action::Get => Wire::Get(v1::OperationGet { key, shared: false }),
     };
     v1::Operation { operation: Some(operation) }
+}
+
+fn expiry_to_wire(expiry: Expiry) -> v1::Expiry {
+    use v1::expiry::Expiry as Wire;
+    let expiry = match expiry {
+        Expiry::After { ttl_ms } => Wire::TtlMs(ttl_ms),
+        Expiry::At { at_ms } => Wire::AtMs(at_ms),
+        Expiry::Keep => Wire::KeepTtl(true),
+        Expiry::Lease { .. } => unreachable!("no operation of a transaction decodes to a lease"),
+    };
+    v1::Expiry { expiry: Some(expiry) }
 }
 
 pub(super) fn range_to_wire(scanned: &ScannedRange) -> v1::OperationCheckRange {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 23] = [
+const LAYERS: [&str; 24] = [
     "base",
     "machine",
     "identity",
@@ -27,6 +27,7 @@ const LAYERS: [&str; 23] = [
     "transaction",
     "history",
     "watch",
+    "expiry",
     "cluster",
     "server",
     "core",

@@ -26,12 +26,17 @@ pub(crate) fn of_operations<'a, V: 'a, C: 'a>(
     operations: impl Iterator<Item = &'a Operation<V, C>>,
     checksum: impl Fn(&[u8], &V) -> u32,
 ) -> u32 {
-    let parts = operations.filter_map(|Operation { key, action, .. }| match action {
-        Action::Put(value) => Some(checksum(key, value)),
-        Action::Delete | Action::Check => Some(!value_checksum(key, &[])),
-        // Inverted like a delete, so that it differs from a put of the same bytes.
-        Action::Add { addition, .. } => Some(!value_checksum(key, &encode_addition(addition))),
-        Action::Get => None,
+    let parts = operations.filter_map(|Operation { key, action, .. }| {
+        let part = match action {
+            Action::Put(value) | Action::PutExpiring(value, _) => checksum(key, value),
+            Action::Delete | Action::Check | Action::Touch { .. } | Action::Renew { .. } => {
+                !value_checksum(key, &[])
+            }
+            // Inverted like a delete, so that it differs from a put of the same bytes.
+            Action::Add { addition, .. } => !value_checksum(key, &encode_addition(addition)),
+            Action::Get => return None,
+        };
+        Some(action.encode_expiry().map_or(part, |expiry| value_checksum(&part.to_le_bytes(), &expiry)))
     });
     parts.fold(0, |digest: u32, part| digest.rotate_left(5) ^ part).max(1)
 }

@@ -10,9 +10,16 @@ use krita_proto::error::ErrorCode;
 use krita_proto::routing::value_checksum;
 
 use super::{
-    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, CommandError, OPERATION_ADD,
-    OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES, OPERATION_PUT, Reader, VALUE_LENGTH_BYTES,
+    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, CommandError, EXPIRY_BYTES,
+    OPERATION_ADD, OPERATION_ADD_EXPIRING, OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES,
+    OPERATION_PUT, OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, Reader, VALUE_LENGTH_BYTES,
 };
+
+const EXPIRY_NONE: u8 = 0;
+const EXPIRY_AFTER: u8 = 1;
+const EXPIRY_AT: u8 = 2;
+const EXPIRY_KEEP: u8 = 3;
+const EXPIRY_LEASE: u8 = 4;
 
 /// One operation on one key. The default parameters are those of a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,8 +35,10 @@ pub struct Operation<V = PutValue, C = Condition> {
 /// What an operation does to its key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action<V = PutValue> {
-    /// Sets the value.
+    /// Sets the value, and removes the deadline.
     Put(V),
+    /// Sets the value and the deadline.
+    PutExpiring(V, Expiry),
     /// Removes the key; an absent key stays absent.
     Delete,
     /// Adds to the key's counter. Each replica computes the sum when it applies the command.
@@ -38,11 +47,45 @@ pub enum Action<V = PutValue> {
         addition: Addition,
         /// Whether the response includes the sum. It does not affect the state, so it is not logged.
         return_value: bool,
+        /// The TTL of the key if the add creates it. An existing key keeps its deadline.
+        ttl_ms: Option<u64>,
+    },
+    /// Gives an existing key a new deadline and a new version.
+    Touch {
+        /// `None` removes the deadline.
+        ttl_ms: Option<u64>,
+    },
+    /// Extends a lease, and keeps its version. The condition fails if the key is not a lease.
+    Renew {
+        /// The lease keeps its TTL if that is longer.
+        ttl_ms: u32,
     },
     /// Changes nothing: a transaction has read the key and depends on its version.
     Check,
     /// Reads the key. Only in requests: the leader answers it from the index.
     Get,
+}
+
+/// How a put sets the key's deadline. A TTL counts from the log time at which the put is applied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Expiry {
+    /// The key expires after a TTL.
+    After {
+        /// At least 1.
+        ttl_ms: u64,
+    },
+    /// The key expires at a log time, which may have passed.
+    At {
+        /// At least 1.
+        at_ms: u64,
+    },
+    /// The key keeps its deadline, if it has one.
+    Keep,
+    /// The key becomes a lease.
+    Lease {
+        /// At least 1.
+        ttl_ms: u32,
+    },
 }
 
 /// What must be true of a key for the command to apply.
@@ -65,19 +108,71 @@ pub struct PutValue {
 }
 
 impl<V> Action<V> {
-    /// Whether it may change the key, and so needs an exclusive lock in a transaction.
+    /// Whether it may change the key.
     pub fn is_write(&self) -> bool {
         match self {
-            Self::Put(_) | Self::Delete | Self::Add { .. } => true,
+            Self::Put(_)
+            | Self::PutExpiring(..)
+            | Self::Delete
+            | Self::Add { .. }
+            | Self::Touch { .. }
+            | Self::Renew { .. } => true,
             Self::Check | Self::Get => false,
         }
+    }
+
+    /// Whether it conflicts with shared locks, and takes an exclusive lock in a transaction. A renewal does not: it
+    /// changes neither value nor version, and the holder's own fenced transactions must not delay it.
+    pub fn is_exclusive(&self) -> bool {
+        self.is_write() && !self.is_renewal()
+    }
+
+    /// Whether it is a renewal.
+    pub fn is_renewal(&self) -> bool {
+        matches!(self, Self::Renew { .. })
+    }
+
+    /// Whether it changes only the deadline, so that the store must copy the rest of the key's slot.
+    pub fn keeps_value(&self) -> bool {
+        matches!(self, Self::Touch { .. } | Self::Renew { .. })
+    }
+
+    /// Whether it requires feature version 12.
+    pub fn has_expiry(&self) -> bool {
+        self.expiry_fields().is_some()
+    }
+
+    /// The kind of its expiry and the milliseconds, as a command encodes them.
+    #[inline]
+    fn expiry_fields(&self) -> Option<(u8, u64)> {
+        Some(match *self {
+            Self::Put(_) | Self::Delete | Self::Add { ttl_ms: None, .. } | Self::Check | Self::Get => {
+                return None;
+            }
+            Self::Touch { ttl_ms: None } => (EXPIRY_NONE, 0),
+            Self::PutExpiring(_, Expiry::After { ttl_ms })
+            | Self::Add { ttl_ms: Some(ttl_ms), .. }
+            | Self::Touch { ttl_ms: Some(ttl_ms) } => (EXPIRY_AFTER, ttl_ms),
+            Self::PutExpiring(_, Expiry::At { at_ms }) => (EXPIRY_AT, at_ms),
+            Self::PutExpiring(_, Expiry::Keep) => (EXPIRY_KEEP, 0),
+            Self::PutExpiring(_, Expiry::Lease { ttl_ms }) | Self::Renew { ttl_ms } => {
+                (EXPIRY_LEASE, ttl_ms.into())
+            }
+        })
+    }
+
+    pub(super) fn encode_expiry(&self) -> Option<[u8; EXPIRY_BYTES]> {
+        let (kind, milliseconds) = self.expiry_fields()?;
+        let mut bytes = [kind; EXPIRY_BYTES];
+        bytes[1..].copy_from_slice(&milliseconds.to_le_bytes());
+        Some(bytes)
     }
 
     /// Whether it stores a value, and so is rejected while the disk is full.
     pub fn stores_value(&self) -> bool {
         match self {
-            Self::Put(_) | Self::Add { .. } => true,
-            Self::Delete | Self::Check | Self::Get => false,
+            Self::Put(_) | Self::PutExpiring(..) | Self::Add { .. } => true,
+            Self::Delete | Self::Touch { .. } | Self::Renew { .. } | Self::Check | Self::Get => false,
         }
     }
 
@@ -89,8 +184,13 @@ impl<V> Action<V> {
     /// The value that it carries, if any.
     pub fn value(&self) -> Option<&V> {
         match self {
-            Self::Put(value) => Some(value),
-            Self::Delete | Self::Add { .. } | Self::Check | Self::Get => None,
+            Self::Put(value) | Self::PutExpiring(value, _) => Some(value),
+            Self::Delete
+            | Self::Touch { .. }
+            | Self::Renew { .. }
+            | Self::Add { .. }
+            | Self::Check
+            | Self::Get => None,
         }
     }
 
@@ -99,7 +199,10 @@ impl<V> Action<V> {
         match self {
             Self::Put(value) => Action::Put(convert(value)),
             Self::Delete => Action::Delete,
-            Self::Add { addition, return_value } => Action::Add { addition, return_value },
+            Self::PutExpiring(value, expiry) => Action::PutExpiring(convert(value), expiry),
+            Self::Add { addition, return_value, ttl_ms } => Action::Add { addition, return_value, ttl_ms },
+            Self::Touch { ttl_ms } => Action::Touch { ttl_ms },
+            Self::Renew { ttl_ms } => Action::Renew { ttl_ms },
             Self::Check => Action::Check,
             Self::Get => Action::Get,
         }
@@ -138,7 +241,11 @@ impl Operation {
 
     /// Adds to the counter at `key`.
     pub fn add(key: Bytes, addition: Addition) -> Self {
-        Self { key, condition: Condition::None, action: Action::Add { addition, return_value: false } }
+        Self {
+            key,
+            condition: Condition::None,
+            action: Action::Add { addition, return_value: false, ttl_ms: None },
+        }
     }
 
     /// Requires `key` to have this version.
@@ -160,7 +267,11 @@ impl Operation {
             + self.key.len()
             + match &self.action {
                 Action::Put(put) => VALUE_LENGTH_BYTES + CHECKSUM_BYTES + put.value.len(),
-                Action::Add { .. } => ADDITION_BYTES,
+                Action::PutExpiring(put, _) => {
+                    VALUE_LENGTH_BYTES + CHECKSUM_BYTES + put.value.len() + EXPIRY_BYTES
+                }
+                Action::Add { ttl_ms, .. } => ADDITION_BYTES + ttl_ms.map_or(0, |_| EXPIRY_BYTES),
+                Action::Touch { .. } | Action::Renew { .. } => EXPIRY_BYTES,
                 Action::Delete | Action::Check | Action::Get => 0,
             }
     }
@@ -170,7 +281,11 @@ impl Operation {
             Action::Put(_) => OPERATION_PUT,
             Action::Delete => OPERATION_DELETE,
             Action::Check => OPERATION_CHECK,
-            Action::Add { .. } => OPERATION_ADD,
+            Action::Add { ttl_ms: None, .. } => OPERATION_ADD,
+            Action::PutExpiring(..) => OPERATION_PUT_EXPIRING,
+            Action::Touch { .. } => OPERATION_TOUCH,
+            Action::Renew { .. } => OPERATION_RENEW,
+            Action::Add { ttl_ms: Some(_), .. } => OPERATION_ADD_EXPIRING,
             Action::Get => unreachable!("a command has no gets"),
         });
         let (condition, version) = match self.condition {
@@ -182,14 +297,17 @@ impl Operation {
         out.put_u16_le(self.key.len() as u16);
         out.put_slice(&self.key);
         match &self.action {
-            Action::Put(put) => {
+            Action::Put(put) | Action::PutExpiring(put, _) => {
                 out.put_u32_le(put.value.len() as u32);
                 debug_assert_eq!(out.len(), put.payload_offset as usize);
                 out.put_u32_le(put.checksum);
                 out.put_slice(&put.value);
             }
             Action::Add { addition, .. } => out.put_slice(&encode_addition(addition)),
-            Action::Delete | Action::Check | Action::Get => {}
+            Action::Delete | Action::Touch { .. } | Action::Renew { .. } | Action::Check | Action::Get => {}
+        }
+        if let Some(expiry) = self.action.encode_expiry() {
+            out.put_slice(&expiry);
         }
     }
 
@@ -206,29 +324,72 @@ impl Operation {
         };
         let key_length = usize::from(reader.u16("key length")?);
         let key = reader.slice(key_length, "key")?;
+        let invalid = || CommandError::InvalidExpiry(operation);
         let action = match kind {
-            OPERATION_PUT => {
-                let length = reader.u32("value length")? as usize;
-                let payload_offset = u32::try_from(reader.position())
-                    .map_err(|_| CommandError::EntryLength(reader.position()))?;
-                let checksum = reader.u32("checksum")?;
-                Action::Put(PutValue { value: reader.slice(length, "value")?, checksum, payload_offset })
-            }
+            OPERATION_PUT => Action::Put(decode_value(reader)?),
             OPERATION_DELETE => Action::Delete,
             OPERATION_CHECK => Action::Check,
             OPERATION_ADD => {
-                let mut signed = |field| reader.u64(field).map(u64::cast_signed);
-                let addition = Addition {
-                    delta: signed("delta")?,
-                    at_least: signed("lower bound")?,
-                    at_most: signed("upper bound")?,
+                Action::Add { addition: decode_addition(reader)?, return_value: false, ttl_ms: None }
+            }
+            OPERATION_PUT_EXPIRING => Action::PutExpiring(
+                decode_value(reader)?,
+                decode_expiry(reader, operation)?.ok_or_else(invalid)?,
+            ),
+            OPERATION_TOUCH => match decode_expiry(reader, operation)? {
+                None => Action::Touch { ttl_ms: None },
+                Some(Expiry::After { ttl_ms }) => Action::Touch { ttl_ms: Some(ttl_ms) },
+                Some(Expiry::At { .. } | Expiry::Keep | Expiry::Lease { .. }) => return Err(invalid()),
+            },
+            OPERATION_RENEW => {
+                let Some(Expiry::Lease { ttl_ms }) = decode_expiry(reader, operation)? else {
+                    return Err(invalid());
                 };
-                Action::Add { addition, return_value: false }
+                Action::Renew { ttl_ms }
+            }
+            OPERATION_ADD_EXPIRING => {
+                let addition = decode_addition(reader)?;
+                let Some(Expiry::After { ttl_ms }) = decode_expiry(reader, operation)? else {
+                    return Err(invalid());
+                };
+                Action::Add { addition, return_value: false, ttl_ms: Some(ttl_ms) }
             }
             kind => return Err(CommandError::UnknownOperation { operation, kind }),
         };
         Ok(Self { key, condition, action })
     }
+}
+
+#[inline]
+fn decode_value(reader: &mut Reader<'_>) -> Result<PutValue, CommandError> {
+    let length = reader.u32("value length")? as usize;
+    let payload_offset =
+        u32::try_from(reader.position()).map_err(|_| CommandError::EntryLength(reader.position()))?;
+    let checksum = reader.u32("checksum")?;
+    Ok(PutValue { value: reader.slice(length, "value")?, checksum, payload_offset })
+}
+
+fn decode_addition(reader: &mut Reader<'_>) -> Result<Addition, CommandError> {
+    let mut signed = |field| reader.u64(field).map(u64::cast_signed);
+    Ok(Addition {
+        delta: signed("delta")?,
+        at_least: signed("lower bound")?,
+        at_most: signed("upper bound")?,
+    })
+}
+
+fn decode_expiry(reader: &mut Reader<'_>, operation: usize) -> Result<Option<Expiry>, CommandError> {
+    let invalid = CommandError::InvalidExpiry(operation);
+    Ok(match (reader.u8("kind of expiry")?, reader.u64("expiry")?) {
+        (EXPIRY_NONE, 0) => None,
+        (EXPIRY_AFTER, ttl_ms @ 1..) => Some(Expiry::After { ttl_ms }),
+        (EXPIRY_AT, at_ms @ 1..) => Some(Expiry::At { at_ms }),
+        (EXPIRY_KEEP, 0) => Some(Expiry::Keep),
+        (EXPIRY_LEASE, ttl_ms @ 1..) => {
+            Some(Expiry::Lease { ttl_ms: ttl_ms.try_into().map_err(|_| invalid)? })
+        }
+        _ => return Err(invalid),
+    })
 }
 
 pub(super) fn encode_addition(addition: &Addition) -> [u8; ADDITION_BYTES] {

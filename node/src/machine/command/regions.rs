@@ -4,9 +4,10 @@ use krita_engine::KeyRegion;
 use krita_proto::routing::{ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, value_checksum};
 
 use super::{
-    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, FORMAT_CLOCKED, FORMAT_HAS_DIGEST,
-    FORMAT_VERSION, HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_ADD, OPERATION_CHECK, OPERATION_DELETE,
-    OPERATION_HEADER_BYTES, OPERATION_PUT, VALUE_LENGTH_BYTES,
+    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, EXPIRY_BYTES, FORMAT_CLOCKED,
+    FORMAT_HAS_DIGEST, FORMAT_VERSION, HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_ADD,
+    OPERATION_ADD_EXPIRING, OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES, OPERATION_PUT,
+    OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, VALUE_LENGTH_BYTES,
 };
 
 /// Which keys a command's payload puts, and where: without decoding it whole, for whoever looks through many. Of bytes
@@ -22,7 +23,9 @@ pub fn log_time_of(payload: &[u8]) -> u64 {
 
 /// Whether applying the payload may store a value; see [`super::Action::stores_value`].
 pub fn stores_values(payload: &[u8]) -> bool {
-    operations_of(payload).any(|(kind, _)| matches!(kind, OPERATION_PUT | OPERATION_ADD))
+    operations_of(payload).any(|(kind, _)| {
+        matches!(kind, OPERATION_PUT | OPERATION_PUT_EXPIRING | OPERATION_ADD | OPERATION_ADD_EXPIRING)
+    })
 }
 
 /// The kind of each operation and the region that it puts, up to the first malformed operation.
@@ -36,7 +39,7 @@ fn operations_of(payload: &[u8]) -> impl Iterator<Item = (u8, Option<KeyRegion>)
     })
 }
 
-/// Whether a payload is a command of one put whose value matches its checksum, without taking it apart. Of others it
+/// Whether a payload is a command of one plain put whose value matches its checksum, without taking it apart. Of others it
 /// says nothing.
 pub fn is_sound_put(payload: &[u8]) -> bool {
     let one = 1_u16.to_le_bytes();
@@ -51,6 +54,7 @@ pub fn is_sound_put(payload: &[u8]) -> bool {
     let (checksum, value) = payload[value..end].split_at(CHECKSUM_BYTES);
     let is_within_limits = (1..=KEY_BYTES_MAX).contains(&key.len()) && value.len() <= VALUE_BYTES_MAX;
     is_known
+        && payload[HEADER_BYTES] == OPERATION_PUT
         && is_within_limits
         && end == payload.len()
         && value_checksum(key, value).to_le_bytes() == checksum
@@ -72,13 +76,11 @@ fn region_at(payload: &[u8], position: usize) -> Option<(Option<KeyRegion>, usiz
     let key_length = usize::from(u16::from_le_bytes([header[10], header[11]]));
     let after_key = key + key_length;
     payload.get(key..after_key)?;
-    match header[0] {
-        OPERATION_DELETE | OPERATION_CHECK => Some((None, after_key)),
-        OPERATION_ADD => {
-            let end = after_key + ADDITION_BYTES;
-            (end <= payload.len()).then_some((None, end))
-        }
-        OPERATION_PUT => {
+    let has_expiry = (OPERATION_PUT_EXPIRING..=OPERATION_ADD_EXPIRING).contains(&header[0]);
+    let (region, end) = match header[0] {
+        OPERATION_DELETE | OPERATION_CHECK | OPERATION_TOUCH | OPERATION_RENEW => (None, after_key),
+        OPERATION_ADD | OPERATION_ADD_EXPIRING => (None, after_key + ADDITION_BYTES),
+        OPERATION_PUT | OPERATION_PUT_EXPIRING => {
             let length = payload.get(after_key..after_key + VALUE_LENGTH_BYTES)?.try_into().ok()?;
             let offset = after_key + VALUE_LENGTH_BYTES;
             let end = offset + CHECKSUM_BYTES + u32::from_le_bytes(length) as usize;
@@ -90,8 +92,10 @@ fn region_at(payload: &[u8], position: usize) -> Option<(Option<KeyRegion>, usiz
                 offset: offset as u32,
                 length: (end - offset) as u32,
             };
-            Some((Some(region), end))
+            (Some(region), end)
         }
-        _ => None,
-    }
+        _ => return None,
+    };
+    let end = end + if has_expiry { EXPIRY_BYTES } else { 0 };
+    (end <= payload.len()).then_some((region, end))
 }

@@ -6,7 +6,7 @@
 //!      0     1  step: 1 = prepare, 2 = commit, 3 = give up, 4 = decide, 5 = refuse, 6 = settle, 7 = forget,
 //!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
-//!               13 = refuse an add; 30 to 34: see `history`
+//!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 34: see `history`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, give up, decide, settle, freeze, prepare with ranges:
@@ -38,7 +38,7 @@ use krita_proto::counter::AddError;
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
 
 use super::history::{self, HistoryStep};
-use super::{CommandError, Reader, decode_add_error, encode_add_error};
+use super::{CommandError, Reader, Sweep, decode_add_error, encode_add_error};
 use crate::machine::versions::VERSION_MAX;
 
 /// Most shards of one transaction, and most transactions that are forgotten at once.
@@ -57,6 +57,7 @@ const COMMIT_AT: u8 = 10;
 const DECIDE_ABOVE: u8 = 11;
 const ADVANCE_CLOCK: u8 = 12;
 const REFUSE_ADD: u8 = 13;
+const EXPIRE: u8 = 20;
 
 const VERSION_BYTES: usize = 8;
 
@@ -229,6 +230,8 @@ pub enum Step {
     /// Starts a restore: makes every later version of the shard greater than this one, and ends its recordings. Belongs
     /// to no transaction.
     AdvanceClock(u64),
+    /// Deletes expired keys. Belongs to no transaction.
+    Expire(Sweep),
 }
 
 impl Step {
@@ -244,6 +247,7 @@ impl Step {
             | Self::Forget(_)
             | Self::History(_)
             | Self::Freeze(_)
+            | Self::Expire(_)
             | Self::PrepareRanges { .. } => 0,
         }
     }
@@ -251,6 +255,7 @@ impl Step {
     /// Refuses what would not decode: no replica could apply it.
     pub(super) fn check(&self) -> Result<(), CommandError> {
         match self {
+            Self::Expire(sweep) => sweep.check(),
             Self::AdvanceClock(0) => Err(CommandError::StepVersion(0)),
             _ if self.version() > VERSION_MAX => Err(CommandError::StepVersion(self.version())),
             Self::History(step) => step.check(),
@@ -271,6 +276,7 @@ impl Step {
         let version_bytes = if self.version() == 0 { 0 } else { VERSION_BYTES };
         let fields_bytes = match self {
             Self::AdvanceClock(_) => 0,
+            Self::Expire(sweep) => sweep.encoded_bytes(),
             Self::Prepare(_) | Self::Finish { .. } | Self::Settle(_) | Self::Freeze(_) => TRANSACTION_BYTES,
             Self::Decide { others, .. } => TRANSACTION_BYTES + 2 + 4 * others.len(),
             Self::Refuse { .. } => 2 + 8,
@@ -289,6 +295,10 @@ impl Step {
             Self::Prepare(transaction) => {
                 out.put_u8(PREPARE);
                 transaction.encode(out);
+            }
+            Self::Expire(sweep) => {
+                out.put_u8(EXPIRE);
+                sweep.encode(out);
             }
             Self::AdvanceClock(version) => put_versioned(out, ADVANCE_CLOCK, *version),
             Self::Finish { transaction, decision } => {
@@ -352,6 +362,7 @@ impl Step {
         };
         Ok(match step {
             ADVANCE_CLOCK => Self::AdvanceClock(version),
+            EXPIRE => Self::Expire(Sweep::decode(reader)?),
             PREPARE => Self::Prepare(TransactionId::decode(reader)?),
             COMMIT | COMMIT_AT | GIVE_UP => {
                 let decision = if step == GIVE_UP { Decision::Abort } else { Decision::Commit { version } };

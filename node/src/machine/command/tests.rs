@@ -252,11 +252,11 @@ proptest! {
         if let Ok(decoded) = WriteCommand::decode(&bytes) {
             prop_assert_eq!(decoded.encode(), &bytes);
             let in_a_value = command.operations().iter().any(|operation| match &operation.action {
-                Action::Put(put) => {
+                Action::Put(put) | Action::PutExpiring(put, _) => {
                     let start = put.payload_offset() as usize;
                     (start..start + put.payload_length() as usize).contains(&position)
                 }
-                Action::Delete | Action::Add { .. } | Action::Check | Action::Get => false,
+                Action::Delete | Action::Add { .. } | Action::Touch { .. } | Action::Renew { .. } | Action::Check | Action::Get => false,
             });
             if in_a_value {
                 prop_assert!(decoded.verify_values().is_err());

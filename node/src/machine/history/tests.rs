@@ -53,8 +53,10 @@ fn put(key: &'static str, condition: Condition) -> Operation {
 #[test]
 fn an_add_is_recorded_as_a_put_of_its_sum() {
     let addition = Addition { delta: 5, at_least: i64::MIN, at_most: i64::MAX };
-    let add =
-        Operation { action: Action::Add { addition, return_value: false }, ..put("k", Condition::None) };
+    let add = Operation {
+        action: Action::Add { addition, return_value: false, ttl_ms: None },
+        ..put("k", Condition::None)
+    };
     let changes = apply(&mut recording(), WriteCommand::new(NOW_MS, RequestId::default(), vec![add]));
     assert_eq!(changes.iter().map(|change| &change.value[..]).collect::<Vec<_>>(), [b"5"]);
 }

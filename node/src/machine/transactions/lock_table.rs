@@ -14,8 +14,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
+use crate::machine::command::Operation;
 use crate::machine::command::step::{KeyRange, TransactionId};
-use crate::machine::command::{Action, Operation};
 
 /// The most range locks on one shard. Every write checks all of them.
 pub(super) const RANGES_MAX: usize = 1_024;
@@ -52,7 +52,7 @@ impl Span {
 }
 
 fn is_write(operation: &Operation) -> bool {
-    operation.action != Action::Check
+    operation.action.is_exclusive()
 }
 
 impl LockTable {

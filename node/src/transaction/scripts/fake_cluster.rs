@@ -17,7 +17,7 @@ use prost::Message as _;
 
 use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
-use crate::machine::command::step::{KeyRange, Step};
+use crate::machine::command::step::{KeyRange, Step, TransactionId};
 use crate::machine::command::{self, WriteCommand};
 use crate::machine::{KeyVersions, Machine, Outcome};
 use crate::meta::FEATURE_MAX;
@@ -337,7 +337,12 @@ impl Host for FakeHost {
         Ok(operations)
     }
 
-    async fn digest_ranges(&self, shard: u32, ranges: &[ScannedRange]) -> Result<Vec<RangeDigest>, Failure> {
+    async fn digest_ranges(
+        &self,
+        shard: u32,
+        _: &TransactionId,
+        ranges: &[ScannedRange],
+    ) -> Result<Vec<RangeDigest>, Failure> {
         Ok(ranges.iter().map(|scanned| digest(&self.cluster().items(shard, &scanned.range))).collect())
     }
 

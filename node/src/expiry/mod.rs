@@ -1,0 +1,47 @@
+//! The tasks of one core that act on deadlines. `docs/internals/expiry.md` describes the design.
+//!
+//! The [`Sweeper`] deletes expired keys and ends leases. [`return_postponed_reads`] hands reads that have met an
+//! expiring key back to their replicas.
+
+use std::rc::Rc;
+
+use krita_runtime::Runtime;
+
+use crate::base::failure::Failure;
+use crate::context::{Handles, LogClock, MetaView};
+use crate::replica::expiry::PostponedReads;
+use crate::replica::proposals::Stamp;
+
+mod sweeper;
+
+pub(crate) use sweeper::Sweeper;
+
+/// Returns a task that runs until the core ends. It is separate from the sweeper, which waits for the disk.
+pub(crate) fn return_postponed_reads<R: Runtime>(
+    handles: &Handles<'_, R>,
+    reads: Rc<PostponedReads>,
+) -> impl Future<Output = ()> + use<R> {
+    let (runtime, lifecycle, replicas) =
+        (handles.runtime.clone(), handles.lifecycle.clone(), handles.replicas.clone());
+    let (clock, meta, metrics) = (handles.clock.clone(), handles.meta.clone(), handles.metrics.clone());
+    async move {
+        while !lifecycle.is_ending() {
+            for (shard, read, postponed) in reads.take().await {
+                metrics.expiry.count_postponed_read();
+                // A damaged state may have given way to an older one since the read was confirmed.
+                if replicas.inspect(shard, |replica| replica.is_leader() && replica.lifecycle().may_serve())
+                    == Some(true)
+                {
+                    let stamp = stamp(&runtime, &clock, &meta);
+                    replicas.with_replica(shard, |replica| replica.postpone(stamp, read, postponed));
+                } else {
+                    read.fail(Failure::unavailable("the shard's leader changed during the read: retry"));
+                }
+            }
+        }
+    }
+}
+
+fn stamp<R: Runtime>(runtime: &R, clock: &LogClock<R>, meta: &MetaView) -> Stamp {
+    Stamp { now: runtime.now(), clock_ms: clock.now_ms(), feature: meta.feature() }
+}

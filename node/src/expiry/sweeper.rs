@@ -1,0 +1,228 @@
+//! Deletes expired keys and ends leases, on the shards that this core leads.
+//!
+//! Each [`Queue`] has its own task, which the core's tick wakes once a replica has an item that may be due. A round on
+//! one shard reads the front of the queue, looks the keys up, and proposes one small [`Sweep`]. A shard has at most one
+//! sweep of each queue in flight, and the task pauses after each, so other requests are delayed by one sweep at most.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_engine::Deadline;
+use krita_runtime::{Instant, Notify, Runtime, TaskClass};
+
+use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
+use crate::expiry::stamp;
+use crate::machine::Outcome;
+use crate::machine::command::{DueKey, SWEEP_KEYS_MAX, Sweep};
+use crate::machine::expiry::{Queue, parse_queue_item, queue_item};
+use crate::metrics::CoreMetrics;
+use crate::replica::Replica;
+use crate::replica::reads::AsOf;
+use crate::replica::source::Source;
+
+/// The size of one sweep: queue items, and their approximate bytes.
+const ITEMS_MAX: usize = 128;
+const ITEM_BYTES_MAX: usize = 64 << 10;
+
+const _: () = assert!(ITEMS_MAX <= SWEEP_KEYS_MAX);
+
+/// The pause for each item: a core starts at 5,000 keys per second.
+const PAUSE_PER_ITEM: Duration = Duration::from_micros(200);
+
+/// The rate grows by its initial value for each such interval of lag, so that it matches any sustained load.
+const SPEED_UP_INTERVAL_MS: u64 = 30_000;
+const SPEED_UP_MAX: u64 = 32;
+
+/// How long a shard rests after a sweep that removed all due items, so that the next one has more to do; and after a
+/// failure.
+const REST: Duration = Duration::from_millis(50);
+
+/// How long a shard rests after a read error. The store has reported any corruption.
+const REST_AFTER_ERROR: Duration = Duration::from_secs(1);
+
+pub(crate) struct Sweeper<R: Runtime> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    metrics: Rc<CoreMetrics>,
+    /// By [`Queue`].
+    wake: [Notify; Queue::ALL.len()],
+    /// The queues that must not be swept now, by shard.
+    unavailable: RefCell<BTreeMap<(u32, Queue), Unavailable>>,
+}
+
+#[derive(Clone, Copy)]
+enum Unavailable {
+    InFlight,
+    Until(Instant),
+}
+
+/// The front of a queue.
+struct Front {
+    /// The log time of its first item.
+    first_ms: Option<u64>,
+    /// The number of items that are due in applied log time.
+    items: usize,
+    /// Just above the last of those; empty if there is none.
+    below: Bytes,
+    /// Their keys that are still due, in order.
+    keys: Vec<(Bytes, Deadline)>,
+    /// Whether more items may be due.
+    is_truncated: bool,
+}
+
+impl<R: Runtime> Sweeper<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            metrics: handles.metrics.clone(),
+            wake: Default::default(),
+            unavailable: RefCell::default(),
+        }
+    }
+
+    /// Spawns the tasks, which run until the core ends.
+    pub(crate) fn start(self: &Rc<Self>) {
+        for queue in Queue::ALL {
+            self.runtime.spawn(TaskClass::Foreground, "sweep", self.clone().run(queue));
+        }
+    }
+
+    /// Wakes the tasks that have work. Reads nothing from disk, and proposes nothing.
+    pub(crate) fn tick(&self, now: Instant) {
+        let mut lag_ms = 0;
+        for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
+            for queue in Queue::ALL {
+                let Some(since_ms) = replica.due_since_ms(queue, now) else { continue };
+                self.wake[queue as usize].notify();
+                lag_ms = lag_ms.max(lag_of(replica, since_ms, now));
+            }
+        }
+        self.metrics.expiry.set_lag(Duration::from_millis(lag_ms));
+    }
+
+    async fn run(self: Rc<Self>, queue: Queue) {
+        while !self.lifecycle.is_ending() {
+            self.wake[queue as usize].notified().await;
+            for shard in self.due_shards(queue) {
+                let pause = self.sweep(shard, queue).await;
+                if !pause.is_zero() {
+                    self.runtime.sleep(pause).await;
+                }
+            }
+        }
+    }
+
+    fn due_shards(&self, queue: Queue) -> Vec<u32> {
+        let (now, mut unavailable) = (self.runtime.now(), self.unavailable.borrow_mut());
+        unavailable.retain(|_, reason| match reason {
+            Unavailable::InFlight => true,
+            Unavailable::Until(end) => now < *end,
+        });
+        let serving = self.replicas.serving();
+        let replicas = serving.iter().flat_map(|serving| serving.replicas.values());
+        let due = replicas.filter(|replica| replica.due_since_ms(queue, now).is_some()).map(Replica::shard);
+        due.filter(|shard| !unavailable.contains_key(&(*shard, queue))).collect()
+    }
+
+    /// Runs one round on a shard. Returns how long to pause.
+    async fn sweep(self: &Rc<Self>, shard: u32, queue: Queue) -> Duration {
+        let begin = |replica: &mut Replica<R>| {
+            (replica.source().clone(), replica.begin_reading_queue(queue), replica.machine().log_time_ms())
+        };
+        let Some((source, from_ms, checked_ms)) = self.replicas.with_replica(shard, begin) else {
+            return Duration::ZERO;
+        };
+        let Some(front) = read_front(&source, queue, from_ms, checked_ms).await else {
+            self.rest(shard, queue, REST_AFTER_ERROR);
+            return Duration::ZERO;
+        };
+        let stamp = stamp(&self.runtime, &self.clock, &self.meta);
+        // Without due items, the sweep only advances log time, and the next round finds them.
+        let rest = if front.is_truncated || front.items == 0 { Duration::ZERO } else { REST };
+        let propose = |replica: &mut Replica<R>| {
+            replica.end_reading_queue(queue, front.first_ms);
+            let lag_ms = lag_of(replica, replica.due_since_ms(queue, stamp.now)?, stamp.now);
+            let keys = front.keys.into_iter().map(|(key, deadline)| DueKey {
+                key,
+                remaining_ms: replica.lease_remaining_ms(deadline, stamp.now),
+            });
+            let sweep = Sweep { queue, checked_ms, below: front.below, keys: keys.collect() };
+            Some((replica.propose_sweep(stamp, sweep), lag_ms))
+        };
+        let Some((outcome, lag_ms)) = self.replicas.with_replica(shard, propose).flatten() else {
+            return Duration::ZERO;
+        };
+        self.unavailable.borrow_mut().insert((shard, queue), Unavailable::InFlight);
+        let sweeper = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "await-sweep", async move {
+            let Ok(Ok(Outcome::Applied(results))) = outcome.await else {
+                return sweeper.rest(shard, queue, REST);
+            };
+            sweeper
+                .metrics
+                .expiry
+                .count_expired(queue, results.iter().filter(|result| result.existed).count());
+            sweeper.rest(shard, queue, rest);
+            sweeper.wake[queue as usize].notify();
+        });
+        pause_after(front.items, lag_ms)
+    }
+
+    fn rest(&self, shard: u32, queue: Queue, duration: Duration) {
+        self.unavailable
+            .borrow_mut()
+            .insert((shard, queue), Unavailable::Until(self.runtime.now() + duration));
+    }
+}
+
+/// Reads the items from `from_ms` up to `checked_ms`, which must be the applied log time. `None`: a read failed.
+async fn read_front<R: Runtime>(
+    source: &Source<R>,
+    queue: Queue,
+    from_ms: u64,
+    checked_ms: u64,
+) -> Option<Front> {
+    let (store, shard, as_of) = (&source.store, source.shard, AsOf::now(source));
+    let start = queue_item(from_ms, &[]);
+    let items = store.scan_space(shard, queue.space(), &start, None, ITEMS_MAX, ITEM_BYTES_MAX).await.ok()?;
+    let parsed: Vec<(u64, Bytes)> =
+        items.iter().map(|(item, _)| parse_queue_item(item)).collect::<Option<_>>()?;
+    let due = parsed.partition_point(|(at_ms, _)| *at_ms <= checked_ms);
+    let is_full =
+        items.len() == ITEMS_MAX || items.iter().map(|(item, _)| item.len()).sum::<usize>() >= ITEM_BYTES_MAX;
+    let mut keys: Vec<&[u8]> = parsed[..due].iter().map(|(_, key)| &key[..]).collect();
+    keys.sort_unstable();
+    keys.dedup();
+    // An older state could hide a deadline whose item is about to be removed.
+    as_of.check(source).ok()?;
+    let slots = store.get_many(shard, &keys).await.ok()?;
+    let deadlines = keys.iter().zip(slots).filter_map(|(key, slot)| Some((key, slot?.deadline)));
+    let still_due = deadlines.filter(|(_, deadline)| queue.is_due(*deadline, checked_ms));
+    Some(Front {
+        first_ms: parsed.first().map(|(at_ms, _)| *at_ms),
+        items: due,
+        below: items[..due].last().map_or_else(Bytes::new, |(last, _)| [&last[..], b"\0"].concat().into()),
+        keys: still_due.map(|(key, deadline)| (Bytes::copy_from_slice(key), deadline)).collect(),
+        is_truncated: is_full && due == items.len(),
+    })
+}
+
+/// For how long an item has been due; 0 if that is not known yet.
+fn lag_of<R: Runtime>(replica: &Replica<R>, since_ms: u64, now: Instant) -> u64 {
+    if since_ms == 0 { 0 } else { replica.log_time_now(now).saturating_sub(since_ms) }
+}
+
+fn pause_after(items: usize, lag_ms: u64) -> Duration {
+    let speed_up = (1 + lag_ms / SPEED_UP_INTERVAL_MS).min(SPEED_UP_MAX);
+    PAUSE_PER_ITEM * items as u32 / speed_up as u32
+}

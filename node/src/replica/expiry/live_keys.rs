@@ -1,0 +1,85 @@
+//! Reads the keys of a pinned view in order, and skips those that have expired but are not swept yet.
+//!
+//! A client continues a scan after the last key that it received, or from the same start after an empty page. The view
+//! therefore remembers how far an empty page got, and the next one resumes there.
+
+use bytes::Bytes;
+use krita_engine::{ReadError, Slot};
+use krita_runtime::{Instant, Runtime};
+
+use crate::machine::command::step::KeyRange;
+use crate::replica::expiry::Postponed;
+use crate::replica::source::ShardView;
+
+/// The keys that are read between two pauses, while skipping.
+const CHUNK_KEYS: usize = 500;
+
+/// The keys that one page examines, unless its [`Effort`] demands more.
+const EXAMINED_MAX: usize = 20_000;
+
+/// How long to search for a first live key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Effort {
+    /// Not at all: the page only pins the view, while writers wait.
+    None,
+    /// For [`EXAMINED_MAX`] keys. The next page will read the same view.
+    Bounded,
+    /// Until the request's deadline, because the next page would have to start again.
+    Until(Instant),
+}
+
+/// Why a view yields no page.
+pub(crate) enum PageError {
+    Index(ReadError),
+    Value(ReadError),
+    Postponed(Postponed),
+}
+
+/// The live keys at the start of a range.
+pub(crate) struct LiveKeys {
+    pub(crate) slots: Vec<(Bytes, Slot)>,
+    /// More keys may follow.
+    pub(crate) more: bool,
+}
+
+/// Reads up to `items_max` live keys.
+pub(crate) async fn live_keys<R: Runtime>(
+    runtime: &R,
+    view: &ShardView<R>,
+    range: &KeyRange,
+    items_max: usize,
+    effort: Effort,
+) -> Result<LiveKeys, PageError> {
+    let end = (!range.end.is_empty()).then_some(&range.end[..]);
+    let skipped = view.skipped.borrow().clone().filter(|skipped| skipped.contains(&range.start));
+    let mut start = skipped.map_or_else(|| range.start.clone(), |skipped| skipped.end);
+    let (mut live, mut examined, mut chunk_keys) = (Vec::new(), 0, items_max);
+    loop {
+        let chunk = view.keys.scan(&start, end, chunk_keys).await.map_err(PageError::Index)?;
+        let last = chunk.last().filter(|_| chunk.len() == chunk_keys).map(|(key, _)| key.clone());
+        examined += chunk.len();
+        live.reserve(chunk.len().min(items_max - live.len()));
+        for (key, slot) in chunk {
+            if view.time.is_live(&key, slot.deadline).map_err(PageError::Postponed)? {
+                live.push((key, slot));
+            }
+            if live.len() == items_max {
+                return Ok(LiveKeys { slots: live, more: true });
+            }
+        }
+        let Some(last) = last else { return Ok(LiveKeys { slots: live, more: false }) };
+        (start, chunk_keys) = ([&last[..], b"\0"].concat().into(), CHUNK_KEYS);
+        let continues = match effort {
+            Effort::None => false,
+            Effort::Until(deadline) if live.is_empty() => runtime.now() < deadline,
+            Effort::Bounded | Effort::Until(_) => examined < EXAMINED_MAX,
+        };
+        if !continues {
+            let from =
+                live.last().map_or_else(|| range.start.clone(), |(key, _)| [&key[..], b"\0"].concat().into());
+            view.skipped.replace(Some(KeyRange { start: from, end: start }));
+            return Ok(LiveKeys { slots: live, more: true });
+        }
+        runtime.pause().await;
+    }
+}

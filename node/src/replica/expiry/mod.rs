@@ -1,0 +1,226 @@
+//! The part of expiry that is local to one replica, on the replica's core: what reads see, when the next key is due,
+//! and the timers of leases. `crate::expiry` has the tasks that use it, and `crate::machine::expiry` the replicated part.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_engine::{Change, Deadline};
+use krita_runtime::{Instant, Notify, Runtime};
+
+use crate::base::failure::Failure;
+use crate::machine::Outcome;
+use crate::machine::command::Sweep;
+use crate::machine::command::step::{KeyRange, Step};
+use crate::machine::expiry::{Queue, parse_queue_item};
+use crate::machine::transactions::Transactions;
+use crate::replica::Replica;
+use crate::replica::blocked::Blocked;
+use crate::replica::proposals::Stamp;
+use crate::replica::request::ClientRequest;
+
+mod lease_timers;
+pub(super) mod live_keys;
+mod read_time;
+pub(super) mod request;
+
+use lease_timers::LeaseTimers;
+use read_time::LockTimes;
+pub(crate) use read_time::{Basis, Obstacle, Postponed, ReadTime};
+
+/// How long the proposer of a sweep waits for its outcome.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a replica knows about its deadlines, beyond the replicated state.
+pub(super) struct Deadlines {
+    /// By [`Queue`].
+    earliest: [Earliest; Queue::ALL.len()],
+    leases: LeaseTimers,
+    /// A sweep with at least this log time is in the log of the current leadership.
+    proposed_ms: u64,
+}
+
+/// A lower bound on the log times of a queue's items: the lesser of the two fields.
+#[derive(Clone, Copy, Default)]
+struct Earliest {
+    /// Of the items that existed when the sweeper last began to read the queue.
+    read_ms: u64,
+    /// Of those inserted since.
+    inserted_ms: u64,
+}
+
+/// The reads of one core that have stopped at a key, on their way back to their replicas. Each is a request in flight,
+/// which bounds their number.
+#[derive(Default)]
+pub(crate) struct PostponedReads {
+    reads: RefCell<Vec<(u32, Blocked, Postponed)>>,
+    added: Notify,
+}
+
+impl PostponedReads {
+    pub(super) fn push(&self, shard: u32, read: Blocked, postponed: Postponed) {
+        self.reads.borrow_mut().push((shard, read, postponed));
+        self.added.notify();
+    }
+
+    /// Waits for reads, and returns them with their shards. Only one task may wait.
+    pub(crate) async fn take(&self) -> Vec<(u32, Blocked, Postponed)> {
+        self.added.notified().await;
+        self.reads.take()
+    }
+}
+
+impl Deadlines {
+    /// For a state that was restored from a checkpoint or a Raft snapshot: any key may be due.
+    pub(super) fn new(log_time_ms: u64, now: Instant) -> Self {
+        Self { earliest: Default::default(), leases: LeaseTimers::new(log_time_ms, now), proposed_ms: 0 }
+    }
+
+    /// Records the changes of a command that is being applied.
+    pub(super) fn observe(&mut self, changes: &[Change], now: impl Fn() -> Instant) {
+        for change in changes {
+            match change {
+                Change::Put { deadline, .. } | Change::Renew { deadline, .. } if deadline.is_lease() => {
+                    self.leases.record(*deadline, now());
+                }
+                Change::Insert { space, key, .. } => {
+                    let queue = Queue::ALL.into_iter().find(|queue| queue.space() == *space);
+                    if let Some((queue, (at_ms, _))) =
+                        queue.and_then(|queue| Some((queue, parse_queue_item(key)?)))
+                    {
+                        let earliest = &mut self.earliest[queue as usize];
+                        earliest.inserted_ms = earliest.inserted_ms.min(at_ms);
+                    }
+                }
+                Change::Put { .. }
+                | Change::Renew { .. }
+                | Change::Computed { .. }
+                | Change::Touch { .. }
+                | Change::Delete { .. }
+                | Change::Remove { .. }
+                | Change::Trim { .. } => {}
+            }
+        }
+    }
+
+    fn earliest_ms(&self, queue: Queue) -> u64 {
+        let Earliest { read_ms, inserted_ms } = self.earliest[queue as usize];
+        read_ms.min(inserted_ms)
+    }
+}
+
+/// What the sweeper needs.
+impl<R: Runtime> Replica<R> {
+    /// A lower bound on the log time of the queue's first item, if this replica leads and that time has come; 0 if the
+    /// queue has not been read yet.
+    pub(crate) fn due_since_ms(&self, queue: Queue, now: Instant) -> Option<u64> {
+        let earliest_ms = self.deadlines.earliest_ms(queue);
+        let may_sweep = self.machine.has_deadlines() && self.is_leader() && self.lifecycle.may_serve();
+        (may_sweep && earliest_ms <= self.log_time_now(now)).then_some(earliest_ms)
+    }
+
+    /// The log time that a command would get now.
+    pub(crate) fn log_time_now(&self, now: Instant) -> u64 {
+        self.log_time_at(now, self.source.clock.get().tell(now))
+    }
+
+    /// Called when the sweeper starts to read the queue. Returns a log time below which the queue has no item.
+    pub(crate) fn begin_reading_queue(&mut self, queue: Queue) -> u64 {
+        let read_ms = self.deadlines.earliest_ms(queue);
+        self.deadlines.earliest[queue as usize] = Earliest { read_ms, inserted_ms: u64::MAX };
+        read_ms
+    }
+
+    /// Records the log time of the first item that the sweeper found; `None` if the queue was empty.
+    pub(crate) fn end_reading_queue(&mut self, queue: Queue, first_ms: Option<u64>) {
+        self.deadlines.earliest[queue as usize].read_ms = first_ms.unwrap_or(u64::MAX);
+    }
+
+    /// What is left of a lease on the monotonic clock, in milliseconds; 0 for any other key.
+    pub(crate) fn lease_remaining_ms(&self, deadline: Deadline, now: Instant) -> u32 {
+        if deadline.is_lease() { self.deadlines.leases.remaining_ms(deadline, now) } else { 0 }
+    }
+
+    /// Proposes a sweep. The outcome comes once it is applied.
+    pub(crate) fn propose_sweep(
+        &mut self,
+        stamp: Stamp,
+        sweep: Sweep,
+    ) -> oneshot::Receiver<Result<Outcome, Failure>> {
+        let deadline = stamp.now + SWEEP_TIMEOUT;
+        self.propose_step(stamp, ClientRequest::default(), Vec::new(), Step::Expire(sweep), deadline)
+    }
+}
+
+/// What reads need.
+impl<R: Runtime> Replica<R> {
+    /// The time of a read of these keys from the current state.
+    #[inline]
+    pub(super) fn time_of_keys<'a>(&self, basis: Basis, keys: impl Iterator<Item = &'a Bytes>) -> ReadTime {
+        match self.machine.has_deadlines() {
+            true => self.read_time(basis, |transactions| LockTimes::of_keys(transactions, keys)),
+            false => ReadTime::default(),
+        }
+    }
+
+    /// The same for a range.
+    pub(crate) fn time_of_range(&self, basis: Basis, range: &KeyRange) -> ReadTime {
+        match self.machine.has_deadlines() {
+            true => self.read_time(basis, |transactions| LockTimes::of_range(transactions, range)),
+            false => ReadTime::default(),
+        }
+    }
+
+    /// What a read must wait for before it pins a view for later pages, which cannot wait for the log.
+    pub(super) fn obstacle_to_pinning(&self, time: &ReadTime) -> Option<Postponed> {
+        time.obstacle_to_pinning(self.deadlines.earliest_ms(Queue::Ttls))
+    }
+
+    /// Blocks a read until its obstacle is gone. If that is the log time, one entry advances it for all such reads.
+    pub(crate) fn postpone(&mut self, stamp: Stamp, read: Blocked, postponed: Postponed) {
+        if let Obstacle::LogTime(time_ms) = postponed.obstacle
+            && time_ms > self.deadlines.proposed_ms.max(self.machine.log_time_ms())
+        {
+            let stamp = Stamp { clock_ms: stamp.clock_ms.max(time_ms), ..stamp };
+            if let Ok(Some(Err(failure))) = self.propose_sweep(stamp, Sweep::default()).try_recv() {
+                return read.fail(failure);
+            }
+            self.deadlines.proposed_ms = stamp.clock_ms;
+        }
+        self.resume_or_block(read, postponed);
+    }
+
+    /// Whether the obstacle is still there.
+    pub(super) fn is_obstacle(&self, obstacle: Obstacle) -> bool {
+        match obstacle {
+            Obstacle::LogTime(time_ms) => self.machine.log_time_ms() < time_ms,
+            Obstacle::Lock(holder) => self.machine.is_prepared(&holder),
+        }
+    }
+
+    /// Called when leadership ends: the entry that postponed reads wait for may be lost.
+    pub(super) fn abandon_postponed(&mut self) {
+        self.deadlines.proposed_ms = 0;
+        let failure = self.not_leader();
+        let postponed = self.blocked.extract_if(.., |blocked| matches!(blocked, Blocked::Postponed { .. }));
+        postponed.for_each(|blocked| blocked.fail(failure.clone()));
+    }
+
+    fn read_time(&self, basis: Basis, locks_of: impl FnOnce(&Transactions) -> LockTimes) -> ReadTime {
+        let transactions = self.machine.transactions().filter(|known| !known.locks().is_empty());
+        let lock_of = |number| transactions?.prepared().find(|id| id.number == number);
+        let applied_ms = self.machine.log_time_ms();
+        let now = || (applied_ms, Basis::Since(self.log_time_now(self.source.runtime.now())));
+        let (judged_ms, basis) = match basis {
+            Basis::Now => now(),
+            Basis::Since(_) | Basis::Applied => (applied_ms, basis),
+            Basis::Lock(number) => {
+                let lock = lock_of(number).and_then(|id| transactions?.lock_time(&id));
+                lock.map_or_else(now, |lock| (lock.at_ms, basis))
+            }
+        };
+        ReadTime { judged_ms, basis, locks: transactions.map(locks_of).map(Rc::new) }
+    }
+}
