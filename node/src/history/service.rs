@@ -194,14 +194,9 @@ impl<R: Runtime> HistoryService<R> {
             }
             inspected => inspected?,
         };
+        // The view is as old as the check, so a trim during the scan does not affect it.
         let Some(view) = view else { return Ok(()) };
-        let start = ShardPage::new(shard.page.next(), 0);
-        shard.page.fill(&self.runtime, &view, &request.ranges, shard.resolved.version).await?;
-        // A trim during the scan may have removed changes that the scan had not reached.
-        let checked = self
-            .replicas
-            .inspect(shard.requested.shard, |replica| start.check(replica.led_history()?, &request.ranges));
-        checked.unwrap_or_else(|| Err(no_replica()))
+        shard.page.fill(&self.runtime, &view, &request.ranges, shard.resolved.version).await
     }
 
     /// Does the part of [`Self::advance`] that needs the replica. Returns a view if there may be changes to read.

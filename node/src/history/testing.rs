@@ -242,8 +242,10 @@ struct Sink(Cell<Option<oneshot::Sender<Bytes>>>);
 
 impl ReplySink for Sink {
     fn reply(&self, _: u64, kind: FrameKind, body: Bytes) {
-        assert_eq!(kind, FrameKind::ReadHistoryReply);
-        self.0.take().map(|sender| sender.send(body));
+        // A request that is still open when the test ends gets an error.
+        if let (FrameKind::ReadHistoryReply, Some(sender)) = (kind, self.0.take()) {
+            drop(sender.send(body));
+        }
     }
 }
 

@@ -233,6 +233,14 @@ pub fn node_examples() -> Vec<Vec<u8>> {
         request(FrameKind::FetchValue, &fetch),
         request(FrameKind::CompareHashes, &v1::CompareHashes::default()),
         request(FrameKind::AskMembership, &v1::AskMembership::default()),
+        request(
+            FrameKind::ReadHistory,
+            &v1::ReadHistory {
+                mode: v1::HistoryMode::Fetch.into(),
+                positions: vec![v1::HistoryPosition { shard: 1, version: 1, ..Default::default() }],
+                ..Default::default()
+            },
+        ),
         request(FrameKind::SnapshotBegin, &begin),
         request(FrameKind::RaftBurst, &v1::RaftBurst { boot_id: 2, ..Default::default() }),
     ]

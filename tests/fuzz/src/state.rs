@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use krita_node::identity::{ClusterId, ClusterRecord, Member, NodeUuid};
+use krita_node::machine::command::history::HistoryStep;
 use krita_node::machine::command::step::{Decision, Step, TransactionId};
 use krita_node::machine::command::{Condition, Operation, RequestId, WriteCommand, is_sound_put, regions_of};
 use krita_node::machine::{KeyVersions, Machine};
@@ -80,6 +81,8 @@ fn commands() -> Vec<WriteCommand> {
         step(8, vec![], Step::Forget(vec![transaction])),
         step(9, vec![], Step::Freeze(TransactionId { number: 79, ..transaction })),
         one.at_feature(10),
+        step(16, vec![], Step::History(HistoryStep::Record(vec![Default::default()]))).at_feature(13),
+        step(17, vec![], Step::History(HistoryStep::Reserve(8_000_000))).at_feature(13),
         step(13, vec![add.clone()], Step::Prepare(TransactionId { number: 80, ..transaction })),
         step(14, vec![], Step::RefuseAdd { operation: 1, error: AddError::OutOfBounds }),
         WriteCommand::new(1_003, RequestId { sequence: 15, ..request }, vec![add])

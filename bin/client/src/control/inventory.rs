@@ -237,6 +237,14 @@ fn replica_text(out: &mut dyn Write, node: &str, replica: &v1::ShardStatus) -> s
         replica.checkpoint_index,
         replica.keys,
         replica.state_hash
+    )?;
+    if replica.recordings == 0 && replica.history_bytes == 0 {
+        return Ok(());
+    }
+    let v1::ShardStatus { recordings, history_bytes, history_floor, .. } = replica;
+    writeln!(
+        out,
+        "  history  {recordings} recordings  {history_bytes} bytes  dropped through version {history_floor}"
     )
 }
 
@@ -254,6 +262,9 @@ fn replica_value(node: &str, replica: &v1::ShardStatus, names: &BTreeMap<u32, St
         "applied_index": replica.applied_index,
         "checkpoint_index": replica.checkpoint_index,
         "keys": replica.keys,
+        "recordings": replica.recordings,
+        "history_bytes": replica.history_bytes,
+        "history_floor": replica.history_floor,
         // Not every reader of JSON keeps 64 bits.
         "state_hash": format!("{:#018x}", replica.state_hash),
     })
