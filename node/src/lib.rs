@@ -31,6 +31,7 @@
 //! | `history` | Reads, merges and trims the change history that watches follow |
 //! | `watch` | Serves watches: cursors, shared buffers of recent changes, and the initial state |
 //! | `expiry` | The sweeper, which deletes expired keys and ends leases |
+//! | `waiters` | Long polls on one key: waiting for a change, and for a lease |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
 //! | `server` | The front ends: the native protocol, gRPC and REST |
 //! | `core` | Builds the components, and drives the replicas: step, tick and emit |
@@ -66,6 +67,7 @@ mod requests;
 mod server;
 mod storage;
 mod transaction;
+mod waiters;
 mod watch;
 
 pub use base::addresses::Addresses;

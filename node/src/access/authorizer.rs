@@ -255,7 +255,9 @@ impl Authorizer {
             }
             ShardOperation::Verify => on_all_keys(OperationKind::Verify),
             ShardOperation::Order(_) | ShardOperation::Recover(_) => on_all_keys(OperationKind::ShardOrder),
-            ShardOperation::Step(_) => check_everywhere(permissions, Rights::ADMINISTER),
+            ShardOperation::Step(_) | ShardOperation::Round(_) => {
+                check_everywhere(permissions, Rights::ADMINISTER)
+            }
         }
     }
 

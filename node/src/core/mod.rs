@@ -30,6 +30,7 @@ use crate::context::{
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
 use crate::core::transaction_host::TransactionHost;
+use crate::core::waiter_host::WaiterHost;
 use crate::expiry::Sweeper;
 use crate::identity::Identity;
 use crate::metrics::CoreMetrics;
@@ -42,6 +43,7 @@ use crate::server::executor::Executor;
 use crate::server::http::HttpFrontEnd;
 use crate::storage::open::ReplicaOpener;
 use crate::transaction::TransactionService;
+use crate::waiters::Waiters;
 
 mod cluster;
 mod emit;
@@ -50,6 +52,7 @@ mod metadata;
 mod step;
 mod tick;
 mod transaction_host;
+mod waiter_host;
 
 /// The handles and components of one core.
 pub(crate) struct Core<R: Runtime> {
@@ -79,6 +82,7 @@ pub(crate) struct Core<R: Runtime> {
     /// For the shutdown. It is weak because the front ends own their backend, which is this core.
     pub(crate) http: RefCell<Weak<HttpFrontEnd<R>>>,
     pub(crate) transactions: TransactionService<TransactionHost<R>>,
+    pub(crate) waiters: Waiters<WaiterHost<R>>,
     /// Views of this core's shards that scans read from.
     pub(crate) views: Rc<Views<R>>,
     /// When a read without a quorum was last logged.
@@ -159,6 +163,14 @@ impl<R: Runtime> Core<R> {
             transactions: TransactionService::new(TransactionHost {
                 runtime: runtime.clone(),
                 lifecycle: lifecycle.clone(),
+                replicas: replicas.clone(),
+                clock: clock.clone(),
+                meta: meta.clone(),
+                metrics: metrics.clone(),
+                core: core.clone(),
+            }),
+            waiters: Waiters::new(WaiterHost {
+                runtime: runtime.clone(),
                 replicas: replicas.clone(),
                 clock: clock.clone(),
                 meta: meta.clone(),

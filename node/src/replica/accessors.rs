@@ -13,6 +13,7 @@ use crate::replica::hashes::Hashes;
 use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::Source;
+use crate::replica::subscriptions::Subscriptions;
 
 impl<R: Runtime> Replica<R> {
     pub(crate) fn shard(&self) -> u32 {
@@ -47,6 +48,10 @@ impl<R: Runtime> Replica<R> {
 
     pub(crate) fn source(&self) -> &Rc<Source<R>> {
         &self.source
+    }
+
+    pub(crate) fn subscriptions(&self) -> &Subscriptions {
+        &self.subscriptions
     }
 
     pub(crate) fn leader(&self) -> Option<ReplicaId> {

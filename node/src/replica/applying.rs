@@ -139,6 +139,7 @@ impl<R: Runtime> Replica<R> {
                 if machine.has_deadlines() {
                     self.deadlines.observe(&applied.changes, || self.source.runtime.now());
                 }
+                self.subscriptions.notify(&applied.changes);
                 // Only leaders are asked for values, so only they cache them.
                 let is_read_here = self.leader == Some(self.id);
                 let changes = applied.changes.into_iter().map(|mut change| {

@@ -6,15 +6,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::expiry::{LEASE_VALUE_BYTES_MAX, check_lease_ttl};
 use krita_proto::frame::FrameKind;
-use krita_proto::routing::{TIMEOUT_MS_MAX, WAIT_MS_MAX};
+use krita_proto::routing::{TIMEOUT_MS_MAX, WAIT_MS_MAX, shard_of};
 use krita_proto::v1;
 use prost::Message as _;
 
 use crate::base::failure::Failure;
 use crate::base::quota::{QuotaExceeded, QuotaLimits};
+use crate::machine::command::Expiry;
 use crate::metrics::{CoreMetrics, Limit};
 use crate::operation::{KeyAccess, OperationKind};
-use crate::replica::request::{check_key, check_range, malformed};
+use crate::replica::request::{
+    Action, Checked, Condition, Decoded, KeyOperation, Scan, ShardOperation, ShardRequest, Write, check_key,
+    check_range, malformed,
+};
 
 /// How many long polls one core accepts from its clients.
 pub(crate) const LONG_POLL_LIMITS: QuotaLimits = QuotaLimits { per_token: 16 * 1024, total: 32 * 1024 };
@@ -124,6 +128,67 @@ impl LongPoll {
                 check_key(&acquire.key)
             }
             Self::Watch(watch) => check_range(&watch.start, &watch.end),
+        }
+    }
+}
+
+/// A step of a `Wait` or an `Acquire`, which nodes send to the shard's leader. `waiters` describes the rounds.
+#[derive(Clone, Debug)]
+pub(crate) enum Round {
+    Wait(v1::Wait),
+    Queue(v1::Acquire),
+    Grant(v1::Acquire),
+}
+
+pub(super) fn decode_round(
+    kind: FrameKind,
+    body: &[u8],
+    shard_count: u32,
+    timeout_default: Duration,
+) -> Decoded {
+    let poll = LongPoll::decode(kind, body, timeout_default)?;
+    let (shard, timeout_ms) =
+        (shard_of(poll.access().key, shard_count), to_milliseconds(poll.duration_max()));
+    let round = match poll {
+        LongPoll::Wait(wait) => Round::Wait(wait),
+        LongPoll::Acquire(acquire) if acquire.wait_ms == 0 => Round::Grant(acquire),
+        LongPoll::Acquire(acquire) => Round::Queue(acquire),
+        LongPoll::Watch(_) => unreachable!("a watch is not a request to one shard"),
+    };
+    Ok(Checked::new(shard, ShardOperation::Round(Box::new(round)), timeout_ms))
+}
+
+impl ShardRequest {
+    /// Whether the leader may hold it for seconds although nothing is wrong.
+    pub(crate) fn may_park(&self) -> bool {
+        matches!(&self.operation, ShardOperation::Round(round) if !matches!(**round, Round::Grant(_)))
+    }
+}
+
+impl Write {
+    /// The put-if-absent that grants the lease of a valid request.
+    pub(crate) fn of_grant(acquire: v1::Acquire) -> Self {
+        let ttl_ms = check_lease_ttl(acquire.ttl_ms).expect("the request has been validated");
+        let action = Action::PutExpiring(acquire.value, Expiry::Lease { ttl_ms });
+        let operation = KeyOperation { key: acquire.key, condition: Some(Condition::Version(0)), action };
+        Self {
+            operations: vec![operation],
+            request_id: acquire.request_id.unwrap_or_default(),
+            is_batch: false,
+            transaction: 0,
+        }
+    }
+}
+
+impl Scan {
+    /// The page that has one key without its value, or nothing.
+    pub(crate) fn of_key(key: &Bytes) -> Self {
+        Self {
+            start: key.clone(),
+            end: [key, &[0][..]].concat().into(),
+            items_max: 1,
+            keys_only: true,
+            ..Self::default()
         }
     }
 }

@@ -40,6 +40,7 @@ use crate::replica::responder::Responder;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::Source;
 use crate::replica::startup::Startup;
+use crate::replica::subscriptions::Subscriptions;
 use crate::replica::suspect::SuspectMark;
 
 mod accessors;
@@ -64,6 +65,7 @@ pub(crate) mod responder;
 pub(crate) mod shard_machine;
 pub(crate) mod source;
 mod startup;
+pub(crate) mod subscriptions;
 pub(crate) mod suspect;
 pub(crate) mod transaction;
 pub(crate) mod unconfirmed;
@@ -117,6 +119,7 @@ pub(crate) struct Replica<R: Runtime> {
     blocked: Vec<Blocked>,
     /// Keys were freed since `blocked` was looked at.
     has_freed_keys: bool,
+    subscriptions: Subscriptions,
     next_token: u64,
     /// It is on the core's list of replicas that may have output.
     is_dirty: bool,
@@ -201,6 +204,7 @@ impl<R: Runtime> Replica<R> {
             confirmed: VecDeque::new(),
             blocked: Vec::new(),
             has_freed_keys: false,
+            subscriptions: Subscriptions::default(),
             next_token: 0,
             is_dirty: false,
             flushed: Notify::new(),
@@ -428,6 +432,7 @@ impl<R: Runtime> Replica<R> {
             RaftChange::LostLeadership { term } => {
                 tracing::debug!(shard = self.shard, term = term.0, "lost leadership");
                 self.history = HistoryLeader::default();
+                self.subscriptions.notify_all();
                 if self.leader == Some(self.id) {
                     self.leader = None;
                     self.led_until = Some(now);
@@ -526,6 +531,7 @@ impl<R: Runtime> Replica<R> {
     pub(crate) fn fail_all(&mut self, failure: &Failure) {
         self.proposals.give_up(&failure.message);
         self.fail_blocked(failure);
+        self.subscriptions.notify_all();
         let confirmed = std::mem::take(&mut self.confirmed).into_iter().map(|(_, read)| read);
         for read in std::mem::take(&mut self.reads).into_values().chain(confirmed) {
             read.fail(failure.clone());
@@ -535,6 +541,7 @@ impl<R: Runtime> Replica<R> {
     /// Stops permanently: nothing more is applied or answered, so the replica cannot diverge.
     pub(crate) fn stop(&mut self, reason: String) {
         self.proposals.give_up(&reason);
+        self.subscriptions.notify_all();
         self.lifecycle.stop(reason);
     }
 

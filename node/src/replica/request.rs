@@ -23,6 +23,7 @@ use crate::meta::recovery::Recovery;
 use crate::operation::{KeyAccess, OperationKind};
 use crate::replica::expiry::request as expiry_request;
 use crate::replica::lock_request::{self, LockRequest};
+use crate::replica::long_poll::{self, Round};
 use crate::replica::transaction::{self, StepRequest, Transaction};
 
 /// Room in an entry for the command's own header, beyond keys and values.
@@ -77,6 +78,8 @@ pub(crate) enum ShardOperation {
     Settle(Settle),
     /// Hold all shards as of one moment, for scans of these keys.
     Moment(KeyRange),
+    /// Execute a round of a `Wait` or an `Acquire`.
+    Round(Box<Round>),
 }
 
 /// Changes to keys of one shard, all or none.
@@ -195,7 +198,7 @@ pub(crate) const RESUMED: u64 = u64::MAX;
 pub(crate) const RESUMED_SINCE: u32 = 9;
 
 /// One page of keys in order.
-#[derive(Clone, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct Scan {
     pub(crate) start: Bytes,
     /// Exclusive; empty = to the last key.
@@ -249,6 +252,9 @@ impl ShardRequest {
             FrameKind::TransactionStep => transaction::decode_step(body, shard_count),
             FrameKind::Settle => decode_settle(body, shard_count),
             FrameKind::Moment => decode_moment(body, shard_count),
+            FrameKind::Wait | FrameKind::Acquire => {
+                long_poll::decode_round(kind, body, shard_count, timeout_default)
+            }
             _ => return None,
         };
         Some(decoded.map(|Checked { shard, operation, timeout_ms, consistency, is_traced }| Self {
@@ -271,7 +277,7 @@ impl ShardRequest {
     pub(crate) fn is_between_nodes(&self) -> bool {
         match &self.operation {
             ShardOperation::MetaChange(change) => change.is_between_nodes(),
-            ShardOperation::Step(_) => true,
+            ShardOperation::Step(_) | ShardOperation::Round(_) => true,
             ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
             | ShardOperation::Lock(_)
@@ -324,6 +330,7 @@ impl ShardRequest {
             | ShardOperation::Settle(_)
             | ShardOperation::Lock(_)
             | ShardOperation::Moment(_)
+            | ShardOperation::Round(_)
             | ShardOperation::Step(_) => false,
         }
     }
@@ -342,6 +349,7 @@ impl ShardRequest {
             | ShardOperation::Moment(_)
             | ShardOperation::Step(_) => false,
             ShardOperation::MetaChange(_) => true,
+            ShardOperation::Round(round) => matches!(**round, Round::Grant(_)),
             ShardOperation::Transact(transaction) => transaction.changes_data(),
         }
     }

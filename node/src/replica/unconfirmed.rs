@@ -102,6 +102,7 @@ impl<R: Runtime> Replica<R> {
             | ShardOperation::Settle(_)
             | ShardOperation::Moment(_)
             | ShardOperation::Lock(_)
+            | ShardOperation::Round(_)
             | ShardOperation::Step(_) => unreachable!("only reads of keys are answered by any replica"),
         };
         reads::serve(&self.source, self.served_by, confirmed, time, read);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
-use krita_runtime::Runtime;
+use krita_runtime::{Runtime, TaskClass};
 
 use crate::access::Caller;
 use crate::base::failure::Failure;
@@ -56,10 +56,17 @@ impl<R: Runtime> Backend for Rc<Core<R>> {
         self.route(request, responder);
     }
 
-    fn execute_long_poll(&self, poll: LongPoll, _tenant: Tenant, responder: Responder) {
+    fn execute_long_poll(&self, poll: LongPoll, tenant: Tenant, responder: Responder) {
         match poll {
-            LongPoll::Wait(_) | LongPoll::Acquire(_) => responder.fail(&Failure::needs_upgrade("leases")),
             LongPoll::Watch(watch) => super::watches::serve(self, watch, responder),
+            LongPoll::Wait(wait) => {
+                let serve = self.waiters.relay.clone().wait(wait, tenant, responder);
+                self.runtime.spawn(TaskClass::Foreground, "wait", serve);
+            }
+            LongPoll::Acquire(acquire) => {
+                let serve = self.waiters.relay.clone().acquire(acquire, tenant, responder);
+                self.runtime.spawn(TaskClass::Foreground, "acquire", serve);
+            }
         }
     }
 

@@ -208,6 +208,10 @@ impl<R: Runtime> Core<R> {
                     self.transactions.read_for_update.clone().serve(shard, *request, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "read-for-update", serve);
             }
+            ShardOperation::Round(round) => {
+                let serve = self.waiters.parking.clone().serve(shard, tenant, *round, responder);
+                self.runtime.spawn(TaskClass::Foreground, "waiter", serve);
+            }
             ShardOperation::Step(step) => {
                 let take = self.transactions.participant.clone().execute(shard, *step, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "transaction-step", take);
@@ -262,6 +266,10 @@ impl<R: Runtime> Core<R> {
         nodes.sort_by_key(|node| (!self.peers.is_connected(*node), self.peers.is_silent(*node)));
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
+            let _slot = match core.waiters.relay.admit_forwarded(&request) {
+                Ok(slot) => slot,
+                Err(failure) => return responder.fail(&failure),
+            };
             core.forward_along(nodes, request, responder).await;
         });
     }
@@ -318,6 +326,10 @@ impl<R: Runtime> Core<R> {
     fn forward(self: &Rc<Self>, node: u32, request: ShardRequest, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
+            let _slot = match core.waiters.relay.admit_forwarded(&request) {
+                Ok(slot) => slot,
+                Err(failure) => return responder.fail(&failure),
+            };
             let body = request.forwarded_body();
             let sent = core.peers.forward(node, request.shard, request.kind, &body, limit(&request));
             match select(pin!(sent), pin!(core.leader_moves(request.shard, node))).await {

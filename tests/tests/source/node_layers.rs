@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 24] = [
+const LAYERS: [&str; 25] = [
     "base",
     "machine",
     "identity",
@@ -28,6 +28,7 @@ const LAYERS: [&str; 24] = [
     "history",
     "watch",
     "expiry",
+    "waiters",
     "cluster",
     "server",
     "core",
@@ -39,7 +40,8 @@ const LAYERS: [&str; 24] = [
 const WIRING: [&str; 3] = ["core", "requests", "node"];
 
 /// A file, what it may use from higher layers, and why.
-const EXCEPTIONS: [(&str, &[&str], &str); 3] = [
+const EXCEPTIONS: [(&str, &[&str], &str); 4] = [
+    ("core/waiter_host.rs", &["dispatch"], "the waiters send their requests through the router"),
     ("core/cluster.rs", &["ask", "barrier"], "the cluster components send requests through the router"),
     (
         "core/history.rs",

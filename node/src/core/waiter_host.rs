@@ -1,0 +1,74 @@
+//! Connects the waiters to this core's replicas and its request router.
+
+use std::rc::{Rc, Weak};
+
+use bytes::Bytes;
+use krita_proto::v1;
+use krita_runtime::{Notify, Runtime};
+
+use crate::base::failure::Failure;
+use crate::context::{LogClock, MetaView, ReplicaSet};
+use crate::core::Core;
+use crate::metrics::CoreMetrics;
+use crate::replica::request::{ClientRequest, ShardRequest, request_id};
+use crate::replica::responder::Responder;
+use crate::replica::subscriptions::Subscription;
+use crate::waiters::Host;
+
+/// The [`Host`] of a real core.
+#[derive(Clone)]
+pub(crate) struct WaiterHost<R: Runtime> {
+    pub(super) runtime: R,
+    pub(super) replicas: Rc<ReplicaSet<R>>,
+    pub(super) clock: Rc<LogClock<R>>,
+    pub(super) meta: Rc<MetaView>,
+    pub(super) metrics: Rc<CoreMetrics>,
+    /// Weak, because the core owns the components that hold this.
+    pub(super) core: Weak<Core<R>>,
+}
+
+impl<R: Runtime> Host for WaiterHost<R> {
+    type Runtime = R;
+
+    fn runtime(&self) -> &R {
+        &self.runtime
+    }
+
+    fn metrics(&self) -> &CoreMetrics {
+        &self.metrics
+    }
+
+    fn feature(&self) -> u32 {
+        self.meta.feature()
+    }
+
+    fn clock_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
+
+    fn shard_count(&self) -> Result<u32, Failure> {
+        let shard_count = self.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
+        shard_count.ok_or_else(|| self.replicas.not_serving())
+    }
+
+    fn is_on_other_core(&self, shard: u32) -> bool {
+        let owner = self.replicas.serving().as_ref().and_then(|serving| serving.cluster.core_of(shard));
+        owner.is_some_and(|core| core != self.runtime.core())
+    }
+
+    fn dispatch(&self, request: ShardRequest, responder: Responder) {
+        match self.core.upgrade() {
+            Some(core) => core.dispatch(request, responder),
+            None => responder.fail(&Failure::not_ready("the node is shutting down")),
+        }
+    }
+
+    fn subscribe(&self, shard: u32, key: &Bytes, wake: &Notify) -> Option<Subscription> {
+        self.replicas.inspect(shard, |replica| replica.subscriptions().subscribe(key.clone(), wake.clone()))
+    }
+
+    fn has_outcome(&self, shard: u32, id: &v1::RequestId) -> bool {
+        let request = ClientRequest { id: request_id(id), digest: 0 };
+        self.replicas.inspect(shard, |replica| replica.remembered(request).is_some()).unwrap_or(false)
+    }
+}

@@ -1,0 +1,226 @@
+//! Executes the rounds of waiters on the core of their shard's leader; see the module's table.
+//!
+//! Keys are read and leases are proposed as ordinary requests to this core, so expiry, locks, sessions and leadership
+//! are decided where they are for every request.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{Either, select};
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_runtime::{Clock as _, Instant, Notify, timeout};
+
+use crate::base::failure::Failure;
+use crate::base::quota::{Quota, QuotaSlot};
+use crate::base::tenant::Tenant;
+use crate::replica::long_poll::{LONG_POLL_LIMITS, Round, reject};
+use crate::replica::request::{Scan, ShardOperation, ShardRequest, Write};
+use crate::replica::responder::Responder;
+use crate::waiters::queue::{Place, Queues};
+use crate::waiters::{Exchange, Host, abandoned, respond};
+
+/// How long the first waiter keeps its turn, so that its relay can request the grant.
+pub(super) const TURN_MAX: Duration = Duration::from_millis(250);
+
+/// How long a waiter pauses after it has found a key whose deadline has come, but that is still present.
+const OVERDUE_PAUSE: Duration = Duration::from_millis(50);
+
+/// The waiters on the shards that one core leads.
+pub(crate) struct Parking<H> {
+    host: H,
+    queues: Queues,
+    quota: Quota,
+}
+
+/// One round in progress.
+struct Waiter {
+    shard: u32,
+    tenant: Tenant,
+    key: Bytes,
+    /// When it stops waiting.
+    until: Instant,
+    /// The timeout of each read and write.
+    timeout: Duration,
+    wake: Notify,
+    responder: Rc<Responder>,
+}
+
+/// A key, as a linearizable read has found it.
+struct KeyState {
+    /// 0 = absent.
+    version: u64,
+    /// When it will be absent, if no log entry is needed for that.
+    expires_at: Option<Instant>,
+    served_by: Option<v1::ServedBy>,
+}
+
+/// How a queue round has ended.
+enum Queued {
+    /// The key is free, and the waiter is first.
+    Turn,
+    TimedOut,
+}
+
+impl<H: Host> Parking<H> {
+    pub(crate) fn new(host: H) -> Self {
+        Self { host, queues: Queues::default(), quota: Quota::new(LONG_POLL_LIMITS) }
+    }
+
+    /// Executes a round on a shard that this core leads.
+    pub(crate) async fn serve(
+        self: Rc<Self>,
+        shard: u32,
+        tenant: Tenant,
+        round: Round,
+        responder: Responder,
+    ) {
+        let (Round::Wait(v1::Wait { key, wait_ms, timeout_ms, .. })
+        | Round::Queue(v1::Acquire { key, wait_ms, timeout_ms, .. })
+        | Round::Grant(v1::Acquire { key, wait_ms, timeout_ms, .. })) = &round;
+        let waiter = Waiter {
+            shard,
+            tenant,
+            key: key.clone(),
+            until: self.host.runtime().now() + Duration::from_millis((*wait_ms).into()),
+            timeout: Duration::from_millis((*timeout_ms).into()),
+            wake: Notify::new(),
+            responder: Rc::new(responder),
+        };
+        match round {
+            Round::Wait(wait) => {
+                let result = self.await_change(&waiter, wait.version).await;
+                respond(waiter.responder, result);
+            }
+            Round::Queue(acquire) => self.queue(waiter, acquire.ticket).await,
+            Round::Grant(acquire) => {
+                let result = self.grant(&waiter, acquire).await;
+                respond(waiter.responder, result);
+            }
+        }
+    }
+
+    async fn await_change(&self, waiter: &Waiter, version: u64) -> Result<v1::GetReply, Failure> {
+        let _slot = self.take_slot(waiter)?;
+        // Before the read, so that no change after it is missed.
+        let _subscription = self.host.subscribe(waiter.shard, &waiter.key, &waiter.wake);
+        loop {
+            let state = self.read(waiter).await?;
+            if state.version == version {
+                self.pause(waiter, state.expires_at).await?;
+            }
+            if state.version != version || self.host.runtime().now() >= waiter.until {
+                let KeyState { version, served_by, .. } = state;
+                return Ok(v1::GetReply { found: version != 0, version, served_by, ..Default::default() });
+            }
+        }
+    }
+
+    async fn queue(&self, waiter: Waiter, ticket: u64) {
+        let place = self.enter(&waiter, ticket);
+        let queued = self.await_turn(&waiter, &place).await;
+        let has_turn = matches!(queued, Ok(Queued::Turn));
+        if has_turn {
+            place.reserve();
+        }
+        let reply = v1::AcquireReply { ticket: place.ticket(), ..Default::default() };
+        respond(waiter.responder, queued.map(|_| reply));
+        if has_turn {
+            self.host.runtime().sleep(TURN_MAX).await;
+        }
+    }
+
+    /// Only the first waiter reads the key, so a release wakes one waiter. If that one fails because the leadership has
+    /// ended, the next becomes first and fails too.
+    async fn await_turn(&self, waiter: &Waiter, place: &Place) -> Result<Queued, Failure> {
+        let _slot = self.take_slot(waiter)?;
+        while self.host.runtime().now() < waiter.until {
+            if !place.is_first() {
+                self.pause(waiter, None).await?;
+                continue;
+            }
+            let _subscription = self.host.subscribe(waiter.shard, &waiter.key, &waiter.wake);
+            let state = self.read(waiter).await?;
+            if state.version == 0 && place.is_first() {
+                return Ok(Queued::Turn);
+            }
+            self.pause(waiter, state.expires_at).await?;
+        }
+        Ok(Queued::TimedOut)
+    }
+
+    async fn grant(&self, waiter: &Waiter, acquire: v1::Acquire) -> Result<v1::AcquireReply, Failure> {
+        // Held until the outcome is known, so that later tickets do not propose as well.
+        let place = self.enter(waiter, acquire.ticket);
+        let KeyState { version, served_by, .. } = self.read(waiter).await?;
+        // The read has waited for the entries of earlier leaders. The session returns the outcome of a retry.
+        let is_retry = acquire.request_id.is_some_and(|id| self.host.has_outcome(waiter.shard, &id));
+        if !(is_retry || (version == 0 && place.is_first())) {
+            return Ok(v1::AcquireReply { acquired: false, version: 0, ticket: place.ticket(), served_by });
+        }
+        if !waiter.responder.is_wanted() {
+            return Err(abandoned());
+        }
+        let write = ShardOperation::Write(Write::of_grant(acquire));
+        let request = waiter.request(write, FrameKind::Put);
+        let v1::WriteReply { version, served_by, .. } =
+            Exchange::begin(&self.host, request, &waiter.responder, None).response().await?;
+        Ok(v1::AcquireReply { acquired: true, version, ticket: 0, served_by })
+    }
+
+    fn enter(&self, waiter: &Waiter, ticket: u64) -> Place {
+        let ticket = if ticket == 0 { self.queues.issue_ticket(self.host.clock_ms()) } else { ticket };
+        self.queues.enter(&waiter.key, ticket, waiter.wake.clone())
+    }
+
+    fn take_slot(&self, waiter: &Waiter) -> Result<QuotaSlot, Failure> {
+        let slot = self.quota.take(waiter.tenant);
+        slot.map_err(|exceeded| reject(self.host.metrics(), exceeded, "wait on the shards of one core"))
+    }
+
+    /// Reads the key with a scan, which can leave out its value.
+    async fn read(&self, waiter: &Waiter) -> Result<KeyState, Failure> {
+        let scan = ShardOperation::Scan(Box::new(Scan::of_key(&waiter.key)));
+        let exchange =
+            Exchange::begin(&self.host, waiter.request(scan, FrameKind::Scan), &waiter.responder, None);
+        let v1::ScanReply { items, served_by, .. } = exchange.response().await?;
+        // A lease is present until a log entry removes it.
+        let deadline = items.first().and_then(|item| item.deadline).filter(|deadline| !deadline.lease);
+        let remaining = deadline.map(|deadline| match deadline.remaining_ms {
+            0 => OVERDUE_PAUSE,
+            milliseconds => Duration::from_millis(milliseconds),
+        });
+        let expires_at = remaining.map(|remaining| self.host.runtime().now() + remaining);
+        Ok(KeyState { version: items.first().map_or(0, |item| item.version), expires_at, served_by })
+    }
+
+    /// Waits until the waiter is woken, the key expires, or the round is over. Fails if the round is abandoned.
+    async fn pause(&self, waiter: &Waiter, expires_at: Option<Instant>) -> Result<(), Failure> {
+        let runtime = self.host.runtime();
+        let until = expires_at.map_or(waiter.until, |expires_at| expires_at.min(waiter.until));
+        let woken = timeout(runtime, until.since(runtime.now()), waiter.wake.notified());
+        match select(pin!(waiter.responder.abandoned()), pin!(woken)).await {
+            Either::Right(_) if waiter.responder.is_wanted() => Ok(()),
+            Either::Left(_) | Either::Right(_) => Err(abandoned()),
+        }
+    }
+}
+
+impl Waiter {
+    /// A request for this core's replica. It is never forwarded, so it needs no body.
+    fn request(&self, operation: ShardOperation, kind: FrameKind) -> ShardRequest {
+        ShardRequest {
+            shard: self.shard,
+            operation,
+            kind,
+            body: Bytes::new(),
+            forwarded: true,
+            timeout: self.timeout,
+            consistency: v1::Consistency::Linearizable,
+            is_traced: false,
+            tenant: Tenant::default(),
+        }
+    }
+}
