@@ -63,15 +63,44 @@ pub(super) async fn add<R: Runtime>(
     timeout_ms: u32,
     limit: Option<Duration>,
 ) -> Result<(Option<i64>, u64), Failure> {
-    let (shard, wants_sum) = (shard_of(&add.key, gateway.shard_count()?), add.return_value);
-    let operations = vec![v1::Operation { operation: Some(Kind::Add(add)) }];
-    let batch = v1::Batch { shard, operations, request_id, timeout_ms, ..Default::default() };
-    let result = gateway.execute_within(caller, &batch, limit).await?.results.pop();
-    let result = result.map(|result| (counter::parse(&result.value), result.version));
-    let complete = result.filter(|(sum, _)| sum.is_some() == wants_sum);
-    complete.ok_or_else(|| {
-        Failure::unknown_outcome("the shard's response does not contain the result of the add")
-    })
+    let wants_sum = add.return_value;
+    let (result, _) = execute_one(gateway, caller, Kind::Add(add), request_id, timeout_ms, limit).await?;
+    let sum = counter::parse(&result.value);
+    if sum.is_some() == wants_sum { Ok((sum, result.version)) } else { Err(missing_result()) }
+}
+
+/// Executes a single write that has no request of its own: a put with a TTL, a touch or a renewal.
+pub(super) async fn write<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    operation: Kind,
+    request_id: Option<v1::RequestId>,
+    timeout_ms: u32,
+    limit: Option<Duration>,
+) -> Result<v1::WriteReply, Failure> {
+    let (result, served_by) = execute_one(gateway, caller, operation, request_id, timeout_ms, limit).await?;
+    Ok(v1::WriteReply { version: result.version, existed: result.existed, served_by, trace: Vec::new() })
+}
+
+/// Executes a batch of one operation on a key.
+async fn execute_one<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    operation: Kind,
+    request_id: Option<v1::RequestId>,
+    timeout_ms: u32,
+    limit: Option<Duration>,
+) -> Result<(v1::OperationResult, Option<v1::ServedBy>), Failure> {
+    let operation = v1::Operation { operation: Some(operation) };
+    let shard = shard_of(operation.key().expect("the operation has a key"), gateway.shard_count()?);
+    let batch =
+        v1::Batch { shard, operations: vec![operation], request_id, timeout_ms, ..Default::default() };
+    let mut reply = gateway.execute_within(caller, &batch, limit).await?;
+    Ok((reply.results.pop().ok_or_else(missing_result)?, reply.served_by))
+}
+
+fn missing_result() -> Failure {
+    Failure::unknown_outcome("the shard's response does not contain the result of the operation")
 }
 
 /// Executes an atomic batch as one transaction.

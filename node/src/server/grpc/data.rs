@@ -51,6 +51,56 @@ pub(super) async fn add<R: Runtime>(
     Ok(response)
 }
 
+/// Writes a key that expires.
+pub(super) async fn put_expiring<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyPutExpiring { key, value, condition, expiry, request_id, timeout_ms }| {
+        (
+            Kind::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
+            request_id,
+            timeout_ms,
+        )
+    })
+    .await
+}
+
+/// Changes the deadline of a key.
+pub(super) async fn touch<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyTouch { key, ttl_ms, persist, condition, request_id, timeout_ms }| {
+        (Kind::Touch(v1::OperationTouch { key, ttl_ms, persist, condition }), request_id, timeout_ms)
+    })
+    .await
+}
+
+/// Extends a lease.
+pub(super) async fn renew<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyRenew { key, version, ttl_ms, timeout_ms }| {
+        (Kind::Renew(v1::OperationRenew { key, version, ttl_ms }), None, timeout_ms)
+    })
+    .await
+}
+
+/// A method whose message is one write. `into_parts` returns its operation, its request id and its timeout.
+async fn write<R: Runtime, M: prost::Message + Default>(
+    call: &Call<R>,
+    body: IncomingBody,
+    into_parts: impl FnOnce(M) -> (Kind, Option<v1::RequestId>, u32),
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let (operation, request_id, timeout_ms) = into_parts(only(call, body, BODY_BYTES_MAX).await?);
+    let reply =
+        batching::write(&call.gateway, &caller, operation, request_id, timeout_ms, call.left()).await?;
+    Ok(unary(frame(&reply)))
+}
+
 /// How a write ended whose outcome is unknown.
 pub(super) async fn settle<R: Runtime>(
     call: &Call<R>,

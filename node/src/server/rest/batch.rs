@@ -101,6 +101,7 @@ impl Operations {
 enum ResultKind {
     Put,
     Add,
+    Touch,
     Delete,
     Get,
     /// A write or a check in an atomic batch: the result says only that it was committed.
@@ -111,10 +112,9 @@ impl ResultKind {
     fn of(operation: &v1::Operation, is_atomic: bool) -> Self {
         use v1::operation::Operation as Kind;
         match operation.operation {
-            Some(Kind::Put(_) | Kind::PutExpiring(_) | Kind::Touch(_) | Kind::Renew(_)) if !is_atomic => {
-                Self::Put
-            }
+            Some(Kind::Put(_) | Kind::PutExpiring(_) | Kind::Renew(_)) if !is_atomic => Self::Put,
             Some(Kind::Add(_)) if !is_atomic => Self::Add,
+            Some(Kind::Touch(_)) if !is_atomic => Self::Touch,
             Some(Kind::Delete(_)) if !is_atomic => Self::Delete,
             Some(
                 Kind::Put(_)
@@ -138,6 +138,7 @@ impl ResultKind {
                 Some(sum) => OperationResult::Sum { shard, version, sum },
                 None => OperationResult::Put { shard, version },
             },
+            Self::Touch => OperationResult::Touch { shard, existed: result.existed, version },
             Self::Delete => OperationResult::Delete { shard, existed: result.existed },
             Self::Get => OperationResult::of_get(shard, result, outcome.stale_at),
             Self::Committed => OperationResult::Committed { shard: outcome.shard },

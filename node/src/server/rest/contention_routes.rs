@@ -2,6 +2,7 @@
 
 use super::bodies::counter::{AddBody, Added};
 use super::bodies::locks::{LockBody, Locked, Locks, ReleaseBody, Released};
+use super::expiry_routes::TTL;
 use super::management_routes::SHARD_MAX;
 use super::routes::{
     Access, Answer, Content, Endpoint, KEY, KEY_ENCODING, Kind, Location, Operation, Parameter, READ_ERRORS,
@@ -35,6 +36,11 @@ const ADD: Operation = Operation {
         KEY_ENCODING,
         TIMEOUT,
         REQUEST_ID,
+        Parameter {
+            description: "The TTL of the key if this add creates it: seconds, or a duration such as 500ms or 1h30m. An \
+                          existing key keeps its deadline.",
+            ..TTL
+        },
     ],
     body: &[Content::json::<AddBody>()],
     answers: &[Answer {

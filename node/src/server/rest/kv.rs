@@ -1,4 +1,5 @@
-//! Requests for a single key: get, put, delete, add and settle. Each becomes the message that a native client sends.
+//! Requests for a single key: get, wait, put, touch, delete, add and settle. Each becomes the message that a native
+//! client sends.
 
 use std::rc::Rc;
 
@@ -9,6 +10,7 @@ use krita_net::http::{
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
+use krita_proto::v1::operation::Operation;
 use krita_runtime::Runtime;
 use serde::de::DeserializeOwned;
 
@@ -17,8 +19,9 @@ use super::bodies::counter::{AddBody, Added};
 use super::bodies::kv::{Deleted, Item, PutBody, Settled, Version, Written};
 use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::refusal::Refusal;
-use super::{Call, bodies};
+use super::{Call, bodies, durations};
 use crate::base::failure::Failure;
+use crate::machine::versions::VERSION_MAX;
 use crate::server::gateway::Gateway;
 use crate::server::{batching, settling};
 
@@ -27,6 +30,9 @@ pub(crate) const JSON_BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Longest value that is shown in JSON, for the same reason.
 const JSON_VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// How long a wait lasts by default: less than the idle timeout of most proxies.
+const WAIT_MS_DEFAULT: u32 = 30_000;
 
 /// `GET` and `HEAD /v1/kv/{key}`.
 pub(crate) async fn get<R: Runtime>(
@@ -39,39 +45,69 @@ pub(crate) async fn get<R: Runtime>(
     let key = call.key()?;
     let request =
         v1::Get { key: key.clone(), timeout_ms: call.query.timeout_ms()?, consistency, trace: false };
-    let v1::GetReply { found, value, version, stale, applied_index, .. } =
-        gateway.execute(&call.caller, &request).await?;
+    let reply = gateway.execute(&call.caller, &request).await?;
     // A key may be present at no version below 1.
-    let found_version = if found { version } else { 0 };
-    let mut response = match conditions.judge(found_version) {
+    let found_version = if reply.found { reply.version } else { 0 };
+    read_response(&key, reply, conditions.judge(found_version), form)
+}
+
+/// `GET /v1/wait/{key}`.
+pub(crate) async fn wait<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let form = conditions::negotiate(call.headers, &[BYTES, JSON])?;
+    let request = v1::Wait {
+        key: call.key()?,
+        version: call.query.number("after_version", 0, VERSION_MAX)?.unwrap_or(0),
+        wait_ms: call.query.wait_ms()?.unwrap_or(WAIT_MS_DEFAULT),
+        timeout_ms: call.query.timeout_ms()?,
+    };
+    let reply = gateway.execute(&call.caller, &request).await?;
+    let verdict =
+        if reply.version == request.version { ReadVerdict::NotModified } else { ReadVerdict::Answer };
+    read_response(&request.key, reply, verdict, form)
+}
+
+/// The response to a read, with the media type `form`.
+fn read_response(
+    key: &[u8],
+    reply: v1::GetReply,
+    verdict: ReadVerdict,
+    form: &str,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let v1::GetReply { found, value, version, stale, applied_index, deadline, .. } = reply;
+    let mut response = match verdict {
         ReadVerdict::Failed => {
             let failure =
                 Failure::new(ErrorCode::ConditionFailed, "the key does not have the expected version");
-            return Err(Failure { current_version: found_version, ..failure }.into());
+            return Err(Failure { current_version: if found { version } else { 0 }, ..failure }.into());
         }
         _ if !found => return Err(Refusal::absent_key(stale.then_some(applied_index))),
         ReadVerdict::NotModified => answer::with_body(StatusCode::NOT_MODIFIED, BYTES, OutgoingBody::empty()),
-        ReadVerdict::Answer if form == JSON => json_item(&key, &value, version)?,
+        ReadVerdict::Answer if form == JSON && value.len() > JSON_VALUE_BYTES_MAX => {
+            let message = format!(
+                "a value of {} bytes is too large for JSON: request it with Accept: {BYTES}",
+                value.len()
+            );
+            return Err(Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message));
+        }
+        ReadVerdict::Answer if form == JSON => {
+            answer::json(StatusCode::OK, &Item::new(key, Some(&value), version).with_deadline(deadline))
+        }
         ReadVerdict::Answer => answer::bytes(StatusCode::OK, BYTES, value),
     };
     let headers = response.headers_mut();
     if stale {
         answer::mark_stale(headers, applied_index);
     }
+    if let Some(deadline) = deadline {
+        headers.insert("krita-expires-at-ms", HeaderValue::from(deadline.at_ms));
+        headers.insert("krita-expires-in-ms", HeaderValue::from(deadline.remaining_ms));
+    }
     headers.insert(header::ETAG, answer::etag(version));
     headers.insert(header::VARY, HeaderValue::from_static("accept"));
     Ok(response)
-}
-
-fn json_item(key: &[u8], value: &[u8], version: u64) -> Result<Response<OutgoingBody>, Refusal> {
-    if value.len() > JSON_VALUE_BYTES_MAX {
-        let message = format!(
-            "a value of {} bytes is too large for JSON: request it with Accept: {BYTES}",
-            value.len()
-        );
-        return Err(Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message));
-    }
-    Ok(answer::json(StatusCode::OK, &Item::new(key, Some(value), version)))
 }
 
 /// `POST /v1/settle`.
@@ -109,6 +145,7 @@ pub(crate) async fn put<R: Runtime>(
     let condition = conditions::write_condition(call.headers)?;
     let request_id = conditions::request_id(call.headers)?;
     let timeout_ms = call.query.timeout_ms()?;
+    let expiry = durations::expiry(call.query.ttl_ms()?, Some(call.query.switch("keep_ttl")?))?;
     let key = call.key()?;
     let (value, condition) = match conditions::is_json(call.headers) {
         false => (collect(body, VALUE_BYTES_MAX).await?, condition),
@@ -124,16 +161,53 @@ pub(crate) async fn put<R: Runtime>(
             (value, condition.or(stated))
         }
     };
+    if expiry.is_some() {
+        let put = Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry });
+        return Ok(written(execute_operation(gateway, call, put, request_id).await?.version));
+    }
     let request = v1::Put { key, value, condition, request_id, timeout_ms, trace: false };
     let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_refusal(failure))?;
-    let mut response = answer::json(StatusCode::OK, &Written { version: Version(reply.version) });
-    response.headers_mut().insert(header::ETAG, answer::etag(reply.version));
-    Ok(response)
+    Ok(written(reply.version))
+}
+
+/// `POST /v1/touch/{key}`.
+pub(crate) async fn touch<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let touch = durations::check_touch(v1::OperationTouch {
+        key: call.key()?,
+        ttl_ms: call.query.ttl_ms()?,
+        persist: call.query.switch("persist")?,
+        condition: conditions::write_condition(call.headers)?,
+    })?;
+    let request_id = conditions::request_id(call.headers)?;
+    let reply = execute_operation(gateway, call, Operation::Touch(touch), request_id).await?;
+    if reply.existed { Ok(written(reply.version)) } else { Err(Refusal::absent_key(None)) }
+}
+
+/// Executes one operation on the key of the path.
+pub(super) async fn execute_operation<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    operation: Operation,
+    request_id: Option<v1::RequestId>,
+) -> Result<v1::WriteReply, Refusal> {
+    let timeout_ms = call.query.timeout_ms()?;
+    let reply = batching::write(gateway, &call.caller, operation, request_id, timeout_ms, None).await;
+    reply.map_err(|failure| call.key_refusal(failure))
+}
+
+/// The response to a write that has left its key at this version.
+pub(super) fn written(version: u64) -> Response<OutgoingBody> {
+    let mut response = answer::json(StatusCode::OK, &Written { version: Version(version) });
+    response.headers_mut().insert(header::ETAG, answer::etag(version));
+    response
 }
 
 /// `DELETE /v1/kv/{key}`.
 pub(crate) async fn delete<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+    gateway: &Gateway<R>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let request = v1::Delete {
@@ -156,7 +230,9 @@ pub(crate) async fn add<R: Runtime>(
     let request_id = conditions::request_id(call.headers)?;
     let timeout_ms = call.query.timeout_ms()?;
     let key = call.key()?;
+    let ttl_ms = call.query.ttl_ms()?;
     let add = parse_json::<AddBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(key)?;
+    let add = v1::OperationAdd { ttl_ms, ..add };
     let reply = batching::add(gateway, &call.caller, add, request_id, timeout_ms, None).await;
     let (sum, version) = reply.map_err(|failure| call.key_refusal(failure))?;
     let mut response = answer::json(StatusCode::OK, &Added { sum, version: Version(version) });

@@ -4,7 +4,7 @@
 //! turned into the message that a native client would send (`Gateway::execute`): limits, routing, conditions and
 //! exactly-once are decided where they are for everyone. What this face adds is form:
 //!
-//! - `query`, `conditions`: what stands in the target and in the headers. `bodies`: the JSON types.
+//! - `query`, `durations`, `conditions`: what stands in the target and in the headers. `bodies`: the JSON types.
 //! - `unused`: rejects requests that would be partly ignored.
 //! - `kv`, `batch`, `scan`, `watch`, `locks`: data. `access`: roles and tokens.
 //! - `management`, `changes`, `health`, `metrics`: the cluster.
@@ -43,9 +43,12 @@ mod changes;
 mod compaction;
 mod conditions;
 mod contention_routes;
+mod durations;
+mod expiry_routes;
 mod feeds;
 mod health;
 mod kv;
+mod leases;
 mod locks;
 mod management;
 mod management_routes;
@@ -235,6 +238,11 @@ async fn answer_request<R: Runtime>(
         Endpoint::Lock => locks::lock(gateway, &call, body).await,
         Endpoint::ReleaseLocks => locks::release(gateway, &call, body).await,
         Endpoint::ListLocks => locks::list(gateway, &call).await,
+        Endpoint::Touch => kv::touch(gateway, &call).await,
+        Endpoint::AcquireLease => leases::acquire(gateway, &call, body).await,
+        Endpoint::RenewLease => leases::renew(gateway, &call).await,
+        Endpoint::ReleaseLease => leases::release(gateway, &call).await,
+        Endpoint::WaitForKey => kv::wait(gateway, &call).await,
         Endpoint::Cluster => management::cluster(gateway).await,
         Endpoint::Nodes => management::nodes(gateway).await,
         Endpoint::Shards => management::shards(gateway).await,

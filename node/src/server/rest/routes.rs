@@ -9,6 +9,7 @@ use super::bodies::batch::{BatchBody, BatchResults};
 use super::bodies::health::Health;
 use super::bodies::kv::{Deleted, Item, PutBody, Settled, Written};
 use super::bodies::scan::Page;
+use super::expiry_routes::{self, KEEP_TTL, TTL};
 use super::openapi::Document;
 use super::refusal::Refusal;
 use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
@@ -28,6 +29,11 @@ pub(crate) enum Endpoint {
     Lock,
     ReleaseLocks,
     ListLocks,
+    Touch,
+    AcquireLease,
+    RenewLease,
+    ReleaseLease,
+    WaitForKey,
     Cluster,
     Nodes,
     Shards,
@@ -127,7 +133,7 @@ impl Content {
         Self { media_type: JSON, schema: Some(SchemaGenerator::subschema_for::<T>) }
     }
 
-    const fn raw(media_type: &'static str) -> Self {
+    pub(crate) const fn raw(media_type: &'static str) -> Self {
         Self { media_type, schema: None }
     }
 }
@@ -204,7 +210,7 @@ pub(super) const TIMEOUT: Parameter = Parameter {
     kind: Kind::Number { least: 1, most: TIMEOUT_MS_MAX },
     description: "Request timeout in milliseconds. Default: the node's request_timeout_ms.",
 };
-const IF_MATCH: Parameter = Parameter {
+pub(super) const IF_MATCH: Parameter = Parameter {
     name: "If-Match",
     location: Location::Header,
     is_required: false,
@@ -271,6 +277,7 @@ pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
         .chain(watch_routes::ROUTES)
         .chain(management_routes::ROUTES)
         .chain(access_routes::ROUTES)
+        .chain(expiry_routes::ROUTES)
         .chain(feeds::ROUTES)
 }
 
@@ -298,7 +305,8 @@ const GET_KEY: Operation = Operation {
     id: "getKey",
     summary: "Read a key",
     description: "Returns the value as raw bytes or, with Accept: application/json, as JSON with its key and version \
-                  (values up to 4 MiB).",
+                  (values up to 4 MiB). If the key expires, the headers Krita-Expires-At-Ms and \
+                  Krita-Expires-In-Ms have its deadline.",
     access: Access::Token,
     parameters: &[KEY, KEY_ENCODING, CONSISTENCY, TIMEOUT, IF_MATCH_GET, IF_NONE_MATCH_GET],
     body: &[],
@@ -345,7 +353,7 @@ const PUT_KEY: Operation = Operation {
                   object whose value or value_base64 field is stored. The write is durable on a majority of the \
                   shard's replicas before the response is sent.",
     access: Access::Token,
-    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, REQUEST_ID],
+    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, REQUEST_ID, TTL, KEEP_TTL],
     body: &[Content::raw(BYTES), Content::json::<PutBody>()],
     answers: &[Answer {
         status: 200,

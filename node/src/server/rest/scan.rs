@@ -158,7 +158,7 @@ impl Listing {
 }
 
 fn item_body(item: &v1::ScanItem, keys_only: bool) -> Item<'_> {
-    Item::new(&item.key, (!keys_only).then_some(&item.value[..]), item.version)
+    Item::new(&item.key, (!keys_only).then_some(&item.value[..]), item.version).with_deadline(item.deadline)
 }
 
 /// The page as JSON. A large one is written piece by piece, so that others have their turn.

@@ -5,6 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
 use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Kind;
 use schemars::{JsonSchema, Schema};
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -14,11 +15,13 @@ use super::condition::{Conditions, Field, Nulls};
 use super::counter::BatchAdd;
 use super::encoding::{self, Base64, EncodedValue};
 use super::error::ErrorDetail;
+use super::expiry::{BatchTouch, Deadline, Ttl};
 use super::kv::Version;
 use super::locks::LockToken;
 use super::object::Object;
 use super::rules;
 use super::scan::CheckedRange;
+use crate::server::rest::durations;
 use crate::server::rest::refusal::Refusal;
 
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -82,16 +85,21 @@ enum OperationBody {
     #[schemars(schema_with = "CheckedRange::json_schema")]
     CheckRange(CheckedRange),
     Add(BatchAdd),
+    Touch(BatchTouch),
 }
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
-#[schemars(inline, transform = rules::key, transform = rules::value, transform = rules::condition)]
+#[schemars(inline, transform = rules::key, transform = rules::value, transform = rules::condition, transform = rules::expiry)]
 struct BatchPut {
     key: Option<String>,
     key_base64: Option<Base64<String>>,
     value: Option<String>,
     value_base64: Option<Base64<String>>,
+    /// Expire the key after this time: seconds, or a duration such as 500ms or 1h30m.
+    ttl: Option<Ttl>,
+    /// Keep the key's deadline. Without this or ttl, a put removes the deadline.
+    keep_ttl: Option<bool>,
     #[serde(default)]
     if_absent: bool,
     #[serde(default)]
@@ -130,9 +138,8 @@ struct BatchGet {
 
 impl OperationBody {
     fn into_wire(self, nulls: Nulls) -> Result<v1::Operation, Refusal> {
-        use v1::operation::Operation as Kind;
         let operation = match self {
-            Self::Put(put) => Kind::Put(put.into_wire(nulls)?),
+            Self::Put(put) => put.into_wire(nulls)?,
             Self::Delete(delete) => {
                 let (key, condition) = delete.into_parts(nulls)?;
                 Kind::Delete(v1::OperationDelete { key, condition })
@@ -146,6 +153,7 @@ impl OperationBody {
             }
             Self::CheckRange(range) => Kind::CheckRange(range.into_wire()?),
             Self::Add(add) => Kind::Add(add.into_wire(nulls)?),
+            Self::Touch(touch) => Kind::Touch(touch.into_wire(nulls)?),
         };
         Ok(v1::Operation { operation: Some(operation) })
     }
@@ -159,19 +167,21 @@ impl OperationBody {
             "check" => fields.parse().map(Self::Check),
             "check_range" => fields.parse().map(Self::CheckRange),
             "add" => fields.parse().map(Self::Add),
+            "touch" => fields.parse().map(Self::Touch),
             _ => return None,
         })
     }
 }
 
 impl BatchPut {
-    fn into_wire(self, nulls: Nulls) -> Result<v1::OperationPut, Refusal> {
-        let Self { key, key_base64, value, value_base64, if_absent, if_version, if_value, if_value_base64 } =
-            self;
-        Ok(v1::OperationPut {
-            key: encoding::decode("key", key, key_base64)?,
-            value: encoding::decode("value", value, value_base64)?,
-            condition: Conditions { if_absent, if_version, if_value, if_value_base64 }.into_wire(nulls)?,
+    fn into_wire(self, nulls: Nulls) -> Result<Kind, Refusal> {
+        let Self { if_absent, if_version, if_value, if_value_base64, .. } = self;
+        let key = encoding::decode("key", self.key, self.key_base64)?;
+        let value = encoding::decode("value", self.value, self.value_base64)?;
+        let condition = Conditions { if_absent, if_version, if_value, if_value_base64 }.into_wire(nulls)?;
+        Ok(match durations::expiry(self.ttl.map(Ttl::into_ms).transpose()?, self.keep_ttl)? {
+            None => Kind::Put(v1::OperationPut { key, value, condition }),
+            expiry => Kind::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
         })
     }
 }
@@ -218,8 +228,8 @@ impl<'de> Deserialize<'de> for OperationBody {
 
 struct OperationVisitor;
 
-const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, get, check or check_range, or \
-                            an op field with one of these names";
+const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, touch, get, check or \
+                            check_range, or an op field with one of these names";
 
 impl<'de> Visitor<'de> for OperationVisitor {
     type Value = OperationBody;
@@ -315,6 +325,10 @@ pub(crate) enum OperationResult<'a> {
         version: Version,
         #[serde(flatten)]
         value: EncodedValue<'a>,
+        /// Omitted if the key does not expire.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(with = "Deadline")]
+        deadline: Option<Deadline>,
         #[serde(flatten)]
         stale: Option<Stale>,
     },
@@ -328,6 +342,11 @@ pub(crate) enum OperationResult<'a> {
         /// The new value of the key, from an add with return_value.
         sum: i64,
     },
+    Touch {
+        shard: Shard,
+        existed: bool,
+        version: Version,
+    },
 }
 
 impl<'a> OperationResult<'a> {
@@ -337,7 +356,9 @@ impl<'a> OperationResult<'a> {
         let stale = (stale_at != 0).then_some(Stale { stale: true, applied_index: stale_at });
         match result.existed {
             true => {
-                Self::Found { shard, found: true, version, value: EncodedValue::new(&result.value), stale }
+                let (value, deadline) =
+                    (EncodedValue::new(&result.value), result.deadline.map(Deadline::from_wire));
+                Self::Found { shard, found: true, version, value, deadline, stale }
             }
             false => Self::NotFound { shard, found: false, version, stale },
         }
@@ -392,6 +413,12 @@ mod tests {
             r#"{"operations": [{"add": {"key": "a", "delta": -1, "at_least": null}}]}"#,
             r#"{"operations": [{"add": {"key": "a", "delta": 1, "if_version": 1}}]}"#,
             r#"{"operations": [{"get": ["a", null]}]}"#,
+            r#"{"operations": [{"put": {"key": "a", "value": "1", "ttl": 0}}]}"#,
+            r#"{"operations": [{"put": {"key": "a", "value": "1", "ttl": true}}]}"#,
+            r#"{"operations": [{"put": {"key": "a", "value": "1", "ttl": 5, "keep_ttl": true}}]}"#,
+            r#"{"operations": [{"add": {"key": "a", "delta": 1, "ttl": -1}}]}"#,
+            r#"{"operations": [{"touch": {"key": "a"}}]}"#,
+            r#"{"operations": [{"touch": {"key": "a", "ttl": "1h", "persist": true}}]}"#,
             r#"{"operations": [{"op": "put", "key": "a", "valeu": "1"}]}"#,
             r#"{"operations": [{"op": "get", "key": "a", "if_version": 1}]}"#,
             r#"{"operations": [{"op": "put", "key": "a", "value": "1", "if_version": null}]}"#,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::condition::{Field, Nulls};
 use super::encoding::{self, Base64};
+use super::expiry::Ttl;
 use super::kv::Version;
 use super::rules;
 use crate::server::rest::refusal::Refusal;
@@ -56,6 +57,8 @@ pub(crate) struct BatchAdd {
     /// Return the sum, which requires the read permission. Not allowed in an atomic batch. Default: false.
     #[serde(default)]
     return_value: bool,
+    /// The TTL of the key if this add creates it: seconds, or a duration such as 500ms or 1h30m.
+    ttl: Option<Ttl>,
 }
 
 impl BatchAdd {
@@ -66,7 +69,7 @@ impl BatchAdd {
             at_least: self.at_least.value(nulls)?,
             at_most: self.at_most.value(nulls)?,
             return_value: self.return_value,
-            ttl_ms: None,
+            ttl_ms: self.ttl.map(Ttl::into_ms).transpose()?,
         })
     }
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::condition::{Conditions, Field, Nulls};
 use super::encoding::{self, Base64, EncodedValue};
+use super::expiry::Deadline;
 use super::rules;
 use crate::server::rest::refusal::Refusal;
 
@@ -24,13 +25,27 @@ pub(crate) struct Item<'a> {
     #[serde(flatten)]
     value: Option<EncodedValue<'a>>,
     version: Version,
+    /// Omitted if the key does not expire.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Deadline")]
+    deadline: Option<Deadline>,
 }
 
 impl<'a> Item<'a> {
     /// `value` is `None` in a scan of keys only.
     pub(crate) fn new(key: &'a [u8], value: Option<&'a [u8]>, version: u64) -> Self {
         let value = value.map(EncodedValue::new);
-        Self { key: encoding::text(key), key_base64: Base64(key), value, version: Version(version) }
+        Self {
+            key: encoding::text(key),
+            key_base64: Base64(key),
+            value,
+            version: Version(version),
+            deadline: None,
+        }
+    }
+
+    pub(crate) fn with_deadline(self, deadline: Option<v1::Deadline>) -> Self {
+        Self { deadline: deadline.map(Deadline::from_wire), ..self }
     }
 }
 

@@ -22,6 +22,7 @@ mod condition;
 pub(super) mod counter;
 pub(super) mod encoding;
 pub(super) mod error;
+pub(super) mod expiry;
 pub(super) mod feeds;
 pub(super) mod health;
 pub(super) mod kv;

@@ -28,9 +28,7 @@ pub(super) fn condition(schema: &mut Schema) {
         not_both(schema, is_set(names[first]), is_set(names[second]));
     }
     if schema.pointer("/properties/if_absent").is_some() {
-        let is_absent =
-            json!({ "required": ["if_absent"], "properties": { "if_absent": { "const": true } } });
-        not_both(schema, is_absent, json!({ "anyOf": names.map(is_set) }));
+        not_both(schema, is_true("if_absent"), json!({ "anyOf": names.map(is_set) }));
     }
 }
 
@@ -43,6 +41,24 @@ pub(super) fn bounds(schema: &mut Schema) {
 /// The coordinator's key is set as text, as base64 or not at all.
 pub(super) fn coordinator_key(schema: &mut Schema) {
     not_both(schema, is_set("coordinator_key"), is_set("coordinator_key_base64"));
+}
+
+/// A put has at most one of `ttl` and `keep_ttl`.
+pub(super) fn expiry(schema: &mut Schema) {
+    not_both(schema, has_ttl(), is_true("keep_ttl"));
+}
+
+/// A touch has exactly one of `ttl` and `persist`.
+pub(super) fn touch(schema: &mut Schema) {
+    add_rule(schema, json!({ "oneOf": [has_ttl(), is_true("persist")] }));
+}
+
+fn has_ttl() -> Value {
+    json!({ "required": ["ttl"], "properties": { "ttl": { "type": ["string", "number"] } } })
+}
+
+fn is_true(name: &str) -> Value {
+    json!({ "required": [name], "properties": { name: { "const": true } } })
 }
 
 fn exactly_one(schema: &mut Schema, name: &str) {

@@ -1,0 +1,186 @@
+//! The rows of the route table for TTLs, leases and waiting for a key.
+
+use super::answer::BYTES;
+use super::bodies::expiry::{LeaseBusy, LeaseGranted};
+use super::bodies::kv::{Deleted, Item, Written};
+use super::durations::DURATION_PATTERN;
+use super::routes::{
+    Access, Answer, Content, Endpoint, IF_MATCH, KEY, KEY_ENCODING, Kind, Location, Operation, Parameter,
+    REQUEST_ID, Route, TIMEOUT,
+};
+
+pub(super) const ROUTES: &[Route] = &[
+    Route { path: "/v1/touch/{key}", allow: "POST", operations: &[TOUCH] },
+    Route { path: "/v1/leases/{key}", allow: "POST, PUT, DELETE", operations: &[ACQUIRE, RENEW, RELEASE] },
+    Route { path: "/v1/wait/{key}", allow: "GET, HEAD", operations: &[WAIT_FOR_KEY] },
+];
+
+pub(super) const TTL: Parameter = Parameter {
+    name: "ttl",
+    location: Location::Query,
+    is_required: false,
+    kind: Kind::Pattern(DURATION_PATTERN, 1),
+    description: "Expire the key after this time: seconds, or a duration such as 500ms or 1h30m. From 1 ms to 30 years.",
+};
+pub(super) const KEEP_TTL: Parameter = Parameter {
+    name: "keep_ttl",
+    kind: Kind::Switch,
+    description: "Keep the key's deadline. Without this or ttl, a put removes the deadline.",
+    ..TTL
+};
+const LEASE_TTL: Parameter = Parameter {
+    is_required: true,
+    description: "How long the lease lasts unless it is renewed: seconds, or a duration such as 500ms. From 100 ms to 24 \
+                  hours.",
+    ..TTL
+};
+const PATH_KEY: Parameter = Parameter {
+    description: "The key: 1 to 4,096 bytes, percent-encoded. It is the rest of the path, including slashes.",
+    ..KEY
+};
+const FENCE: Parameter =
+    Parameter { is_required: true, description: "The lease's version, in double quotes.", ..IF_MATCH };
+const TIMEOUT_AFTER_WAIT: Parameter = Parameter {
+    description: "Request timeout in milliseconds, in addition to the wait. Default: the node's request_timeout_ms.",
+    ..TIMEOUT
+};
+
+const TOUCH: Operation = Operation {
+    endpoint: Endpoint::Touch,
+    method: "POST",
+    id: "touchKey",
+    summary: "Change a key's TTL",
+    description: "Sets or removes the deadline without changing the value. The key gets a new version. Pass either ttl \
+                  or persist.",
+    access: Access::Token,
+    parameters: &[
+        PATH_KEY,
+        TTL,
+        Parameter { name: "persist", description: "Remove the deadline.", ..KEEP_TTL },
+        KEY_ENCODING,
+        TIMEOUT,
+        IF_MATCH,
+        REQUEST_ID,
+    ],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "The deadline was changed; the response has the key's new version.",
+        content: &[Content::json::<Written>()],
+        has_etag: true,
+    }],
+    errors: &[400, 401, 403, 404, 412, 421, 429, 431, 500, 503, 504, 507, 520],
+};
+
+const ACQUIRE: Operation = Operation {
+    endpoint: Endpoint::AcquireLease,
+    method: "POST",
+    id: "acquireLease",
+    summary: "Acquire a lease",
+    description: "Creates the key as a lease once it does not exist. Waiting requests are granted in order. The body, of \
+                  at most 512 bytes, is stored as the value. The holder may rely on the lease for ttl from when it sent \
+                  the request. Requires the read and write permissions.",
+    access: Access::Token,
+    parameters: &[
+        PATH_KEY,
+        LEASE_TTL,
+        Parameter {
+            name: "wait",
+            description: "How long to wait for the key: at most 60 seconds. Default: 0.",
+            ..TTL
+        },
+        Parameter {
+            name: "ticket",
+            kind: Kind::LargeNumber,
+            description: "The ticket of the previous response, to keep the place in the queue.",
+            ..TTL
+        },
+        KEY_ENCODING,
+        TIMEOUT_AFTER_WAIT,
+        REQUEST_ID,
+    ],
+    body: &[Content::raw(BYTES)],
+    answers: &[
+        Answer {
+            status: 200,
+            description: "The lease was granted.",
+            content: &[Content::json::<LeaseGranted>()],
+            has_etag: true,
+        },
+        Answer {
+            status: 409,
+            description: "The key exists, or an earlier request is waiting for it.",
+            content: &[Content::json::<LeaseBusy>()],
+            has_etag: false,
+        },
+    ],
+    errors: &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520],
+};
+
+const RENEW: Operation = Operation {
+    endpoint: Endpoint::RenewLease,
+    method: "PUT",
+    id: "renewLease",
+    summary: "Renew a lease",
+    description: "Extends the lease without changing its version. The response is 412 if the lease has ended. Safe to \
+                  repeat.",
+    access: Access::Token,
+    parameters: &[PATH_KEY, LEASE_TTL, KEY_ENCODING, TIMEOUT, FENCE],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "The holder may rely on the lease for ttl from when it sent the request.",
+        content: &[Content::json::<Written>()],
+        has_etag: true,
+    }],
+    errors: &[400, 401, 403, 412, 421, 429, 431, 500, 503, 504, 507, 520],
+};
+
+const RELEASE: Operation = Operation {
+    endpoint: Endpoint::ReleaseLease,
+    method: "DELETE",
+    id: "releaseLease",
+    summary: "Release a lease",
+    description: "Deletes the key if it has this version. The response is 412 if the lease has already ended.",
+    parameters: &[PATH_KEY, KEY_ENCODING, TIMEOUT, FENCE, REQUEST_ID],
+    answers: &[Answer {
+        status: 200,
+        description: "The lease was released.",
+        content: &[Content::json::<Deleted>()],
+        has_etag: false,
+    }],
+    ..RENEW
+};
+
+const WAIT_FOR_KEY: Operation = Operation {
+    endpoint: Endpoint::WaitForKey,
+    method: "GET",
+    id: "waitForKey",
+    summary: "Wait for a key to change",
+    description: "Reads the key as soon as its version differs from after_version. It may skip intermediate versions. The \
+                  response is 404 if the key was deleted, has expired, or still does not exist at the end of the wait.",
+    access: Access::Token,
+    parameters: &[
+        PATH_KEY,
+        Parameter {
+            name: "after_version",
+            kind: Kind::LargeNumber,
+            description: "The version that the client knows. Default: 0, which waits for the key to exist.",
+            ..TTL
+        },
+        Parameter { name: "wait", description: "How long to wait: at most 60 seconds. Default: 30.", ..TTL },
+        KEY_ENCODING,
+        TIMEOUT_AFTER_WAIT,
+    ],
+    body: &[],
+    answers: &[
+        Answer {
+            status: 200,
+            description: "The new value.",
+            content: &[Content::raw(BYTES), Content::json::<Item<'_>>()],
+            has_etag: true,
+        },
+        Answer { status: 304, description: "The key has not changed.", content: &[], has_etag: true },
+    ],
+    errors: &[400, 401, 403, 404, 406, 421, 429, 431, 500, 503, 504],
+};
