@@ -178,6 +178,16 @@ impl Write {
             transaction: 0,
         }
     }
+
+    /// The key and the version, if this is only a delete on the condition of that version.
+    pub(crate) fn as_release(&self) -> Option<(Bytes, u64)> {
+        match &self.operations[..] {
+            [KeyOperation { key, condition: Some(Condition::Version(version)), action: Action::Delete }] => {
+                Some((key.clone(), *version))
+            }
+            _ => None,
+        }
+    }
 }
 
 impl Scan {

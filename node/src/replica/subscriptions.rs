@@ -36,6 +36,11 @@ impl Subscriptions {
         Subscription { by_key: self.by_key.clone(), key, number }
     }
 
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_key.borrow().is_empty()
+    }
+
     /// Notifies the subscribers of the keys that an entry has changed.
     #[inline]
     pub(crate) fn notify(&self, changes: &[Change]) {

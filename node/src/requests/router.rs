@@ -146,9 +146,17 @@ impl<R: Runtime> Core<R> {
             ShardOperation::Scan(scan) => {
                 self.read(replica, now, PendingRead { read: Read::Scan { scan, responder }, deadline });
             }
-            ShardOperation::Write(write) => {
+            ShardOperation::Write(write) if replica.subscriptions().is_empty() => {
                 self.submit_write(replica, write, deadline, responder);
                 self.replicas.mark_dirty(replica);
+            }
+            ShardOperation::Write(write) => {
+                let other =
+                    self.waiters.parking.intercept_release(request.shard, write, request.timeout, responder);
+                if let Some((write, responder)) = other {
+                    self.submit_write(replica, write, deadline, responder);
+                    self.replicas.mark_dirty(replica);
+                }
             }
             other => self.begin_task(request.tenant, replica.shard(), other, deadline, responder),
         }

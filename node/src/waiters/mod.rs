@@ -18,6 +18,9 @@
 //! found present, and every round that waits can be abandoned or repeated. A round lasts a few seconds at most and
 //! begins with a linearizable read, so a leader that is deposed or cut off cannot keep waiters parked.
 //!
+//! The first waiter gets its turn as soon as the holder's release arrives, and `releases` holds that release back until
+//! the grant follows, so both commit together.
+//!
 //! The queue is not replicated, and safety does not depend on it: a grant is a put-if-absent. Tickets come from the log
 //! clock, so they keep their order under a new leader.
 
@@ -41,6 +44,7 @@ use crate::replica::subscriptions::Subscription;
 mod parking;
 mod queue;
 mod relay;
+mod releases;
 #[cfg(test)]
 mod tests;
 
@@ -53,14 +57,14 @@ pub(crate) struct Waiters<H> {
     pub(crate) parking: Rc<Parking<H>>,
 }
 
-impl<H: Host + Clone> Waiters<H> {
+impl<H: Host> Waiters<H> {
     pub(crate) fn new(host: H) -> Self {
         Self { relay: Rc::new(Relay::new(host.clone())), parking: Rc::new(Parking::new(host)) }
     }
 }
 
 /// What the waiters need from the rest of their core.
-pub(crate) trait Host: 'static {
+pub(crate) trait Host: Clone + 'static {
     type Runtime: Runtime;
 
     fn runtime(&self) -> &Self::Runtime;

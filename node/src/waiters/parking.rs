@@ -19,7 +19,8 @@ use crate::base::tenant::Tenant;
 use crate::replica::long_poll::{LONG_POLL_LIMITS, Round, reject};
 use crate::replica::request::{Scan, ShardOperation, ShardRequest, Write};
 use crate::replica::responder::Responder;
-use crate::waiters::queue::{Place, Queues};
+use crate::waiters::queue::{Place, Queues, Standing};
+use crate::waiters::releases::Releases;
 use crate::waiters::{Exchange, Host, abandoned, respond};
 
 /// How long the first waiter keeps its turn, so that its relay can request the grant.
@@ -32,6 +33,7 @@ const OVERDUE_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) struct Parking<H> {
     host: H,
     queues: Queues,
+    releases: Rc<Releases<H>>,
     quota: Quota,
 }
 
@@ -59,14 +61,33 @@ struct KeyState {
 
 /// How a queue round has ended.
 enum Queued {
-    /// The key is free, and the waiter is first.
+    /// The waiter is first, and the key is free or its release has arrived.
     Turn,
     TimedOut,
 }
 
 impl<H: Host> Parking<H> {
     pub(crate) fn new(host: H) -> Self {
-        Self { host, queues: Queues::default(), quota: Quota::new(LONG_POLL_LIMITS) }
+        let releases = Releases::new(host.clone());
+        Self { host, queues: Queues::default(), releases, quota: Quota::new(LONG_POLL_LIMITS) }
+    }
+
+    /// Takes over a write that releases a lease for which a request waits, and dispatches it shortly. Returns any other
+    /// write unchanged.
+    pub(crate) fn intercept_release(
+        &self,
+        shard: u32,
+        write: Write,
+        timeout: Duration,
+        responder: Responder,
+    ) -> Option<(Write, Responder)> {
+        let is_awaited = |(key, version): &(Bytes, u64)| {
+            !self.releases.holds(key) && self.queues.announce_release(key, *version)
+        };
+        let Some((key, _)) = write.as_release().filter(is_awaited) else { return Some((write, responder)) };
+        let request = local_request(shard, ShardOperation::Write(write), FrameKind::Delete, timeout);
+        self.releases.hold(key, request, responder);
+        None
     }
 
     /// Executes a round on a shard that this core leads.
@@ -123,7 +144,7 @@ impl<H: Host> Parking<H> {
         let queued = self.await_turn(&waiter, &place).await;
         let has_turn = matches!(queued, Ok(Queued::Turn));
         if has_turn {
-            place.reserve();
+            place.set_standing(Standing::Reserved);
         }
         let reply = v1::AcquireReply { ticket: place.ticket(), ..Default::default() };
         respond(waiter.responder, queued.map(|_| reply));
@@ -146,7 +167,12 @@ impl<H: Host> Parking<H> {
             if state.version == 0 && place.is_first() {
                 return Ok(Queued::Turn);
             }
+            place.set_standing(Standing::Behind(state.version));
             self.pause(waiter, state.expires_at).await?;
+            if place.has_turn() {
+                return Ok(Queued::Turn);
+            }
+            place.set_standing(Standing::Waiting);
         }
         Ok(Queued::TimedOut)
     }
@@ -154,17 +180,25 @@ impl<H: Host> Parking<H> {
     async fn grant(&self, waiter: &Waiter, acquire: v1::Acquire) -> Result<v1::AcquireReply, Failure> {
         // Held until the outcome is known, so that later tickets do not propose as well.
         let place = self.enter(waiter, acquire.ticket);
-        let KeyState { version, served_by, .. } = self.read(waiter).await?;
-        // The read has waited for the entries of earlier leaders. The session returns the outcome of a retry.
-        let is_retry = acquire.request_id.is_some_and(|id| self.host.has_outcome(waiter.shard, &id));
-        if !(is_retry || (version == 0 && place.is_first())) {
-            return Ok(v1::AcquireReply { acquired: false, version: 0, ticket: place.ticket(), served_by });
+        if !place.has_turn() {
+            let KeyState { version, served_by, .. } = self.read(waiter).await?;
+            // The read has waited for the entries of earlier leaders. The session returns the outcome of a retry.
+            let is_retry = acquire.request_id.is_some_and(|id| self.host.has_outcome(waiter.shard, &id));
+            if !(is_retry || (version == 0 && place.is_first())) {
+                return Ok(v1::AcquireReply {
+                    acquired: false,
+                    version: 0,
+                    ticket: place.ticket(),
+                    served_by,
+                });
+            }
         }
+        self.releases.dispatch(&waiter.key);
         if !waiter.responder.is_wanted() {
             return Err(abandoned());
         }
         let write = ShardOperation::Write(Write::of_grant(acquire));
-        let request = waiter.request(write, FrameKind::Put);
+        let request = local_request(waiter.shard, write, FrameKind::Put, waiter.timeout);
         let v1::WriteReply { version, served_by, .. } =
             Exchange::begin(&self.host, request, &waiter.responder, None).response().await?;
         Ok(v1::AcquireReply { acquired: true, version, ticket: 0, served_by })
@@ -183,8 +217,8 @@ impl<H: Host> Parking<H> {
     /// Reads the key with a scan, which can leave out its value.
     async fn read(&self, waiter: &Waiter) -> Result<KeyState, Failure> {
         let scan = ShardOperation::Scan(Box::new(Scan::of_key(&waiter.key)));
-        let exchange =
-            Exchange::begin(&self.host, waiter.request(scan, FrameKind::Scan), &waiter.responder, None);
+        let request = local_request(waiter.shard, scan, FrameKind::Scan, waiter.timeout);
+        let exchange = Exchange::begin(&self.host, request, &waiter.responder, None);
         let v1::ScanReply { items, served_by, .. } = exchange.response().await?;
         // A lease is present until a log entry removes it.
         let deadline = items.first().and_then(|item| item.deadline).filter(|deadline| !deadline.lease);
@@ -208,19 +242,17 @@ impl<H: Host> Parking<H> {
     }
 }
 
-impl Waiter {
-    /// A request for this core's replica. It is never forwarded, so it needs no body.
-    fn request(&self, operation: ShardOperation, kind: FrameKind) -> ShardRequest {
-        ShardRequest {
-            shard: self.shard,
-            operation,
-            kind,
-            body: Bytes::new(),
-            forwarded: true,
-            timeout: self.timeout,
-            consistency: v1::Consistency::Linearizable,
-            is_traced: false,
-            tenant: Tenant::default(),
-        }
+/// A request for this core's replica. It is never forwarded, so it needs no body.
+fn local_request(shard: u32, operation: ShardOperation, kind: FrameKind, timeout: Duration) -> ShardRequest {
+    ShardRequest {
+        shard,
+        operation,
+        kind,
+        body: Bytes::new(),
+        forwarded: true,
+        timeout,
+        consistency: v1::Consistency::Linearizable,
+        is_traced: false,
+        tenant: Tenant::default(),
     }
 }

@@ -28,11 +28,22 @@ pub(super) struct Place {
     position: Position,
 }
 
+/// What a waiter knows of its turn.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Standing {
+    Waiting,
+    /// It is first, and has found the key at this version.
+    Behind(u64),
+    /// The key is free, or its release has arrived.
+    HasTurn,
+    /// Its round has ended. The place keeps the turn for the next request with its ticket.
+    Reserved,
+}
+
 struct Entry {
-    /// Notified when the entry becomes the first.
+    /// Notified when the entry becomes the first, and when it is given the turn.
     wake: Notify,
-    /// The entry only keeps the turn for the next request with its ticket.
-    is_reserved: bool,
+    standing: Standing,
 }
 
 impl Queues {
@@ -42,18 +53,30 @@ impl Queues {
         self.last_ticket.get()
     }
 
-    /// Enters a key's queue, replacing a reservation for the ticket. `wake` is notified when the place becomes first.
+    /// Enters a key's queue. If the turn is reserved for the ticket, the new place takes it over.
     pub(super) fn enter(&self, key: &Bytes, ticket: u64, wake: Notify) -> Place {
         self.last_number.update(|number| number + 1);
         let position = (ticket, self.last_number.get());
         let mut by_key = self.by_key.borrow_mut();
         let queue = by_key.entry(key.clone()).or_default();
-        let reserved = queue.range((ticket, 0)..position).find(|(_, entry)| entry.is_reserved);
-        if let Some((&reserved, _)) = reserved {
-            queue.remove(&reserved);
-        }
-        queue.insert(position, Entry { wake, is_reserved: false });
+        let reserved =
+            queue.range((ticket, 0)..position).find(|(_, entry)| entry.standing == Standing::Reserved);
+        let reserved = reserved.map(|(position, _)| *position).and_then(|position| queue.remove(&position));
+        let standing = if reserved.is_some() { Standing::HasTurn } else { Standing::Waiting };
+        queue.insert(position, Entry { wake, standing });
         Place { by_key: self.by_key.clone(), key: key.clone(), position }
+    }
+
+    /// Gives the turn to the first waiter, if it waits for the end of this version. Returns whether it does.
+    pub(super) fn announce_release(&self, key: &[u8], version: u64) -> bool {
+        let mut by_key = self.by_key.borrow_mut();
+        let first = by_key.get_mut(key).and_then(|queue| queue.values_mut().next());
+        let Some(first) = first.filter(|first| first.standing == Standing::Behind(version)) else {
+            return false;
+        };
+        first.standing = Standing::HasTurn;
+        first.wake.notify();
+        true
     }
 }
 
@@ -69,11 +92,16 @@ impl Place {
         first.is_some_and(|((ticket, _), _)| *ticket == self.ticket())
     }
 
-    /// Keeps the place only until the next request with its ticket enters.
-    pub(super) fn reserve(&self) {
+    pub(super) fn has_turn(&self) -> bool {
+        let by_key = self.by_key.borrow();
+        let entry = by_key.get(&self.key).and_then(|queue| queue.get(&self.position));
+        entry.is_some_and(|entry| entry.standing == Standing::HasTurn)
+    }
+
+    pub(super) fn set_standing(&self, standing: Standing) {
         let mut by_key = self.by_key.borrow_mut();
         if let Some(entry) = by_key.get_mut(&self.key).and_then(|queue| queue.get_mut(&self.position)) {
-            entry.is_reserved = true;
+            entry.standing = standing;
         }
     }
 }

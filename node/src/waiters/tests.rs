@@ -1,7 +1,7 @@
 //! Both halves of the waiters against a fake shard.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use krita_engine::Change;
@@ -10,7 +10,9 @@ use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 
 use super::parking::TURN_MAX;
 use super::relay::{RETRY_DURATION_MAX, ROUND_MAX};
+use super::releases::HOLD_MAX;
 use super::*;
+use crate::access::testing::shard_request;
 use crate::base::tenant::Tenant;
 use crate::meta::EXPIRY_SINCE;
 use crate::replica::request::{ShardOperation, Write};
@@ -22,6 +24,7 @@ const SOON: Duration = Duration::from_millis(10);
 
 /// One shard with one key.
 struct FakeShard {
+    this: Weak<Self>,
     runtime: SimRuntime,
     waiters: Waiters<FakeHost>,
     subscriptions: Subscriptions,
@@ -31,6 +34,7 @@ struct FakeShard {
     expires_at: Cell<Option<Instant>>,
     /// The version that each request id was granted, by its sequence.
     sessions: RefCell<BTreeMap<u64, u64>>,
+    log: RefCell<VecDeque<(Write, Responder)>>,
     is_leader: Cell<bool>,
     /// Rounds come from another node, so the leader does not notice that they are abandoned.
     is_remote: Cell<bool>,
@@ -138,7 +142,12 @@ impl FakeShard {
             let serve = self.waiters.parking.clone().serve(1, request.tenant, *round, responder);
             self.runtime.spawn(TaskClass::Foreground, "round", serve);
         } else if let ShardOperation::Write(write) = request.operation {
-            self.runtime.spawn(TaskClass::Foreground, "commit", self.clone().commit(write, responder));
+            let parking = &self.waiters.parking;
+            if let Some((write, responder)) = parking.intercept_release(1, write, request.timeout, responder)
+            {
+                self.log.borrow_mut().push_back((write, responder));
+                self.runtime.spawn(TaskClass::Foreground, "commit", self.clone().commit());
+            }
         } else if request.kind == FrameKind::Get {
             responder.message(&v1::GetReply { found: version != 0, version, ..Default::default() });
         } else {
@@ -151,9 +160,18 @@ impl FakeShard {
         }
     }
 
-    async fn commit(self: Rc<Self>, write: Write, responder: Responder) {
+    /// Commits the next entry of the log.
+    async fn commit(self: Rc<Self>) {
         self.proposals.update(|proposals| proposals + 1);
         self.runtime.sleep(COMMIT).await;
+        let (write, responder) = self.log.borrow_mut().pop_front().unwrap();
+        if let Some((_, version)) = write.as_release() {
+            let existed = version == self.version.get();
+            if existed {
+                self.set(0);
+            }
+            return responder.message(&v1::WriteReply { existed, ..Default::default() });
+        }
         let mut sessions = self.sessions.borrow_mut();
         let id = Some(write.request_id).filter(|id| id.session != 0);
         let remembered = id.and_then(|id| sessions.get(&id.sequence).copied());
@@ -179,6 +197,15 @@ impl FakeShard {
     async fn release(&self) {
         self.set(0);
         self.runtime.sleep(SOON).await;
+    }
+
+    /// Sends the delete with which a holder releases this version.
+    fn begin_release(&self, version: u64) -> Rc<Client> {
+        let condition = Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) });
+        let (delete, client) =
+            (v1::Delete { key: KEY, condition, ..Default::default() }, Rc::new(Client::default()));
+        self.this.upgrade().unwrap().execute(shard_request(&delete), Responder::new(client.clone(), 0, true));
+        client
     }
 
     fn set_leader(&self, is_leader: bool) {
@@ -226,6 +253,7 @@ fn run(test: impl AsyncFnOnce(&FakeShard) + 'static) {
     simulation.block_on(simulation.add_host("node"), async move |runtime: SimRuntime| {
         let metrics = CoreMetrics::new(Instant::default);
         let shard = Rc::new_cyclic(|shard| FakeShard {
+            this: shard.clone(),
             waiters: Waiters::new(FakeHost { runtime: runtime.clone(), metrics, shard: shard.clone() }),
             runtime,
             subscriptions: Subscriptions::default(),
@@ -233,6 +261,7 @@ fn run(test: impl AsyncFnOnce(&FakeShard) + 'static) {
             last_version: Cell::new(1),
             expires_at: Cell::new(None),
             sessions: RefCell::default(),
+            log: RefCell::default(),
             is_leader: Cell::new(true),
             is_remote: Cell::new(false),
             reads: Cell::new(0),
@@ -303,6 +332,38 @@ fn leases_are_granted_in_order_and_a_release_wakes_one_waiter() {
         }
         assert_eq!(shard.proposals.get(), 20);
         assert!(shard.reads.get() <= 3 * 20, "{}", shard.reads.get());
+    });
+}
+
+#[test]
+fn release_and_next_grant_commit_together() {
+    run(async |shard| {
+        let waiter = shard.acquire(with_id(1)).await;
+        let holder = shard.begin_release(1);
+        shard.runtime.sleep(COMMIT + HOLD_MAX / 2).await;
+        assert!(holder.response::<v1::WriteReply>().unwrap().existed);
+        assert_eq!(waiter.granted(), Some(2));
+    });
+}
+
+#[test]
+fn release_of_another_version_does_not_disturb_the_waiter() {
+    run(async |shard| {
+        let waiter = shard.acquire(with_id(1)).await;
+        shard.begin_release(7);
+        shard.runtime.sleep(SOON).await;
+        assert_eq!((waiter.response::<v1::AcquireReply>(), shard.proposals.get()), (None, 1));
+    });
+}
+
+#[test]
+fn release_is_applied_if_the_waiter_has_gone() {
+    run(async |shard| {
+        shard.acquire(waiting(60_000)).await.is_gone.set(true);
+        let holder = shard.begin_release(1);
+        shard.runtime.sleep(SOON).await;
+        assert!(holder.response::<v1::WriteReply>().unwrap().existed);
+        assert_eq!(shard.version.get(), 0);
     });
 }
 
