@@ -250,6 +250,33 @@ def test_a_transaction_of_adds_is_applied_once_and_settled_by_any_key() -> None:
         assert STUB.Settle(data_pb2.Settle(key=key, request_id=payment.request_id), metadata=AUTHORIZED).applied
 
 
+def test_a_ttl_is_set_changed_and_awaited() -> None:
+    (key,) = fresh_keys(1)
+    assert not STUB.Touch(service_pb2.KeyTouch(key=key, ttl_ms=1000), metadata=AUTHORIZED).existed
+    never = service_pb2.KeyPutExpiring(key=key, expiry=data_pb2.Expiry(ttl_ms=0))
+    assert refused(lambda: STUB.PutExpiring(never, metadata=AUTHORIZED))[0] == grpc.StatusCode.INVALID_ARGUMENT
+    hour = data_pb2.Expiry(ttl_ms=3_600_000)
+    STUB.PutExpiring(service_pb2.KeyPutExpiring(key=key, value=b"v", expiry=hour), metadata=AUTHORIZED)
+    assert 3_500_000 < get(STUBS[1], key).deadline.remaining_ms <= 3_600_000
+    (touched,) = batch(STUBS[2], [operation(touch=data_pb2.OperationTouch(key=key, ttl_ms=200))])
+    wait = data_pb2.Wait(key=key, version=touched.result.version, wait_ms=60_000)
+    assert touched.result.existed and not STUBS[1].Wait(wait, metadata=AUTHORIZED).found
+
+
+def test_a_lease_is_renewed_and_passed_on() -> None:
+    (key,) = fresh_keys(1)
+    acquire = data_pb2.Acquire(key=key, ttl_ms=60_000, wait_ms=60_000)
+    fence = STUB.Acquire(acquire, metadata=AUTHORIZED).version
+    busy = STUBS[1].Acquire(data_pb2.Acquire(key=key, ttl_ms=60_000, wait_ms=10), metadata=AUTHORIZED)
+    assert not busy.acquired and busy.ticket
+    renew = service_pb2.KeyRenew(key=key, version=fence, ttl_ms=60_000)
+    assert STUBS[2].Renew(renew, metadata=AUTHORIZED).version == fence
+    waiting = STUBS[1].Acquire.future(acquire, metadata=AUTHORIZED)
+    STUB.Delete(data_pb2.Delete(key=key, condition=data_pb2.Condition(if_version=fence)), metadata=AUTHORIZED)
+    assert waiting.result().version > fence
+    assert refused(lambda: STUB.Renew(renew, metadata=AUTHORIZED))[1].reason == "CONDITION_FAILED"
+
+
 def test_a_read_for_update_is_listed_until_its_commit() -> None:
     (key,) = fresh_keys(1)
 

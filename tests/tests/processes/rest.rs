@@ -5,6 +5,7 @@
 
 mod contention;
 mod document;
+mod expiry;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -13,7 +13,7 @@ const JSON: (&str, &str) = ("Content-Type", "application/json");
 /// The longest lease, so that a lock outlasts a scenario on a busy machine.
 const LEASE_MS: u32 = 6_000;
 
-fn post(node: &Rest, target: &str, body: &Value) -> Response {
+pub(super) fn post(node: &Rest, target: &str, body: &Value) -> Response {
     node.call("POST", target, &[JSON], body.to_string().as_bytes())
 }
 
@@ -23,7 +23,7 @@ fn post_once(node: &Rest, target: &str, id: &str, body: &Value) -> Response {
 }
 
 /// The id of the first request of a new session.
-fn request_id(node: &Rest, session: &str) -> String {
+pub(super) fn request_id(node: &Rest, session: &str) -> String {
     format!("session={session}, sequence=1, register_until_ms={}", log_time(node) + 25_000)
 }
 

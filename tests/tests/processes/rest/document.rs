@@ -99,6 +99,10 @@ fn it_says_what_the_node_takes(checker: &Path, node: &Rest) {
             operation(json!({ "op": "add", "key": "document", "delta": 1 })),
         ),
         ("POST", "/v1/batch", "BatchBody", false, operation(json!({ "op": "add", "key": "document" }))),
+        ("POST", "/v1/batch", "BatchBody", true, operation(json!({ "touch": { "key": "a", "ttl": 90.5 } }))),
+        ("POST", "/v1/batch", "BatchBody", true, operation(json!({ "touch": { "key": "a", "ttl": "1h" } }))),
+        ("POST", "/v1/batch", "BatchBody", false, operation(json!({ "touch": { "key": "a", "ttl": 0 } }))),
+        ("POST", "/v1/batch", "BatchBody", false, operation(json!({ "touch": { "key": "a" } }))),
         ("POST", "/v1/locks", "LockBody", true, json!({ "keys": [{ "key": "document" }], "lease_ms": 1 })),
         ("POST", "/v1/locks", "LockBody", false, json!({ "keys": [{}] })),
     ] {
@@ -189,11 +193,13 @@ negative_data_rejection.expected-statuses = [400, 401, 404, 405, 406, 409, 412, 
 # here; `bad_input_is_told_and_disturbs_nobody` has one that is refused.
 [parameters]
 "query.timeout_ms" = 20000
+# A drawn one would make the long polls wait.
+"query.wait" = "0"
 
 # Headers whose schema is a pattern are drawn cut short (`"1` for `"1"`), against that pattern; and a cursor is
 # opaque: one that is drawn is none. Nor do keys and their encoding, or prefixes and rights, always go together.
 [[operations]]
-include-path-regex = "^/v1/(kv|add|locks|batch|scan|settle|roles|tokens)"
+include-path-regex = "^/v1/(kv|add|touch|leases|wait|locks|batch|scan|settle|roles|tokens)"
 checks.positive_data_acceptance.enabled = false
 
 # These say with 503 that a shard is just being led by another node, as it may be at any time.
