@@ -166,7 +166,7 @@ impl<R: Runtime> LongPolls<R> {
             if now >= check_at || self.is_stopping() {
                 check_at = now + CHECK_INTERVAL;
                 let open: Vec<_> = self.open.borrow().values().filter_map(Weak::upgrade).collect();
-                open.iter().for_each(|poll| poll.check(now));
+                open.iter().for_each(|poll| poll.check());
             }
         }
         self.is_supervising.set(false);
@@ -206,18 +206,18 @@ impl<R: Runtime> OpenPoll<R> {
         if self.polls.is_stopping() {
             return Err(shutting_down());
         }
+        // The backend gets time to report why it is late.
+        if self.polls.runtime.now() >= self.deadline + CHECK_INTERVAL {
+            return Err(Failure::deadline());
+        }
         match self.sink.is_open() {
             true => Ok(()),
             false => Err(Failure::unavailable("the client is no longer waiting for the response")),
         }
     }
 
-    fn check(&self, now: Instant) {
-        let failure = match self.may_wait() {
-            Err(failure) => failure,
-            Ok(()) if now >= self.deadline + CHECK_INTERVAL => Failure::deadline(),
-            Ok(()) => return,
-        };
+    fn check(&self) {
+        let Err(failure) = self.may_wait() else { return };
         // Only the backend knows whether a write has been applied, so it responds itself.
         if !self.poll.changes_data() {
             self.fail(&failure);

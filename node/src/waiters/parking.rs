@@ -219,7 +219,9 @@ impl<H: Host> Parking<H> {
         let scan = ShardOperation::Scan(Box::new(Scan::of_key(&waiter.key)));
         let request = local_request(waiter.shard, scan, FrameKind::Scan, waiter.timeout);
         let exchange = Exchange::begin(&self.host, request, &waiter.responder, None);
-        let v1::ScanReply { items, served_by, .. } = exchange.response().await?;
+        // The replica enforces the timeout itself, unless its disk hangs.
+        let reply = timeout(self.host.runtime(), 2 * waiter.timeout, exchange.response()).await;
+        let v1::ScanReply { items, served_by, .. } = reply.map_err(|_| Failure::deadline())??;
         // A lease is present until a log entry removes it.
         let deadline = items.first().and_then(|item| item.deadline).filter(|deadline| !deadline.lease);
         let remaining = deadline.map(|deadline| match deadline.remaining_ms {
