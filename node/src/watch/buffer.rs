@@ -7,6 +7,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use bytes::Bytes;
 use krita_proto::v1;
 
 use super::cursor::Position;
@@ -85,6 +86,9 @@ impl Buffer {
         assert!(resolved >= self.resolved, "the resolved version never falls");
         for change in changes {
             assert!(self.resolved < change.version && change.version <= resolved, "a change is out of order");
+            // The originals would pin a whole receive buffer each, which `bytes` does not count.
+            let (key, value) = (Bytes::copy_from_slice(&change.key), Bytes::copy_from_slice(&change.value));
+            let change = v1::Change { key, value, ..change };
             self.bytes += memory_bytes(&change);
             self.events.push_back(Rc::new(Event { change, shared: RefCell::new(None) }));
         }
