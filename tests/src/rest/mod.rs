@@ -287,12 +287,8 @@ impl Connection {
         }
         if response.header("transfer-encoding") == Some("chunked") {
             loop {
-                let line = self.line()?;
-                let length = usize::from_str_radix(&line, 16).map_err(io::Error::other)?;
-                let mut chunk = vec![0; length];
-                self.stream.read_exact(&mut chunk)?;
-                self.line()?;
-                if length == 0 {
+                let chunk = self.chunk()?;
+                if chunk.is_empty() {
                     return Ok(response);
                 }
                 response.body.extend_from_slice(&chunk);
@@ -302,6 +298,18 @@ impl Connection {
         response.body = vec![0; length];
         self.stream.read_exact(&mut response.body)?;
         Ok(response)
+    }
+
+    /// Reads one chunk of a streamed body. The last one is empty.
+    ///
+    /// # Errors
+    /// If the connection ends before the chunk does.
+    pub fn chunk(&mut self) -> io::Result<Vec<u8>> {
+        let length = usize::from_str_radix(&self.line()?, 16).map_err(io::Error::other)?;
+        let mut chunk = vec![0; length];
+        self.stream.read_exact(&mut chunk)?;
+        self.line()?;
+        Ok(chunk)
     }
 
     fn line(&mut self) -> io::Result<String> {

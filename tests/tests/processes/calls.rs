@@ -3,8 +3,9 @@
 use std::error::Error;
 use std::time::Duration;
 
+use h2::RecvStream;
 use h2::client::handshake;
-use http::{HeaderMap, Request, header};
+use http::{HeaderMap, Request, Response, header};
 use krita_tests::process::wait_until;
 use krita_tests::rest::Rest;
 use prost::Message;
@@ -37,12 +38,17 @@ pub(crate) fn status_of(to: &Rest, method: &str, message: &impl Message) -> u32 
     last
 }
 
-async fn call(to: &Rest, method: &str, message: &[u8]) -> Result<u32, Box<dyn Error>> {
+/// Sends the only message of a call on a new connection, and returns the start of the response.
+pub(crate) async fn begin(
+    to: &Rest,
+    method: &str,
+    message: &[u8],
+) -> Result<Response<RecvStream>, Box<dyn Error>> {
     let socket = TcpStream::connect(("127.0.0.1", to.port())).await?;
     let connector = TlsConnector::from(to.tls_for(b"h2"));
     let stream = connector.connect(ServerName::try_from("127.0.0.1")?, socket).await?;
     let (mut client, connection) = handshake(stream).await?;
-    let connection = tokio::spawn(connection);
+    tokio::spawn(connection);
     let mut request = Request::post(format!("https://krita{method}"))
         .header(header::CONTENT_TYPE, "application/grpc")
         .header(header::TE, "trailers");
@@ -52,7 +58,11 @@ async fn call(to: &Rest, method: &str, message: &[u8]) -> Result<u32, Box<dyn Er
     let (response, mut body) = client.send_request(request.body(())?, false)?;
     let length = u32::try_from(message.len())?.to_be_bytes();
     body.send_data([&[0][..], &length, message].concat().into(), true)?;
-    let response = response.await?;
+    Ok(response.await?)
+}
+
+async fn call(to: &Rest, method: &str, message: &[u8]) -> Result<u32, Box<dyn Error>> {
+    let response = begin(to, method, message).await?;
     // A call that fails at once has its status among the headers.
     let mut status = status(response.headers());
     let mut body = response.into_body();
@@ -63,7 +73,6 @@ async fn call(to: &Rest, method: &str, message: &[u8]) -> Result<u32, Box<dyn Er
     if let Some(trailers) = body.trailers().await? {
         status = self::status(&trailers);
     }
-    connection.abort();
     status.ok_or_else(|| "it has no status".into())
 }
 

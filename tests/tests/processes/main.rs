@@ -58,3 +58,4 @@ mod temporary;
 mod transactions;
 mod tunnel;
 mod watch_clients;
+mod watches;
