@@ -132,7 +132,7 @@ ADD = '''
 
 HISTORY = '''
     def __str__(self) -> str:
-        return f"{super().__str__()}; discard your copy of the data, and call watch with initial=True"
+        return f"{super().__str__()} (initial=True)"
 '''
 
 UNKNOWN = '''

@@ -28,7 +28,7 @@ def test_every_row_of_the_table_has_its_class() -> None:
         found = errors._from_code(number, "why", 1.5, 7, 3)
         assert (found.code, found.name, found.exit_code) == (number, name, exit_code)
         assert (found.retryable, found.advice, found.retry_after) == (retryable, advice, 1.5)
-        assert str(found).partition(";")[0] == f"{name}: why" and isinstance(found, KritaError)
+        assert str(found).removesuffix(" (initial=True)") == f"{name}: why" and isinstance(found, KritaError)
         assert not isinstance(found, errors.WriteConditionFailed)
         assert isinstance(found, NotApplied) == (category != "Unknown")
         assert isinstance(found, OutcomeUnknown) == (name == "UNKNOWN_OUTCOME")

@@ -99,4 +99,4 @@ pub use types::{
 #[cfg(feature = "tokio")]
 pub use unsettled::WriteId;
 #[cfg(feature = "tokio")]
-pub use watch::{Change, ChangeKind, Pause, ValueOmitted, Watch, WatchFrom, WatchOptions, WatchPage};
+pub use watch::{Change, ChangeKind, Pause, Watch, WatchFrom, WatchOptions, WatchPage};

@@ -169,12 +169,17 @@ fn with_advice(error: Error) -> Failure {
     error.into()
 }
 
-/// Returns what to report when a watch pauses, resumes, or waits for different shards.
+/// Returns what to report when a watch pauses, resumes, or starts to wait for further shards.
 fn pause_notice(before: Option<&Pause>, now: Option<&Pause>) -> Option<String> {
     match (before, now) {
         (None, None) | (Some(Pause::Nodes(_)), Some(Pause::Nodes(_))) => None,
         (Some(_), None) => Some("note: the watch has resumed".to_owned()),
-        (_, Some(pause)) => (before != now).then(|| format!("note: the watch is paused: {pause}")),
+        (Some(Pause::Shards(before)), Some(Pause::Shards(now)))
+            if now.iter().all(|shard| before.contains(shard)) =>
+        {
+            None
+        }
+        (_, Some(pause)) => Some(format!("note: the watch is paused: {pause}")),
     }
 }
 
@@ -211,6 +216,9 @@ fn change_value(change: &Change) -> Value {
     value["transaction"] = format!("{:016x}", change.transaction).into();
     value["ends_transaction"] = change.ends_transaction.into();
     value["initial"] = change.initial.into();
+    if let Some(deadline) = change.deadline {
+        value["expires_at_ms"] = deadline.at_ms().into();
+    }
     value["cursor"] = change.cursor.as_str().into();
     value
 }
@@ -260,9 +268,9 @@ mod tests {
 
     #[test]
     fn pause_is_reported_once_and_names_the_shards() {
-        let pause = Pause::Shards(vec![3, 7]);
+        let pause = Pause::Shards(vec![3, 4, 7, 8, 9]);
         let notice = pause_notice(None, Some(&pause));
-        assert_eq!(notice.as_deref(), Some("note: the watch is paused: shards 3, 7 are unavailable"));
+        assert_eq!(notice.as_deref(), Some("note: the watch is paused: shards 3, 4, 7 to 9 are unavailable"));
         assert_eq!(pause_notice(Some(&pause), Some(&pause)), None);
         assert_eq!(pause_notice(Some(&pause), None).as_deref(), Some("note: the watch has resumed"));
     }

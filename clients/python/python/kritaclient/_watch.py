@@ -91,7 +91,7 @@ class _Events:
         before = self.pause
         _, cursor, self.resolved_version, self._pause_fields = event
         self.cursor = cursor
-        if self.pause is not None and (before is None or before.shards != self.pause.shards):
+        if self.pause is not None and (before is None or not set(self.pause.shards) <= set(before.shards)):
             _logger.warning("the watch is paused: %s", self.pause)
         elif self.pause is None and before is not None:
             _logger.warning("the watch has resumed")

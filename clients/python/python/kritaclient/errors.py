@@ -343,7 +343,7 @@ class HistoryGone(NotApplied):
     exit_code = 1
 
     def __str__(self) -> str:
-        return f"{super().__str__()}; discard your copy of the data, and call watch with initial=True"
+        return f"{super().__str__()} (initial=True)"
 
 
 class LockLost(NotApplied):

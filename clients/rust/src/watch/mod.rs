@@ -18,7 +18,7 @@ use futures_core::Stream;
 use krita_proto::routing::WAIT_MS_MAX;
 use tokio::time::Instant;
 
-pub use self::types::{Change, ChangeKind, Pause, ValueOmitted, WatchFrom, WatchOptions, WatchPage};
+pub use self::types::{Change, ChangeKind, Pause, WatchFrom, WatchOptions, WatchPage};
 use crate::client::Client;
 use crate::cluster::{Cluster, unexpected};
 use crate::core::call::CallKind;
@@ -31,6 +31,10 @@ use crate::v1;
 
 /// The delay before the next request of a paused watch.
 const PAUSE_BACKOFF: Duration = Duration::from_millis(250);
+
+/// The longest wait of a long poll that follows changes or a pause. It bounds how long an active watch stays on a node
+/// that has stopped responding, while an idle watch still sends few requests.
+const ACTIVE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Client {
     /// Starts to watch a prefix, a range or one key. Every write that starts after this returns is delivered.
@@ -119,6 +123,7 @@ type Fetch = Pin<Box<dyn Future<Output = Result<WatchPage>> + Send>>;
 /// The latest page, without its changes.
 #[derive(Default)]
 struct Progress {
+    had_changes: bool,
     cursor: String,
     resolved_version: u64,
     pause: Option<Pause>,
@@ -137,7 +142,7 @@ impl Watch {
     /// The error that ended the watch, on every later call too. An outage is not an error; see [`WatchPage::pause`].
     pub async fn next_page(&mut self) -> Result<WatchPage> {
         poll_fn(|context| self.poll_unread(context)).await?;
-        let Progress { cursor, resolved_version, pause } = &self.latest;
+        let Progress { cursor, resolved_version, pause, had_changes: _ } = &self.latest;
         self.position = Some(cursor.clone());
         Ok(WatchPage {
             changes: self.unread.take().unwrap_or_default().into(),
@@ -193,7 +198,7 @@ impl Watch {
             // The node may be the one that is cut off.
             self.poller.moves = self.poller.moves.wrapping_add(1);
         }
-        self.latest = Progress { cursor, resolved_version, pause };
+        self.latest = Progress { had_changes: !changes.is_empty(), cursor, resolved_version, pause };
         self.unread = Some(changes.into());
     }
 }
@@ -239,11 +244,13 @@ impl Poller {
     fn fetch_after(&self, latest: &Progress) -> Fetch {
         let (poller, from) = (self.clone(), WatchFrom::Cursor(latest.cursor.clone()));
         let is_paused = latest.pause.is_some();
+        let interval = self.options.progress_interval;
+        let wait = if is_paused || latest.had_changes { interval.min(ACTIVE_WAIT_MAX) } else { interval };
         Box::pin(async move {
             if is_paused {
                 tokio::time::sleep(PAUSE_BACKOFF).await;
             }
-            poller.fetch(from, long_poll_ms(poller.options.progress_interval).max(1)).await
+            poller.fetch(from, long_poll_ms(wait).max(1)).await
         })
     }
 

@@ -58,8 +58,8 @@ pub struct WatchOptions {
     pub from: WatchFrom,
     /// The maximum number of changes per page, up to 10,000. 0 selects the server's default.
     pub page_changes: u32,
-    /// How often an idle watch reports its progress, from 1 ms to 60 s; 10 s by default. A node that stops responding
-    /// without closing the connection is detected only after this time.
+    /// How often an idle watch reports its progress, from 1 ms to 60 s; 10 s by default. An idle watch needs this
+    /// long to detect a node that stops responding without closing the connection.
     pub progress_interval: Duration,
     /// How long to try to establish the watch, and later to reach a node before reporting a [`Pause`]. `None` means
     /// the client's default.
@@ -173,12 +173,24 @@ impl Change {
     /// Returns the new value, or `None` if the key was deleted or has expired.
     ///
     /// # Errors
-    /// The value is larger than 64 KiB and the key has changed again since. That later change is still to be delivered.
-    pub fn value(&self) -> Result<Option<&Bytes>, ValueOmitted> {
-        match (self.kind, &self.value) {
-            (ChangeKind::Put, None) => Err(ValueOmitted { key: self.key.clone(), version: self.version }),
-            (ChangeKind::Put | ChangeKind::Delete | ChangeKind::Expire, value) => Ok(value.as_ref()),
+    /// [`Error::HistoryGone`] if the value [was omitted](Change::is_value_omitted). The watch itself continues.
+    pub fn value(&self) -> Result<Option<&Bytes>> {
+        if !self.is_value_omitted() {
+            return Ok(self.value.as_ref());
         }
+        let message = format!(
+            "cannot read version {} of \"{}\": the value is larger than {} KiB and has been overwritten",
+            self.version,
+            self.key.escape_ascii(),
+            CHANGE_VALUE_BYTES_MAX / 1024
+        );
+        Err(Error::new(ErrorCode::HistoryGone, message))
+    }
+
+    /// Whether this is a put without its value, which is larger than 64 KiB and has since been overwritten or deleted.
+    /// A later change has the key's current state.
+    pub fn is_value_omitted(&self) -> bool {
+        self.kind == ChangeKind::Put && self.value.is_none()
     }
 
     fn from_wire(change: v1::Change) -> Result<Self> {
@@ -205,28 +217,6 @@ impl Change {
     }
 }
 
-/// The error of [`Change::value`]. It converts into [`Error::HistoryGone`].
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error(
-    "cannot read version {version} of \"{}\": the value is larger than {} KiB and has been overwritten; \
-     a later change has the key's current state",
-    key.escape_ascii(),
-    CHANGE_VALUE_BYTES_MAX / 1024
-)]
-#[non_exhaustive]
-pub struct ValueOmitted {
-    /// The key of the change.
-    pub key: Bytes,
-    /// The version of the change.
-    pub version: u64,
-}
-
-impl From<ValueOmitted> for Error {
-    fn from(omitted: ValueOmitted) -> Self {
-        Self::new(ErrorCode::HistoryGone, omitted.to_string())
-    }
-}
-
 /// Why a watch cannot deliver further changes for now. It continues without a gap once the cause is gone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Pause {
@@ -240,7 +230,12 @@ impl fmt::Display for Pause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Shards(shards) => {
-                let names = shards.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
+                let runs = shards.chunk_by(|shard, next| shard.checked_add(1) == Some(*next));
+                let names = runs.map(|run| match run {
+                    [first, _, .., last] => format!("{first} to {last}"),
+                    short => short.iter().map(u32::to_string).collect::<Vec<_>>().join(", "),
+                });
+                let names = names.collect::<Vec<_>>().join(", ");
                 match shards.len() {
                     1 => write!(f, "shard {names} is unavailable"),
                     _ => write!(f, "shards {names} are unavailable"),
