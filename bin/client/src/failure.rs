@@ -53,6 +53,13 @@ pub enum Failure {
     Refused(String),
     /// It was asked for in a way that cannot be done; the text says how it can.
     Usage(String),
+    /// `lock` ends with its command's exit code, or with one of its own.
+    Exit {
+        /// The exit code.
+        code: u8,
+        /// The reason, unless the command has printed its own.
+        message: Option<String>,
+    },
     /// Reading or printing.
     Io(io::Error),
 }
@@ -97,6 +104,7 @@ impl Failure {
             Self::Damaged => 11,
             Self::Refused(_) => 1,
             Self::Usage(_) => 2,
+            Self::Exit { code, .. } => *code,
             // Whoever read our output has read enough.
             Self::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
             Self::Io(_) => 1,
@@ -114,6 +122,7 @@ impl Failure {
             }
             Self::Absent => Some("the key is absent".to_owned()),
             Self::Unhealthy | Self::Damaged => None,
+            Self::Exit { message, .. } => message.clone(),
             Self::Refused(reason) | Self::Usage(reason) => Some(reason.clone()),
             Self::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => None,
             Self::Io(error) => Some(error.to_string()),

@@ -1,8 +1,9 @@
 //! How each result looks: keys, values, versions, and how members are.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
-use kritaclient::{Added, Deleted, Entry, Error, MemberHealth, ScanItem, Written, v1};
+use kritaclient::{Added, Deadline, Deleted, Error, MemberHealth, Record, Written, v1};
 use serde_json::{Map, Value, json};
 
 use crate::output::{Output, Printer, Style, insert_bytes, shown};
@@ -69,19 +70,20 @@ pub fn would(print: &mut Printer<'_>, what: &str, current_version: u64) -> io::R
 ///
 /// # Errors
 /// It cannot be written.
-pub fn entry(print: &mut Printer<'_>, entry: &Entry) -> io::Result<()> {
+pub fn entry(print: &mut Printer<'_>, entry: &Record) -> io::Result<()> {
     if print.output() == Output::Raw {
         return print.bytes(&entry.value);
     }
-    let style = print.style();
+    let (style, output) = (print.style(), print.output());
     let text = |out: &mut dyn Write| {
         bytes(out, &entry.value, style)?;
-        out.write_all(b"\n")
+        end_line(out, entry.deadline, style)
     };
     print.result(text, || {
         let mut object = Map::new();
         insert_bytes(&mut object, "value", &entry.value);
         object.insert("version".to_owned(), entry.version.into());
+        insert_deadline(&mut object, entry.deadline, output);
         Value::Object(object)
     })
 }
@@ -90,30 +92,61 @@ pub fn entry(print: &mut Printer<'_>, entry: &Entry) -> io::Result<()> {
 ///
 /// # Errors
 /// It cannot be written.
-pub fn scanned(print: &mut Printer<'_>, item: &ScanItem, has_value: bool) -> io::Result<()> {
+pub fn scanned(print: &mut Printer<'_>, key: &[u8], item: &Record, has_value: bool) -> io::Result<()> {
     if print.output() == Output::Raw {
-        print.bytes(&item.key)?;
+        print.bytes(key)?;
         print.bytes(b"\0")?;
         return if has_value { print.bytes(&item.value).and_then(|()| print.bytes(b"\0")) } else { Ok(()) };
     }
-    let style = print.style();
+    let (style, output) = (print.style(), print.output());
     let text = |out: &mut dyn Write| {
-        bytes(out, &item.key, style)?;
+        bytes(out, key, style)?;
         if has_value {
             out.write_all(b"\t")?;
             bytes(out, &item.value, style)?;
         }
-        out.write_all(b"\n")
+        end_line(out, item.deadline, style)
     };
     print.item(text, || {
         let mut object = Map::new();
-        insert_bytes(&mut object, "key", &item.key);
+        insert_bytes(&mut object, "key", key);
         if has_value {
             insert_bytes(&mut object, "value", &item.value);
         }
         object.insert("version".to_owned(), item.version.into());
+        insert_deadline(&mut object, item.deadline, output);
         Value::Object(object)
     })
+}
+
+/// Adds a key's deadline to its result. JSON and YAML get the fields of the REST API.
+pub(crate) fn insert_deadline(object: &mut Map<String, Value>, deadline: Option<Deadline>, output: Output) {
+    object.extend(deadline.and_then(|deadline| match output {
+        Output::Json | Output::Yaml => {
+            let remaining_ms = deadline.expires_in.as_millis() as u64;
+            let fields = json!({ "at_ms": deadline.at_ms(), "remaining_ms": remaining_ms, "lease": deadline.is_lease });
+            Some(("deadline".to_owned(), fields))
+        }
+        Output::Table => Some(("expires_in".to_owned(), time_left(deadline).into())),
+        Output::Text | Output::Raw => None,
+    }));
+}
+
+/// Ends a line of text. Only a terminal shows the deadline, because scripts read the text as the value.
+fn end_line(out: &mut dyn Write, deadline: Option<Deadline>, style: Style) -> io::Result<()> {
+    match deadline.filter(|_| style.is_terminal()) {
+        Some(deadline) => {
+            writeln!(out, "\t{}", style.doubtful(&format!("(expires in {})", time_left(deadline))))
+        }
+        None => writeln!(out),
+    }
+}
+
+/// The time left, in whole seconds unless it is less than one.
+fn time_left(deadline: Deadline) -> String {
+    let left = deadline.expires_in;
+    let shown = if left.as_secs() == 0 { left } else { Duration::from_secs(left.as_secs()) };
+    humantime::format_duration(shown).to_string()
 }
 
 /// Bytes as they are; on a terminal without what would steer it.
@@ -263,7 +296,7 @@ mod tests {
 
     #[test]
     fn values_print_in_each_form() {
-        let entry_of = |value: &'static [u8]| Entry { value: value.to_vec().into(), version: 7 };
+        let entry_of = |value: &'static [u8]| Record::new(value.to_vec().into(), 7);
         for (output, value, expected) in [
             (Output::Text, &b"v"[..], &b"v\n"[..]),
             (Output::Raw, b"v\xff\n", b"v\xff\n"),
@@ -274,20 +307,31 @@ mod tests {
         ] {
             assert_eq!(printed(output, |print| entry(print, &entry_of(value))), expected);
         }
-        let item = ScanItem { key: "k".into(), value: "v".into(), version: 1 };
+        let item = Record::new("v".into(), 1);
         for (output, has_value, expected) in [
             (Output::Raw, false, &b"k\0"[..]),
             (Output::Raw, true, b"k\0v\0"),
             (Output::Text, false, b"k\n"),
             (Output::Text, true, b"k\tv\n"),
         ] {
-            assert_eq!(printed(output, |print| scanned(print, &item, has_value)), expected);
+            assert_eq!(printed(output, |print| scanned(print, b"k", &item, has_value)), expected);
         }
         let version = Written { version: 3 };
         assert_eq!(printed(Output::Text, |print| written(print, version)), b"OK version 3\n");
         let gone = Deleted { existed: false, version: 0 };
         let json = printed(Output::Json, |print| deleted(print, gone));
         assert_eq!(json, b"{\"existed\":false,\"version\":0}\n");
+    }
+
+    #[test]
+    fn deadline_leaves_text_and_raw_output_unchanged() {
+        let mut record = Record::new("v".into(), 7);
+        record.deadline = Some(v1::Deadline { at_ms: 99_000, remaining_ms: 61_500, lease: false }.into());
+        let text = |output| String::from_utf8(printed(output, |print| entry(print, &record))).unwrap();
+        assert_eq!((text(Output::Text), text(Output::Raw)), ("v\n".to_owned(), "v".to_owned()));
+        assert_eq!(text(Output::Table), "EXPIRES_IN    VALUE    VERSION\n1m 1s         v        7\n");
+        let json: Value = serde_json::from_str(&text(Output::Json)).unwrap();
+        assert_eq!(json["deadline"], json!({ "at_ms": 99_000, "remaining_ms": 61_500, "lease": false }));
     }
 
     fn member(status: Result<v1::NodeStatusReply, Error>) -> MemberHealth {

@@ -1,13 +1,16 @@
 //! The command line of `kritaclient`: what can be typed.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use kritaclient::{Condition, Consistency};
 
+use super::expiry::{ExpiryArguments, TOUCH_HELP, TouchArguments, parse_ttl};
 use super::forms::Columns;
+use super::lock::{LOCK_HELP, LockArguments};
 use super::watch::{WAIT_HELP, WATCH_HELP, WaitArguments, WatchArguments};
 use crate::connection::{ConnectionArguments, PROFILE_HELP};
 use crate::failure::{EXIT_CODES, Failure};
@@ -51,7 +54,8 @@ Examples:
   kritaclient put hello world
   kritaclient put photo --file photo.jpg
   date | kritaclient put now -
-  kritaclient put lock mine --if-absent
+  kritaclient put session/x ann --ttl 1h
+  kritaclient put owner ann --if-absent
   kritaclient put counter 8 --if-version 41")]
     Put(PutArguments),
     /// Print the value of a key.
@@ -59,7 +63,7 @@ Examples:
 Examples:
   kritaclient get hello
   kritaclient get photo -o raw > photo.jpg
-  kritaclient get counter -o json        # includes the version, for --if-version")]
+  kritaclient get counter -o json        # includes the version, for --if-version, and any deadline")]
     Get(GetArguments),
     /// Atomically add to an integer, and print the sum.
     #[command(after_help = "\
@@ -68,8 +72,15 @@ or the sum overflows or violates a bound, nothing changes and the exit code is 1
 
 Examples:
   kritaclient add visits 1
-  kritaclient add stock/apples -3 --at-least 0")]
+  kritaclient add stock/apples -3 --at-least 0
+  kritaclient add rate/10.1.2.3 1 --ttl 1m")]
     Add(AddArguments),
+    /// Set or remove the TTL of a key.
+    #[command(after_help = TOUCH_HELP)]
+    Touch(TouchArguments),
+    /// Run a command while holding a distributed lock.
+    #[command(after_help = LOCK_HELP)]
+    Lock(LockArguments),
     /// Delete a key, or all keys with a prefix.
     #[command(after_help = "\
 Deleting by prefix is not atomic. If it is interrupted, run the same command again to delete the remaining keys.
@@ -112,6 +123,12 @@ may appear only once. A put or delete may have a condition:
 An add may have bounds. Without --atomic, it can also return its sum:
   {\"op\":\"add\",\"key\":\"stock\",\"delta\":-5,\"at_least\":0,\"at_most\":100}
   {\"op\":\"add\",\"key\":\"visits\",\"delta\":1,\"return_value\":true}
+
+A put or an add may have a TTL, in seconds or with units. A touch changes only the TTL:
+  {\"op\":\"put\",\"key\":\"f\",\"value\":\"1\",\"ttl\":\"1h\"}
+  {\"op\":\"put\",\"key\":\"g\",\"value\":\"1\",\"keep_ttl\":true}
+  {\"op\":\"touch\",\"key\":\"h\",\"ttl\":60}
+  {\"op\":\"touch\",\"key\":\"i\",\"persist\":true}
 
 With --atomic, the batch is one transaction. It cannot contain gets, but it can check that a key is unchanged, or a \
 range that a REST scan returned:
@@ -267,6 +284,8 @@ impl Command {
             }
             Self::Get(_)
             | Self::Add(_)
+            | Self::Touch(_)
+            | Self::Lock(_)
             | Self::Delete(_)
             | Self::ListKeys(_)
             | Self::Scan(_)
@@ -299,6 +318,9 @@ pub struct PutArguments {
     /// Write only if the key does not exist.
     #[arg(long, conflicts_with_all = ["if_version", "if_value"])]
     pub if_absent: bool,
+    /// When the key expires.
+    #[command(flatten)]
+    pub expiry: ExpiryArguments,
     /// When the put is applied.
     #[command(flatten)]
     pub condition: ConditionArguments,
@@ -321,6 +343,9 @@ pub struct AddArguments {
     /// Fail if the sum would be greater than this.
     #[arg(long, value_name = "NUMBER")]
     pub at_most: Option<i64>,
+    /// Expire the key after this long if this add creates it: seconds, or a duration such as 1m.
+    #[arg(long, value_name = "DURATION", allow_hyphen_values = true, value_parser = parse_ttl)]
+    pub ttl: Option<Duration>,
     /// Print the new version instead of the sum. Without bounds, this needs no read permission.
     #[arg(long)]
     pub no_value: bool,
@@ -492,6 +517,11 @@ mod tests {
             "put K -1",
             "put K V --if-absent",
             "put K --file F",
+            "put K V --ttl 1h",
+            "put --keep-ttl K V",
+            "add K -1 --ttl 60",
+            "touch K --ttl 1h --if-version 3",
+            "touch K --persist",
             "get K",
             "get K --if-version 3",
             "get K --consistency any",
@@ -526,6 +556,11 @@ mod tests {
             "",
             "put K",
             "put K V --file F",
+            "put K V --ttl 1h --keep-ttl",
+            "touch K",
+            "touch K --ttl 1h --persist",
+            "lock K",
+            "lock K true",
             "put K V --if-absent --if-version 1",
             "get",
             "get A B",

@@ -3,14 +3,17 @@
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::{
-    Add, Added, BatchOperation, BatchOutcome, Condition, Error, Operation, OperationOutcome, ScannedRange,
+    Add, Added, BatchOperation, BatchOutcome, Condition, Error, ExpiringPut, Expiry, Operation,
+    OperationOutcome, Record, ScannedRange, Touch, Written,
 };
 use serde_json::{Map, Value, json};
 
 use super::elements::fields;
+use super::expiry::parse_ttl;
 use super::forms::{Formed, Wanted, as_lines};
 use super::lines::{bytes_of, object};
 use super::warnings::Advice;
@@ -18,7 +21,8 @@ use super::write::{Settled, open, settled};
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
-use crate::output::{Printer, insert_bytes, shown};
+use crate::output::{Output, Printer, insert_bytes, shown};
+use crate::print::insert_deadline;
 
 /// Most operations of one call, and most bytes of its lines: it is held in memory.
 const OPERATIONS_MAX: usize = 100_000;
@@ -121,11 +125,18 @@ pub(super) fn run(
     for (operation, result) in operations.iter().zip(results) {
         let result = match (result, operation) {
             // A get says nothing yet, and changes nothing.
-            (Err(Error::UnknownOutcome(_)), BatchOperation::Basic(Operation::Get { key })) => {
-                client.get(key.clone()).map(|entry| Told::Known(OperationOutcome::Got(entry)))
+            (Err(Error::UnknownOutcome(_)), BatchOperation::GetRecord(key)) => {
+                client.get_record(key.clone()).map(Told::Got)
             }
             (Err(error), _) => settled.outcome(error).map(Told::Applied),
-            (Ok(BatchOutcome::Basic(outcome)), _) => Ok(Told::Known(outcome)),
+            (Ok(BatchOutcome::Basic(OperationOutcome::Put(written))), _) => {
+                Ok(Told::Applied(written.version))
+            }
+            (Ok(BatchOutcome::Basic(OperationOutcome::Deleted { existed })), _) => {
+                Ok(Told::Deleted { existed })
+            }
+            (Ok(BatchOutcome::Record(record)), _) => Ok(Told::Got(record)),
+            (Ok(BatchOutcome::Touched(written)), _) => Ok(Told::Touched(written)),
             (Ok(BatchOutcome::Added(added)), _) => Ok(Told::Added(added)),
             (Ok(other), _) => unreachable!("no operation of this command has the outcome {other:?}"),
         };
@@ -168,14 +179,11 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
         let line = parse(&line).map_err(|reason| refused(lines.position(), &reason))?;
         match &line {
             Line::Operation(operation) if is_table => warnings.check_key(operation.key(), lines.number),
-            Line::Add(Add { key, .. }) | Line::Check(key, _) if is_table => {
-                warnings.check_key(key, lines.number)
-            }
-            Line::Operation(_) | Line::Add(_) | Line::Check(..) | Line::CheckRange(_) => {}
+            Line::Check(key, _) if is_table => warnings.check_key(key, lines.number),
+            Line::Operation(_) | Line::Check(..) | Line::CheckRange(_) => {}
         }
         match line {
-            Line::Operation(operation) => asked.operations.push(operation.into()),
-            Line::Add(add) => asked.operations.push(add.into()),
+            Line::Operation(operation) => asked.operations.push(operation),
             Line::Check(key, version) => asked.checks.push((key, version)),
             Line::CheckRange(range) => asked.ranges.push(range),
         }
@@ -192,7 +200,7 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
 }
 
 /// What an operation may say. A misspelt condition would be no condition.
-const FIELDS: [&str; 9] = [
+const FIELDS: [&str; 12] = [
     "op",
     "key",
     "key_base64",
@@ -202,13 +210,15 @@ const FIELDS: [&str; 9] = [
     "if_version",
     "if_value",
     "if_value_base64",
+    "ttl",
+    "keep_ttl",
+    "persist",
 ];
 
 /// What a line says.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Line {
-    Operation(Operation),
-    Add(Add),
+    Operation(BatchOperation),
     /// The key must have this version.
     Check(Bytes, u64),
     /// The range must hold what a scan has seen.
@@ -217,7 +227,7 @@ enum Line {
 
 /// `{"put": {...}}`, as REST has it, in the form of this command.
 fn flat(mut object: Map<String, Value>) -> Map<String, Value> {
-    const NAMES: [&str; 6] = ["put", "add", "delete", "get", "check", "check_range"];
+    const NAMES: [&str; 7] = ["put", "add", "touch", "delete", "get", "check", "check_range"];
     let op = object.keys().find(|key| NAMES.contains(&key.as_str())).cloned();
     let Some(op) = op.filter(|op| object.len() == 1 && object[op].is_object()) else { return object };
     let Some(Value::Object(mut fields)) = object.remove(&op) else { return object };
@@ -245,17 +255,29 @@ fn parse(line: &[u8]) -> Result<Line, String> {
         return range(&object).map(Line::CheckRange);
     }
     if object.get("op").is_some_and(|op| op == "add") {
-        return add(&object).map(Line::Add);
+        return add(&object).map(|add| Line::Operation(add.into()));
     }
     check_fields(&object, &FIELDS)?;
     let key = key(&object)?;
     let value = bytes_of(&object, "value")?;
     let condition = condition(&object)?;
-    match (object.get("op").and_then(Value::as_str), value) {
-        (Some("put"), Some(value)) => Ok(Line::Operation(Operation::Put { key, value, condition })),
+    let op = object.get("op").and_then(Value::as_str);
+    let expiry = expiry(&object, op)?;
+    match (op, value) {
+        (Some("put"), Some(value)) => Ok(Line::Operation(match expiry {
+            Some(expiry) => ExpiringPut::new(key, value, expiry).condition(condition).into(),
+            None => Operation::Put { key, value, condition }.into(),
+        })),
         (Some("put"), None) => Err("a put needs \"value\" or \"value_base64\"".to_owned()),
-        (Some("delete"), None) => Ok(Line::Operation(Operation::Delete { key, condition })),
-        (Some("get"), None) if condition == Condition::None => Ok(Line::Operation(Operation::Get { key })),
+        (Some("touch"), None) => match expiry {
+            Some(Expiry::After(ttl)) => Ok(Line::Operation(Touch::new(key, ttl).condition(condition).into())),
+            Some(_) => Ok(Line::Operation(Touch::persist(key).condition(condition).into())),
+            None => Err("a touch needs \"ttl\" or \"persist\"".to_owned()),
+        },
+        (Some("delete"), None) => Ok(Line::Operation(Operation::Delete { key, condition }.into())),
+        (Some("get"), None) if condition == Condition::None => {
+            Ok(Line::Operation(BatchOperation::GetRecord(key)))
+        }
         (Some("check"), None) => match condition {
             Condition::IfVersion(version) => Ok(Line::Check(key, version)),
             Condition::None | Condition::IfValue(_) => {
@@ -263,9 +285,39 @@ fn parse(line: &[u8]) -> Result<Line, String> {
             }
         },
         (Some("get"), None) => Err("a get takes no condition".to_owned()),
-        (Some(op @ ("delete" | "get" | "check")), Some(_)) => Err(format!("a {op} takes no value")),
-        (Some(_) | None, _) => Err("\"op\" must be put, add, delete, get, check or check_range".to_owned()),
+        (Some(op @ ("touch" | "delete" | "get" | "check")), Some(_)) => Err(format!("a {op} takes no value")),
+        (Some(_) | None, _) => {
+            Err("\"op\" must be put, add, touch, delete, get, check or check_range".to_owned())
+        }
     }
+}
+
+/// Returns what a put or a touch says about the key's deadline.
+fn expiry(object: &Map<String, Value>, op: Option<&str>) -> Result<Option<Expiry>, String> {
+    match (op, ttl(object)?, flag(object, "keep_ttl")?, flag(object, "persist")?) {
+        (_, None, false, false) => Ok(None),
+        (Some("put" | "touch"), Some(ttl), false, false) => Ok(Some(Expiry::After(ttl))),
+        (Some("put"), None, true, false) => Ok(Some(Expiry::Keep)),
+        (Some("touch"), None, false, true) => Ok(Some(Expiry::Never)),
+        (Some("put"), ..) => Err("a put takes either \"ttl\" or \"keep_ttl\"".to_owned()),
+        (Some("touch"), ..) => Err("a touch takes either \"ttl\" or \"persist\"".to_owned()),
+        _others => Err("only a put, an add or a touch takes a TTL".to_owned()),
+    }
+}
+
+fn ttl(object: &Map<String, Value>) -> Result<Option<Duration>, String> {
+    let parse = |value: &Value| {
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        parse_ttl(&text).map_err(|reason| format!("invalid \"ttl\" {value}: {reason}"))
+    };
+    object.get("ttl").map(parse).transpose()
+}
+
+fn flag(object: &Map<String, Value>, name: &str) -> Result<bool, String> {
+    object
+        .get(name)
+        .map_or(Some(false), Value::as_bool)
+        .ok_or_else(|| format!("\"{name}\" must be true or false"))
 }
 
 fn check_fields(object: &Map<String, Value>, valid: &[&str]) -> Result<(), String> {
@@ -280,7 +332,10 @@ fn key(object: &Map<String, Value>) -> Result<Bytes, String> {
 }
 
 fn add(object: &Map<String, Value>) -> Result<Add, String> {
-    check_fields(object, &["op", "key", "key_base64", "delta", "at_least", "at_most", "return_value"])?;
+    check_fields(
+        object,
+        &["op", "key", "key_base64", "delta", "at_least", "at_most", "return_value", "ttl"],
+    )?;
     let integer = |name: &str| {
         let invalid = || format!("\"{name}\" must be a signed 64-bit integer");
         object.get(name).map(|value| value.as_i64().ok_or_else(invalid)).transpose()
@@ -290,10 +345,10 @@ fn add(object: &Map<String, Value>) -> Result<Add, String> {
         return Err("\"at_least\" must not be greater than \"at_most\"".to_owned());
     }
     let delta = integer("delta")?.ok_or("an add needs \"delta\"")?;
-    let return_value = object.get("return_value").map_or(Some(false), Value::as_bool);
-    let return_value = return_value.ok_or("\"return_value\" must be true or false")?;
+    let return_value = flag(object, "return_value")?;
     let mut add = Add::new(key(object)?, delta);
     (add.at_least, add.at_most, add.return_value) = (at_least, at_most, return_value);
+    add.ttl = ttl(object)?;
     Ok(add)
 }
 
@@ -319,11 +374,7 @@ fn range(object: &Map<String, Value>) -> Result<ScannedRange, String> {
 }
 
 fn condition(object: &Map<String, Value>) -> Result<Condition, String> {
-    let absent = match object.get("if_absent") {
-        None | Some(Value::Bool(false)) => false,
-        Some(Value::Bool(true)) => true,
-        Some(_) => return Err("\"if_absent\" must be true or false".to_owned()),
-    };
+    let absent = flag(object, "if_absent")?;
     let version = match object.get("if_version") {
         None => None,
         Some(version) => Some(version.as_u64().ok_or("\"if_version\" must be a number")?),
@@ -339,9 +390,10 @@ fn condition(object: &Map<String, Value>) -> Result<Condition, String> {
 
 fn name(operation: &BatchOperation) -> &'static str {
     match operation {
-        BatchOperation::Basic(Operation::Put { .. }) => "put",
+        BatchOperation::Basic(Operation::Put { .. }) | BatchOperation::Put(_) => "put",
         BatchOperation::Basic(Operation::Delete { .. }) => "delete",
-        BatchOperation::Basic(Operation::Get { .. }) => "get",
+        BatchOperation::GetRecord(_) => "get",
+        BatchOperation::Touch(_) => "touch",
         BatchOperation::Add(_) => "add",
         other => unreachable!("this command does not create {other:?}"),
     }
@@ -349,31 +401,36 @@ fn name(operation: &BatchOperation) -> &'static str {
 
 /// What is known of an operation that was done.
 enum Told {
-    Known(OperationOutcome),
+    Got(Option<Record>),
+    Deleted {
+        existed: bool,
+    },
+    Touched(Option<Written>),
     Added(Added),
-    /// Only that it was applied, at this version.
+    /// It was applied, at this version.
     Applied(u64),
 }
 
 fn show(print: &mut Printer<'_>, operation: &BatchOperation, result: &Result<Told, Error>) -> io::Result<()> {
     let (op, key) = (name(operation), operation.key());
-    let style = print.style();
+    let (style, output) = (print.style(), print.output());
     let words = match result {
         Ok(Told::Added(Added { value: Some(sum), .. })) => sum.to_string(),
-        Ok(Told::Applied(version) | Told::Added(Added { version, .. })) => format!("OK version {version}"),
-        Ok(Told::Known(outcome)) => match outcome {
-            OperationOutcome::Put(written) => format!("OK version {}", written.version),
-            OperationOutcome::Deleted { existed: true } => "OK".to_owned(),
-            OperationOutcome::Deleted { existed: false } => "OK the key was absent".to_owned(),
-            OperationOutcome::Got(Some(entry)) => shown(&entry.value).into_owned(),
-            OperationOutcome::Got(None) => "absent".to_owned(),
-        },
+        Ok(
+            Told::Applied(version)
+            | Told::Added(Added { version, .. })
+            | Told::Touched(Some(Written { version })),
+        ) => format!("OK version {version}"),
+        Ok(Told::Deleted { existed: true }) => "OK".to_owned(),
+        Ok(Told::Deleted { existed: false }) => "OK the key was absent".to_owned(),
+        Ok(Told::Got(Some(record))) => shown(&record.value).into_owned(),
+        Ok(Told::Got(None) | Told::Touched(None)) => "absent".to_owned(),
         Err(error) => style.bad(&error.to_string()),
     };
-    print.item(|out| writeln!(out, "{op}  {}  {words}", shown(key)), || value(op, key, result))
+    print.item(|out| writeln!(out, "{op}  {}  {words}", shown(key)), || value(op, key, result, output))
 }
 
-fn value(op: &str, key: &Bytes, result: &Result<Told, Error>) -> Value {
+fn value(op: &str, key: &Bytes, result: &Result<Told, Error>, output: Output) -> Value {
     let mut object = Map::new();
     object.insert("op".to_owned(), op.into());
     insert_bytes(&mut object, "key", key);
@@ -385,17 +442,19 @@ fn value(op: &str, key: &Bytes, result: &Result<Told, Error>) -> Value {
             object.extend(added.value.map(|sum| ("value".to_owned(), sum.into())));
             object.insert("version".to_owned(), added.version.into());
         }
-        Ok(Told::Known(OperationOutcome::Put(written))) => {
-            object.insert("version".to_owned(), written.version.into());
+        Ok(Told::Touched(written)) => {
+            object.insert("existed".to_owned(), written.is_some().into());
+            object.extend(written.map(|written| ("version".to_owned(), written.version.into())));
         }
-        Ok(Told::Known(OperationOutcome::Deleted { existed })) => {
+        Ok(Told::Deleted { existed }) => {
             object.insert("existed".to_owned(), (*existed).into());
         }
-        Ok(Told::Known(OperationOutcome::Got(entry))) => {
+        Ok(Told::Got(entry)) => {
             object.insert("existed".to_owned(), entry.is_some().into());
             if let Some(entry) = entry {
                 insert_bytes(&mut object, "value", &entry.value);
                 object.insert("version".to_owned(), entry.version.into());
+                insert_deadline(&mut object, entry.deadline, output);
             }
         }
         Err(error) => {
@@ -414,7 +473,6 @@ mod tests {
     fn the_documented_lines_are_operations() {
         for (line, expected) in [
             (r#"{"op":"put","key":"a","value":"1"}"#, Operation::put("a", "1")),
-            (r#"{"op":"get","key_base64":"/w=="}"#, Operation::get(&[0xff][..])),
             (
                 r#"{"op":"put","key":"b","value_base64":"/w==","if_absent":true}"#,
                 Operation::Put {
@@ -428,13 +486,36 @@ mod tests {
                 Operation::Delete { key: "c".into(), condition: Condition::IfVersion(7) },
             ),
         ] {
+            assert_eq!(parse(line.as_bytes()), Ok(Line::Operation(expected.into())), "{line}");
+        }
+        let get = BatchOperation::GetRecord(Bytes::from_static(&[0xff]));
+        assert_eq!(parse(br#"{"op":"get","key_base64":"/w=="}"#), Ok(Line::Operation(get)));
+    }
+
+    #[test]
+    fn ttls_are_parsed() {
+        let minute = Duration::from_secs(60);
+        let lines: [(_, BatchOperation); 5] = [
+            (r#"{"op":"put","key":"a","value":"1","ttl":"1m"}"#, ExpiringPut::new("a", "1", minute).into()),
+            (
+                r#"{"put":{"key":"a","value":"1","keep_ttl":true}}"#,
+                ExpiringPut::new("a", "1", Expiry::Keep).into(),
+            ),
+            (
+                r#"{"op":"add","key":"a","delta":1,"ttl":60}"#,
+                Add::new("a", 1).ttl(minute).without_value().into(),
+            ),
+            (r#"{"touch":{"key":"a","ttl":"60"}}"#, Touch::new("a", minute).into()),
+            (r#"{"op":"touch","key":"a","persist":true}"#, Touch::persist("a").into()),
+        ];
+        for (line, expected) in lines {
             assert_eq!(parse(line.as_bytes()), Ok(Line::Operation(expected)), "{line}");
         }
     }
 
     #[test]
     fn add_is_parsed_in_both_forms() {
-        let expected = Ok(Line::Add(Add::new("a", -5).at_least(0).without_value()));
+        let expected = Ok(Line::Operation(Add::new("a", -5).at_least(0).without_value().into()));
         assert_eq!(parse(br#"{"op":"add","key":"a","delta":-5,"at_least":0}"#), expected);
         assert_eq!(parse(br#"{"add":{"key":"a","delta":-5,"at_least":0}}"#), expected);
     }
@@ -461,12 +542,18 @@ mod tests {
         for (line, reason) in [
             (r#"{"op":"put","key":"a","value":"1","if_verison":1}"#, "unknown"),
             (r#"{"op":"put","key":"a"}"#, "needs"),
+            (r#"{"op":"put","key":"a","value":"1","ttl":0}"#, "at least 1 ms"),
+            (r#"{"op":"put","key":"a","value":"1","ttl":true}"#, "a duration such as"),
+            (r#"{"op":"put","key":"a","value":"1","ttl":5,"keep_ttl":true}"#, "either"),
+            (r#"{"op":"touch","key":"a"}"#, "needs"),
+            (r#"{"op":"touch","key":"a","keep_ttl":true}"#, "either"),
+            (r#"{"op":"delete","key":"a","ttl":5}"#, "takes a TTL"),
             (r#"{"op":"add","key":"a"}"#, "needs \"delta\""),
             (r#"{"op":"add","key":"a","delta":1.5}"#, "64-bit integer"),
             (r#"{"op":"add","key":"a","delta":1,"if_version":1}"#, "unknown"),
             (r#"{"op":"add","key":"a","delta":1,"at_least":2,"at_most":1}"#, "not be greater"),
             (r#"{"op":"put","key":"a","value":"1","at_most":1}"#, "unknown"),
-            (r#"{"op":"move","key":"a"}"#, "put, add, delete, get, check or check_range"),
+            (r#"{"op":"move","key":"a"}"#, "put, add, touch, delete, get, check or check_range"),
             (r#"{"op":"get","key":"a","if_version":1}"#, "no condition"),
             (r#"{"op":"delete","key":"a","value":""}"#, "no value"),
             (r#"{"op":"delete","key":"a","if_version":-1}"#, "a number"),

@@ -86,7 +86,7 @@ fn remove(client: &Client, prefix: &Bytes, total: Option<u64>) -> Result<u64, Fa
     };
     let (mut removed, mut piece) = (0, Vec::with_capacity(PIECE_KEYS));
     for item in Patient::keys_of_prefix(client, prefix) {
-        piece.push(item.map_err(|error| interrupted(removed, error))?.key);
+        piece.push(item.map_err(|error| interrupted(removed, error))?.0);
         if piece.len() == PIECE_KEYS {
             remove_piece(client, &mut piece, &mut removed)?;
             progress.at(removed);

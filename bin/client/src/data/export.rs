@@ -113,8 +113,8 @@ fn to_stdout(
     let client = target.client()?;
     line(print, header.line())?;
     for item in Patient::at(moment, client, &header.prefix, None)? {
-        let item = item?;
-        line(print, pair_line(&item.key, &item.value, item.version))?;
+        let (key, record) = item?;
+        line(print, pair_line(&key, &record.value, record.version))?;
         keys += 1;
     }
     Ok(line(print, end_line(keys))?)
@@ -181,11 +181,11 @@ impl Done {
             Err(error) => return out.flush().map(|()| Err(error)),
         };
         for item in items {
-            let item = match item {
+            let (key, record) = match item {
                 Ok(item) => item,
                 Err(error) => return out.flush().map(|()| Err(error)),
             };
-            self.write(&mut out, &pair_line(&item.key, &item.value, item.version))?;
+            self.write(&mut out, &pair_line(&key, &record.value, record.version))?;
             self.keys += 1;
             progress.at(self.keys);
         }

@@ -268,7 +268,7 @@ fn operation(row: &Row) -> String {
                 text.parse::<i64>().map_or_else(|_| text.as_str().into(), Value::from)
             }
             "if_version" => text.parse::<u64>().map_or_else(|_| text.as_str().into(), Value::from),
-            "if_absent" | "return_value" => {
+            "if_absent" | "return_value" | "keep_ttl" | "persist" => {
                 text.to_lowercase().parse::<bool>().map_or_else(|_| text.as_str().into(), Value::from)
             }
             _ => text.as_str().into(),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kritaclient::blocking::{Client, Scan, Snapshot};
 use kritaclient::keys::successor;
-use kritaclient::{Error, ScanItem, ScanOptions};
+use kritaclient::{Error, Record, ScanOptions};
 
 use super::arguments::{RangeArguments, key_bytes};
 use crate::connection::Target;
@@ -37,7 +37,8 @@ pub(super) fn list(
     options.keys_only = what == What::Keys;
     let mut scan = Patient::new(target.client()?, options);
     for item in scan.by_ref() {
-        print::scanned(print, &item?, what == What::Values)?;
+        let (key, record) = item?;
+        print::scanned(print, &key, &record, what == What::Values)?;
     }
     scan.say_what_it_saw();
     Ok(print.end_list()?)
@@ -197,16 +198,16 @@ impl<'c> Patient<'c> {
 }
 
 impl Iterator for Patient<'_> {
-    type Item = Result<ScanItem, Error>;
+    type Item = Result<(Bytes, Record), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            match self.scan.next()? {
-                Ok(item) => {
+            match self.scan.next_record()? {
+                Ok((key, record)) => {
                     self.has_moved = true;
-                    self.options.start = successor(&item.key);
+                    self.options.start = successor(&key);
                     self.options.limit = self.options.limit.map(|limit| limit.saturating_sub(1));
-                    return Some(Ok(item));
+                    return Some(Ok((key, record)));
                 }
                 Err(Error::Unavailable(_)) if self.has_moved => {
                     self.has_moved = false;

@@ -5,12 +5,14 @@ pub(crate) mod batch;
 mod decode;
 mod delete;
 mod elements;
+mod expiry;
 mod export;
 pub(crate) mod forms;
 mod formula;
 mod import;
 mod keys;
 mod lines;
+mod lock;
 mod made;
 mod order;
 mod part;
@@ -26,7 +28,7 @@ mod watch;
 pub(crate) mod write;
 
 use clap::CommandFactory;
-use kritaclient::{Detail, Error, ErrorCode, Read, ReadOptions};
+use kritaclient::{Detail, Error, ErrorCode, ReadOptions, RecordRead};
 
 use crate::connection::Target;
 use crate::documents;
@@ -49,6 +51,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
         Command::Manual { directory } => documents::manual(Arguments::command(), directory, print),
         Command::Proto { directory } => proto::write(directory, print),
         Command::Shell => shell::run(&arguments.connection.target()?, print),
+        Command::Lock(lock) => lock::run(lock, &arguments.connection.target()?),
         command => execute(command, &arguments.connection.target()?, print),
     }
 }
@@ -58,6 +61,7 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
     match command {
         Command::Put(put) => write::put(put, target, print),
         Command::Add(add) => write::add(add, target, print),
+        Command::Touch(touch) => expiry::touch(touch, target, print),
         Command::Get(wanted) => get(wanted, target, print),
         Command::Delete(delete) => match &delete.prefix {
             Some(prefix) => delete::prefix(&key_bytes(prefix, delete.base64)?, delete, target, print),
@@ -83,28 +87,30 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
             import::run(file, columns, *again, target, print)
         }
         Command::HealthCheck { all } => health::check(target, *all, print),
-        Command::Shell | Command::Proto { .. } | Command::Completions { .. } | Command::Manual { .. } => {
-            Err(Failure::Usage(
-                "this command is not available in the shell; exit with Ctrl-D and run it directly".to_owned(),
-            ))
-        }
+        Command::Shell
+        | Command::Lock(_)
+        | Command::Proto { .. }
+        | Command::Completions { .. }
+        | Command::Manual { .. } => Err(Failure::Usage(
+            "this command is not available in the shell; exit with Ctrl-D and run it directly".to_owned(),
+        )),
     }
 }
 
 fn get(wanted: &GetArguments, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
     let key = key_bytes(&wanted.key, wanted.base64)?;
     let options = ReadOptions { consistency: wanted.consistency.consistency(), timeout: None };
-    let Read { entry, stale_at } = target.client()?.read_with(key, options)?;
+    let RecordRead { record, stale_at } = target.client()?.read_record_with(key, options)?;
     if let Some(applied_index) = stale_at {
         note::say(format_args!(
             "note: this result may be stale: no quorum confirmed it (the replica is at log index {applied_index})"
         ));
     }
-    let version = entry.as_ref().map_or(0, |entry| entry.version);
+    let version = record.as_ref().map_or(0, |record| record.version);
     if let Some(expected) = wanted.if_version.filter(|expected| *expected != version) {
         return Err(condition_failed(format!("the key has version {version}, not {expected}"), version));
     }
-    Ok(print::entry(print, &entry.ok_or(Failure::Absent)?)?)
+    Ok(print::entry(print, &record.ok_or(Failure::Absent)?)?)
 }
 
 /// A condition that was found not to hold on this side.

@@ -191,7 +191,7 @@ impl Words {
     fn of_commands() -> Self {
         let line = Line::command();
         let names = line.get_subcommands().map(|command| command.get_name().to_owned());
-        let hidden = ["shell", "proto", "completions", "manual"];
+        let hidden = ["shell", "lock", "proto", "completions", "manual"];
         let mut words: Vec<String> = names.filter(|name| !hidden.contains(&name.as_str())).collect();
         words.push("help".to_owned());
         Self(words)

@@ -78,14 +78,14 @@ fn write_table(mut out: impl Write, prefix: &Bytes, moment: Moment, target: &Tar
     table.write_record(OWN_NAMES).map_err(io::Error::from)?;
     let mut keys = 0;
     for item in Patient::at(moment, target.client()?, prefix, None)? {
-        let item = item?;
-        let (Ok(key), Ok(value)) = (std::str::from_utf8(&item.key), std::str::from_utf8(&item.value)) else {
+        let (key, record) = item?;
+        let (Ok(key), Ok(value)) = (std::str::from_utf8(&key), std::str::from_utf8(&record.value)) else {
             return Err(Failure::Refused(format!(
                 "cannot export key {:?} as CSV: the key or its value is not UTF-8; omit --csv",
-                String::from_utf8_lossy(&item.key)
+                String::from_utf8_lossy(&key)
             )));
         };
-        let row = [guarded_key(key), guarded_value(value), item.version.to_string()];
+        let row = [guarded_key(key), guarded_value(value), record.version.to_string()];
         table.write_record(&row).map_err(io::Error::from)?;
         keys += 1;
     }

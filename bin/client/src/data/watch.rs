@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use clap::Args;
-use kritaclient::{Change, Entry, Error, ErrorCode, Pause, WatchFrom, WatchOptions, WatchPage};
+use kritaclient::{Change, Error, ErrorCode, Pause, WatchFrom, WatchOptions, WatchPage};
 use serde_json::{Map, Value, json};
 
 use super::arguments::key_bytes;
@@ -159,7 +159,7 @@ pub(super) fn wait(
         return Err(Failure::Interrupted { error, done: "raise --timeout, or pass --forever".to_owned() });
     }
     let record = record.ok_or(Failure::Absent)?;
-    Ok(print::entry(print, &Entry { value: record.value, version: record.version })?)
+    Ok(print::entry(print, &record)?)
 }
 
 fn with_advice(error: Error) -> Failure {

@@ -32,7 +32,7 @@ pub(super) fn put(put: &PutArguments, target: &Target, print: &mut Printer<'_>) 
         note::say(format_args!("note: {value} is treated as the value, not as a flag"));
     }
     let client = target.client()?;
-    let written = match client.put_with(key, value, options) {
+    let written = match client.put_expiring_with(key, value, put.expiry.expiry(), options) {
         Err(error @ Error::UnknownOutcome(_)) => Written { version: settled(client, error)? },
         ended => ended?,
     };
@@ -64,6 +64,7 @@ pub(super) fn add(arguments: &AddArguments, target: &Target, print: &mut Printer
     }
     let mut add = Add::new(key, delta);
     (add.at_least, add.at_most, add.return_value) = (at_least, at_most, !arguments.no_value);
+    add.ttl = arguments.ttl;
     let added = match client.add_with(add) {
         Err(error @ Error::UnknownOutcome(_)) => {
             let version = settled(client, error)?;
@@ -145,7 +146,7 @@ fn not_applied() -> Error {
 }
 
 /// Says what a write would do, or why it would not.
-fn would(
+pub(super) fn would(
     what: &str,
     key: Bytes,
     condition: &Condition,

@@ -1,0 +1,90 @@
+//! `lock`: runs a command while it holds a distributed lock, and stops the command before the lock can end.
+
+#[cfg(unix)]
+mod job;
+#[cfg(unix)]
+mod supervisor;
+
+use std::ffi::OsString;
+use std::process::Command;
+use std::time::Duration;
+
+use clap::Args;
+use kritaclient::LockOptions;
+
+use super::arguments::key_bytes;
+use super::expiry::{parse_duration, parse_lease_ttl};
+use crate::connection::Target;
+use crate::failure::Failure;
+use crate::note;
+
+pub(super) const LOCK_HELP: &str = "\
+Waits for its turn, runs the command, renews the lock in the background, and releases it when the command exits. The \
+command finds the lock's fencing number in KRITA_FENCING_NUMBER.
+
+The command runs in its own process group, which receives the signals sent to kritaclient. If the lock cannot be \
+renewed, the group gets SIGTERM when a fifth of the TTL is left, and SIGKILL before the lock ends. The group is also \
+killed if the lock's key is deleted, if kritaclient is killed, and when the command exits.
+
+The exit code is the command's, or 128 plus the signal that ended it. It is 75 if the lock was not acquired in time, \
+76 if the lock was lost, 126 if the command cannot be run, and 127 if it was not found.
+
+Examples:
+  kritaclient lock nightly --ttl 30s -- ./report.sh
+  kritaclient lock nightly --ttl 30s --wait 0 -- ./report.sh     # skip it if it is running elsewhere";
+
+const EXIT_NOT_ACQUIRED: u8 = 75;
+
+/// The arguments of `lock`.
+#[derive(Args, Debug)]
+pub struct LockArguments {
+    /// The lock's key.
+    name: String,
+    /// Set how long the lock outlives a holder that has died or is cut off: 100ms to 24h.
+    #[arg(long, value_name = "DURATION", default_value = "30s")]
+    #[arg(allow_hyphen_values = true, value_parser = parse_lease_ttl)]
+    ttl: Duration,
+    /// Limit the wait for the lock; 0 tries once [default: no limit].
+    #[arg(long, value_name = "DURATION", allow_hyphen_values = true, value_parser = parse_duration)]
+    wait: Option<Duration>,
+    /// Store this text as the key's value, to describe the holder.
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    value: String,
+    /// Decode the key from base64 (RFC 4648).
+    #[arg(long)]
+    base64: bool,
+    /// The command and its arguments.
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+/// Runs the command under the lock.
+pub(super) fn run(arguments: &LockArguments, target: &Target) -> Result<(), Failure> {
+    let key = key_bytes(&arguments.name, arguments.base64)?;
+    let mut options = LockOptions::new(arguments.ttl).value(arguments.value.clone());
+    options.wait = arguments.wait;
+    let Some(lock) = target.client()?.lock_with(key, options)? else {
+        let message = format!("cannot acquire the lock {:?}: it is still held", arguments.name);
+        return Err(Failure::Exit { code: EXIT_NOT_ACQUIRED, message: Some(message) });
+    };
+    let (program, words) = arguments.command.split_first().expect("the command is required");
+    let mut command = Command::new(program);
+    command.args(words).env("KRITA_FENCING_NUMBER", lock.fence().number().to_string());
+    let result = supervisor::run(command, lock.fence(), arguments.ttl);
+    let was_held = lock.is_held();
+    if let Err(error) = lock.release()
+        && was_held
+    {
+        note::say(format_args!("note: cannot release the lock, so it expires after its TTL: {error}"));
+    }
+    result
+}
+
+#[cfg(not(unix))]
+mod supervisor {
+    use super::{Command, Duration, Failure};
+
+    pub(super) fn run(_: Command, _: &kritaclient::Fence, _: Duration) -> Result<(), Failure> {
+        Err(Failure::Refused("cannot run a command under a lock: it requires a Unix system".to_owned()))
+    }
+}

@@ -1,0 +1,107 @@
+//! Waits for a command that runs under a lock. Forwards signals to it, and stops it before the lock can end.
+
+use std::process::Command;
+use std::task::Poll;
+use std::time::Duration;
+
+use kritaclient::Fence;
+use nix::sys::signal::Signal;
+use tokio::signal::unix::{self, SignalKind};
+
+use super::job::Job;
+use crate::failure::Failure;
+
+const EXIT_LOST: u8 = 76;
+
+/// The command gets SIGTERM when the lock is valid for only this fraction of the TTL, and SIGKILL at the second.
+const TERMINATE_DIVISOR: u32 = 10;
+const KILL_DIVISOR: u32 = 50;
+
+/// The longest sleep. Timers stop while the machine is suspended, but the lease does not.
+const SLEEP_MAX: Duration = Duration::from_millis(250);
+
+const HANDLED: [Signal; 9] = [
+    Signal::SIGCHLD,
+    Signal::SIGTSTP,
+    Signal::SIGHUP,
+    Signal::SIGINT,
+    Signal::SIGQUIT,
+    Signal::SIGTERM,
+    Signal::SIGUSR1,
+    Signal::SIGUSR2,
+    Signal::SIGWINCH,
+];
+
+/// Runs the command to its end. When this returns, its process group has been killed.
+pub(super) fn run(command: Command, fence: &Fence, ttl: Duration) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    fence.remaining().map_err(|error| lost(&error.detail().message))?;
+    // The handlers come later, so that the command inherits the signals that `nohup` or a shell has set to be ignored.
+    let job = Job::start(command)?;
+    runtime.block_on(supervise(job, fence, ttl))
+}
+
+async fn supervise(mut job: Job, fence: &Fence, ttl: Duration) -> Result<(), Failure> {
+    let listen = |signal| unix::signal(SignalKind::from_raw(signal as i32)).map(|stream| (signal, stream));
+    let mut signals = HANDLED.into_iter().map(listen).collect::<Result<Vec<_>, _>>()?;
+    let mut stage = Stage::Running;
+    loop {
+        let remaining = fence.remaining().map_err(|error| lost(&error.detail().message))?;
+        match (job.poll()?, stage) {
+            (None, Stage::Running | Stage::Terminating) => {}
+            (Some(0), Stage::Running) => return Ok(()),
+            (Some(code), Stage::Running) => return Err(Failure::Exit { code, message: None }),
+            (Some(_), Stage::Terminating) => return Err(lost(NOT_RENEWED)),
+        }
+        let pause = match (remaining.checked_sub(stage.ends_with_remaining(ttl)), stage) {
+            (Some(pause), Stage::Running | Stage::Terminating) => pause,
+            (None, Stage::Running) => {
+                job.signal(Signal::SIGTERM);
+                stage = Stage::Terminating;
+                continue;
+            }
+            (None, Stage::Terminating) => return Err(lost(NOT_RENEWED)),
+        };
+        tokio::select! {
+            _lost = fence.lost() => {}
+            () = tokio::time::sleep(pause.min(SLEEP_MAX)) => {}
+            signal = next_signal(&mut signals) => match signal {
+                // A suspended process could neither renew the lock nor stop the command.
+                Signal::SIGCHLD | Signal::SIGTSTP => {}
+                forwarded => job.signal(forwarded),
+            },
+        }
+    }
+}
+
+const NOT_RENEWED: &str = "cannot renew the lock in time";
+
+#[derive(Clone, Copy)]
+enum Stage {
+    Running,
+    /// The command was sent SIGTERM. If a renewal still succeeds, it has more time to exit.
+    Terminating,
+}
+
+impl Stage {
+    fn ends_with_remaining(self, ttl: Duration) -> Duration {
+        match self {
+            Self::Running => ttl / TERMINATE_DIVISOR,
+            Self::Terminating => ttl / KILL_DIVISOR,
+        }
+    }
+}
+
+async fn next_signal(signals: &mut [(Signal, unix::Signal)]) -> Signal {
+    std::future::poll_fn(|context| {
+        let ready = signals
+            .iter_mut()
+            .find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
+        ready.map_or(Poll::Pending, Poll::Ready)
+    })
+    .await
+}
+
+fn lost(reason: &str) -> Failure {
+    Failure::Exit { code: EXIT_LOST, message: Some(format!("{reason}; the command was stopped")) }
+}
