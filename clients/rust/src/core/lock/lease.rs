@@ -10,11 +10,14 @@ use crate::core::call::CallKind;
 use crate::core::message::{Request, Response};
 use crate::error::{Error, Result};
 
-/// The holder gives up this share of the TTL, for clocks that run at different rates. NTP slews a clock by at most
-/// 0.05 %.
-const DRIFT_DIVISOR: u64 = 100;
+/// The holder gives up this share of the TTL, for clocks that run at different rates. It is the default of the nodes'
+/// `max_clock_drift_percent`.
+const DRIFT_DIVISOR: u64 = 10;
 
-/// A renewal gets a third of the TTL, which leaves time to try another node, but at least this long.
+/// The number of renewals per TTL. With a TTL of 5 s, a lease then outlasts an outage of 3 s, such as an election.
+const RENEWALS_PER_TTL: u64 = 4;
+
+/// A renewal has until the next is due, which leaves time to try another node, but at least this long.
 const RENEWAL_TIMEOUT_MS_MIN: u64 = 500;
 
 /// The longest pause after a failed renewal.
@@ -49,7 +52,7 @@ pub struct Lease {
 
 impl Lease {
     pub(super) fn new(key: Bytes, version: u64, ttl_ms: u64, sent_at: Moment) -> Self {
-        let renew_at = sent_at.after(ttl_ms / 3);
+        let renew_at = sent_at.after(ttl_ms / RENEWALS_PER_TTL);
         Self { key, version, ttl_ms, confirmed_at: sent_at, sent_at, renew_at, failure: None, ended: None }
     }
 
@@ -93,7 +96,8 @@ impl Lease {
             }
             Ok(remaining_ms) => {
                 self.sent_at = now;
-                let timeout_ms = (self.ttl_ms / 3).max(RENEWAL_TIMEOUT_MS_MIN).min(remaining_ms);
+                let timeout_ms =
+                    (self.ttl_ms / RENEWALS_PER_TTL).max(RENEWAL_TIMEOUT_MS_MIN).min(remaining_ms);
                 LeaseStep::Renew(renewal(&self.key, self.version, self.ttl_ms, timeout_ms))
             }
         }

@@ -2,11 +2,11 @@
 //!
 //! A lock is a lease (Gray and Cheriton, 1989): a key that the shard removes once a TTL has passed since its last
 //! renewal. An [`Acquisition`] waits in the key's queue until it is granted a [`Lease`]. The holder renews the lease
-//! after a third of its TTL, and releases it by deleting the key. The key's version is the fencing number.
+//! after a quarter of its TTL, and releases it by deleting the key. The key's version is the fencing number.
 //!
 //! The shard counts the TTL from when it applies a request, and the holder from when it *sent* that request. So the
-//! holder's view ends first, however long the response took. This assumes only that monotonic clocks run at nearly the
-//! same rate. A fenced transaction assumes nothing, because its commit checks the key's version.
+//! holder's view ends first, however long the response took. This assumes only that monotonic clocks run at the same
+//! rate, within 10 %. A fenced transaction assumes nothing, because its commit checks the key's version.
 //!
 //! # Driving a lock
 //!

@@ -93,7 +93,7 @@ fn invalid_options_are_rejected() {
 fn grant_is_valid_from_when_the_request_was_sent() {
     let mut waiter = queued(None);
     exchange(&mut waiter, 1_000, POLL, 2_900, granted());
-    assert_eq!(step(&mut waiter, 2_900), "7 until 6939");
+    assert_eq!(step(&mut waiter, 2_900), "7 until 6399");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn late_grant_is_renewed_before_use() {
     let mut waiter = queued(None);
     exchange(&mut waiter, 0, POLL, 9_000, granted());
     exchange(&mut waiter, 9_000, "renew", 9_010, renewed());
-    assert_eq!(step(&mut waiter, 9_010), "7 until 14939");
+    assert_eq!(step(&mut waiter, 9_010), "7 until 14399");
 }
 
 #[test]
@@ -164,15 +164,15 @@ fn canceled_waiter_still_returns_a_grant_to_release() {
     let mut waiter = queued(None);
     exchange(&mut waiter, 0, POLL, 100, granted());
     waiter.cancel();
-    assert_eq!(step(&mut waiter, 100), "7 until 5939");
+    assert_eq!(step(&mut waiter, 100), "7 until 5399");
 }
 
 #[test]
 fn renewal_counts_from_when_it_was_sent() {
     let mut lease = holder();
-    assert_eq!(lease.step(Moment(500)), LeaseStep::Sleep(1_500));
+    assert_eq!(lease.step(Moment(500)), LeaseStep::Sleep(1_000));
     renew(&mut lease, 2_000, 3_900, renewed());
-    assert_eq!(lease.valid_until(), Moment(7_939));
+    assert_eq!(lease.valid_until(), Moment(7_399));
 }
 
 #[test]
@@ -189,8 +189,8 @@ fn failed_renewal_extends_nothing() {
     renew(&mut lease, 2_000, 4_000, failed(ErrorCode::UnknownOutcome));
     assert_eq!(lease.step(Moment(4_000)), LeaseStep::Sleep(250));
     renew(&mut lease, 4_250, 4_260, failed(ErrorCode::Unavailable));
-    assert_eq!(lease.remaining_ms(Moment(5_938)), Ok(1));
-    assert!(lease.remaining_ms(Moment(5_939)).is_err());
+    assert_eq!(lease.remaining_ms(Moment(5_398)), Ok(1));
+    assert!(lease.remaining_ms(Moment(5_399)).is_err());
 }
 
 #[test]
