@@ -164,8 +164,8 @@ class LockLost(NotApplied):
     name = "LOCK_LOST"
     advice = "stop the work, or acquire the lock again"
 
-    def __init__(self, message: str = "", key: bytes = b"") -> None:
-        super().__init__(message)
+    def __init__(self, message: str = "", key: bytes = b"", *, retry_after: float | None = None) -> None:
+        super().__init__(message, retry_after=retry_after)
         #: The lock's key.
         self.key = cast("Data", key)
 

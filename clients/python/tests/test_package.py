@@ -41,6 +41,7 @@ def test_what_is_handed_out_can_be_copied_and_sent_to_other_processes() -> None:
         *(kritaclient.Watch, kritaclient.AsyncWatch),
         *(KritaClient, kritaclient.Scan, kritaclient.Snapshot, kritaclient.Transaction),
         *(AsyncKritaClient, kritaclient.AsyncScan, kritaclient.AsyncSnapshot, kritaclient.AsyncTransaction),
+        *(kritaclient.DistributedLock, kritaclient.AsyncDistributedLock),
     }
     value, put = kritaclient.Value("v", 7, 9), kritaclient.Put("k", "v", if_value=None)
     failed = errors.ConditionFailed("why", retry_after=1.5, current_version=7, operation=3)
@@ -53,6 +54,7 @@ def test_what_is_handed_out_can_be_copied_and_sent_to_other_processes() -> None:
     ]
     lock = kritaclient.Lock(1, "write", 7, 2, 0.5, kritaclient.Data(b"k"), 1, 0)
     made += [lock, kritaclient.LockList([lock], [3], False), kritaclient.Add("k", 2, at_least=0)]
+    made += [kritaclient.Touch("k", 60), kritaclient.Persist("k"), errors.LockLost("why", kritaclient.Data(b"k"))]
     made.append(errors.OutOfBounds("why", key=kritaclient.Data(b"k"), operation=3))
     change = kritaclient.Change("put", kritaclient.Data(b"k"), value, 7, 9, True, False, None, "cursor")
     pause = kritaclient.Pause("why", (3,), failed)

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, missing_docs, reason = "a test on the machine's own clock and sockets")]
 
 mod fake;
+mod locks;
 mod tunnel;
 mod watching;
 

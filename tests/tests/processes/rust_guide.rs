@@ -2,6 +2,8 @@
 
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 
+use std::time::Duration;
+
 use krita_tests::process::Cluster;
 use kritaclient::blocking::Client;
 use kritaclient::{Add, Bytes, Condition, Error, ErrorCode, Operation, Options, Result, ScanOptions};
@@ -70,6 +72,23 @@ fn follow(client: &Client, mut apply: impl FnMut(&Bytes, Option<&Bytes>) -> bool
     Ok(())
 }
 
+fn log_in(client: &Client) -> Result<Option<Duration>> {
+    client.put_expiring("session/x", "ann", Duration::from_secs(3600))?;
+    Ok(client.get_record("session/x")?.and_then(|record| record.expires_in()))
+}
+
+fn bill_once(client: &Client) -> Result<bool> {
+    let lock = client.lock("billing", Duration::from_secs(5))?;
+    let billed = client.transact_fenced(lock.fence(), |t| {
+        t.add("bills", 1);
+        Ok(())
+    });
+    match billed {
+        Err(Error::LockLost { .. }) => Ok(false),
+        billed => billed.map(|()| true),
+    }
+}
+
 #[test]
 fn the_rust_examples_run() {
     let cluster = Cluster::start(1);
@@ -80,6 +99,8 @@ fn the_rust_examples_run() {
     assert_eq!([increment(&client, "counter").unwrap(), increment(&client, "counter").unwrap()], [1, 2]);
     assert_eq!(restock(&client).unwrap(), 3);
     follow(&client, |key, value| !(key == "fruit/fig" && value.is_some())).unwrap();
+    assert!(log_in(&client).unwrap() > Some(Duration::from_secs(3000)));
+    assert_eq!((bill_once(&client), client.get("billing")), (Ok(true), Ok(None)));
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (node, ca) = (format!("127.0.0.1:{}", cluster.port(1)), cluster.certificates().display().to_string());

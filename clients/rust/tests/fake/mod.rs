@@ -68,6 +68,8 @@ pub(crate) struct World {
     pub(crate) page_items_max: Option<usize>,
     /// By which name each page was asked for.
     pub(crate) scan_ids: Vec<u64>,
+    /// The number of acquires that wait.
+    pub(crate) waiters: watch::Sender<usize>,
     /// The replies to the next watch requests.
     pub(crate) pages: VecDeque<v1::WatchReply>,
     /// The watch requests that were served.
@@ -282,10 +284,28 @@ impl World {
                 self.watches.push(frame.decode().unwrap());
                 send(out, correlation, &self.pages.pop_front().expect("the test has scripted a page"));
             }
+            FrameKind::Acquire => self.acquire(frame.decode().unwrap(), correlation, out),
             FrameKind::Scrub => send(out, correlation, &v1::ScrubReply::default()),
             FrameKind::Batch => self.batch(&frame.decode().unwrap(), correlation, out),
             FrameKind::Scan => self.scan(&frame.decode().unwrap(), correlation, out),
             other => panic!("a client does not send {other}"),
+        }
+    }
+
+    /// Grants a free key. A request that would wait is never answered.
+    fn acquire(&mut self, acquire: v1::Acquire, correlation: u64, out: &mut BytesMut) {
+        let is_repeated =
+            acquire.request_id.is_some_and(|id| self.answers.contains_key(&(id.session, id.sequence)));
+        if is_repeated || !self.data.contains_key(&acquire.key) {
+            let grant = |world: &mut Self, version| {
+                world.data.insert(acquire.key, (acquire.value, version)).is_some()
+            };
+            let version = self.write_once(acquire.request_id, grant).version;
+            send(out, correlation, &v1::AcquireReply { acquired: true, version, ..Default::default() });
+        } else if acquire.wait_ms == 0 {
+            send(out, correlation, &v1::AcquireReply::default());
+        } else {
+            self.waiters.send_modify(|waiters| *waiters += 1);
         }
     }
 

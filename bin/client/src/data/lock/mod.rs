@@ -23,7 +23,7 @@ Waits for its turn, runs the command, renews the lock in the background, and rel
 command finds the lock's fencing number in KRITA_FENCING_NUMBER.
 
 The command runs in its own process group, which receives the signals sent to kritaclient. If the lock cannot be \
-renewed, the group gets SIGTERM when a fifth of the TTL is left, and SIGKILL before the lock ends. The group is also \
+renewed, the group gets SIGTERM after 80% of the TTL, and SIGKILL before the lock ends. The group is also \
 killed if the lock's key is deleted, if kritaclient is killed, and when the command exits.
 
 The exit code is the command's, or 128 plus the signal that ended it. It is 75 if the lock was not acquired in time, \
