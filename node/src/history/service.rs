@@ -42,7 +42,7 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The most requests in progress on one core.
-const READS_MAX: usize = 4_096;
+const READS_MAX: usize = 16 * 1_024;
 
 /// The highest target. It leaves room for a ceiling above it.
 const RESOLVE_MAX: u64 = CLOCK_MAX.midpoint(VERSION_MAX);

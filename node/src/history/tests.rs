@@ -9,8 +9,8 @@ use krita_raft::Index;
 use super::api::{ChangeReader as _, History as _, HistoryError, PageLimits, RangeAfter, Shards};
 use super::testing::{Fixture, LIMITS, SECOND, delete, prefix, put, run, shown};
 use crate::machine::Outcome;
-use crate::machine::command::Operation;
 use crate::machine::command::step::{Decision, Step, TransactionId};
+use crate::machine::command::{Action, DueKey, Operation, Sweep};
 use crate::machine::history::COPIED_VALUE_BYTES_MAX;
 use crate::machine::versions::version_at;
 use crate::meta::{Feed, Setting, Version};
@@ -342,5 +342,41 @@ fn small_pages_deliver_large_transactions_in_order() {
         );
         let ends = (1..).zip(&changes).filter(|(_, change)| change.ends_transaction).map(|(count, _)| count);
         assert_eq!(ends.collect::<Vec<_>>(), [350, 700, 1_050]);
+    });
+}
+
+#[test]
+fn a_touch_is_recorded_with_its_value_and_deadline() {
+    run(async |fixture| {
+        let lengths = [1, COPIED_VALUE_BYTES_MAX, COPIED_VALUE_BYTES_MAX + 1];
+        let each = |action: Action| {
+            let operation = |length| Operation { action: action.clone(), ..put(&format!("a/{length}"), "") };
+            lengths.map(operation).to_vec()
+        };
+        fixture
+            .write_ahead(1, 0, lengths.map(|length| put(&format!("a/{length}"), vec![7; length])).to_vec())
+            .await;
+        let start = fixture.start("a/").await;
+        fixture.write_ahead(1, 0, each(Action::Touch { ttl_ms: Some(HOUR_MS) })).await;
+        let deleted = fixture.write_ahead(1, 0, each(Action::Delete)).await;
+        let changes = fixture.read(&mut fixture.reader("a/", start), SECOND).await.unwrap().changes;
+        let touches = changes.iter().filter(|change| change.version < deleted && change.deadline.is_some());
+        let values: Vec<_> = touches.map(|change| (change.value.len(), change.value_omitted)).collect();
+        assert_eq!(values, [(1, false), (COPIED_VALUE_BYTES_MAX, false), (0, true)]);
+    });
+}
+
+#[test]
+fn an_expiry_is_not_recorded_as_a_delete() {
+    run(async |fixture| {
+        fixture.write(1, put("a/1", "x")).await;
+        fixture.write(1, Operation { action: Action::Touch { ttl_ms: Some(1) }, ..put("a/1", "") }).await;
+        fixture.sleep(SECOND).await;
+        let start = fixture.start("a/").await;
+        let checked_ms = fixture.replica(1, |replica| replica.machine().log_time_ms());
+        let keys = vec![DueKey { key: "a/1".into(), remaining_ms: 0 }];
+        fixture.step(1, Vec::new(), Step::Expire(Sweep { checked_ms, keys, ..Sweep::default() })).await;
+        let changes = fixture.read(&mut fixture.reader("a/", start), SECOND).await.unwrap().changes;
+        assert_eq!(changes.iter().map(v1::Change::kind).collect::<Vec<_>>(), [v1::ChangeKind::Expire]);
     });
 }

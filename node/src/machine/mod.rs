@@ -76,6 +76,11 @@ pub trait KeyVersions {
         Deadline::NONE
     }
 
+    /// The value of a recorded key that the command touches, in any order; `None` if the history gets no copy.
+    fn touched_value(&self, _key: &[u8]) -> Option<Bytes> {
+        None
+    }
+
     /// The value of an existing key to which the command adds; `None` if it is not a counter. A value that cannot be
     /// read is not `None`: the caller must not apply the command then, or the replicas would diverge.
     fn counter(&self, key: &[u8]) -> Option<i64>;
@@ -211,7 +216,7 @@ impl Machine {
             Some(step) => self.apply_step(index, step, command, versions),
         };
         if !self.history.recordings().is_empty() {
-            self.record_changes(command, &mut applied);
+            self.add_to_history(command, versions, &mut applied);
         }
         applied
     }

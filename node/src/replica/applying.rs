@@ -10,6 +10,7 @@ use krita_runtime::Runtime;
 use crate::base::wire::Payload;
 use crate::machine::command::WriteCommand;
 use crate::machine::command::step::Step;
+use crate::machine::history::History;
 use crate::meta::replicated::command_of;
 use crate::replica::Replica;
 use crate::replica::proposals::Answer;
@@ -79,7 +80,13 @@ impl<R: Runtime> Replica<R> {
                         entries[position..].iter().filter(|entry| entry.kind == EntryKind::Command);
                     let payloads = commands.map(|entry| &entry.payload.0);
                     let shard = self.engine_shard();
-                    waits_for = Some(self.read_ahead.plan(&self.store, shard, payloads));
+                    let wanted = self.read_ahead.plan(&self.store, shard, payloads.clone());
+                    waits_for = Some(match self.history().map(History::recordings) {
+                        Some(recordings) if !recordings.is_empty() => {
+                            wanted.with_touched(payloads, recordings)
+                        }
+                        Some(_) | None => wanted,
+                    });
                     break;
                 }
                 Err(reason) => {
@@ -122,9 +129,15 @@ impl<R: Runtime> Replica<R> {
         let outcome = match (entry.kind, &mut self.machine) {
             (EntryKind::Command, ShardMachine::Keys(machine)) => {
                 let command = WriteCommand::decode(payload).map_err(|error| unknown(&error))?;
-                let Some(versions) = self.read_ahead.state_for(&self.store, shard, &command) else {
+                let Some(mut versions) = self.read_ahead.state_for(&self.store, shard, &command) else {
                     return Ok(false);
                 };
+                let recordings = machine.history().recordings();
+                if !recordings.is_empty()
+                    && !self.read_ahead.add_touched(&self.store, shard, &command, recordings, &mut versions)
+                {
+                    return Ok(false);
+                }
                 let frees = match command.step() {
                     // Reads may wait for a sweep, because it advances log time.
                     Some(Step::Finish { .. } | Step::Expire(_)) => true,

@@ -20,6 +20,10 @@ use krita_runtime::Runtime;
 use crate::machine::command::WriteCommand;
 use crate::machine::{KeyVersions, needs_version};
 
+mod touched;
+
+use touched::Touched;
+
 /// The size of a window: entries, and approximate bytes of keys.
 const WINDOW_ENTRIES_MAX: usize = 256;
 const WINDOW_KEY_BYTES_MAX: usize = 1 << 20;
@@ -47,6 +51,7 @@ pub(crate) struct ReadAhead {
     /// The versions that the next entry needs. Nothing is applied between the read and that entry.
     versions: Option<ByKey<Stored>>,
     counters: Option<ByKey<Counter>>,
+    touched: ByKey<Touched>,
 }
 
 /// A key's value at one version; `None` if it is not a counter.
@@ -63,6 +68,8 @@ pub(crate) struct Wanted {
     versions: Vec<Bytes>,
     counters: Vec<Bytes>,
     slots: Vec<Bytes>,
+    /// Each with the length of the longest value to read.
+    touched: ByKey<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,12 +84,14 @@ enum Scope {
 pub(crate) struct Fetched {
     versions: Option<ByKey<Stored>>,
     counters: ByKey<Counter>,
+    touched: ByKey<Touched>,
 }
 
 /// The state of one command's keys, in the order in which the machine asks for it.
 pub(crate) struct KeyState<'a> {
     versions: Vec<(&'a [u8], Stored)>,
     counters: Vec<Option<i64>>,
+    touched: ByKey<Bytes>,
     next_version: Cell<usize>,
     next_counter: Cell<usize>,
 }
@@ -112,7 +121,13 @@ impl ReadAhead {
         for due in command.due_keys() {
             versions.push((&due.key, self.stored(store, shard, &due.key)?));
         }
-        Some(KeyState { versions, counters, next_version: Cell::new(0), next_counter: Cell::new(0) })
+        Some(KeyState {
+            versions,
+            counters,
+            touched: Vec::new(),
+            next_version: Cell::new(0),
+            next_counter: Cell::new(0),
+        })
     }
 
     /// Plans a read for the next commands: for a whole window, which needs one round of I/O, or for the first command
@@ -162,13 +177,14 @@ impl ReadAhead {
             keys.sort_unstable();
             keys.dedup();
         }
-        Wanted { scope, versions, counters, slots }
+        Wanted { scope, versions, counters, slots, touched: Vec::new() }
     }
 
     /// Stores the result of the last plan, unless a snapshot has reset this since.
     pub(crate) fn set_fetched(&mut self, fetched: Fetched) {
         if self.attempts > 0 {
             (self.versions, self.counters) = (fetched.versions, Some(fetched.counters));
+            self.touched = fetched.touched;
         }
     }
 
@@ -179,7 +195,9 @@ impl ReadAhead {
 
     /// Called when the window has been applied: the keys pin their entries in memory.
     pub(crate) fn release_counters(&mut self) {
-        self.counters = None;
+        if self.counters.take().is_some() {
+            self.touched = Vec::new();
+        }
     }
 
     /// The key's state. `None`: it must be read.
@@ -221,7 +239,7 @@ impl Wanted {
             Ok::<_, ReadError>((key, Counter { version: slot.version.0, value }))
         });
         let counters = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
-        Ok(Fetched { versions, counters })
+        Ok(Fetched { versions, counters, touched: touched::read(store, shard, self.touched).await? })
     }
 }
 
@@ -236,6 +254,11 @@ impl KeyVersions for KeyState<'_> {
         let (expected, stored) = self.versions[self.next_version.get() - 1];
         assert_eq!(expected, key, "the machine asks for the version first");
         stored.map_or(Deadline::NONE, |(_, deadline)| deadline)
+    }
+
+    fn touched_value(&self, key: &[u8]) -> Option<Bytes> {
+        let position = self.touched.binary_search_by(|(touched, _)| touched[..].cmp(key)).ok()?;
+        Some(self.touched[position].1.clone())
     }
 
     fn counter(&self, key: &[u8]) -> Option<i64> {

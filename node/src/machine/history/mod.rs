@@ -14,7 +14,7 @@ use crate::machine::command::step::Step;
 use crate::machine::command::{CommandError, Reader, WriteCommand};
 use crate::machine::spaces::HISTORY;
 use crate::machine::versions::version_at;
-use crate::machine::{Applied, Cause, Machine, MachineError, Outcome};
+use crate::machine::{Applied, Cause, KeyVersions, Machine, MachineError, Outcome};
 
 mod buckets;
 mod record;
@@ -162,12 +162,17 @@ impl Machine {
 
     /// Appends the history's inserts to the changes of a command that has just been applied.
     #[inline(never)]
-    pub(super) fn record_changes(&mut self, command: &WriteCommand, applied: &mut Applied) {
+    pub(super) fn add_to_history(
+        &mut self,
+        command: &WriteCommand,
+        keys: &impl KeyVersions,
+        applied: &mut Applied,
+    ) {
         if matches!(command.step(), Some(Step::History(_))) {
             return;
         }
         self.history.latest = self.version();
-        let recorded = applied.changes.iter().filter_map(|change| self.event_of(change, applied.cause));
+        let recorded = applied.changes.iter().filter_map(|change| self.event_of(change, applied.cause, keys));
         let mut events: SmallVec<[(Bytes, Event); 1]> = recorded.collect();
         if events.is_empty() {
             return;
@@ -187,11 +192,12 @@ impl Machine {
         }
         self.history.buckets.add(applied.version, bytes, self.log_time_ms);
         self.history.changes_total += events.len() as u64;
-        self.mix(bytes, 30 << 32, &[]);
+        // The size is left out: a replica records a touch without its value if its own copy is corrupt.
+        self.mix(self.history.changes_total, 30 << 32, &[]);
     }
 
     /// What the history records for a change, if anything.
-    fn event_of(&self, change: &Change, cause: Cause) -> Option<(Bytes, Event)> {
+    fn event_of(&self, change: &Change, cause: Cause, keys: &impl KeyVersions) -> Option<(Bytes, Event)> {
         let recorded = |key: &Bytes| self.history.recordings.contains(key).then(|| key.clone());
         match change {
             Change::Put { key, value, deadline, .. } | Change::Computed { key, value, deadline, .. } => {
@@ -200,7 +206,7 @@ impl Machine {
                 Some((key, Event::Put { value, deadline: *deadline }))
             }
             Change::Touch { key, deadline } => {
-                Some((recorded(key)?, Event::Put { value: None, deadline: *deadline }))
+                Some((recorded(key)?, Event::Put { value: keys.touched_value(key), deadline: *deadline }))
             }
             Change::Delete { key } => match cause {
                 Cause::Write => Some((recorded(key)?, Event::Delete)),

@@ -1,0 +1,115 @@
+//! Reads ahead the values of touched keys that are being recorded. The history stores a copy of the value with each
+//! change, and a touch does not carry one.
+//!
+//! No result depends on these values, so a corrupt one does not stop the replica. Its change is recorded without a copy,
+//! and readers get the value from the key.
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use krita_engine::{ReadError, ShardId, Store};
+use krita_runtime::Runtime;
+
+use super::{ByKey, KeyState, READS_AT_ONCE, ReadAhead, WINDOW_ENTRIES_MAX, Wanted};
+use crate::machine::command::{Action, WriteCommand};
+use crate::machine::history::{COPIED_VALUE_BYTES_MAX, Recordings};
+
+/// The most bytes of touched values for one command. A window ends once it may hold as many.
+const TOUCHED_BYTES_MAX: usize = 16 << 20;
+
+/// A key's value at one version; `None` if it is corrupt.
+pub(super) struct Touched {
+    version: u64,
+    value: Option<Bytes>,
+}
+
+impl ReadAhead {
+    /// Adds the values that the history copies to the result of [`Self::state_for`]. Returns false if one of them must be
+    /// read first.
+    pub(crate) fn add_touched<R: Runtime>(
+        &self,
+        store: &Store<R>,
+        shard: ShardId,
+        command: &WriteCommand,
+        recordings: &Recordings,
+        state: &mut KeyState<'_>,
+    ) -> bool {
+        for (key, bytes_max) in recorded_touches(command, recordings) {
+            let Some(slot) = store.slot_now(shard, key).filter(|slot| slot.value_length() <= bytes_max)
+            else {
+                continue;
+            };
+            let position = self.touched.binary_search_by(|(read, _)| read.cmp(key)).ok();
+            let read = position.map(|position| &self.touched[position].1);
+            let value = match (slot.inline_value(key), read) {
+                (Some(value), _) => Some(Bytes::copy_from_slice(value)),
+                (None, Some(read)) if read.version == slot.version.0 => read.value.clone(),
+                (None, Some(_) | None) => return false,
+            };
+            state.touched.extend(value.map(|value| (key.clone(), value)));
+        }
+        state.touched.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        true
+    }
+}
+
+impl Wanted {
+    /// Also reads the values that the history copies for the next commands.
+    #[must_use]
+    pub(crate) fn with_touched<'a>(
+        mut self,
+        payloads: impl Iterator<Item = &'a Bytes>,
+        recordings: &Recordings,
+    ) -> Self {
+        let mut bytes = 0;
+        for command in
+            payloads.take(WINDOW_ENTRIES_MAX).map_while(|payload| WriteCommand::decode(payload).ok())
+        {
+            for (key, bytes_max) in recorded_touches(&command, recordings) {
+                self.touched.push((key.clone(), bytes_max));
+                bytes += bytes_max;
+            }
+            if bytes >= TOUCHED_BYTES_MAX as u64 {
+                break;
+            }
+        }
+        // Of several touches of one key, the one with the highest limit remains.
+        self.touched.sort_unstable_by(|a, b| a.0.cmp(&b.0).then(b.1.cmp(&a.1)));
+        self.touched.dedup_by(|next, previous| next.0 == previous.0);
+        self
+    }
+}
+
+/// Reads the values of the keys, except those longer than their limit.
+pub(super) async fn read<R: Runtime>(
+    store: &Store<R>,
+    shard: ShardId,
+    wanted: ByKey<u64>,
+) -> Result<ByKey<Touched>, ReadError> {
+    let reads = wanted.into_iter().map(async |(key, bytes_max)| {
+        let slot = store.get(shard, &key).await?.filter(|slot| slot.value_length() <= bytes_max);
+        let Some(slot) = slot else { return Ok(None) };
+        let value = match store.value(shard, &key, &slot).await {
+            Ok(value) => Some(value),
+            Err(ReadError::Corruption(_)) => None,
+            // The value has moved. The replica asks again.
+            Err(ReadError::Stale) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        Ok(Some((key, Touched { version: slot.version.0, value })))
+    });
+    let values: Vec<_> = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
+    Ok(values.into_iter().flatten().collect())
+}
+
+/// The recorded keys that a command touches, each with the length of the longest value that is copied.
+fn recorded_touches<'a>(
+    command: &'a WriteCommand,
+    recordings: &'a Recordings,
+) -> impl Iterator<Item = (&'a Bytes, u64)> {
+    let touches =
+        command.operations().iter().filter(|operation| matches!(operation.action, Action::Touch { .. }));
+    let bytes_max = COPIED_VALUE_BYTES_MAX.min(TOUCHED_BYTES_MAX / touches.clone().count().max(1));
+    touches
+        .filter(|operation| recordings.contains(&operation.key))
+        .map(move |operation| (&operation.key, bytes_max as u64))
+}
