@@ -509,6 +509,16 @@ pub enum Held {
     InLog(Extents),
 }
 
+impl Held {
+    #[inline]
+    pub(crate) fn extents(&self) -> &[Extent] {
+        match self {
+            Self::Here(_) => &[],
+            Self::InLog(region) => region.as_slice(),
+        }
+    }
+}
+
 /// What the index holds for a key. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Slot {
@@ -522,9 +532,6 @@ pub struct Slot {
     /// When the key expires.
     pub deadline: Deadline,
 }
-
-// A memtable has one for each key.
-const _: () = assert!(size_of::<Slot>() == 56);
 
 impl Slot {
     /// The key's version and deadline.
@@ -556,10 +563,7 @@ impl Slot {
 
     /// The parts of the log where the value lies; none if it is beside its key.
     pub fn extents(&self) -> &[Extent] {
-        match &self.held {
-            Held::Here(_) => &[],
-            Held::InLog(region) => region.as_slice(),
-        }
+        self.held.extents()
     }
 }
 

@@ -25,8 +25,9 @@ use bytes::Bytes;
 use krita_runtime::Instant;
 
 use super::key::Key;
+use super::stored::Stored;
 use crate::run::Entry;
-use crate::types::{Extents, Held, SegmentId, Slot};
+use crate::types::{Extent, Extents, Held, SegmentId};
 
 /// How many versions are handled at once when a view goes.
 const RELEASED_AT_ONCE: usize = 256;
@@ -49,14 +50,14 @@ pub(super) struct Moment(u64);
 /// What a key maps to now, and since when.
 struct Newest {
     since: Moment,
-    entry: Entry,
+    entry: Stored,
 }
 
 /// What a key mapped to from `since` until just before `until`.
 struct Aside {
     since: Moment,
     until: Moment,
-    entry: Entry,
+    entry: Stored,
 }
 
 /// The views of one moment.
@@ -123,13 +124,13 @@ impl Memtable {
 
     /// Maps the key to `entry`. The key is copied, since the given bytes may be part of a frame.
     pub(super) fn set(&self, key: &[u8], entry: Entry) {
-        self.state.borrow_mut().set(key, entry);
+        self.state.borrow_mut().set(key, Stored::new(entry));
     }
 
     /// Maps all keys here to what they map to now in `other`, too.
     pub(super) fn copy_into(&self, other: &Self) {
         for (key, newest) in &self.state.borrow().newest {
-            other.set(key.as_slice(), newest.entry.clone());
+            other.set(key.as_slice(), newest.entry.to_entry());
         }
         if let Some(since) = self.hides_damage_since.get() {
             other.note_hidden_damage(since);
@@ -138,7 +139,7 @@ impl Memtable {
 
     /// What this memtable holds for a key now.
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
-        self.state.borrow().newest.get(key).map(|newest| newest.entry.clone())
+        self.state.borrow().newest.get(key).map(|newest| newest.entry.to_entry())
     }
 
     /// Looks at the next `steps_max` keys: what they mapped to at `moment`, or what they map to now if there is none.
@@ -149,7 +150,7 @@ impl Memtable {
         let range = state.newest.range::<[u8], _>((from, Bound::Unbounded));
         for (key, newest) in range.take(steps_max) {
             if let Some(entry) = state.seen(key, newest, moment) {
-                slice.items.push((key.to_bytes(), entry.clone()));
+                slice.items.push((key.to_bytes(), entry.to_entry()));
             }
             last = Some(key);
         }
@@ -160,10 +161,9 @@ impl Memtable {
     /// The keys of values with several extents, one of them in `segment`.
     pub(super) fn large_keys(&self, segment: SegmentId) -> Vec<Bytes> {
         let state = self.state.borrow();
-        let large = state.large.iter().filter(|key| match &state.newest[key.as_slice()].entry {
-            Entry::Put(slot) => slot.extents().iter().any(|extent| extent.segment == segment),
-            Entry::Tombstone(_) => false,
-        });
+        let extents = |key: &Key| state.newest[key.as_slice()].entry.extents();
+        let large =
+            state.large.iter().filter(|key| extents(key).iter().any(|extent| extent.segment == segment));
         large.map(Key::to_bytes).collect()
     }
 
@@ -209,7 +209,7 @@ impl Memtable {
         let aside = aside.map(|(key, version)| (key, &version.entry, ASIDE_COST));
         for (key, entry, cost) in newest.chain(aside) {
             bytes += cost + heap_bytes(entry);
-            for (segment, length) in contributions(key.as_slice(), entry) {
+            for (segment, length) in contributions(key.as_slice(), entry.extents()) {
                 *segments.entry(segment).or_default() += length;
             }
         }
@@ -246,7 +246,7 @@ impl Memtable {
 }
 
 impl State {
-    fn set(&mut self, key: &[u8], entry: Entry) {
+    fn set(&mut self, key: &[u8], entry: Stored) {
         self.look_after(RELEASED_PER_WRITE);
         let now = self.now;
         self.written = true;
@@ -284,7 +284,7 @@ impl State {
     }
 
     /// What a view of `moment` sees of a key, or what the key maps to now if there is none.
-    fn seen<'a>(&'a self, key: &Key, newest: &'a Newest, moment: Option<Moment>) -> Option<&'a Entry> {
+    fn seen<'a>(&'a self, key: &Key, newest: &'a Newest, moment: Option<Moment>) -> Option<&'a Stored> {
         let Some(moment) = moment.filter(|moment| newest.since > *moment) else { return Some(&newest.entry) };
         let aside = self.aside.get(key)?;
         let position = aside.partition_point(|version| version.until <= moment);
@@ -314,14 +314,14 @@ impl State {
         }
     }
 
-    fn count(&mut self, key: &[u8], entry: &Entry) {
-        for (segment, bytes) in contributions(key, entry) {
+    fn count(&mut self, key: &[u8], entry: &Stored) {
+        for (segment, bytes) in contributions(key, entry.extents()) {
             *self.segments.entry(segment).or_default() += bytes;
         }
     }
 
-    fn uncount(&mut self, key: &[u8], entry: &Entry) {
-        for (segment, bytes) in contributions(key, entry) {
+    fn uncount(&mut self, key: &[u8], entry: &Stored) {
+        for (segment, bytes) in contributions(key, entry.extents()) {
             let count = self.segments.get_mut(&segment).expect("every version was counted");
             *count -= bytes;
             if *count == 0 {
@@ -363,7 +363,7 @@ impl MemtableView {
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
         let state = self.memtable.state.borrow();
         let (key, newest) = state.newest.get_key_value(key)?;
-        state.seen(key, newest, Some(self.moment)).cloned()
+        state.seen(key, newest, Some(self.moment)).map(Stored::to_entry)
     }
 
     pub(super) fn slice(&self, from: Bound<&[u8]>, steps_max: usize) -> Slice {
@@ -385,34 +385,33 @@ impl Drop for MemtableView {
     }
 }
 
-fn is_tombstone(entry: &Entry) -> bool {
-    matches!(entry, Entry::Tombstone(_))
+fn is_tombstone(entry: &Stored) -> bool {
+    matches!(entry, Stored::Tombstone(_))
 }
 
 /// Whether the entry's value has several extents.
-fn is_large(entry: &Entry) -> bool {
-    matches!(entry, Entry::Put(Slot { held: Held::InLog(Extents::Many(_)), .. }))
+fn is_large(entry: &Stored) -> bool {
+    matches!(entry.held(), Some(Held::InLog(Extents::Many(_))))
 }
 
-/// Memory of an entry beyond its own size: its value; or its extents, and the key's place among the large ones.
-fn heap_bytes(entry: &Entry) -> usize {
-    let Entry::Put(slot) = entry else { return 0 };
-    match &slot.held {
-        Held::Here(value) => value.len() + COUNTS_BYTES,
-        Held::InLog(Extents::Many(extents)) => size_of_val(&extents[..]) + COUNTS_BYTES + size_of::<Key>(),
-        Held::InLog(Extents::One(_)) => 0,
-    }
+/// Memory of an entry beyond its own size: its deadline, and its value; or its extents, and the key's place among the
+/// large ones.
+fn heap_bytes(entry: &Stored) -> usize {
+    let held_bytes = match entry.held() {
+        Some(Held::Here(value)) => value.len() + COUNTS_BYTES,
+        Some(Held::InLog(Extents::Many(extents))) => {
+            size_of_val(&extents[..]) + COUNTS_BYTES + size_of::<Key>()
+        }
+        Some(Held::InLog(Extents::One(_))) | None => 0,
+    };
+    held_bytes + entry.deadline_bytes()
 }
 
-/// What a key's entry adds to each segment: its region there, and the key together with the first extent.
+/// What a key's value adds to each segment: its region there, and the key together with the first extent.
 pub(super) fn contributions<'a>(
     key: &'a [u8],
-    entry: &'a Entry,
+    extents: &'a [Extent],
 ) -> impl Iterator<Item = (SegmentId, u64)> + 'a {
-    let extents = match entry {
-        Entry::Put(slot) => slot.extents(),
-        Entry::Tombstone(_) => &[],
-    };
     let keys = std::iter::once(key.len() as u64).chain(std::iter::repeat(0));
     extents.iter().zip(keys).map(|(extent, key)| (extent.segment, u64::from(extent.length) + key))
 }

@@ -19,6 +19,7 @@ mod key;
 mod known;
 mod memtable;
 mod merge;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod tombstones;
