@@ -20,6 +20,7 @@ use crate::compact::{Layers, Newer};
 use crate::error::LogError;
 use crate::inner::Inner;
 use crate::log::Room;
+use crate::shard::Shard;
 use crate::types::{Headroom, ShardId};
 
 /// Least that a disk should keep free, however few logs are on it.
@@ -75,7 +76,9 @@ impl<R: Runtime> Inner<R> {
         if !self.manifest.allows_values() {
             return 0;
         }
-        self.shards.borrow().values().map(|shard| shard.memtable_bytes() as u64).sum()
+        let unwritten =
+            |shard: &Shard<R>| shard.memtable_bytes().saturating_sub(shard.spaces.trimmed_memtable_bytes());
+        self.shards.borrow().values().map(unwritten).sum::<usize>() as u64
     }
 
     /// The same, as of a moment ago.

@@ -91,6 +91,11 @@ impl<R: Runtime> Spaces<R> {
         self.spaces.get_mut(&space).map(|keys| &mut keys.index)
     }
 
+    /// The memory that the memtables use for trimmed keys, which no checkpoint will write, in bytes.
+    pub(crate) fn trimmed_memtable_bytes(&self) -> usize {
+        self.spaces.values().map(|keys| keys.trimmed_memtable_bytes).sum()
+    }
+
     /// A fixed view of each space.
     pub(crate) fn views(&self) -> Vec<SpaceView<R>> {
         self.spaces.iter().map(|(space, keys)| SpaceView::new(*space, keys)).collect()

@@ -3,7 +3,7 @@
 //! The policy suits a queue, whose runs hardly overlap and die in the order of their age. Merging everything into one
 //! base run, as the data index does, would rewrite the whole queue again and again. Instead, as in Cassandra's
 //! time-window compaction, only small runs are merged. A run of [`sealed_bytes`] is *sealed*: it stays as it is until
-//! the floor passes it, and is then dropped without being read. A queue in its steady state writes each item about twice.
+//! the floor passes it, and is then dropped without being read. A queue in its steady state writes each item two to four times.
 //!
 //! A run that is only partly trimmed is rewritten if that frees at least as much as it writes, and if trimmed keys take
 //! half of the space or the disk is full.
@@ -86,15 +86,20 @@ pub(super) fn reclaim(runs: &[RunSize], urgency: Urgency, room: u64) -> Option<R
 /// Which neighbouring runs to merge into at most `room` bytes, so that their number stays small.
 pub(super) fn merge(runs: &[RunSize], room: u64) -> Option<Range<usize>> {
     let sealed = sealed_bytes(live_bytes(runs));
-    let small = runs.iter().take_while(|run| run.bytes < sealed && !run.is_damaged).map(|run| run.bytes);
+    let small = runs.iter().take_while(|run| run.bytes < sealed && !run.is_damaged).count();
     // To the scheme of the data index, the sealed runs are a base that is never merged.
-    let sizes: Vec<u64> = small.chain([0]).collect();
+    let sizes: Vec<u64> = runs[..small].iter().map(|run| run.bytes).chain([0]).collect();
+    // If there are enough small runs, the oldest become one that is just sealed. A larger one would be dropped later.
+    let to_seal = || {
+        (0..small).rev().map(|start| start..small).find(|range| live_bytes(&runs[range.clone()]) >= sealed)
+    };
     let smallest_pair = || {
         let pairs =
             (1..runs.len()).map(|at| at - 1..at + 1).filter(|pair| can_merge(&runs[pair.clone()], room));
         pairs.min_by_key(|pair| live_bytes(&runs[pair.clone()]))
     };
-    let due = merge_plan(&sizes, u64::MAX).filter(|range| can_merge(&runs[range.clone()], room));
+    let due = merge_plan(&sizes, u64::MAX).map(|newest| to_seal().unwrap_or(newest));
+    let due = due.filter(|range| can_merge(&runs[range.clone()], room));
     due.or_else(|| if runs.len() > RUNS_MAX { smallest_pair() } else { None })
 }
 
@@ -147,7 +152,7 @@ mod tests {
             (MIB, 128 * MIB, 2.1),
             (16 * MIB, 128 * MIB, 1.0),
             (16 * MIB, 4096 * MIB, 3.0),
-            (MIB / 8, 64 * MIB, 3.5),
+            (MIB / 8, 64 * MIB, 3.6),
         ] {
             let (amplification, runs, bytes) = run_queue(flush_bytes, queue_bytes);
             assert!(amplification <= amplification_max, "{flush_bytes} {queue_bytes}: {amplification}");
