@@ -1,28 +1,57 @@
-//! Marks the data directory once the cluster uses clock versions, so that an older release refuses to open it and
+//! Marks the data directory once the cluster uses newer formats, so that an older release refuses to open it and
 //! says why. Without the mark it would get as far as a checkpoint that it cannot read, and report corruption.
 
 use std::path::Path;
 
 use krita_runtime::Disk;
 
-use crate::identity::{self, Identity};
+use crate::identity::{self, FormatMark, Identity};
 use crate::machine::command::CLOCK_VERSIONS_SINCE;
+use crate::meta::EXPIRY_SINCE;
 
 /// Owned by the task on core 0 that follows the cluster's state.
 #[derive(Default)]
 pub(crate) struct DowngradeGuard {
-    is_marked: bool,
+    marked: Option<FormatMark>,
 }
 
 impl DowngradeGuard {
     /// Marks the directory if the cluster's feature version requires it. After an error, the next call tries again.
     pub(crate) async fn follow(&mut self, disk: &impl Disk, directory: &Path, node: &Identity, feature: u32) {
-        if self.is_marked || feature < CLOCK_VERSIONS_SINCE {
+        let mark = match feature {
+            EXPIRY_SINCE.. => FormatMark::KeySpaces,
+            CLOCK_VERSIONS_SINCE.. => FormatMark::ClockVersions,
+            _ => return,
+        };
+        if self.marked >= Some(mark) {
             return;
         }
-        match identity::exclude_older_releases(disk, directory, node).await {
-            Ok(()) => self.is_marked = true,
+        match identity::exclude_older_releases(disk, directory, node, mark).await {
+            Ok(()) => self.marked = Some(mark),
             Err(error) => tracing::debug!(%error, "cannot mark the data directory as upgraded yet"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_runtime::sim::{Simulation, SimulationOptions};
+
+    use super::*;
+
+    /// After a restart, a node may see an old feature version again while it replays the log of shard 0.
+    #[test]
+    fn mark_rises_with_the_feature_version_and_never_falls() {
+        let simulation = Simulation::new(1, SimulationOptions::default());
+        simulation.block_on(simulation.add_host("node1"), async |runtime| {
+            let directory = Path::new("/data");
+            runtime.create_directory(directory).await.unwrap();
+            for (feature, format) in [(9, 1), (11, 2), (12, 3), (10, 3)] {
+                let node = identity::load_or_create_identity(&runtime, directory, "node1").await.unwrap();
+                DowngradeGuard::default().follow(&runtime, directory, &node, feature).await;
+                let file = runtime.read_small_file(&directory.join(identity::IDENTITY_FILE), 4096).await;
+                assert_eq!(file.unwrap()[8], format, "at feature version {feature}");
+            }
+        });
     }
 }

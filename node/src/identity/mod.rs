@@ -7,7 +7,7 @@
 //! ```text
 //! offset  size  field, little-endian
 //!      0     8  magic: "KRITAIDN" or "KRITACLU"
-//!      8     4  format version: 1; or 2, with the same bytes, once the cluster uses clock versions
+//!      8     4  format version: 1; or a `FormatMark`, with the same bytes, once the cluster uses newer formats
 //!     12     4  body length in bytes
 //!     16     4  CRC-32 over bytes 0 to 15 and the body
 //!     20     -  body
@@ -45,8 +45,17 @@ pub const MEMBERS_MAX: usize = 1024;
 
 const FORMAT_VERSION: u32 = 1;
 
-/// The format that releases without clock versions refuse.
-const FORMAT_CLOCK_VERSIONS: u32 = 2;
+/// The newest format that this version reads.
+const FORMAT_MAX: u32 = FormatMark::KeySpaces as u32;
+
+/// A format version of the identity file that older releases refuse. It names what they could not read.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum FormatMark {
+    /// Versions from a hybrid clock.
+    ClockVersions = 2,
+    /// Deadlines and key spaces.
+    KeySpaces = 3,
+}
 
 /// How the body of the cluster file of a node that joined begins.
 const JOINED: u8 = 2;
@@ -315,7 +324,7 @@ pub enum IdentityError {
     Foreign(PathBuf),
     /// A newer version of Krita wrote it.
     #[error(
-        "{} has format {format}, but this version supports formats up to {FORMAT_CLOCK_VERSIONS}: \
+        "{} has format {format}, but this version supports formats up to {FORMAT_MAX}: \
          run the version that wrote it, or a newer one",
         path.display()
     )]
@@ -415,7 +424,7 @@ pub async fn load_or_create_identity<R: Disk + Rng>(
     Ok(identity)
 }
 
-/// Rewrites the identity file in a format that releases without clock versions refuse; durable on return.
+/// Rewrites the identity file in a format that older releases refuse, unless it has a later one; durable on return.
 ///
 /// # Errors
 /// The disk failed; the file is intact in one of the two formats.
@@ -423,12 +432,15 @@ pub async fn exclude_older_releases<R: Disk>(
     runtime: &R,
     directory: &Path,
     identity: &Identity,
+    mark: FormatMark,
 ) -> Result<(), IdentityError> {
     let path = directory.join(IDENTITY_FILE);
-    let content = seal_as(FORMAT_CLOCK_VERSIONS, &IDENTITY_MAGIC, &encode_identity(identity));
-    if runtime.read_small_file(&path, FILE_BYTES_MAX).await.is_ok_and(|found| found == content) {
+    let sealed = |format| seal_as(format, &IDENTITY_MAGIC, &encode_identity(identity));
+    let found = runtime.read_small_file(&path, FILE_BYTES_MAX).await;
+    if found.is_ok_and(|found| (mark as u32..=FORMAT_MAX).any(|format| found == sealed(format))) {
         return Ok(());
     }
+    let content = sealed(mark as u32);
     twin_files::replace(runtime, &path, &content).await.map_err(|source| IdentityError::Io { path, source })
 }
 
@@ -609,7 +621,7 @@ fn unseal<'a>(path: &Path, magic: &[u8; 8], content: &'a [u8]) -> Result<&'a [u8
     let field = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
     // The format comes before the checksum, since a newer format may check itself otherwise.
     let format = field(8);
-    if format != FORMAT_VERSION && format != FORMAT_CLOCK_VERSIONS {
+    if !(FORMAT_VERSION..=FORMAT_MAX).contains(&format) {
         return Err(IdentityError::Newer { path: path.to_owned(), format });
     }
     if field(12) as usize != body.len() {
