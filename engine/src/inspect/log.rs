@@ -13,7 +13,7 @@ use crate::inspect::source::{Directory, ReadAt, Window};
 use crate::run::RUN_PREFIX;
 use crate::run::inspect::{RunItem, RunReport, inspect_run};
 use crate::segment::SegmentHeader;
-use crate::types::{Extent, SegmentId, ShardId, Slot};
+use crate::types::{Extent, SegmentId, ShardId, Slot, Space};
 
 /// The chain of batches as far as it is known.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -272,7 +272,10 @@ impl LogReport {
             for run in shard.runs.iter().rev() {
                 let Some(file) = open_named(directory, &run.file, shard.shard, findings)? else { continue };
                 let mut found = inspect_run(file.as_ref(), &run.file, context, &mut |item| {
-                    lost.look_at(&item);
+                    // Only data keys point into the log, and a key of another space does not hide one.
+                    if run.space == Space::DATA {
+                        lost.look_at(&item);
+                    }
                     Ok(())
                 })?;
                 let told = (run.length, run.root, run.items);
@@ -283,7 +286,8 @@ impl LogReport {
                 self.runs.push(found);
             }
             self.runs[first..].reverse();
-            let newest = shard.runs.first().map_or("", |run| run.file.as_str());
+            let newest =
+                shard.runs.iter().find(|run| run.space == Space::DATA).map_or("", |run| run.file.as_str());
             lost.report(newest, shard.shard, findings);
             let CheckpointSummary::File { file: name, length, root } = &shard.checkpoint else { continue };
             let Some(file) = open_named(directory, name, shard.shard, findings)? else { continue };

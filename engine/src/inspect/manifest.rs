@@ -1,6 +1,9 @@
 //! Inspects one manifest file: its frames, and the state of the log's shards that results from them.
 
+use std::collections::BTreeMap;
 use std::io;
+
+use bytes::Bytes;
 
 use crate::format::{
     BLOCK, MANIFEST_PREFIX, MANIFEST_SEED, Reader, checksum, is_readable, number_after, padded, what_is_read,
@@ -13,7 +16,7 @@ use crate::manifest::{
     ShardRecord,
 };
 use crate::manifest_record::Contents;
-use crate::types::{HardState, Index, LogId, ReplicaId, SegmentId, ShardId, Term};
+use crate::types::{HardState, Index, LogId, ReplicaId, SegmentId, ShardId, Space, Term};
 
 /// Longest frame that is read; Krita writes nothing nearly as long.
 const FRAME_BYTES_MAX: usize = 256 << 20;
@@ -41,8 +44,10 @@ pub struct ShardSummary {
     pub replay_segment: SegmentId,
     /// Where the checkpoint's metadata is.
     pub checkpoint: CheckpointSummary,
-    /// The runs that make up its index, newest first.
+    /// The runs of all its key spaces. Within a space, the newest comes first.
     pub runs: Vec<RunSummary>,
+    /// The floors of the secondary key spaces that were trimmed.
+    pub floors: BTreeMap<Space, Bytes>,
     /// Set if the replica may have forgotten what it acknowledged: the reason.
     pub suspect: Option<String>,
 }
@@ -50,6 +55,8 @@ pub struct ShardSummary {
 /// A run of a shard's index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RunSummary {
+    /// The key space to which it belongs.
+    pub space: Space,
     /// Its file's name.
     pub file: String,
     /// The number in the name.
@@ -97,6 +104,7 @@ impl From<&ShardRecord> for ShardSummary {
             },
         };
         let runs = record.runs.iter().map(|run| RunSummary {
+            space: run.space,
             file: format!("{}{}-{}", crate::run::RUN_PREFIX, record.shard.0, run.number),
             number: run.number,
             length: run.length,
@@ -115,6 +123,7 @@ impl From<&ShardRecord> for ShardSummary {
             replay_segment: record.tail.replay.segment,
             checkpoint,
             runs: runs.collect(),
+            floors: record.floors.clone(),
             suspect: record.suspect.clone(),
         }
     }

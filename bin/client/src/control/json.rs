@@ -3,7 +3,7 @@
 
 use krita_engine::inspect::{
     BatchInfo, CheckpointReport, CheckpointSummary, Findings, FrameInfo, LogReport, ManifestReport,
-    RecordCounts, RecordInfo, RunItem, RunReport, SegmentSummary, Severity, ShardSummary,
+    RecordCounts, RecordInfo, RunItem, RunReport, RunSummary, SegmentSummary, Severity, ShardSummary,
 };
 use krita_engine::{Extent, HardState, Held, Slot};
 use serde_json::{Map, Value, json};
@@ -171,9 +171,15 @@ fn shard(shard: &ShardSummary) -> Value {
             json!({ "file": file, "length": length, "root": hex(*root) })
         }
     };
-    let runs = shard.runs.iter().map(
-        |run| json!({ "file": run.file, "length": run.length, "root": hex(run.root), "items": run.items }),
-    );
+    let runs = shard.runs.iter().map(|run| {
+        let RunSummary { space, file, length, root, items, number: _ } = run;
+        json!({ "file": file, "length": length, "root": hex(*root), "items": items, "space": space.0 })
+    });
+    let floors = shard.floors.iter().map(|(space, floor)| {
+        let mut object = Map::from_iter([("space".to_owned(), space.0.into())]);
+        insert_bytes(&mut object, "floor", floor);
+        object
+    });
     json!({
         "shard": shard.shard.0,
         "replica": shard.replica.0,
@@ -182,6 +188,7 @@ fn shard(shard: &ShardSummary) -> Value {
         "term": shard.term.0,
         "checkpoint": checkpoint,
         "runs": runs.collect::<Vec<_>>(),
+        "floors": floors.collect::<Vec<_>>(),
         "hard_state": hard_state(&shard.hard_state),
         "hard_state_sequence": shard.hard_state_sequence,
         "replay_sequence": shard.replay_sequence,
@@ -246,6 +253,10 @@ pub(super) fn run_item(item: &RunItem<'_>) -> Value {
     object.insert("extents".to_owned(), extents.into());
     if let Some(Slot { held: Held::Here(value), .. }) = item.slot {
         object.insert("value_bytes".to_owned(), value.len().into());
+    }
+    if let Some(deadline) = item.slot.map(|slot| slot.deadline).filter(|deadline| !deadline.is_none()) {
+        object.insert("deadline_ms".to_owned(), deadline.at_ms.into());
+        object.insert("lease_ms".to_owned(), deadline.lease_ms.into());
     }
     Value::Object(object)
 }

@@ -187,7 +187,14 @@ fn shard_lines(out: &mut dyn Write, shard: &ShardSummary) -> io::Result<()> {
         }
     }
     for run in &shard.runs {
-        writeln!(out, "    {}: {} keys, {} bytes, root {:#018x}", run.file, run.items, run.length, run.root)?;
+        write!(out, "    {}: {} keys, {} bytes, root {:#018x}", run.file, run.items, run.length, run.root)?;
+        match run.space.is_secondary() {
+            true => writeln!(out, ", key space {}", run.space.0)?,
+            false => writeln!(out)?,
+        }
+    }
+    for (space, floor) in &shard.floors {
+        writeln!(out, "    key space {} is trimmed below {}", space.0, escaped(floor))?;
     }
     writeln!(
         out,
@@ -244,6 +251,12 @@ fn run_lines(out: &mut dyn Write, report: &RunReport) -> io::Result<()> {
 pub(super) fn run_item(out: &mut dyn Write, item: &RunItem<'_>) -> io::Result<()> {
     write!(out, "{} version {}", escaped(item.key), item.version.0)?;
     let Some(slot) = item.slot else { return writeln!(out, " deleted") };
+    if !slot.deadline.is_none() {
+        write!(out, " deadline {} ms", slot.deadline.at_ms)?;
+    }
+    if slot.deadline.is_lease() {
+        write!(out, " lease {} ms", slot.deadline.lease_ms)?;
+    }
     if let Held::Here(value) = &slot.held {
         return writeln!(out, " inline value of {} bytes", value.len());
     }
