@@ -2,17 +2,19 @@
 
 use crate::batch::{BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, seal_header};
 use crate::checkpoint::{CHECKPOINT_BLOCK_MAX, CHECKPOINT_HEADER_BYTES, CHECKPOINT_MAGIC};
-use crate::format::{BLOCK, FORMAT_VERSION};
+use crate::format::{BLOCK, FORMAT_VERSION, SPACES_VERSION, VALUES_VERSION};
 use crate::log::PIECE_BYTES_MIN;
 use crate::manifest::{FRAME_HEADER_BYTES, FRAME_MAGIC};
 use crate::packed::{PACKED_HEADER_BYTES, PACKED_ITEM_BYTES};
 use crate::record::{
     HARD_STATE_BYTES, RECORD_ALIGNMENT, RECORD_HEADER_BYTES, RecordHeader, RecordKind, encode,
 };
-use crate::run::{BlockKind, FOOTER_BYTES, RUN_HEADER_BYTES, RUN_MAGIC};
+use crate::run::{BlockKind, FOOTER_BYTES, HAS_DEADLINE, RUN_HEADER_BYTES, RUN_MAGIC};
 use crate::segment::{SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, SegmentHeader};
 use crate::store::INLINE_BYTES_MAX;
-use crate::types::{Index, LogId, ReplicaId, SegmentId, ShardId, Term, VALUE_CHECKSUM_BYTES};
+use crate::types::{
+    Index, LogId, ReplicaId, SPACE_KEY_BYTES_MAX, SegmentId, ShardId, Term, VALUE_CHECKSUM_BYTES,
+};
 
 const DOCUMENT: &str = include_str!("../../docs/internals/disk_format.md");
 
@@ -50,6 +52,10 @@ fn check(heading: &str, length: usize, bytes: &[u8], fields: &[(&str, u64)]) {
 fn constants() {
     let constants = [
         ("FORMAT_VERSION", FORMAT_VERSION as usize),
+        ("VALUES_VERSION", VALUES_VERSION as usize),
+        ("SPACES_VERSION", SPACES_VERSION as usize),
+        ("SPACE_KEY_BYTES_MAX", SPACE_KEY_BYTES_MAX),
+        ("HAS_DEADLINE", HAS_DEADLINE),
         ("BLOCK", BLOCK as usize),
         ("SEGMENT_HEADER_BYTES", SEGMENT_HEADER_BYTES),
         ("BATCH_HEADER_BYTES", BATCH_HEADER_BYTES),

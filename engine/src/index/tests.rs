@@ -47,6 +47,8 @@ fn key(number: u8) -> Bytes {
 enum Step {
     Put(u8),
     Delete(u8),
+    /// Touches the key that was looked up last.
+    Touch,
     /// Looks a key up; a later step relocates it.
     LookUp(u8),
     /// Relocates what was looked up.
@@ -73,6 +75,7 @@ fn step() -> impl Strategy<Value = Step> {
         6 => number().prop_map(Step::Delete),
         4 => number().prop_map(Step::LookUp),
         4 => Just(Step::Relocate),
+        3 => Just(Step::Touch),
         3 => Just(Step::Freeze),
         3 => Just(Step::Flush),
         2 => (0usize..6, 1usize..5).prop_map(|(start, count)| Step::Merge(start, count)),
@@ -171,28 +174,39 @@ impl<R: Runtime> Bench<R> {
         self.index.merged(&old, new);
     }
 
+    async fn touch(&mut self) {
+        let Some((key, _, _)) = self.looked_up.last().cloned() else { return };
+        let prefetched = self.index.view().prefetch(vec![key.clone()], |slot| slot).await.unwrap();
+        assert!(self.index.remember_slots(prefetched));
+        assert_eq!(self.index.slot_now(&key).as_ref(), self.model.get(&key));
+        let number = self.take_number();
+        if let Some(slot) = self.model.get_mut(&key) {
+            (slot.version, slot.deadline) = (Index(number), Deadline { at_ms: number, lease_ms: 0 });
+            self.index.set_deadline(&key, slot.deadline, Some(slot.version));
+        }
+    }
+
     /// Finishes the first pending relocation as compaction would.
     async fn relocate(&mut self) {
-        let Some((key, from, generation)) = self.looked_up.pop() else { return };
+        let Some((key, mut from, mut generation)) = self.looked_up.pop() else { return };
         let to = slot(self.take_number(), 0).held;
-        let alive = self.model.get(&key) == Some(&from);
-        let mut generation = generation;
+        let alive = self.model.get(&key).filter(|slot| slot.has_same_copy(&from)).cloned();
         let outcome = loop {
             match self.index.relocate(&key, &from, to.clone(), generation) {
                 Relocated::Ask => {
                     let view = self.index.view();
                     let again = view.get(&key).await.expect("the disk is well");
-                    if again.as_ref() != Some(&from) {
+                    let Some(again) = again.filter(|again| again.has_same_copy(&from)) else {
                         break Relocated::Superseded;
-                    }
-                    generation = view.generation();
+                    };
+                    (from, generation) = (again, view.generation());
                 }
                 outcome => break outcome,
             }
         };
-        assert_eq!(outcome == Relocated::Done, alive, "a relocation is a compare-and-set");
-        if alive {
-            self.model.insert(key, Slot { held: to, ..from });
+        assert_eq!(outcome == Relocated::Done, alive.is_some(), "a relocation is a compare-and-set");
+        if let Some(alive) = alive {
+            self.model.insert(key, Slot { held: to, ..alive });
         }
     }
 
@@ -218,6 +232,7 @@ impl<R: Runtime> Bench<R> {
                     self.looked_up.push((key, slot, view.generation()));
                 }
             }
+            Step::Touch => self.touch().await,
             Step::Relocate => self.relocate().await,
             Step::Freeze => {
                 self.index.freeze();
@@ -308,7 +323,7 @@ impl<R: Runtime> Bench<R> {
         }));
         let mut alive: BTreeMap<SegmentId, u64> = BTreeMap::new();
         for (key, slot) in &self.model {
-            for (segment, bytes) in contributions(key, &Entry::Put(slot.clone())) {
+            for (segment, bytes) in contributions(key, slot.extents()) {
                 *alive.entry(segment).or_default() += bytes;
             }
         }

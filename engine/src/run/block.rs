@@ -39,7 +39,7 @@ const FORM_MANY: u64 = 2;
 const FORM_HERE: u64 = 3;
 
 /// Added to an item's shared length if a deadline follows its version. So other items are encoded as in format 4.
-const HAS_DEADLINE: usize = 1 << 13;
+pub(crate) const HAS_DEADLINE: usize = 1 << 13;
 const _: () = assert!(SPACE_KEY_BYTES_MAX < HAS_DEADLINE);
 
 /// Bytes with a valid checksum that are still no items, so something other than this codec has written them.

@@ -44,6 +44,8 @@ mod tests;
 mod verify;
 mod writer;
 
+#[cfg(test)]
+pub(crate) use block::HAS_DEADLINE;
 pub(crate) use cursor::{RunCursor, Use};
 #[cfg(test)]
 pub(crate) use envelope::RUN_HEADER_BYTES;

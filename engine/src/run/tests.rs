@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::error::Corruption;
-use crate::types::{BESIDE_BYTES_MAX, Deadline, Extent, Extents, Held, KEY_BYTES_MAX, value_checksum};
+use crate::types::{BESIDE_BYTES_MAX, Deadline, Extent, Extents, Held, SPACE_KEY_BYTES_MAX, value_checksum};
 
 const DIRECTORY: &str = "/data/log0";
 const IDENTITY: RunIdentity =
@@ -195,15 +195,16 @@ fn entries() -> impl Strategy<Value = Entry> {
     ];
     prop_oneof![
         1 => any::<u64>().prop_map(|version| Entry::Tombstone(Index(version))),
-        4 => (any::<(u64, u32)>(), held).prop_map(|((version, checksum), held)| {
-            Entry::Put(Slot { version: Index(version), checksum, held, deadline: Deadline::NONE })
+        4 => (any::<(u64, u32, Option<(u64, u32)>)>(), held).prop_map(|((version, checksum, deadline), held)| {
+            let deadline = deadline.map_or(Deadline::NONE, |(at_ms, lease_ms)| Deadline { at_ms, lease_ms });
+            Entry::Put(Slot { version: Index(version), checksum, held, deadline })
         }),
     ]
 }
 
 /// Keys of all sorts: close together, with common prefixes, long, empty.
 fn keys() -> impl Strategy<Value = Bytes> {
-    let long = (0u8..4, 0u8..3, 0usize..KEY_BYTES_MAX).prop_map(|(front, back, length)| {
+    let long = (0u8..4, 0u8..3, 0usize..SPACE_KEY_BYTES_MAX).prop_map(|(front, back, length)| {
         let mut key = vec![front; length];
         key.push(back);
         key

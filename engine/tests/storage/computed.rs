@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use krita_engine::inspect::inspect_log;
-use krita_engine::{Change, Index, value_checksum};
+use krita_engine::{Change, Deadline, Index, value_checksum};
 
 use crate::common::{SHARD, SimStore, State, World, checkpoint, content, entry, write_entries};
 use crate::inspect::image;
@@ -10,7 +10,11 @@ use crate::inspect::image;
 async fn apply_computed(store: &SimStore) {
     write_entries(store, SHARD, vec![entry(1, 1, &[])]).await;
     let (key, value) = (Bytes::from_static(b"counter"), Bytes::from_static(b"42"));
-    store.apply(SHARD, Index(1), [Change::Computed { checksum: value_checksum(&key, &value), key, value }]);
+    store.apply(
+        SHARD,
+        Index(1),
+        [Change::Computed { checksum: value_checksum(&key, &value), key, value, deadline: Deadline::NONE }],
+    );
 }
 
 #[test]

@@ -10,7 +10,7 @@ use krita_engine::{LogError, LogId, Options, Statistics};
 use crate::common::*;
 
 /// Options under which no threshold in bytes is reached.
-fn roomy() -> Options {
+pub(crate) fn roomy() -> Options {
     Options {
         segment_bytes: 4 << 20,
         batch_bytes_max: 1 << 20,
@@ -21,18 +21,18 @@ fn roomy() -> Options {
     }
 }
 
-fn key(prefix: &str, number: u64) -> Bytes {
+pub(crate) fn key(prefix: &str, number: u64) -> Bytes {
     format!("{prefix}/{number:08}").into()
 }
 
 /// One shard, and what a node does around it.
-struct Shard {
-    world: World,
-    store: SimStore,
+pub(crate) struct Shard {
+    pub(crate) world: World,
+    pub(crate) store: SimStore,
 }
 
 impl Shard {
-    fn new(options: Options) -> Self {
+    pub(crate) fn new(options: Options) -> Self {
         let world = World::new(1);
         let store = create(&world, options);
         let shard = Self { world, store };
@@ -41,7 +41,7 @@ impl Shard {
     }
 
     /// A shard whose only run has these keys.
-    fn with_keys(options: Options, keys: u64, value_bytes: usize) -> Self {
+    pub(crate) fn with_keys(options: Options, keys: u64, value_bytes: usize) -> Self {
         let shard = Self::new(options);
         shard.put("k", 0..keys, value_bytes);
         shard.checkpoint();
@@ -49,7 +49,7 @@ impl Shard {
         shard
     }
 
-    fn run<T: 'static>(&self, work: impl AsyncFnOnce(SimStore) -> T + 'static) -> T {
+    pub(crate) fn run<T: 'static>(&self, work: impl AsyncFnOnce(SimStore) -> T + 'static) -> T {
         let store = self.store.clone();
         self.world.run(async move { work(store).await })
     }
@@ -68,11 +68,11 @@ impl Shard {
         self.write(puts.collect(), (100_000 / value_bytes).clamp(1, 250));
     }
 
-    fn delete(&self, prefix: &str, numbers: impl Iterator<Item = u64>) {
+    pub(crate) fn delete(&self, prefix: &str, numbers: impl Iterator<Item = u64>) {
         self.write(numbers.map(|number| Operation::Delete(key(prefix, number))).collect(), 250);
     }
 
-    fn checkpoint(&self) {
+    pub(crate) fn checkpoint(&self) {
         self.run(async |store| checkpoint(&store).await);
     }
 
@@ -81,7 +81,7 @@ impl Shard {
     }
 
     /// Lets `time` pass, and takes a checkpoint if one is due then.
-    fn wait(&self, time: Duration) {
+    pub(crate) fn wait(&self, time: Duration) {
         self.world.simulation.run_for(time);
         if self.is_checkpoint_due() {
             self.checkpoint();
@@ -89,7 +89,7 @@ impl Shard {
     }
 
     /// A minute without requests.
-    fn settle(&self) -> Statistics {
+    pub(crate) fn settle(&self) -> Statistics {
         (0..60).for_each(|_| self.wait(Duration::from_secs(1)));
         self.store.statistics()
     }
@@ -101,12 +101,12 @@ impl Shard {
         self.store.statistics().tombstones_skipped - before
     }
 
-    fn keys(&self) -> Vec<Bytes> {
+    pub(crate) fn keys(&self) -> Vec<Bytes> {
         self.run(async |store| content(&store, SHARD).await).into_keys().collect()
     }
 
     /// What `kritactl compact` does.
-    fn compact(&self) -> Result<(), LogError> {
+    pub(crate) fn compact(&self) -> Result<(), LogError> {
         if self.store.has_changed_since_checkpoint(SHARD) {
             self.checkpoint();
         }

@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
+use crate::common::contents::snapshot_item;
 use crate::common::node::*;
 use crate::common::*;
 use bytes::Bytes;
-use krita_engine::{
-    CheckpointMeta, Headroom, Index, LogError, Options, ReplicaId, ShardId, SnapshotItem, Term,
-    value_checksum,
-};
+use krita_engine::{CheckpointMeta, Headroom, Index, LogError, Options, ReplicaId, ShardId, Term};
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock, Disk, File, OpenOptions};
 
@@ -346,8 +344,7 @@ fn a_snapshot_leaves_the_reserve_alone() {
         let mut installer = node.store.snapshot_installer(ShardId(1), ReplicaId(1)).await.unwrap();
         let item = |number: u64| {
             let (key, value) = (Bytes::from(format!("{number:08}")), Bytes::from(vec![1; 500]));
-            let checksum = value_checksum(&key, &value);
-            SnapshotItem { key, version: Index(1), checksum, value }
+            snapshot_item(key, Index(1), value)
         };
         for first in (0..100_000).step_by(100) {
             let added = installer.add((first..first + 100).map(item).collect()).await;

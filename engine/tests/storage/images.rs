@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::common::contents::snapshot_item;
 use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
     CheckpointMeta, Damage, HardState, Index, LogError, LogId, OpenError, Options, ReadError, RecoveredShard,
-    ReplicaId, ShardId, SnapshotItem, Term, value_checksum,
+    ReplicaId, ShardId, Term,
 };
 
 pub(crate) const SEGMENT: &str = "/data/log0/segment-1";
@@ -211,8 +212,7 @@ fn every_kind(world: &World) -> Vec<(&'static str, usize)> {
         store.write(batch).await.unwrap();
         let mut installer = store.snapshot_installer(ShardId(2), ReplicaId(5)).await.unwrap();
         let (key, value) = (Bytes::from_static(b"key"), Bytes::from_static(b"value"));
-        let checksum = value_checksum(&key, &value);
-        let item = SnapshotItem { key, version: Index(9), checksum, value };
+        let item = snapshot_item(key, Index(9), value);
         installer.add(vec![item]).await.unwrap();
         write_entries(&store, SHARD, vec![entry(3, 1, &[put("k", vec![1; 40_000])])]).await;
         write_entries(&store, SHARD, vec![entry(4, 1, &[])]).await;
@@ -356,8 +356,7 @@ fn state_damaged(world: &World, path: &PathBuf, why: &str) {
         // Even an older state than the lost one heals it.
         let mut installer = store.snapshot_installer(SHARD, REPLICA).await.unwrap();
         let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"healed"));
-        let checksum = value_checksum(&key, &value);
-        installer.add(vec![SnapshotItem { key, version: Index(1), checksum, value }]).await.unwrap();
+        installer.add(vec![snapshot_item(key, Index(1), value)]).await.unwrap();
         let meta = CheckpointMeta { applied: Index(1), term: Term(1), ..CheckpointMeta::default() };
         installer.finish(meta, store.hard_state(SHARD).unwrap()).await.unwrap();
         assert!(store.suspect(SHARD).is_some(), "whether it is whole is decided above");

@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use crate::common::contents::*;
 use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
-    CheckpointMeta, EntryRecord, HardState, Index, LogError, RecoveredShard, ReplicaId, ShardId,
-    SnapshotItem, Term, VersionNow, value_checksum,
+    CheckpointMeta, EntryRecord, HardState, Index, LogError, RecoveredShard, ReplicaId, ShardId, StateNow,
+    Term,
 };
 use krita_runtime::sim::Random;
 
@@ -27,16 +28,18 @@ const KEYS_HOT: u64 = 24;
 #[derive(Clone, Default)]
 struct Known {
     replica: u64,
+    /// Its entries have kinds below this one. If that includes [`EXTENDED`], the log soon has format 5.
+    kinds: u8,
     hard: HardState,
     /// The entries after `base`.
     base: u64,
     entries: Vec<EntryRecord>,
     applied: u64,
     /// The keys as of `applied`.
-    state: State,
+    state: Contents,
     checkpoint: CheckpointMeta,
     /// The keys as of the checkpoint.
-    checkpoint_state: State,
+    checkpoint_state: Contents,
 }
 
 #[derive(Clone)]
@@ -52,7 +55,7 @@ enum Doubt {
     Nothing,
     Steps(Vec<Step>),
     /// A checkpoint, and the writes during it.
-    Checkpoint(CheckpointMeta, State, Vec<Step>),
+    Checkpoint(CheckpointMeta, Box<Contents>, Vec<Step>),
     /// A completely different state, or none.
     Replace(Option<Box<Known>>),
 }
@@ -80,7 +83,7 @@ struct Counts {
     torn: u64,
     merges: u64,
     runs_max: u64,
-    resumed: u64,
+    trimmed: u64,
     unknown_versions: u64,
 }
 
@@ -123,7 +126,7 @@ fn key(random: &Random) -> Bytes {
     Bytes::from(format!("key{:03}", random.below(keys)))
 }
 
-fn new_entry(random: &Random, index: u64, term: u64) -> EntryRecord {
+fn new_entry(random: &Random, kinds: u8, index: u64, term: u64) -> EntryRecord {
     // Sometimes many keys at once, with small values.
     let many = random.chance(0.1);
     let operations: Vec<Operation> = (0..if many { 80 } else { random.below(4) })
@@ -133,7 +136,7 @@ fn new_entry(random: &Random, index: u64, term: u64) -> EntryRecord {
             _ => Operation::Put(key(random), value(random)),
         })
         .collect();
-    EntryRecord { kind: random.below(3) as u8, ..entry(index, term, &operations) }
+    EntryRecord { kind: random.below(kinds.into()) as u8, ..entry(index, term, &operations) }
 }
 
 /// A random batch for a shard: as steps for the model.
@@ -156,9 +159,14 @@ fn random_steps(random: &Random, known: &Known, counts: &mut Counts) -> Vec<Step
             }
             1 if after.last() > after.applied => {
                 counts.truncations += 1;
-                Step::Entry(new_entry(random, random.between(after.applied + 1, after.last()), term))
+                Step::Entry(new_entry(
+                    random,
+                    known.kinds,
+                    random.between(after.applied + 1, after.last()),
+                    term,
+                ))
             }
-            _ => Step::Entry(new_entry(random, after.last() + 1, term)),
+            _ => Step::Entry(new_entry(random, known.kinds, after.last() + 1, term)),
         };
         if let Step::Entry(entry) = &step {
             counts.entries += 1;
@@ -217,7 +225,7 @@ impl Driver {
                 1 if self.random.chance(0.2) => self.remove(id).await,
                 2..=6 => self.checkpoint(id, &known).await,
                 7..=11 => self.read(id, &known).await,
-                12..=19 => self.apply(id),
+                12..=19 => self.apply(id).await,
                 20 => self.snapshot(id, &known).await,
                 // Small values written before this stay in the log until they are moved.
                 21 if self.random.chance(0.1) => self.store.keep_values_beside_keys().await.unwrap(),
@@ -229,6 +237,7 @@ impl Driver {
     async fn create(&self, id: ShardId) {
         let fresh = Known {
             replica: self.random.below(1 << 30),
+            kinds: EXTENDED + u8::from(self.random.chance(0.4)),
             checkpoint: CheckpointMeta {
                 configuration: Bytes::from(vec![7; self.random.below(40) as usize * 1000]),
                 ..CheckpointMeta::default()
@@ -272,38 +281,47 @@ impl Driver {
         assert_eq!(self.store.term_at(id, Index(known.last())), Some(known.term_at(known.last())));
     }
 
-    fn apply(&self, id: ShardId) {
+    async fn apply(&self, id: ShardId) {
+        let entries = {
+            let model = self.model.borrow();
+            let known = model.known.as_ref().unwrap();
+            let unapplied = &known.entries[(known.applied - known.base) as usize..];
+            unapplied.iter().take(self.random.below(6) as usize).cloned().collect::<Vec<_>>()
+        };
+        self.store.prefetch_slots(id, entries.iter().flat_map(touched_by).collect()).await.unwrap();
         let mut model = self.model.borrow_mut();
         let known = model.known.as_mut().unwrap();
-        for _ in 0..self.random.below(6) {
-            if known.applied == known.last() {
-                break;
-            }
-            let entry = known.entries[(known.applied - known.base) as usize].clone();
-            let warm = self.random.chance(0.3);
-            let changes = changes(entry.index, &entry.payload, &mut known.state, warm);
-            self.store.apply(id, entry.index, changes);
+        for entry in entries {
+            self.store.apply(id, entry.index, known.state.apply(&entry, self.random.chance(0.3)));
             known.applied += 1;
         }
     }
 
+    async fn read_space(&self, id: ShardId, known: &Known) {
+        let (space, most) = (SPACES[self.random.below(2) as usize], self.random.between(1, 30) as usize);
+        let [start, end] = [0, 40].map(|more| queue_key(known.applied * 4 + more + self.random.below(40)));
+        let page =
+            self.store.pinned(id).unwrap().scan_space(space, &start, Some(&end), most, usize::MAX).await;
+        assert!(page.unwrap().into_iter().eq(known.state.range(space, &start, &end).into_iter().take(most)));
+    }
+
     async fn read(&self, id: ShardId, known: &Known) {
-        let version = |key: &Bytes| known.state.get(key).map(|(version, _)| *version);
+        self.read_space(id, known).await;
         let keys: Vec<Bytes> = (0..self.random.between(1, 5)).map(|_| key(&self.random)).collect();
         let all_keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let slots = self.store.get_many(id, &all_keys).await.unwrap();
         for (key, slot) in keys.iter().zip(slots) {
-            assert_eq!(slot.map(|slot| slot.version), version(key));
+            assert_eq!(slot.map(|slot| slot.state()), known.state.state(key));
         }
-        let unknown = |key: &&Bytes| self.store.version_now(id, key) == VersionNow::Unknown;
+        let unknown = |key: &&Bytes| self.store.state_now(id, key) == StateNow::Unknown;
         self.counts.borrow_mut().unknown_versions += keys.iter().filter(unknown).count() as u64;
         self.store.prefetch(id, keys.clone()).await.unwrap();
         for key in &keys {
-            assert_eq!(self.store.version_now(id, key), VersionNow::Known(version(key)));
+            assert_eq!(self.store.state_now(id, key), StateNow::Known(known.state.state(key)));
         }
         let (start, most) = (key(&self.random), self.random.between(1, 30) as usize);
         let page = self.store.scan(id, &start, Some(b"key4"), most).await.unwrap();
-        let expected = known.state.range(start..).take_while(|(key, _)| key[..] < b"key4"[..]);
+        let expected = known.state.keys.range(start..).take_while(|(key, _)| key[..] < b"key4"[..]);
         let expected: Vec<_> =
             expected.take(most).map(|(key, (version, _))| (key.clone(), *version)).collect();
         let page: Vec<_> = page.into_iter().map(|(key, slot)| (key, slot.version)).collect();
@@ -312,11 +330,11 @@ impl Driver {
         let slot = self.store.get(id, &key).await.unwrap();
         assert_eq!(
             slot.as_ref().map(|slot| slot.version),
-            known.state.get(&key).map(|(version, _)| *version)
+            known.state.keys.get(&key).map(|(version, _)| *version)
         );
         if let Some(slot) = slot {
             let value = self.store.value(id, &key, &slot).await.unwrap();
-            assert_eq!(value, known.state[&key].1);
+            assert_eq!(value, known.state.keys[&key].1);
         }
         let first = self.store.first_index(id).unwrap();
         if first.0 <= known.last() {
@@ -338,7 +356,7 @@ impl Driver {
             generation: known.checkpoint.generation + 1,
         };
         let mut known = known.clone();
-        let doubt = |steps: Vec<Step>| Doubt::Checkpoint(meta.clone(), known.state.clone(), steps);
+        let doubt = |steps: Vec<Step>| Doubt::Checkpoint(meta.clone(), known.state.clone().into(), steps);
         self.doubt(doubt(Vec::new()));
         let checkpoint = self.store.checkpoint(id, meta.clone());
         let steps = random_steps(&self.random, &known, &mut self.counts.borrow_mut());
@@ -352,7 +370,7 @@ impl Driver {
                 steps.iter().for_each(|step| known.step(step));
                 model.doubt = doubt(Vec::new());
             }
-            self.apply(id);
+            self.apply(id).await;
         };
         let (result, ()) = futures_util::future::join(checkpoint, meanwhile).await;
         result.unwrap();
@@ -366,37 +384,24 @@ impl Driver {
     }
 
     async fn snapshot(&self, id: ShardId, known: &Known) {
-        let mut source = self.store.snapshot_source(id).await.unwrap();
+        let (source, state) = (self.store.snapshot_source(id).await.unwrap(), &known.checkpoint_state);
         assert_eq!(*source.meta(), known.checkpoint);
-        let mut state = State::new();
-        loop {
-            let items = source.next(self.random.between(1, 30_000) as usize).await.unwrap();
-            if items.is_empty() {
-                break;
-            }
-            if self.random.chance(0.1) {
-                // The connection broke, and the receiver has everything up to some key.
-                let last = items[self.random.below(items.len() as u64) as usize].key.clone();
-                source.resume(Some(last.clone()));
-                self.counts.borrow_mut().resumed += 1;
-                assert_eq!(source.last_key(), Some(&last));
-            }
-            for item in items {
-                assert_eq!(value_checksum(&item.key, &item.value), item.checksum);
-                state.insert(item.key, (item.version, item.value));
-            }
-        }
-        assert!(source.items_estimate() >= state.len() as u64 / 2 || state.len() < 4);
-        assert_eq!(state, known.checkpoint_state);
+        assert!(source.items_estimate() >= state.keys.len() as u64 / 2 || state.keys.len() < 4);
+        let items = read_snapshot(&self.store, id, self.random.between(1, 30_000) as usize).await;
+        assert_eq!(items, state.snapshot_items());
+        self.counts.borrow_mut().trimmed += state.floors.len() as u64;
     }
 
     async fn install(&self, id: ShardId, known: &Known) {
         let applied = known.last() + self.random.between(1, 50);
         let term = Term(known.hard.term.0 + 1);
-        let mut state = State::new();
+        let mut state = Contents::default();
         for _ in 0..self.random.below(2 * KEYS_HOT) {
-            state.insert(key(&self.random), (Index(self.random.between(1, applied)), value(&self.random)));
+            state
+                .keys
+                .insert(key(&self.random), (Index(self.random.between(1, applied)), value(&self.random)));
         }
+        state.apply(&EntryRecord { kind: known.kinds - 1, ..entry(applied, term.0, &[]) }, false);
         let meta = CheckpointMeta {
             applied: Index(applied),
             term,
@@ -406,6 +411,7 @@ impl Driver {
         };
         let new = Known {
             replica: known.replica,
+            kinds: known.kinds,
             hard: HardState { term, vote: None, commit: Index(applied) },
             base: applied,
             entries: Vec::new(),
@@ -415,14 +421,7 @@ impl Driver {
             checkpoint_state: state.clone(),
         };
         let mut installer = self.store.snapshot_installer(id, ReplicaId(known.replica)).await.unwrap();
-        let items: Vec<SnapshotItem> = state
-            .into_iter()
-            .map(|(key, (version, value))| {
-                let checksum = value_checksum(&key, &value);
-                SnapshotItem { key, version, checksum, value }
-            })
-            .collect();
-        for part in items.chunks(self.random.between(1, 10) as usize) {
+        for part in state.snapshot_items().chunks(self.random.between(1, 10) as usize) {
             installer.add(part.to_vec()).await.unwrap();
             if self.random.chance(0.02) {
                 return;
@@ -464,7 +463,7 @@ fn possible(model: &ShardModel) -> Vec<Option<Known>> {
         Doubt::Checkpoint(meta, state, steps) => {
             let mut new = known.clone();
             new.checkpoint = meta.clone();
-            new.checkpoint_state = state.clone();
+            new.checkpoint_state = Contents::clone(state);
             [prefixes(known, steps), prefixes(&new, steps)].concat()
         }
     };
@@ -498,7 +497,7 @@ async fn matches(store: &SimStore, found: &RecoveredShard, known: &Known) -> Res
             next = next.next();
         }
     }
-    let state = content(store, found.shard).await;
+    let state = Contents::read(store, found.shard).await;
     if state != known.checkpoint_state {
         return Err(format!("the index differs from the checkpoint at {}", known.checkpoint.applied));
     }
@@ -543,13 +542,13 @@ async fn verify(
             let mut index = known.checkpoint.applied.0 + 1;
             while index <= known.applied {
                 let entry = &known.entries[(index - known.base - 1) as usize];
-                let changes = changes(entry.index, &entry.payload, &mut state, false);
-                store.apply(id, entry.index, changes);
+                store.prefetch_slots(id, touched_by(entry)).await.unwrap();
+                store.apply(id, entry.index, state.apply(entry, false));
                 counts.borrow_mut().replayed += 1;
                 index += 1;
             }
             assert_eq!(state, known.state);
-            assert_eq!(content(&store, id).await, state);
+            assert_eq!(Contents::read(&store, id).await, state);
             // The commit index may have been raised to that of the checkpoint.
             known.hard = found[&id].hard_state;
         }
@@ -621,7 +620,7 @@ fn a_store_is_what_was_acknowledged() {
         let all = [counts.truncations, counts.checkpoints, counts.installs, counts.removals, counts.replayed];
         let more =
             [counts.lost_tails, counts.recycled, counts.compacted, counts.moved, counts.large, counts.torn];
-        let runs = [counts.merges, counts.resumed, counts.unknown_versions];
+        let runs = [counts.merges, counts.trimmed, counts.unknown_versions];
         assert!(
             all.iter().chain(&more).chain(&runs).all(|count| *count > 0),
             "something never happened: {counts:?}"

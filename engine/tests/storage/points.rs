@@ -3,18 +3,19 @@
 
 use std::time::Duration;
 
+use crate::common::contents::snapshot_item;
 use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
     CheckpointMeta, EntryRecord, HardState, Index, LogError, RecoveredShard, ReplicaId, ShardId,
-    SnapshotItem, Term, value_checksum,
+    SnapshotItem, Term,
 };
 
 const STEP: Duration = Duration::from_micros(60);
 
 /// Prepares a world, starts `work`, and cuts the power after 0, 1, 2 … steps until `work` completes first. Each time,
 /// `check` looks at what is left; the last time, with the work completed.
-fn at_every_point<W>(
+pub(crate) fn at_every_point<W>(
     seed: u64,
     prepare: impl Fn(&World) -> SimStore,
     work: W,
@@ -158,8 +159,7 @@ fn snapshot_items() -> Vec<SnapshotItem> {
         .map(|number| {
             let key = Bytes::from(format!("new{number:02}"));
             let value = Bytes::from(vec![100 + number as u8; if number == 5 { 40_000 } else { 4_000 }]);
-            let checksum = value_checksum(&key, &value);
-            SnapshotItem { key, version: Index(40 + number), checksum, value }
+            snapshot_item(key, Index(40 + number), value)
         })
         .collect()
 }

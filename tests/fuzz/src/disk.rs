@@ -12,7 +12,7 @@ use bytes::Bytes;
 use krita_engine::inspect::inspect_log;
 use krita_engine::{
     Change, CheckpointMeta, Deadline, EntryRecord, HardState, Index, LogId, Options, ReplicaId, ShardId,
-    Store, Term, open as open_store, value_checksum,
+    Space, Store, Term, open as open_store, value_checksum,
 };
 use krita_runtime::sim::{SimRuntime, Simulation, SimulationOptions};
 use krita_runtime::{Disk, File, OpenOptions};
@@ -59,8 +59,13 @@ async fn fill(store: &Store<SimRuntime>) {
         batch.entry(SHARD, EntryRecord { index, term, kind: 0, payload });
         batch.hard_state(SHARD, HardState { term, vote: Some(1), commit: index });
         store.write(batch).await.expect("the disk is sound");
+        // The last run and the log after it have format 5.
+        let is_late = number > KEYS * 5 / 8;
+        let deadline = if is_late { Deadline { at_ms: number, lease_ms: 5 } } else { Deadline::NONE };
         let change = match number % 10 {
             0 => Change::Delete { key },
+            1 | 2 if is_late => Change::Insert { space: Space(1), key, value },
+            3 if is_late => Change::Trim { space: Space(1), below: self::key(number - 10) },
             _ => Change::Put {
                 key,
                 payload_offset: 0,
@@ -68,7 +73,7 @@ async fn fill(store: &Store<SimRuntime>) {
                 checksum,
                 value,
                 is_wanted: false,
-                deadline: Deadline::NONE,
+                deadline,
             },
         };
         store.apply(SHARD, index, vec![change]);

@@ -3,6 +3,7 @@
 // Each test crate uses a part of this.
 #![allow(dead_code, unreachable_pub)]
 
+pub mod contents;
 pub mod node;
 
 use std::collections::BTreeMap;
@@ -12,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{
-    Change, CheckpointMeta, EntryRecord, FindAlive, HardState, Index, KeyRegion, LogId, OpenError, Options,
-    ReadError, RecoveredShard, ReplicaId, ShardId, Store, Term, open, value_checksum,
+    Change, CheckpointMeta, Deadline, EntryRecord, FindAlive, HardState, Index, KeyRegion, LogId, OpenError,
+    Options, ReadError, RecoveredShard, ReplicaId, ShardId, Store, Term, open, value_checksum,
 };
 use krita_runtime::sim::{HostId, SimRuntime, Simulation, SimulationOptions};
 
@@ -98,6 +99,11 @@ impl World {
         files.into_iter().filter(|path| path.to_string_lossy().starts_with(&start)).collect()
     }
 
+    /// The format version of the log's manifest.
+    pub fn format_version(&self) -> u16 {
+        u16::from_le_bytes(self.read(&self.files("manifest-")[0])[12..14].try_into().unwrap())
+    }
+
     pub fn read(&self, path: impl AsRef<Path>) -> Vec<u8> {
         self.simulation.disk(self.host).read(path).expect("the file is there")
     }
@@ -132,13 +138,11 @@ pub fn encode(operations: &[Operation]) -> Bytes {
 /// Finds the keys and values that an entry puts, by its payload.
 pub fn regions_of(_kind: u8, payload: &[u8]) -> Vec<KeyRegion> {
     let puts = changes(Index(0), &Bytes::copy_from_slice(payload), &mut State::new(), false);
-    let region = |change| match change {
-        Change::Put { key, payload_offset, payload_length, .. } => {
-            let key_length = key.len() as u32;
-            let key_offset = payload_offset - 4 - key_length;
-            Some(KeyRegion { key_offset, key_length, offset: payload_offset, length: payload_length })
-        }
-        Change::Computed { .. } | Change::Delete { .. } => None,
+    let region = |change| {
+        let Change::Put { key, payload_offset, payload_length, .. } = change else { return None };
+        let key_length = key.len() as u32;
+        let key_offset = payload_offset - 4 - key_length;
+        Some(KeyRegion { key_offset, key_length, offset: payload_offset, length: payload_length })
     };
     puts.into_iter().filter_map(region).collect()
 }
@@ -169,6 +173,7 @@ pub fn changes(index: Index, payload: &Bytes, state: &mut State, warm: bool) -> 
             checksum: u32::from_le_bytes(payload[position..position + 4].try_into().unwrap()),
             value,
             is_wanted: warm,
+            deadline: Deadline::NONE,
         });
         position += 4 + length;
     }
@@ -191,6 +196,16 @@ pub async fn write_and_apply(store: &SimStore, index: u64, operations: &[Operati
     store.write(batch).await.unwrap();
     let changes = changes(record.index, &record.payload, &mut State::new(), false);
     store.apply(SHARD, record.index, changes);
+}
+
+/// Writes an empty entry, also on a full disk, and applies it with these changes.
+pub async fn apply_changes(store: &SimStore, changes: Vec<Change>) {
+    let index = store.applied(SHARD).unwrap().next();
+    let mut batch = store.batch();
+    batch.may_use_reserve(true);
+    batch.entry(SHARD, entry(index.0, 1, &[]));
+    store.write(batch).await.unwrap();
+    store.apply(SHARD, index, changes);
 }
 
 pub async fn write_entries(store: &SimStore, shard: ShardId, entries: Vec<EntryRecord>) {
