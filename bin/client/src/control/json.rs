@@ -3,7 +3,7 @@
 
 use krita_engine::inspect::{
     BatchInfo, CheckpointReport, CheckpointSummary, Findings, FrameInfo, LogReport, ManifestReport,
-    RecordCounts, RecordInfo, RunItem, RunReport, RunSummary, SegmentSummary, Severity, ShardSummary,
+    RecordCounts, RecordInfo, RunItem, RunReport, SegmentSummary, Severity, ShardSummary,
 };
 use krita_engine::{Extent, HardState, Held, Slot};
 use serde_json::{Map, Value, json};
@@ -172,15 +172,19 @@ fn shard(shard: &ShardSummary) -> Value {
         }
     };
     let runs = shard.runs.iter().map(|run| {
-        let RunSummary { space, file, length, root, items, number: _ } = run;
-        json!({ "file": file, "length": length, "root": hex(*root), "items": items, "space": space.0 })
+        let mut object =
+            json!({ "file": run.file, "length": run.length, "root": hex(run.root), "items": run.items });
+        if run.space.is_secondary() {
+            object["space"] = run.space.0.into();
+        }
+        object
     });
     let floors = shard.floors.iter().map(|(space, floor)| {
         let mut object = Map::from_iter([("space".to_owned(), space.0.into())]);
         insert_bytes(&mut object, "floor", floor);
-        object
+        Value::Object(object)
     });
-    json!({
+    let mut object = json!({
         "shard": shard.shard.0,
         "replica": shard.replica.0,
         "generation": shard.generation,
@@ -188,13 +192,16 @@ fn shard(shard: &ShardSummary) -> Value {
         "term": shard.term.0,
         "checkpoint": checkpoint,
         "runs": runs.collect::<Vec<_>>(),
-        "floors": floors.collect::<Vec<_>>(),
         "hard_state": hard_state(&shard.hard_state),
         "hard_state_sequence": shard.hard_state_sequence,
         "replay_sequence": shard.replay_sequence,
         "replay_segment": shard.replay_segment.0,
         "suspect": shard.suspect,
-    })
+    });
+    if !shard.floors.is_empty() {
+        object["floors"] = floors.collect();
+    }
+    object
 }
 
 /// A frame of a manifest.
