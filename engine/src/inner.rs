@@ -25,7 +25,8 @@ use crate::reclaim::Reclaiming;
 use crate::run::{RunCaches, RunIdentity};
 use crate::segment::{self, Pins, SegmentHeader, Segments};
 use crate::shard::{CheckpointFile, Shard};
-use crate::types::{Budgets, Headroom, Index, Options, Place, SegmentId, ShardId, Space, Statistics};
+use crate::statistics::Statistics;
+use crate::types::{Budgets, Headroom, Index, Options, Place, SegmentId, ShardId, Space};
 
 /// How often to check for free space while there was none for the next segment.
 pub(crate) const ROOM_INTERVAL: Duration = Duration::from_millis(500);

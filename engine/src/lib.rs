@@ -117,6 +117,7 @@ mod segment;
 mod shard;
 mod snapshot;
 mod spaces;
+mod statistics;
 mod store;
 mod submission;
 #[cfg(test)]
@@ -129,11 +130,12 @@ pub use mark::LogMark;
 pub use pinned::{KeptMemory, PinnedView};
 pub use room::{bytes_for_new_logs, reserve_bytes_for};
 pub use snapshot::{Installer, SnapshotSource};
+pub use statistics::Statistics;
 pub use store::{NewShard, Store, open};
 pub use submission::Batch;
 pub use types::{
     BESIDE_BYTES_MAX, Budgets, Change, CheckpointMeta, Deadline, EntryRecord, Extent, Extents, FindAlive,
     HardState, Headroom, Held, Index, KEY_BYTES_MAX, KeyRegion, KeyState, LogId, Options, PAYLOAD_BYTES_MAX,
     RecoveredShard, RegionsOf, ReplicaId, SPACE_KEY_BYTES_MAX, SegmentId, ShardId, Slot, SnapshotItem, Space,
-    StateNow, Statistics, Term, VALUE_CHECKSUM_BYTES, value_checksum,
+    StateNow, Term, VALUE_CHECKSUM_BYTES, value_checksum,
 };

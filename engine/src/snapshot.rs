@@ -124,8 +124,8 @@ impl<R: Runtime> SnapshotSource<R> {
         self.items_estimate
     }
 
-    /// The next items in order, all of one key space: at least one, and no more than about `bytes_max` bytes of keys and
-    /// values. Empty at the end. After an error, or if the future was dropped, every further call is an error.
+    /// The next items in order, all of one key space: at least one, and no more than about `bytes_max` bytes of keys
+    /// and values. Empty at the end. After an error, or if the future was dropped, every further call is an error.
     pub async fn next(&mut self, bytes_max: usize) -> Result<Vec<SnapshotItem>, ReadError> {
         let mut sections = self.sections.take().ok_or(ReadError::Closed)?;
         let (inner, shard) = (self.inner.clone(), self.shard);
@@ -417,8 +417,8 @@ impl<R: Runtime> Installer<R> {
         }
     }
 
-    /// Writes items, in the order of [`SnapshotSource::next`] over all calls, to the log. Their checksums are checked first. After an
-    /// error, or if the future was dropped, the installation can only be abandoned.
+    /// Writes items, in the order of [`SnapshotSource::next`] over all calls, to the log. Their checksums are checked
+    /// first. After an error, or if the future was dropped, the installation can only be abandoned.
     pub async fn add(&mut self, items: Vec<SnapshotItem>) -> Result<(), LogError> {
         self.inner.check_poison()?;
         let mut staged = self.staged.take().ok_or_else(broken)?;

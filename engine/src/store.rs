@@ -26,10 +26,11 @@ use crate::segment::SEGMENT_BODY;
 use crate::shard::Shard;
 use crate::snapshot::{Installer, SnapshotSource};
 use crate::spaces;
+use crate::statistics::Statistics;
 use crate::submission::{self, Batch};
 use crate::types::{
     BESIDE_BYTES_MAX, Budgets, CheckpointMeta, EntryRecord, HardState, Index, Options, RecoveredShard,
-    ReplicaId, ShardId, Slot, Statistics, Term,
+    ReplicaId, ShardId, Slot, Term,
 };
 
 /// Metadata up to this length is kept in the manifest itself.

@@ -3,7 +3,8 @@
 //! The policy suits a queue, whose runs hardly overlap and die in the order of their age. Merging everything into one
 //! base run, as the data index does, would rewrite the whole queue again and again. Instead, as in Cassandra's
 //! time-window compaction, only small runs are merged. A run of [`sealed_bytes`] is *sealed*: it stays as it is until
-//! the floor passes it, and is then dropped without being read. A queue in its steady state writes each item two to four times.
+//! the floor passes it, and is then dropped without being read. A queue in its steady state writes each item two to
+//! four times.
 //!
 //! A run that is only partly trimmed is rewritten if that frees at least as much as it writes, and if trimmed keys take
 //! half of the space or the disk is full.
@@ -121,8 +122,8 @@ mod tests {
         RunSize { bytes, trimmed_bytes, is_damaged: false }
     }
 
-    /// Runs a queue of `queue_bytes` until ten times as much has passed through it. Returns its write amplification, and
-    /// the most runs and bytes that it had at rest.
+    /// Runs a queue of `queue_bytes` until ten times as much has passed through it. Returns its write amplification,
+    /// and the most runs and bytes that it had at rest.
     fn run_queue(flush_bytes: u64, queue_bytes: u64) -> (f64, usize, u64) {
         let (mut runs, mut written, mut runs_max, mut bytes_max) = (Vec::new(), 0, 0, 0);
         let flushes = 10 * queue_bytes / flush_bytes;

@@ -12,9 +12,9 @@ use crate::store::Store;
 use crate::types::{ShardId, Space};
 
 impl<R: Runtime> Store<R> {
-    /// The keys and values of a secondary space in order, from `start` up to but not including `end`, or to the last key
-    /// without an `end`. As of the first poll. The scan stops once it has `items_max` items, or `bytes_max` bytes of keys
-    /// and values, so a result below both limits has reached the end.
+    /// The keys and values of a secondary space in order, from `start` up to but not including `end`, or to the last
+    /// key without an `end`. As of the first poll. The scan stops once it has `items_max` items, or `bytes_max` bytes
+    /// of keys and values, so a result below both limits has reached the end.
     pub async fn scan_space(
         &self,
         shard: ShardId,

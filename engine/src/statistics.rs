@@ -1,0 +1,76 @@
+//! The counters and sizes that a store reports.
+
+/// Counters of one store since it was opened, and current sizes.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Statistics {
+    /// Batches written to the log, seals included. Each was one flush.
+    pub batches: u64,
+    /// Bytes written to the log, padding included.
+    pub log_bytes: u64,
+    /// Seal batches among `batches`.
+    pub seals: u64,
+    /// Checkpoints published, installs included.
+    pub checkpoints: u64,
+    /// Frames appended to the manifest.
+    pub manifest_frames: u64,
+    /// Segment files, spare ones included.
+    pub segments: u64,
+    /// Bytes of zeros that new segment files were filled with before their first use.
+    pub zeroed_bytes: u64,
+    /// Segments reused with old bytes in them.
+    pub segments_recycled: u64,
+    /// Segments ready for use.
+    pub segments_spare: u64,
+    /// Bytes in the value cache.
+    pub cache_bytes: u64,
+    /// Values found in the cache.
+    pub cache_hits: u64,
+    /// Values that had to be read from disk.
+    pub cache_misses: u64,
+    /// Bytes waiting in the write queue.
+    pub queue_bytes: u64,
+    /// Merges of runs published.
+    pub merges: u64,
+    /// Merges among them that left older runs as they were.
+    pub merges_partial: u64,
+    /// Bytes of runs written by checkpoints, merges and installations.
+    pub run_bytes_written: u64,
+    /// Runs that make up the indexes.
+    pub runs: u64,
+    /// Bytes of these runs on disk.
+    pub run_bytes: u64,
+    /// Memory taken by their filters and block indexes, in bytes.
+    pub run_memory_bytes: u64,
+    /// The filters' part of it, in bytes.
+    pub filter_bytes: u64,
+    /// Memory taken by all memtables, in bytes.
+    pub memtable_bytes: u64,
+    /// Tombstones in all memtables and runs.
+    pub tombstones: u64,
+    /// Tombstones that scans have skipped.
+    pub tombstones_skipped: u64,
+    /// Entries that were applied since their shards' last checkpoints: a restart would apply them again.
+    pub entries_to_replay: u64,
+    /// Bytes in the cache of index blocks.
+    pub block_cache_bytes: u64,
+    /// Index blocks found in the cache.
+    pub block_cache_hits: u64,
+    /// Index blocks that had to be read from disk.
+    pub block_cache_misses: u64,
+    /// Evacuated segments that cannot be reused yet.
+    pub segments_evacuated: u64,
+    /// Segments from which everything alive was moved.
+    pub segments_compacted: u64,
+    /// Values moved by compaction.
+    pub relocated_values: u64,
+    /// Bytes of these values.
+    pub relocated_bytes: u64,
+    /// At least so many bytes of the log, evacuated segments aside, hold nothing alive.
+    pub dead_bytes: u64,
+    /// Bytes read by scrubbing.
+    pub scrub_bytes: u64,
+    /// Scrubbing passes finished.
+    pub scrub_passes: u64,
+    /// Damaged places found, by scrubbing and by reads.
+    pub damages: u64,
+}
