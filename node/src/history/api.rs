@@ -40,6 +40,10 @@ pub(crate) trait ChangeReader {
     /// Makes `resolved` reach a version promptly, even if nothing changes. This advances the shards' clocks, so the
     /// version must come from [`History::start`] or from a page, and never from a client.
     fn advance_to(&mut self, version: u64);
+
+    /// Makes the reader stop waiting for changes beyond the version of [`Self::advance_to`]. A short-lived reader would
+    /// otherwise leave a long poll open on every leading core.
+    fn stop_at_target(&mut self);
 }
 
 /// The shards that can hold the keys of the ranges.

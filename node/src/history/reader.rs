@@ -52,6 +52,8 @@ pub(crate) struct Reader<H> {
     requests: FuturesUnordered<LocalBoxFuture<'static, Response>>,
     /// Every shard is asked to resolve this version. It never comes from a client.
     target: u64,
+    /// It waits for changes beyond the target.
+    is_following: bool,
     /// The highest version that any shard has given to a write.
     latest: u64,
     progress_at: Instant,
@@ -120,6 +122,7 @@ impl<H: Host> Reader<H> {
             following: None,
             requests: FuturesUnordered::new(),
             target: 0,
+            is_following: true,
             latest: 0,
             progress_at: router.host().runtime().now() + PROGRESS_INTERVAL,
             gone: None,
@@ -171,7 +174,7 @@ impl<H: Host> Reader<H> {
                 }
                 State::CaughtUp if next.version > self.target => {
                     shard.stalled_since = None;
-                    if std::mem::replace(&mut shard.is_waiting, true) {
+                    if !self.is_following || std::mem::replace(&mut shard.is_waiting, true) {
                         continue;
                     }
                     &mut wait
@@ -359,6 +362,10 @@ impl<H: Host> ChangeReader for Reader<H> {
 
     fn advance_to(&mut self, version: u64) {
         self.target = self.target.max(version);
+    }
+
+    fn stop_at_target(&mut self) {
+        self.is_following = false;
     }
 }
 

@@ -51,4 +51,9 @@ impl<C: ChangeReader> BatchReader<C> {
     pub(super) fn advance_to(&mut self, version: u64) {
         self.reader.advance_to(version);
     }
+
+    /// As [`ChangeReader::stop_at_target`].
+    pub(super) fn stop_at_target(&mut self) {
+        self.reader.stop_at_target();
+    }
 }

@@ -69,6 +69,7 @@ impl<H: History> CatchUp<H> {
             buffer: Buffer::new(from.after),
             last_used: clock.now(),
         });
+        backlog.reader.stop_at_target();
         backlog.reader.advance_to(target);
         while backlog.buffer.resolved() <= from.after {
             let batch = backlog.reader.next(clock.now() + READ_WAIT).await?;

@@ -57,6 +57,8 @@ struct FakeReader {
     /// The index of the next change in the log.
     next: usize,
     last: Page,
+    target: u64,
+    stops_at_target: bool,
 }
 
 impl Fake {
@@ -106,7 +108,15 @@ impl History for Fake {
         self.0.readers.update(|readers| readers + 1);
         let range = ranges.remove(0);
         let next = self.0.log.borrow().partition_point(|change| change.version <= range.after);
-        FakeReader { fake: self.clone(), shards, range, next, last: Page::default() }
+        FakeReader {
+            fake: self.clone(),
+            shards,
+            range,
+            next,
+            last: Page::default(),
+            target: 0,
+            stops_at_target: false,
+        }
     }
 }
 
@@ -139,6 +149,7 @@ impl FakeReader {
 
 impl ChangeReader for FakeReader {
     async fn next(&mut self, _: PageLimits, until: Instant) -> Result<Page, HistoryError> {
+        assert!(!self.stops_at_target || self.last.resolved < self.target, "the read could wait forever");
         loop {
             self.fake.0.runtime.sleep(LATENCY).await;
             let page = self.read()?;
@@ -151,6 +162,11 @@ impl ChangeReader for FakeReader {
 
     fn advance_to(&mut self, version: u64) {
         assert!(version <= self.fake.0.clock.get(), "a client's version must not advance a clock");
+        self.target = self.target.max(version);
+    }
+
+    fn stop_at_target(&mut self) {
+        self.stops_at_target = true;
     }
 }
 
@@ -303,6 +319,21 @@ fn watchers_of_one_prefix_share_one_reader() {
 }
 
 #[test]
+fn watchers_of_distinct_prefixes_miss_nothing_while_tails_widen() {
+    run(async |world| {
+        let world = &world;
+        let watchers = (0..300).map(async |number| {
+            world.runtime.sleep(LATENCY * number).await;
+            let key = format!("user/{number:03}/name");
+            let next = world.start(watch(&key)).await;
+            assert_eq!(keys(&world.poll_during(next, || _ = world.fake.put(&key)).await), [&key]);
+        });
+        join_all(watchers).await;
+        assert!(world.metrics.watches.tails.get() <= 16);
+    });
+}
+
+#[test]
 fn idle_watcher_keeps_up_while_other_keys_overflow_the_buffer() {
     run(async |world| {
         world.start(watch("")).await;
@@ -449,10 +480,12 @@ fn any_step() -> impl Strategy<Value = Step> {
         prop::option::weighted(0.7, "[xy]".prop_map(Bytes::from)),
         1..6,
     );
-    let poll = (0..PREFIXES.len(), 0..2usize, 1..5u32, 1..6usize);
+    let poll = (0..PREFIXES.len(), 0..2usize, 1..5u32, 1..6usize).prop_map(
+        |(watcher, node, changes_max, consumed)| Step::Poll { watcher, node, changes_max, consumed },
+    );
     prop_oneof![
         4 => writes.prop_map(Step::Commit),
-        5 => poll.prop_map(|(watcher, node, changes_max, consumed)| Step::Poll { watcher, node, changes_max, consumed }),
+        5 => poll,
         1 => Just(Step::EvictBuffers),
     ]
 }
@@ -503,8 +536,8 @@ proptest! {
     #[test]
     fn initial_state_and_changes_have_no_gap_and_no_repetition(steps in prop::collection::vec(any_step(), 0..60)) {
         run(async move |world| {
-            let mut watchers =
-                PREFIXES.map(|prefix| Watcher { request: watch_from(prefix, From::Initial(true)), changes: Vec::new() });
+            let requests = PREFIXES.map(|prefix| watch_from(prefix, From::Initial(true)));
+            let mut watchers = requests.map(|request| Watcher { request, changes: Vec::new() });
             for step in steps {
                 match step {
                     Step::Commit(writes) => _ = world.fake.commit(&writes),

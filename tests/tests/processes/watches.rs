@@ -1,4 +1,4 @@
-//! The three protocols of a watch on a real cluster, without Krita's clients: native frames, gRPC and server-sent events.
+//! Watches on a real cluster, without Krita's clients: native frames, gRPC and server-sent events.
 
 #![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
 

@@ -1,4 +1,4 @@
-//! `GET /v1/watch`: the changes to a prefix, a range or a key as server-sent events (HTML Living Standard, section 9.2).
+//! `GET /v1/watch`: changes to a prefix, a range or a key as server-sent events (HTML Living Standard, section 9.2).
 //!
 //! The data of an event is one line of JSON, so keys and values cannot break the framing. Its id is the cursor.
 
