@@ -45,3 +45,6 @@ pub(crate) fn return_postponed_reads<R: Runtime>(
 fn stamp<R: Runtime>(runtime: &R, clock: &LogClock<R>, meta: &MetaView) -> Stamp {
     Stamp { now: runtime.now(), clock_ms: clock.now_ms(), feature: meta.feature() }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,113 @@
+//! Grants, renewals and the end of leases.
+
+use super::*;
+use crate::machine::command::{DueKey, Sweep};
+
+fn grant(ttl_ms: u32) -> KeyOperation {
+    at_version(0, put_with("lock", Expiry::Lease { ttl_ms }))
+}
+
+fn renew(version: u64, ttl_ms: u32) -> KeyOperation {
+    at_version(version, operation("lock", Action::Renew { ttl_ms }))
+}
+
+#[test]
+fn renewed_lease_keeps_its_version_and_ends_promptly_afterwards() {
+    run(async |shard| {
+        shard.start_sweeper();
+        let version = shard.write(grant(1_000)).await.version;
+        for _ in 0..5 {
+            shard.checkpoint().await;
+            shard.pass(700).await;
+            assert_eq!(shard.write(renew(version, 1_000)).await.version, version);
+        }
+        shard.pass(950).await;
+        assert_eq!(shard.fail_condition(grant(1_000)).await, version);
+        shard.pass(250).await;
+        assert_eq!(shard.fail_condition(renew(version, 1_000)).await, 0);
+        assert!(shard.write(grant(1_000)).await.version > version);
+    });
+}
+
+#[test]
+fn renewal_between_the_check_and_the_sweep_keeps_the_lease() {
+    run(async |shard| {
+        let version = shard.write(grant(100)).await.version;
+        shard.pass(200).await;
+        let checked_ms = shard.now_ms();
+        shard.write(renew(version, 100)).await;
+        // The renewed deadline has passed too when the sweep is applied.
+        shard.set_clock(checked_ms + HOUR_MS);
+        let keys = vec![DueKey { key: "lock".into(), remaining_ms: 0 }];
+        shard
+            .step(
+                Vec::new(),
+                Step::Expire(Sweep { queue: Queue::Leases, checked_ms, below: Bytes::new(), keys }),
+            )
+            .await;
+        assert_eq!(shard.get("lock").await.version, version);
+    });
+}
+
+#[test]
+fn clock_jump_does_not_end_a_lease_early() {
+    run(async |shard| {
+        shard.start_sweeper();
+        let version = shard.write(grant(5_000)).await.version;
+        shard.set_clock(shard.now_ms() + HOUR_MS);
+        shard.pass(4_900).await;
+        assert_eq!(
+            (shard.get("lock").await.version, shard.fail_condition(grant(100)).await),
+            (version, version)
+        );
+        shard.pass(400).await;
+        assert!(!shard.get("lock").await.found);
+    });
+}
+
+#[test]
+fn renewal_never_shortens_a_lease() {
+    run(async |shard| {
+        shard.start_sweeper();
+        let version = shard.write(grant(5_000)).await.version;
+        shard.write(renew(version, 100)).await;
+        shard.pass(4_900).await;
+        assert!(shard.get("lock").await.deadline.is_some_and(|deadline| deadline.lease));
+    });
+}
+
+#[test]
+fn only_a_lease_can_be_renewed() {
+    run(async |shard| {
+        assert_eq!(shard.fail_condition(renew(0, 100)).await, 0);
+        shard.write(grant(5_000)).await;
+        let version = shard.write(put_with("lock", Expiry::Keep)).await.version;
+        assert_eq!(shard.fail_condition(renew(version, 100)).await, version);
+    });
+}
+
+#[test]
+fn fenced_transaction_delays_the_end_of_a_lease_but_no_renewal() {
+    run(async |shard| {
+        shard.start_sweeper();
+        let version = shard.write(grant(500)).await.version;
+        let fenced = shard.prepare(1, at_version(version, operation("lock", Action::Check))).await;
+        shard.write(renew(version, 500)).await;
+        shard.pass(2_000).await;
+        assert!(shard.get("lock").await.found);
+        shard.commit(fenced).await;
+        shard.pass(250).await;
+        assert!(!shard.get("lock").await.found);
+    });
+}
+
+#[test]
+fn backlog_of_expired_keys_does_not_delay_a_lease() {
+    run(async |shard| {
+        shard.fill(5_000, Expiry::At { at_ms: 1 }).await;
+        shard.write(grant(100)).await;
+        shard.start_sweeper();
+        shard.pass(350).await;
+        assert!(!shard.get("lock").await.found && shard.stored().await > 0);
+    });
+}

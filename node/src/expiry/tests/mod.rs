@@ -1,0 +1,310 @@
+//! Tests of expiry on one simulated core, with a real store and the only replica of its group. The sweeper runs only
+//! in tests that start it, so that the others see expired keys that are still stored.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_engine::ShardId;
+use krita_proto::counter::Addition;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::{FrameKind, FrameMessage};
+use krita_proto::v1;
+use krita_runtime::sim::SimRuntime;
+use krita_runtime::{Clock as _, Spawn as _, TaskClass, timeout};
+use prost::Message as _;
+
+use super::*;
+use crate::base::clock::Clock;
+use crate::context::testing::{self, TestContext};
+use crate::machine::Outcome;
+use crate::machine::command::step::{Decision, KeyRange, Step, TransactionId};
+use crate::machine::command::{Expiry, Operation};
+use crate::machine::expiry::Queue;
+use crate::meta::FEATURE_MAX;
+use crate::replica::applying::Applied;
+use crate::replica::reads::{PendingRead, Read};
+use crate::replica::request::{
+    Action, ClientRequest, Condition, KeyOperation, ShardOperation, ShardRequest, Write,
+};
+use crate::replica::responder::{ReplySink, Responder};
+use crate::replica::{Replica, command_operation, raft_time};
+use crate::replication::Replication;
+
+mod keys;
+mod leases;
+mod locks;
+mod sweeps;
+
+const SHARD: u32 = 1;
+const HOUR_MS: u64 = 3_600_000;
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+struct Fixture {
+    context: TestContext,
+    replication: Replication<SimRuntime>,
+}
+
+/// The response to a request.
+struct Pending(oneshot::Receiver<(FrameKind, Bytes)>);
+
+struct Sink(Cell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
+
+impl ReplySink for Sink {
+    fn reply(&self, _ticket: u64, kind: FrameKind, body: Bytes) {
+        drop(self.0.take().map(|sender| sender.send((kind, body))));
+    }
+}
+
+impl Pending {
+    async fn result<M: FrameMessage>(self) -> Result<M, v1::Error> {
+        match self.0.await.expect("every request is answered") {
+            (FrameKind::Error, body) => Err(v1::Error::decode(body).unwrap()),
+            (_, body) => Ok(M::decode(body).unwrap()),
+        }
+    }
+
+    fn is_waiting(&mut self) -> bool {
+        self.0.try_recv() == Ok(None)
+    }
+}
+
+fn run(test: impl AsyncFnOnce(Rc<Fixture>) + 'static) {
+    testing::run(async move |context| {
+        context.serve(1).await;
+        let replication = Replication::new(&context.handles(), context.opener.clone());
+        let return_reads = return_postponed_reads(&context.handles(), context.opener.postponed_reads());
+        context.runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
+        let fixture = Rc::new(Fixture { context, replication });
+        let driven = fixture.clone();
+        fixture.context.runtime.spawn(TaskClass::Foreground, "emit", async move {
+            loop {
+                driven.emit();
+                let round = driven.context.replicas.round_requested();
+                let _elapsed = timeout(&driven.context.runtime, Duration::from_millis(20), round).await;
+            }
+        });
+        while !fixture.replica(|replica| replica.is_leader() && replica.is_current()) {
+            fixture.pass(50).await;
+        }
+        test(fixture).await;
+    });
+}
+
+fn operation(key: impl Into<Bytes>, action: Action) -> KeyOperation {
+    KeyOperation { key: key.into(), action, condition: None }
+}
+
+fn put(key: impl Into<Bytes>) -> KeyOperation {
+    operation(key, Action::Put("1".into()))
+}
+
+fn put_with(key: impl Into<Bytes>, expiry: Expiry) -> KeyOperation {
+    operation(key, Action::PutExpiring("1".into(), expiry))
+}
+
+fn put_for(key: impl Into<Bytes>, ttl_ms: u64) -> KeyOperation {
+    put_with(key, Expiry::After { ttl_ms })
+}
+
+fn add(key: &'static str, ttl_ms: u64) -> KeyOperation {
+    operation(
+        key,
+        Action::Add { addition: Addition::new(1, None, None), return_value: true, ttl_ms: Some(ttl_ms) },
+    )
+}
+
+fn at_version(version: u64, operation: KeyOperation) -> KeyOperation {
+    KeyOperation { condition: Some(Condition::Version(version)), ..operation }
+}
+
+fn decode<M: FrameMessage>(request: &M) -> Result<ShardOperation, Failure> {
+    let request = ShardRequest::decode(M::KIND, &request.encode_to_vec().into(), false, SHARD, TIMEOUT);
+    request.expect("it is a request for a shard").map(|request| request.operation)
+}
+
+fn keys_of(page: &v1::ScanReply) -> Vec<&str> {
+    page.items.iter().map(|item| str::from_utf8(&item.key).unwrap()).collect()
+}
+
+impl Fixture {
+    fn replica<T>(&self, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
+        self.context.replicas.with_replica(SHARD, change).expect("the replica exists")
+    }
+
+    /// One round of the core, for the shard.
+    fn emit(&self) {
+        let (now, mut guard) = (self.context.runtime.now(), self.context.replicas.serving_mut());
+        let serving = guard.as_mut().expect("the core serves");
+        let (replica, log) = (serving.replicas.get_mut(SHARD).expect("it exists"), &mut serving.logs[0]);
+        self.context.replicas.take_dirty();
+        replica.clear_dirty();
+        replica.raft_mut().tick(raft_time(now));
+        loop {
+            while let Some(mut ready) = replica.ready(now) {
+                self.replication.group_commit.append(replica, log, &mut ready);
+            }
+            match replica.apply() {
+                Applied::All if replica.retry_blocked(now) => continue,
+                Applied::More => continue,
+                Applied::All => {}
+                Applied::Load { from, through } => {
+                    self.replication.log_reader.load_to_apply(replica, from, through)
+                }
+                Applied::Wait(wanted) => self.replication.log_reader.fetch_to_apply(replica, wanted),
+            }
+            break self.replication.group_commit.start_write(log, 0);
+        }
+    }
+
+    fn start_sweeper(&self) {
+        let (sweeper, runtime) =
+            (Rc::new(Sweeper::new(&self.context.handles())), self.context.runtime.clone());
+        sweeper.start();
+        self.context.runtime.spawn(TaskClass::Foreground, "tick", async move {
+            loop {
+                runtime.sleep(Duration::from_millis(50)).await;
+                sweeper.tick(runtime.now());
+            }
+        });
+    }
+
+    /// Lets simulated time pass.
+    async fn pass(&self, milliseconds: u64) {
+        self.context.runtime.sleep(Duration::from_millis(milliseconds)).await;
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.context.clock.now_ms()
+    }
+
+    /// Sets the clock for the log, as a majority of wall clocks would.
+    fn set_clock(&self, now_ms: u64) {
+        self.context.clock.shared().set(Clock::new(self.context.runtime.now(), now_ms));
+    }
+
+    fn stamp(&self) -> Stamp {
+        Stamp { now: self.context.runtime.now(), clock_ms: self.now_ms(), feature: FEATURE_MAX }
+    }
+
+    fn applied(&self) -> u64 {
+        self.replica(|replica| replica.applied().0)
+    }
+
+    fn responder(&self) -> (Responder, Pending) {
+        let (sender, receiver) = oneshot::channel();
+        let responder = Responder::new(Rc::new(Sink(Cell::new(Some(sender)))), 0, false);
+        (responder.until(self.context.runtime.now() + TIMEOUT), Pending(receiver))
+    }
+
+    fn send_write(&self, request_id: v1::RequestId, operations: Vec<KeyOperation>) -> Pending {
+        let ((responder, pending), stamp) = (self.responder(), self.stamp());
+        let write = Write { operations, request_id, is_batch: true, transaction: 0 };
+        self.replica(|replica| replica.propose(stamp, write, stamp.now + TIMEOUT, responder));
+        pending
+    }
+
+    async fn write_all(&self, operations: Vec<KeyOperation>) -> Result<Vec<v1::OperationResult>, v1::Error> {
+        Ok(self.send_write(v1::RequestId::default(), operations).result::<v1::BatchReply>().await?.results)
+    }
+
+    async fn write(&self, operation: KeyOperation) -> v1::OperationResult {
+        self.write_all(vec![operation]).await.expect("the write is applied").remove(0)
+    }
+
+    /// The key's version that a failed condition reports.
+    async fn fail_condition(&self, operation: KeyOperation) -> u64 {
+        let error = self.write_all(vec![operation]).await.expect_err("the condition fails");
+        assert_eq!(ErrorCode::from_number(error.code), ErrorCode::ConditionFailed);
+        error.current_version
+    }
+
+    fn send_read(&self, read: impl FnOnce(Responder) -> Read) -> Pending {
+        let ((responder, pending), now) = (self.responder(), self.context.runtime.now());
+        self.replica(|replica| {
+            replica.read(now, PendingRead { read: read(responder), deadline: now + TIMEOUT })
+        });
+        pending
+    }
+
+    fn send_get(&self, key: &'static str) -> Pending {
+        self.send_read(|responder| Read::Get { key: key.into(), responder })
+    }
+
+    async fn get(&self, key: &'static str) -> v1::GetReply {
+        self.send_get(key).result().await.expect("the get succeeds")
+    }
+
+    async fn deadline(&self, key: &'static str) -> Option<u64> {
+        let reply = self.get(key).await;
+        assert!(reply.found);
+        reply.deadline.map(|deadline| deadline.at_ms)
+    }
+
+    fn send_scan(&self, scan: v1::Scan) -> Pending {
+        let Ok(ShardOperation::Scan(scan)) = decode(&v1::Scan { shard: SHARD, ..scan }) else {
+            panic!("a valid scan")
+        };
+        self.send_read(|responder| Read::Scan { scan, responder })
+    }
+
+    async fn scan(&self, scan: v1::Scan) -> v1::ScanReply {
+        self.send_scan(scan).result().await.expect("the scan succeeds")
+    }
+
+    async fn step(&self, operations: Vec<Operation>, step: Step) -> Outcome {
+        let (stamp, request) = (self.stamp(), ClientRequest::default());
+        let outcome = self
+            .replica(|replica| replica.propose_step(stamp, request, operations, step, stamp.now + TIMEOUT));
+        outcome.await.unwrap().expect("the step is applied")
+    }
+
+    fn transaction(&self, number: u64) -> TransactionId {
+        TransactionId {
+            number,
+            deadline_ms: self.now_ms() + 5_000,
+            coordinator: 2,
+            ..TransactionId::default()
+        }
+    }
+
+    /// Prepares a new transaction as its participant.
+    async fn prepare(&self, number: u64, operation: KeyOperation) -> TransactionId {
+        let transaction = self.transaction(number);
+        let outcome =
+            self.step(command_operation(operation).into_iter().collect(), Step::Prepare(transaction)).await;
+        assert!(matches!(outcome, Outcome::Prepared { .. }), "{outcome:?}");
+        transaction
+    }
+
+    async fn commit(&self, transaction: TransactionId) {
+        let writes = self.replica(|replica| replica.machine().transactions()?.prepared_writes(&transaction));
+        let step = Step::Finish { transaction, decision: Decision::Commit { version: 0 } };
+        self.step(writes.expect("it is prepared"), step).await;
+    }
+
+    /// The number of stored keys, expired or not.
+    async fn stored(&self) -> usize {
+        self.context.store().scan(ShardId(SHARD), &[], None, 100_000).await.unwrap().len()
+    }
+
+    async fn queued(&self, queue: Queue) -> usize {
+        let store = self.context.store();
+        store.scan_space(ShardId(SHARD), queue.space(), &[], None, 100_000, usize::MAX).await.unwrap().len()
+    }
+
+    /// Moves all keys from memory to disk.
+    async fn checkpoint(&self) {
+        let meta = self.replica(|replica| replica.checkpoint_meta());
+        self.context.store().checkpoint(ShardId(SHARD), meta).await.unwrap();
+    }
+
+    /// Writes `count` keys "k00000", "k00001" and so on, with one deadline.
+    async fn fill(&self, count: usize, expiry: Expiry) {
+        let puts: Vec<_> = (0..count).map(|number| put_with(format!("k{number:05}"), expiry)).collect();
+        for batch in puts.chunks(5_000) {
+            self.write_all(batch.to_vec()).await.unwrap();
+        }
+    }
+}

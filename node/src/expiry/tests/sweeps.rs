@@ -1,0 +1,103 @@
+//! The sweeper's work on keys with a TTL.
+
+use super::*;
+use crate::machine::command::{DueKey, Sweep, WriteCommand, regions_of, stores_values};
+
+#[test]
+fn sweeper_deletes_only_what_is_due_and_then_writes_nothing() {
+    run(async |shard| {
+        shard.start_sweeper();
+        shard.write_all(["due", "cleared", "extended"].map(|key| put_for(key, 500)).into()).await.unwrap();
+        shard
+            .write_all(vec![put("cleared"), put_for("extended", 60_000), put_for("due", 600)])
+            .await
+            .unwrap();
+        shard.pass(1_000).await;
+        assert_eq!((shard.stored().await, shard.queued(Queue::Ttls).await), (2, 1));
+        let applied = shard.applied();
+        shard.pass(50_000).await;
+        assert_eq!(shard.applied(), applied, "an idle group stays quiescent");
+        shard.pass(10_000).await;
+        assert_eq!((shard.stored().await, shard.queued(Queue::Ttls).await), (1, 0));
+    });
+}
+
+#[test]
+fn past_deadline_is_swept_although_the_queue_is_trimmed_beyond_it() {
+    run(async |shard| {
+        shard.start_sweeper();
+        for put in [put_for("a", 100), put_with("b", Expiry::At { at_ms: 1 })] {
+            shard.write(put).await;
+            shard.pass(1_000).await;
+            assert_eq!(shard.stored().await, 0);
+        }
+    });
+}
+
+#[test]
+fn mass_expiry_is_paced_and_passes_a_locked_key() {
+    run(async |shard| {
+        shard.fill(10_000, Expiry::At { at_ms: shard.now_ms() + 2_000 }).await;
+        shard.checkpoint().await;
+        let holder = shard.prepare(1, operation("k00001", Action::Check)).await;
+        shard.pass(2_000).await;
+        shard.start_sweeper();
+        shard.pass(1_000).await;
+        assert!((4_000..7_000).contains(&shard.stored().await));
+        let began_ms = shard.now_ms();
+        assert!(!shard.get("k09999").await.found && shard.now_ms() - began_ms < 20);
+        shard.pass(2_000).await;
+        assert_eq!(shard.stored().await, 1);
+        shard.commit(holder).await;
+        shard.pass(1_500).await;
+        assert_eq!((shard.stored().await, shard.queued(Queue::Ttls).await), (0, 0));
+    });
+}
+
+#[test]
+fn freeze_postpones_sweeps() {
+    run(async |shard| {
+        shard.start_sweeper();
+        shard.write(put_for("a", 500)).await;
+        let freezer = shard.transaction(1);
+        shard.step(Vec::new(), Step::Freeze(freezer)).await;
+        shard.pass(1_000).await;
+        assert_eq!(shard.stored().await, 1);
+        shard.commit(freezer).await;
+        shard.pass(200).await;
+        assert_eq!(shard.stored().await, 0);
+    });
+}
+
+#[test]
+fn commands_round_trip_and_only_values_need_disk_space() {
+    let keys = vec![DueKey { key: "a".into(), remaining_ms: 0 }, DueKey { key: "b".into(), remaining_ms: 7 }];
+    let sweep = Step::Expire(Sweep { queue: Queue::Leases, checked_ms: 5, below: "c".into(), keys });
+    let encode = |command: WriteCommand| {
+        assert_eq!(WriteCommand::decode(&command.encode()).as_ref(), Ok(&command));
+        command.encode()
+    };
+    assert!(!stores_values(&encode(
+        WriteCommand::of_step(9, Default::default(), Vec::new(), sweep).unwrap()
+    )));
+    let addition = Addition::new(1, None, None);
+    let actions = [
+        Action::PutExpiring("v".into(), Expiry::After { ttl_ms: 1 }),
+        Action::PutExpiring("v".into(), Expiry::At { at_ms: 2 }),
+        Action::PutExpiring("v".into(), Expiry::Keep),
+        Action::PutExpiring("v".into(), Expiry::Lease { ttl_ms: 3 }),
+        Action::Add { addition, return_value: false, ttl_ms: Some(4) },
+        Action::Touch { ttl_ms: Some(5) },
+        Action::Touch { ttl_ms: None },
+        Action::Renew { ttl_ms: 6 },
+    ];
+    for action in actions {
+        let write = |operations: Vec<KeyOperation>| {
+            let operations = operations.into_iter().filter_map(command_operation).collect();
+            encode(WriteCommand::new(9, Default::default(), operations).unwrap())
+        };
+        assert_eq!(stores_values(&write(vec![operation("a", action.clone())])), action.stores_value());
+        let regions = regions_of(&write(vec![operation("a", action.clone()), put("b")]));
+        assert_eq!(regions.len(), 1 + usize::from(action.value().is_some()), "compaction finds every value");
+    }
+}
