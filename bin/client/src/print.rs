@@ -329,7 +329,7 @@ mod tests {
         record.deadline = Some(v1::Deadline { at_ms: 99_000, remaining_ms: 61_500, lease: false }.into());
         let text = |output| String::from_utf8(printed(output, |print| entry(print, &record))).unwrap();
         assert_eq!((text(Output::Text), text(Output::Raw)), ("v\n".to_owned(), "v".to_owned()));
-        assert_eq!(text(Output::Table), "EXPIRES_IN    VALUE    VERSION\n1m 1s         v        7\n");
+        assert_eq!(text(Output::Table), "VALUE    VERSION    EXPIRES_IN\nv        7          1m 1s\n");
         let json: Value = serde_json::from_str(&text(Output::Json)).unwrap();
         assert_eq!(json["deadline"], json!({ "at_ms": 99_000, "remaining_ms": 61_500, "lease": false }));
     }
