@@ -319,6 +319,8 @@ pub(crate) struct Load<'a> {
     pub(crate) operation: &'a str,
     /// `--method`, for a payment workload.
     pub(crate) method: Option<&'a str>,
+    /// `--ttl`, in seconds.
+    pub(crate) ttl: Option<u32>,
     /// How many clients.
     pub(crate) clients: u64,
     /// Operations that each has under way at once.
@@ -347,6 +349,7 @@ impl<'a> Load<'a> {
             target: "krita",
             operation,
             method: None,
+            ttl: None,
             clients,
             pipeline: 1,
             connections: None,
@@ -372,13 +375,14 @@ impl Bench {
 
     /// One run; the row of its result.
     pub(crate) fn run(&self, servers: &Servers, load: Load<'_>) -> Result<Value, String> {
-        let pids: Vec<String> = servers.pids.iter().map(u32::to_string).collect();
         let mut command = Command::new(&self.program);
-        command.arg(load.operation).args(["--target", load.target, "-o", "json", "--quiet"]);
+        command.arg(load.operation).args(["--target", load.target, "--quiet"]);
         command.args(["--clients", &load.clients.to_string(), "--pipeline", &load.pipeline.to_string()]);
         command.args(["--value-size", &load.value_size.to_string(), "--keys", &load.keys.to_string()]);
         command.args(["--warm-up", &load.warm_up.to_string(), "--seconds", &load.seconds.to_string()]);
-        command.args(["--server-pids", &pids.join(",")]).args(&servers.reach);
+        if let Some(ttl) = load.ttl {
+            command.args(["--ttl", &ttl.to_string()]);
+        }
         if let Some(connections) = load.connections {
             command.args(["--connections", &connections.to_string()]);
         }
@@ -394,14 +398,26 @@ impl Bench {
         if let Some(device) = &self.device {
             command.args(["--flush-device", device]);
         }
+        let result = self.json_of(command, servers, &format!("{} under {}", load.target, load.operation))?;
+        result.pointer("/rows/0").cloned().ok_or_else(|| "krita-bench printed no row".to_owned())
+    }
+
+    /// Runs a scenario, given with its options, and returns its results.
+    pub(crate) fn run_scenario(&self, servers: &Servers, target: &str, words: &str) -> Result<Value, String> {
+        let mut command = Command::new(&self.program);
+        command.args(words.split(' ')).args(["--target", target]);
+        self.json_of(command, servers, &format!("{target} under {words}"))
+    }
+
+    fn json_of(&self, mut command: Command, servers: &Servers, name: &str) -> Result<Value, String> {
+        let pids: Vec<String> = servers.pids.iter().map(u32::to_string).collect();
+        command.args(["-o", "json", "--server-pids", &pids.join(",")]).args(&servers.reach);
         let output = command.stderr(Stdio::inherit()).output();
         let output = output.map_err(|error| format!("cannot run {}: {error}", self.program.display()))?;
         if !output.status.success() {
-            return Err(format!("{} under {} failed", load.target, load.operation));
+            return Err(format!("{name} failed"));
         }
-        let result: Value = serde_json::from_slice(&output.stdout)
-            .map_err(|error| format!("krita-bench printed no JSON: {error}"))?;
-        result.pointer("/rows/0").cloned().ok_or_else(|| "krita-bench printed no row".to_owned())
+        serde_json::from_slice(&output.stdout).map_err(|error| format!("krita-bench printed no JSON: {error}"))
     }
 }
 

@@ -24,7 +24,7 @@ const VALUE_BYTES_MAX: u32 = 1 << 20;
 #[derive(Parser, Debug)]
 #[command(name = "krita-bench", version, after_help = PROFILE_HELP)]
 pub struct Arguments {
-    /// Choose the workload to run.
+    /// Choose the workload to run. The scenarios watch, lock-handover and mass-expiry have their own --help.
     #[arg(value_enum)]
     pub workload: Workload,
     /// Choose the database and protocol to test.
@@ -33,6 +33,9 @@ pub struct Arguments {
     /// Choose how the pay and add workloads change balances (default: add on Krita, read-modify-write on etcd).
     #[arg(long, value_enum)]
     pub method: Option<Method>,
+    /// Give the puts of the put workload a TTL of this many seconds. On etcd, they share one lease per thread.
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=31_536_000))]
+    pub ttl: Option<u64>,
     /// Connect to these etcd, NATS or Redis nodes (comma-separated).
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     pub endpoints: Vec<String>,
@@ -182,6 +185,10 @@ impl Arguments {
         }
         if !self.target.is_krita() && self.endpoints.is_empty() {
             return Err(Failure::new("this target requires --endpoints host:port,host:port"));
+        }
+        let has_ttls = self.workload == Workload::Put && matches!(self.target, TargetName::Krita | TargetName::Etcd);
+        if self.ttl.is_some() && !has_ttls {
+            return Err(Failure::new("--ttl requires the put workload, and the target krita or etcd"));
         }
         if self.keys < u64::from(self.threads) {
             return Err(Failure::new("--keys must be at least --threads"));

@@ -5,6 +5,7 @@
 //! - [`workload`], [`keys`], [`sizes`]: what is done, to which keys, how large.
 //! - [`values`], [`ledger`]: values that can be recognised, and what a read must find. Every value read is checked.
 //! - [`accounts`]: the payment workloads, whose balances are checked at the end.
+//! - [`scenarios`]: watches, lock handovers and mass expiry, which have loops of their own.
 //! - [`tally`]: what happened. [`servers`]: what it cost the servers. [`report`], [`plot`]: how it is told.
 //!
 //! A client has as many operations under way as its pipelining depth, each begun when the one before has ended (closed
@@ -24,6 +25,7 @@ pub mod pace;
 pub mod plot;
 pub mod report;
 pub mod run;
+pub mod scenarios;
 pub mod servers;
 pub mod sizes;
 pub mod tally;
@@ -44,6 +46,18 @@ impl Failure {
     /// A failure with this text.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
+    }
+}
+
+impl From<krita_cli::failure::Failure> for Failure {
+    fn from(failure: krita_cli::failure::Failure) -> Self {
+        Self::new(failure.message().unwrap_or_default())
+    }
+}
+
+impl From<kritaclient::Error> for Failure {
+    fn from(error: kritaclient::Error) -> Self {
+        Self(format!("{error}\n{}", error.advice()))
     }
 }
 

@@ -2,13 +2,16 @@
 
 use std::process::ExitCode;
 
-use krita_bench::{Arguments, run};
+use krita_bench::{run, scenarios};
+use krita_cli::start::parse;
+use krita_version::VERSION;
 
 #[global_allocator]
 static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator::Allocator;
 
 fn main() -> ExitCode {
-    match run(&krita_cli::start::parse::<Arguments>(krita_version::VERSION)) {
+    let is_scenario = std::env::args_os().nth(1).is_some_and(|word| scenarios::is_scenario(&word.to_string_lossy()));
+    match if is_scenario { scenarios::run(&parse(VERSION)) } else { run(&parse(VERSION)) } {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             eprintln!("krita-bench: {failure}");

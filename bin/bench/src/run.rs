@@ -89,25 +89,14 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
 /// How the database is reached, and how many shards it has.
 fn reach(arguments: &Arguments) -> Result<(Reach, u32), Failure> {
     if !arguments.target.is_krita() {
-        let reach = Reach {
-            nodes: arguments.endpoints.clone(),
-            unreachable: Vec::new(),
-            cluster_name: String::new(),
-            token: String::new(),
-            ca_pem: None,
-            log_time: (0, Instant::now()),
-        };
-        return Ok((reach, SHARDS_ELSEWHERE));
+        return Ok((Reach::of_endpoints(&arguments.endpoints), SHARDS_ELSEWHERE));
     }
     if arguments.target == TargetName::Krita {
         preflight(&NodeOptions::default()).map_err(|error| Failure::new(error.to_string()))?;
     }
-    let told = |failure: krita_cli::failure::Failure| Failure::new(failure.message().unwrap_or_default());
-    let target = arguments.connection.target().map_err(told)?;
-    let options = target.options().map_err(told)?;
-    let said = |error: kritaclient::Error| Failure::new(format!("{error}\n{}", error.advice()));
+    let options = arguments.connection.target()?.options()?;
     let mut reach = Reach::of(&options);
-    let status = Client::connect(options.clone()).map_err(said)?.cluster_status().map_err(said)?;
+    let status = Client::connect(options.clone())?.cluster_status()?;
     reach.log_time = (status.log_time_ms, Instant::now());
     let leads_to_cluster = |address: &String| {
         let mut options = options.clone();
@@ -211,6 +200,7 @@ impl Phase<'_> {
                 plan: Plan {
                     workload: arguments.workload,
                     method: arguments.method(),
+                    ttl: arguments.ttl.map(Duration::from_secs),
                     shape: Shape { keys: arguments.key_size.clone(), values: arguments.value_size.clone() },
                     scan_items: arguments.scan_items,
                     batch_size: arguments.batch_size,

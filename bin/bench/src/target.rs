@@ -59,6 +59,15 @@ pub enum Request {
         /// By this.
         value: Bytes,
     },
+    /// Replaces a value with one that expires.
+    PutExpiring {
+        /// The key.
+        key: Bytes,
+        /// The value.
+        value: Bytes,
+        /// The TTL, in whole seconds.
+        ttl: Duration,
+    },
     /// Reads a value, as fresh as the database's strictest reads are.
     Get {
         /// Of this key.

@@ -62,6 +62,8 @@ pub struct Plan {
     pub workload: Workload,
     /// How balances are changed.
     pub method: Method,
+    /// The TTL of single puts.
+    pub ttl: Option<Duration>,
     /// Lengths.
     pub shape: Shape,
     /// Items of a scan, at most.
@@ -330,7 +332,11 @@ impl<T: Target> Thread<T> {
         let writing = self.ledger.borrow_mut().begin(position);
         let (key, value) = (self.plan.shape.key(number), self.plan.shape.value(number, writing.number));
         let bytes = key.len() + value.len();
-        let result = self.target.perform(worker, Request::Put { key, value }).await;
+        let request = match self.plan.ttl {
+            None => Request::Put { key, value },
+            Some(ttl) => Request::PutExpiring { key, value, ttl },
+        };
+        let result = self.target.perform(worker, request).await;
         self.end(writing, bytes, &result);
         result.map(|_| ())
     }

@@ -10,10 +10,12 @@ mod clusters;
 mod hot_keys;
 mod picture;
 mod rows;
+mod scenarios;
 mod steady;
 
 use std::path::{Path, PathBuf};
 
+use clap::builder::ArgPredicate;
 use clap::{Args, ValueEnum};
 
 use crate::servers::{Bench, Load, Surroundings};
@@ -48,6 +50,10 @@ pub(crate) struct Options {
     /// ratios.
     #[arg(long, conflicts_with_all = ["steady", "rounds", "seconds", "clients", "operations", "keys"])]
     hot_keys: bool,
+    /// Instead, measure these features on Krita and etcd, with the same settings in every round.
+    #[arg(long, value_enum, value_delimiter = ',',
+        conflicts_with_all = ["steady", "hot_keys", "seconds", "clients", "operations", "keys"])]
+    features: Vec<scenarios::Feature>,
     /// With --steady: write one row per ten seconds to this file.
     #[arg(long, value_name = "FILE", requires = "steady")]
     csv: Option<PathBuf>,
@@ -60,7 +66,8 @@ pub(crate) struct Options {
         value_delimiter = ',',
         value_enum,
         default_value = "krita,etcd,redis",
-        default_value_if("hot_keys", "true", "krita,krita-grpc,krita-rest,etcd")
+        default_value_if("hot_keys", "true", "krita,krita-grpc,krita-rest,etcd"),
+        default_value_if("features", ArgPredicate::IsPresent, "krita,etcd")
     )]
     targets: Vec<Target>,
     /// Workloads of krita-bench.
@@ -148,6 +155,12 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
             Output::Table => hot_keys::print_table(&rows),
             Output::Json => println!("{}", hot_keys::json(&rows)),
         }),
+        None if !options.features.is_empty() => {
+            scenarios::measure(root, options).map(|rows| match options.output {
+                Output::Table => scenarios::print_table(&rows),
+                Output::Json => println!("{}", scenarios::json(&rows)),
+            })
+        }
         None => compare(root, options).map(|rows| match options.output {
             Output::Table => rows::print_table(&rows),
             Output::Json => println!("{}", rows::json(&rows)),

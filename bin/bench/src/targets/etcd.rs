@@ -1,11 +1,14 @@
 //! etcd, by its gRPC API (v3). The few messages that are needed are written down here, with the numbers of etcd's
 //! `rpc.proto`. Reads are linearizable, which is its default.
 
+mod coordination;
+
 use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::uri::PathAndQuery;
+use tokio::sync::OnceCell;
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
@@ -17,6 +20,8 @@ use crate::target::{Answer, Change, Found, Problem, Request, Target};
 
 /// etcd refuses more operations in one transaction by default.
 const TRANSACTION_OPERATIONS_MAX: usize = 128;
+
+const NO_LEASE: i64 = 0;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct KeyValue {
@@ -50,6 +55,8 @@ struct PutRequest {
     key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     value: Bytes,
+    #[prost(int64, tag = "3")]
+    lease: i64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -109,6 +116,7 @@ struct TxnResponse {
 /// One thread's connections to an etcd cluster, spread over its nodes.
 pub struct Etcd {
     channels: Vec<Channel>,
+    lease: OnceCell<i64>,
 }
 
 impl Etcd {
@@ -127,7 +135,18 @@ impl Etcd {
             let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true);
             channels.push(endpoint.connect().await.map_err(failed)?);
         }
-        Ok(Self { channels })
+        Ok(Self { channels, lease: OnceCell::new() })
+    }
+
+    async fn ready(&self, worker: u32) -> Result<Grpc<Channel>, Problem> {
+        let mut client = Grpc::new(self.channels[worker as usize % self.channels.len()].clone());
+        client.ready().await.map_err(|_| Problem::refused("NOT_CONNECTED"))?;
+        Ok(client)
+    }
+
+    async fn put_leased(&self, worker: u32, key: Bytes, value: Bytes, lease: i64) -> Result<Answer, Problem> {
+        let _: PutResponse = self.call(worker, "/etcdserverpb.KV/Put", PutRequest { key, value, lease }).await?;
+        Ok(Answer::Done)
     }
 
     async fn call<Q, A>(&self, worker: u32, path: &'static str, message: Q) -> Result<A, Problem>
@@ -135,9 +154,7 @@ impl Etcd {
         Q: prost::Message + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,
     {
-        let channel = self.channels[worker as usize % self.channels.len()].clone();
-        let mut client = Grpc::new(channel);
-        client.ready().await.map_err(|_| Problem::refused("NOT_CONNECTED"))?;
+        let mut client = self.ready(worker).await?;
         let path = PathAndQuery::from_static(path);
         let codec: ProstCodec<Q, A> = ProstCodec::default();
         let answer = client.unary(tonic::Request::new(message), path, codec).await;
@@ -158,10 +175,9 @@ impl Etcd {
 
     async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
         match request {
-            Request::Put { key, value } => {
-                let _: PutResponse =
-                    self.call(worker, "/etcdserverpb.KV/Put", PutRequest { key, value }).await?;
-                Ok(Answer::Done)
+            Request::Put { key, value } => self.put_leased(worker, key, value, NO_LEASE).await,
+            Request::PutExpiring { key, value, ttl } => {
+                self.put_leased(worker, key, value, self.shared_lease(ttl).await?).await
             }
             Request::Get { key } => {
                 let found = self.range(worker, RangeRequest { key, ..Default::default() }).await?;
@@ -177,7 +193,7 @@ impl Etcd {
             Request::PutMany(pairs) => {
                 for part in pairs.chunks(TRANSACTION_OPERATIONS_MAX) {
                     let put =
-                        |(key, value): &(Bytes, Bytes)| PutRequest { key: key.clone(), value: value.clone() };
+                        |(key, value): &(Bytes, Bytes)| PutRequest { key: key.clone(), value: value.clone(), lease: NO_LEASE };
                     let success = part.iter().map(|pair| operation(RequestOpKind::Put(put(pair)))).collect();
                     self.transaction(worker, TxnRequest { success, ..Default::default() }).await?;
                 }
@@ -235,7 +251,7 @@ fn swap_request(changes: Vec<Change>) -> TxnRequest {
         Compare { result: 0, target: 2, key: change.key.clone(), mod_revision }
     };
     let compare = changes.iter().map(unchanged).collect();
-    let put = |Change { key, value, .. }| PutRequest { key, value };
+    let put = |Change { key, value, .. }| PutRequest { key, value, lease: NO_LEASE };
     let success = changes.into_iter().map(|change| operation(RequestOpKind::Put(put(change)))).collect();
     TxnRequest { compare, success, failure: Vec::new() }
 }

@@ -199,6 +199,7 @@ impl KritaGrpc {
                 let found = Found { value: reply.value, version: reply.version };
                 Ok(Answer::Value(reply.found.then_some(found)))
             }
+            Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
             Request::Add(postings) => self.add(worker, &postings).await,
             Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,
             Request::Scan { start, items } => self.scan(worker, start, items).await,

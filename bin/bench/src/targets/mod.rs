@@ -50,6 +50,18 @@ impl Reach {
         }
     }
 
+    /// For a database other than Krita.
+    pub fn of_endpoints(endpoints: &[String]) -> Self {
+        Self {
+            nodes: endpoints.to_vec(),
+            unreachable: Vec::new(),
+            cluster_name: String::new(),
+            token: String::new(),
+            ca_pem: None,
+            log_time: (0, Instant::now()),
+        }
+    }
+
     /// The node of one of many connections: they are spread evenly. `thread` makes threads begin elsewhere.
     fn node(&self, number: usize) -> &str {
         &self.nodes[number % self.nodes.len()]

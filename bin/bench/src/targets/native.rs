@@ -534,6 +534,15 @@ impl Target for Native {
                     Err(error) => Err(problem(&error)),
                 }
             }
+            Request::PutExpiring { key, value, ttl } => {
+                let shard = self.shard_of(&key);
+                let expiry = v1::Expiry { expiry: Some(v1::expiry::Expiry::TtlMs(ttl.as_secs() * 1_000)) };
+                let put = v1::OperationPutExpiring { key, value, condition: None, expiry: Some(expiry) };
+                let operations = vec![operation(v1::operation::Operation::PutExpiring(put))];
+                let batch = v1::Batch { shard, operations, timeout_ms: timeout_ms(), ..Default::default() };
+                let written = self.write(worker, shard, Wire::Batch(batch)).await?;
+                written.map(|_| Answer::Done).map_err(|error| problem(&error))
+            }
             Request::Get { key } => self.get(worker, key).await.map(Answer::Value),
             Request::Add(postings) => self.add(worker, &postings).await,
             Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,

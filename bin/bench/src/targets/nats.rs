@@ -81,6 +81,7 @@ impl Nats {
                 }
             }
             Request::Scan { .. } => Err(Problem::refused("NO_ORDERED_SCAN")),
+            Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
             Request::SwapTogether(_) | Request::Add(_) | Request::ReadModifyWrite(_) => {
                 Err(Problem::refused("NO_TRANSACTIONS"))
             }

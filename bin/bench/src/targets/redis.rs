@@ -74,6 +74,7 @@ impl Target for Redis {
                 Ok(Answer::Value(bulk(found)?.map(|value| Found { value, version: 0 })))
             }
             Request::Scan { .. } => Err(Problem::refused("NO_ORDERED_SCAN")),
+            Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
             Request::SwapTogether(_) | Request::Add(_) | Request::ReadModifyWrite(_) => {
                 Err(Problem::refused("NO_TRANSACTIONS"))
             }

@@ -250,6 +250,7 @@ impl KritaRest {
                     (status, ..) => Err(problem(status)),
                 }
             }
+            Request::PutExpiring { .. } => Err(Problem::refused("NO_TTL")),
             Request::Add(postings) => self.add(worker, &postings).await,
             Request::ReadModifyWrite(postings) => self.read_modify_write(worker, &postings).await,
             Request::Get { key } => {

@@ -1,0 +1,158 @@
+//! `cargo xtask compare --features`: TTLs, locks and watches on Krita and etcd, in runs that take turns.
+
+use std::path::Path;
+
+use clap::ValueEnum;
+use serde_json::{Value, json};
+
+use super::{Cluster, Loaded, Options, Target, load};
+use crate::servers::{Load, median};
+use crate::table;
+
+/// A group of cases that runs on fresh clusters.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub(super) enum Feature {
+    /// Puts with and without a TTL, and lock handovers.
+    Expiry,
+    /// A million keys that expire at once. One round, Krita only.
+    MassExpiry,
+    /// Event latency, fan-out, and the cost to writers.
+    Watch,
+    /// 10,000 idle watches. One round, Krita only.
+    IdleWatches,
+}
+
+/// How a case runs `krita-bench`.
+#[derive(Clone, Copy)]
+enum Run {
+    /// The put workload, with this TTL in seconds.
+    Puts(Option<u32>),
+    /// A scenario with its options.
+    Scenario(&'static str),
+}
+
+/// A name, a run, and the results to report.
+type Case = (&'static str, Run, &'static [&'static str]);
+
+const RATE: &[&str] = &["ops_per_second", "p99_us"];
+const IDLE: &[&str] = &["server_cpu_percent", "server_memory_growth_mib", "server_disk_mib_per_second"];
+
+impl Feature {
+    fn cases(self) -> &'static [Case] {
+        match self {
+            Self::Expiry => &[
+                ("puts", Run::Puts(None), RATE),
+                ("puts with a TTL", Run::Puts(Some(3_600)), RATE),
+                (
+                    "lock",
+                    Run::Scenario("lock-handover --seconds 2"),
+                    &["handover_p50_ms", "handover_p99_ms", "dead_holder_beyond_ttl_ms"],
+                ),
+            ],
+            Self::MassExpiry => &[(
+                "mass expiry",
+                Run::Scenario("mass-expiry"),
+                &[
+                    "p99_before_ms",
+                    "p99_worst_period_ms",
+                    "reclaimed_after_seconds",
+                    "disk_before_mib",
+                    "disk_loaded_mib",
+                    "disk_after_mib",
+                ],
+            )],
+            Self::Watch => &[
+                ("unwatched", Run::Scenario("watch --watchers 0 --seconds 2"), &["puts_per_second"]),
+                ("watched", Run::Scenario("watch --seconds 2"), &["puts_per_second"]),
+                (
+                    "1,000 puts/s",
+                    Run::Scenario("watch --rate 1000 --seconds 3"),
+                    &["ack_to_event_p50_ms", "ack_to_event_p99_ms", "put_to_event_p99_ms"],
+                ),
+                (
+                    "1,000 watchers",
+                    Run::Scenario("watch --watchers 1000 --rate 1000 --seconds 2"),
+                    &["events_per_second", "puts_per_second"],
+                ),
+            ],
+            Self::IdleWatches => &[
+                ("no watch", Run::Scenario("watch --watchers 0 --writers 0 --seconds 10"), IDLE),
+                (
+                    "10,000 idle watches",
+                    Run::Scenario("watch --watchers 0 --writers 0 --idle-watchers 10000 --seconds 65"),
+                    IDLE,
+                ),
+            ],
+        }
+    }
+
+    fn is_comparison(self) -> bool {
+        match self {
+            Self::Expiry | Self::Watch => true,
+            Self::MassExpiry | Self::IdleWatches => false,
+        }
+    }
+}
+
+/// One result of one case on one target, in every round.
+pub(super) struct Row {
+    case: &'static str,
+    result: &'static str,
+    target: Target,
+    values: Vec<f64>,
+}
+
+pub(super) fn measure(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
+    let mut rows = Vec::new();
+    for feature in &options.features {
+        let loaded = Loaded::start(root, options)?;
+        let takes_part = |cluster: &&Cluster| feature.is_comparison() || cluster.target == Target::Krita;
+        for round in 1..=if feature.is_comparison() { options.rounds } else { 1 } {
+            for &(case, run, results) in feature.cases() {
+                for cluster in loaded.started.iter().filter(takes_part) {
+                    eprintln!("round {round}: {} {case}", cluster.target.name());
+                    let report = run_case(&loaded, options, cluster, run)?;
+                    for &result in results {
+                        let value = report[result].as_f64().ok_or(format!("krita-bench printed no {result}"))?;
+                        add(&mut rows, Row { case, result, target: cluster.target, values: vec![value] });
+                    }
+                }
+            }
+        }
+        loaded.end();
+    }
+    Ok(rows)
+}
+
+fn run_case(loaded: &Loaded, options: &Options, cluster: &Cluster, run: Run) -> Result<Value, String> {
+    match run {
+        Run::Puts(ttl) => {
+            let puts = Load { operation: "put", ttl, clients: 64, seconds: 2, ..load(options, cluster) };
+            loaded.bench.run(&cluster.servers, puts)
+        }
+        Run::Scenario(words) => loaded.bench.run_scenario(&cluster.servers, cluster.target.name(), words),
+    }
+}
+
+fn add(rows: &mut Vec<Row>, new: Row) {
+    match rows.iter_mut().find(|row| (row.case, row.result, row.target) == (new.case, new.result, new.target)) {
+        Some(row) => row.values.extend(new.values),
+        None => rows.push(new),
+    }
+}
+
+pub(super) fn print_table(rows: &[Row]) {
+    let cells = rows.iter().map(|Row { case, result, target, values }| {
+        let each: Vec<String> = values.iter().map(|value| format!("{value:.2}")).collect();
+        let median = format!("{:.2}", median(values).unwrap_or_default());
+        [case, result, target.name(), &median, &each.join(" ")].map(str::to_owned).to_vec()
+    });
+    println!("{}", table::format(&["case", "result", "target", "median", "by round"], cells));
+}
+
+pub(super) fn json(rows: &[Row]) -> Value {
+    let row = |Row { case, result, target, values }: &Row| {
+        json!({ "case": case, "result": result, "target": target.name(), "median": median(values), "rounds": values })
+    };
+    rows.iter().map(row).collect()
+}
