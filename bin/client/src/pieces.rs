@@ -1,8 +1,10 @@
 //! Writing many keys: piece by piece, each tried again while nodes come and go.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use bytes::Bytes;
 use kritaclient::blocking::Client;
-use kritaclient::{Error, Operation, OperationOutcome};
+use kritaclient::{Error, Expiry, Operation, OperationOutcome};
 
 use crate::data::write::Settled;
 
@@ -16,9 +18,17 @@ const ATTEMPTS: usize = 5;
 /// The feature version of the cluster from which on its nodes settle writes.
 const SETTLES_SINCE: u32 = 5;
 
+/// The expiry for a deadline in milliseconds since 1970, as files store it; 0 = none.
+pub(crate) fn expiry_at(deadline_ms: u64) -> Expiry {
+    match deadline_ms {
+        0 => Expiry::Never,
+        _ => Expiry::At(UNIX_EPOCH + Duration::from_millis(deadline_ms)),
+    }
+}
+
 /// Puts every pair, or gives the error that is left.
-pub(crate) fn put(client: &Client, pairs: Vec<(Bytes, Bytes)>) -> Result<(), Error> {
-    let send = |pairs| client.put_many(pairs).into_iter().map(|result| result.map(|_| true)).collect();
+pub(crate) fn put(client: &Client, pairs: Vec<(Bytes, Bytes, Expiry)>) -> Result<(), Error> {
+    let send = |pairs| client.put_many_expiring(pairs).into_iter().map(|result| result.map(|_| true)).collect();
     write(pairs, send, |errors| settle(client, errors), || settles(client)).left.map_or(Ok(()), Err)
 }
 

@@ -192,6 +192,8 @@ pub const KEYS: [Key; 43] = [
          be repaired. Total for all cores. 0: scrub only on request."),
     key("request_timeout_ms", integer(10, TIMEOUT_MS_MAX as u64, "milliseconds"), Some("5000"),
         "Timeout for requests that do not specify one."),
+    key("snapshot_ttl_ms", integer(1_000, 300_000, "milliseconds"), Some("300000"),
+        "How long a snapshot or a scan may pin this node's view of a shard. Use the same value on all nodes."),
     key("connections_max", integer(16, 1_000_000, "connections"), Some("10000"),
         "Maximum number of client connections, total for all cores. Further connections are closed immediately. \
          Connections from other nodes are exempt."),

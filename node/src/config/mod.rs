@@ -104,6 +104,8 @@ pub struct Config {
     pub feature_version_max: u32,
     /// Deadline of a request that names none.
     pub request_timeout: Duration,
+    /// The longest that a view of a shard stays pinned.
+    pub snapshot_ttl: Duration,
     /// Most connections, over all cores.
     pub connections_max: u32,
     /// Most connections of one client address; 0 = no limit.
@@ -365,6 +367,7 @@ fn assemble(values: &Values<'_>, wrong: &mut Wrong<'_>, warnings: &mut Vec<Strin
             .optional("feature_version_max")
             .map_or(FEATURE_MAX, |version| version.parse().expect("the table has checked it")),
         request_timeout: values.milliseconds("request_timeout_ms"),
+        snapshot_ttl: values.milliseconds("snapshot_ttl_ms"),
         connections_max: values.number_u32("connections_max"),
         connections_per_address_max: values.number_u32("connections_per_address_max"),
         handshakes_per_address_max: values.number_u32("handshakes_per_address_max"),

@@ -167,6 +167,7 @@ impl<R: Runtime> Core<R> {
                 clock: clock.clone(),
                 meta: meta.clone(),
                 metrics: metrics.clone(),
+                running: running.clone(),
                 core: core.clone(),
             }),
             waiters: Waiters::new(WaiterHost {

@@ -81,8 +81,8 @@ impl<R: Runtime> Core<R> {
         drop(guard);
         self.transactions.resolver.tick(has_transactions);
         if is_expire_due {
-            self.views.expire(now);
             self.sweeper.tick(now);
+            self.views.expire(now, self.running.config().snapshot_ttl);
         }
         if is_expire_due || !superseded.is_empty() {
             self.replication.snapshot_receiver.abort_stale(now, &superseded);

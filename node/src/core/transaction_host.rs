@@ -14,7 +14,7 @@ use krita_runtime::{Instant, Runtime};
 use crate::access::Caller;
 use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
-use crate::context::{Lifecycle, LogClock, MetaView, ReplicaSet};
+use crate::context::{Lifecycle, LogClock, MetaView, ReplicaSet, RunningConfig};
 use crate::core::Core;
 use crate::machine::command::step::{Step, TransactionId};
 use crate::machine::expiry::Queue;
@@ -41,6 +41,7 @@ pub(crate) struct TransactionHost<R: Runtime> {
     pub(super) clock: Rc<LogClock<R>>,
     pub(super) meta: Rc<MetaView>,
     pub(super) metrics: Rc<CoreMetrics>,
+    pub(super) running: Rc<RunningConfig>,
     /// Weak, because the core owns the components that hold this.
     pub(super) core: Weak<Core<R>>,
 }
@@ -56,6 +57,10 @@ impl<R: Runtime> Host for TransactionHost<R> {
 
     fn runtime(&self) -> &R {
         &self.runtime
+    }
+
+    fn snapshot_ttl(&self) -> Duration {
+        self.running.config().snapshot_ttl
     }
 
     fn metrics(&self) -> &CoreMetrics {

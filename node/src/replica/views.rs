@@ -22,10 +22,8 @@ use crate::replica::view_shares::{self, Pin, Usage};
 /// Most views of one core.
 const VIEWS_MAX: usize = 4096;
 
-/// How long a view may wait for the next page, unless it belongs to a moment of all shards, and how long it lives in
-/// all.
+/// How long a view may wait for the next page, unless it belongs to a moment of all shards.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-pub(crate) const AGE_MAX: Duration = Duration::from_secs(300);
 
 /// How long a view lives while writers are slowed down so that compaction can free space, and while the log has
 /// reached its bound.
@@ -201,14 +199,14 @@ impl<R: Runtime> Views<R> {
     }
 
     /// Drops views that are old or idle, and more while they pin too much memory.
-    pub(crate) fn expire(&self, now: Instant) {
+    pub(crate) fn expire(&self, now: Instant, ttl: Duration) {
         let mut held = self.held.borrow_mut();
         if held.is_empty() {
             return;
         }
         held.retain(|_, held| {
             (held.of_moment || now.since(held.used_at) <= IDLE_MAX)
-                && now.since(held.taken_at) <= age_max(held.store.space_pressure())
+                && now.since(held.taken_at) <= age_max(held.store.space_pressure()).min(ttl)
         });
         // Views that began between two flushes of a shard keep the same memory.
         let pins = held.iter().filter(|(_, held)| held.view.keys.bytes_held() > 0).map(|(part, held)| Pin {
@@ -248,6 +246,6 @@ fn age_max(pressure: f64) -> Duration {
     } else if pressure > PRESSURE_TIGHT {
         AGE_MAX_TIGHT
     } else {
-        AGE_MAX
+        Duration::MAX
     }
 }

@@ -65,6 +65,9 @@ pub(crate) trait Host: Clone + 'static {
     /// The cluster's feature version.
     fn feature(&self) -> u32;
 
+    /// The longest that a snapshot lasts.
+    fn snapshot_ttl(&self) -> Duration;
+
     /// The node's clock for the log, in milliseconds since 1970.
     fn clock_ms(&self) -> u64;
 

@@ -147,7 +147,7 @@ impl<H: Host> SnapshotCoordinator<H> {
             scan_id,
             applied_index: pages.iter().map(|page| page.applied_index).collect(),
             held_by: pages.iter().map(|page| page.served_by.map_or(0, |node| node.node_number)).collect(),
-            life_ms: timeout_ms(views::AGE_MAX),
+            life_ms: timeout_ms(self.host.snapshot_ttl()),
             served_by: Some(served_by),
         })
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use krita_tests::process::{Cluster, TestDirectory, run};
 use kritaclient::blocking::Client;
@@ -182,4 +183,35 @@ fn a_full_backup_that_was_broken_off_says_how_to_go_on() {
     fs::create_dir(folder.join("2999-01-01T00-00-00Z")).expect("a folder can be made");
     let told = cluster.control(1, &create).expect(OK);
     assert!(told.stderr.contains("2999") && told.stderr.contains("a clock was wrong"), "{told:?}");
+}
+
+#[test]
+fn a_backup_that_outlives_its_snapshots_is_consistent_and_keeps_deadlines() {
+    let cluster = Cluster::start_empty_with(1, 3, 4, &[("KRITA_SNAPSHOT_TTL_MS", "1000")]);
+    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let directory = TestDirectory::new("long-backup");
+    let hour = Duration::from_secs(3_600);
+    client.put_expiring("session", "ann", hour).expect("it serves");
+    let _held = client.lock("leader", hour).expect("it is free");
+    let uses_change_log = |backup: &PathBuf| {
+        let mut files = fs::read_dir(backup).expect("it is there");
+        files.any(|file| file.expect("it is there").file_name().to_string_lossy().contains("-after-"))
+    };
+    // How much data outlasts a snapshot depends on the machine.
+    let grow_and_back_up = |round: u32| {
+        let filling = |number| (Bytes::from(format!("fill/{round}/{number}")), Bytes::from(vec![b'v'; 100]));
+        let puts = client.put_many((0..40_000 << round).map(filling).collect());
+        puts.into_iter().for_each(|put| assert!(put.is_ok(), "{put:?}"));
+        with_tellers(&client, |_| backup(&cluster, directory.path(), &["--full"]))
+    };
+    let (long, made) = (0..6).map(grow_and_back_up).find(|(long, _)| uses_change_log(long)).expect("one is slow");
+
+    let other = Cluster::start_empty(1, 3, 3);
+    other.control(1, &["backup", "restore", path(&long)]).expect(OK);
+    let there = Client::connect(other.client_options()).expect("it serves");
+    let restored = contents(&there);
+    assert_eq!((coins(&restored), Some(restored.len() as u64)), (ALL_COINS, made["keys"].as_u64()));
+    let deadline = |client: &Client| Some(client.get_record("session").expect("it serves")?.deadline?.at_ms());
+    assert_eq!(deadline(&there).expect("it expires"), deadline(&client).expect("it expires"));
+    assert!(!restored.contains_key(&b"leader"[..]), "a lease is not restored");
 }

@@ -11,15 +11,22 @@ use krita_tests::scenarios::Scenarios;
 use serde_json::Value;
 
 fn command(cluster: &Cluster, words: &str, seconds: u32) -> Command {
-    let mut command = Command::new(command_path("krita-bench"));
-    command.args(["--host", "127.0.0.1", "--port", &cluster.port(1).to_string()]);
-    command.args(["--cluster-name", cluster.cluster_name(), "--token", cluster.token()]);
-    command.env("KRITA_TLS_CERT_PATH", cluster.certificates());
-    command.args(["--seconds", &seconds.to_string(), "--warm-up", "0", "--quiet", "-o", "json"]);
+    let mut command = connected(cluster, words, seconds);
+    command.args(["--warm-up", "0", "--quiet"]);
     if !words.contains("--keys ") {
         command.args(["--keys", "1000"]);
     }
+    command
+}
+
+/// The options that workloads and scenarios share.
+fn connected(cluster: &Cluster, words: &str, seconds: u32) -> Command {
+    let mut command = Command::new(command_path("krita-bench"));
     command.args(words.split_whitespace());
+    command.args(["--host", "127.0.0.1", "--port", &cluster.port(1).to_string()]);
+    command.args(["--cluster-name", cluster.cluster_name(), "--token", cluster.token()]);
+    command.env("KRITA_TLS_CERT_PATH", cluster.certificates());
+    command.args(["--seconds", &seconds.to_string(), "-o", "json"]);
     command
 }
 
@@ -44,6 +51,7 @@ fn every_workload_and_door_reads_what_was_written() {
     let cluster = Cluster::start(3);
     let mut lines = vec![
         "put --clients 8".to_owned(),
+        "put --clients 8 --ttl 3600".to_owned(),
         "mixed --clients 8 --pipeline 4 --threads 2 --value-size uniform:16-3000 --key-size 14*1,100*1"
             .to_owned(),
         "mixed --clients 4 --distribution hot-shard".to_owned(),
@@ -147,4 +155,14 @@ fn a_result_that_nobody_reads_is_no_failure() {
     drop(reader);
     let ended = command(&cluster, "put", 1).stdout(writer).output().expect("it starts");
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+}
+
+#[test]
+fn scenarios_deliver_every_change_and_hand_over_locks() {
+    let cluster = Cluster::start_empty(1, 3, 4);
+    for (words, result) in [("watch --watchers 3 --writers 4 --rate 100", "events_per_second"), ("lock-handover", "handovers")] {
+        let answer = run(&mut connected(&cluster, words, 2), &[]).expect(0);
+        let results: Value = serde_json::from_slice(&answer.stdout).expect("it prints JSON");
+        assert!(results[result].as_f64() > Some(0.0), "{words}: {results}");
+    }
 }

@@ -31,6 +31,7 @@ const CHANGED: [(&str, &str); 21] = [
     ("leader_lease_ms", "300"),
     ("max_clock_drift_percent", "20"),
     ("request_timeout_ms", "4000"),
+    ("snapshot_ttl_ms", "60000"),
     ("connections_max", "1000"),
     ("connections_per_address_max", "8"),
     ("handshakes_per_address_max", "1000"),

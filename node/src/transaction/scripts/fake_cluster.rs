@@ -282,6 +282,10 @@ impl Host for FakeHost {
         &self.metrics
     }
 
+    fn snapshot_ttl(&self) -> Duration {
+        Duration::from_secs(300)
+    }
+
     fn feature(&self) -> u32 {
         FEATURE_MAX
     }

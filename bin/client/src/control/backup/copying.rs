@@ -14,7 +14,8 @@ use kritaclient::{Error, SnapshotPage, v1, value_checksum};
 
 use super::manifest::{PART, ShardCopy, Span, path_of};
 use super::merged::Merged;
-use super::part::{Part, PartWriter, Record};
+use super::part::{PartWriter, Record};
+use super::unwritable;
 use crate::failure::Failure;
 
 /// A part that has reached this length, or has taken this long, is closed. A copy that is broken off loses no more than
@@ -83,11 +84,18 @@ impl<M: Moment> Copying<'_, M> {
                     break;
                 }
                 while let Some(gone) = before.next_before(Some(&item.key)).map_err(without_them)? {
-                    out.write(copy, &gone.removal())?;
+                    out.write(copy, &Record::removed(gone.key, gone.version))?;
                 }
+                let deadline_ms = match item.deadline {
+                    // Its holder would not know of a restored lease.
+                    Some(deadline) if deadline.lease => continue,
+                    deadline => deadline.map_or(0, |deadline| deadline.at_ms),
+                };
                 let known = before.peek(&item.key);
-                let is_unchanged = known.is_some_and(|known| is_same(known, &item, is_fresh));
-                was_rolled_back |= !is_unchanged && item.checksum.is_some();
+                let same = known.filter(|known| is_same(known, &item, is_fresh));
+                was_rolled_back |= same.is_none() && item.checksum.is_some();
+                // An older kritactl copies a key without its deadline.
+                let is_unchanged = same.is_some_and(|same| same.deadline_ms == deadline_ms);
                 if item.omitted && !is_unchanged {
                     if since == 0 {
                         return Err(inconsistent(&item.key));
@@ -101,11 +109,11 @@ impl<M: Moment> Copying<'_, M> {
                 }
                 keys += 1;
                 if !is_unchanged {
-                    out.write(copy, &Record::new(item.key, item.version, item.value))?;
+                    out.write(copy, &Record { deadline_ms, ..Record::new(item.key, item.version, item.value) })?;
                 }
             }
             while let Some(gone) = before.next_before(next.as_deref()).map_err(without_them)? {
-                out.write(copy, &gone.removal())?;
+                out.write(copy, &Record::removed(gone.key, gone.version))?;
             }
             (self.at)(keys - keys_before);
             if next.is_none() || out.bytes() >= PART_BYTES || began.elapsed() >= PART_TIME {
@@ -178,34 +186,29 @@ fn from_base64(text: &str) -> Result<Bytes, Failure> {
 struct Output<'c> {
     folder: &'c Path,
     shard: u32,
-    part: Option<(Part, PartWriter)>,
+    part: Option<PartWriter>,
 }
 
 impl Output<'_> {
     fn write(&mut self, copy: &ShardCopy, record: &Record) -> Result<(), Failure> {
-        let folder = self.folder;
-        let named = |error| Failure::Refused(format!("cannot write to {}: {error}", folder.display()));
-        if self.part.is_none() {
-            let file = format!("{PART}{:04}-{:04}", self.shard, copy.parts.len() + 1);
-            let writer = PartWriter::create(&folder.join(&file)).map_err(named)?;
-            let first_key = BASE64_STANDARD.encode(&record.key);
-            self.part = Some((Part { file, first_key, bytes: 0, sha256: String::new() }, writer));
-        }
-        let (_, writer) = self.part.as_mut().expect("it was made above");
+        let named = |error| unwritable(self.folder, &error);
+        let writer = match &mut self.part {
+            Some(writer) => writer,
+            None => {
+                let file = format!("{PART}{:04}-{:04}", self.shard, copy.parts.len() + 1);
+                self.part.insert(PartWriter::create(self.folder, file, &record.key).map_err(named)?)
+            }
+        };
         writer.write(record).map_err(named)
     }
 
     fn bytes(&self) -> u64 {
-        self.part.as_ref().map_or(0, |(_, writer)| writer.bytes)
+        self.part.as_ref().map_or(0, |writer| writer.bytes)
     }
 
     fn close(&mut self, copy: &mut ShardCopy) -> Result<(), Failure> {
-        let Some((part, writer)) = self.part.take() else { return Ok(()) };
-        let finished = writer.finish();
-        let (bytes, sha256) = finished.map_err(|error| {
-            Failure::Refused(format!("cannot write to {}: {error}", self.folder.display()))
-        })?;
-        copy.parts.push(Part { bytes, sha256, ..part });
+        let finished = self.part.take().map(PartWriter::finish).transpose();
+        copy.parts.extend(finished.map_err(|error| unwritable(self.folder, &error))?);
         Ok(())
     }
 }

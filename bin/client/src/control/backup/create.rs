@@ -7,15 +7,18 @@ use std::thread;
 use std::time::{Instant, SystemTime};
 
 use kritaclient::Error;
-use kritaclient::blocking::{Client, Snapshot};
+use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use serde_json::json;
 
-use super::copying::Copying;
+use super::change_log::ChangeLog;
+use super::copying::{Copying, Moment};
 use super::draft::Draft;
-use super::feature::require_snapshots;
+use super::feature::{WATCH_SINCE, require_snapshots};
+use super::live::{AllChanges, SuccessiveSnapshots};
 use super::look::{backups_in, is_named_by_moment};
-use super::manifest::{MANIFEST, Manifest, ShardCopy, UNFINISHED, has_all};
+use super::manifest::{MANIFEST, Manifest, ShardCopy, UNFINISHED, has_all, path_of};
+use super::merged::Merged;
 use super::metadata::Metadata;
 use super::{PIECE_TIMEOUT, SHARDS_AT_ONCE, private_folder, sync_folder};
 use crate::connection::Target;
@@ -30,6 +33,9 @@ const CHAIN_MAX: usize = 60;
 /// How often in a row a moment may end before anything was copied, and how many there may be in all.
 const BARREN_MOMENTS_MAX: u32 = 5;
 const MOMENTS_MAX: u32 = 500;
+
+/// How often the change log may be lost, for example to a full disk, before the backup fails.
+const CHANGE_LOGS_MAX: u32 = 3;
 
 pub(super) fn create(
     folder: &Path,
@@ -55,7 +61,7 @@ pub(super) fn create(
         }
     };
     let backup = Copy { client, draft: Draft::begin(unfinished, manifest, Instant::now())?, is_full };
-    let moment = backup.copy()?;
+    let moment = backup.copy(cluster.feature)?;
     let taken_at = humantime::format_rfc3339_seconds(moment).to_string();
     let metadata = Metadata::read(&backup.client)?;
     if let Err(inaccessible) = &metadata {
@@ -202,41 +208,73 @@ struct Copy {
 }
 
 impl Copy {
-    /// Copies all shards as of one moment, and says when that was. Where the cluster cannot hold a moment for long
-    /// enough, the next one begins with what has been copied.
-    fn copy(&self) -> Result<SystemTime, Failure> {
+    /// Copies a consistent state of all shards, and returns its time. Each attempt continues from the previous one's
+    /// copy. The first needs only one snapshot; if that expires, the next ones use a change log where the cluster can.
+    fn copy(&self, feature_version: u32) -> Result<SystemTime, Failure> {
         let progress = Progress::of_unknown("copying");
-        let (mut barren, mut moments) = (0, 0);
+        let (mut barren, mut attempts) = (0, 0);
         loop {
-            moments += 1;
-            let began = SystemTime::now();
+            let uses_change_log = attempts > 0 && feature_version >= WATCH_SINCE;
             let steps = AtomicU64::new(0);
-            let copied = self
-                .client
-                .snapshot()
-                .map_err(Failure::from)
-                .and_then(|moment| self.copy_moment(&moment, &progress, &steps));
-            match copied {
-                Ok(()) => return Ok(began),
-                Err(Failure::Krita(error)) => {
-                    barren = if steps.load(Ordering::Relaxed) > 0 { 0 } else { barren + 1 };
-                    let may_go_on = matches!(error, Error::SnapshotEnded(_) | Error::Unavailable(_));
-                    if !may_go_on || barren == BARREN_MOMENTS_MAX || moments == MOMENTS_MAX {
-                        let but = if self.is_full { " without --full" } else { "" };
-                        let folder = self.draft.folder.display();
-                        let done = format!(
-                            "the partial backup is in {folder}; run the same command{but} to resume it"
-                        );
-                        return Err(Failure::Interrupted { error, done });
-                    }
-                }
-                Err(other) => return Err(other),
+            let copied = match uses_change_log {
+                true => self.copy_with_change_log(&progress, &steps),
+                false => self.copy_one_snapshot(&progress, &steps),
+            };
+            let error = match copied {
+                Err(Failure::Krita(error)) => error,
+                copied => return copied,
+            };
+            attempts += 1;
+            barren = if steps.load(Ordering::Relaxed) > 0 { 0 } else { barren + 1 };
+            let may_retry = matches!(error, Error::SnapshotEnded(_) | Error::Unavailable(_) | Error::HistoryGone(_));
+            let attempts_max = if uses_change_log { 1 + CHANGE_LOGS_MAX } else { MOMENTS_MAX };
+            if !may_retry || barren == BARREN_MOMENTS_MAX || attempts == attempts_max {
+                let but = if self.is_full { " without --full" } else { "" };
+                let folder = self.draft.folder.display();
+                let done = format!("the partial backup is in {folder}; run the same command{but} to resume it");
+                return Err(Failure::Interrupted { error, done });
             }
         }
     }
 
-    fn copy_moment(&self, moment: &Snapshot, progress: &Progress, steps: &AtomicU64) -> Result<(), Failure> {
-        let shard_count = moment.shard_count() as usize;
+    fn copy_one_snapshot(&self, progress: &Progress, steps: &AtomicU64) -> Result<SystemTime, Failure> {
+        let taken_at = SystemTime::now();
+        let snapshot = self.client.snapshot()?;
+        self.copy_shards(&snapshot, snapshot.shard_count() as usize, progress, steps)?;
+        Ok(taken_at)
+    }
+
+    fn copy_with_change_log(&self, progress: &Progress, steps: &AtomicU64) -> Result<SystemTime, Failure> {
+        let shard_count = self.client.cluster_status()?.shards.len();
+        let mut log = ChangeLog::start(AllChanges::start(&self.client)?, &self.draft.folder, shard_count)?;
+        let snapshots = SuccessiveSnapshots::start(&self.client)?;
+        thread::scope(|scope| {
+            let copying = scope.spawn(|| self.copy_shards(&snapshots, shard_count, progress, steps));
+            // If the log fails, the copy still completes, and the next attempt builds on it.
+            while !copying.is_finished() {
+                log.advance()?;
+            }
+            copying.join().expect("a worker does not panic")
+        })?;
+        drop(snapshots);
+        let mut taken_at = SystemTime::now();
+        let take_snapshot = || {
+            taken_at = SystemTime::now();
+            self.client.snapshot()
+        };
+        let mut manifest = self.draft.manifest();
+        log.finish(take_snapshot, &mut manifest.shards)?;
+        manifest.keys = count_keys(&self.draft.folder, &manifest.shards)?;
+        Ok(taken_at)
+    }
+
+    fn copy_shards(
+        &self,
+        moment: &(impl Moment + Sync),
+        shard_count: usize,
+        progress: &Progress,
+        steps: &AtomicU64,
+    ) -> Result<(), Failure> {
         self.draft.manifest().shards.resize(shard_count, ShardCopy::default());
         let (next, keys, seen) = (AtomicUsize::new(0), AtomicU64::new(0), AtomicU64::new(0));
         let (has_failed, rolled_back) = (AtomicBool::new(false), AtomicUsize::new(0));
@@ -277,6 +315,17 @@ impl Copy {
         self.draft.write(Instant::now())?;
         ended
     }
+}
+
+fn count_keys(folder: &Path, shards: &[ShardCopy]) -> Result<u64, Failure> {
+    let mut keys = 0;
+    for shard in shards {
+        let mut merged = Merged::new(shard.parts.iter().map(|part| (path_of(folder, part), part)).collect(), false)?;
+        while merged.next_before(None)?.is_some() {
+            keys += 1;
+        }
+    }
+    Ok(keys)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::manifest::{Manifest, PART, ShardCopy};
 use super::metadata::Metadata;
-use super::private_folder;
+use super::{private_folder, unwritable};
 use crate::failure::Failure;
 
 /// Shards of which there are many end faster one after the other than a disk takes manifests that name them all.
@@ -72,10 +72,6 @@ impl Draft {
         completed.map_err(|error| unwritable(&self.folder, &error))?;
         Ok((manifest, self.folder))
     }
-}
-
-fn unwritable(folder: &Path, error: &io::Error) -> Failure {
-    Failure::Refused(format!("cannot write to {}: {error}", folder.display()))
 }
 
 /// Removes parts that were broken off and not written again.

@@ -11,6 +11,9 @@ use crate::failure::Failure;
 /// The feature version from which a cluster can take a snapshot of all shards.
 const SNAPSHOTS_SINCE: u32 = 6;
 
+/// The feature version from which a cluster can watch keys.
+pub(super) const WATCH_SINCE: u32 = 13;
+
 /// `MetaMember.state` of a node whose data directory is gone. It does not hold the feature version back.
 const RETIRED: u32 = 5;
 

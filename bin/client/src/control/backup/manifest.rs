@@ -14,8 +14,8 @@ use super::metadata::Metadata;
 use super::part::{Part, digest_of_text};
 use crate::failure::Failure;
 
-/// The format that is written. Format 1 has no metadata, and its parts have no checksums.
-const FORMAT: u32 = 2;
+/// The format that is written. Format 2 has no deadlines and feeds; format 1 has no metadata or checksums either.
+const FORMAT: u32 = 3;
 
 pub(super) const MANIFEST: &str = "manifest.json";
 pub(super) const SUMS: &str = "SHA256SUMS";

@@ -140,13 +140,12 @@ mod tests {
         let parts: Vec<Part> = (0..PARTS)
             .map(|place| {
                 let file = format!("shard-0001-{place:04}");
-                let mut writer = PartWriter::create(&folder.join(&file)).unwrap();
+                let mut writer = PartWriter::create(&folder, file, keys(place)[0].as_bytes()).unwrap();
                 for key in keys(place) {
                     let value = vec![place as u8; 1000].into();
                     writer.write(&Record::new(key.into(), place as u64, value)).unwrap();
                 }
-                let (bytes, sha256) = writer.finish().unwrap();
-                Part { file, first_key: BASE64_STANDARD.encode(&keys(place)[0]), bytes, sha256 }
+                writer.finish().unwrap()
             })
             .collect();
         for wants_values in [true, false] {

@@ -1,4 +1,4 @@
-//! Roles, tokens and cluster settings in a backup: how they are read, stored in the manifest, and restored.
+//! Roles, tokens, cluster settings and feeds in a backup: how they are read, stored in the manifest, and restored.
 //!
 //! A token is stored as the digests of its secrets, never as a secret. A restore only adds: it never replaces a role
 //! or token that the target cluster already has.
@@ -26,6 +26,14 @@ pub(super) struct Metadata {
     tokens: BTreeMap<String, Token>,
     /// Only the settings that were set explicitly.
     settings: BTreeMap<String, u64>,
+    #[serde(default)]
+    feeds: Vec<Feed>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Feed {
+    prefix: Base64,
+    retain_ms: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -89,6 +97,7 @@ pub(super) struct Counts {
     pub(super) roles: usize,
     pub(super) tokens: usize,
     pub(super) settings: usize,
+    pub(super) feeds: usize,
 }
 
 impl Metadata {
@@ -114,6 +123,7 @@ impl Metadata {
         };
         Ok(Self {
             settings: explicit.filter_map(named).collect(),
+            feeds: state.feeds.into_iter().map(|feed| Feed { prefix: Base64(feed.prefix), retain_ms: feed.retain_ms }).collect(),
             roles: state.roles.into_iter().map(|role| (role.name, grants_from_wire(role.grants))).collect(),
             tokens: state
                 .tokens
@@ -164,6 +174,15 @@ impl Metadata {
             };
             plan.skipped.push(format!("setting {name} = {value} is not restored: {reason}"));
         }
+        for Feed { prefix, retain_ms } in &self.feeds {
+            match present.feeds.iter().any(|other| other.prefix == *prefix && other.retain_ms != *retain_ms) {
+                true => plan.skipped.push(format!(
+                    "feed {:?} is not restored: it has another retention in this cluster",
+                    String::from_utf8_lossy(&prefix.0)
+                )),
+                false => plan.changes.push(Change::CreateFeed(v1::MetaFeed { prefix: prefix.0.clone(), retain_ms: *retain_ms })),
+            }
+        }
         plan
     }
 }
@@ -176,6 +195,7 @@ impl Plan {
             roles: count(|change| matches!(change, Change::CreateRole(_))),
             tokens: count(|change| matches!(change, Change::RestoreToken(_))),
             settings: count(|change| matches!(change, Change::Setting(_))),
+            feeds: count(|change| matches!(change, Change::CreateFeed(_))),
         }
     }
 }
@@ -300,19 +320,32 @@ mod tests {
     #[test]
     fn a_repeated_restore_has_no_conflicts() {
         let plan = backed_up().plan(&backed_up());
-        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 1, tokens: 1, settings: 1 }, 0));
+        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 1, tokens: 1, settings: 1, feeds: 0 }, 0));
     }
 
     #[test]
     fn a_token_is_not_attached_to_a_different_role_of_the_same_name() {
         let plan = backed_up().plan(&metadata(vec![role(b"")], vec![], None));
-        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 0, tokens: 0, settings: 1 }, 2));
+        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 0, tokens: 0, settings: 1, feeds: 0 }, 2));
     }
 
     #[test]
     fn existing_tokens_and_settings_are_not_replaced() {
         let plan = backed_up().plan(&metadata(vec![role(b"a/\xff")], vec![token(2)], Some(3)));
-        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 1, tokens: 0, settings: 0 }, 2));
+        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 1, tokens: 0, settings: 0, feeds: 0 }, 2));
+    }
+
+    #[test]
+    fn feeds_are_restored_unless_their_retention_differs() {
+        let with_feed = |retain_ms| {
+            let feeds = vec![Feed { prefix: Base64("pay/".into()), retain_ms }];
+            Metadata { feeds, ..metadata(vec![], vec![], None) }
+        };
+        let planned = |present| {
+            let plan = with_feed(60_000).plan(&present);
+            (plan.counts().feeds, plan.skipped.len())
+        };
+        assert_eq!([planned(metadata(vec![], vec![], None)), planned(with_feed(90_000))], [(1, 0), (0, 1)]);
     }
 
     #[test]

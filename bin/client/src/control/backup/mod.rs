@@ -7,14 +7,17 @@
 //! | [`manifest`] | what a backup consists of |
 //! | [`draft`] | the manifest while a backup is being made |
 //! | [`copying`] | copies what has changed in a shard |
-//! | [`metadata`] | roles, tokens and settings |
+//! | [`change_log`], [`live`] | complete a copy that takes longer than one snapshot lasts |
+//! | [`metadata`] | roles, tokens, settings and feeds |
 //! | [`feature`] | checks that the cluster can take snapshots |
 //! | [`create`], [`restore`], [`look`] | the commands |
 
+mod change_log;
 mod copying;
 mod create;
 mod draft;
 mod feature;
+mod live;
 mod look;
 mod manifest;
 mod merged;
@@ -139,6 +142,10 @@ pub(super) fn run(
             restore::restore(backup, restore::Wanted { mode, dry_run: *dry_run }, &target()?, print)
         }
     }
+}
+
+fn unwritable(folder: &Path, error: &io::Error) -> Failure {
+    Failure::Refused(format!("cannot write to {}: {error}", folder.display()))
 }
 
 /// Makes a file that only its owner reads.

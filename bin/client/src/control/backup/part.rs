@@ -2,16 +2,18 @@
 //!
 //! ```text
 //! offset  size  field, little-endian
-//!      0     8  "krita-b2"
+//!      0     8  "krita-b3"
 //! then for each key:
 //!      0     4  length of the key
 //!      4     4  length of the value; ff ff ff ff = the key was removed, and there is none
 //!      8     8  version
 //!     16     4  checksum of key and value, as the cluster computes it; 0 for a removed key
-//!     20     -  key, then value
+//!     20     8  deadline in milliseconds since 1970; 0 = none
+//!     28     -  key, then value
 //! ```
 //!
-//! A part that starts with "krita-b1" has no checksums; the reader computes them from the values.
+//! A part that starts with "krita-b2" has no deadlines. One with "krita-b1" has no checksums either; the reader computes
+//! them from the values.
 //!
 //! Its length and SHA-256 stand in the manifest.
 
@@ -19,13 +21,14 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use kritaclient::value_checksum;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-const MARK: &[u8; 8] = b"krita-b2";
-const MARK_WITHOUT_CHECKSUMS: &[u8; 8] = b"krita-b1";
+const MARK: &[u8; 8] = b"krita-b3";
 const REMOVED: u32 = u32::MAX;
 
 /// What a node takes; anything longer is damage.
@@ -34,6 +37,14 @@ const VALUE_BYTES_MAX: u32 = 16 * 1024 * 1024;
 
 pub(super) const BUFFER_BYTES: usize = 256 * 1024;
 
+/// The formats of a part. Each adds one field.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Format {
+    Plain,
+    Checksums,
+    Deadlines,
+}
+
 /// What a backup says of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Record {
@@ -41,18 +52,20 @@ pub(super) struct Record {
     pub(super) version: u64,
     /// Of key and value. Available even if the reader skips the value.
     pub(super) checksum: u32,
+    /// When the key expires, in milliseconds since 1970; 0 = never.
+    pub(super) deadline_ms: u64,
     /// `None` = the key was removed.
     pub(super) value: Option<Bytes>,
 }
 
 impl Record {
     pub(super) fn new(key: Bytes, version: u64, value: Bytes) -> Self {
-        Self { checksum: value_checksum(&key, &value), key, version, value: Some(value) }
+        Self { checksum: value_checksum(&key, &value), key, version, deadline_ms: 0, value: Some(value) }
     }
 
-    /// The record that says that this key no longer exists.
-    pub(super) fn removal(self) -> Self {
-        Self { checksum: 0, value: None, ..self }
+    /// The record that says that a key no longer exists.
+    pub(super) fn removed(key: Bytes, version: u64) -> Self {
+        Self { key, version, checksum: 0, deadline_ms: 0, value: None }
     }
 }
 
@@ -71,13 +84,16 @@ pub(super) struct Part {
 pub(super) struct PartWriter {
     out: BufWriter<File>,
     digest: Context,
+    file: String,
+    first_key: String,
     pub(super) bytes: u64,
 }
 
 impl PartWriter {
-    pub(super) fn create(path: &Path) -> io::Result<Self> {
-        let out = BufWriter::with_capacity(BUFFER_BYTES, super::private_file(path)?);
-        let mut part = Self { out, digest: Context::new(&SHA256), bytes: 0 };
+    pub(super) fn create(folder: &Path, file: String, first_key: &[u8]) -> io::Result<Self> {
+        let out = BufWriter::with_capacity(BUFFER_BYTES, super::private_file(&folder.join(&file))?);
+        let first_key = BASE64_STANDARD.encode(first_key);
+        let mut part = Self { out, digest: Context::new(&SHA256), file, first_key, bytes: 0 };
         part.put(MARK)?;
         Ok(part)
     }
@@ -96,15 +112,16 @@ impl PartWriter {
         header[8..].copy_from_slice(&record.version.to_le_bytes());
         self.put(&header)?;
         self.put(&record.checksum.to_le_bytes())?;
+        self.put(&record.deadline_ms.to_le_bytes())?;
         self.put(&record.key)?;
         self.put(record.value.as_ref().map_or(&[], |value| &value[..]))
     }
 
-    /// Has the disk take all of it. Gives its length and SHA-256.
-    pub(super) fn finish(self) -> io::Result<(u64, String)> {
-        let file = self.out.into_inner().map_err(io::IntoInnerError::into_error)?;
-        file.sync_all()?;
-        Ok((self.bytes, hex::encode(self.digest.finish().as_ref())))
+    /// Makes the part durable, and returns its entry for the manifest.
+    pub(super) fn finish(self) -> io::Result<Part> {
+        let Self { out, digest, file, first_key, bytes } = self;
+        out.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
+        Ok(Part { file, first_key, bytes, sha256: hex::encode(digest.finish().as_ref()) })
     }
 }
 
@@ -141,7 +158,7 @@ impl Seek for ClosedFile {
 pub(super) struct PartReader<F = ClosedFile> {
     from: BufReader<F>,
     wants_values: bool,
-    has_checksums: bool,
+    format: Format,
 }
 
 impl PartReader {
@@ -155,10 +172,13 @@ impl<F: Read + Seek> PartReader<F> {
     pub(super) fn of(mut from: BufReader<F>, wants_values: bool) -> io::Result<Self> {
         let mut mark = [0; 8];
         from.read_exact(&mut mark)?;
-        if &mark != MARK && &mark != MARK_WITHOUT_CHECKSUMS {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "it is not a backup file"));
-        }
-        Ok(Self { from, wants_values, has_checksums: &mark == MARK })
+        let format = match &mark {
+            b"krita-b1" => Format::Plain,
+            b"krita-b2" => Format::Checksums,
+            MARK => Format::Deadlines,
+            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "it is not a backup file")),
+        };
+        Ok(Self { from, wants_values, format })
     }
 
     /// The next key; `None` at the end. Values that are not wanted may be empty.
@@ -176,21 +196,24 @@ impl<F: Read + Seek> PartReader<F> {
         if key_length > KEY_BYTES_MAX || value_length > VALUE_BYTES_MAX && value_length != REMOVED {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it is corrupt"));
         }
-        let mut checksum = [0; 4];
-        if self.has_checksums {
+        let (mut checksum, mut deadline) = ([0; 4], [0; 8]);
+        if self.format >= Format::Checksums {
             self.from.read_exact(&mut checksum)?;
+        }
+        if self.format >= Format::Deadlines {
+            self.from.read_exact(&mut deadline)?;
         }
         let (key, checksum) = (self.take(key_length)?, u32::from_le_bytes(checksum));
         let value = match value_length {
             REMOVED => None,
-            length if !self.has_checksums => return Ok(Some(Record::new(key, version, self.take(length)?))),
+            length if self.format == Format::Plain => return Ok(Some(Record::new(key, version, self.take(length)?))),
             length if self.wants_values => Some(self.take(length)?),
             length => {
                 self.from.seek_relative(i64::from(length))?;
                 Some(Bytes::new())
             }
         };
-        Ok(Some(Record { key, version, checksum, value }))
+        Ok(Some(Record { key, version, checksum, deadline_ms: u64::from_le_bytes(deadline), value }))
     }
 
     fn take(&mut self, length: u32) -> io::Result<Bytes> {

@@ -66,20 +66,24 @@ pub(super) fn restore(
         advance_versions(&client, version_floor(manifest.version_max(), SystemTime::now()))?;
     }
     let plan = plan_metadata(&manifest, wanted.mode, &client)?;
+    let mut keys = manifest.keys;
     if !wanted.dry_run {
-        put_all(&backup, &manifest, wanted.mode, &client)?;
+        keys = put_all(&backup, &manifest, wanted.mode, &client)?;
+        if let expired @ 1.. = manifest.keys - keys {
+            note::say(format_args!("note: {expired} keys have expired since the backup, and were not restored"));
+        }
         // Tokens come last, so that applications cannot connect to a partly restored cluster.
         for change in plan.iter().flat_map(|plan| &plan.changes) {
             let changed = client.change_cluster(change.clone());
-            changed.map_err(|error| interrupted(error.into(), manifest.keys, wanted.mode))?;
+            changed.map_err(|error| interrupted(error.into(), keys, wanted.mode))?;
         }
     }
-    let (keys, taken_at, counts) = (manifest.keys, &manifest.taken_at, plan.as_ref().map(Plan::counts));
+    let (taken_at, counts) = (&manifest.taken_at, plan.as_ref().map(Plan::counts));
     let verb = if wanted.dry_run { "would restore" } else { "restored" };
-    if let Some(Counts { roles, tokens, settings }) =
-        counts.filter(|it| it.roles + it.tokens + it.settings > 0)
+    if let Some(Counts { roles, tokens, settings, feeds }) =
+        counts.filter(|it| it.roles + it.tokens + it.settings + it.feeds > 0)
     {
-        note::say(format_args!("note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}"));
+        note::say(format_args!("note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}, feeds: {feeds}"));
         if tokens > 0 {
             note::say("note: this includes tokens that were revoked after the backup; revoke those again");
         }
@@ -148,14 +152,15 @@ fn advance_versions(client: &Client, floor: u64) -> Result<(), Failure> {
     }
 }
 
-fn put_all(backup: &Path, manifest: &Manifest, mode: Mode, client: &Client) -> Result<(), Failure> {
+/// Returns the number of keys that were written. The others have expired.
+fn put_all(backup: &Path, manifest: &Manifest, mode: Mode, client: &Client) -> Result<u64, Failure> {
     let progress = Progress::of_keys("restoring", manifest.keys);
-    let (next, done) = (AtomicUsize::new(0), AtomicU64::new(0));
+    let (next, done, expired) = (AtomicUsize::new(0), AtomicU64::new(0), AtomicU64::new(0));
+    let now_ms = client.cluster_status()?.log_time_ms;
     let work = || -> Result<(), Failure> {
         while let Some(shard) = manifest.shards.get(next.fetch_add(1, Ordering::Relaxed)) {
-            put_shard(backup, shard, client, |more| {
-                progress.at(done.fetch_add(more, Ordering::Relaxed) + more)
-            })?;
+            let at = |more| progress.at(done.fetch_add(more, Ordering::Relaxed) + more);
+            expired.fetch_add(put_shard(backup, shard, client, now_ms, at)?, Ordering::Relaxed);
         }
         Ok(())
     };
@@ -163,8 +168,9 @@ fn put_all(backup: &Path, manifest: &Manifest, mode: Mode, client: &Client) -> R
         let workers: Vec<_> = (0..SHARDS_AT_ONCE).map(|_| scope.spawn(work)).collect();
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
     });
+    let expired = expired.into_inner();
     match (ended, done.into_inner()) {
-        (Ok(()), done) if done == manifest.keys => Ok(()),
+        (Ok(()), done) if done + expired == manifest.keys => Ok(done),
         (Ok(()), done) => Err(Failure::Refused(format!(
             "{done} keys were restored, but the manifest lists {}: the backup changed during the restore",
             manifest.keys
@@ -187,21 +193,28 @@ fn interrupted(failure: Failure, done: u64, mode: Mode) -> Failure {
     }
 }
 
-fn put_shard(backup: &Path, shard: &ShardCopy, client: &Client, at: impl Fn(u64)) -> Result<(), Failure> {
+/// Writes a shard's keys, except those that have expired by `now_ms`. Returns the number of those.
+fn put_shard(backup: &Path, shard: &ShardCopy, client: &Client, now_ms: u64, at: impl Fn(u64)) -> Result<u64, Failure> {
     let parts = shard.parts.iter().map(|part| (path_of(backup, part), part)).collect();
     let mut keys = Merged::new(parts, true)?;
+    let mut expired = 0;
     loop {
         let (mut piece, mut bytes) = (Vec::new(), 0);
         while piece.len() < PIECE_KEYS
             && bytes < PIECE_BYTES
             && let Some(record) = keys.next_before(None)?
         {
+            // Writing it would remove a newer key of the same name.
+            if (1..=now_ms).contains(&record.deadline_ms) {
+                expired += 1;
+                continue;
+            }
             let value = record.value.unwrap_or_default();
             bytes += record.key.len() + value.len();
-            piece.push((record.key, value));
+            piece.push((record.key, value, pieces::expiry_at(record.deadline_ms)));
         }
         if piece.is_empty() {
-            return Ok(());
+            return Ok(expired);
         }
         let count = piece.len() as u64;
         pieces::put(client, piece)?;

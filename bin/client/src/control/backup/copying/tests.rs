@@ -23,12 +23,14 @@ struct Fixed {
     /// False for a node of an older release.
     reports_checksums: bool,
     values_sent: Cell<usize>,
+    /// Of every key.
+    deadline: Option<v1::Deadline>,
 }
 
 impl Fixed {
     fn new(keys: &Keys, applied_index: u64) -> Self {
         let (pages_left, values_sent) = (Cell::new(usize::MAX), Cell::new(0));
-        Self { keys: keys.clone(), applied_index, pages_left, reports_checksums: true, values_sent }
+        Self { keys: keys.clone(), applied_index, pages_left, reports_checksums: true, values_sent, deadline: None }
     }
 }
 
@@ -47,7 +49,7 @@ impl Moment for Fixed {
             let checksum = (omitted && self.reports_checksums).then(|| value_checksum(key, value));
             self.values_sent.set(self.values_sent.get() + usize::from(!omitted));
             let value = if omitted { Bytes::new() } else { value.clone() };
-            v1::ScanItem { key: key.clone(), value, version: *version, omitted, checksum, deadline: None }
+            v1::ScanItem { key: key.clone(), value, version: *version, omitted, checksum, deadline: self.deadline }
         });
         let items: Vec<v1::ScanItem> = items.collect();
         let more = items.last().filter(|_| items.len() == PAGE);
@@ -111,6 +113,23 @@ fn without_checksums_from_the_node_values_are_compared() {
     let first = Fixed::new(&accounts("mistake"), 10);
     let second = Fixed { reports_checksums: false, ..Fixed::new(&accounts("tuesday"), 10) };
     assert_eq!(incremental("older-node", &first, &second).1, second.keys);
+}
+
+#[test]
+fn a_key_that_was_copied_without_its_deadline_is_copied_again() {
+    let deadline = Some(v1::Deadline { at_ms: 99, ..Default::default() });
+    let first = Fixed::new(&accounts("monday"), 10);
+    let second = Fixed { deadline, ..Fixed::new(&accounts("monday"), 10) };
+    let (copied, _) = incremental("deadline", &first, &second);
+    assert_eq!((copied.was_rolled_back, second.values_sent.get()), (false, 10));
+}
+
+#[test]
+fn leases_are_omitted() {
+    let deadline = Some(v1::Deadline { at_ms: 99, lease: true, ..Default::default() });
+    let second = Fixed { deadline, ..Fixed::new(&accounts("holder"), 10) };
+    let (copied, restored) = incremental("leases", &Fixed::new(&accounts("monday"), 10), &second);
+    assert_eq!((copied, restored), (Copied { keys: 0, was_rolled_back: false }, Keys::new()));
 }
 
 proptest! {

@@ -1,0 +1,286 @@
+//! Records the changes that are made while a backup copies the shards, so that the copy need not fit into one snapshot.
+//!
+//! The log starts before the first page is copied, so each key is either unchanged since then or in the log. The copy
+//! followed by the log therefore equals the cluster at the log's end. One snapshot fixes that end: a change belongs to
+//! it exactly if its version is at most the snapshot's version of its shard.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use bytes::Bytes;
+use kritaclient::{Error, shard_of};
+
+use super::manifest::{PART, ShardCopy, Span};
+use super::part::{Part, PartWriter, Record};
+use crate::failure::Failure;
+
+/// The buffered changes are written to parts once they take about this much memory.
+const BUFFER_BYTES_MAX: usize = 64 << 20;
+const RECORD_OVERHEAD_BYTES: usize = 192;
+
+/// How many snapshots may expire before the values that the log lacks have been read from one.
+const END_ATTEMPTS_MAX: u32 = 20;
+
+/// A change to one key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Change {
+    /// The key's new state.
+    Complete(Record),
+    /// A put of a large value that has been overwritten since.
+    ValueOmitted { key: Bytes, version: u64 },
+}
+
+impl Change {
+    fn key_and_version(&self) -> (&Bytes, u64) {
+        match self {
+            Self::Complete(Record { key, version, .. }) | Self::ValueOmitted { key, version } => (key, *version),
+        }
+    }
+}
+
+/// All changes to all keys, in version order.
+pub(super) trait ChangeStream {
+    /// The next changes, and a version up to which all have now been returned.
+    fn next_page(&mut self) -> Result<(Vec<Change>, u64), Error>;
+}
+
+/// The snapshot at which the log ends.
+pub(super) trait End {
+    fn version(&self, shard: u32) -> u64;
+
+    /// The key's state, or a removal.
+    fn record(&self, key: Bytes) -> Result<Record, Error>;
+}
+
+/// The changes of one backup.
+pub(super) struct ChangeLog<'f, S> {
+    stream: S,
+    folder: &'f Path,
+    /// Part of the file names, so that an earlier attempt's parts are never overwritten.
+    start_version: u64,
+    resolved_version: u64,
+    /// From shard 1 on.
+    shards: Vec<ShardLog>,
+    buffered_bytes: usize,
+    /// The keys whose last change lacks its value.
+    omitted: BTreeSet<Bytes>,
+}
+
+#[derive(Clone, Default)]
+struct ShardLog {
+    /// The last change to each key since the last part.
+    buffer: BTreeMap<Bytes, Record>,
+    parts: Vec<Part>,
+}
+
+impl<'f, S: ChangeStream> ChangeLog<'f, S> {
+    /// Starts the log. Every page that is copied after this returns is covered by it.
+    pub(super) fn start(mut stream: S, folder: &'f Path, shard_count: usize) -> Result<Self, Failure> {
+        let (changes, resolved_version) = stream.next_page()?;
+        let mut log = Self {
+            stream,
+            folder,
+            start_version: resolved_version,
+            resolved_version,
+            shards: vec![ShardLog::default(); shard_count],
+            buffered_bytes: 0,
+            omitted: BTreeSet::new(),
+        };
+        changes.into_iter().try_for_each(|change| log.add(change))?;
+        Ok(log)
+    }
+
+    /// Records the next page of changes.
+    pub(super) fn advance(&mut self) -> Result<(), Failure> {
+        self.read_page()?.into_iter().try_for_each(|change| self.add(change))
+    }
+
+    /// Ends the log at a snapshot that `take_snapshot` takes now, and appends it to the complete copies of the shards.
+    pub(super) fn finish<E: End>(
+        mut self,
+        mut take_snapshot: impl FnMut() -> Result<E, Error>,
+        copies: &mut [ShardCopy],
+    ) -> Result<(), Failure> {
+        let mut later = Vec::new();
+        let mut attempts = 1;
+        let end = loop {
+            let end = take_snapshot()?;
+            later = self.advance_to(&end, later)?;
+            match self.fetch_omitted(&end) {
+                Ok(()) => break end,
+                Err(Failure::Krita(Error::SnapshotEnded(_))) if attempts < END_ATTEMPTS_MAX => attempts += 1,
+                Err(failure) => return Err(failure),
+            }
+        };
+        self.flush()?;
+        for ((shard, log), copy) in (1..).zip(self.shards).zip(copies) {
+            copy.parts.extend(log.parts);
+            copy.spans = vec![Span { end: None, applied_index: end.version(shard), is_fresh: true }];
+        }
+        Ok(())
+    }
+
+    /// Records exactly the changes that `end` contains, beginning with `unrecorded`. Returns the later ones that have
+    /// been received.
+    fn advance_to(&mut self, end: &impl End, mut unrecorded: Vec<Change>) -> Result<Vec<Change>, Failure> {
+        let last_version = (1..).zip(&self.shards).map(|(shard, _)| end.version(shard)).max().unwrap_or(0);
+        let mut later = Vec::new();
+        loop {
+            for change in unrecorded {
+                let (key, version) = change.key_and_version();
+                match version <= end.version(self.shard_of(key)) {
+                    true => self.add(change)?,
+                    false => later.push(change),
+                }
+            }
+            if self.resolved_version >= last_version {
+                return Ok(later);
+            }
+            unrecorded = self.read_page()?;
+        }
+    }
+
+    fn fetch_omitted(&mut self, end: &impl End) -> Result<(), Failure> {
+        while let Some(key) = self.omitted.first() {
+            self.add(Change::Complete(end.record(key.clone())?))?;
+        }
+        Ok(())
+    }
+
+    fn read_page(&mut self) -> Result<Vec<Change>, Error> {
+        let changes;
+        (changes, self.resolved_version) = self.stream.next_page()?;
+        Ok(changes)
+    }
+
+    fn add(&mut self, change: Change) -> Result<(), Failure> {
+        match change {
+            Change::ValueOmitted { key, .. } => drop(self.omitted.insert(key)),
+            Change::Complete(record) => {
+                self.omitted.remove(&record.key);
+                self.buffered_bytes += buffered_bytes(&record);
+                let position = self.shard_of(&record.key) as usize - 1;
+                let replaced = self.shards[position].buffer.insert(record.key.clone(), record);
+                self.buffered_bytes -= replaced.as_ref().map_or(0, buffered_bytes);
+            }
+        }
+        if self.buffered_bytes >= BUFFER_BYTES_MAX { self.flush() } else { Ok(()) }
+    }
+
+    /// Writes each shard's buffer as one part.
+    fn flush(&mut self) -> Result<(), Failure> {
+        for (shard, log) in (1u32..).zip(&mut self.shards) {
+            let Some(first_key) = log.buffer.keys().next() else { continue };
+            let file = format!("{PART}{shard:04}-after-{}-{:04}", self.start_version, log.parts.len() + 1);
+            let written = PartWriter::create(self.folder, file, first_key).and_then(|mut part| {
+                log.buffer.values().try_for_each(|record| part.write(record))?;
+                part.finish()
+            });
+            log.parts.push(written.map_err(|error| super::unwritable(self.folder, &error))?);
+            log.buffer.clear();
+        }
+        self.buffered_bytes = 0;
+        Ok(())
+    }
+
+    fn shard_of(&self, key: &[u8]) -> u32 {
+        shard_of(key, self.shards.len() as u32)
+    }
+}
+
+fn buffered_bytes(record: &Record) -> usize {
+    RECORD_OVERHEAD_BYTES + record.key.len() + record.value.as_ref().map_or(0, Bytes::len)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::fs;
+
+    use kritaclient::ErrorCode;
+    use proptest::prelude::*;
+
+    use super::super::manifest::path_of;
+    use super::super::merged::Merged;
+    use super::*;
+
+    const SHARDS: u32 = 3;
+
+    /// A key, its new value or `None` for a delete, and whether a change omits the value. Its version is its position
+    /// plus one.
+    type Write = (u8, Option<u8>, bool);
+
+    fn record(version: u64, (key, value, _): Write) -> Record {
+        let key = Bytes::from(vec![key]);
+        value.map_or(Record::removed(key.clone(), version), |value| Record::new(key, version, vec![value].into()))
+    }
+
+    /// Returns two writes per page.
+    struct Writes<'w>(&'w [Write], usize);
+
+    impl ChangeStream for Writes<'_> {
+        fn next_page(&mut self) -> Result<(Vec<Change>, u64), Error> {
+            let page = (1..).zip(self.0).skip(self.1).take(2).map(|(version, write)| match write {
+                (key, Some(_), true) => Change::ValueOmitted { key: vec![*key].into(), version },
+                _ => Change::Complete(record(version, *write)),
+            });
+            self.1 += 2;
+            Ok((page.collect(), self.1 as u64))
+        }
+    }
+
+    struct Cut<'w> {
+        writes: &'w [Write],
+        versions: Vec<u64>,
+        reads_left: Cell<u32>,
+    }
+
+    impl End for Cut<'_> {
+        fn version(&self, shard: u32) -> u64 {
+            self.versions[shard as usize - 1]
+        }
+
+        fn record(&self, key: Bytes) -> Result<Record, Error> {
+            let left = self.reads_left.get().checked_sub(1);
+            self.reads_left.set(left.ok_or(Error::new(ErrorCode::SnapshotEnded, "expired"))?);
+            let included = (1..=self.version(shard_of(&key, SHARDS))).zip(self.writes);
+            let last = included.filter(|(_, write)| write.0 == key[0]).last();
+            Ok(last.map_or(Record::removed(key, 0), |(version, write)| record(version, *write)))
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(48))]
+        #[test]
+        fn the_log_ends_exactly_at_the_last_snapshot(
+            writes in prop::collection::vec((0u8..8, any::<Option<u8>>(), any::<bool>()), 40),
+            first in prop::collection::vec(4u64..20, SHARDS as usize),
+            second in prop::collection::vec(20u64..40, SHARDS as usize),
+            first_reads in 0u32..4,
+            seed: u64,
+        ) {
+            let folder = std::env::temp_dir().join(format!("krita-change-log-{}-{seed:x}", std::process::id()));
+            fs::create_dir_all(&folder).unwrap();
+            let mut log = ChangeLog::start(Writes(&writes, 0), &folder, SHARDS as usize).unwrap();
+            log.flush().unwrap();
+            log.advance().unwrap();
+            let mut cuts = [(first, first_reads), (second, u32::MAX)].into_iter();
+            let take_snapshot = || {
+                let (versions, reads) = cuts.next().unwrap();
+                Ok(Cut { writes: &writes, versions, reads_left: Cell::new(reads) })
+            };
+            let mut copies = vec![ShardCopy::default(); SHARDS as usize];
+            log.finish(take_snapshot, &mut copies).unwrap();
+
+            let versions = copies.iter().map(|copy| copy.spans[0].applied_index).collect();
+            let cut = Cut { writes: &writes, versions, reads_left: Cell::new(u32::MAX) };
+            let all_keys = (0..8).map(|key| cut.record(vec![key].into()).unwrap());
+            let expected: Vec<Record> = all_keys.filter(|record| record.value.is_some()).collect();
+            let parts = copies.iter().flat_map(|copy| &copy.parts).map(|part| (path_of(&folder, part), part));
+            let mut merged = Merged::new(parts.collect(), true).unwrap();
+            let restored: Vec<Record> = std::iter::from_fn(|| merged.next_before(None).unwrap()).collect();
+            fs::remove_dir_all(&folder).unwrap();
+            prop_assert_eq!(restored, expected);
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! What a backup that outlives one snapshot reads from the cluster: pages of successive snapshots, and a watch.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kritaclient::blocking::{Client, Snapshot, Watch};
+use kritaclient::{Deadline, Error, ErrorCode, SnapshotPage, WatchOptions};
+
+use super::change_log::{Change, ChangeStream, End};
+use super::copying::Moment;
+use super::part::Record;
+
+/// How many snapshots in a row may expire, or fail to start, before one page is read.
+const ATTEMPTS_PER_PAGE_MAX: u32 = 10;
+
+/// How long an idle watch takes to notice that the copy is complete.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+const PAGE_CHANGES: u32 = 10_000;
+
+/// How long the watch may be paused by an unavailable shard.
+const PAUSE_MAX: Duration = Duration::from_secs(180);
+
+/// Reads each page from the current snapshot, and takes another when that has expired.
+pub(super) struct SuccessiveSnapshots<'c> {
+    client: &'c Client,
+    /// Each shard's version in the first snapshot. No page is older.
+    versions: Vec<u64>,
+    /// The snapshot, and how many preceded it.
+    current: Mutex<(Snapshot, u64)>,
+}
+
+impl<'c> SuccessiveSnapshots<'c> {
+    pub(super) fn start(client: &'c Client) -> Result<Self, Error> {
+        let first = client.snapshot()?;
+        let versions = (1..=first.shard_count()).map(|shard| first.applied_index(shard)).collect();
+        Ok(Self { client, versions, current: Mutex::new((first, 0)) })
+    }
+
+    /// Replaces the snapshot with this number, unless another thread already has.
+    fn replace(&self, expired: u64) -> Result<(), Error> {
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if current.1 == expired {
+            *current = (self.client.snapshot()?, expired + 1);
+        }
+        Ok(())
+    }
+}
+
+impl Moment for SuccessiveSnapshots<'_> {
+    fn applied_index(&self, shard: u32) -> u64 {
+        self.versions[shard as usize - 1]
+    }
+
+    fn page(&self, shard: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error> {
+        let mut attempts = 1;
+        loop {
+            let (snapshot, number) = self.current.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            match snapshot.page(shard, start.clone(), values_since) {
+                Err(Error::SnapshotEnded(_) | Error::Unavailable(_)) if attempts < ATTEMPTS_PER_PAGE_MAX => {
+                    attempts += 1;
+                    self.replace(number)?;
+                }
+                page => return page,
+            }
+        }
+    }
+}
+
+/// A watch of all keys.
+pub(super) struct AllChanges(Watch);
+
+impl AllChanges {
+    pub(super) fn start(client: &Client) -> Result<Self, Error> {
+        let mut options = WatchOptions::prefix(Bytes::new());
+        (options.progress_interval, options.page_changes) = (PROGRESS_INTERVAL, PAGE_CHANGES);
+        client.watch(options).map(Self)
+    }
+}
+
+impl ChangeStream for AllChanges {
+    #[allow(clippy::disallowed_methods, reason = "a command waits in real time")]
+    fn next_page(&mut self) -> Result<(Vec<Change>, u64), Error> {
+        let began = std::time::Instant::now();
+        loop {
+            let page = self.0.next_page()?;
+            match page.pause {
+                Some(pause) if page.changes.is_empty() && began.elapsed() > PAUSE_MAX => {
+                    return Err(Error::new(ErrorCode::Unavailable, pause.to_string()));
+                }
+                Some(_) if page.changes.is_empty() => {}
+                Some(_) | None => return Ok((page.changes.iter().map(change).collect(), page.resolved_version)),
+            }
+        }
+    }
+}
+
+fn change(change: &kritaclient::Change) -> Change {
+    let (key, version) = (change.key.clone(), change.version);
+    match change.value() {
+        Ok(Some(value)) => Change::Complete(record(key, version, value.clone(), change.deadline)),
+        Ok(None) => Change::Complete(Record::removed(key, version)),
+        Err(_) => Change::ValueOmitted { key, version },
+    }
+}
+
+impl End for Snapshot {
+    fn version(&self, shard: u32) -> u64 {
+        self.applied_index(shard)
+    }
+
+    fn record(&self, key: Bytes) -> Result<Record, Error> {
+        Ok(match self.get_record(key.clone())? {
+            Some(found) => record(key, found.version, found.value, found.deadline),
+            None => Record::removed(key, 0),
+        })
+    }
+}
+
+/// A backup omits leases: their holders would not know of a restored one.
+fn record(key: Bytes, version: u64, value: Bytes, deadline: Option<Deadline>) -> Record {
+    match deadline {
+        None => Record::new(key, version, value),
+        Some(deadline) if deadline.is_lease => Record::removed(key, version),
+        Some(deadline) => Record { deadline_ms: deadline.at_ms(), ..Record::new(key, version, value) },
+    }
+}
