@@ -417,7 +417,8 @@ impl Bench {
         if !output.status.success() {
             return Err(format!("{name} failed"));
         }
-        serde_json::from_slice(&output.stdout).map_err(|error| format!("krita-bench printed no JSON: {error}"))
+        serde_json::from_slice(&output.stdout)
+            .map_err(|error| format!("krita-bench printed no JSON: {error}"))
     }
 }
 

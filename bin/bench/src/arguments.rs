@@ -186,7 +186,8 @@ impl Arguments {
         if !self.target.is_krita() && self.endpoints.is_empty() {
             return Err(Failure::new("this target requires --endpoints host:port,host:port"));
         }
-        let has_ttls = self.workload == Workload::Put && matches!(self.target, TargetName::Krita | TargetName::Etcd);
+        let has_ttls =
+            self.workload == Workload::Put && matches!(self.target, TargetName::Krita | TargetName::Etcd);
         if self.ttl.is_some() && !has_ttls {
             return Err(Failure::new("--ttl requires the put workload, and the target krita or etcd"));
         }

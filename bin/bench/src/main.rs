@@ -10,7 +10,8 @@ use krita_version::VERSION;
 static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator::Allocator;
 
 fn main() -> ExitCode {
-    let is_scenario = std::env::args_os().nth(1).is_some_and(|word| scenarios::is_scenario(&word.to_string_lossy()));
+    let is_scenario =
+        std::env::args_os().nth(1).is_some_and(|word| scenarios::is_scenario(&word.to_string_lossy()));
     match if is_scenario { scenarios::run(&parse(VERSION)) } else { run(&parse(VERSION)) } {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

@@ -28,7 +28,8 @@ pub(crate) fn expiry_at(deadline_ms: u64) -> Expiry {
 
 /// Puts every pair, or gives the error that is left.
 pub(crate) fn put(client: &Client, pairs: Vec<(Bytes, Bytes, Expiry)>) -> Result<(), Error> {
-    let send = |pairs| client.put_many_expiring(pairs).into_iter().map(|result| result.map(|_| true)).collect();
+    let send =
+        |pairs| client.put_many_expiring(pairs).into_iter().map(|result| result.map(|_| true)).collect();
     write(pairs, send, |errors| settle(client, errors), || settles(client)).left.map_or(Ok(()), Err)
 }
 

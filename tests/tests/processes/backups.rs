@@ -204,14 +204,16 @@ fn a_backup_that_outlives_its_snapshots_is_consistent_and_keeps_deadlines() {
         puts.into_iter().for_each(|put| assert!(put.is_ok(), "{put:?}"));
         with_tellers(&client, |_| backup(&cluster, directory.path(), &["--full"]))
     };
-    let (long, made) = (0..6).map(grow_and_back_up).find(|(long, _)| uses_change_log(long)).expect("one is slow");
+    let (long, made) =
+        (0..6).map(grow_and_back_up).find(|(long, _)| uses_change_log(long)).expect("one is slow");
 
     let other = Cluster::start_empty(1, 3, 3);
     other.control(1, &["backup", "restore", path(&long)]).expect(OK);
     let there = Client::connect(other.client_options()).expect("it serves");
     let restored = contents(&there);
     assert_eq!((coins(&restored), Some(restored.len() as u64)), (ALL_COINS, made["keys"].as_u64()));
-    let deadline = |client: &Client| Some(client.get_record("session").expect("it serves")?.deadline?.at_ms());
+    let deadline =
+        |client: &Client| Some(client.get_record("session").expect("it serves")?.deadline?.at_ms());
     assert_eq!(deadline(&there).expect("it expires"), deadline(&client).expect("it expires"));
     assert!(!restored.contains_key(&b"leader"[..]), "a lease is not restored");
 }

@@ -160,7 +160,9 @@ fn a_result_that_nobody_reads_is_no_failure() {
 #[test]
 fn scenarios_deliver_every_change_and_hand_over_locks() {
     let cluster = Cluster::start_empty(1, 3, 4);
-    for (words, result) in [("watch --watchers 3 --writers 4 --rate 100", "events_per_second"), ("lock-handover", "handovers")] {
+    for (words, result) in
+        [("watch --watchers 3 --writers 4 --rate 100", "events_per_second"), ("lock-handover", "handovers")]
+    {
         let answer = run(&mut connected(&cluster, words, 2), &[]).expect(0);
         let results: Value = serde_json::from_slice(&answer.stdout).expect("it prints JSON");
         assert!(results[result].as_f64() > Some(0.0), "{words}: {results}");

@@ -95,6 +95,7 @@ fn commands_do_what_they_say_on_a_cluster() {
     run_scenarios! {
         conditions_and_values(&world);
         dry_runs_change_nothing(&world);
+        files::export_and_import_keep_deadlines(&world);
         counters::add_prints_the_sum(&world);
         counters::rejected_add_changes_nothing(&world);
         counters::batch_returns_requested_sums(&world);

@@ -113,7 +113,8 @@ pub(super) fn measure(root: &Path, options: &Options) -> Result<Vec<Row>, String
                     eprintln!("round {round}: {} {case}", cluster.target.name());
                     let report = run_case(&loaded, options, cluster, run)?;
                     for &result in results {
-                        let value = report[result].as_f64().ok_or(format!("krita-bench printed no {result}"))?;
+                        let value =
+                            report[result].as_f64().ok_or(format!("krita-bench printed no {result}"))?;
                         add(&mut rows, Row { case, result, target: cluster.target, values: vec![value] });
                     }
                 }
@@ -135,7 +136,8 @@ fn run_case(loaded: &Loaded, options: &Options, cluster: &Cluster, run: Run) -> 
 }
 
 fn add(rows: &mut Vec<Row>, new: Row) {
-    match rows.iter_mut().find(|row| (row.case, row.result, row.target) == (new.case, new.result, new.target)) {
+    match rows.iter_mut().find(|row| (row.case, row.result, row.target) == (new.case, new.result, new.target))
+    {
         Some(row) => row.values.extend(new.values),
         None => rows.push(new),
     }
@@ -151,8 +153,6 @@ pub(super) fn print_table(rows: &[Row]) {
 }
 
 pub(super) fn json(rows: &[Row]) -> Value {
-    let row = |Row { case, result, target, values }: &Row| {
-        json!({ "case": case, "result": result, "target": target.name(), "median": median(values), "rounds": values })
-    };
+    let row = |Row { case, result, target, values }: &Row| json!({ "case": case, "result": result, "target": target.name(), "median": median(values), "rounds": values });
     rows.iter().map(row).collect()
 }

@@ -124,7 +124,8 @@ async fn usage(client: &Client) -> Result<Usage, Failure> {
     for member in client.cluster_status().await?.members {
         let status = client.node_status(&member.address).await?;
         usage.keys += status.shards.iter().map(|shard| shard.keys as f64).sum::<f64>();
-        usage.disk_mib += status.storage.map_or(0, |storage| storage.stored_bytes) as f64 / f64::from(1 << 20);
+        usage.disk_mib +=
+            status.storage.map_or(0, |storage| storage.stored_bytes) as f64 / f64::from(1 << 20);
     }
     Ok(usage)
 }

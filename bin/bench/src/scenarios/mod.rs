@@ -105,7 +105,9 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     })?;
     let mut out = stdout();
     report::printed(match common.output {
-        Output::Table => results.iter().try_for_each(|(name, value)| writeln!(out, "{name:<32}{value:>14.2}")),
+        Output::Table => {
+            results.iter().try_for_each(|(name, value)| writeln!(out, "{name:<32}{value:>14.2}"))
+        }
         Output::Json => {
             let fields = results.into_iter().map(|(name, value)| (name.to_owned(), value.into()));
             writeln!(out, "{}", Value::Object(fields.collect::<Map<_, _>>()))
@@ -113,7 +115,11 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     })
 }
 
-async fn measure(database: impl Database, arguments: &Arguments, servers: &Servers) -> Result<Results, Failure> {
+async fn measure(
+    database: impl Database,
+    arguments: &Arguments,
+    servers: &Servers,
+) -> Result<Results, Failure> {
     match &arguments.scenario {
         Scenario::Watch(scenario) => watch::run(&database, &scenario.options, servers).await,
         Scenario::LockHandover(scenario) => handover::run(&database, &scenario.options).await,
@@ -126,7 +132,8 @@ async fn measure(database: impl Database, arguments: &Arguments, servers: &Serve
 
 /// A key prefix that no earlier run has used.
 fn fresh_prefix(name: &str) -> Result<String, Failure> {
-    let number = getrandom::u32().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
+    let number =
+        getrandom::u32().map_err(|error| Failure::new(format!("cannot get random numbers: {error}")))?;
     Ok(format!("bench/{name}/{number:08x}/"))
 }
 

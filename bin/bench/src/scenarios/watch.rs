@@ -67,7 +67,11 @@ struct Reading {
     servers: Sample,
 }
 
-pub(super) async fn run(database: &impl Database, options: &Options, servers: &Servers) -> Result<Results, Failure> {
+pub(super) async fn run(
+    database: &impl Database,
+    options: &Options,
+    servers: &Servers,
+) -> Result<Results, Failure> {
     let prefix = fresh_prefix("watch")?;
     let unwatched = servers.sample();
     let idle = fresh_prefix("idle")?;
@@ -92,8 +96,10 @@ pub(super) async fn run(database: &impl Database, options: &Options, servers: &S
     results.extend(latencies(&timeline.borrow().puts[from.started..to.started]));
     let cpu = to.servers.processor.zip(from.servers.processor).map(|(to, from)| (to - from).as_secs_f64());
     results.extend(cpu.map(|cpu| ("server_cpu_percent", 100.0 * cpu / seconds)));
-    let growth_mib = |to: Option<u64>, from: Option<u64>| Some((to? as f64 - from? as f64) / f64::from(1 << 20));
-    results.extend(growth_mib(to.servers.memory, unwatched.memory).map(|mib| ("server_memory_growth_mib", mib)));
+    let growth_mib =
+        |to: Option<u64>, from: Option<u64>| Some((to? as f64 - from? as f64) / f64::from(1 << 20));
+    results
+        .extend(growth_mib(to.servers.memory, unwatched.memory).map(|mib| ("server_memory_growth_mib", mib)));
     let written = growth_mib(to.servers.disk_written, from.servers.disk_written);
     results.extend(written.map(|mib| ("server_disk_mib_per_second", mib / seconds)));
     Ok(results)

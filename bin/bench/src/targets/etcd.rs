@@ -145,7 +145,8 @@ impl Etcd {
     }
 
     async fn put_leased(&self, worker: u32, key: Bytes, value: Bytes, lease: i64) -> Result<Answer, Problem> {
-        let _: PutResponse = self.call(worker, "/etcdserverpb.KV/Put", PutRequest { key, value, lease }).await?;
+        let _: PutResponse =
+            self.call(worker, "/etcdserverpb.KV/Put", PutRequest { key, value, lease }).await?;
         Ok(Answer::Done)
     }
 
@@ -192,8 +193,11 @@ impl Etcd {
             }
             Request::PutMany(pairs) => {
                 for part in pairs.chunks(TRANSACTION_OPERATIONS_MAX) {
-                    let put =
-                        |(key, value): &(Bytes, Bytes)| PutRequest { key: key.clone(), value: value.clone(), lease: NO_LEASE };
+                    let put = |(key, value): &(Bytes, Bytes)| PutRequest {
+                        key: key.clone(),
+                        value: value.clone(),
+                        lease: NO_LEASE,
+                    };
                     let success = part.iter().map(|pair| operation(RequestOpKind::Put(put(pair)))).collect();
                     self.transaction(worker, TxnRequest { success, ..Default::default() }).await?;
                 }

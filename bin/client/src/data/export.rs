@@ -18,7 +18,7 @@ use serde_json::json;
 use super::arguments::AgainArguments;
 use super::import::{cluster_of, say_that_a_name_decides};
 use super::keys::{Moment, Patient};
-use super::lines::{Header, Line, Lines, end_line, pair_line, parse};
+use super::lines::{Header, Line, Lines, end_line, parse, record_line};
 use super::part;
 use super::place::Place;
 use crate::connection::Target;
@@ -112,9 +112,9 @@ fn to_stdout(
     let line = |print: &mut Printer<'_>, line: String| print.bytes((line + "\n").as_bytes());
     let client = target.client()?;
     line(print, header.line())?;
-    for item in Patient::at(moment, client, &header.prefix, None)? {
+    for item in Patient::at(moment, client, &header.prefix, None)?.without_leases() {
         let (key, record) = item?;
-        line(print, pair_line(&key, &record.value, record.version))?;
+        line(print, record_line(&key, &record))?;
         keys += 1;
     }
     Ok(line(print, end_line(keys))?)
@@ -180,12 +180,12 @@ impl Done {
             Ok(items) => items,
             Err(error) => return out.flush().map(|()| Err(error)),
         };
-        for item in items {
+        for item in items.without_leases() {
             let (key, record) = match item {
                 Ok(item) => item,
                 Err(error) => return out.flush().map(|()| Err(error)),
             };
-            self.write(&mut out, &pair_line(&key, &record.value, record.version))?;
+            self.write(&mut out, &record_line(&key, &record))?;
             self.keys += 1;
             progress.at(self.keys);
         }
@@ -219,7 +219,7 @@ impl Done {
                         found.line()
                     )));
                 }
-                Ok(Line::Pair(key, _)) if !is_first && done.last.as_ref().is_none_or(|last| *last < key) => {
+                Ok(Line::Pair(key, ..)) if !is_first && done.last.as_ref().is_none_or(|last| *last < key) => {
                     done.keys += 1;
                     done.last = Some(key);
                 }
@@ -254,6 +254,7 @@ fn resumed(mut file: File, part: &Path, header: &Header) -> Result<(File, Done),
 
 #[cfg(test)]
 mod tests {
+    use super::super::lines::pair_line;
     use super::*;
 
     #[test]

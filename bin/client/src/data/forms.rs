@@ -11,7 +11,9 @@ use serde_json::Value;
 
 use super::decode::{NOT_UTF8, Text};
 use super::elements::{Elements, fields};
-use super::lines::{Element, Lines, is_of_a_batch, of_a_batch, pair_line};
+use super::lines::{
+    DEADLINE, Element, Lines, checked_deadline, is_of_a_batch, line_with_deadline, of_a_batch, pair_line,
+};
 use super::made::{Made, as_text};
 use super::rows::{Row, Table, rows};
 use super::spaces::Spaces;
@@ -92,7 +94,9 @@ impl Columns {
         match value {
             Some(value) => {
                 ignored_columns(row, [key_name, value_name]).for_each(|name| warnings.ignore_column(name));
-                Ok(pair_line(&key, &value, 0))
+                let deadline = find(row, DEADLINE).filter(|text| !["", "null"].contains(text));
+                let deadline_ms = deadline.map(|text| checked_deadline(text.parse().ok())).transpose()?;
+                Ok(line_with_deadline(&key, &value, 0, deadline_ms))
             }
             None if self.value_column.is_some() => {
                 let advice = "select the value with --value-column, or use --whole-row instead";
@@ -164,7 +168,8 @@ fn positions(row: &Row, name: &str) -> impl Iterator<Item = usize> + use<> {
 /// The columns that have data and are neither the key nor the value, nor the version that `export` and `scan` add.
 fn ignored_columns<'r>(row: &'r Row, names: [&str; 2]) -> impl Iterator<Item = &'r str> + use<'r> {
     let is_export = names == ["key", "value"];
-    let used: Vec<usize> = names.into_iter().flat_map(|name| positions(row, name)).collect();
+    let used: Vec<usize> =
+        names.into_iter().chain([DEADLINE]).flat_map(|name| positions(row, name)).collect();
     let ignored = row.iter().enumerate().filter(move |(at, (name, text))| {
         let is_version = is_export && name == "version" && text.parse::<u64>().is_ok();
         !used.contains(at) && !text.is_empty() && !is_version
@@ -366,7 +371,7 @@ mod tests {
                 Err(error) => Err(error.to_string()),
             };
             match line.map_err(|error| format!("{}: {error}", lines.position()))? {
-                Line::Pair(key, value) => {
+                Line::Pair(key, value, _) => {
                     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
                     pairs.push((text(&key), text(&value)));
                 }

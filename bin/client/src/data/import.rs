@@ -206,8 +206,8 @@ fn check_and_warn(mut source: Source<'_>, progress: Option<Progress>) -> Result<
 /// Pairs that are put together.
 #[derive(Default)]
 struct Piece {
-    /// A key that comes again has its last value.
-    pairs: BTreeMap<Bytes, Bytes>,
+    /// A key that comes again has its last value and deadline.
+    pairs: BTreeMap<Bytes, (Bytes, u64)>,
     /// On so many lines.
     lines: u64,
     bytes: usize,
@@ -226,8 +226,8 @@ struct Done {
     keys: u64,
     /// Of these lines.
     digest: String,
-    /// The last key of the piece.
-    last_key: Bytes,
+    /// The last key of the piece that does not expire.
+    last_key: Option<Bytes>,
 }
 
 struct Import<'c> {
@@ -283,7 +283,7 @@ impl<'c> Import<'c> {
         let put = self.put_all(source, &mut Order::of_checked(state.keys), name, |done| {
             let Done { offset, keys, digest, last_key } = done;
             progress.at(offset);
-            state = State { offset, keys, digest: Some(digest), last_key: Some(last_key), ..state.clone() };
+            state = State { offset, keys, digest: Some(digest), last_key, ..state.clone() };
             let then = || format!("{keys} keys were imported; rerun with --resume to continue");
             state.write(state_file).map_err(|error| unwritable(error, then()))
         });
@@ -306,9 +306,9 @@ impl<'c> Import<'c> {
         loop {
             let before = source.offset();
             let line = source.next(self.keys)?;
-            if (line.is_none() || self.piece.is_full())
-                && let Some(last_key) = self.piece.pairs.keys().next_back().cloned()
-            {
+            if (line.is_none() || self.piece.is_full()) && !self.piece.pairs.is_empty() {
+                let last = self.piece.pairs.iter().rfind(|(_, (_, deadline_ms))| *deadline_ms == 0);
+                let last_key = last.map(|(key, _)| key.clone());
                 self.put_piece()?;
                 at(Done { offset: before, keys: self.keys, digest: self.digest_so_far(), last_key })?;
             }
@@ -316,10 +316,10 @@ impl<'c> Import<'c> {
             self.digest.update(source.last());
             // From elsewhere, a file has neither first nor last line; what was checked before is in order.
             source.check_order(order, &line, self.keys)?;
-            if let Line::Pair(key, value) = line {
+            if let Line::Pair(key, value, deadline_ms) = line {
                 self.piece.bytes += key.len() + value.len();
                 self.piece.lines += 1;
-                self.piece.pairs.insert(key, value);
+                self.piece.pairs.insert(key, (value, deadline_ms));
             }
         }
         let is_whole = offset > 0 || order.end().is_ok();
@@ -331,7 +331,11 @@ impl<'c> Import<'c> {
 
     fn put_piece(&mut self) -> Result<(), Failure> {
         let piece = std::mem::take(&mut self.piece);
-        if let Err(error) = pieces::put(self.client, piece.pairs.into_iter().collect()) {
+        let puts = piece
+            .pairs
+            .into_iter()
+            .map(|(key, (value, deadline_ms))| (key, value, pieces::expiry_at(deadline_ms)));
+        if let Err(error) = pieces::put(self.client, puts.collect()) {
             let done = match self.keys {
                 0 => "some keys may have been written; run the import again".to_owned(),
                 keys => format!(

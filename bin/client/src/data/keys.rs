@@ -191,6 +191,12 @@ impl<'c> Patient<'c> {
         Self::new(client, options)
     }
 
+    /// The keys to export. A lease is omitted, because its holder would not know of a copy.
+    pub(super) fn without_leases(self) -> impl Iterator<Item = Result<(Bytes, Record), Error>> {
+        let is_lease = |record: &Record| record.deadline.is_some_and(|deadline| deadline.is_lease);
+        self.filter(move |item| !item.as_ref().is_ok_and(|(_, record)| is_lease(record)))
+    }
+
     /// The same without values.
     pub(super) fn keys_of_prefix(client: &'c Client, prefix: &Bytes) -> Self {
         Self::new(client, ScanOptions::prefix(prefix.clone()).keys_only())

@@ -3,7 +3,7 @@
 //! ```text
 //! {"krita_export":1,"cluster_name":"mycluster","cluster_id":"6513…","prefix":""}
 //! {"key":"a","value":"1","version":7}
-//! {"key_base64":"/w==","value_base64":"AP8=","version":9}
+//! {"key_base64":"/w==","value_base64":"AP8=","version":9,"krita_expires_at_ms":1798246914000}
 //! {"krita_export_end":true,"keys":2}
 //! ```
 
@@ -12,6 +12,7 @@ use std::io::{self, BufRead, Read};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use kritaclient::Record;
 use serde_json::{Map, Value, json};
 
 use super::decode::NOT_UTF8;
@@ -19,6 +20,13 @@ use crate::output::{base64_decoded, insert_bytes};
 
 /// The version of what `export` writes.
 const FORMAT: u64 = 1;
+
+/// The field or column with a key's deadline, in milliseconds since 1970. It has a prefix so that a field of other data
+/// never makes keys expire.
+pub(super) const DEADLINE: &str = "krita_expires_at_ms";
+
+/// The years 2001 to 2286. A number outside them is in another unit.
+const DEADLINES_MS: std::ops::Range<u64> = 1_000_000_000_000..10_000_000_000_000;
 
 /// A line is at most this long: the largest value, if every byte of it were escaped, and its key.
 pub(super) const LINE_BYTES_MAX: u64 = 112 * 1024 * 1024;
@@ -35,8 +43,8 @@ const INCOMPLETE: &str = "invalid JSON: the object does not end on this line; th
 pub(super) enum Line {
     /// The first of an export.
     Header(Header),
-    /// A key and its value.
-    Pair(Bytes, Bytes),
+    /// A key, its value, and its deadline or 0.
+    Pair(Bytes, Bytes, u64),
     /// The last of an export: how many keys it has.
     End(u64),
 }
@@ -70,12 +78,22 @@ impl Header {
     }
 }
 
-/// The line of a key, without a line feed.
+/// The line of a key that does not expire, without a line feed.
 pub(super) fn pair_line(key: &[u8], value: &[u8], version: u64) -> String {
+    line_with_deadline(key, value, version, None)
+}
+
+/// The line of an exported key, without a line feed.
+pub(super) fn record_line(key: &[u8], record: &Record) -> String {
+    line_with_deadline(key, &record.value, record.version, record.deadline.map(|deadline| deadline.at_ms()))
+}
+
+pub(super) fn line_with_deadline(key: &[u8], value: &[u8], version: u64, deadline_ms: Option<u64>) -> String {
     let mut object = Map::new();
     insert_bytes(&mut object, "key", key);
     insert_bytes(&mut object, "value", value);
     object.insert("version".to_owned(), version.into());
+    object.extend(deadline_ms.map(|deadline_ms| (DEADLINE.to_owned(), deadline_ms.into())));
     Value::Object(object).to_string()
 }
 
@@ -140,7 +158,17 @@ pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> 
     }
     check_length("key", &key, KEY_BYTES_MAX)?;
     check_length("value", &value, VALUE_BYTES_MAX)?;
-    Ok(Line::Pair(key, value))
+    let deadline = object.get(DEADLINE).filter(|deadline| !deadline.is_null());
+    Ok(Line::Pair(key, value, deadline.map_or(Ok(0), |deadline| checked_deadline(deadline.as_u64()))?))
+}
+
+/// Validates a deadline; `None` stands for one that is not a whole number.
+pub(super) fn checked_deadline(deadline_ms: Option<u64>) -> Result<u64, String> {
+    deadline_ms.filter(|deadline_ms| DEADLINES_MS.contains(deadline_ms)).ok_or_else(|| {
+        format!(
+            "\"{DEADLINE}\" must be a time in milliseconds since 1970, written as a whole number of 13 digits"
+        )
+    })
 }
 
 /// Prepends `prefix` to a key.
@@ -165,7 +193,7 @@ fn check_length(name: &str, bytes: &[u8], max: usize) -> Result<(), String> {
 /// The fields of a key's line that are not imported. The version that `export` and `scan` add is not user data.
 pub(super) fn ignored_fields(object: &Map<String, Value>) -> impl Iterator<Item = &str> {
     let is_ignored = |(name, value): &(&String, &Value)| match name.as_str() {
-        "key" | "key_base64" | "value" | "value_base64" => false,
+        "key" | "key_base64" | "value" | "value_base64" | DEADLINE => false,
         "version" => !value.is_u64(),
         _ => true,
     };
@@ -304,9 +332,11 @@ mod tests {
         for (key, value) in [(&b"k"[..], &all[..]), (&all, b""), ("\u{1b}\n\"".as_bytes(), b"{}")] {
             let line = pair_line(key, value, 3);
             assert!(!line.contains('\n'));
-            let pair = Line::Pair(key.to_vec().into(), value.to_vec().into());
+            let pair = Line::Pair(key.to_vec().into(), value.to_vec().into(), 0);
             assert_eq!(parse(line.as_bytes()), Ok(pair));
         }
+        let expiring = line_with_deadline(b"k", b"v", 3, Some(1_798_246_914_000));
+        assert_eq!(parse(expiring.as_bytes()), Ok(Line::Pair("k".into(), "v".into(), 1_798_246_914_000)));
         assert_eq!(parse(end_line(7).as_bytes()), Ok(Line::End(7)));
     }
 
@@ -321,6 +351,7 @@ mod tests {
             ("{\"key\":\"a\",\"key_base64\":\"\",\"value\":\"a\"}", "both"),
             ("{\"key_base64\":\"x\",\"value\":\"a\"}", "not base64"),
             ("{\"key\":\"\",\"value\":\"a\"}", "the key is empty"),
+            ("{\"key\":\"a\",\"value\":\"\",\"krita_expires_at_ms\":1798246914}", "13 digits"),
             ("{", "as jq -c does"),
             ("{\"krita_export\":2}", "format 2"),
             ("{\"op\":\"delete\",\"key\":\"a\",\"value\":\"\"}", "kritaclient batch"),

@@ -49,7 +49,7 @@ impl Order {
             return Err("unexpected data after the export's end marker".to_owned());
         }
         match line {
-            Line::Pair(key, _) => {
+            Line::Pair(key, ..) => {
                 self.pairs += 1;
                 let before = self.seen.as_mut().and_then(|seen| seen.add(key, number));
                 if let Some(before) = before.filter(|_| self.refuses_again) {
@@ -142,7 +142,7 @@ mod tests {
     fn keys_are_remembered_without_bound_only_where_that_is_needed() {
         let take = |refuses_again, keys: &[&'static str]| {
             let mut order = Order { noted_max: 2, ..Order::of_unknown(refuses_again) };
-            let lines = keys.iter().map(|key| Line::Pair((*key).into(), "v".into()));
+            let lines = keys.iter().map(|key| Line::Pair((*key).into(), "v".into(), 0));
             lines.zip(1..).try_for_each(|(line, number)| order.take(&line, number))?;
             Ok::<_, String>((order.keys(), order.keys_again()))
         };

@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use super::decode::{NOT_UTF8, Text};
 use super::formula::unguarded;
+use super::lines::DEADLINE;
 use super::spaces::{Spaces, Trimmed};
 
 /// The first row of a table that `export --csv` writes: only there are apostrophes ours.
@@ -76,7 +77,7 @@ pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io
     check_names(&names).map_err(|error| (line, error))?;
     let columns = names.clone();
     // A spreadsheet may have added columns without names.
-    let is_own = names.iter().filter(|name| !name.is_empty()).eq(OWN_NAMES);
+    let is_own = names.iter().filter(|name| !name.is_empty() && *name != DEADLINE).eq(OWN_NAMES);
     let text_of: fn(&str) -> String = if is_own { unguarded } else { str::to_owned };
     let rows = records.map(move |(line, row)| (line, row.and_then(|row| named(&columns, &row, text_of))));
     let is_blank = |row: &Row| row.iter().all(|(_, text)| text.is_empty());

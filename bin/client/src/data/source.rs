@@ -78,15 +78,15 @@ impl<'r> Source<'r> {
         let Formed { lines, is_table, warnings } = &mut self.formed;
         let Some(text) = lines.next().map_err(|error| error.to_string())? else { return Ok(None) };
         let object = object(text)?;
-        let (key, value) = match parse_object(&object)? {
-            Line::Pair(key, value) => (key, value),
+        let (key, value, deadline_ms) = match parse_object(&object)? {
+            Line::Pair(key, value, deadline_ms) => (key, value, deadline_ms),
             line @ (Line::Header(_) | Line::End(_)) => return Ok(Some(line)),
         };
         ignored_fields(&object).for_each(|name| warnings.ignore_column(name));
         if *is_table && self.columns.spaces == Spaces::Auto {
             warnings.check_key(&key, lines.number);
         }
-        Ok(Some(Line::Pair(prefixed(&self.columns.key_prefix, key)?, value)))
+        Ok(Some(Line::Pair(prefixed(&self.columns.key_prefix, key)?, value, deadline_ms)))
     }
 
     fn invalid(&self, reason: &str, imported: u64) -> Failure {
@@ -118,7 +118,7 @@ mod tests {
         let mut source = Source::open(file.as_bytes(), &columns, "f").unwrap();
         let mut pairs = Vec::new();
         while let Some(line) = source.next(0).map_err(|failure| failure.message().unwrap())? {
-            if let Line::Pair(key, value) = line {
+            if let Line::Pair(key, value, _) = line {
                 pairs.push(String::from_utf8([&key[..], b"=", &value].concat()).unwrap());
             }
         }

@@ -9,11 +9,13 @@ use serde_json::json;
 
 use super::formula::{guarded_key, guarded_value};
 use super::keys::{Moment, Patient};
+use super::lines::DEADLINE;
 use super::part;
 use super::place::Place;
 use super::rows::OWN_NAMES;
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::note;
 use crate::output::Printer;
 
 /// By which spreadsheets know UTF-8.
@@ -75,20 +77,39 @@ fn can_go_on(mut begun: &File) -> bool {
 fn write_table(mut out: impl Write, prefix: &Bytes, moment: Moment, target: &Target) -> Result<u64, Failure> {
     out.write_all(MARK)?;
     let mut table = csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(out);
-    table.write_record(OWN_NAMES).map_err(io::Error::from)?;
-    let mut keys = 0;
-    for item in Patient::at(moment, target.client()?, prefix, None)? {
-        let (key, record) = item?;
-        let (Ok(key), Ok(value)) = (std::str::from_utf8(&key), std::str::from_utf8(&record.value)) else {
+    let deadline_column = has_deadlines(target, prefix)?.then_some(DEADLINE);
+    table.write_record(OWN_NAMES.into_iter().chain(deadline_column)).map_err(io::Error::from)?;
+    let (mut keys, mut deadlines_lost) = (0, 0u64);
+    for item in Patient::at(moment, target.client()?, prefix, None)?.without_leases() {
+        let (raw_key, record) = item?;
+        let (Ok(key), Ok(value)) = (std::str::from_utf8(&raw_key), std::str::from_utf8(&record.value)) else {
             return Err(Failure::Refused(format!(
                 "cannot export key {:?} as CSV: the key or its value is not UTF-8; omit --csv",
-                String::from_utf8_lossy(&key)
+                String::from_utf8_lossy(&raw_key)
             )));
         };
         let row = [guarded_key(key), guarded_value(value), record.version.to_string()];
-        table.write_record(&row).map_err(io::Error::from)?;
+        let deadline = record.deadline.map(|deadline| deadline.at_ms().to_string());
+        deadlines_lost += u64::from(deadline.is_some() && deadline_column.is_none());
+        let deadline = deadline_column.map(|_| deadline.unwrap_or_default());
+        table.write_record(row.into_iter().chain(deadline)).map_err(io::Error::from)?;
         keys += 1;
     }
     table.flush()?;
+    if deadlines_lost > 0 {
+        note::say(format_args!(
+            "warning: {deadlines_lost} keys got a TTL during the export, and are exported without it; export again"
+        ));
+    }
     Ok(keys)
+}
+
+/// Whether any key expires. Only then does the table get a column for deadlines.
+fn has_deadlines(target: &Target, prefix: &Bytes) -> Result<bool, Failure> {
+    for item in Patient::keys_of_prefix(target.client()?, prefix).without_leases() {
+        if item?.1.deadline.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

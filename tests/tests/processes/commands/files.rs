@@ -183,3 +183,22 @@ pub(super) fn what_was_not_run_is_said_where_nobody_reads(world: &World) {
     let (code, said) = unheard(world, "batch", &(gets + taken));
     assert_eq!(code, Some(FAILED), "the last operation has failed: {said}");
 }
+
+pub(super) fn export_and_import_keep_deadlines(world: &World) {
+    world.client(&["put", "timed/session", "ann", "--ttl", "1h"]).expect(OK);
+    world.client(&["put", "timed/user", "ann"]).expect(OK);
+    let deadlines = || {
+        let export = world.client(&["export", "-", "--prefix", "timed/"]).expect(OK).text();
+        let lines = export.lines().map(|line| serde_json::from_str::<Value>(line).expect("it is JSON"));
+        let keys = lines.filter(|line| line["key"].is_string());
+        keys.map(|line| line["krita_expires_at_ms"].as_u64()).collect::<Vec<_>>()
+    };
+    let before = deadlines();
+    assert!(matches!(before[..], [Some(_), None]), "{before:?}");
+    for format in [&[][..], &["--csv"]] {
+        let export = world.client(&[&["export", "-", "--prefix", "timed/"], format].concat()).expect(OK);
+        world.client(&["delete", "--prefix", "timed/", "--yes"]).expect(OK);
+        let imported = world.client_with_input(&["import", "-"], &export.stdout).expect(OK);
+        assert_eq!((deadlines(), imported.stderr.as_str()), (before.clone(), ""), "{format:?}");
+    }
+}

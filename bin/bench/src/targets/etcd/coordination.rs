@@ -88,7 +88,8 @@ impl Etcd {
 
     async fn grant(&self, client: u32, ttl: Duration) -> Result<i64, Problem> {
         let request = LeaseGrantRequest { ttl_seconds: ttl.as_secs().cast_signed() };
-        let response: LeaseGrantResponse = self.call(client, "/etcdserverpb.Lease/LeaseGrant", request).await?;
+        let response: LeaseGrantResponse =
+            self.call(client, "/etcdserverpb.Lease/LeaseGrant", request).await?;
         Ok(response.id)
     }
 }
@@ -128,7 +129,8 @@ impl Database for Etcd {
 
     async fn lock(&self, session: &Session, key: Bytes) -> Result<Bytes, Failure> {
         let request = LockRequest { name: key, lease: session.lease };
-        let response: LockResponse = self.call(session.client, "/v3lockpb.Lock/Lock", request).await.map_err(failed)?;
+        let response: LockResponse =
+            self.call(session.client, "/v3lockpb.Lock/Lock", request).await.map_err(failed)?;
         Ok(response.key)
     }
 

@@ -33,7 +33,9 @@ pub(super) enum Change {
 impl Change {
     fn key_and_version(&self) -> (&Bytes, u64) {
         match self {
-            Self::Complete(Record { key, version, .. }) | Self::ValueOmitted { key, version } => (key, *version),
+            Self::Complete(Record { key, version, .. }) | Self::ValueOmitted { key, version } => {
+                (key, *version)
+            }
         }
     }
 }
@@ -212,7 +214,9 @@ mod tests {
 
     fn record(version: u64, (key, value, _): Write) -> Record {
         let key = Bytes::from(vec![key]);
-        value.map_or(Record::removed(key.clone(), version), |value| Record::new(key, version, vec![value].into()))
+        value.map_or(Record::removed(key.clone(), version), |value| {
+            Record::new(key, version, vec![value].into())
+        })
     }
 
     /// Returns two writes per page.

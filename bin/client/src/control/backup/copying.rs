@@ -109,7 +109,10 @@ impl<M: Moment> Copying<'_, M> {
                 }
                 keys += 1;
                 if !is_unchanged {
-                    out.write(copy, &Record { deadline_ms, ..Record::new(item.key, item.version, item.value) })?;
+                    out.write(
+                        copy,
+                        &Record { deadline_ms, ..Record::new(item.key, item.version, item.value) },
+                    )?;
                 }
             }
             while let Some(gone) = before.next_before(next.as_deref()).map_err(without_them)? {

@@ -226,12 +226,14 @@ impl Copy {
             };
             attempts += 1;
             barren = if steps.load(Ordering::Relaxed) > 0 { 0 } else { barren + 1 };
-            let may_retry = matches!(error, Error::SnapshotEnded(_) | Error::Unavailable(_) | Error::HistoryGone(_));
+            let may_retry =
+                matches!(error, Error::SnapshotEnded(_) | Error::Unavailable(_) | Error::HistoryGone(_));
             let attempts_max = if uses_change_log { 1 + CHANGE_LOGS_MAX } else { MOMENTS_MAX };
             if !may_retry || barren == BARREN_MOMENTS_MAX || attempts == attempts_max {
                 let but = if self.is_full { " without --full" } else { "" };
                 let folder = self.draft.folder.display();
-                let done = format!("the partial backup is in {folder}; run the same command{but} to resume it");
+                let done =
+                    format!("the partial backup is in {folder}; run the same command{but} to resume it");
                 return Err(Failure::Interrupted { error, done });
             }
         }
@@ -320,7 +322,8 @@ impl Copy {
 fn count_keys(folder: &Path, shards: &[ShardCopy]) -> Result<u64, Failure> {
     let mut keys = 0;
     for shard in shards {
-        let mut merged = Merged::new(shard.parts.iter().map(|part| (path_of(folder, part), part)).collect(), false)?;
+        let mut merged =
+            Merged::new(shard.parts.iter().map(|part| (path_of(folder, part), part)).collect(), false)?;
         while merged.next_before(None)?.is_some() {
             keys += 1;
         }

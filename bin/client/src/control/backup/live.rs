@@ -89,7 +89,9 @@ impl ChangeStream for AllChanges {
                     return Err(Error::new(ErrorCode::Unavailable, pause.to_string()));
                 }
                 Some(_) if page.changes.is_empty() => {}
-                Some(_) | None => return Ok((page.changes.iter().map(change).collect(), page.resolved_version)),
+                Some(_) | None => {
+                    return Ok((page.changes.iter().map(change).collect(), page.resolved_version));
+                }
             }
         }
     }

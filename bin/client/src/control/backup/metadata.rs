@@ -123,7 +123,11 @@ impl Metadata {
         };
         Ok(Self {
             settings: explicit.filter_map(named).collect(),
-            feeds: state.feeds.into_iter().map(|feed| Feed { prefix: Base64(feed.prefix), retain_ms: feed.retain_ms }).collect(),
+            feeds: state
+                .feeds
+                .into_iter()
+                .map(|feed| Feed { prefix: Base64(feed.prefix), retain_ms: feed.retain_ms })
+                .collect(),
             roles: state.roles.into_iter().map(|role| (role.name, grants_from_wire(role.grants))).collect(),
             tokens: state
                 .tokens
@@ -180,7 +184,10 @@ impl Metadata {
                     "feed {:?} is not restored: it has another retention in this cluster",
                     String::from_utf8_lossy(&prefix.0)
                 )),
-                false => plan.changes.push(Change::CreateFeed(v1::MetaFeed { prefix: prefix.0.clone(), retain_ms: *retain_ms })),
+                false => plan.changes.push(Change::CreateFeed(v1::MetaFeed {
+                    prefix: prefix.0.clone(),
+                    retain_ms: *retain_ms,
+                })),
             }
         }
         plan
@@ -320,19 +327,28 @@ mod tests {
     #[test]
     fn a_repeated_restore_has_no_conflicts() {
         let plan = backed_up().plan(&backed_up());
-        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 1, tokens: 1, settings: 1, feeds: 0 }, 0));
+        assert_eq!(
+            (plan.counts(), plan.skipped.len()),
+            (Counts { roles: 1, tokens: 1, settings: 1, feeds: 0 }, 0)
+        );
     }
 
     #[test]
     fn a_token_is_not_attached_to_a_different_role_of_the_same_name() {
         let plan = backed_up().plan(&metadata(vec![role(b"")], vec![], None));
-        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 0, tokens: 0, settings: 1, feeds: 0 }, 2));
+        assert_eq!(
+            (plan.counts(), plan.skipped.len()),
+            (Counts { roles: 0, tokens: 0, settings: 1, feeds: 0 }, 2)
+        );
     }
 
     #[test]
     fn existing_tokens_and_settings_are_not_replaced() {
         let plan = backed_up().plan(&metadata(vec![role(b"a/\xff")], vec![token(2)], Some(3)));
-        assert_eq!((plan.counts(), plan.skipped.len()), (Counts { roles: 1, tokens: 0, settings: 0, feeds: 0 }, 2));
+        assert_eq!(
+            (plan.counts(), plan.skipped.len()),
+            (Counts { roles: 1, tokens: 0, settings: 0, feeds: 0 }, 2)
+        );
     }
 
     #[test]

@@ -206,7 +206,9 @@ impl<F: Read + Seek> PartReader<F> {
         let (key, checksum) = (self.take(key_length)?, u32::from_le_bytes(checksum));
         let value = match value_length {
             REMOVED => None,
-            length if self.format == Format::Plain => return Ok(Some(Record::new(key, version, self.take(length)?))),
+            length if self.format == Format::Plain => {
+                return Ok(Some(Record::new(key, version, self.take(length)?)));
+            }
             length if self.wants_values => Some(self.take(length)?),
             length => {
                 self.from.seek_relative(i64::from(length))?;

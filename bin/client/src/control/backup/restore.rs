@@ -70,7 +70,9 @@ pub(super) fn restore(
     if !wanted.dry_run {
         keys = put_all(&backup, &manifest, wanted.mode, &client)?;
         if let expired @ 1.. = manifest.keys - keys {
-            note::say(format_args!("note: {expired} keys have expired since the backup, and were not restored"));
+            note::say(format_args!(
+                "note: {expired} keys have expired since the backup, and were not restored"
+            ));
         }
         // Tokens come last, so that applications cannot connect to a partly restored cluster.
         for change in plan.iter().flat_map(|plan| &plan.changes) {
@@ -83,7 +85,9 @@ pub(super) fn restore(
     if let Some(Counts { roles, tokens, settings, feeds }) =
         counts.filter(|it| it.roles + it.tokens + it.settings + it.feeds > 0)
     {
-        note::say(format_args!("note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}, feeds: {feeds}"));
+        note::say(format_args!(
+            "note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}, feeds: {feeds}"
+        ));
         if tokens > 0 {
             note::say("note: this includes tokens that were revoked after the backup; revoke those again");
         }
@@ -194,7 +198,13 @@ fn interrupted(failure: Failure, done: u64, mode: Mode) -> Failure {
 }
 
 /// Writes a shard's keys, except those that have expired by `now_ms`. Returns the number of those.
-fn put_shard(backup: &Path, shard: &ShardCopy, client: &Client, now_ms: u64, at: impl Fn(u64)) -> Result<u64, Failure> {
+fn put_shard(
+    backup: &Path,
+    shard: &ShardCopy,
+    client: &Client,
+    now_ms: u64,
+    at: impl Fn(u64),
+) -> Result<u64, Failure> {
     let parts = shard.parts.iter().map(|part| (path_of(backup, part), part)).collect();
     let mut keys = Merged::new(parts, true)?;
     let mut expired = 0;

@@ -30,7 +30,14 @@ struct Fixed {
 impl Fixed {
     fn new(keys: &Keys, applied_index: u64) -> Self {
         let (pages_left, values_sent) = (Cell::new(usize::MAX), Cell::new(0));
-        Self { keys: keys.clone(), applied_index, pages_left, reports_checksums: true, values_sent, deadline: None }
+        Self {
+            keys: keys.clone(),
+            applied_index,
+            pages_left,
+            reports_checksums: true,
+            values_sent,
+            deadline: None,
+        }
     }
 }
 
@@ -49,7 +56,14 @@ impl Moment for Fixed {
             let checksum = (omitted && self.reports_checksums).then(|| value_checksum(key, value));
             self.values_sent.set(self.values_sent.get() + usize::from(!omitted));
             let value = if omitted { Bytes::new() } else { value.clone() };
-            v1::ScanItem { key: key.clone(), value, version: *version, omitted, checksum, deadline: self.deadline }
+            v1::ScanItem {
+                key: key.clone(),
+                value,
+                version: *version,
+                omitted,
+                checksum,
+                deadline: self.deadline,
+            }
         });
         let items: Vec<v1::ScanItem> = items.collect();
         let more = items.last().filter(|_| items.len() == PAGE);
