@@ -158,8 +158,15 @@ pub(super) fn parse_object(object: &Map<String, Value>) -> Result<Line, String> 
     }
     check_length("key", &key, KEY_BYTES_MAX)?;
     check_length("value", &value, VALUE_BYTES_MAX)?;
-    let deadline = object.get(DEADLINE).filter(|deadline| !deadline.is_null());
+    let exported = object.get(DEADLINE).filter(|deadline| !deadline.is_null());
+    let deadline = exported.or_else(|| scanned_deadline(object.get("deadline")?));
     Ok(Line::Pair(key, value, deadline.map_or(Ok(0), |deadline| checked_deadline(deadline.as_u64()))?))
+}
+
+/// The time in a `deadline` field, if that is exactly what `scan -o json` prints.
+fn scanned_deadline(field: &Value) -> Option<&Value> {
+    let is_ours = field["remaining_ms"].is_u64() && field["lease"].is_boolean();
+    field.get("at_ms").filter(|_| is_ours)
 }
 
 /// Validates a deadline; `None` stands for one that is not a whole number.
@@ -195,6 +202,7 @@ pub(super) fn ignored_fields(object: &Map<String, Value>) -> impl Iterator<Item 
     let is_ignored = |(name, value): &(&String, &Value)| match name.as_str() {
         "key" | "key_base64" | "value" | "value_base64" | DEADLINE => false,
         "version" => !value.is_u64(),
+        "deadline" => scanned_deadline(value).is_none(),
         _ => true,
     };
     object.iter().filter(is_ignored).map(|(name, _)| name.as_str())
@@ -203,7 +211,7 @@ pub(super) fn ignored_fields(object: &Map<String, Value>) -> impl Iterator<Item 
 /// Whether a field that is not empty says that more is wanted than to put a value.
 pub(super) fn is_of_a_batch(name: &str, value: Option<&str>) -> bool {
     match name {
-        "op" => value.is_some_and(|value| ["delete", "get", "check", "check_range"].contains(&value)),
+        "op" => value.is_some_and(|value| ["delete", "touch", "get", "check", "check_range"].contains(&value)),
         "if_absent" | "if_version" | "if_value" | "if_value_base64" => true,
         _ => false,
     }
@@ -338,6 +346,15 @@ mod tests {
         let expiring = line_with_deadline(b"k", b"v", 3, Some(1_798_246_914_000));
         assert_eq!(parse(expiring.as_bytes()), Ok(Line::Pair("k".into(), "v".into(), 1_798_246_914_000)));
         assert_eq!(parse(end_line(7).as_bytes()), Ok(Line::End(7)));
+    }
+
+    #[test]
+    fn only_a_deadline_that_scan_printed_is_imported() {
+        let with = |deadline| parse(json!({ "key": "k", "value": "v", "deadline": deadline }).to_string().as_bytes());
+        let pair = |deadline_ms| Ok(Line::Pair("k".into(), "v".into(), deadline_ms));
+        let at_ms = 1_798_246_914_000u64;
+        assert_eq!(with(json!({ "at_ms": at_ms, "remaining_ms": 5, "lease": false })), pair(at_ms));
+        assert_eq!([with(json!(at_ms)), with(json!({ "at_ms": at_ms }))], [pair(0), pair(0)]);
     }
 
     #[test]
