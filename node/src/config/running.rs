@@ -3,7 +3,7 @@
 use super::Config;
 
 /// Keys that count at once. `docs/reference/configuration.md` marks them.
-pub const RUNNING: [&str; 22] = [
+pub const RUNNING: [&str; 23] = [
     "tls_cert_path",
     "token",
     "token_sha256",

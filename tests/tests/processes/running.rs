@@ -18,7 +18,7 @@ const NEW_TOKEN: &str = "krita_another_token_of_the_administrator";
 const CONNECTIONS_MAX: usize = 8;
 
 /// Each key with a value that neither the file has nor the default is.
-const CHANGED: [(&str, &str); 21] = [
+const CHANGED: [(&str, &str); 22] = [
     ("tls_cert_path", "other-certs"),
     ("token", NEW_TOKEN),
     ("memtable_bytes", "1MiB"),

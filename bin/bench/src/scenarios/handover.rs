@@ -56,7 +56,7 @@ pub(super) async fn run(database: &impl Database, options: &Options) -> Result<R
         }
         Ok(())
     };
-    try_join_all((0..options.clients).map(|client| take_turns(client))).await?;
+    try_join_all((0..options.clients).map(&take_turns)).await?;
 
     let session = database.session(0, ttl).await?;
     database.lock_and_die(key.clone(), DEAD_HOLDER_TTL).await?;

@@ -89,7 +89,7 @@ async fn load(client: &Client, options: &Options, prefix: &str, expiry: Expiry) 
         let puts = (first..options.keys.min(first + BATCH_KEYS)).map(put).collect();
         client.put_many_expiring(puts).await.into_iter().try_for_each(|result| result.map(drop))
     };
-    let batches = (0..options.keys).step_by(BATCH_KEYS as usize).map(|first| batch(first));
+    let batches = (0..options.keys).step_by(BATCH_KEYS as usize).map(&batch);
     Ok(stream::iter(batches).buffer_unordered(BATCHES_AT_ONCE).try_collect().await?)
 }
 
@@ -115,7 +115,7 @@ async fn probe_p99_ms(client: &Client, prefix: &str) -> Result<f64, Failure> {
         }
         Ok::<_, Failure>(())
     };
-    try_join_all((0..PROBES).map(|number| probe(number))).await?;
+    try_join_all((0..PROBES).map(&probe)).await?;
     Ok(latencies.into_inner().quantile_ms(0.99))
 }
 

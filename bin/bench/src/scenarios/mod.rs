@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn no_scenario_hides_a_workload() {
         assert!(["watch", "lock-handover", "mass-expiry"].into_iter().all(is_scenario));
-        assert!(!Workload::value_variants().iter().any(|workload| is_scenario(&workload.name())));
+        assert!(!Workload::value_variants().iter().any(|workload| is_scenario(workload.name())));
     }
 
     #[test]

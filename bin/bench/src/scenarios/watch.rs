@@ -135,7 +135,7 @@ async fn write(
         let (started, servers) = (puts.len(), servers.sample());
         Reading { at: Instant::now(), started, acknowledged: *acknowledged, events: *events, servers }
     };
-    let writers = try_join_all((0..options.writers).map(|client| writer(client)));
+    let writers = try_join_all((0..options.writers).map(&writer));
     let (written, from, to) = tokio::join!(writers, read_at(start + WARM_UP), read_at(end));
     written?;
     let missing = || timeline.borrow().acknowledged - timeline.borrow().delivered;

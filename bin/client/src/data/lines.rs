@@ -211,7 +211,9 @@ pub(super) fn ignored_fields(object: &Map<String, Value>) -> impl Iterator<Item 
 /// Whether a field that is not empty says that more is wanted than to put a value.
 pub(super) fn is_of_a_batch(name: &str, value: Option<&str>) -> bool {
     match name {
-        "op" => value.is_some_and(|value| ["delete", "touch", "get", "check", "check_range"].contains(&value)),
+        "op" => {
+            value.is_some_and(|value| ["delete", "touch", "get", "check", "check_range"].contains(&value))
+        }
         "if_absent" | "if_version" | "if_value" | "if_value_base64" => true,
         _ => false,
     }
@@ -350,7 +352,9 @@ mod tests {
 
     #[test]
     fn only_a_deadline_that_scan_printed_is_imported() {
-        let with = |deadline| parse(json!({ "key": "k", "value": "v", "deadline": deadline }).to_string().as_bytes());
+        let with = |deadline| {
+            parse(json!({ "key": "k", "value": "v", "deadline": deadline }).to_string().as_bytes())
+        };
         let pair = |deadline_ms| Ok(Line::Pair("k".into(), "v".into(), deadline_ms));
         let at_ms = 1_798_246_914_000u64;
         assert_eq!(with(json!({ "at_ms": at_ms, "remaining_ms": 5, "lease": false })), pair(at_ms));
