@@ -109,8 +109,9 @@ impl Lane {
         request: Request,
         timeout_ms: u64,
     ) -> Result<Response, Error> {
-        self.run_call(kind, Call::new(kind, self.options.policy, self.now(), timeout_ms), shard, request)
-            .await
+        let now = self.now();
+        let call = Call::new(kind, self.options.policy, now, timeout_ms).with_wait(request.wait_ms(), now);
+        self.run_call(kind, call, shard, request).await
     }
 
     /// Like [`Self::run`], for a call that has been set up already.
@@ -141,6 +142,16 @@ impl Lane {
             self.shared.borrow_mut().sessions.end(ticket);
         }
         outcome
+    }
+
+    /// Sends a request once, to any node.
+    pub(crate) async fn ask_any_node(
+        &mut self,
+        request: &Request,
+        limit: Duration,
+    ) -> Result<Response, Attempt> {
+        let address = self.options.nodes[self.random.index(self.options.nodes.len())].clone();
+        self.attempt(&Target { node_number: 0, address, core: None }, request, limit).await
     }
 
     /// Makes final how the last write ended whose outcome was unknown: whether it was applied.
@@ -174,7 +185,9 @@ impl Lane {
                 topology.target(shard, avoid, call.attempts(), now).expect("the shard exists")
             };
             request.set_timeout_ms(u32::try_from(attempt_ms - (attempt_ms / 8).min(200)).unwrap_or(1).max(1));
-            match self.attempt(&target, request, Duration::from_millis(attempt_ms)).await {
+            request.set_wait_ms(call.wait_ms(now));
+            let limit = Duration::from_millis(attempt_ms + u64::from(call.wait_ms(now)));
+            match self.attempt(&target, request, limit).await {
                 Ok(response) => {
                     self.succeeded(&target, &response, ticket.as_ref());
                     return Ok(response);
@@ -199,7 +212,8 @@ impl Lane {
     async fn begin_write(&self, shard: u32, call: &Call) -> Result<Ticket, Error> {
         loop {
             let (now, random) = (self.now(), self.random.next());
-            if let Some(ticket) = self.shared.borrow_mut().sessions.begin(shard, now, random) {
+            let begin = if call.wait_ms(now) == 0 { Sessions::begin } else { Sessions::begin_long_poll };
+            if let Some(ticket) = begin(&mut self.shared.borrow_mut().sessions, shard, now, random) {
                 return Ok(ticket);
             }
             if now >= call.deadline() {
@@ -258,7 +272,7 @@ impl Lane {
         let now = self.now();
         let mut shared = self.shared.borrow_mut();
         shared.budget.succeeded();
-        if let Some(ticket) = ticket {
+        if let Some(ticket) = ticket.filter(|_| response.registers_session()) {
             shared.sessions.succeeded(ticket);
         }
         if let Some(topology) = &mut shared.topology {

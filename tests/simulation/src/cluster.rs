@@ -41,6 +41,8 @@ pub(crate) enum State {
     /// It was told to end in good order.
     Stopping,
     Down,
+    /// It has never been started, and will join the cluster.
+    Absent,
 }
 
 impl Cluster {
@@ -49,7 +51,7 @@ impl Cluster {
         let node = |number: usize| Node {
             host: simulation.add_host(&format!("node{number}")),
             address: format!("node{number}:{PORT}"),
-            state: Cell::new(State::Down),
+            state: Cell::new(if number + plan.joiners > plan.nodes { State::Absent } else { State::Down }),
             stop: RefCell::default(),
             failures: Rc::default(),
             boots: Cell::new(0),
@@ -86,10 +88,12 @@ impl Cluster {
     }
 
     pub(crate) fn config(&self, position: usize) -> Config {
+        let founders = &self.nodes[..self.plan.nodes - self.plan.joiners];
+        let key = if position < founders.len() { "peers" } else { "join" };
         let peers: String =
-            self.nodes.iter().map(|node| format!("  - address: \"{}\"\n", node.address)).collect();
+            founders.iter().map(|node| format!("  - address: \"{}\"\n", node.address)).collect();
         let text = format!(
-            "cluster_name: {CLUSTER_NAME}\nnode_id: node{}\npeers:\n{peers}data_directory: /data\nport: {PORT}\n\
+            "cluster_name: {CLUSTER_NAME}\nnode_id: node{}\n{key}:\n{peers}data_directory: /data\nport: {PORT}\n\
              advertised_address: \"{}\"\ninsecure: true\nshards: {}\nleader_lease: {}\nsegment_bytes: 4MiB\n",
             position + 1,
             self.nodes[position].address,

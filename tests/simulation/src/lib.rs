@@ -17,6 +17,7 @@
 //! - [`missed_removal`]: who belongs to a group that changes; [`installing`]: a snapshot beside elections.
 //! - `money`: in [`run_with_money`], transfers between accounts on all shards, whose sum must never change.
 //! - [`contention`]: in [`run_with_contention`], transactions on hot keys, which must finish once the faults stop.
+//! - [`expiry_watch`]: keys with TTLs, locks and watchers, in short runs with wrong clocks and operator actions.
 //! - [`operators`]: what people do to clusters, with an outside prober (`probes`) on machines of their own (`site`).
 //! - [`sightings`]: what gossip makes of a cluster; [`joining`]: nodes that come later; [`growth`]: three nodes become
 //!   five and three again; [`failover`]: how long calls wait when a node dies;
@@ -45,6 +46,7 @@ pub mod contention;
 pub mod corruption;
 pub mod cost;
 pub mod distant_nodes;
+pub mod expiry_watch;
 pub mod failover;
 pub mod growth;
 pub mod heat;
@@ -203,9 +205,14 @@ impl Run {
             Variant::Contention => (plan.clients, plan.lanes, plan.load) = (1, 1, Duration::from_secs(25)),
         }
         let moves = variant == Variant::Moves;
+        let rot = if moves { None } else { Rot::draw(seed, plan.nodes) };
+        Self { moves: moves.then(Rc::default), ..Self::with_plan(seed, heard, &plan, rot) }
+    }
+
+    fn with_plan(seed: u64, heard: Heard, plan: &Plan, rot: Option<Rot>) -> Self {
         tracing::info!(?plan, "plan");
         let simulation = Simulation::new(seed, plan.options());
-        let cluster = Rc::new(Cluster::new(&simulation, &plan));
+        let cluster = Rc::new(Cluster::new(&simulation, plan));
         let clients: Vec<HostId> =
             (1..=2).map(|host| simulation.add_host(&format!("client{host}"))).collect();
         let scene = Rc::new(Scene {
@@ -221,7 +228,6 @@ impl Run {
             value_bytes_max: plan.value_bytes_max,
         });
         let observed = Rc::new(RefCell::new(Observed::default()));
-        let rot = if moves { None } else { Rot::draw(seed, plan.nodes) };
         let nemesis = Nemesis::new(cluster.clone(), scene.clone(), observed.clone(), clients.clone(), rot);
         let options = Rc::new(ClientOptions {
             cluster_name: CLUSTER_NAME.to_owned(),
@@ -239,7 +245,7 @@ impl Run {
             clients,
             options,
             heard,
-            moves: moves.then(Rc::default),
+            moves: None,
             bank: None,
             market: None,
         }
@@ -392,7 +398,8 @@ impl Run {
     }
 
     fn wait_for_equality(&mut self) -> checks::Statuses {
-        let takes_long = self.nemesis.bad_disk().is_some() || self.moves.is_some();
+        let takes_long =
+            self.nemesis.bad_disk().is_some() || self.moves.is_some() || self.cluster.plan.joiners > 0;
         let within = if takes_long { HEALED_WITHIN } else { EQUAL_WITHIN };
         let until = self.simulation.now() + within;
         loop {

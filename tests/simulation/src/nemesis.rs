@@ -22,6 +22,7 @@ enum Act {
     /// A fault that every run has.
     Must(Fault),
     Boot(usize),
+    Join(usize),
     Resume(usize),
     HealNetwork,
     CalmNetwork,
@@ -77,6 +78,15 @@ const WEIGHTS: [(Fault, u64); 17] = [
     (Fault::WallClock, 2),
 ];
 
+/// The faults of every full run, each between two percentages of its duration.
+const REQUIRED: [(u64, u64, Fault); 5] = [
+    (5, 40, Fault::Away),
+    (5, 45, Fault::CutOffLeader),
+    (50, 90, Fault::CutOffLeader),
+    (20, 60, Fault::PowerCutMajority),
+    (60, 95, Fault::PowerCutOne),
+];
+
 /// The one who breaks things.
 pub(crate) struct Nemesis {
     cluster: Rc<Cluster>,
@@ -84,6 +94,10 @@ pub(crate) struct Nemesis {
     observed: Rc<RefCell<Observed>>,
     clients: Vec<HostId>,
     random: Random,
+    /// The faults that are drawn, and how often.
+    weights: Vec<(Fault, u64)>,
+    /// The shortest and longest time for which a node is away, in milliseconds.
+    away_ms: (u64, u64),
     /// By time and order of scheduling.
     acts: BTreeMap<(Duration, u64), Act>,
     scheduled: u64,
@@ -120,6 +134,8 @@ impl Nemesis {
             observed,
             clients,
             random,
+            weights: WEIGHTS.to_vec(),
+            away_ms: (10_000, 18_000),
             acts: BTreeMap::new(),
             scheduled: 0,
             excused,
@@ -135,21 +151,37 @@ impl Nemesis {
 
     /// Breaks things for as long as the plan says, then mends everything.
     pub(crate) fn run(&mut self) {
+        self.run_with(REQUIRED);
+    }
+
+    /// Like [`Self::run`], for a short run: each seed uses about half of the kinds of faults, so that the cluster still
+    /// makes progress and rare kinds meet often (swarm testing). Wall clocks are left to the caller.
+    pub(crate) fn run_with_some_faults(&mut self) {
+        let random = &self.random;
+        self.weights.retain(|(fault, _)| match fault {
+            Fault::WallClock => false,
+            // One kind always remains.
+            Fault::Kill => true,
+            _ => random.chance(0.5),
+        });
+        self.away_ms = (3_000, 8_000);
+        let required: Vec<_> = REQUIRED.into_iter().filter(|_| random.chance(0.4)).collect();
+        self.run_with(required);
+    }
+
+    fn run_with(&mut self, required: impl IntoIterator<Item = (u64, u64, Fault)>) {
         let simulation = self.cluster.simulation.clone();
         let (start, load) = (simulation.now(), self.cluster.plan.load);
         let end = start + load;
         self.schedule(Duration::from_millis(500), Act::Strike);
-        // In any run: a node that is away for long, a leader that is cut off with clients, a loss of power under load.
         let sometime = |random: &Random, from: u64, to: u64| load * random.between(from, to) as u32 / 100;
-        for (from, to, fault) in [
-            (5, 40, Fault::Away),
-            (5, 45, Fault::CutOffLeader),
-            (50, 90, Fault::CutOffLeader),
-            (20, 60, Fault::PowerCutMajority),
-            (60, 95, Fault::PowerCutOne),
-        ] {
+        for (from, to, fault) in required {
             let when = sometime(&self.random, from, to);
             self.schedule(when, Act::Must(fault));
+        }
+        for position in self.cluster.in_state(State::Absent) {
+            let when = sometime(&self.random, 0, 50);
+            self.schedule(when, Act::Join(position));
         }
         if let Some(rot) = &self.rot {
             let pause = rot.pause();
@@ -246,6 +278,7 @@ impl Nemesis {
             }
             Act::Must(fault) => self.strike(fault),
             Act::Boot(position) => self.boot(position),
+            Act::Join(position) => self.cluster.boot(position),
             Act::Resume(position) => self.cluster.resume(position),
             Act::HealNetwork => self.heal_network(),
             Act::CalmNetwork => self.calm_network(),
@@ -283,9 +316,9 @@ impl Nemesis {
     }
 
     fn draw(&self) -> Fault {
-        let total: u64 = WEIGHTS.iter().map(|(_, weight)| weight).sum();
+        let total: u64 = self.weights.iter().map(|(_, weight)| weight).sum();
         let mut ticket = self.random.below(total);
-        for (fault, weight) in WEIGHTS {
+        for &(fault, weight) in &self.weights {
             match ticket.checked_sub(weight) {
                 Some(rest) => ticket = rest,
                 None => return fault,
@@ -364,11 +397,12 @@ impl Nemesis {
 
     fn away(&mut self) {
         let is_cut = self.random.chance(0.5);
+        let (low_ms, high_ms) = self.away_ms;
         self.with_one_up(|this, position| match is_cut {
-            true => this.power_cut(position, 10_000, 18_000),
+            true => this.power_cut(position, low_ms, high_ms),
             false => {
                 this.cluster.kill(position);
-                let pause = this.between(10_000, 18_000);
+                let pause = this.between(low_ms, high_ms);
                 this.schedule(pause, Act::Boot(position));
             }
         });

@@ -8,6 +8,8 @@ use krita_runtime::sim::{Latency, NetworkOptions, Random, SimulationOptions};
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) nodes: usize,
+    /// So many of the nodes, the last ones, are not founders: they join when they are first started.
+    pub(crate) joiners: usize,
     pub(crate) shards: u32,
     pub(crate) cores_max: u16,
     /// Whether leaders may answer reads by their lease.
@@ -30,12 +32,15 @@ pub(crate) struct Plan {
     pub(crate) load: Duration,
     /// Mean pause between two faults.
     pub(crate) calm_mean: Duration,
+    /// The largest initial error of a wall clock.
+    pub(crate) wall_clock_error_max: Duration,
 }
 
 impl Plan {
     pub(crate) fn draw(random: &Random) -> Self {
         let mut plan = Self {
             nodes: if random.chance(0.12) { 5 } else { 3 },
+            joiners: 0,
             shards: u32::try_from(random.between(4, 8)).expect("small"),
             cores_max: u16::try_from(random.between(1, 3)).expect("small"),
             leader_lease: random.chance(0.8),
@@ -52,6 +57,7 @@ impl Plan {
             value_bytes_max: [2 << 10, 4 << 10, 8 << 10][random.index(3)],
             load: Duration::from_secs(60),
             calm_mean: Duration::from_millis(random.between(1_500, 4_000)),
+            wall_clock_error_max: SimulationOptions::default().wall_clock_error_max,
         };
         // From what was drawn already, so that a seed goes on to mean the same world.
         plan.has_uneven_timeouts = plan.call_timeout.as_millis().is_multiple_of(4);
@@ -63,6 +69,7 @@ impl Plan {
         SimulationOptions {
             poll_time: Latency { min: Duration::from_micros(1), max: Duration::from_micros(20) },
             network: healthy_network(),
+            wall_clock_error_max: self.wall_clock_error_max,
             ..SimulationOptions::default()
         }
     }

@@ -71,6 +71,7 @@ pub(crate) struct World {
 fn plan() -> Plan {
     Plan {
         nodes: 3,
+        joiners: 0,
         shards: SHARDS,
         cores_max: 1,
         leader_lease: true,
@@ -88,6 +89,7 @@ fn plan() -> Plan {
         value_bytes_max: 1 << 10,
         load: LOAD,
         calm_mean: LOAD,
+        wall_clock_error_max: Duration::from_secs(2),
     }
 }
 

@@ -6,6 +6,7 @@ mod cluster;
 mod contention;
 mod corruption;
 mod cost;
+mod expiry_watch;
 mod failover;
 mod gossip;
 mod growth;

@@ -1,0 +1,192 @@
+//! What the clients of this scenario have in common: requests by key, true time, and the classification of errors.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::routing::{coordinator_key, shard_of};
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
+use krita_runtime::Clock as _;
+use krita_runtime::sim::Random;
+use kritaclient::core::call::CallKind;
+use kritaclient::core::message::{Request, Response};
+use kritaclient::{Error, ErrorCode};
+
+use super::{Phase, World};
+use crate::workload::Worker;
+
+/// One client, which sends one request at a time.
+pub(super) struct Client {
+    pub(super) worker: Worker,
+    pub(super) world: Rc<World>,
+}
+
+/// Why a request did not succeed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Failure {
+    /// The condition of the operation at this position did not hold.
+    Condition(usize),
+    /// The add at this position failed.
+    Add(usize),
+    Unknown,
+    NotApplied,
+}
+
+impl Client {
+    pub(super) fn new(worker: Worker, world: Rc<World>) -> Self {
+        Self { worker, world }
+    }
+
+    /// The true time.
+    pub(super) fn now(&self) -> Duration {
+        self.worker.scene.simulation.now()
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        self.world.phase.get()
+    }
+
+    pub(super) fn random(&self) -> &Random {
+        &self.worker.lane.random
+    }
+
+    pub(super) fn pick<T: Clone>(&self, choices: &[T]) -> T {
+        choices[self.random().index(choices.len())].clone()
+    }
+
+    pub(super) async fn sleep(&self, duration: Duration) {
+        self.worker.lane.runtime.sleep(duration).await;
+    }
+
+    pub(super) async fn pause(&self, low_ms: u64, high_ms: u64) {
+        self.sleep(Duration::from_millis(self.random().between(low_ms, high_ms))).await;
+    }
+
+    pub(super) fn count(&self, event: &'static str) {
+        self.world.counts.borrow_mut().add(event, 1);
+    }
+
+    pub(super) fn violation(&self, text: String) {
+        self.worker.scene.violation(format!("at {:?}: {text}", self.now()));
+    }
+
+    pub(super) fn shard_of(&self, key: &[u8]) -> u32 {
+        shard_of(key, self.world.shard_count)
+    }
+
+    pub(super) async fn read(&mut self, shard: u32, request: Request) -> Result<Response, Failure> {
+        let outcome = self.worker.lane.run(CallKind::Read, shard, request).await;
+        outcome.map_err(|error| self.classify(&error))
+    }
+
+    pub(super) async fn write(&mut self, shard: u32, request: Request) -> Result<Response, Failure> {
+        let kind = CallKind::Write { condition_is_remembered: true };
+        let outcome = self.worker.lane.run(kind, shard, request).await;
+        outcome.map_err(|error| self.classify(&error))
+    }
+
+    pub(super) async fn get(&mut self, key: &Bytes) -> Result<v1::GetReply, Failure> {
+        let request = Request::Get(v1::Get { key: key.clone(), ..Default::default() });
+        self.read(self.shard_of(key), request).await.map(get_reply)
+    }
+
+    pub(super) async fn wait(
+        &mut self,
+        key: &Bytes,
+        version: u64,
+        wait_ms: u32,
+    ) -> Result<v1::GetReply, Failure> {
+        let request = Request::Wait(v1::Wait { key: key.clone(), version, wait_ms, timeout_ms: 0 });
+        self.read(self.shard_of(key), request).await.map(get_reply)
+    }
+
+    pub(super) async fn delete(
+        &mut self,
+        key: &Bytes,
+        condition: Option<v1::Condition>,
+    ) -> Result<v1::WriteReply, Failure> {
+        let request = Request::Delete(v1::Delete { key: key.clone(), condition, ..Default::default() });
+        match self.write(self.shard_of(key), request).await? {
+            Response::Write(reply) => Ok(reply),
+            other => panic!("unexpected response to a delete: {other:?}"),
+        }
+    }
+
+    /// Sends one write as a batch.
+    pub(super) async fn apply(
+        &mut self,
+        key: &Bytes,
+        operation: Wire,
+    ) -> Result<v1::OperationResult, Failure> {
+        let shard = self.shard_of(key);
+        let batch = v1::Batch { shard, operations: wrap([operation]), ..Default::default() };
+        match self.write(shard, Request::Batch(batch)).await? {
+            Response::Batch(mut reply) => Ok(reply.results.remove(0)),
+            other => panic!("unexpected response to a batch: {other:?}"),
+        }
+    }
+
+    pub(super) async fn transact(&mut self, operations: Vec<Wire>) -> Result<(), Failure> {
+        let operations = wrap(operations);
+        // Any participant may coordinate.
+        let key = coordinator_key(&operations[self.random().index(operations.len())..]);
+        let shard = self.shard_of(key.expect("each operation has a key"));
+        let request = Request::Transact(v1::Transact { shard, operations, ..Default::default() });
+        self.write(shard, request).await.map(drop)
+    }
+
+    fn classify(&self, error: &Error) -> Failure {
+        match error {
+            Error::ConditionFailed { operation, .. } => Failure::Condition(*operation),
+            Error::AddFailed { operation, .. } => Failure::Add(*operation),
+            Error::UnknownOutcome(_) => {
+                self.count("unknown outcomes");
+                Failure::Unknown
+            }
+            Error::Unavailable(_) | Error::SnapshotEnded(_) => Failure::NotApplied,
+            _ if error.code() == ErrorCode::Corruption && self.world.has_bad_disk => Failure::NotApplied,
+            _ => {
+                self.violation(format!("no fault explains the error {error}"));
+                Failure::NotApplied
+            }
+        }
+    }
+}
+
+/// A put, with a TTL or without.
+pub(super) fn put(key: &Bytes, value: Bytes, ttl_ms: Option<u64>, condition: Option<v1::Condition>) -> Wire {
+    match ttl_ms {
+        Some(ttl_ms) => put_expiring(key, value, v1::expiry::Expiry::TtlMs(ttl_ms), condition),
+        None => Wire::Put(v1::OperationPut { key: key.clone(), value, condition }),
+    }
+}
+
+pub(super) fn put_expiring(
+    key: &Bytes,
+    value: Bytes,
+    expiry: v1::expiry::Expiry,
+    condition: Option<v1::Condition>,
+) -> Wire {
+    let expiry = Some(v1::Expiry { expiry: Some(expiry) });
+    Wire::PutExpiring(v1::OperationPutExpiring { key: key.clone(), value, condition, expiry })
+}
+
+/// A number in decimal, followed by filler that depends on it and on the position, so that mixed chunks differ.
+pub(super) fn filled(number: i64, filler_bytes: usize) -> Bytes {
+    let mut value = number.to_string().into_bytes();
+    let letters: Vec<u8> = (0..23).map(|place| b'a' + ((number.unsigned_abs() + place) % 23) as u8).collect();
+    value.extend_from_slice(&letters.repeat(filler_bytes.div_ceil(letters.len()))[..filler_bytes]);
+    value.into()
+}
+
+fn wrap(operations: impl IntoIterator<Item = Wire>) -> Vec<v1::Operation> {
+    operations.into_iter().map(|operation| v1::Operation { operation: Some(operation) }).collect()
+}
+
+fn get_reply(response: Response) -> v1::GetReply {
+    match response {
+        Response::Get(reply) => reply,
+        other => panic!("unexpected response to a read: {other:?}"),
+    }
+}

@@ -1,0 +1,245 @@
+//! Watchers that send each request to a random node. They drop replies, stop in the middle of a reply and resume from
+//! a change's cursor, go back to older cursors, and sleep for seconds.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::v1;
+use krita_proto::v1::watch::From;
+use krita_tests::data::key_on;
+use krita_tests::watch::{Event, Origin, Stream};
+use kritaclient::ErrorCode;
+use kritaclient::core::call::Attempt;
+use kritaclient::core::message::{Request, Response};
+
+use super::client::{Client, put};
+use super::clocks::Clocks;
+use super::writers::{self, Writers};
+use super::{LOAD, Phase, World};
+use crate::money;
+
+/// What one watcher follows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Role {
+    /// All keys, including those of the other workload. It may start late, so that other watches start recordings.
+    Everything,
+    /// The bank's prefix.
+    Bank,
+    /// One short watch after another, each of a prefix, a range or one key.
+    Roaming,
+}
+
+pub(super) const ROLES: [Role; 4] = [Role::Everything, Role::Bank, Role::Roaming, Role::Roaming];
+
+const TIMEOUT_MS: u32 = 1_000;
+
+/// What the watchers have received, and where they must end.
+#[derive(Default)]
+pub(super) struct Watchers {
+    streams: RefCell<Vec<Stream>>,
+    end: RefCell<Option<End>>,
+}
+
+/// The state after the last change.
+struct End {
+    state: Vec<v1::ScanItem>,
+    /// No write has a higher version.
+    version: u64,
+}
+
+/// One watch in progress.
+struct Watch {
+    stream: Stream,
+    from: Option<From>,
+    /// Whether the server may not have recorded the starting point.
+    may_be_unrecorded: bool,
+    pause_ms_max: u64,
+}
+
+impl Watchers {
+    pub(super) async fn work(self: Rc<Self>, mut client: Client, role: Role, writers: Rc<Writers>) {
+        if role == Role::Everything && client.random().chance(0.7) {
+            client.pause(0, LOAD.as_millis() as u64).await;
+        }
+        loop {
+            let mut watch = self.plan(&client, role, &writers);
+            let until = client.now() + Duration::from_millis(client.random().between(300, 5_000));
+            // A watch that lasts until the faults end continues to the end of the run.
+            while !(role == Role::Roaming && client.phase() == Phase::Faults && client.now() > until) {
+                if watch.poll(&mut client).await.is_err() {
+                    break;
+                }
+                if self.has_caught_up(&watch.stream) {
+                    watch.stream.is_caught_up = true;
+                    return self.streams.borrow_mut().push(watch.stream);
+                }
+            }
+            self.streams.borrow_mut().push(watch.stream);
+        }
+    }
+
+    /// Waits until no key has a deadline, and records the state that the watchers must reach.
+    pub(super) async fn read_final_state(self: Rc<Self>, mut client: Client) {
+        let (shard_count, mut version) = (client.world.shard_count, 0);
+        for key in (1..=shard_count).map(|shard| key_on("end/", shard, shard_count, 0)) {
+            version = loop {
+                if let Ok(result) = client.apply(&key, put(&key, Bytes::new(), None, None)).await {
+                    break version.max(result.version);
+                }
+            };
+        }
+        loop {
+            match money::scan(&mut client.worker, shard_count, Default::default()).await {
+                Ok((state, _)) if state.iter().all(|item| item.deadline.is_none()) => {
+                    return *self.end.borrow_mut() = Some(End { state, version });
+                }
+                Ok(_) | Err(_) => client.sleep(Duration::from_millis(300)).await,
+            }
+        }
+    }
+
+    pub(super) fn streams(&self) -> Vec<Stream> {
+        self.streams.borrow().clone()
+    }
+
+    pub(super) fn final_state(&self) -> Option<Vec<v1::ScanItem>> {
+        self.end.borrow().as_ref().map(|end| end.state.clone())
+    }
+
+    /// Whether the stream is past the last write, and has the expiry of every key that it saw with a deadline.
+    fn has_caught_up(&self, stream: &Stream) -> bool {
+        let Some(version) = self.end.borrow().as_ref().map(|end| end.version) else { return false };
+        let is_swept =
+            |change: &&v1::Change| change.kind() != v1::ChangeKind::Put || change.deadline.is_none();
+        matches!(stream.events.last(), Some(Event::Resolved(resolved)) if *resolved >= version)
+            && stream.replay().values().all(is_swept)
+    }
+
+    fn plan(&self, client: &Client, role: Role, writers: &Writers) -> Watch {
+        let prefix = |name: &str| (Bytes::from(format!("{name}/")), Bytes::from(format!("{name}0")));
+        let first = client.random().index(writers::ITEMS - 3);
+        let (start, end) = match (role, client.random().below(3)) {
+            (Role::Everything, _) => (Bytes::new(), Bytes::new()),
+            (Role::Bank, _) => prefix("bank"),
+            (Role::Roaming, 0) => prefix(client.pick(&["bank", "item", "count", "ttl", "lock"])),
+            (Role::Roaming, 1) => (writers::item(first), writers::item(first + 3)),
+            (Role::Roaming, _) => (writers::item(first), [&writers::item(first)[..], b"\0"].concat().into()),
+        };
+        let recent = writers.recent_version(client.random().index(60));
+        let (origin, from, may_be_unrecorded) = match (client.random().below(8), recent) {
+            (0 | 1, Some(version)) => {
+                let is_recorded = self.streams.borrow().iter().any(|earlier| {
+                    let is_early_enough =
+                        earlier.covered_versions().is_some_and(|(after, _)| after <= version);
+                    (&earlier.start, &earlier.end) == (&start, &end) && is_early_enough
+                });
+                (Origin::After(version), Some(From::AfterVersion(version)), !is_recorded)
+            }
+            (2, _) => (Origin::Now, Some(From::SinceMs(client.random().between(1, 3_000))), true),
+            (3 | 4, _) => (Origin::Now, None, false),
+            _ => (Origin::Initial, Some(From::Initial(true)), false),
+        };
+        let stream = Stream { start, end, origin, ..Stream::default() };
+        Watch { stream, from, may_be_unrecorded, pause_ms_max: client.pick(&[0, 50, 200, 3_000]) }
+    }
+}
+
+impl Watch {
+    /// Sends one request. An error ends the watch.
+    async fn poll(&mut self, client: &mut Client) -> Result<(), ErrorCode> {
+        let is_faulty = client.phase() == Phase::Faults;
+        let wait_ms = client.pick(&[0, 100, 500, 1_500]);
+        let request = Request::Watch(v1::Watch {
+            start: self.stream.start.clone(),
+            end: self.stream.end.clone(),
+            from: self.from.clone(),
+            wait_ms,
+            changes_max: if is_faulty { client.pick(&[0, 0, 0, 1, 2, 7]) } else { 0 },
+            timeout_ms: TIMEOUT_MS,
+        });
+        let limit = Duration::from_millis((wait_ms + TIMEOUT_MS + 300).into());
+        match client.worker.lane.ask_any_node(&request, limit).await {
+            Ok(Response::Watch(_)) if is_faulty && client.random().chance(0.05) => {}
+            Ok(Response::Watch(reply)) => self.consume(client, reply),
+            Ok(other) => panic!("unexpected response to a watch: {other:?}"),
+            Err(Attempt::Refused(error)) if !is_transient(client, error.code) => {
+                if error.code == ErrorCode::HistoryGone && self.may_be_gone(client) {
+                    client.count("watches whose history was gone");
+                } else {
+                    client.violation(format!(
+                        "{} failed at {:?}: {}",
+                        self.stream.name(),
+                        self.from,
+                        error.to_error()
+                    ));
+                    client.sleep(LOAD).await;
+                }
+                return Err(error.code);
+            }
+            Err(attempt) => {
+                tracing::debug!(watch = self.stream.name(), ?attempt, "history");
+                client.pause(10, 100).await;
+            }
+        }
+        if is_faulty && client.random().chance(0.03) {
+            self.rewind(client);
+        }
+        client.pause(0, if is_faulty { self.pause_ms_max } else { 100 }).await;
+        Ok(())
+    }
+
+    /// By default, retention and recordings last far longer than a run, unless log time jumps or a disk fills up.
+    fn may_be_gone(&self, client: &Client) -> bool {
+        let World { clocks, has_bad_disk, history_retain_ms, .. } = *client.world;
+        self.may_be_unrecorded
+            || clocks == Clocks::MajorityWrong
+            || has_bad_disk
+            || history_retain_ms.is_some()
+    }
+
+    fn consume(&mut self, client: &Client, reply: v1::WatchReply) {
+        let v1::WatchReply { mut changes, mut cursor, mut resolved_version, unavailable_shards } = reply;
+        let versions: Vec<_> = changes.iter().map(|change| (&change.key, change.version)).collect();
+        tracing::debug!(
+            watch = self.stream.name(),
+            ?versions,
+            resolved_version,
+            ?unavailable_shards,
+            "history"
+        );
+        if !unavailable_shards.is_empty() {
+            client.count("pauses for an unavailable shard");
+        }
+        if !changes.is_empty() && client.phase() == Phase::Faults && client.random().chance(0.3) {
+            client.count("resumes from a change");
+            changes.truncate(1 + client.random().index(changes.len()));
+            (cursor, resolved_version) = (changes[changes.len() - 1].cursor.clone(), 0);
+        }
+        self.stream.events.extend(changes.into_iter().map(Event::Change));
+        self.stream.events.extend((resolved_version != 0).then_some(Event::Resolved(resolved_version)));
+        if self.stream.opened.is_none() && self.stream.covered_versions().is_some() {
+            (self.stream.opened, self.may_be_unrecorded) = (Some(client.now()), false);
+        }
+        self.from = Some(From::Cursor(cursor));
+    }
+
+    /// Forgets the latest events, like a client that restarts from a saved cursor.
+    fn rewind(&mut self, client: &Client) {
+        let position = self.stream.events.len().saturating_sub(client.random().index(40));
+        if let Some(Event::Change(change)) = self.stream.events.get(position)
+            && !change.initial
+        {
+            client.count("rewinds");
+            self.from = Some(From::Cursor(change.cursor.clone()));
+            self.stream.events.truncate(position + 1);
+        }
+    }
+}
+
+/// Whether a client retries the request after this error.
+fn is_transient(client: &Client, code: ErrorCode) -> bool {
+    matches!(kritaclient::Error::new(code, ""), kritaclient::Error::Unavailable(_))
+        || code == ErrorCode::Corruption && client.world.has_bad_disk
+}

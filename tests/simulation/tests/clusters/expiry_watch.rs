@@ -1,0 +1,28 @@
+//! TTLs, locks and watchers under faults: see `krita_simulation::expiry_watch` for what is checked.
+//!
+//! `KRITA_WORKLOAD=expiry` or `watch` runs one of the two workloads alone.
+
+use krita_simulation::expiry_watch::{self, Counts, Workloads};
+use krita_tests::seeds;
+
+#[test]
+fn keys_expire_locks_exclude_and_watchers_miss_nothing() {
+    let workloads = match seeds::environment("KRITA_WORKLOAD").as_deref() {
+        None => Workloads::Both,
+        Some("expiry") => Workloads::Expiry,
+        Some("watch") => Workloads::Watch,
+        Some(other) => panic!("KRITA_WORKLOAD must be expiry or watch, not {other}"),
+    };
+    let seeds = seeds::chosen(0..6);
+    let runs = seeds::all(&seeds, ("expiry_watch::", "KRITA_SEED"), |seed| {
+        expiry_watch::run(*seed, workloads, seeds::one().is_some())
+    });
+    let total: Counts = runs.into_iter().sum();
+    println!("{} seeds: {total}", seeds.len());
+    if workloads == Workloads::Both && seeds.len() >= 6 {
+        for event in ["expiries", "leases lost", "fenced commits", "resumes from a change", "initial changes"]
+        {
+            assert!(total.get(event) > 0, "the seeds had no {event}");
+        }
+    }
+}
