@@ -249,7 +249,19 @@ fn shutting_down() -> Error {
     Error::new(ErrorCode::Unavailable, "the tokio runtime is shutting down")
 }
 
-/// Reads the monotonic clock.
+/// Reads a monotonic clock that keeps running while the machine is suspended.
+#[cfg(any(target_os = "linux", target_os = "macos"))]
+fn now() -> Moment {
+    use rustix::time::{ClockId, clock_gettime};
+    #[cfg(target_os = "linux")]
+    let time = clock_gettime(ClockId::Boottime);
+    #[cfg(target_os = "macos")]
+    let time = clock_gettime(ClockId::Monotonic);
+    Moment(crate::core::retry::milliseconds(Duration::new(time.tv_sec as u64, time.tv_nsec as u32)))
+}
+
+/// Reads the standard monotonic clock. On Windows it keeps running while the machine is suspended.
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
 fn now() -> Moment {
     static ORIGIN: std::sync::LazyLock<std::time::Instant> =
         std::sync::LazyLock::new(std::time::Instant::now);
