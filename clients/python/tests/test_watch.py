@@ -30,7 +30,7 @@ def test_initial_state_then_every_kind_of_change(client: KritaClient, prefix: st
     client.put(prefix + "a", "1")
     with client.watch(prefix, initial=True) as watch:
         first = next(watch)
-        assert (first.value, first.initial, first.ends_transaction) == ("1", True, True)
+        assert (first.value, first.initial, first.ends_transaction) == (b"1", True, True)
         client.delete(prefix + "a")
         version = client.put(prefix + "a", "2", ttl=0.1)
         deleted, put, expired = itertools.islice(watch, 3)
@@ -46,7 +46,7 @@ def test_one_key_resumes_from_its_cursor(client: KritaClient, prefix: str) -> No
     client.put(prefix + "a", "1")
     with client.watch(key=prefix + "a", after=saved) as watch:
         change = next(watch)
-        assert (change.value, watch.cursor, watch.poll(0.05)) == ("1", change.cursor, None)
+        assert (change.value, watch.cursor, watch.poll(0.05)) == (b"1", change.cursor, None)
 
 
 def test_transaction_arrives_complete(client: KritaClient, prefix: str) -> None:
@@ -56,15 +56,15 @@ def test_transaction_arrives_complete(client: KritaClient, prefix: str) -> None:
     assert len(changes) == 20 and len({change.transaction for change in changes}) == 1
 
 
-def test_overwritten_large_value_raises(client: KritaClient, prefix: str) -> None:
+def test_only_values_above_64_kib_can_be_omitted(client: KritaClient, prefix: str) -> None:
     saved = client.watch(prefix).cursor
     client.put(prefix + "a", bytes(65 * 1024))
     client.put(prefix + "a", bytes(64 * 1024))
     client.delete(prefix + "a")
     large, small, _ = itertools.islice(client.watch(prefix, after=saved), 3)
-    assert large.kind == "put" and large.value_omitted and small.value == bytes(64 * 1024)
-    with pytest.raises(ValueOmitted):
-        _ = large.value
+    # The node may have buffered the large value before it was overwritten.
+    assert large.kind == "put" and (large.value_omitted or large.value == bytes(65 * 1024))
+    assert small.value == bytes(64 * 1024)
 
 
 def test_unrecorded_past_says_how_to_start_again(client: KritaClient, prefix: str) -> None:
@@ -162,6 +162,13 @@ class Scripted:
 
     def take_into(self, events: deque[Any]) -> None:
         events.extend(self.pages.popleft() if self.pages else [])
+
+
+def test_omitted_value_raises(client: KritaClient) -> None:
+    native = Scripted([("put", b"a", None, 7, 9, True, False, None, "a"), ("progress", "a", 7, None)])
+    change = next(Watch(client, cast(_native.Watch, native), None))
+    with pytest.raises(ValueOmitted, match="version 7 of a"):
+        _ = change.value
 
 
 def test_interrupted_transaction_is_delivered_again(client: KritaClient) -> None:
