@@ -8,6 +8,7 @@ use kritaclient::{Change, Error, ErrorCode, Pause, WatchFrom, WatchOptions, Watc
 use serde_json::{Map, Value, json};
 
 use super::arguments::key_bytes;
+use super::expiry::parse_duration;
 use super::keys;
 use crate::connection::Target;
 use crate::failure::Failure;
@@ -57,7 +58,7 @@ pub struct WatchArguments {
     #[arg(long, group = "from")]
     initial: bool,
     /// Start with the changes of this past period, such as 90s or 10m. They must have been recorded.
-    #[arg(long, group = "from", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, group = "from", value_name = "DURATION", value_parser = parse_duration)]
     since: Option<Duration>,
     /// Resume after this cursor, which a watch of the same range printed.
     #[arg(long, group = "from", value_name = "CURSOR", allow_hyphen_values = true)]
