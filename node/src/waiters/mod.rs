@@ -10,8 +10,8 @@
 //!
 //! | Round | Message | What the leader does |
 //! |---|---|---|
-//! | wait | `Wait` | Responds with the key's version, without its value, once that differs or `wait_ms` has passed |
-//! | queue | `Acquire`, `wait_ms > 0` | Responds once the key is free and the ticket is first, or `wait_ms` has passed |
+//! | wait | `Wait` | Responds with only the key's version, once that differs or `wait_ms` has passed |
+//! | queue | `Acquire`, `wait_ms > 0` | Responds once the key is free and the ticket is first, or after `wait_ms` |
 //! | grant | `Acquire`, `wait_ms = 0` | Proposes the lease if the key is free and no earlier ticket waits |
 //!
 //! Only a grant changes data, and it never waits. So a lease is proposed only for a client that the relay has just

@@ -20,7 +20,8 @@ pub(super) const TTL: Parameter = Parameter {
     location: Location::Query,
     is_required: false,
     kind: Kind::Pattern(DURATION_PATTERN, 1),
-    description: "Expire the key after this time: seconds, or a duration such as 500ms or 1h30m. From 1 ms to 30 years.",
+    description: "Expire the key after this time: seconds, or a duration such as 500ms or 1h30m. From 1 ms to 30 \
+                  years.",
 };
 pub(super) const KEEP_TTL: Parameter = Parameter {
     name: "keep_ttl",
@@ -30,8 +31,8 @@ pub(super) const KEEP_TTL: Parameter = Parameter {
 };
 const LEASE_TTL: Parameter = Parameter {
     is_required: true,
-    description: "How long the lease lasts unless it is renewed: seconds, or a duration such as 500ms. From 100 ms to 24 \
-                  hours.",
+    description: "How long the lease lasts unless it is renewed: seconds, or a duration such as 500ms. From 100 ms to \
+                  24 hours.",
     ..TTL
 };
 const PATH_KEY: Parameter = Parameter {
@@ -77,9 +78,9 @@ const ACQUIRE: Operation = Operation {
     method: "POST",
     id: "acquireLease",
     summary: "Acquire a lease",
-    description: "Creates the key as a lease once it does not exist. Waiting requests are granted in order. The body, of \
-                  at most 512 bytes, is stored as the value. The holder may rely on the lease for ttl from when it sent \
-                  the request. Requires the read and write permissions.",
+    description: "Creates the key as a lease once it does not exist. Waiting requests are granted in order. The body, \
+                  of at most 512 bytes, is stored as the value. The holder may rely on the lease for ttl from when it \
+                  sent the request. Requires the read and write permissions.",
     access: Access::Token,
     parameters: &[
         PATH_KEY,
@@ -157,8 +158,8 @@ const WAIT_FOR_KEY: Operation = Operation {
     method: "GET",
     id: "waitForKey",
     summary: "Wait for a key to change",
-    description: "Reads the key as soon as its version differs from after_version. It may skip intermediate versions. The \
-                  response is 404 if the key was deleted, has expired, or still does not exist at the end of the wait.",
+    description: "Reads the key as soon as its version differs from after_version. It may skip intermediate versions. \
+                  The response is 404 if the key was deleted, has expired, or still does not exist after the wait.",
     access: Access::Token,
     parameters: &[
         PATH_KEY,

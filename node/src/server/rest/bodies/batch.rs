@@ -90,7 +90,8 @@ enum OperationBody {
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
-#[schemars(inline, transform = rules::key, transform = rules::value, transform = rules::condition, transform = rules::expiry)]
+#[schemars(inline, transform = rules::key, transform = rules::value)]
+#[schemars(transform = rules::condition, transform = rules::expiry)]
 struct BatchPut {
     key: Option<String>,
     key_base64: Option<Base64<String>>,
