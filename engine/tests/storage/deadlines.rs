@@ -124,8 +124,9 @@ fn repair_keeps_a_touch_that_came_after_the_corruption_was_found() {
 fn mass_expiry_frees_the_disk_within_five_minutes() {
     let keys: u64 = if std::env::var("KRITA_LONG").is_ok() { 1_000_000 } else { 10_000 };
     let (space, batches) = (SPACES[0], move || (0..keys).step_by(1_000).map(|first| first..first + 1_000));
-    let shard = Shard::with_keys(roomy(), keys, 100);
+    let shard = Shard::new(roomy());
     for numbers in batches() {
+        shard.put("k", numbers.clone(), 100);
         let insert = move |number| Change::Insert { space, key: key("k", number), value: Bytes::new() };
         shard.run(async move |store| apply_changes(&store, numbers.map(insert).collect()).await);
         shard.wait(Duration::ZERO);

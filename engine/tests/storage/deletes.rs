@@ -62,7 +62,7 @@ impl Shard {
         });
     }
 
-    fn put(&self, prefix: &str, numbers: Range<u64>, value_bytes: usize) {
+    pub(crate) fn put(&self, prefix: &str, numbers: Range<u64>, value_bytes: usize) {
         let value = Bytes::from(vec![7; value_bytes]);
         let puts = numbers.map(|number| Operation::Put(key(prefix, number), value.clone()));
         self.write(puts.collect(), (100_000 / value_bytes).clamp(1, 250));
