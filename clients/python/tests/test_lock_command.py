@@ -70,6 +70,13 @@ def test_group_is_terminated_before_the_lock_expires(client: KritaClient, prefix
         assert process.wait(30) == 76
 
 
+def test_command_that_creates_its_own_group_is_stopped(client: KritaClient, prefix: str) -> None:
+    program = 'import os, signal; os.setsid(); print("ready", flush=True); signal.pause()'
+    with running(prefix, f"exec '{sys.executable}' -c '{program}'", "--ttl", "4s") as process:
+        client.delete(prefix)
+        assert (process.communicate(timeout=30)[0], process.returncode) == (b"", 76)
+
+
 def test_group_dies_with_the_client(client: KritaClient, prefix: str) -> None:
     with running(prefix, STUBBORN, "--ttl", "2s") as process:
         process.kill()

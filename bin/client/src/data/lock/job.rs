@@ -1,23 +1,28 @@
 //! A command in a process group of its own, which cannot outlive this process.
 //!
+//! A watchdog process creates the group before the command starts, so the command is never unsupervised. Some
+//! commands, such as `timeout`, then move into a group under their own process id. Signals go to both groups.
+//!
 //! The group lets one signal reach all of the command's children. But a terminal serves only one group, so the command
 //! gets the terminal once it tries to use it.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{Pid, getpgrp, tcgetpgrp, tcsetpgrp};
+use nix::unistd::{Pid, getpgid, getpgrp, tcgetpgrp, tcsetpgrp};
 
 use crate::failure::Failure;
 
-/// Reads a process group's id, and kills the group at the end of its input. That is when this process ends, even by
-/// SIGKILL.
-const WATCHDOG: &str =
-    r#"trap '' HUP INT QUIT TERM; read -r group || exit; read -r _; kill -s KILL -- "-$group""#;
+/// Reports that it is ready, reads the command's process id, and kills both groups at the end of its input. That is
+/// when this process ends, even by SIGKILL.
+const WATCHDOG: &str = r#"trap '' HUP INT QUIT TERM USR1 USR2 TSTP TTIN TTOU PIPE
+echo
+read -r command && { read -r rest; kill -s KILL -- "-$command"; }
+kill -s KILL 0"#;
 
 /// The exit codes that a shell uses in these cases.
 const EXIT_CANNOT_RUN: u8 = 126;
@@ -26,8 +31,7 @@ const EXIT_SIGNAL_BASE: u8 = 128;
 
 /// A running command. Dropping it kills what is left of its process group.
 pub(super) struct Job {
-    /// The command's process id, which is also that of its group.
-    group: Pid,
+    command: Pid,
     watchdog: Child,
     terminal: Terminal,
 }
@@ -42,32 +46,32 @@ enum Terminal {
 impl Job {
     /// Starts the command.
     pub(super) fn start(mut command: Command) -> Result<Self, Failure> {
-        let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", WATCHDOG, "kritaclient-watchdog"]).process_group(0);
-        let watchdog = shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let watchdog = watchdog.map_err(|error| {
-            Failure::Refused(format!("cannot start /bin/sh to supervise the command: {error}"))
-        })?;
-        let child = command.process_group(0).spawn().map_err(|error| Failure::Exit {
-            code: if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_CANNOT_RUN },
-            message: Some(format!("cannot run {}: {error}", command.get_program().display())),
-        })?;
-        let job =
-            Self { group: Pid::from_raw(child.id().cast_signed()), watchdog, terminal: Terminal::Unused };
+        let unsupervised = |error: io::Error| {
+            Failure::Refused(format!("cannot supervise the command with /bin/sh: {error}"))
+        };
+        let watchdog = start_watchdog().map_err(unsupervised)?;
+        let child =
+            command.process_group(pid_of(&watchdog).as_raw()).spawn().map_err(|error| Failure::Exit {
+                code: if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_CANNOT_RUN },
+                message: Some(format!("cannot run {}: {error}", command.get_program().display())),
+            })?;
+        let job = Self { command: pid_of(&child), watchdog, terminal: Terminal::Unused };
         let mut input = job.watchdog.stdin.as_ref().expect("it is piped");
-        let sent = input.write_all(format!("{}\n", job.group).as_bytes());
-        sent.map_err(|error| Failure::Refused(format!("cannot supervise the command: {error}")))?;
+        // This fails only if the command has already killed its own group, and `poll` then reports that.
+        let _group_killed = input.write_all(format!("{}\n", job.command).as_bytes());
         Ok(job)
     }
 
-    /// Sends a signal to the process group, and resumes it in case it is stopped.
+    /// Sends a signal to the command's processes, and resumes them in case they are stopped.
     pub(super) fn signal(&self, signal: Signal) {
-        let _already_gone = killpg(self.group, signal).and_then(|()| killpg(self.group, Signal::SIGCONT));
+        for group in [self.command, pid_of(&self.watchdog)] {
+            let _no_such_group = killpg(group, signal).and_then(|()| killpg(group, Signal::SIGCONT));
+        }
     }
 
     /// Returns the command's exit code once it has ended. Never blocks.
     pub(super) fn poll(&mut self) -> io::Result<Option<u8>> {
-        match waitpid(self.group, Some(WaitPidFlag::WNOHANG | WaitPidFlag::WUNTRACED))? {
+        match waitpid(self.command, Some(WaitPidFlag::WNOHANG | WaitPidFlag::WUNTRACED))? {
             WaitStatus::Exited(_, code) => return Ok(Some(code as u8)),
             WaitStatus::Signaled(_, signal, _) => return Ok(Some(EXIT_SIGNAL_BASE + signal as u8)),
             WaitStatus::Stopped(_, Signal::SIGTTIN | Signal::SIGTTOU) => self.terminal = Terminal::Wanted,
@@ -89,7 +93,7 @@ impl Job {
         }
         // Otherwise taking the terminal back would stop this process.
         let blocked = SigSet::from(Signal::SIGTTOU).thread_block();
-        if blocked.and_then(|()| tcsetpgrp(&terminal, self.group)).is_ok() {
+        if blocked.and_then(|()| tcsetpgrp(&terminal, getpgid(Some(self.command))?)).is_ok() {
             self.terminal = Terminal::Lent(terminal);
             self.signal(Signal::SIGCONT);
         }
@@ -99,9 +103,22 @@ impl Job {
 impl Drop for Job {
     fn drop(&mut self) {
         self.signal(Signal::SIGKILL);
-        let _already_gone = self.watchdog.kill().and_then(|()| self.watchdog.wait());
+        let _already_gone = self.watchdog.wait();
         if let Terminal::Lent(terminal) = &self.terminal {
             let _hung_up = tcsetpgrp(terminal, getpgrp());
         }
     }
+}
+
+/// Starts the watchdog as the leader of a new process group, and waits until it ignores signals.
+fn start_watchdog() -> io::Result<Child> {
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", WATCHDOG, "kritaclient-watchdog"]).process_group(0);
+    let mut watchdog = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    watchdog.stdout.take().expect("it is piped").read_exact(&mut [0])?;
+    Ok(watchdog)
+}
+
+fn pid_of(child: &Child) -> Pid {
+    Pid::from_raw(child.id().cast_signed())
 }

@@ -20,30 +20,26 @@ const KILL_DIVISOR: u32 = 50;
 /// The longest sleep. Timers stop while the machine is suspended, but the lease does not.
 const SLEEP_MAX: Duration = Duration::from_millis(250);
 
-const HANDLED: [Signal; 9] = [
-    Signal::SIGCHLD,
-    Signal::SIGTSTP,
-    Signal::SIGHUP,
-    Signal::SIGINT,
-    Signal::SIGQUIT,
-    Signal::SIGTERM,
-    Signal::SIGUSR1,
-    Signal::SIGUSR2,
-    Signal::SIGWINCH,
-];
+const HANDLED: [Signal; 6] =
+    [Signal::SIGCHLD, Signal::SIGTSTP, Signal::SIGTERM, Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGWINCH];
+
+/// `nohup` or a shell may have set these to be ignored. The command inherits that only while they have no handler.
+const HANDLED_AFTER_START: [Signal; 3] = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT];
 
 /// Runs the command to its end. When this returns, its process group has been killed.
 pub(super) fn run(command: Command, fence: &Fence, ttl: Duration) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    fence.remaining().map_err(|error| lost(&error.detail().message))?;
-    // The handlers come later, so that the command inherits the signals that `nohup` or a shell has set to be ignored.
-    let job = Job::start(command)?;
-    runtime.block_on(supervise(job, fence, ttl))
+    runtime.block_on(supervise(command, fence, ttl))
 }
 
-async fn supervise(mut job: Job, fence: &Fence, ttl: Duration) -> Result<(), Failure> {
+async fn supervise(command: Command, fence: &Fence, ttl: Duration) -> Result<(), Failure> {
     let listen = |signal| unix::signal(SignalKind::from_raw(signal as i32)).map(|stream| (signal, stream));
     let mut signals = HANDLED.into_iter().map(listen).collect::<Result<Vec<_>, _>>()?;
+    fence.remaining().map_err(|error| lost(&error.detail().message))?;
+    let mut job = Job::start(command)?;
+    for signal in HANDLED_AFTER_START {
+        signals.push(listen(signal)?);
+    }
     let mut stage = Stage::Running;
     loop {
         let remaining = fence.remaining().map_err(|error| lost(&error.detail().message))?;
