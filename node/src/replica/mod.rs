@@ -56,6 +56,7 @@ mod linearizable;
 pub(crate) mod lock_request;
 pub(crate) mod long_poll;
 mod membership;
+pub(crate) mod pages;
 pub(crate) mod proposals;
 pub(crate) mod read_ahead;
 pub(crate) mod reads;

@@ -13,20 +13,20 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{Deadline, Index, ReadError, Slot};
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::{ENTRY_BYTES_MAX, PAGE_BYTES_MAX, RangeDigest};
+use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
 use crate::base::budget::Share;
 use crate::base::events;
 use crate::base::failure::Failure;
-use crate::machine::command::step::KeyRange;
 use crate::replica::blocked::Blocked;
-use crate::replica::expiry::live_keys::{Effort, LiveKeys, PageError, live_keys};
+use crate::replica::expiry::live_keys::PageError;
 use crate::replica::expiry::{Postponed, ReadTime};
+use crate::replica::pages::{held_page, read_page, share_of_page};
 use crate::replica::request::Scan;
 use crate::replica::responder::Responder;
-use crate::replica::source::{ShardView, Source};
+use crate::replica::source::Source;
 use crate::replica::views::ViewKind;
 
 /// Attempts to read a value that compaction moves meanwhile.
@@ -40,14 +40,8 @@ const FOUND_BYTES: u64 = 32;
 pub(crate) const READING_BYTES_MAX: u64 = 32 << 20;
 const READING_COUNTED: u64 = 16 << 10;
 
-/// Longest time for one page. On a slow disk a page is thus short, and its caller sees progress.
-const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
-
 /// How long a read waits for memory. Its caller gives up soon after.
 const READING_WAIT_MAX: Duration = Duration::from_secs(2);
-
-/// How many keys of a range are looked at in one go.
-const LOOK_ITEMS: usize = 500;
 
 /// A read that waits for confirmation.
 pub(crate) struct PendingRead {
@@ -128,7 +122,7 @@ pub(crate) enum Confirmed {
 }
 
 impl Confirmed {
-    fn is_stale(self) -> bool {
+    pub(super) fn is_stale(self) -> bool {
         self != Self::Yes
     }
 
@@ -301,7 +295,7 @@ pub(crate) struct Stored {
 }
 
 /// Why a read has no result.
-enum Stopped {
+pub(super) enum Stopped {
     Failed(Failure),
     Postponed(Postponed),
 }
@@ -324,7 +318,7 @@ impl From<PageError> for Stopped {
 
 impl Stopped {
     /// For a caller that cannot be postponed, and retries instead.
-    fn into_failure(self) -> Failure {
+    pub(super) fn into_failure(self) -> Failure {
         match self {
             Self::Failed(failure) => failure,
             Self::Postponed(_) => {
@@ -425,7 +419,7 @@ async fn values_of<R: Runtime>(
 
 /// The value that a key had in a view which is still held, after it was found damaged there: it may have been mended
 /// since, or a peer may give it in a moment.
-async fn mended_value<R: Runtime>(
+pub(super) async fn mended_value<R: Runtime>(
     source: &Rc<Source<R>>,
     key: &[u8],
     version: Index,
@@ -442,75 +436,12 @@ async fn mended_value<R: Runtime>(
 }
 
 /// The right to hold so many bytes of values that are read.
-async fn share_of_reading<R: Runtime>(source: &Rc<Source<R>>, bytes: u64) -> Result<Share, Failure> {
+pub(super) async fn share_of_reading<R: Runtime>(
+    source: &Rc<Source<R>>,
+    bytes: u64,
+) -> Result<Share, Failure> {
     let share = timeout(&source.runtime, READING_WAIT_MAX, source.reading.take(bytes)).await;
     share.map_err(|_| Failure::overloaded("this node is reading too many large values at once"))
-}
-
-/// The right to read a page.
-async fn share_of_page<R: Runtime>(
-    source: &Rc<Source<R>>,
-    scan: &Scan,
-    responder: &Responder,
-) -> Result<Option<Share>, Failure> {
-    match scan.keys_only {
-        true => Ok(None),
-        false => {
-            responder.room(&source.runtime, PAGE_BYTES_MAX as u64).await?;
-            share_of_reading(source, PAGE_BYTES_MAX as u64).await.map(Some)
-        }
-    }
-}
-
-/// A page of what is held for a scan. `None`: it cannot be read, and is let go.
-async fn held_page<R: Runtime>(
-    source: &Rc<Source<R>>,
-    held: &ShardView<R>,
-    scan: &Scan,
-) -> Option<v1::ScanReply> {
-    let page = page_of(source, held, scan, Effort::Bounded).await.ok();
-    let goes_on = source.views.goes_on(source.shard.0, scan);
-    if page.as_ref().is_none_or(|page| !page.more && !scan.keep) {
-        source.views.release(source.shard.0, scan.scan_id);
-    }
-    page.map(|page| v1::ScanReply { held: goes_on, ..page })
-}
-
-/// One page of a scan: from what is held for it, or from the shard as it is now, which is then held for the next one.
-async fn read_page<R: Runtime>(
-    source: &Rc<Source<R>>,
-    scan: &Scan,
-    confirmed: Confirmed,
-    time: ReadTime,
-    responder: &Responder,
-) -> Result<v1::ScanReply, Stopped> {
-    let as_of = AsOf::now(source);
-    // In this moment no transaction keeps what is read. A later one might show a write, and not a transaction before
-    // it.
-    let view = source.pinned(time);
-    let _share = share_of_page(source, scan, responder).await?;
-    let wanted = if confirmed.is_stale() { ViewKind::Any } else { ViewKind::Confirmed };
-    if let Some(held) = source.views.find(source.shard.0, scan, wanted, source.runtime.now())
-        && let Some(page) = held_page(source, &held, scan).await
-    {
-        return Ok(page);
-    }
-    if scan.of_moment && scan.applied_index != 0 {
-        return Err(moment_ended().into());
-    }
-    as_of.check(source)?;
-    let view = Rc::new(view.map_err(|error| index_failure(&error))?);
-    let effort = match (scan.of_moment, scan.scan_id != 0 && scan.applied_index == 0) {
-        (true, _) => Effort::None,
-        (false, true) => Effort::Bounded,
-        // The scan pins no view, or has lost one.
-        (false, false) => Effort::Until(responder.deadline().unwrap_or_default()),
-    };
-    let page = page_of(source, &view, scan, effort).await?;
-    if scan.scan_id != 0 && (page.more || scan.keep) {
-        source.views.hold(source, scan, view, !confirmed.is_stale())?;
-    }
-    Ok(page)
 }
 
 /// Why a page of a moment is refused.
@@ -518,83 +449,6 @@ pub(crate) fn moment_ended() -> Failure {
     let message = "the snapshot is no longer available: it expired, memory or disk space ran low, a node stopped, or a \
                    shard was moved";
     Failure::new(ErrorCode::SnapshotEnded, message)
-}
-
-/// One page of a view. It ends before it would hold more than [`PAGE_BYTES_MAX`] bytes, and once it has taken
-/// [`PAGE_TIME_MAX`], but not before its first live key.
-async fn page_of<R: Runtime>(
-    source: &Rc<Source<R>>,
-    view: &ShardView<R>,
-    scan: &Scan,
-    effort: Effort,
-) -> Result<v1::ScanReply, PageError> {
-    let LiveKeys { slots, mut more } =
-        live_keys(&source.runtime, view, &scan.range(), scan.items_max, effort).await?;
-    let mut items = Vec::with_capacity(slots.len());
-    let mut bytes = 0;
-    let began = source.runtime.now();
-    for (key, slot) in slots {
-        if !items.is_empty() && source.runtime.now().since(began) > PAGE_TIME_MAX {
-            more = true;
-            break;
-        }
-        let omitted = slot.version.0 <= scan.values_since;
-        let is_left_out = scan.keys_only || omitted;
-        let value_bytes =
-            if is_left_out { 0 } else { usize::try_from(slot.value_length()).unwrap_or(usize::MAX) };
-        if !items.is_empty() && (bytes + key.len()).saturating_add(value_bytes) > PAGE_BYTES_MAX {
-            // The page must fit a frame.
-            more = true;
-            break;
-        }
-        let value = match is_left_out {
-            true => Bytes::new(),
-            false => match source.value(&key, &slot).await {
-                Err(ReadError::Stale) => Box::pin(mended_value(source, &key, slot.version)).await,
-                read => read,
-            }
-            .map_err(PageError::Value)?,
-        };
-        bytes += key.len() + value.len();
-        let checksum = omitted.then_some(slot.checksum);
-        let deadline = source.deadline_to_wire(slot.deadline, &view.time);
-        items.push(v1::ScanItem { key, value, version: slot.version.0, omitted, checksum, deadline });
-    }
-    let applied_index = view.version;
-    Ok(v1::ScanReply { items, more, served_by: None, applied_index, held: false, stale: false })
-}
-
-/// What this shard's part of a range holds, which nobody changes now. Stops once there are more than `keys_max` keys.
-pub(crate) async fn content_of<R: Runtime>(
-    source: &Rc<Source<R>>,
-    as_of: AsOf,
-    time: &ReadTime,
-    range: &KeyRange,
-    keys_max: u64,
-) -> Result<RangeDigest, Failure> {
-    as_of.check(source)?;
-    let view = source.store.pinned(source.shard).map_err(|error| index_failure(&error))?;
-    let end = (!range.end.is_empty()).then_some(&range.end[..]);
-    let (mut content, mut start) = (RangeDigest::default(), range.start.to_vec());
-    loop {
-        let slots = view.scan(&start, end, LOOK_ITEMS).await.map_err(|error| index_failure(&error))?;
-        for (key, slot) in &slots {
-            if time
-                .is_live(key, slot.deadline)
-                .map_err(|postponed| Stopped::Postponed(postponed).into_failure())?
-            {
-                content.add(key, slot.version.0);
-            }
-        }
-        match slots.last() {
-            Some((last, _)) if slots.len() == LOOK_ITEMS && content.keys <= keys_max => {
-                start = [&last[..], b"\0"].concat();
-            }
-            _ => return Ok(content),
-        }
-        // Others have their turn.
-        source.runtime.pause().await;
-    }
 }
 
 /// An error of the index as a caller sees it. A damaged index makes the replica give up its leadership.

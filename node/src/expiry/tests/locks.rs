@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::replica::expiry::Basis;
-use crate::replica::reads::{AsOf, content_of};
+use crate::replica::pages::content_of;
+use crate::replica::reads::AsOf;
 
 fn check(key: &'static str, version: u64) -> KeyOperation {
     at_version(version, operation(key, Action::Check))

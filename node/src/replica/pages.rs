@@ -1,0 +1,173 @@
+//! Reads ranges of a shard from pinned views, on the replica's core: the pages of scans, and the digests that range
+//! checks compare. [`super::reads`] calls this once a read may be served.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_engine::ReadError;
+use krita_proto::routing::{PAGE_BYTES_MAX, RangeDigest};
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use crate::base::budget::Share;
+use crate::base::failure::Failure;
+use crate::machine::command::step::KeyRange;
+use crate::replica::expiry::ReadTime;
+use crate::replica::expiry::live_keys::{Effort, LiveKeys, PageError, live_keys};
+use crate::replica::reads::{
+    AsOf, Confirmed, Stopped, index_failure, mended_value, moment_ended, share_of_reading,
+};
+use crate::replica::request::Scan;
+use crate::replica::responder::Responder;
+use crate::replica::source::{ShardView, Source};
+use crate::replica::views::ViewKind;
+
+/// Longest time for one page. On a slow disk a page is thus short, and its caller sees progress.
+const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// How many keys of a range are looked at in one go.
+const LOOK_ITEMS: usize = 500;
+
+/// The right to read a page.
+pub(super) async fn share_of_page<R: Runtime>(
+    source: &Rc<Source<R>>,
+    scan: &Scan,
+    responder: &Responder,
+) -> Result<Option<Share>, Failure> {
+    match scan.keys_only {
+        true => Ok(None),
+        false => {
+            responder.room(&source.runtime, PAGE_BYTES_MAX as u64).await?;
+            share_of_reading(source, PAGE_BYTES_MAX as u64).await.map(Some)
+        }
+    }
+}
+
+/// A page of what is held for a scan. `None`: it cannot be read, and is let go.
+pub(super) async fn held_page<R: Runtime>(
+    source: &Rc<Source<R>>,
+    held: &ShardView<R>,
+    scan: &Scan,
+) -> Option<v1::ScanReply> {
+    let page = page_of(source, held, scan, Effort::Bounded).await.ok();
+    let goes_on = source.views.goes_on(source.shard.0, scan);
+    if page.as_ref().is_none_or(|page| !page.more && !scan.keep) {
+        source.views.release(source.shard.0, scan.scan_id);
+    }
+    page.map(|page| v1::ScanReply { held: goes_on, ..page })
+}
+
+/// One page of a scan: from what is held for it, or from the shard as it is now, which is then held for the next one.
+pub(super) async fn read_page<R: Runtime>(
+    source: &Rc<Source<R>>,
+    scan: &Scan,
+    confirmed: Confirmed,
+    time: ReadTime,
+    responder: &Responder,
+) -> Result<v1::ScanReply, Stopped> {
+    let as_of = AsOf::now(source);
+    // In this moment no transaction keeps what is read. A later one might show a write, and not a transaction before
+    // it.
+    let view = source.pinned(time);
+    let _share = share_of_page(source, scan, responder).await?;
+    let wanted = if confirmed.is_stale() { ViewKind::Any } else { ViewKind::Confirmed };
+    if let Some(held) = source.views.find(source.shard.0, scan, wanted, source.runtime.now())
+        && let Some(page) = held_page(source, &held, scan).await
+    {
+        return Ok(page);
+    }
+    if scan.of_moment && scan.applied_index != 0 {
+        return Err(moment_ended().into());
+    }
+    as_of.check(source)?;
+    let view = Rc::new(view.map_err(|error| index_failure(&error))?);
+    let effort = match (scan.of_moment, scan.scan_id != 0 && scan.applied_index == 0) {
+        (true, _) => Effort::None,
+        (false, true) => Effort::Bounded,
+        // The scan pins no view, or has lost one.
+        (false, false) => Effort::Until(responder.deadline().unwrap_or_default()),
+    };
+    let page = page_of(source, &view, scan, effort).await?;
+    if scan.scan_id != 0 && (page.more || scan.keep) {
+        source.views.hold(source, scan, view, !confirmed.is_stale())?;
+    }
+    Ok(page)
+}
+
+/// One page of a view. It ends before it would hold more than [`PAGE_BYTES_MAX`] bytes, and once it has taken
+/// [`PAGE_TIME_MAX`], but not before its first live key.
+async fn page_of<R: Runtime>(
+    source: &Rc<Source<R>>,
+    view: &ShardView<R>,
+    scan: &Scan,
+    effort: Effort,
+) -> Result<v1::ScanReply, PageError> {
+    let LiveKeys { slots, mut more } =
+        live_keys(&source.runtime, view, &scan.range(), scan.items_max, effort).await?;
+    let mut items = Vec::with_capacity(slots.len());
+    let mut bytes = 0;
+    let began = source.runtime.now();
+    for (key, slot) in slots {
+        if !items.is_empty() && source.runtime.now().since(began) > PAGE_TIME_MAX {
+            more = true;
+            break;
+        }
+        let omitted = slot.version.0 <= scan.values_since;
+        let is_left_out = scan.keys_only || omitted;
+        let value_bytes =
+            if is_left_out { 0 } else { usize::try_from(slot.value_length()).unwrap_or(usize::MAX) };
+        if !items.is_empty() && (bytes + key.len()).saturating_add(value_bytes) > PAGE_BYTES_MAX {
+            // The page must fit a frame.
+            more = true;
+            break;
+        }
+        let value = match is_left_out {
+            true => Bytes::new(),
+            false => match source.value(&key, &slot).await {
+                Err(ReadError::Stale) => Box::pin(mended_value(source, &key, slot.version)).await,
+                read => read,
+            }
+            .map_err(PageError::Value)?,
+        };
+        bytes += key.len() + value.len();
+        let checksum = omitted.then_some(slot.checksum);
+        let deadline = source.deadline_to_wire(slot.deadline, &view.time);
+        items.push(v1::ScanItem { key, value, version: slot.version.0, omitted, checksum, deadline });
+    }
+    let applied_index = view.version;
+    Ok(v1::ScanReply { items, more, served_by: None, applied_index, held: false, stale: false })
+}
+
+/// What this shard's part of a range holds, which nobody changes now. Stops once there are more than `keys_max` keys.
+pub(crate) async fn content_of<R: Runtime>(
+    source: &Rc<Source<R>>,
+    as_of: AsOf,
+    time: &ReadTime,
+    range: &KeyRange,
+    keys_max: u64,
+) -> Result<RangeDigest, Failure> {
+    as_of.check(source)?;
+    let view = source.store.pinned(source.shard).map_err(|error| index_failure(&error))?;
+    let end = (!range.end.is_empty()).then_some(&range.end[..]);
+    let (mut content, mut start) = (RangeDigest::default(), range.start.to_vec());
+    loop {
+        let slots = view.scan(&start, end, LOOK_ITEMS).await.map_err(|error| index_failure(&error))?;
+        for (key, slot) in &slots {
+            if time
+                .is_live(key, slot.deadline)
+                .map_err(|postponed| Stopped::Postponed(postponed).into_failure())?
+            {
+                content.add(key, slot.version.0);
+            }
+        }
+        match slots.last() {
+            Some((last, _)) if slots.len() == LOOK_ITEMS && content.keys <= keys_max => {
+                start = [&last[..], b"\0"].concat();
+            }
+            _ => return Ok(content),
+        }
+        // Others have their turn.
+        source.runtime.pause().await;
+    }
+}
