@@ -200,3 +200,20 @@ impl<R: Runtime> Core<R> {
         receiver.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed")))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::command::Expiry;
+    use crate::replica::request::Action;
+
+    #[test]
+    fn deadlines_need_their_feature_version() {
+        for action in [Action::PutExpiring("v".into(), Expiry::Keep), Action::Touch { ttl_ms: None }] {
+            let operations = vec![KeyOperation { key: "k".into(), condition: None, action }];
+            let write = Write { operations, request_id: Default::default(), is_batch: true, transaction: 0 };
+            assert!(missing_feature(&write, || EXPIRY_SINCE - 1).is_some());
+            assert_eq!(missing_feature(&write, || EXPIRY_SINCE), None);
+        }
+    }
+}

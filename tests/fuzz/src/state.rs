@@ -4,7 +4,10 @@ use bytes::Bytes;
 use krita_node::identity::{ClusterId, ClusterRecord, Member, NodeUuid};
 use krita_node::machine::command::history::HistoryStep;
 use krita_node::machine::command::step::{Decision, Step, TransactionId};
-use krita_node::machine::command::{Condition, Operation, RequestId, WriteCommand, is_sound_put, regions_of};
+use krita_node::machine::command::{
+    Action, Condition, DueKey, Expiry, Operation, PutValue, RequestId, Sweep, WriteCommand, is_sound_put,
+    regions_of,
+};
 use krita_node::machine::{KeyVersions, Machine};
 use krita_node::meta::placement::{Candidate, place};
 use krita_node::meta::{Command, Join, MetaState, NodeDescription};
@@ -70,6 +73,17 @@ fn commands() -> Vec<WriteCommand> {
         WriteCommand::of_step(1_002, request, operations, step).expect("within all limits")
     };
     let (transaction, decision) = (TRANSACTION, Decision::Commit { version: 0 });
+    let on = |key: &'static str, action: Action<Bytes>| {
+        let action = action.map_value(|value| PutValue::new(key.as_bytes(), value));
+        Operation { key: key.into(), condition: Condition::None, action }
+    };
+    let expiring = vec![
+        on("e", Action::PutExpiring("1".into(), Expiry::After { ttl_ms: 5 })),
+        on("f", Action::PutExpiring("1".into(), Expiry::Lease { ttl_ms: 100 })),
+        on("gg", Action::Touch { ttl_ms: Some(5) }),
+    ];
+    let keys = vec![DueKey { key: "ee".into(), remaining_ms: 0 }];
+    let sweep = Sweep { checked_ms: 1_000, below: "z".into(), keys, ..Sweep::default() };
     vec![
         one.clone().at_feature(9),
         many.expect("within all limits"),
@@ -81,6 +95,8 @@ fn commands() -> Vec<WriteCommand> {
         step(8, vec![], Step::Forget(vec![transaction])),
         step(9, vec![], Step::Freeze(TransactionId { number: 79, ..transaction })),
         one.at_feature(10),
+        WriteCommand::new(1_002, RequestId::default(), expiring).expect("within all limits").at_feature(12),
+        step(18, vec![], Step::Expire(sweep)).at_feature(12),
         step(16, vec![], Step::History(HistoryStep::Record(vec![Default::default()]))).at_feature(13),
         step(17, vec![], Step::History(HistoryStep::Reserve(8_000_000))).at_feature(13),
         step(13, vec![add.clone()], Step::Prepare(TransactionId { number: 80, ..transaction })),
