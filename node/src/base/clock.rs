@@ -104,11 +104,16 @@ pub(crate) struct LogTime {
 impl LogTime {
     /// The next command's: what the node's clock says, or, where the log is ahead of it, what has passed since.
     pub(crate) fn next(&mut self, now: Instant, applied_ms: u64, clock_ms: u64) -> u64 {
+        self.observe(now, applied_ms);
+        let passed = milliseconds(now.since(self.since) / AHEAD_SLOWER);
+        clock_ms.max(self.last_ms.saturating_add(passed))
+    }
+
+    /// Records the applied log time, from which time runs on if it is ahead of the clock.
+    pub(crate) fn observe(&mut self, now: Instant, applied_ms: u64) {
         if applied_ms > self.last_ms {
             (self.last_ms, self.since) = (applied_ms, now);
         }
-        let passed = milliseconds(now.since(self.since) / AHEAD_SLOWER);
-        clock_ms.max(self.last_ms.saturating_add(passed))
     }
 
     /// That time is in the log.

@@ -521,8 +521,12 @@ impl<R: Runtime> Replica<R> {
         !self.proposals.is_empty()
     }
 
-    /// Fails requests whose deadline has passed.
+    /// Fails requests whose deadline has passed, and keeps log time running.
     pub(crate) fn expire(&mut self, now: Instant) {
+        if self.machine.has_deadlines() {
+            // If the log is ahead of the clock, a new leader's time would otherwise stand still until its first write.
+            self.log_time.observe(now, self.machine.log_time_ms());
+        }
         self.proposals.expire(now);
         self.expire_blocked(now);
         self.expire_reads(now);

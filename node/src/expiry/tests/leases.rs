@@ -1,7 +1,8 @@
 //! Grants, renewals and the end of leases.
 
 use super::*;
-use crate::machine::command::{DueKey, Sweep};
+use crate::base::wire::Payload;
+use crate::machine::command::{DueKey, Sweep, WriteCommand};
 
 fn grant(ttl_ms: u32) -> KeyOperation {
     at_version(0, put_with("lock", Expiry::Lease { ttl_ms }))
@@ -62,6 +63,21 @@ fn clock_jump_does_not_end_a_lease_early() {
         );
         shard.pass(400).await;
         assert!(!shard.get("lock").await.found);
+    });
+}
+
+#[test]
+fn lease_of_an_earlier_leader_ends_while_log_time_is_ahead_of_the_clock() {
+    run(async |shard| {
+        shard.start_sweeper();
+        let operations = command_operation(grant(1_000)).into_iter().collect();
+        let command = WriteCommand::new(shard.now_ms() + HOUR_MS, Default::default(), operations).unwrap();
+        let now = raft_time(shard.context.runtime.now());
+        shard.replica(|replica| replica.raft_mut().propose(now, Payload(command.encode()))).unwrap();
+        shard.pass(900).await;
+        assert!(shard.get("lock").await.found);
+        shard.pass(1_600).await;
+        assert!(!shard.get("lock").await.found, "log time runs at half speed");
     });
 }
 

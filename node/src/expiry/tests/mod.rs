@@ -140,6 +140,7 @@ impl Fixture {
         let (replica, log) = (serving.replicas.get_mut(SHARD).expect("it exists"), &mut serving.logs[0]);
         self.context.replicas.take_dirty();
         replica.clear_dirty();
+        replica.expire(now);
         replica.raft_mut().tick(raft_time(now));
         loop {
             while let Some(mut ready) = replica.ready(now) {
