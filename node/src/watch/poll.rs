@@ -35,6 +35,10 @@ const REPLY_BYTES_MAX: usize = 512 << 10;
 /// How long a request to a paused watch waits before it reports the unavailable shards.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
 
+/// How long and how often a request retries a read of its own, so that an election is not reported as a pause.
+const RETRY_DURATION_MAX: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 /// A request in progress.
 pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     hub: &'a Rc<Hub<R, H>>,
@@ -126,7 +130,6 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
     }
 
     async fn resume(&self, mut phase: Phase) -> Result<Reply, Failure> {
-        let notice_at = self.wait_until.min(self.began + NOTICE_DELAY);
         loop {
             let tail = self.tail();
             let result = match &mut phase {
@@ -140,14 +143,31 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
                 Ok(reply) => return Ok(reply),
                 Err(Interrupt::Retired) => {}
                 Err(Interrupt::Failed(failure)) => return Err(*failure),
+                Err(Interrupt::Paused(_)) if self.await_retry(&tail).await => {}
                 Err(Interrupt::Paused(shards)) => {
-                    let left = notice_at.since(self.hub.runtime.now());
-                    if left.is_zero() || timeout(&self.hub.runtime, left, tail.changed()).await.is_err() {
-                        return Ok(Reply { unavailable_shards: shards, ..self.reply(Vec::new(), &phase) });
-                    }
+                    return Ok(Reply { unavailable_shards: shards, ..self.reply(Vec::new(), &phase) });
                 }
             }
         }
+    }
+
+    /// Waits for a reason to try again after a pause. Returns false if it is time to report the pause instead.
+    async fn await_retry(&self, tail: &Tail) -> bool {
+        let runtime = &self.hub.runtime;
+        if tail.is_paused() {
+            let left = self.notice_at().since(runtime.now());
+            return !left.is_zero() && timeout(runtime, left, tail.changed()).await.is_ok();
+        }
+        let has_time = runtime.now() + RETRY_INTERVAL < self.began + RETRY_DURATION_MAX.min(self.grace);
+        if has_time {
+            runtime.sleep(RETRY_INTERVAL).await;
+        }
+        has_time
+    }
+
+    /// When a request to a paused tail stops waiting.
+    fn notice_at(&self) -> Instant {
+        self.wait_until.min(self.began + NOTICE_DELAY)
     }
 
     /// Returns the next changes, or reports progress once the wait is over.
@@ -155,10 +175,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         let runtime = &self.hub.runtime;
         let mut must_synchronize = self.wait_until == self.began;
         let unavailable = tail.unavailable();
-        let wait_until = match unavailable.is_empty() {
-            true => self.wait_until,
-            false => self.wait_until.min(self.began + NOTICE_DELAY),
-        };
+        let wait_until = if unavailable.is_empty() { self.wait_until } else { self.notice_at() };
         let items = loop {
             let page = self.read(tail, *position, u64::MAX, self.limit).await?;
             *position = page.next;

@@ -92,9 +92,12 @@ impl History for Fake {
 
     async fn start(&self, shards: Shards, _: &[KeyRange], deadline: Instant) -> Result<u64, HistoryError> {
         self.0.starts.update(|starts| starts + 1);
-        let (version, down) = (self.0.clock.get(), self.down(shards));
+        let version = self.0.clock.get();
+        while !self.down(shards).is_empty() && self.0.runtime.now() < deadline {
+            self.0.runtime.sleep(LATENCY).await;
+        }
+        let down = self.down(shards);
         if !down.is_empty() {
-            self.0.runtime.sleep(deadline.since(self.0.runtime.now())).await;
             return Err(HistoryError::Unavailable {
                 shards: down,
                 failure: Failure::unavailable("no leader"),
@@ -436,6 +439,19 @@ fn key_that_changes_during_the_scan_is_delivered_once() {
         let changes: Vec<_> =
             changes.iter().map(|change| (&change.key[..], change.ends_transaction)).collect();
         assert_eq!(changes, [(&b"a1"[..], false), (b"a3", false), (b"a2", true)]);
+    });
+}
+
+#[test]
+fn short_election_during_the_scan_is_not_reported() {
+    run(async |world| {
+        let version = world.fake.put("a1");
+        let scanning = Phase::Scanning { version, next_key: Bytes::new() };
+        let cursor = CursorCodec::new(CLUSTER.id, &prefix("a")).encode(&scanning);
+        world.fake.0.down.borrow_mut().insert(1);
+        let request = v1::Watch { wait_ms: 0, ..after(&watch("a"), &cursor) };
+        let reply = world.poll_during(request, || world.fake.0.down.borrow_mut().clear()).await;
+        assert_eq!((keys(&reply), &reply.unavailable_shards), (vec!["a1"], &vec![]));
     });
 }
 
