@@ -47,7 +47,8 @@ mod tests {
             let directory = Path::new("/data");
             runtime.create_directory(directory).await.unwrap();
             for (feature, format) in [(9, 1), (11, 2), (12, 3), (10, 3)] {
-                let node = identity::load_or_create_identity(&runtime, directory, "node1").await.unwrap();
+                let node =
+                    identity::load_or_create_identity(&runtime, directory, &[], "node1").await.unwrap();
                 DowngradeGuard::default().follow(&runtime, directory, &node, feature).await;
                 let file = runtime.read_small_file(&directory.join(identity::IDENTITY_FILE), 4096).await;
                 assert_eq!(file.unwrap()[8], format, "at feature version {feature}");
