@@ -25,7 +25,7 @@ def test_holders_take_turns(client: KritaClient, prefix: str) -> None:
 
     with ThreadPoolExecutor(8) as threads:
         list(threads.map(increment, range(24)))
-    assert (client.get(prefix + "n"), client.get(prefix + "lock")) == ("24", None)
+    assert (client.get(prefix + "n"), client.get(prefix + "lock")) == (b"24", None)
     assert numbers == sorted(set(numbers))
 
 
@@ -34,7 +34,7 @@ def test_renewal_keeps_the_lock_and_its_number(client: KritaClient, prefix: str)
         with pytest.raises(LockTimeout), client.lock(prefix, ttl=2, timeout=2.5):
             pass
         value = client.get(prefix)
-        assert held and value is not None and (value, value.version) == ("ann", held.fencing_number)
+        assert held and value is not None and (value, value.version) == (b"ann", held.fencing_number)
         assert not held.wait_lost(0)
     assert not held and held.wait_lost()
 
@@ -54,7 +54,8 @@ def test_fence_rejects_a_former_holder(client: KritaClient, prefix: str) -> None
             for _ in range(2):
                 with pytest.raises(LockLost) as lost:
                     client.transact(work, fence=former)
-            assert (bool(former), lost.value.key, len(runs), client.get(prefix + "n")) == (False, prefix, 2, "1")
+            assert (bool(former), lost.value.key.text, len(runs)) == (False, prefix, 2)
+            assert client.get(prefix + "n") == b"1"
             assert not former.release()
             client.transact(work, fence=current)
 
