@@ -78,7 +78,8 @@ metrics! {
     ExpiredKeys, Counter, "krita_expired_keys_total", [], "Keys with a TTL that were deleted after their deadline, on the shards that this node leads.";
     ExpiredLeases, Counter, "krita_expired_leases_total", [], "Leases that ended because they were not renewed, on the shards that this node leads.";
     ExpiryLag, Gauge, "krita_expiry_lag_seconds", ["core"],
-        "Time since the deadline of the oldest expired key that the core has yet to delete. Such keys use disk space, but are not readable.";
+        "Time since the deadline of the oldest expired key that the core has yet to delete. \
+         Such keys use disk space, but are not readable.";
     ExpiryReadWaits, Counter, "krita_expiry_read_waits_total", [], "Reads that waited for a log entry or a lock because a key had just expired.";
     Connections, Gauge, "krita_connections", ["core"], "Open connections, including those between nodes.";
     ConnectionsAccepted, Counter, "krita_connections_accepted_total", [],

@@ -140,7 +140,8 @@ impl KeyOperation {
             Action::Check => OperationKind::Check,
         };
         let reveals_value = matches!(self.condition, Some(Condition::Value(_)))
-            || matches!(self.action, Action::Add { addition, return_value, .. } if return_value || addition.is_bounded());
+            || matches!(self.action, Action::Add { addition, return_value, .. }
+                if return_value || addition.is_bounded());
         KeyAccess { reveals_value, ..KeyAccess::key(kind, &self.key) }
     }
 }

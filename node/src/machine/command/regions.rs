@@ -39,8 +39,8 @@ fn operations_of(payload: &[u8]) -> impl Iterator<Item = (u8, Option<KeyRegion>)
     })
 }
 
-/// Whether a payload is a command of one plain put whose value matches its checksum, without taking it apart. Of others it
-/// says nothing.
+/// Whether a payload is a command of one plain put whose value matches its checksum, without taking it apart. Of
+/// others it says nothing.
 pub fn is_sound_put(payload: &[u8]) -> bool {
     let one = 1_u16.to_le_bytes();
     let is_one = is_write(payload) && payload.get(HEADER_BYTES - 2..HEADER_BYTES) == Some(&one);

@@ -256,7 +256,12 @@ proptest! {
                     let start = put.payload_offset() as usize;
                     (start..start + put.payload_length() as usize).contains(&position)
                 }
-                Action::Delete | Action::Add { .. } | Action::Touch { .. } | Action::Renew { .. } | Action::Check | Action::Get => false,
+                Action::Delete
+                | Action::Add { .. }
+                | Action::Touch { .. }
+                | Action::Renew { .. }
+                | Action::Check
+                | Action::Get => false,
             });
             if in_a_value {
                 prop_assert!(decoded.verify_values().is_err());

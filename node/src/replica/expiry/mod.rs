@@ -1,5 +1,6 @@
 //! The part of expiry that is local to one replica, on the replica's core: what reads see, when the next key is due,
-//! and the timers of leases. `crate::expiry` has the tasks that use it, and `crate::machine::expiry` the replicated part.
+//! and the timers of leases. `crate::expiry` has the tasks that use it, and `crate::machine::expiry` the replicated
+//! part.
 
 use std::cell::RefCell;
 use std::rc::Rc;
