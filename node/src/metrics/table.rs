@@ -60,7 +60,8 @@ metrics! {
     LongPolls, Gauge, "krita_long_polls", ["operation"], "Open long polls of this node's clients. operation is wait, acquire or watch.";
     LongPollsEnded, Counter, "krita_long_polls_total", ["operation", "code"], "Long polls completed. code is OK or the error name.";
     WatchChanges, Counter, "krita_watch_changes_total", [], "Changes delivered to watchers, counted once per watcher.";
-    WatchCatchUpReads, Counter, "krita_watch_catch_up_reads_total", [], "Pages of history read for watchers that were behind the buffer of recent changes.";
+    WatchCatchUpReads, Counter, "krita_watch_catch_up_reads_total", [],
+        "Pages of history read for watchers that were behind the buffer of recent changes.";
     WatchTails, Gauge, "krita_watch_tails", [], "Key ranges that this node follows for its watchers.";
     WatchTailsPaused, Gauge, "krita_watch_tails_paused", [], "Followed key ranges that are paused because a shard is unavailable.";
     WatchBufferBytes, Gauge, "krita_watch_buffer_bytes", [], "Memory used to buffer recent changes for watchers.";
@@ -75,7 +76,8 @@ metrics! {
     LockWaiters, Gauge, "krita_lock_waiters", [], "Requests that are waiting for a lock.";
     OldestLockAge, Gauge, "krita_oldest_lock_age_seconds", ["core"],
         "Age of the oldest lock of a prepared transaction on the shards that the core leads.";
-    ExpiredKeys, Counter, "krita_expired_keys_total", [], "Keys with a TTL that were deleted after their deadline, on the shards that this node leads.";
+    ExpiredKeys, Counter, "krita_expired_keys_total", [],
+        "Keys with a TTL that were deleted after their deadline, on the shards that this node leads.";
     ExpiredLeases, Counter, "krita_expired_leases_total", [], "Leases that ended because they were not renewed, on the shards that this node leads.";
     ExpiryLag, Gauge, "krita_expiry_lag_seconds", ["core"],
         "Time since the deadline of the oldest expired key that the core has yet to delete. \
