@@ -43,7 +43,8 @@ pub(super) struct LogState {
 pub(crate) struct Resolved {
     /// No change up to this version will be added. A later result may be lower; this one remains true.
     pub(crate) version: u64,
-    /// Every command that is proposed from now on gets a greater version.
+    /// Every command that is applied from now on gets a greater version. A watch starts at this version, so it must
+    /// stay below pending proposals: a read would not see them yet, and the watch would not deliver them.
     pub(crate) clock: u64,
     /// The prepared transaction that holds `version` back.
     pub(crate) blocked_by: Option<TransactionId>,
@@ -129,7 +130,7 @@ impl Promises {
         let oldest = writers.map(|(transaction, _)| (self.prepared[&transaction], transaction)).min();
         Resolved {
             version: oldest.map_or(self.settled, |(version, _)| version),
-            clock: self.promised.max(self.settled),
+            clock: self.settled,
             blocked_by: oldest.map(|(_, transaction)| transaction),
         }
     }
@@ -164,6 +165,15 @@ mod tests {
             resolved(&mut promises, LogState { applied: Index(7), last: Index(9), version: 102, ..busy }),
             500
         );
+    }
+
+    #[test]
+    fn a_watch_starts_below_pending_proposals() {
+        let (mut promises, busy) = (Promises::default(), LogState { last: Index(6), ..IDLE });
+        promises.promise(500, busy);
+        let mut clock = |log: LogState| promises.resolve(log, &Transactions::default(), [].iter()).clock;
+        assert_eq!(clock(busy), 100);
+        assert_eq!(clock(LogState { applied: Index(6), version: 101, ..busy }), 500);
     }
 
     #[test]
