@@ -90,10 +90,10 @@ pub(crate) struct Fetched {
 /// The state of one command's keys, in the order in which the machine asks for it.
 pub(crate) struct KeyState<'a> {
     versions: Vec<(&'a [u8], Stored)>,
-    counters: Vec<Option<i64>>,
+    /// By position in `versions`. The machine skips those of keys that have expired.
+    counters: Vec<(usize, Option<i64>)>,
     touched: ByKey<Bytes>,
     next_version: Cell<usize>,
-    next_counter: Cell<usize>,
 }
 
 impl ReadAhead {
@@ -115,19 +115,14 @@ impl ReadAhead {
             }
             if let Some((version, _)) = stored.filter(|_| operation.action.is_add()) {
                 let read = find(&self.counters, key).filter(|counter| counter.version == version);
-                counters.push(read.or_else(|| counter_in_memory(store, shard, key))?.value);
+                let counter = read.or_else(|| counter_in_memory(store, shard, key))?;
+                counters.push((versions.len() - 1, counter.value));
             }
         }
         for due in command.due_keys() {
             versions.push((&due.key, self.stored(store, shard, &due.key)?));
         }
-        Some(KeyState {
-            versions,
-            counters,
-            touched: Vec::new(),
-            next_version: Cell::new(0),
-            next_counter: Cell::new(0),
-        })
+        Some(KeyState { versions, counters, touched: Vec::new(), next_version: Cell::new(0) })
     }
 
     /// Plans a read for the next commands: for a whole window, which needs one round of I/O, or for the first command
@@ -262,12 +257,10 @@ impl KeyVersions for KeyState<'_> {
     }
 
     fn counter(&self, key: &[u8]) -> Option<i64> {
-        assert_eq!(
-            self.versions[self.next_version.get() - 1].0,
-            key,
-            "the machine asks for the version first"
-        );
-        self.counters[self.next_counter.replace(self.next_counter.get() + 1)]
+        let position = self.next_version.get() - 1;
+        assert_eq!(self.versions[position].0, key, "the machine asks for the version first");
+        let found = self.counters.binary_search_by_key(&position, |(position, _)| *position);
+        self.counters[found.expect("the counter of each stored key of an add has been read")].1
     }
 }
 

@@ -66,6 +66,17 @@ fn writes_find_an_expired_key_absent() {
 }
 
 #[test]
+fn add_after_an_expired_counter_in_one_batch_reads_its_own_key() {
+    run(async |shard| {
+        shard.write_all(vec![add("expired", 100), add("live", 60_000)]).await.unwrap();
+        shard.write(add("live", 60_000)).await;
+        shard.pass(200).await;
+        let results = shard.write_all(vec![add("expired", 100), add("live", 60_000)]).await.unwrap();
+        assert_eq!((&results[0].value[..], &results[1].value[..]), (&b"1"[..], &b"3"[..]));
+    });
+}
+
+#[test]
 fn only_a_plain_put_and_persist_remove_the_deadline() {
     run(async |shard| {
         shard.write(add("a", 60_000)).await;
