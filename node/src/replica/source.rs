@@ -80,8 +80,8 @@ pub(crate) struct ShardView<R: Runtime> {
     pub(crate) version: u64,
     /// Which of its keys have expired.
     pub(crate) time: ReadTime,
-    /// A range in which a page found only expired keys.
-    pub(crate) skipped: RefCell<Option<KeyRange>>,
+    /// The latest ranges in which pages found only expired keys, oldest first.
+    pub(crate) skipped: RefCell<Vec<KeyRange>>,
 }
 
 impl<R: Runtime> Source<R> {

@@ -168,6 +168,19 @@ fn empty_pages_make_progress_through_expired_keys() {
 }
 
 #[test]
+fn scans_that_share_a_view_each_make_progress() {
+    run(async |shard| {
+        shard.fill(41_500, Expiry::At { at_ms: 1 }).await;
+        shard.write(put("k20999x")).await;
+        let first = v1::Scan { scan_id: 9, items_max: 500, ..v1::Scan::default() };
+        let again = v1::Scan { applied_index: shard.scan(first.clone()).await.applied_index, ..first };
+        let other = shard.scan(v1::Scan { start: "k21000".into(), ..again.clone() }).await;
+        assert!(other.items.is_empty() && other.more);
+        assert_eq!(keys_of(&shard.scan(again).await), ["k20999x"]);
+    });
+}
+
+#[test]
 fn invalid_expiries_are_rejected() {
     use v1::expiry::Expiry as Wire;
     use v1::operation::Operation as Kind;

@@ -17,6 +17,9 @@ const CHUNK_KEYS: usize = 500;
 /// The keys that one page examines, unless its [`Effort`] demands more.
 const EXAMINED_MAX: usize = 20_000;
 
+/// How many skipped ranges a view remembers. Several scans of one snapshot share its view.
+const SKIPPED_MAX: usize = 64;
+
 /// How long to search for a first live key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Effort {
@@ -51,8 +54,7 @@ pub(crate) async fn live_keys<R: Runtime>(
     effort: Effort,
 ) -> Result<LiveKeys, PageError> {
     let end = (!range.end.is_empty()).then_some(&range.end[..]);
-    let skipped = view.skipped.borrow().clone().filter(|skipped| skipped.contains(&range.start));
-    let mut start = skipped.map_or_else(|| range.start.clone(), |skipped| skipped.end);
+    let mut start = after_skipped(&view.skipped.borrow(), &range.start);
     let (mut live, mut examined, mut chunk_keys) = (Vec::new(), 0, items_max);
     loop {
         let chunk = view.keys.scan(&start, end, chunk_keys).await.map_err(PageError::Index)?;
@@ -77,9 +79,23 @@ pub(crate) async fn live_keys<R: Runtime>(
         if !continues {
             let from =
                 live.last().map_or_else(|| range.start.clone(), |(key, _)| [&key[..], b"\0"].concat().into());
-            view.skipped.replace(Some(KeyRange { start: from, end: start }));
+            remember_skipped(&mut view.skipped.borrow_mut(), KeyRange { start: from, end: start });
             return Ok(LiveKeys { slots: live, more: true });
         }
         runtime.pause().await;
     }
+}
+
+/// The first key from `start` on that may be live.
+fn after_skipped(skipped: &[KeyRange], start: &Bytes) -> Bytes {
+    let ends = skipped.iter().filter(|range| range.contains(start)).map(|range| &range.end);
+    ends.max().unwrap_or(start).clone()
+}
+
+fn remember_skipped(skipped: &mut Vec<KeyRange>, range: KeyRange) {
+    skipped.retain(|earlier| earlier.start < range.start || earlier.end > range.end);
+    if skipped.len() == SKIPPED_MAX {
+        skipped.remove(0);
+    }
+    skipped.push(range);
 }
