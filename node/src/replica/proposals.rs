@@ -59,6 +59,7 @@ impl Proposal {
 }
 
 /// Who waits for it.
+#[allow(clippy::large_enum_variant, reason = "boxing the common variant would cost every put an allocation")]
 pub(crate) enum Waiter {
     /// Whoever sent a write.
     Write { responder: Responder, shape: AnswerShape },
