@@ -126,6 +126,10 @@ impl Buffer {
                 continue;
             }
             bytes += PAGE_OVERHEAD_BYTES + change.key.len() + change.value.len();
+            // The poll may add a large value, so the change gets a page of its own.
+            if change.value_omitted {
+                bytes = bytes.saturating_add(limit.bytes_max);
+            }
             if let Some(last) = items.last()
                 && (items.len() >= limit.changes_max || bytes > limit.bytes_max)
             {
@@ -145,6 +149,12 @@ impl Item {
     /// The change as the shard recorded it.
     pub(super) fn change(&self) -> &v1::Change {
         &self.event.change
+    }
+
+    /// Supplies an omitted value. The buffer does not keep it.
+    pub(super) fn set_value(&mut self, value: Bytes) {
+        let change = v1::Change { value, value_omitted: false, ..self.event.change.clone() };
+        self.event = Rc::new(Event { change, shared: RefCell::new(None) });
     }
 
     /// This change, encoded for the watchers of `range`. `build` runs unless another watcher has just built it.

@@ -177,7 +177,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         let unavailable = tail.unavailable();
         let wait_until = if unavailable.is_empty() { self.wait_until } else { self.notice_at() };
         let items = loop {
-            let page = self.read(tail, *position, u64::MAX, self.limit).await?;
+            let page = self.read_with_values(tail, *position, u64::MAX).await?;
             *position = page.next;
             if !page.items.is_empty() || runtime.now() > self.wait_until + self.grace {
                 break page.items;
@@ -211,7 +211,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
                 shards: self.shards,
                 shard_count: self.shard_count,
                 limit: self.limit,
-                timeout_ms: u32::try_from(self.grace.as_millis()).unwrap_or(u32::MAX),
+                timeout_ms: self.scan_timeout_ms(),
             };
             scan::page(self.scanner, request).await?
         };
@@ -244,7 +244,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         {
             return Err(invalid_cursor().into());
         }
-        let Page { items, next } = self.read(tail, position, until, self.limit).await?;
+        let Page { items, next } = self.read_with_values(tail, position, until).await?;
         let next = self.rest_of_initial_state(tail, next, until).await?;
         let changes =
             items.iter().map(|item| self.change(item, &Phase::Completing { position: item.position, until }));
@@ -266,6 +266,39 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             position = page.next;
         }
         Ok(Phase::Following(Position::after(until)))
+    }
+
+    /// Reads a page to deliver, including a value that its batch has omitted.
+    async fn read_with_values(&self, tail: &Tail, from: Position, until: u64) -> Result<Page, Interrupt> {
+        let mut page = self.read(tail, from, until, self.limit).await?;
+        for item in page.items.iter_mut().filter(|item| item.change().value_omitted) {
+            Box::pin(self.read_value(tail, item)).await?;
+        }
+        Ok(page)
+    }
+
+    /// Supplies an omitted value if the key still has the change's version.
+    async fn read_value(&self, tail: &Tail, item: &mut Item) -> Result<(), Interrupt> {
+        let _turn = self.hub.turn_to_read(tail).await?;
+        let (key, version) = (&item.change().key, item.change().version);
+        let range = WatchRange::new(key, &successor(key))?;
+        let request = ScanRequest {
+            range: &range,
+            next_key: &range.start,
+            shards: range.shards(self.shard_count),
+            shard_count: self.shard_count,
+            limit: self.limit,
+            timeout_ms: self.scan_timeout_ms(),
+        };
+        let found = scan::page(self.scanner, request).await?.items.pop();
+        if let Some(found) = found.filter(|found| found.version == version) {
+            item.set_value(found.value);
+        }
+        Ok(())
+    }
+
+    fn scan_timeout_ms(&self) -> u32 {
+        u32::try_from(self.grace.as_millis()).unwrap_or(u32::MAX)
     }
 
     /// Reads a page from the tail's buffer if possible, and otherwise from the shards.

@@ -466,6 +466,23 @@ fn scan_cursor_cannot_leave_its_range() {
 }
 
 #[test]
+fn large_values_of_one_version_are_delivered_without_being_buffered() {
+    run(async |world| {
+        let mut next = world.start(watch("a")).await;
+        let value = Bytes::from(vec![1; 3 << 20]);
+        world.fake.commit(&(0..8).map(|number| (format!("a{number}").into(), Some(value.clone()))).collect());
+        for number in 0..8 {
+            let reply = world.poll(next.clone()).await;
+            assert_eq!(keys(&reply), [format!("a{number}")]);
+            assert!(reply.changes[0].value == value && !reply.changes[0].value_omitted);
+            next = after(&next, &reply.cursor);
+        }
+        // With all of its values, the version would have overflowed the buffer.
+        assert_eq!(world.metrics.watches.catch_up_reads.get(), 0);
+    });
+}
+
+#[test]
 fn unused_tail_ends() {
     run(async |world| {
         world.start(watch("a")).await;
