@@ -53,6 +53,19 @@ class _Events:
             del self._queue[0]
         return change
 
+    def pop_transaction(self, changes: list[Change]) -> list[Change] | None:
+        """Appends the changes of the current transaction that have arrived. Returns ``changes`` once it is complete."""
+        while True:
+            has_change = self.skip_progress()
+            # No change marks the end of the initial state if its remaining keys expire between two pages.
+            if changes and changes[-1].initial and self.resolved_version != 0:
+                return changes
+            if not has_change or (change := self.pop_change()) is None:
+                return None
+            changes.append(change)
+            if change.ends_transaction:
+                return changes
+
     def pop_page(self) -> WatchPage | None:
         """Returns the rest of the current page, if one has arrived."""
         if not self._refill():
@@ -162,15 +175,13 @@ class BaseWatch(Runner):
     async def _next_transaction(self) -> list[Change] | None:
         changes: list[Change] = []
         cursor = self.cursor
+        transaction = None
         try:
-            while (change := await self._wait_for(self._events.pop_change, None)) is not None:
-                changes.append(change)
-                if change.ends_transaction:
-                    return changes
-            return None
+            transaction = await self._wait_for(lambda: self._events.pop_transaction(changes), None)
+            return transaction
         finally:
             # The cursor must not pass changes that the caller never received.
-            if changes and not changes[-1].ends_transaction:
+            if changes and transaction is None:
                 self._events.put_back(changes, cursor)
 
 
