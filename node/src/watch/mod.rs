@@ -46,6 +46,9 @@ use crate::metrics::{self, CoreMetrics};
 /// How many watchers of one core may scan or catch up at once. Each of them holds a few MiB.
 const READS_MAX: u64 = 8;
 
+/// The buffer of a tail that serves a single request.
+const PRIVATE_BUFFER_BYTES_MAX: usize = 256 << 10;
+
 /// Serves the watches of one core.
 pub(crate) struct Hub<R: Runtime, H: History> {
     runtime: R,
@@ -106,6 +109,17 @@ impl<R: Runtime, H: History + 'static> Hub<R, H> {
         let tail = tails.add(shards, range, now);
         drop(tails);
         self.runtime.spawn(TaskClass::Foreground, "watch-tail", self.clone().run_tail(tail.clone()));
+        tail
+    }
+
+    /// Starts a tail that is not shared. The caller must retire it.
+    fn private_tail(self: &Rc<Self>, shards: Shards, range: &WatchRange) -> Rc<Tail> {
+        let tail = Rc::new(Tail::new(shards, range.clone(), self.runtime.now()));
+        let (hub, running) = (self.clone(), tail.clone());
+        self.runtime.spawn(TaskClass::Foreground, "watch-tail", async move {
+            running.run(&hub.runtime, &hub.history, || running.shrink_to(PRIVATE_BUFFER_BYTES_MAX)).await;
+            running.retire();
+        });
         tail
     }
 

@@ -4,6 +4,7 @@
 //! at most V0. Any other key has a change after V0. So the scan and the changes up to a version V1, taken after the
 //! scan, add up to the state at V1.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -53,6 +54,17 @@ pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     wait_until: Instant,
     /// How long the request may work beyond `wait_until`.
     grace: Duration,
+    /// Replaces a shared tail that other keys have paused.
+    private_tail: RefCell<Option<PrivateTail>>,
+}
+
+/// Retires the tail when its request ends.
+struct PrivateTail(Rc<Tail>);
+
+impl Drop for PrivateTail {
+    fn drop(&mut self) {
+        self.0.retire();
+    }
 }
 
 /// The starting point of a request without a cursor.
@@ -91,6 +103,7 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         wait_until: now + Duration::from_millis(wait_ms.min(WAIT_MS_MAX).into()),
         // The other half is left for the step in progress, and for the reply to reach the client.
         grace: Duration::from_millis(request.timeout_ms.into()) / 2,
+        private_tail: RefCell::new(None),
     };
     let start = match request.from {
         Some(From::Cursor(cursor)) => return poll.resume(poll.codec.decode(&cursor)?).await,
@@ -143,6 +156,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
                 Ok(reply) => return Ok(reply),
                 Err(Interrupt::Retired) => {}
                 Err(Interrupt::Failed(failure)) => return Err(*failure),
+                Err(Interrupt::Paused(_)) if tail.is_paused_by_other_keys(&self.range) => {}
                 Err(Interrupt::Paused(_)) if self.await_retry(&tail).await => {}
                 Err(Interrupt::Paused(shards)) => {
                     return Ok(Reply { unavailable_shards: shards, ..self.reply(Vec::new(), &phase) });
@@ -188,6 +202,9 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             if std::mem::take(&mut must_synchronize) && !tail.is_paused() {
                 Box::pin(tail.synchronize(runtime, &self.hub.history)).await?;
                 continue;
+            }
+            if tail.is_paused_by_other_keys(&self.range) {
+                return Err(Interrupt::Paused(tail.unavailable()));
             }
             if runtime.now() >= wait_until || tail.unavailable() != unavailable {
                 break Vec::new();
@@ -319,7 +336,15 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
     }
 
     fn tail(&self) -> Rc<Tail> {
-        self.hub.tail(self.shards, &self.range)
+        let mut private = self.private_tail.borrow_mut();
+        if let Some(PrivateTail(tail)) = private.as_ref().filter(|private| !private.0.is_retired()) {
+            return tail.clone();
+        }
+        let shared = self.hub.tail(self.shards, &self.range);
+        if !shared.is_paused_by_other_keys(&self.range) {
+            return shared;
+        }
+        private.insert(PrivateTail(self.hub.private_tail(self.shards, &self.range))).0.clone()
     }
 
     fn change(&self, item: &Item, next: &Phase) -> v1::Change {

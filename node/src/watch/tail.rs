@@ -110,6 +110,16 @@ impl Tail {
         !self.unavailable.borrow().is_empty()
     }
 
+    /// Whether a watch of one key may be paused only because of a prepared transaction on another key of this tail.
+    pub(super) fn is_paused_by_other_keys(&self, range: &WatchRange) -> bool {
+        match self.shards {
+            Shards::All => false,
+            Shards::One(own) => {
+                self.unavailable.borrow().iter().any(|shard| *shard != own) && self.range != *range
+            }
+        }
+    }
+
     pub(super) fn is_retired(&self) -> bool {
         matches!(*self.state.borrow(), State::Retired)
     }

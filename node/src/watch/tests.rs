@@ -46,6 +46,8 @@ struct FakeShards {
     floor: Cell<u64>,
     log: RefCell<Vec<v1::Change>>,
     down: RefCell<BTreeSet<u32>>,
+    /// The key and the coordinator of a transaction that stays prepared.
+    prepared: RefCell<Option<(Bytes, u32)>>,
     starts: Cell<u32>,
     readers: Cell<u32>,
 }
@@ -125,7 +127,12 @@ impl History for Fake {
 
 impl FakeReader {
     fn read(&mut self) -> Result<Page, HistoryError> {
-        let unavailable = self.fake.down(self.shards);
+        let mut unavailable = self.fake.down(self.shards);
+        if let Some((key, coordinator)) = &*self.fake.0.prepared.borrow()
+            && is_between(key, &self.range.range.start, &self.range.range.end)
+        {
+            unavailable.push(*coordinator);
+        }
         let (resolved, log) = (self.last.resolved, self.fake.0.log.borrow());
         let mut page = Page { changes: Vec::new(), resolved, unavailable };
         if !page.unavailable.is_empty() {
@@ -224,6 +231,7 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
             floor: Cell::new(0),
             log: RefCell::default(),
             down: RefCell::default(),
+            prepared: RefCell::default(),
             starts: Cell::new(0),
             readers: Cell::new(0),
         }));
@@ -479,6 +487,25 @@ fn large_values_of_one_version_are_delivered_without_being_buffered() {
         }
         // With all of its values, the version would have overflowed the buffer.
         assert_eq!(world.metrics.watches.catch_up_reads.get(), 0);
+    });
+}
+
+#[test]
+fn transaction_prepared_on_another_key_does_not_pause_a_key_watch() {
+    run(async |world| {
+        let names = (100..).map(|number| format!("a{number}"));
+        let names: Vec<_> = names.filter(|key| shard_of(key.as_bytes(), SHARD_COUNT) == 1).take(5).collect();
+        let mut requests = Vec::new();
+        for key in &names {
+            requests.push(world.start(v1::Watch { end: successor(key.as_bytes()), ..watch(key) }).await);
+        }
+        // The fifth key has widened a tail.
+        let tails: Vec<_> = world.hubs[0].tails.borrow().iter().cloned().collect();
+        let widened = tails.iter().find(|tail| tail.range().single_key().is_none()).unwrap();
+        world.fake.0.prepared.replace(Some((widened.range().start.clone(), 2)));
+        let reply = world.poll_during(requests[4].clone(), || _ = world.fake.put(&names[4])).await;
+        assert!(widened.is_paused());
+        assert_eq!((keys(&reply), &reply.unavailable_shards), (vec![&names[4][..]], &vec![]));
     });
 }
 
