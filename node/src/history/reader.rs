@@ -277,8 +277,11 @@ impl<H: Host> Reader<H> {
     }
 
     fn receive_failure(&mut self, index: usize, requested: &v1::HistoryPosition, failure: Failure) {
-        // A concurrent request may have returned the changes before they were dropped.
+        // A concurrent request may have read the changes before they were dropped. If it is still open, the shard is
+        // retried: no new long poll starts meanwhile, so a real gap is reported once that request has returned.
         if failure.code == ErrorCode::HistoryGone
+            && !self.shards[index].is_waiting
+            && !self.shards[index].is_fetching
             && position_from_wire(requested) == Some(self.merge.next(index))
         {
             self.gone = Some(failure);
@@ -378,5 +381,24 @@ async fn get<H: Host>(router: Rc<Router<H>>, key: bytes::Bytes) -> Response {
             Err(_) => failures = failures.saturating_add(1),
         }
         router.host().runtime().sleep(retry_delay(failures)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::testing::run;
+
+    #[test]
+    fn history_is_gone_only_once_no_other_request_is_open() {
+        run(async |fixture| {
+            let mut reader = fixture.reader("a/", fixture.start("a/").await);
+            let requested = position_to_wire(1, reader.merge.next(0));
+            for is_waiting in [true, false] {
+                reader.shards[0].is_waiting = is_waiting;
+                reader.receive_failure(0, &requested, Failure::new(ErrorCode::HistoryGone, "gone"));
+                assert_eq!(reader.gone.is_some(), !is_waiting);
+            }
+        });
     }
 }
