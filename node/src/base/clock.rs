@@ -4,8 +4,9 @@
 //! Sessions expire by it, so a jump of an hour would let them all expire at once; and since log time never falls, it
 //! would stand still for an hour after. Hence nobody's wall clock is taken as it is. Nodes tell each other the time
 //! with every burst. Where three or more are heard, the median is the time: one of them may say what it likes. Where
-//! there are fewer, this node's time runs on steadily, and follows what its clock says by running a little faster or
-//! slower. A node that has just started hears one clock after the other: of the first two the earlier one counts.
+//! there are fewer, this node's time runs on steadily, and runs a little faster or slower only while all clocks that it
+//! has are ahead of it, or all behind. A node that has just started hears one clock after the other: of the first
+//! two the earlier one counts.
 
 use std::time::Duration;
 
@@ -67,7 +68,10 @@ impl Clock {
         log_ms: u64,
         ahead_ms: impl IntoIterator<Item = i64>,
     ) -> Self {
-        let (median_ms, clocks) = median_ahead_ms(ahead_ms);
+        let mut latest_ahead_ms = 0;
+        let (median_ms, clocks) = median_ahead_ms(
+            ahead_ms.into_iter().inspect(|ahead| latest_ahead_ms = latest_ahead_ms.max(*ahead)),
+        );
         let steady = self.tell(now);
         let told_ms = wall_ms.saturating_add_signed(median_ms);
         // The log has the time of most nodes: a clock that is behind it is the wrong one.
@@ -77,7 +81,10 @@ impl Clock {
             true => told_ms,
             false => {
                 let most = (steady - self.set_ms) as i64 / FOLLOWS_BY;
-                let error = wall_ms.wrapping_sub(steady) as i64;
+                // Either of two clocks may be wrong. Following a slow one is unsafe too: time would jump forward
+                // when a third clock is back.
+                let target_ms = steady.clamp(told_ms, wall_ms.saturating_add_signed(latest_ahead_ms));
+                let error = target_ms.wrapping_sub(steady) as i64;
                 steady.saturating_add_signed(error.clamp(-most, most))
             }
         };
@@ -183,7 +190,7 @@ mod tests {
         let clock = Clock::new(at(0), hour).set(at(1_000), hour + 1_000, 0, [-HOUR]);
         assert_eq!(clock.tell(at(1_000)), 1_000);
         let clock = clock.set(at(2_000), hour + 2_000, 0, [-HOUR]);
-        assert_eq!(clock.tell(at(2_000)), 2_100, "from then on it runs steadily");
+        assert_eq!(clock.tell(at(2_000)), 2_000, "from then on it runs steadily");
         let clock =
             clock.set(at(3_000), hour + 3_000, 0, []).set(at(4_000), hour + 4_000, 0, [-HOUR, -HOUR + 5]);
         assert_eq!(clock.tell(at(4_000)), 4_005);
@@ -193,12 +200,24 @@ mod tests {
     }
 
     #[test]
+    fn two_clocks_move_time_only_if_they_agree() {
+        let start_ms = 10 * HOUR;
+        for (own, peer, moved) in
+            [(HOUR, 0, 0), (-HOUR, 0, 0), (0, HOUR, 0), (0, -HOUR, 0), (HOUR, HOUR, 2_000)]
+        {
+            let wall_ms = (start_ms + 20_000 + own) as u64;
+            let clock = Clock::new(at(0), start_ms as u64).set(at(20_000), wall_ms, 0, [peer - own]);
+            assert_eq!(clock.tell(at(20_000)) as i64, start_ms + 20_000 + moved, "errors {own} and {peer}");
+        }
+    }
+
+    #[test]
     fn alone_a_step_is_followed_slowly() {
         let clock = Clock::new(at(0), 1_000_000).set(at(1_000), 1_001_000, 0, []);
         assert_eq!(clock.tell(at(2_000)), 1_002_000);
         let clock = clock.set(at(2_000), 1_002_000 + HOUR as u64, 0, []);
         assert_eq!(clock.tell(at(2_000)), 1_002_100);
-        let clock = clock.set(at(3_000), 1_003_000, 0, [HOUR]);
+        let clock = clock.set(at(3_000), 1_003_000, 0, [0]);
         assert_eq!(clock.tell(at(3_000)), 1_003_000, "it is right again");
         assert_eq!(clock.set(at(4_000), 0, 0, []).tell(at(4_000)), 1_003_900);
     }
