@@ -143,3 +143,18 @@ fn ttl_of_a_blocked_put_counts_from_when_it_is_applied() {
         assert_eq!(shard.deadline("a").await, Some(unlocked_ms + 1_000));
     });
 }
+
+#[test]
+fn get_in_a_writing_batch_sees_the_key_only_while_no_read_can_miss_it() {
+    run(async |shard| {
+        let version = shard.write(put_for("a", 500)).await.version;
+        let reader = shard.prepare(1, check("a", version)).await;
+        shard.pass(500).await;
+        let mut get = shard.send_get("a");
+        let batch = || shard.write_all(vec![put("b"), operation("a", Action::Get)]);
+        assert!(batch().await.unwrap()[1].existed);
+        assert!(get.is_waiting());
+        shard.commit(reader).await;
+        assert!(!batch().await.unwrap()[1].existed);
+    });
+}
