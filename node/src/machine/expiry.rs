@@ -118,7 +118,7 @@ impl Machine {
         let mut results = Vec::with_capacity(sweep.keys.len());
         for DueKey { key, remaining_ms } in &sweep.keys {
             let is_due = keys.version(key).is_some() && queue.is_due(keys.deadline(key), sweep.checked_ms);
-            let is_locked = locks.holders(key, true).next().is_some();
+            let is_locked = is_due && self.is_sweep_blocked(key, keys.deadline(key));
             let delay_ms = (*remaining_ms).max(if is_locked { queue.locked_retry_ms() } else { 0 });
             let existed = is_due && delay_ms == 0;
             if existed {
@@ -133,5 +133,13 @@ impl Machine {
         }
         changes.iter().for_each(|change| self.record_change(version, change));
         Applied { outcome: Outcome::Applied(results), changes, version, cause: Cause::Expiry }
+    }
+
+    /// Whether a lock holder may depend on the stored key. A reader that locked a key after its TTL ended finds it
+    /// absent, whether it is stored or not.
+    fn is_sweep_blocked(&self, key: &[u8], deadline: Deadline) -> bool {
+        let oldest = self.transactions.oldest_lock(key);
+        oldest.is_some_and(|lock| deadline.is_lease() || lock.precedes(deadline))
+            || self.transactions.locks().writer(key).is_some()
     }
 }

@@ -158,3 +158,16 @@ fn get_in_a_writing_batch_sees_the_key_only_while_no_read_can_miss_it() {
         assert!(!batch().await.unwrap()[1].existed);
     });
 }
+
+#[test]
+fn range_lock_from_after_the_deadline_does_not_delay_the_sweep() {
+    run(async |shard| {
+        shard.write_all(vec![put_for("a", 100), put("b")]).await.unwrap();
+        shard.pass(100).await;
+        let scanner = shard.lock_all(1).await;
+        assert_eq!(shard.count_for(scanner).await.ok(), Some(1));
+        shard.start_sweeper();
+        shard.pass(500).await;
+        assert_eq!((shard.stored().await, shard.count_for(scanner).await.ok()), (1, Some(1)));
+    });
+}
