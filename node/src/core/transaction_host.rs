@@ -16,7 +16,7 @@ use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
 use crate::context::{Lifecycle, LogClock, MetaView, ReplicaSet, RunningConfig};
 use crate::core::Core;
-use crate::machine::command::step::{Step, TransactionId};
+use crate::machine::command::step::{KeyRange, Step, TransactionId};
 use crate::machine::expiry::Queue;
 use crate::machine::{Machine, command};
 use crate::metrics::CoreMetrics;
@@ -240,5 +240,9 @@ impl<R: Runtime> Shard for DataShard<'_, R> {
 
     fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool {
         self.replica.is_scan_next(operations, now)
+    }
+
+    fn has_ending_lease(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool {
+        self.replica.has_ending_lease(operations, ranges, now)
     }
 }

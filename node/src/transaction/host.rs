@@ -11,7 +11,7 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
-use crate::machine::command::step::{Step, TransactionId};
+use crate::machine::command::step::{KeyRange, Step, TransactionId};
 use crate::machine::transactions::Transactions;
 use crate::machine::{Machine, Outcome, command};
 use crate::metrics::CoreMetrics;
@@ -49,6 +49,9 @@ pub(crate) trait Shard {
 
     /// Whether a scan over one of these keys has waited for so long that no new lock may be granted there.
     fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool;
+
+    /// Whether an overdue lease among these keys or ranges waits for its sweep, so that it may get no new lock.
+    fn has_ending_lease(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool;
 }
 
 /// A proposed step. The sender is dropped if the replica is closed first.

@@ -118,6 +118,9 @@ impl<H: Host> Participant<H> {
         }
         self.host.check_disk_space(shard, operations.iter())?;
         let ranges: Vec<KeyRange> = scanned.iter().map(|scanned| scanned.range.clone()).collect();
+        if self.would_prolong_lease(shard, &operations, &ranges) {
+            return Ok(conflict());
+        }
         let claims = claims_of(&operations, ranges.iter().cloned());
         // A coordinator of an older release would retry a stale prepare until its deadline.
         let conditions = if self.host.feature() >= CONTENTION_SINCE { &operations[..] } else { &[] };
@@ -187,6 +190,11 @@ impl<H: Host> Participant<H> {
             Outcome::Settled(Decision::Abort) => Ok(step_reply(TransactionState::GivenUp, 0)),
             _ => Err(Failure::overloaded("too many transactions are in progress")),
         }
+    }
+
+    fn would_prolong_lease(&self, shard: u32, operations: &[KeyOperation], ranges: &[KeyRange]) -> bool {
+        let now = self.host.now();
+        self.host.inspect(shard, |shard| shard.has_ending_lease(operations, ranges, now)) == Some(true)
     }
 
     fn would_starve_scan(&self, shard: u32, operations: &[KeyOperation]) -> bool {

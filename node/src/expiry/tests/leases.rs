@@ -127,3 +127,23 @@ fn backlog_of_expired_keys_does_not_delay_a_lease() {
         assert!(!shard.get("lock").await.found && shard.stored().await > 0);
     });
 }
+
+#[test]
+fn overdue_lease_admits_no_new_lock_until_it_has_ended() {
+    run(async |shard| {
+        let refuses = |operations: &[KeyOperation], ranges: &[KeyRange]| {
+            shard.replica(|replica| replica.has_ending_lease(operations, ranges, shard.context.runtime.now()))
+        };
+        shard.start_sweeper();
+        let version = shard.write(grant(500)).await.version;
+        let fence = [at_version(version, operation("lock", Action::Check))];
+        let fenced = shard.prepare(1, fence[0].clone()).await;
+        assert!(!refuses(&fence, &[KeyRange::default()]));
+        shard.pass(3_000).await;
+        assert!(refuses(&fence, &[]) && refuses(&[], &[KeyRange::default()]));
+        assert!(!refuses(&[put("other")], &[KeyRange { start: "a".into(), end: "lock".into() }]));
+        shard.commit(fenced).await;
+        shard.pass(250).await;
+        assert!(!shard.get("lock").await.found && !refuses(&fence, &[KeyRange::default()]));
+    });
+}

@@ -20,13 +20,15 @@ use crate::machine::transactions::Transactions;
 use crate::replica::Replica;
 use crate::replica::blocked::Blocked;
 use crate::replica::proposals::Stamp;
-use crate::replica::request::ClientRequest;
+use crate::replica::request::{ClientRequest, KeyOperation};
 
+mod ending_leases;
 mod lease_timers;
 pub(super) mod live_keys;
 mod read_time;
 pub(super) mod request;
 
+use ending_leases::EndingLeases;
 use lease_timers::LeaseTimers;
 use read_time::LockTimes;
 pub(crate) use read_time::{Basis, Obstacle, Postponed, ReadTime};
@@ -39,6 +41,7 @@ pub(super) struct Deadlines {
     /// By [`Queue`].
     earliest: [Earliest; Queue::ALL.len()],
     leases: LeaseTimers,
+    ending: EndingLeases,
     /// A sweep with at least this log time is in the log of the current leadership.
     proposed_ms: u64,
 }
@@ -76,16 +79,25 @@ impl PostponedReads {
 impl Deadlines {
     /// For a state that was restored from a checkpoint or a Raft snapshot: any key may be due.
     pub(super) fn new(log_time_ms: u64, now: Instant) -> Self {
-        Self { earliest: Default::default(), leases: LeaseTimers::new(log_time_ms, now), proposed_ms: 0 }
+        Self {
+            earliest: Default::default(),
+            leases: LeaseTimers::new(log_time_ms, now),
+            ending: EndingLeases::default(),
+            proposed_ms: 0,
+        }
     }
 
     /// Records the changes of a command that is being applied.
     pub(super) fn observe(&mut self, changes: &[Change], now: impl Fn() -> Instant) {
         for change in changes {
             match change {
-                Change::Put { deadline, .. } | Change::Renew { deadline, .. } if deadline.is_lease() => {
+                Change::Put { key, deadline, .. } | Change::Renew { key, deadline }
+                    if deadline.is_lease() =>
+                {
                     self.leases.record(*deadline, now());
+                    self.ending.remove(key);
                 }
+                Change::Delete { key } => self.ending.remove(key),
                 Change::Insert { space, key, .. } => {
                     let queue = Queue::ALL.into_iter().find(|queue| queue.space() == *space);
                     if let Some((queue, (at_ms, _))) =
@@ -99,7 +111,6 @@ impl Deadlines {
                 | Change::Renew { .. }
                 | Change::Computed { .. }
                 | Change::Touch { .. }
-                | Change::Delete { .. }
                 | Change::Remove { .. }
                 | Change::Trim { .. } => {}
             }
@@ -144,12 +155,23 @@ impl<R: Runtime> Replica<R> {
         if deadline.is_lease() { self.deadlines.leases.remaining_ms(deadline, now) } else { 0 }
     }
 
+    /// Whether locking these keys and ranges would postpone the end of an overdue lease.
+    pub(crate) fn has_ending_lease(
+        &self,
+        operations: &[KeyOperation],
+        ranges: &[KeyRange],
+        now: Instant,
+    ) -> bool {
+        self.deadlines.ending.overlaps(operations.iter().map(|operation| &operation.key), ranges, now)
+    }
+
     /// Proposes a sweep. The outcome comes once it is applied.
     pub(crate) fn propose_sweep(
         &mut self,
         stamp: Stamp,
         sweep: Sweep,
     ) -> oneshot::Receiver<Result<Outcome, Failure>> {
+        self.deadlines.ending.record(&sweep, stamp.now);
         let deadline = stamp.now + SWEEP_TIMEOUT;
         self.propose_step(stamp, ClientRequest::default(), Vec::new(), Step::Expire(sweep), deadline)
     }

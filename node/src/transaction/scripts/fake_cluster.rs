@@ -420,6 +420,10 @@ impl Shard for ShardState {
         false
     }
 
+    fn has_ending_lease(&self, _: &[KeyOperation], _: &[KeyRange], _: Instant) -> bool {
+        false
+    }
+
     fn has_starving_scan(&self, _: &[KeyOperation], _: Instant) -> bool {
         false
     }
