@@ -162,7 +162,7 @@ tests:
           - exp_labels: { severity: ticket, job: krita, instance: a }
             exp_annotations:
               summary: "The clock of a is 2s off the cluster's median"
-              action: "Synchronize it with chrony or systemd-timesyncd. Stored data is not affected."
+              action: "Synchronize it with chrony or systemd-timesyncd. If most clocks run ahead, keys with a TTL expire early."
 
   - name: a certificate for ten more days, and one for a year
     interval: 1m
@@ -342,6 +342,22 @@ tests:
             exp_annotations:
               summary: "A transaction has held a lock on a for 4m 0s"
               action: "Run kritactl locks to find its coordinator shard, then kritactl status to see why that shard is unavailable."
+
+  - name: expiry alerts if it lags for long, but not during one mass expiry
+    interval: 1m
+    input_series:
+      - series: 'krita_expiry_lag_seconds{job="krita", instance="a", core="0"}'
+        values: "0+60x20"
+      - series: 'krita_expiry_lag_seconds{job="krita", instance="b", core="0"}'
+        values: "0+60x12 0x8"
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: KritaExpiryLagging
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: krita, instance: a }
+            exp_annotations:
+              summary: "a is 20m 0s behind in deleting expired keys"
+              action: "They are not readable, but use disk space, and watchers get their expire events late. Check kritactl locks and the node's CPU load."
 
   - name: backup age is the newest that any node reports, and a missing backup has its own alert
     interval: 4m

@@ -83,7 +83,7 @@ groups:
           severity: ticket
         annotations:
           summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off the cluster's median"
-          action: "Synchronize it with chrony or systemd-timesyncd. Stored data is not affected."
+          action: "Synchronize it with chrony or systemd-timesyncd. If most clocks run ahead, keys with a TTL expire early."
 
       - alert: KritaCertificateRunsOut
         expr: krita_certificate_expiry_timestamp_seconds - time() < 14 * 86400
@@ -160,6 +160,15 @@ groups:
         annotations:
           summary: "A transaction has held a lock on {{ $labels.instance }} for {{ $value | humanizeDuration }}"
           action: "Run kritactl locks to find its coordinator shard, then kritactl status to see why that shard is unavailable."
+
+      - alert: KritaExpiryLagging
+        expr: max by (job, instance) (krita_expiry_lag_seconds) > 600
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} is {{ $value | humanizeDuration }} behind in deleting expired keys"
+          action: "They are not readable, but use disk space, and watchers get their expire events late. Check kritactl locks and the node's CPU load."
 
       - alert: KritaHighMemory
         expr: process_resident_memory_bytes / krita_memory_limit_bytes > 0.9

@@ -139,7 +139,7 @@ async fn page_of<R: Runtime>(
     Ok(v1::ScanReply { items, more, served_by: None, applied_index, held: false, stale: false })
 }
 
-/// What this shard's part of a range holds, which nobody changes now. Stops once there are more than `keys_max` keys.
+/// The digest of this shard's part of a locked range. Stops once there are more than `keys_max` keys.
 pub(crate) async fn content_of<R: Runtime>(
     source: &Rc<Source<R>>,
     as_of: AsOf,
