@@ -20,6 +20,7 @@ use krita_proto::frame::{Frame, FrameKind, RequestMessage};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
+use crate::base::clock::milliseconds;
 use crate::base::wire::{self, GroupMessage, Queued};
 use crate::config::input::NodeInput;
 use crate::identity::Member;
@@ -133,8 +134,8 @@ struct Heard {
     boot_id: u64,
     room: Room,
     is_silent: bool,
-    /// By how much its wall clock is ahead of this node's, if it said.
-    ahead_ms: Option<i64>,
+    /// Its wall clock at `at`, if it sent one. An offset would become wrong when this node's clock steps.
+    wall_ms: Option<u64>,
     /// Its election time-out; 0: it did not say.
     promise_ms: u32,
     /// When it first said so.
@@ -359,8 +360,7 @@ impl<R: Runtime> Peers<R> {
     /// Notes that a core of another node was heard.
     pub(crate) fn on_heard(&self, peer: PeerCore, burst: &v1::RaftBurst) -> Heeded {
         let (boot_id, room) = (burst.boot_id, Room::from_burst(burst.headroom, burst.free_bytes));
-        let wall_ms = self.runtime.wall_clock().0;
-        let ahead_ms = (burst.wall_clock_ms != 0).then(|| burst.wall_clock_ms.wrapping_sub(wall_ms) as i64);
+        let wall_ms = (burst.wall_clock_ms != 0).then_some(burst.wall_clock_ms);
         let promise_ms = match burst.election_timeout_ms {
             0 => PROMISE_UNSAID.as_millis() as u32,
             said => said,
@@ -368,7 +368,7 @@ impl<R: Runtime> Peers<R> {
         let now = self.runtime.now();
         let mut state = self.state.borrow_mut();
         let mut heard =
-            Heard { at: now, boot_id, room, is_silent: false, ahead_ms, promise_ms, promise_at: now };
+            Heard { at: now, boot_id, room, is_silent: false, wall_ms, promise_ms, promise_at: now };
         if !burst.unsettled {
             state.memory.note(peer.node_number, boot_id, &burst.logs);
         }
@@ -411,10 +411,14 @@ impl<R: Runtime> Peers<R> {
 
     /// How far the clock of each node that is heard is ahead of this node's.
     pub(crate) fn clocks_ahead_ms(&self) -> Vec<i64> {
-        let state = self.state.borrow();
+        let (state, now, own_ms) = (self.state.borrow(), self.runtime.now(), self.runtime.wall_clock().0);
+        let ahead_ms = |heard: &Heard| {
+            let wall_ms = heard.wall_ms?.wrapping_add(milliseconds(now.since(heard.at)));
+            Some(wall_ms.wrapping_sub(own_ms) as i64)
+        };
         let heard = state.heard.iter().filter(|(_, heard)| !heard.is_silent);
         let clocks: BTreeMap<u32, i64> =
-            heard.filter_map(|(peer, heard)| Some((peer.node_number, heard.ahead_ms?))).collect();
+            heard.filter_map(|(peer, heard)| Some((peer.node_number, ahead_ms(heard)?))).collect();
         clocks.into_values().collect()
     }
 
