@@ -38,6 +38,8 @@ pub struct Value {
 pub enum Action {
     /// A get, a wait, a check, or the key's part of a scan.
     Read,
+    /// A read from a snapshot. It may see a key after its deadline, because it does not wait for an older lock.
+    ReadSnapshot,
     /// A put, which replaces the deadline.
     Put(Value, Option<Duration>),
     /// A put that keeps the deadline.
@@ -194,7 +196,8 @@ impl Operation {
 
     /// The state after this operation, or `None` if its outcome is impossible in `state`.
     fn apply(&self, state: Option<Stored>, tolerance: Tolerance) -> Option<Option<Stored>> {
-        if state.and_then(|it| it.expiry).is_some_and(|it| it.latest < self.sent) {
+        let is_overdue = state.and_then(|it| it.expiry).is_some_and(|it| it.latest < self.sent);
+        if is_overdue && !matches!(self.action, Action::ReadSnapshot) {
             return None;
         }
         let holds = match self.condition {
@@ -222,7 +225,7 @@ impl Operation {
             return None;
         }
         let (value, expiry) = match (self.action, state) {
-            (Action::Read, _) => return Some(state),
+            (Action::Read | Action::ReadSnapshot, _) => return Some(state),
             (Action::Delete, _) | (Action::Touch(_), None) => return Some(None),
             (Action::Put(value, ttl), _) => (value, ttl.map(after)),
             (Action::PutKeepingTtl(value), _) => (value, state.and_then(|it| it.expiry)),

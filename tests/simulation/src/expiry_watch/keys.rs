@@ -177,7 +177,8 @@ impl Keys {
             let found = page.items.iter().find(|item| item.key == key);
             if found.is_some() || !page.more {
                 let item = found.map(|item| parse(client, &item.value, item.version, item.deadline));
-                self.record_read(key, (sent, received), item);
+                let action = if as_of.is_some() { Action::ReadSnapshot } else { Action::Read };
+                self.record_read(key, action, (sent, received), item);
             }
         }
     }
@@ -198,12 +199,18 @@ impl Keys {
 
     fn record_get(&self, client: &Client, key: &Bytes, sent: Duration, reply: &v1::GetReply) {
         let item = reply.found.then(|| parse(client, &reply.value, reply.version, reply.deadline));
-        self.record_read(key, (sent, client.now()), item);
+        self.record_read(key, Action::Read, (sent, client.now()), item);
     }
 
-    fn record_read(&self, key: &Bytes, (sent, received): (Duration, Duration), item: Option<Item>) {
+    fn record_read(
+        &self,
+        key: &Bytes,
+        action: Action,
+        (sent, received): (Duration, Duration),
+        item: Option<Item>,
+    ) {
         self.last_read.borrow_mut().extend(item.map(|item| (key.clone(), item)));
-        let (action, condition, outcome) = (Action::Read, Condition::None, Outcome::Found(item));
+        let (condition, outcome) = (Condition::None, Outcome::Found(item));
         self.record(key, Operation { sent, received, action, condition, outcome });
     }
 
@@ -246,7 +253,7 @@ impl Planned {
             }
         };
         match self.action {
-            Action::Read => Wire::Check(v1::OperationCheck { key, condition }),
+            Action::Read | Action::ReadSnapshot => Wire::Check(v1::OperationCheck { key, condition }),
             Action::Put(value, ttl) => put(&key, bytes(value), ms(ttl), condition),
             Action::PutKeepingTtl(value) => {
                 put_expiring(&key, bytes(value), v1::expiry::Expiry::KeepTtl(true), condition)

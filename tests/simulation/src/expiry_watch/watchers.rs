@@ -131,8 +131,9 @@ impl Watchers {
         let (origin, from, may_be_unrecorded) = match (client.random().below(8), recent) {
             (0 | 1, Some(version)) => {
                 let is_recorded = self.streams.borrow().iter().any(|earlier| {
-                    let is_early_enough =
-                        earlier.covered_versions().is_some_and(|(after, _)| after <= version);
+                    let is_early_enough = earlier
+                        .covered_versions()
+                        .is_some_and(|(after, through)| after <= version && after < through);
                     (&earlier.start, &earlier.end) == (&start, &end) && is_early_enough
                 });
                 (Origin::After(version), Some(From::AfterVersion(version)), !is_recorded)
@@ -220,8 +221,11 @@ impl Watch {
         self.stream.events.extend(changes.into_iter().map(Event::Change));
         self.stream.events.extend((resolved_version != 0).then_some(Event::Resolved(resolved_version)));
         if self.stream.opened.is_none() && self.stream.covered_versions().is_some() {
-            (self.stream.opened, self.may_be_unrecorded) = (Some(client.now()), false);
+            self.stream.opened = Some(client.now());
         }
+        // A paused watch returns its starting point as a cursor before any shard has checked it.
+        self.may_be_unrecorded &=
+            self.stream.covered_versions().is_none_or(|(after, through)| through <= after);
         self.from = Some(From::Cursor(cursor));
     }
 
