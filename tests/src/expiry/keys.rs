@@ -114,6 +114,8 @@ pub struct Tolerance {
 /// # Errors
 /// The first operation that no order explains, with the operations before it and the states that were possible.
 pub fn check(operations: &[Operation], tolerance: Tolerance) -> Result<(), String> {
+    let is_conclusive = |operation: &&Operation| !operation.may_fail_by_chance(operations);
+    let operations: Vec<Operation> = operations.iter().filter(is_conclusive).copied().collect();
     let mut returns: Vec<usize> =
         (0..operations.len()).filter(|index| operations[*index].end() < Duration::MAX).collect();
     returns.sort_by_key(|index| operations[*index].received);
@@ -159,6 +161,8 @@ struct Stored {
 struct Expiry {
     earliest: Duration,
     latest: Duration,
+    /// The TTL plus the tolerance.
+    lifetime_max: Duration,
     deadline_ms: Option<u64>,
 }
 
@@ -194,6 +198,17 @@ impl Operation {
         if matches!(self.outcome, Outcome::Unknown) { Duration::MAX } else { self.received }
     }
 
+    /// A condition on the value is a read followed by a version check, so any concurrent write can fail it.
+    fn may_fail_by_chance(&self, operations: &[Operation]) -> bool {
+        let interferes = |other: &Operation| {
+            matches!(other.outcome, Outcome::Applied(_) | Outcome::Unknown)
+                && other.sent <= self.received
+                && self.sent <= other.end()
+        };
+        matches!((self.condition, self.outcome), (Condition::Value(_), Outcome::ConditionFailed))
+            && operations.iter().any(interferes)
+    }
+
     /// The state after this operation, or `None` if its outcome is impossible in `state`.
     fn apply(&self, state: Option<Stored>, tolerance: Tolerance) -> Option<Option<Stored>> {
         let is_overdue = state.and_then(|it| it.expiry).is_some_and(|it| it.latest < self.sent);
@@ -207,7 +222,7 @@ impl Operation {
         };
         match self.outcome {
             Outcome::Found(None) => state.is_none().then_some(None),
-            Outcome::Found(Some(item)) => state?.read_as(item).map(Some),
+            Outcome::Found(Some(item)) => state?.read_as(item, self.received).map(Some),
             Outcome::ConditionFailed => (!holds).then_some(state),
             Outcome::NotAnInteger => (state?.value.filler_bytes > 0).then_some(state),
             Outcome::Applied(reply) => self.write(state, reply, tolerance).filter(|_| holds),
@@ -216,9 +231,12 @@ impl Operation {
     }
 
     fn write(&self, state: Option<Stored>, reply: Reply, tolerance: Tolerance) -> Option<Option<Stored>> {
+        // The response to a transaction has no version. Its participants apply it later, and the TTL counts from then.
+        let applied_by = if reply.version.is_some() { self.received } else { Duration::MAX };
         let after = |ttl: Duration| Expiry {
             earliest: (self.sent + ttl).saturating_sub(tolerance.early),
-            latest: self.end().saturating_add(ttl).saturating_add(tolerance.late),
+            latest: applied_by.saturating_add(ttl).saturating_add(tolerance.late),
+            lifetime_max: ttl.saturating_add(tolerance.late),
             deadline_ms: None,
         };
         if reply.existed.is_some_and(|existed| existed != state.is_some()) {
@@ -244,11 +262,12 @@ impl Operation {
 
 impl Stored {
     /// The same state with what the read has revealed, or `None` if the read contradicts it.
-    fn read_as(self, item: Item) -> Option<Self> {
+    fn read_as(self, item: Item, received: Duration) -> Option<Self> {
         let expiry = match (self.expiry, item.deadline_ms) {
             (None, None) => None,
             (Some(expiry), Some(read)) if expiry.deadline_ms.is_none_or(|known| known == read) => {
-                Some(Expiry { deadline_ms: Some(read), ..expiry })
+                let latest = expiry.latest.min(received.saturating_add(expiry.lifetime_max));
+                Some(Expiry { latest, deadline_ms: Some(read), ..expiry })
             }
             _ => return None,
         };
@@ -287,7 +306,8 @@ mod tests {
 
     /// Whether the operations are legal after a put that expires between 100 and 110 ms.
     fn is_legal(operations: &[Operation]) -> bool {
-        check(&[&[write(0, Action::Put(FIVE, TTL))], operations].concat(), EXACT).is_ok()
+        let applied = Outcome::Applied(Reply { version: Some(5), ..Reply::default() });
+        check(&[&[at(0, Action::Put(FIVE, TTL), applied)], operations].concat(), EXACT).is_ok()
     }
 
     #[test]
@@ -327,6 +347,12 @@ mod tests {
         let applied = Outcome::Applied(Reply::default());
         assert!(is_legal(&[create(50, Outcome::ConditionFailed), create(200, applied)]));
         assert!(!is_legal(&[create(50, applied)]) && !is_legal(&[create(200, Outcome::ConditionFailed)]));
+    }
+
+    #[test]
+    fn the_ttl_of_a_transaction_ends_at_the_latest_after_its_first_read() {
+        let then = |read| is_legal(&[write(20, Action::Put(SIX, TTL)), found(500, SIX, Some(1)), read]);
+        assert!(then(found(610, SIX, Some(1))) && !then(found(611, SIX, Some(1))));
     }
 
     #[test]

@@ -26,16 +26,29 @@ pub(super) enum Clocks {
     MajorityWrong,
 }
 
+/// How wrong the clocks have been.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Errors {
+    duration: Duration,
+    was_behind: bool,
+}
+
 impl Clocks {
     pub(super) fn draw(random: &Random) -> Self {
         [Self::Right, Self::MinorityWrong, Self::MajorityWrong][random.index(3)]
     }
 
-    pub(super) fn tolerance(self) -> Tolerance {
+    /// A node that reaches no other follows its own clock by a tenth of the time that passes. A node that starts beside
+    /// only one other takes the earlier of their clocks, whatever its error.
+    pub(super) fn tolerance(self, errors: Errors, restarts: u64) -> Tolerance {
         match self {
             Self::Right => Tolerance { early: SKEW_MAX, late: SKEW_MAX },
-            Self::MinorityWrong => Tolerance { early: SKEW_MAX, late: Duration::from_secs(3) },
-            Self::MajorityWrong => Tolerance { early: Duration::MAX, late: Duration::MAX },
+            Self::MinorityWrong if !errors.was_behind || restarts == 0 => {
+                Tolerance { early: SKEW_MAX + errors.duration / 10, late: Duration::from_secs(3) }
+            }
+            Self::MinorityWrong | Self::MajorityWrong => {
+                Tolerance { early: Duration::MAX, late: Duration::MAX }
+            }
         }
     }
 
@@ -55,17 +68,24 @@ pub(super) async fn disturb(client: Client, mut hosts: Vec<HostId>) {
     while hosts.len() > wrong_count {
         hosts.remove(client.random().index(hosts.len()));
     }
-    let mut error_ms = 0;
+    let signs: &[i64] = if client.random().chance(0.5) { &[1, 1, 0] } else { &[1, 1, -1, -1, 0] };
+    let (mut error_ms, mut since) = (0, client.now());
     let mut set_error = |to_ms: i64| {
         tracing::info!(?hosts, to_ms, "clock error");
-        let step_ms = to_ms - std::mem::replace(&mut error_ms, to_ms);
-        hosts.iter().for_each(|host| client.worker.scene.simulation.step_wall_clock(*host, step_ms));
+        let mut errors = client.world.clock_errors.get();
+        errors.was_behind |= to_ms < 0;
+        if error_ms != 0 {
+            errors.duration += client.now() - since;
+        }
+        client.world.clock_errors.set(errors);
+        hosts.iter().for_each(|host| client.worker.scene.simulation.step_wall_clock(*host, to_ms - error_ms));
+        (error_ms, since) = (to_ms, client.now());
     };
     while client.phase() == Phase::Faults {
         client.pause(200, 1_500).await;
         if client.random().chance(0.3) {
             client.count("clock steps");
-            set_error(client.pick(&STEPS_MS) * client.pick(&[1, 1, -1, -1, 0]));
+            set_error(client.pick(&STEPS_MS) * client.pick(signs));
         }
     }
     set_error(0);

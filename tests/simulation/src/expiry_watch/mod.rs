@@ -111,6 +111,7 @@ struct World {
     shard_count: u32,
     workloads: Workloads,
     clocks: Clocks,
+    clock_errors: Cell<clocks::Errors>,
     has_bad_disk: bool,
     /// A retention so short that slow watchers fall behind it.
     history_retain_ms: Option<u64>,
@@ -150,6 +151,7 @@ impl Scenario {
             shard_count: plan.shards,
             workloads,
             clocks: Clocks::draw(&random),
+            clock_errors: Cell::default(),
             has_bad_disk: rot.is_some(),
             history_retain_ms: random.chance(0.2).then(|| random.between(1_000, 2_000)),
             phase: Cell::new(Phase::Faults),
@@ -289,7 +291,9 @@ impl Scenario {
         let scene = &self.run.scene;
         checks::at_the_end(scene, &self.run.heard, statuses, self.world.has_bad_disk);
         let streams = self.watchers.streams();
-        let mut problems = vec![self.keys.check(self.world.clocks.tolerance())];
+        let restarts = self.run.cluster.nodes.iter().map(|node| node.boots.get().saturating_sub(1)).sum();
+        let tolerance = self.world.clocks.tolerance(self.world.clock_errors.get(), restarts);
+        let mut problems = vec![self.keys.check(tolerance)];
         problems.extend(streams.iter().map(|stream| watch::check_total(stream, &writers::accounts())));
         if let Some(state) = self.watchers.final_state() {
             problems.push(self.locks.check(&state));
