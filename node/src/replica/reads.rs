@@ -346,7 +346,16 @@ async fn value_for<R: Runtime>(
     key: &[u8],
     responder: &Responder,
 ) -> Result<Found, Stopped> {
-    let mut values = values_of(source, AsOf::now(source), time, &[key], Some(responder)).await?;
+    let as_of = AsOf::now(source);
+    // Most values are inline, in memory and without a deadline. They need no list and no memory budget.
+    if let Some(slot) = source.store.slot_now(source.shard, key)
+        && slot.deadline.is_none()
+        && slot.extents().is_empty()
+        && let Ok(value) = source.store.value(source.shard, key, &slot).await
+    {
+        return Ok(Some(Stored { value, version: slot.version.0, deadline: slot.deadline }));
+    }
+    let mut values = values_of(source, as_of, time, &[key], Some(responder)).await?;
     Ok(values.pop().flatten())
 }
 
