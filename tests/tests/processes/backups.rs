@@ -192,7 +192,8 @@ fn a_backup_that_outlives_its_snapshots_is_consistent_and_keeps_deadlines() {
     let directory = TestDirectory::new("long-backup");
     let hour = Duration::from_secs(3_600);
     client.put_expiring("session", "ann", hour).expect("it serves");
-    let _held = client.lock("leader", hour).expect("it is free");
+    client.add("visits", 5).expect("it serves");
+    let held = client.lock("leader", hour).expect("it is free");
     let uses_change_log = |backup: &PathBuf| {
         let mut files = fs::read_dir(backup).expect("it is there");
         files.any(|file| file.expect("it is there").file_name().to_string_lossy().contains("-after-"))
@@ -207,13 +208,17 @@ fn a_backup_that_outlives_its_snapshots_is_consistent_and_keeps_deadlines() {
     let (long, made) =
         (0..6).map(grow_and_back_up).find(|(long, _)| uses_change_log(long)).expect("one is slow");
 
+    let deadline =
+        |client: &Client| Some(client.get_record("session").expect("it serves")?.deadline?.at_ms());
+    let original = deadline(&client).expect("it expires");
+    drop((held, client, cluster));
+
     let other = Cluster::start_empty(1, 3, 3);
     other.control(1, &["backup", "restore", path(&long)]).expect(OK);
     let there = Client::connect(other.client_options()).expect("it serves");
     let restored = contents(&there);
     assert_eq!((coins(&restored), Some(restored.len() as u64)), (ALL_COINS, made["keys"].as_u64()));
-    let deadline =
-        |client: &Client| Some(client.get_record("session").expect("it serves")?.deadline?.at_ms());
-    assert_eq!(deadline(&there).expect("it expires"), deadline(&client).expect("it expires"));
+    assert_eq!(deadline(&there), Some(original));
     assert!(!restored.contains_key(&b"leader"[..]), "a lease is not restored");
+    assert_eq!(there.add("visits", 1).expect("it is a counter"), 6);
 }

@@ -6,6 +6,7 @@
 mod contention;
 mod document;
 mod expiry;
+mod feeds;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

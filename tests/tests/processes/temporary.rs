@@ -58,7 +58,7 @@ fn command_reaches_an_empty_cluster_and_sets_the_exit_code() {
     let parent = TestDirectory::new("temporary");
     let script = "$CLIENT put a 1 >/dev/null && $CLIENT scan && exit 7";
     let answer = run(&mut temporary(&parent, &["sh", "-c", script]), b"").expect(7);
-    assert_eq!((answer.text().as_str(), answer.stderr.as_str()), ("a\t1\n", ""));
+    assert_eq!((answer.text().as_str(), answer.stderr.as_str()), ("a\t1", ""));
     assert_eq!(directories(&parent), 0);
 }
 

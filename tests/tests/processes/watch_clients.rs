@@ -47,7 +47,7 @@ fn command_resumes_from_a_printed_cursor() {
     run("put flag/a off").expect(0);
     run("delete flag/a").expect(0);
     let resumed = run(&format!("watch flag/ --limit 2 --after {}", first["cursor"].as_str().unwrap()));
-    assert_eq!(resumed.expect(0).text(), "put\tflag/a\toff\ndelete\tflag/a\n");
+    assert_eq!(resumed.expect(0).text(), "put\tflag/a\toff\ndelete\tflag/a");
 
     let gone = run("watch other/ --since 10m").expect(1);
     assert!(gone.stderr.contains("HISTORY_GONE") && gone.stderr.contains("--initial"), "{}", gone.stderr);

@@ -43,7 +43,7 @@ fn no_command_is_left_out(world: &World, program: &str, rows: &[&[Row<'_>]], oth
         .filter_map(|name| Some(name.strip_prefix(&format!("{program}-"))?.strip_suffix(".1")?.to_owned()))
         // Commands that only hold others.
         .filter(|name| {
-            !["backup", "cert", "cluster", "config", "debug", "job", "node", "role", "shard", "token"]
+            !["backup", "cert", "cluster", "config", "debug", "feed", "job", "node", "role", "shard", "token"]
                 .contains(&name.as_str())
         })
         .collect();
@@ -56,10 +56,13 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
     let (export, manual) = (world.file("format.jsonl"), world.file("pages"));
     world.client(&["export", &export, "--prefix", "fruit-"]).expect(OK);
     let batch = b"{\"op\":\"get\",\"key\":\"fruit-1\"}\n{\"op\":\"get\",\"key\":\"absent\"}\n";
-    let rows: [Row<'_>; 14] = [
+    let rows: [Row<'_>; 17] = [
         ("add", vec!["add", "format-count", "1"], b"", OK),
         ("put", vec!["put", "format", "v"], b"", OK),
         ("get", vec!["get", "format"], b"", OK),
+        ("touch", vec!["touch", "format", "--ttl", "1h"], b"", OK),
+        ("wait", vec!["wait", "format"], b"", OK),
+        ("watch", vec!["watch", "fruit-", "--initial", "--limit", "2"], b"", OK),
         ("delete", vec!["delete", "format-gone"], b"", OK),
         ("list-keys", vec!["list-keys", "fruit-"], b"", OK),
         ("scan", vec!["scan", "fruit-"], b"", OK),
@@ -72,7 +75,8 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
         ("completions", vec!["completions", "bash"], b"", OK),
         ("manual", vec!["manual", &manual], b"", OK),
     ];
-    no_command_is_left_out(world, "kritaclient", &[&rows], &[]);
+    // The output of `lock` is that of its command; the Python package's test_lock_command.py runs it.
+    no_command_is_left_out(world, "kritaclient", &[&rows], &["lock"]);
     in_every_format(world, "kritaclient", &rows);
     let listed = |format| world.client(&["list-keys", "fruit-", "-o", format]).expect(OK);
     assert_eq!(listed("raw").stdout, b"fruit-1\0fruit-2\0fruit-3\0");
@@ -112,7 +116,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
     let backups = world.file("backups");
     let backup = json_of(&world.ctl(&["backup", "create", &backups, "-o", "json"]).expect(OK));
     let backup = backup["backup"].as_str().expect("its folder").to_owned();
-    let rows: [Row<'_>; 45] = [
+    let rows: [Row<'_>; 49] = [
         ("locks", vec!["locks"], b"", OK),
         ("status", vec!["status"], b"", OK),
         ("doctor", vec!["doctor"], b"", OK),
@@ -152,6 +156,10 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("backup-list", vec!["backup", "list", &backups], b"", OK),
         ("backup-verify", vec!["backup", "verify", &backups], b"", OK),
         ("backup-restore", vec!["backup", "restore", &backup, "--mix", "--dry-run"], b"", OK),
+        ("feed-create", vec!["feed", "create", "fed/", "--retain", "2h"], b"", OK),
+        ("feed-update", vec!["feed", "update", "fed/", "--retain", "3h"], b"", OK),
+        ("feed-list", vec!["feed", "list"], b"", OK),
+        ("feed-delete", vec!["feed", "delete", "nothing", "--yes"], b"", FAILED),
         ("role-list", vec!["role", "list"], b"", OK),
         ("token-list", vec!["token", "list"], b"", OK),
         // Refused alike: there is neither.
