@@ -1,7 +1,7 @@
 //! Merges the pages of several shards into one stream, ordered by version, transaction and key. There is no I/O here.
 //!
-//! A change leaves the merge once no shard can still return an earlier one, and once it is known whether its transaction
-//! has a further change.
+//! A change leaves the merge once no shard can still return an earlier one, and once it is known whether its
+//! transaction has a further change.
 
 use std::collections::{BTreeSet, VecDeque};
 

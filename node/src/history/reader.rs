@@ -1,9 +1,9 @@
-//! Follows the history of a set of shards for one reader, on the core that serves the watch. It has no task: requests are
-//! sent and responses are processed only while the reader is polled, so a slow reader costs the shards nothing.
+//! Follows the history of a set of shards for one reader, on the core that serves the watch. It has no task: requests
+//! are sent and responses are processed only while the reader is polled, so a slow reader costs the shards nothing.
 //!
 //! Each shard that has been read to its end has a long poll open. A change from one shard raises the reader's *target*,
-//! and the other shards are then *fetched* up to that version. The long polls stay open meanwhile, so a change costs one
-//! round trip to each leading core.
+//! and the other shards are then *fetched* up to that version. The long polls stay open meanwhile, so a change costs
+//! one round trip to each leading core.
 
 use std::rc::Rc;
 use std::time::Duration;

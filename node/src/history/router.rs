@@ -1,5 +1,5 @@
-//! Sends `ReadHistory` to the leaders of its shards: one request for each core that leads some of them. It remembers the
-//! leaders for all readers of this core, and picks another node after a failure. The caller retries.
+//! Sends `ReadHistory` to the leaders of its shards: one request for each core that leads some of them. It remembers
+//! the leaders for all readers of this core, and picks another node after a failure. The caller retries.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

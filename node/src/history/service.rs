@@ -2,8 +2,8 @@
 //! again whenever one of them applies something relevant, until it has what its mode asks for or its time is up.
 //!
 //! What a leader returns from its applied state is true even if it has been replaced, so most reads need no quorum.
-//! Leadership is confirmed where a stale answer would mislead: for the start of a watch, before HISTORY_GONE, and when a
-//! long poll ends empty while another replica is silent.
+//! Leadership is confirmed where a stale answer would mislead: for the start of a watch, before HISTORY_GONE, and when
+//! a long poll ends empty while another replica is silent.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -20,8 +20,8 @@ use crate::replica::source::Counters;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A leader stops recordings only after it has led this long without a step in log time, so that readers can return after
-/// an outage.
+/// A leader stops recordings only after it has led this long without a step in log time, so that readers can return
+/// after an outage.
 const STOP_GRACE: Duration = Duration::from_secs(60);
 
 /// The same for dropping changes because of their age. A node that has just started may not know every feed yet.

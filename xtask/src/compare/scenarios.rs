@@ -153,6 +153,9 @@ pub(super) fn print_table(rows: &[Row]) {
 }
 
 pub(super) fn json(rows: &[Row]) -> Value {
-    let row = |Row { case, result, target, values }: &Row| json!({ "case": case, "result": result, "target": target.name(), "median": median(values), "rounds": values });
+    let row = |Row { case, result, target, values }: &Row| {
+        let (target, median) = (target.name(), median(values));
+        json!({ "case": case, "result": result, "target": target, "median": median, "rounds": values })
+    };
     rows.iter().map(row).collect()
 }

@@ -1,4 +1,5 @@
-//! How one change is stored in a shard's history key space: as a record, split into chunks that the engine keeps inline.
+//! How one change is stored in a shard's history key space: as a record, split into chunks that the engine keeps
+//! inline.
 //!
 //! ```text
 //! key, big-endian:

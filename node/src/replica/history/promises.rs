@@ -8,8 +8,8 @@
 //! - A promise never exceeds the applied *ceiling*, and the first entry of every later term advances the clock to the
 //!   ceiling. A promise is therefore valid even if this leader has already been replaced.
 //!
-//! The resolved version also stays below the commands that were proposed before the promise and are not applied yet, and
-//! below every prepared transaction that writes what the reader reads, because it commits above its prepare.
+//! The resolved version also stays below the commands that were proposed before the promise and are not applied yet,
+//! and below every prepared transaction that writes what the reader reads, because it commits above its prepare.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,8 +1,8 @@
 //! Reads ahead the values of touched keys that are being recorded. The history stores a copy of the value with each
 //! change, and a touch does not carry one.
 //!
-//! No result depends on these values, so a corrupt one does not stop the replica. Its change is recorded without a copy,
-//! and readers get the value from the key.
+//! No result depends on these values, so a corrupt one does not stop the replica. Its change is recorded without a
+//! copy, and readers get the value from the key.
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -23,8 +23,8 @@ pub(super) struct Touched {
 }
 
 impl ReadAhead {
-    /// Adds the values that the history copies to the result of [`Self::state_for`]. Returns false if one of them must be
-    /// read first.
+    /// Adds the values that the history copies to the result of [`Self::state_for`]. Returns false if one of them must
+    /// be read first.
     pub(crate) fn add_touched<R: Runtime>(
         &self,
         store: &Store<R>,

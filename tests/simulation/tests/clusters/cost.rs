@@ -20,8 +20,8 @@ struct Bound {
     allocations_max: f64,
 }
 
-/// Measured with Rust 1.95: 220,977, 84,229, 16,309, 16,138 and 471,592 instructions; 65.6, 25.8, 4.2, 4.2 and
-/// 198.2 allocations.
+/// Measured with Rust 1.95: 223,392, 85,301, 14,982, 15,007 and 471,136 instructions; 65.6, 25.6, 2.2, 2.2 and
+/// 192.8 allocations.
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom; those of
 /// allocations have half an allocation. Another seed may give 3 % more for a put and 6 % for a get, and one or two
 /// allocations, and another compiler may need other bounds.
@@ -38,18 +38,18 @@ const BOUNDS: [Bound; 5] = [
     },
     Bound {
         stage: Stage { work: Work::Get, clients: 1, calls_each: 400 },
-        instructions_max: 17_600.0,
-        allocations_max: 4.7,
+        instructions_max: 16_200.0,
+        allocations_max: 2.7,
     },
     Bound {
         stage: Stage { work: Work::Get, clients: 64, calls_each: 8 },
-        instructions_max: 16_800.0,
-        allocations_max: 4.7,
+        instructions_max: 15_700.0,
+        allocations_max: 2.7,
     },
     Bound {
         stage: Stage { work: Work::Transfer, clients: 64, calls_each: 4 },
         instructions_max: 486_000.0,
-        allocations_max: 198.7,
+        allocations_max: 193.3,
     },
 ];
 

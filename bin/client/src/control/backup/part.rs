@@ -12,8 +12,8 @@
 //!     28     -  key, then value
 //! ```
 //!
-//! A part that starts with "krita-b2" has no deadlines. One with "krita-b1" has no checksums either; the reader computes
-//! them from the values.
+//! A part that starts with "krita-b2" has no deadlines. One with "krita-b1" has no checksums either; the reader
+//! computes them from the values.
 //!
 //! Its length and SHA-256 stand in the manifest.
 
