@@ -45,6 +45,8 @@ pub enum ErrorCode {
     NotAnInteger = 18,
     /// The changes after a watch's starting point are no longer stored, or were never recorded.
     HistoryGone = 19,
+    /// The value to which a patch applies is not JSON. Nothing was applied.
+    NotJson = 20,
 }
 
 /// One row of the error table.
@@ -70,7 +72,7 @@ use ErrorCode as E;
 
 /// All error codes, in numeric order.
 #[rustfmt::skip]
-pub const ERRORS: [ErrorRow; 19] = [
+pub const ERRORS: [ErrorRow; 20] = [
     row(E::InvalidArgument,   "INVALID_ARGUMENT",    3, 400, 1, false, "correct the request; docs/reference/limits.md lists the limits"),
     row(E::WrongCluster,      "WRONG_CLUSTER",       9, 421, 1, false, "check --cluster-name and the address"),
     row(E::Unauthenticated,   "UNAUTHENTICATED",    16, 401, 4, false, "pass a valid token with --token or KRITA_TOKEN"),
@@ -90,6 +92,7 @@ pub const ERRORS: [ErrorRow; 19] = [
     row(E::IntegerOverflow,   "INTEGER_OVERFLOW",   11, 409, 1, false, "the sum must fit in a signed 64-bit integer; reset the counter"),
     row(E::NotAnInteger,      "NOT_AN_INTEGER",      9, 409, 1, false, "store a signed 64-bit integer as decimal text, or delete the key"),
     row(E::HistoryGone,       "HISTORY_GONE",       11, 410, 1, false, "start a new watch with the initial state"),
+    row(E::NotJson,           "NOT_JSON",            9, 409, 1, false, "replace the value with a put, or delete the key"),
 ];
 
 const fn row(

@@ -213,6 +213,22 @@ kinds! {
     Watch = 48, Request;
     /// Answers a watch.
     WatchReply = 49, Reply;
+    /// Reads one page of a range across all shards.
+    Query = 50, Request;
+    /// Answers a query.
+    QueryReply = 51, Reply;
+    /// Deletes the next keys of a range.
+    DeleteRange = 52, Request;
+    /// Answers a delete range.
+    DeleteRangeReply = 53, Reply;
+    /// Lists the secondary indexes.
+    ListIndexes = 54, Request;
+    /// Answers a list indexes.
+    ListIndexesReply = 55, Reply;
+    /// Checks an index against the keys of one shard.
+    VerifyIndex = 56, Request;
+    /// Answers a verify index.
+    VerifyIndexReply = 57, Reply;
     /// Raft messages of many groups, from one core to another.
     RaftBurst = 64, OneWay;
     /// Which nodes exist, and how they are doing.
@@ -255,6 +271,14 @@ kinds! {
     ReadHistory = 84, Request;
     /// Answers a read history.
     ReadHistoryReply = 85, Reply;
+    /// Reads a part of a query from the shards of one core.
+    QueryShards = 86, Request;
+    /// Answers a query shards.
+    QueryShardsReply = 87, Reply;
+    /// Reads a shard's progress in building its indexes.
+    IndexProgress = 88, Request;
+    /// Answers an index progress.
+    IndexProgressReply = 89, Reply;
 }
 
 impl std::fmt::Display for FrameKind {

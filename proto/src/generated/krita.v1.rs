@@ -338,7 +338,7 @@ pub struct LockRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Operation {
-    #[prost(oneof = "operation::Operation", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "operation::Operation", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub operation: ::core::option::Option<operation::Operation>,
 }
 /// Nested message and enum types in `Operation`.
@@ -364,6 +364,8 @@ pub mod operation {
         Touch(super::OperationTouch),
         #[prost(message, tag = "9")]
         Renew(super::OperationRenew),
+        #[prost(message, tag = "10")]
+        Patch(super::OperationPatch),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -475,6 +477,19 @@ pub struct OperationRenew {
     /// As in Acquire.
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
+}
+/// Applies a JSON merge patch (RFC 7396) to the key's value, atomically. Untouched fields keep their exact text, and the
+/// key keeps its deadline. An absent key is created. Fails with NOT_JSON if the stored value is not JSON. Requires read
+/// and write permission. Not allowed in a transaction.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationPatch {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// JSON text.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub patch: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub condition: ::core::option::Option<Condition>,
 }
 /// Creates a key as a lease once the key does not exist. Requests for the same key wait on the shard's leader and are
 /// granted in order. Requires read and write permission.
@@ -838,6 +853,270 @@ pub struct ScanItem {
     /// Set if the key expires.
     #[prost(message, optional, tag = "6")]
     pub deadline: ::core::option::Option<Deadline>,
+}
+/// Reads one page of a key range across all shards, forwards or backwards, and filters, projects or counts it. Any node
+/// serves it. Each page sees every write that was acknowledged before it was requested. To continue, send the same
+/// request with the reply's `cursor`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Query {
+    /// First key, inclusive; empty = from the first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// End of the range, exclusive; empty = to the last key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+    /// Return only keys with this prefix. `start` and `end` still apply.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// If set, only values that are JSON can match.
+    #[prost(message, optional, tag = "4")]
+    pub filter: ::core::option::Option<Filter>,
+    /// Replace each value by a JSON object that has only these fields, nested as in the value. Only values that are JSON
+    /// can match.
+    #[prost(message, repeated, tag = "5")]
+    pub select: ::prost::alloc::vec::Vec<JsonPath>,
+    /// Order by this field, then by key; not set = by key. The field needs an index that is ready and covers the range.
+    /// Values in which the field is missing, an array or an object are left out.
+    #[prost(message, optional, tag = "6")]
+    pub order_by: ::core::option::Option<JsonPath>,
+    /// Descending order.
+    #[prost(bool, tag = "7")]
+    pub reverse: bool,
+    #[prost(enumeration = "QueryOutput", tag = "8")]
+    pub output: i32,
+    /// Maximum number of items in the page, capped at 10,000; 0 = the server's default. A count ignores it.
+    #[prost(uint32, tag = "9")]
+    pub items_max: u32,
+    /// From the previous reply; empty = the first page. It is valid on any node, at any time.
+    #[prost(string, tag = "10")]
+    pub cursor: ::prost::alloc::string::String,
+    /// Examine every key of the range, even if an index could be used.
+    #[prost(bool, tag = "11")]
+    pub without_index: bool,
+    #[prost(enumeration = "Consistency", tag = "12")]
+    pub consistency: i32,
+    /// Read from this snapshot, which must cover the range, instead of the current state.
+    #[prost(message, optional, tag = "13")]
+    pub snapshot: ::core::option::Option<MomentReply>,
+    /// Timeout in milliseconds; 0 = the server's default. A page ends early rather than exceed it.
+    #[prost(uint32, tag = "14")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueryReply {
+    /// A page can be short or empty although `cursor` is set, because the work for one page is bounded.
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<ScanItem>,
+    /// Continues after this page; empty = the end of the range.
+    #[prost(string, tag = "2")]
+    pub cursor: ::prost::alloc::string::String,
+    /// The number of matching keys in this page.
+    #[prost(uint64, tag = "3")]
+    pub count: u64,
+    /// The number of keys and index entries that the shards examined for this page.
+    #[prost(uint64, tag = "4")]
+    pub examined: u64,
+    /// The name of the index that shards used; empty = none.
+    #[prost(string, tag = "5")]
+    pub index: ::prost::alloc::string::String,
+    /// The number of shards that read the range key by key, without an index.
+    #[prost(uint32, tag = "6")]
+    pub shards_scanned: u32,
+    /// No quorum confirmed the read of some shard, as in GetReply.
+    #[prost(bool, tag = "7")]
+    pub stale: bool,
+}
+/// Names a field of a JSON object: one member name for each level of nesting.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JsonPath {
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A condition on a JSON value.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Filter {
+    #[prost(oneof = "filter::Filter", tags = "1, 2, 3, 4, 5, 6, 7")]
+    pub filter: ::core::option::Option<filter::Filter>,
+}
+/// Nested message and enum types in `Filter`.
+pub mod filter {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Filter {
+        #[prost(message, tag = "1")]
+        Compare(super::FilterCompare),
+        #[prost(message, tag = "2")]
+        AnyOf(super::FilterIn),
+        #[prost(message, tag = "3")]
+        StartsWith(super::FilterPrefix),
+        /// The field exists; it may be null.
+        #[prost(message, tag = "4")]
+        Exists(super::JsonPath),
+        /// Holds if the list is empty.
+        #[prost(message, tag = "5")]
+        All(super::FilterList),
+        /// Does not hold if the list is empty.
+        #[prost(message, tag = "6")]
+        Any(super::FilterList),
+        #[prost(message, tag = "7")]
+        Negate(::prost::alloc::boxed::Box<super::Filter>),
+    }
+}
+/// Compares a field with a constant. Numbers compare by exact value, and strings by code point. The comparison does not
+/// hold if the field is missing. If the types differ, only NOT_EQUAL holds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilterCompare {
+    #[prost(message, optional, tag = "1")]
+    pub path: ::core::option::Option<JsonPath>,
+    #[prost(enumeration = "Comparison", tag = "2")]
+    pub comparison: i32,
+    #[prost(message, optional, tag = "3")]
+    pub value: ::core::option::Option<JsonScalar>,
+}
+/// The field equals one of the constants.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilterIn {
+    #[prost(message, optional, tag = "1")]
+    pub path: ::core::option::Option<JsonPath>,
+    #[prost(message, repeated, tag = "2")]
+    pub values: ::prost::alloc::vec::Vec<JsonScalar>,
+}
+/// The field is a string that starts with `prefix`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FilterPrefix {
+    #[prost(message, optional, tag = "1")]
+    pub path: ::core::option::Option<JsonPath>,
+    #[prost(string, tag = "2")]
+    pub prefix: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FilterList {
+    #[prost(message, repeated, tag = "1")]
+    pub filters: ::prost::alloc::vec::Vec<Filter>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JsonScalar {
+    #[prost(oneof = "json_scalar::Scalar", tags = "1, 2, 3, 4")]
+    pub scalar: ::core::option::Option<json_scalar::Scalar>,
+}
+/// Nested message and enum types in `JsonScalar`.
+pub mod json_scalar {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Scalar {
+        #[prost(string, tag = "1")]
+        Text(::prost::alloc::string::String),
+        /// In JSON syntax, so that it is exact.
+        #[prost(string, tag = "2")]
+        Number(::prost::alloc::string::String),
+        #[prost(bool, tag = "3")]
+        Boolean(bool),
+        /// Must be true.
+        #[prost(bool, tag = "4")]
+        Null(bool),
+    }
+}
+/// Deletes the next keys of a range, across all shards. Any node serves it. To delete the whole range, send the request
+/// again with the reply's `cursor` until that is empty. The deletion is not atomic: every key that existed at the start
+/// and was not written meanwhile is deleted, and others may be. A request is safe to repeat. Requires read and write
+/// permission.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteRange {
+    /// As in Query. If all three are empty, `all` must be set.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Confirms that the range is the whole key space.
+    #[prost(bool, tag = "4")]
+    pub all: bool,
+    /// From the previous reply; empty = the first request.
+    #[prost(string, tag = "5")]
+    pub cursor: ::prost::alloc::string::String,
+    /// Timeout in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "6")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteRangeReply {
+    /// The number of keys that this request deleted.
+    #[prost(uint64, tag = "1")]
+    pub deleted: u64,
+    /// Empty = the end of the range.
+    #[prost(string, tag = "2")]
+    pub cursor: ::prost::alloc::string::String,
+}
+/// Lists the secondary indexes whose prefixes the caller may read, with their progress. Any node serves it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListIndexes {
+    /// Only the index with this name; empty = all.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Timeout in milliseconds; 0 = the server's default.
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListIndexesReply {
+    /// Sorted by name.
+    #[prost(message, repeated, tag = "1")]
+    pub indexes: ::prost::alloc::vec::Vec<IndexInfo>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IndexInfo {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub field: ::core::option::Option<JsonPath>,
+    /// Every shard has built it.
+    #[prost(bool, tag = "4")]
+    pub ready: bool,
+    #[prost(uint32, tag = "5")]
+    pub shards_total: u32,
+    #[prost(uint32, tag = "6")]
+    pub shards_ready: u32,
+    /// The shards that did not respond; the figures lack them.
+    #[prost(uint32, repeated, tag = "7")]
+    pub unreachable_shards: ::prost::alloc::vec::Vec<u32>,
+    /// The number of keys that the build has examined.
+    #[prost(uint64, tag = "8")]
+    pub keys_built: u64,
+    /// An estimate of the build's progress, 0 to 1,000.
+    #[prost(uint32, tag = "9")]
+    pub progress_per_mille: u32,
+}
+/// Checks the next keys of one shard against an index, on the shard's leader. Requires admin permission on the index's
+/// prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyIndex {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The `next` of the previous reply; empty = from the first key.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyIndexReply {
+    /// The number of keys checked.
+    #[prost(uint64, tag = "1")]
+    pub keys: u64,
+    /// The number of them that the index lacks, and the first few.
+    #[prost(uint64, tag = "2")]
+    pub missing: u64,
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub missing_keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Where to continue; empty = the shard is finished.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub next: ::prost::bytes::Bytes,
+    /// The shard is still building the index, and nothing was checked.
+    #[prost(bool, tag = "5")]
+    pub building: bool,
 }
 /// Opens a consistent snapshot of all shards. It contains every write acknowledged before it, and each transaction
 /// either completely or not at all. Opening it blocks writes for a few milliseconds. To read from it, send Scan with
@@ -1536,6 +1815,16 @@ pub struct ShardStatus {
     /// The number of key ranges whose changes are being recorded.
     #[prost(uint32, tag = "22")]
     pub recordings: u32,
+    /// The approximate size of the replica's keys and values, and of its secondary indexes, in bytes.
+    #[prost(uint64, tag = "23")]
+    pub data_bytes: u64,
+    #[prost(uint64, tag = "24")]
+    pub index_bytes: u64,
+    /// The reads and writes that the replica has recently served, per second.
+    #[prost(uint64, tag = "25")]
+    pub reads_per_second: u64,
+    #[prost(uint64, tag = "26")]
+    pub writes_per_second: u64,
 }
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -1601,6 +1890,79 @@ impl ChangeKind {
             "CHANGE_KIND_PUT" => Some(Self::Put),
             "CHANGE_KIND_DELETE" => Some(Self::Delete),
             "CHANGE_KIND_EXPIRE" => Some(Self::Expire),
+            _ => None,
+        }
+    }
+}
+/// What a query returns for each matching key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum QueryOutput {
+    Values = 0,
+    /// Items without values.
+    Keys = 1,
+    /// No items, only `QueryReply.count`.
+    Count = 2,
+}
+impl QueryOutput {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Values => "QUERY_OUTPUT_VALUES",
+            Self::Keys => "QUERY_OUTPUT_KEYS",
+            Self::Count => "QUERY_OUTPUT_COUNT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "QUERY_OUTPUT_VALUES" => Some(Self::Values),
+            "QUERY_OUTPUT_KEYS" => Some(Self::Keys),
+            "QUERY_OUTPUT_COUNT" => Some(Self::Count),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Comparison {
+    Unspecified = 0,
+    Equal = 1,
+    NotEqual = 2,
+    Less = 3,
+    LessOrEqual = 4,
+    Greater = 5,
+    GreaterOrEqual = 6,
+}
+impl Comparison {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "COMPARISON_UNSPECIFIED",
+            Self::Equal => "COMPARISON_EQUAL",
+            Self::NotEqual => "COMPARISON_NOT_EQUAL",
+            Self::Less => "COMPARISON_LESS",
+            Self::LessOrEqual => "COMPARISON_LESS_OR_EQUAL",
+            Self::Greater => "COMPARISON_GREATER",
+            Self::GreaterOrEqual => "COMPARISON_GREATER_OR_EQUAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COMPARISON_UNSPECIFIED" => Some(Self::Unspecified),
+            "COMPARISON_EQUAL" => Some(Self::Equal),
+            "COMPARISON_NOT_EQUAL" => Some(Self::NotEqual),
+            "COMPARISON_LESS" => Some(Self::Less),
+            "COMPARISON_LESS_OR_EQUAL" => Some(Self::LessOrEqual),
+            "COMPARISON_GREATER" => Some(Self::Greater),
+            "COMPARISON_GREATER_OR_EQUAL" => Some(Self::GreaterOrEqual),
             _ => None,
         }
     }
@@ -1801,7 +2163,7 @@ pub struct MetaCommand {
     pub feature: u32,
     #[prost(
         oneof = "meta_command::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -1852,6 +2214,11 @@ pub mod meta_command {
         /// The feed's prefix.
         #[prost(bytes, tag = "22")]
         DeleteFeed(::prost::bytes::Bytes),
+        #[prost(message, tag = "23")]
+        CreateIndex(super::MetaIndex),
+        /// The index's id.
+        #[prost(uint64, tag = "24")]
+        DropIndex(u64),
     }
 }
 /// A key prefix whose changes are recorded whether or not it is watched.
@@ -1862,6 +2229,20 @@ pub struct MetaFeed {
     /// How long its changes are retained, disk space permitting, in milliseconds.
     #[prost(uint64, tag = "2")]
     pub retain_ms: u64,
+}
+/// A secondary index on one field of the JSON values under a key prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaIndex {
+    /// Assigned by the cluster. Ids increase, and are never reused.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// As in JsonPath.
+    #[prost(string, repeated, tag = "4")]
+    pub field: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A node's description of itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2163,6 +2544,12 @@ pub struct MetaSnapshot {
     /// Sorted by prefix.
     #[prost(message, repeated, tag = "18")]
     pub feeds: ::prost::alloc::vec::Vec<MetaFeed>,
+    /// Sorted by id.
+    #[prost(message, repeated, tag = "19")]
+    pub indexes: ::prost::alloc::vec::Vec<MetaIndex>,
+    /// The highest id that an index has ever had.
+    #[prost(uint64, tag = "20")]
+    pub last_index_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaMember {
@@ -2350,7 +2737,7 @@ pub struct ClusterChange {
     pub timeout_ms: u32,
     #[prost(
         oneof = "cluster_change::Change",
-        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
+        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29"
     )]
     pub change: ::core::option::Option<cluster_change::Change>,
 }
@@ -2430,6 +2817,13 @@ pub mod cluster_change {
         /// Deletes the feed with this prefix. Fails if there is none.
         #[prost(bytes, tag = "27")]
         DeleteFeed(::prost::bytes::Bytes),
+        /// Declares a secondary index, which the shards then build. Its `id` is ignored. Fails if the name belongs to an
+        /// index with another definition. Requires admin permission on the prefix.
+        #[prost(message, tag = "28")]
+        CreateIndex(super::MetaIndex),
+        /// Drops the index with this name and prefix. Fails if there is none.
+        #[prost(message, tag = "29")]
+        DropIndex(super::MetaIndex),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3370,6 +3764,94 @@ pub struct ShardHistory {
     #[prost(message, optional, tag = "7")]
     pub error: ::core::option::Option<Error>,
 }
+/// Reads the next part of a query from the shards that one core leads, or whose snapshot views it holds.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueryShards {
+    /// Without `cursor`, `items_max` and the per-shard lists of `snapshot`.
+    #[prost(message, optional, tag = "1")]
+    pub query: ::core::option::Option<Query>,
+    #[prost(message, repeated, tag = "2")]
+    pub positions: ::prost::alloc::vec::Vec<QueryPosition>,
+    /// The id of the index that the shards may use, and must use for `order_by`; 0 = none.
+    #[prost(uint64, tag = "3")]
+    pub index_id: u64,
+    /// Limits for each shard: items returned, their bytes, and keys examined.
+    #[prost(uint32, tag = "4")]
+    pub items_max: u32,
+    #[prost(uint32, tag = "5")]
+    pub bytes_max: u32,
+    #[prost(uint32, tag = "6")]
+    pub examined_max: u32,
+    /// Read only up to this sort key; empty = to the end.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub until: ::prost::bytes::Bytes,
+}
+/// A place in a query's order on one shard. A sort key is the key, or with `order_by` the term followed by the key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueryPosition {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// Continue after this sort key; empty = from the start.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub after: ::prost::bytes::Bytes,
+    /// With a snapshot: the log index of the shard's view.
+    #[prost(uint64, tag = "3")]
+    pub applied_index: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueryShardsReply {
+    /// In the order of the request's positions.
+    #[prost(message, repeated, tag = "1")]
+    pub shards: ::prost::alloc::vec::Vec<ShardPage>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShardPage {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(message, repeated, tag = "2")]
+    pub items: ::prost::alloc::vec::Vec<ScanItem>,
+    /// With `order_by`: the term of each item.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub terms: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Every match up to this sort key has been returned or counted; empty = up to the end, or to `until`.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub examined_to: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "5")]
+    pub count: u64,
+    #[prost(uint64, tag = "6")]
+    pub examined: u64,
+    #[prost(bool, tag = "7")]
+    pub used_index: bool,
+    #[prost(bool, tag = "8")]
+    pub stale: bool,
+    /// If set, all other fields but `shard` are empty.
+    #[prost(message, optional, tag = "9")]
+    pub error: ::core::option::Option<Error>,
+}
+/// Reads a shard's progress in building its indexes, from its leader.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IndexProgress {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct IndexProgressReply {
+    #[prost(message, repeated, tag = "1")]
+    pub indexes: ::prost::alloc::vec::Vec<ShardIndex>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardIndex {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(bool, tag = "2")]
+    pub ready: bool,
+    #[prost(uint64, tag = "3")]
+    pub keys_built: u64,
+    #[prost(uint32, tag = "4")]
+    pub progress_per_mille: u32,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum TransactionState {
@@ -3514,6 +3996,20 @@ pub struct KeyRenew {
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
     #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+}
+/// The fields are as in OperationPatch and Put.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyPatch {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub patch: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub condition: ::core::option::Option<Condition>,
+    #[prost(message, optional, tag = "4")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(uint32, tag = "5")]
     pub timeout_ms: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -9,14 +9,19 @@ use std::collections::BTreeMap;
 use krita_tests::source::{SourceFile, assert_none, files, names};
 
 /// For each crate the crates of ours that it may depend on, and why no others.
-const MAY_DEPEND_ON: [(&str, &[&str], &str); 21] = [
+const MAY_DEPEND_ON: [(&str, &[&str], &str); 22] = [
     ("proto", &[], "the wire is read by everyone, so it drags nothing along"),
+    ("json", &["proto"], "nodes and clients must agree on what a filter and a patch mean"),
     ("runtime", &[], "the seam knows the machine, and nothing of Krita"),
     ("raft", &[], "consensus is replayed and tested on its own"),
     ("engine", &["runtime"], "storage knows shards and records, but no elections and no peers"),
     ("net", &["proto", "runtime"], "connections know frames, but neither storage nor consensus"),
-    ("node", &["engine", "net", "proto", "raft", "runtime"], "a node is all parts together, but no client"),
-    ("clients/rust", &["proto"], "clients run anywhere: they speak the protocol, and see no server"),
+    (
+        "node",
+        &["engine", "json", "net", "proto", "raft", "runtime"],
+        "a node is all parts together, but no client",
+    ),
+    ("clients/rust", &["json", "proto"], "clients run anywhere: they speak the protocol, and see no server"),
     (
         "clients/python",
         &["client", "cli", "features"],
