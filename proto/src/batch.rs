@@ -45,6 +45,7 @@ impl v1::Operation {
             Kind::PutExpiring(put) => Some(&put.key),
             Kind::Touch(touch) => Some(&touch.key),
             Kind::Renew(renew) => Some(&renew.key),
+            Kind::Patch(patch) => Some(&patch.key),
             Kind::CheckRange(_) => None,
         }
     }
