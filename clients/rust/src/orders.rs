@@ -103,7 +103,7 @@ impl Cluster {
         recipient: &Recipient,
         limit: Duration,
     ) -> Result<v1::NodeStatusReply> {
-        let request = Request::NodeStatus(v1::NodeStatus { shards: true });
+        let request = Request::NodeStatus(v1::NodeStatus { shards: true, ..Default::default() });
         match self.ask(target, recipient, request, limit).await? {
             Response::NodeStatus(status) => Ok(*status),
             other => Err(unexpected(&other)),

@@ -108,7 +108,7 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         Some(Change::Rebalance(rebalance)) => {
             Described { changes: !rebalance.dry_run, ..changing("cluster rebalance", "") }
         }
-        Some(Change::Trial(_)) => reading(changing("trial of a change to a node", "")),
+        Some(Change::Trial(_)) => reading(changing("dry run of a cluster change", "")),
         Some(Change::CreateRole(role)) => changing("role create", with_grants(&role.name, &role.grants)),
         Some(Change::Grant(role)) => changing("role grant", with_grants(&role.name, &role.grants)),
         Some(Change::Revoke(role)) => changing("role revoke", with_grants(&role.name, &role.grants)),

@@ -34,8 +34,8 @@ pub(crate) enum MetaChange {
     },
     /// Drains, decommissions, calls back or retires a member.
     Member(NodeNumber, MemberState),
-    /// Says how [`Self::Member`] would end, and changes nothing.
-    Trial(NodeNumber, MemberState),
+    /// A dry run: fails as the change would, and changes nothing.
+    Trial(Box<Self>),
     /// Cancels a job.
     Cancel(JobNumber),
     /// Has the replica on the node lead.
@@ -87,13 +87,19 @@ impl MetaChange {
             Wire::CallBack(number) => Ok(Self::Member(NodeNumber(number), MemberState::Active)),
             Wire::Retire(number) => Ok(Self::Member(NodeNumber(number), MemberState::Retired)),
             Wire::Trial(trial) => {
-                match trial.change.ok_or_else(|| Failure::invalid("the dry run names no change"))? {
-                    Trial::Drain(number) => Ok(Self::Trial(NodeNumber(number), MemberState::Draining)),
-                    Trial::Decommission(number) => {
-                        Ok(Self::Trial(NodeNumber(number), MemberState::Decommissioning))
-                    }
-                    Trial::Retire(number) => Ok(Self::Trial(NodeNumber(number), MemberState::Retired)),
-                }
+                let change =
+                    match trial.change.ok_or_else(|| Failure::invalid("the dry run names no change"))? {
+                        Trial::Drain(number) => Wire::Drain(number),
+                        Trial::Decommission(number) => Wire::Decommission(number),
+                        Trial::Retire(number) => Wire::Retire(number),
+                        Trial::CallBack(number) => Wire::CallBack(number),
+                        Trial::Setting(setting) => Wire::Setting(setting),
+                        Trial::CancelJob(number) => Wire::CancelJob(number),
+                        Trial::Move(of) => Wire::Move(of),
+                        Trial::Lead(lead) => Wire::Lead(lead),
+                    };
+                let change = Self::from_wire(v1::ClusterChange { change: Some(change), timeout_ms: 0 })?;
+                Ok(Self::Trial(Box::new(change)))
             }
             Wire::CancelJob(number) => Ok(Self::Cancel(JobNumber(number))),
             Wire::Lead(lead) => Ok(Self::Lead(ShardNumber(lead.shard), NodeNumber(lead.node))),
@@ -174,7 +180,8 @@ impl MetaChange {
                     .then_some(Command::RecordBackup { at_ms: now_ms }))
             }
             Self::Move { shard, from, to } => move_command(state, *shard, *from, *to),
-            Self::Member(number, to) | Self::Trial(number, to) => {
+            Self::Trial(change) => change.command(state, now_ms),
+            Self::Member(number, to) => {
                 let member = state.member(*number).ok_or_else(|| no_member(number))?;
                 let command = Command::SetMemberState { number: *number, expected: member.version, to: *to };
                 Ok((member.state != *to).then_some(command))

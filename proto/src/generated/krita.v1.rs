@@ -1586,6 +1586,10 @@ pub struct NodeStatus {
     /// Include the status of each shard, the slow requests and the hot keys.
     #[prost(bool, tag = "1")]
     pub shards: bool,
+    /// Include the node's metrics for the intervals that ended after this log time, in milliseconds since the Unix
+    /// epoch; 0 = none.
+    #[prost(uint64, tag = "2")]
+    pub metrics_since_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStatusReply {
@@ -1638,6 +1642,47 @@ pub struct NodeStatusReply {
     /// Facts that `state` and `problems` give only as text. Not set by nodes of earlier releases.
     #[prost(message, optional, tag = "19")]
     pub condition: ::core::option::Option<NodeCondition>,
+    /// When the node's TLS certificate or one of its CAs expires, in milliseconds since the Unix epoch; 0 = unknown.
+    #[prost(uint64, tag = "20")]
+    pub certificate_expires_ms: u64,
+    /// Milliseconds since the node's replica of shard 0 had a leader. 0 = it has one; 2^64 - 1 = not since the start.
+    #[prost(uint64, tag = "21")]
+    pub metadata_age_ms: u64,
+    /// Oldest first, for up to an hour; only if `metrics_since_ms` was set.
+    #[prost(message, repeated, tag = "22")]
+    pub metrics: ::prost::alloc::vec::Vec<MetricsInterval>,
+}
+/// What a node measured in a few seconds. The intervals of all nodes end at the same log times, so they can be added.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetricsInterval {
+    /// The log time at which the interval ended, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "1")]
+    pub at_ms: u64,
+    /// Requests from clients that were answered, and those of them that failed through no fault of the client.
+    #[prost(uint64, tag = "2")]
+    pub reads: u64,
+    #[prost(uint64, tag = "3")]
+    pub writes: u64,
+    #[prost(uint64, tag = "4")]
+    pub errors: u64,
+    /// Latency histograms. Entry n counts the times from 2^(n/4) up to 2^((n+1)/4) microseconds. Trailing zeros are
+    /// omitted.
+    #[prost(uint32, repeated, tag = "5")]
+    pub read_times: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint32, repeated, tag = "6")]
+    pub write_times: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint32, repeated, tag = "7")]
+    pub flush_times: ::prost::alloc::vec::Vec<u32>,
+    /// The number of cores that contributed, and the total time for which they were busy.
+    #[prost(uint32, tag = "8")]
+    pub cores: u32,
+    #[prost(uint64, tag = "9")]
+    pub busy_us: u64,
+    /// As in StorageStatus, at the end of the interval.
+    #[prost(uint64, tag = "10")]
+    pub stored_bytes: u64,
+    #[prost(uint64, tag = "11")]
+    pub free_bytes: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeCondition {
@@ -2872,10 +2917,10 @@ pub struct ClusterRotation {
     #[prost(uint64, tag = "3")]
     pub keep_ms: u64,
 }
-/// A dry run of a change to a node.
+/// A dry run of a change; the fields are those of ClusterChange.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterTrial {
-    #[prost(oneof = "cluster_trial::Change", tags = "1, 2, 3")]
+    #[prost(oneof = "cluster_trial::Change", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub change: ::core::option::Option<cluster_trial::Change>,
 }
 /// Nested message and enum types in `ClusterTrial`.
@@ -2888,6 +2933,16 @@ pub mod cluster_trial {
         Decommission(u32),
         #[prost(uint32, tag = "3")]
         Retire(u32),
+        #[prost(uint32, tag = "4")]
+        CallBack(u32),
+        #[prost(message, tag = "5")]
+        Setting(super::ClusterSetting),
+        #[prost(uint64, tag = "6")]
+        CancelJob(u64),
+        #[prost(message, tag = "7")]
+        Move(super::ClusterMove),
+        #[prost(message, tag = "8")]
+        Lead(super::ClusterLead),
     }
 }
 /// Starts a job that moves a replica of a shard from one node to another.

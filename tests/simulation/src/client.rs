@@ -395,7 +395,7 @@ pub(crate) async fn node_status(
             Link::open(runtime, address, &greeting, limit).await.ok()?.0
         }
     };
-    let request = Request::NodeStatus(v1::NodeStatus { shards: true });
+    let request = Request::NodeStatus(v1::NodeStatus { shards: true, ..Default::default() });
     let answer = open.call(runtime, &request, limit).await;
     if open.is_open().await {
         *link = Some(open);

@@ -124,7 +124,7 @@ pub(crate) async fn member_states<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<M
             .collect(),
     };
     let asking = others.into_iter().map(|(node_number, node_id, address)| async move {
-        let request = v1::NodeStatus { shards: false };
+        let request = v1::NodeStatus::default();
         let answer = gateway.peers().request(node_number, 0, &request, MEMBER_TIMEOUT);
         let status = match timeout(gateway.runtime(), MEMBER_TIMEOUT, answer).await {
             Ok(Ok(status)) => Ok(status),
@@ -147,7 +147,7 @@ pub(crate) async fn member_states<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<M
 
 /// This node's own state.
 pub(crate) async fn own_state<R: Runtime>(gateway: &Rc<Gateway<R>>) -> MemberState {
-    let asked = v1::NodeStatus { shards: false };
+    let asked = v1::NodeStatus::default();
     let status = match timeout(gateway.runtime(), MEMBER_TIMEOUT, gateway.execute_as_node(&asked)).await {
         Ok(Ok(status)) => Ok(status),
         Ok(Err(failure)) => Err(failure.message),
