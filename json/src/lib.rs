@@ -1,1 +1,41 @@
-//! What filters, projections, index terms and merge patches mean for a JSON value. Pure functions.
+//! What filters, projections, index terms and merge patches mean for a JSON value.
+//!
+//! Nodes and clients share these pure functions. `docs/reference/filters.md` describes them for users.
+//!
+//! A value is JSON if it is one JSON text (RFC 8259) in UTF-8, without a byte order mark, at any depth. If an object
+//! has several members with one name, the last counts. Numbers are never converted to floating point.
+//!
+//! ```
+//! use krita_json::{Field, Filter};
+//!
+//! let filter = Field::new("status").equals("open").and(Field::new("amount").at_least(100));
+//! assert_eq!(filter, Filter::parse(r#"status = "open" and amount >= 100"#)?);
+//! assert!(filter.matches(br#"{"status": "open", "amount": 100.00}"#));
+//! # Ok::<(), krita_json::Error>(())
+//! ```
+
+mod decimal;
+mod document;
+mod error;
+mod filter;
+mod limits;
+mod patch;
+mod path;
+mod projection;
+mod scalar;
+mod term;
+mod text;
+
+pub use document::{is_json, validate_json};
+pub use error::Error;
+pub use filter::{Field, Filter};
+pub use limits::{
+    CONSTANT_BYTES_MAX, CONSTANT_EXPONENT_MAX, FILTER_BYTES_MAX, FILTER_CONDITIONS_MAX, FILTER_CONSTANTS_MAX,
+    FILTER_DEPTH_MAX, FILTER_TEXT_BYTES_MAX, PATCH_DEPTH_MAX, PATH_BYTES_MAX, PATH_DEPTH_MAX,
+    SELECT_FIELDS_MAX,
+};
+pub use patch::{PatchError, merge_patch, validate_patch};
+pub use path::Path;
+pub use projection::Projection;
+pub use scalar::Scalar;
+pub use term::{TERM_BYTES_MAX, Term, TermRange, term_of};

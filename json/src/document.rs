@@ -1,0 +1,133 @@
+//! Reads fields of a JSON value as slices of its text, without building a tree.
+//!
+//! `serde_json` validates what it skips, and does so without recursion, so a value may have any depth.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use serde::Deserializer as _;
+use serde::de::{IgnoredAny, MapAccess, Visitor};
+use serde_json::Deserializer;
+use serde_json::value::RawValue;
+
+use crate::{Error, Path};
+
+/// Returns whether `value` is one JSON text in UTF-8.
+pub fn is_json(value: &[u8]) -> bool {
+    validate_json(value).is_ok()
+}
+
+/// Like [`is_json`], with an error that says where `value` is malformed.
+pub fn validate_json(value: &[u8]) -> Result<(), Error> {
+    let invalid = |reason: &dyn fmt::Display| Error::new(format!("the value must be JSON: {reason}"));
+    let text = str::from_utf8(value).map_err(|error| invalid(&error))?;
+    serde_json::from_str::<IgnoredAny>(text).map(drop).map_err(|error| invalid(&error))
+}
+
+/// A member of an object.
+#[derive(Clone, Copy)]
+pub(crate) struct Member<'a> {
+    /// As written, with its quotes.
+    pub(crate) quoted_name: &'a str,
+    /// Valid JSON, without surrounding whitespace.
+    pub(crate) value: &'a str,
+}
+
+pub(crate) fn is_object(text: &str) -> bool {
+    text.trim_ascii_start().starts_with('{')
+}
+
+/// Validates `text`, and visits its members in order if it is an object.
+pub(crate) fn visit_members<'a>(text: &'a str, visit: &mut dyn FnMut(Member<'a>)) -> serde_json::Result<()> {
+    let mut deserializer = Deserializer::from_str(text);
+    if is_object(text) {
+        deserializer.deserialize_map(Members(visit))?;
+    } else {
+        deserializer.deserialize_ignored_any(IgnoredAny)?;
+    }
+    deserializer.end()
+}
+
+/// Sets `found[i]` to the text of the field `paths[i]`, or to `None` if it is missing. Returns `None` if `value` is not
+/// JSON. `paths` must be sorted and distinct. Each object on the paths is parsed once.
+pub(crate) fn find_fields<'a>(value: &'a [u8], paths: &[Path], found: &mut [Option<&'a str>]) -> Option<()> {
+    assert_eq!(paths.len(), found.len());
+    find_at_depth(str::from_utf8(value).ok()?, 0, paths, found).ok()
+}
+
+/// Returns the contents of a valid JSON string. An unpaired surrogate is encoded like any other code point (WTF-8), so
+/// byte order is code point order.
+pub(crate) fn unquote(quoted: &str) -> Cow<'_, [u8]> {
+    let contents = &quoted.as_bytes()[1..quoted.len() - 1];
+    if !contents.contains(&b'\\') {
+        return Cow::Borrowed(contents);
+    }
+    Cow::Owned(Deserializer::from_str(quoted).deserialize_bytes(Unescaped).expect("the string is valid JSON"))
+}
+
+/// Returns `text` as a JSON string.
+pub(crate) fn quote(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+/// All `paths` have the same first `depth` names, which lead to `text`, and at least one more.
+fn find_at_depth<'a>(
+    text: &'a str,
+    depth: usize,
+    paths: &[Path],
+    found: &mut [Option<&'a str>],
+) -> serde_json::Result<()> {
+    // Paths with the same next name form a group. Its first slot receives the member.
+    found.fill(None);
+    visit_members(text, &mut |member| {
+        let name = unquote(member.quoted_name);
+        let first = paths.partition_point(|path| path.names()[depth].as_bytes() < &*name);
+        if paths.get(first).is_some_and(|path| path.names()[depth].as_bytes() == &*name) {
+            found[first] = Some(member.value);
+        }
+    })?;
+
+    let mut first = 0;
+    for group in paths.chunk_by(|a, b| a.names()[depth] == b.names()[depth]) {
+        // A path that ends at the member sorts first, and keeps the slot.
+        let deeper = first + usize::from(group[0].names().len() == depth + 1)..first + group.len();
+        if let Some(member) = found[first]
+            && !deeper.is_empty()
+        {
+            find_at_depth(member, depth + 1, &paths[deeper.clone()], &mut found[deeper])?;
+        }
+        first += group.len();
+    }
+    Ok(())
+}
+
+struct Members<'v, 'a>(&'v mut dyn FnMut(Member<'a>));
+
+impl<'a> Visitor<'a> for Members<'_, 'a> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<(), A::Error> {
+        while let Some((name, value)) = map.next_entry::<&RawValue, &RawValue>()? {
+            (self.0)(Member { quoted_name: name.get(), value: value.get() });
+        }
+        Ok(())
+    }
+}
+
+struct Unescaped;
+
+impl Visitor<'_> for Unescaped {
+    type Value = Vec<u8>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
+        Ok(bytes.to_vec())
+    }
+}

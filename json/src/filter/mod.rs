@@ -1,0 +1,270 @@
+//! Filters: conditions on the fields of a JSON value, joined by and, or and not.
+//!
+//! This file defines them, their limits and their evaluation. `field` builds them in Rust, `wire` and `syntax` convert
+//! them from and to their other forms, and `ranges` derives what to read from an index.
+
+mod field;
+mod ranges;
+mod syntax;
+mod wire;
+
+use std::cmp::Ordering;
+use std::ops::{BitAnd, BitOr, Not};
+
+pub use field::Field;
+
+use crate::document::find_fields;
+use crate::error::check_limit;
+use crate::scalar::Value;
+use crate::{
+    Error, FILTER_BYTES_MAX, FILTER_CONDITIONS_MAX, FILTER_CONSTANTS_MAX, FILTER_DEPTH_MAX, Path, Scalar,
+};
+
+/// A condition on a JSON value. Build it from [`Field`]s with `&`, `|` and `!`, or parse its text form.
+///
+/// The logic has two values. A condition on a missing field does not hold, so its negation does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Filter {
+    root: Node,
+    /// The paths in `root`, sorted and distinct.
+    paths: Vec<Path>,
+}
+
+impl Filter {
+    /// Holds if all `filters` do, and so if there are none.
+    pub fn all(filters: impl IntoIterator<Item = Self>) -> Self {
+        Self::new(Node::join(Junction::And, filters.into_iter().map(|filter| filter.root)))
+    }
+
+    /// Holds if at least one of `filters` does.
+    pub fn any(filters: impl IntoIterator<Item = Self>) -> Self {
+        Self::new(Node::join(Junction::Or, filters.into_iter().map(|filter| filter.root)))
+    }
+
+    /// Holds if both filters do.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        Self::all([self, other])
+    }
+
+    /// Holds if either filter does.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        Self::any([self, other])
+    }
+
+    /// Checks the limits. [`Filter::parse`] and [`Filter::from_wire`] have done so already; the builders have not.
+    pub fn validate(&self) -> Result<(), Error> {
+        Size::default().add_node(&self.root, 1)
+    }
+
+    /// Returns whether `value` is JSON and satisfies the filter.
+    pub fn matches(&self, value: &[u8]) -> bool {
+        let mut found = vec![None; self.paths.len()];
+        find_fields(value, &self.paths, &mut found).is_some()
+            && self.root.holds(&|path| found[self.paths.binary_search(path).ok()?])
+    }
+
+    fn new(root: Node) -> Self {
+        let mut paths = Vec::new();
+        root.collect_paths(&mut paths);
+        paths.sort();
+        paths.dedup();
+        let paths = paths.into_iter().cloned().collect();
+        Self { root, paths }
+    }
+
+    fn validated(root: Node) -> Result<Self, Error> {
+        let filter = Self::new(root);
+        filter.validate()?;
+        Ok(filter)
+    }
+}
+
+impl BitAnd for Filter {
+    type Output = Self;
+
+    fn bitand(self, other: Self) -> Self {
+        self.and(other)
+    }
+}
+
+impl BitOr for Filter {
+    type Output = Self;
+
+    fn bitor(self, other: Self) -> Self {
+        self.or(other)
+    }
+}
+
+impl Not for Filter {
+    type Output = Self;
+
+    fn not(self) -> Self {
+        Self { root: Node::Not(Box::new(self.root)), paths: self.paths }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Node {
+    Condition(Path, Predicate),
+    /// Never has exactly one operand, nor an operand with the same junction, so a filter has one text form.
+    List(Junction, Vec<Node>),
+    Not(Box<Node>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Junction {
+    And,
+    Or,
+}
+
+impl Node {
+    fn join(junction: Junction, nodes: impl IntoIterator<Item = Self>) -> Self {
+        let mut operands = Vec::new();
+        for node in nodes {
+            match node {
+                Self::List(inner, nodes) if inner == junction => operands.extend(nodes),
+                Self::Condition(..) | Self::List(..) | Self::Not(_) => operands.push(node),
+            }
+        }
+        match <[Self; 1]>::try_from(operands) {
+            Ok([only]) => only,
+            Err(operands) => Self::List(junction, operands),
+        }
+    }
+
+    /// `field` returns the text of a field, or `None` if it is missing.
+    fn holds<'a>(&self, field: &impl Fn(&Path) -> Option<&'a str>) -> bool {
+        match self {
+            Self::Condition(path, predicate) => field(path).is_some_and(|text| predicate.holds(text)),
+            Self::List(Junction::And, nodes) => nodes.iter().all(|node| node.holds(field)),
+            Self::List(Junction::Or, nodes) => nodes.iter().any(|node| node.holds(field)),
+            Self::Not(node) => !node.holds(field),
+        }
+    }
+
+    fn collect_paths<'a>(&'a self, paths: &mut Vec<&'a Path>) {
+        match self {
+            Self::Condition(path, _) => paths.push(path),
+            Self::List(_, nodes) => nodes.iter().for_each(|node| node.collect_paths(paths)),
+            Self::Not(node) => node.collect_paths(paths),
+        }
+    }
+}
+
+/// What a condition requires of a field that exists.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Predicate {
+    Compare(Comparison, Scalar),
+    /// Sorted by value.
+    OneOf(Vec<Scalar>),
+    StartsWith(String),
+    Exists,
+}
+
+impl Predicate {
+    fn one_of(mut constants: Vec<Scalar>) -> Self {
+        constants.sort_by(|a, b| a.value().cmp(&b.value()));
+        Self::OneOf(constants)
+    }
+
+    fn holds(&self, field: &str) -> bool {
+        match self {
+            Self::Compare(comparison, constant) => {
+                let constant = constant.value();
+                match Value::of_field(field).filter(|value| value.has_type_of(&constant)) {
+                    Some(value) => comparison.accepts(value.cmp(&constant)),
+                    None => *comparison == Comparison::NotEqual,
+                }
+            }
+            Self::OneOf(constants) => Value::of_field(field).is_some_and(|value| {
+                constants.binary_search_by(|constant| constant.value().cmp(&value)).is_ok()
+            }),
+            Self::StartsWith(prefix) => {
+                matches!(Value::of_field(field), Some(Value::String(text)) if text.starts_with(prefix.as_bytes()))
+            }
+            Self::Exists => true,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Comparison {
+    Equal,
+    NotEqual,
+    Less,
+    LessOrEqual,
+    Greater,
+    GreaterOrEqual,
+}
+
+impl Comparison {
+    /// `ordering` compares the field with the constant.
+    fn accepts(self, ordering: Ordering) -> bool {
+        match self {
+            Self::Equal => ordering.is_eq(),
+            Self::NotEqual => ordering.is_ne(),
+            Self::Less => ordering.is_lt(),
+            Self::LessOrEqual => ordering.is_le(),
+            Self::Greater => ordering.is_gt(),
+            Self::GreaterOrEqual => ordering.is_ge(),
+        }
+    }
+}
+
+/// The size of a filter so far. Its methods fail as soon as a limit is exceeded.
+#[derive(Default)]
+struct Size {
+    conditions: usize,
+    constants: usize,
+    bytes: usize,
+}
+
+impl Size {
+    fn add_node(&mut self, node: &Node, depth: usize) -> Result<(), Error> {
+        check_depth(depth)?;
+        match node {
+            Node::Condition(path, predicate) => self.add_condition(path, predicate),
+            // `true` and `false` count as conditions, so that the number of nodes is bounded.
+            Node::List(_, nodes) if nodes.is_empty() => self.count_condition(),
+            Node::List(_, nodes) => nodes.iter().try_for_each(|node| self.add_node(node, depth + 1)),
+            Node::Not(node) => self.add_node(node, depth + 1),
+        }
+    }
+
+    fn add_condition(&mut self, path: &Path, predicate: &Predicate) -> Result<(), Error> {
+        self.count_condition()?;
+        path.validate()?;
+        self.add_bytes(path.bytes())?;
+        match predicate {
+            Predicate::Compare(_, constant) => self.add_constant(constant),
+            Predicate::OneOf(constants) => {
+                constants.iter().try_for_each(|constant| self.add_constant(constant))
+            }
+            Predicate::StartsWith(prefix) => self.add_constant(&prefix.into()),
+            Predicate::Exists => Ok(()),
+        }
+    }
+
+    fn count_condition(&mut self) -> Result<(), Error> {
+        self.conditions += 1;
+        check_limit("a filter", self.conditions, FILTER_CONDITIONS_MAX, "conditions")
+    }
+
+    fn add_constant(&mut self, constant: &Scalar) -> Result<(), Error> {
+        constant.validate()?;
+        self.constants += 1;
+        check_limit("a filter", self.constants, FILTER_CONSTANTS_MAX, "constants")?;
+        self.add_bytes(constant.bytes())
+    }
+
+    fn add_bytes(&mut self, bytes: usize) -> Result<(), Error> {
+        self.bytes += bytes;
+        check_limit("a filter", self.bytes, FILTER_BYTES_MAX, "bytes of names and constants")
+    }
+}
+
+fn check_depth(depth: usize) -> Result<(), Error> {
+    check_limit("a filter", depth, FILTER_DEPTH_MAX, "levels of nesting")
+}

@@ -1,0 +1,142 @@
+//! JSON merge patch (RFC 7396), applied to the text so that untouched members keep their spelling and order.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use crate::document::{Member, is_object, unquote, visit_members};
+use crate::error::check_limit;
+use crate::{Error, PATCH_DEPTH_MAX};
+
+/// Why a patch cannot be applied.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PatchError {
+    /// The patch is not JSON, or is nested too deeply.
+    #[error(transparent)]
+    InvalidPatch(#[from] Error),
+    /// The value to be patched is not JSON.
+    #[error("cannot patch the value: it is not JSON")]
+    NotJson,
+}
+
+/// Applies `patch` to `target`; `None` is an absent value.
+///
+/// Untouched members keep their exact text and their order, and new ones are appended. Patched objects lose the
+/// whitespace between their members. A patched member that occurs several times is reduced to its last occurrence.
+pub fn merge_patch(target: Option<&[u8]>, patch: &[u8]) -> Result<Vec<u8>, PatchError> {
+    let capacity = target.map_or(0, <[u8]>::len) + patch.len();
+    let patch = Change::parse(patch)?;
+    let target = target.map(str::from_utf8).transpose().map_err(|_| PatchError::NotJson)?;
+    let mut output = String::with_capacity(capacity);
+    patch.apply(target, &mut output).map_err(|_| PatchError::NotJson)?;
+    Ok(output.into_bytes())
+}
+
+/// Checks that `patch` is JSON and within [`PATCH_DEPTH_MAX`], so that [`merge_patch`] accepts it.
+pub fn validate_patch(patch: &[u8]) -> Result<(), Error> {
+    Change::parse(patch).map(drop)
+}
+
+/// A patch, or the part of it that applies to one member.
+enum Change<'a> {
+    /// Any value but an object. For a member, `null` removes it.
+    Replace(&'a str),
+    /// The edits by unescaped member name.
+    Merge(BTreeMap<Cow<'a, [u8]>, Edit<'a>>),
+}
+
+struct Edit<'a> {
+    /// The position in the patch, which orders new members.
+    position: usize,
+    quoted_name: &'a str,
+    change: Change<'a>,
+}
+
+impl<'a> Change<'a> {
+    fn parse(patch: &'a [u8]) -> Result<Self, Error> {
+        let text = str::from_utf8(patch).map_err(|_| Error::new("a patch must be JSON in UTF-8"))?;
+        Self::parse_at_depth(text, 1)
+    }
+
+    fn parse_at_depth(text: &'a str, depth: usize) -> Result<Self, Error> {
+        let members =
+            members_of(text).map_err(|error| Error::new(format!("a patch must be JSON: {error}")))?;
+        if !is_object(text) {
+            return Ok(Self::Replace(text.trim_ascii()));
+        }
+        check_limit("a patch", depth, PATCH_DEPTH_MAX, "levels of nested objects")?;
+        let mut edits = BTreeMap::new();
+        for (position, Member { quoted_name, value }) in members.into_iter().enumerate() {
+            let change =
+                if is_object(value) { Self::parse_at_depth(value, depth + 1)? } else { Self::Replace(value) };
+            edits.insert(unquote(quoted_name), Edit { position, quoted_name, change });
+        }
+        Ok(Self::Merge(edits))
+    }
+
+    /// Appends the patched `target` to `output`. Fails if `target` is not JSON.
+    fn apply(&self, target: Option<&str>, output: &mut String) -> serde_json::Result<()> {
+        let members = target.map(members_of).transpose()?.unwrap_or_default();
+        let edits = match self {
+            Self::Replace(text) => {
+                output.push_str(text);
+                return Ok(());
+            }
+            Self::Merge(edits) => edits,
+        };
+        let edit_of = |member: &Member<'_>| edits.get(&*unquote(member.quoted_name));
+        // For each edit of an existing member, the position of that member's last occurrence.
+        let edited: BTreeMap<usize, usize> = (members.iter().enumerate())
+            .filter_map(|(position, member)| Some((edit_of(member)?.position, position)))
+            .collect();
+        let mut added: Vec<_> = edits.values().filter(|edit| !edited.contains_key(&edit.position)).collect();
+        added.sort_by_key(|edit| edit.position);
+
+        output.push('{');
+        for (position, member) in members.iter().enumerate() {
+            match edit_of(member) {
+                None => {
+                    start_member(member.quoted_name, output);
+                    output.push_str(member.value);
+                }
+                Some(edit) if edited[&edit.position] == position => {
+                    edit.change.apply_to_member(member.quoted_name, Some(member.value), output)?;
+                }
+                Some(_) => {}
+            }
+        }
+        for edit in added {
+            edit.change.apply_to_member(edit.quoted_name, None, output)?;
+        }
+        output.push('}');
+        Ok(())
+    }
+
+    fn apply_to_member(
+        &self,
+        name: &str,
+        value: Option<&str>,
+        output: &mut String,
+    ) -> serde_json::Result<()> {
+        if matches!(self, Self::Replace("null")) {
+            return Ok(());
+        }
+        start_member(name, output);
+        self.apply(value, output)
+    }
+}
+
+/// Validates `text` and returns its members. Any value but an object has none.
+fn members_of(text: &str) -> serde_json::Result<Vec<Member<'_>>> {
+    let mut members = Vec::new();
+    visit_members(text, &mut |member| members.push(member))?;
+    Ok(members)
+}
+
+fn start_member(quoted_name: &str, output: &mut String) {
+    // No JSON value ends with an opening brace.
+    if !output.ends_with('{') {
+        output.push(',');
+    }
+    output.push_str(quoted_name);
+    output.push(':');
+}

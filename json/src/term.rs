@@ -1,0 +1,183 @@
+//! Index terms: an order-preserving, self-delimiting encoding of JSON scalars.
+//!
+//! **This is a disk format.** Every replica runs [`term_of`] when it applies a write, so its result must never change
+//! for any input. `tests/golden/terms.txt` pins it.
+//!
+//! | Value | Bytes |
+//! |---|---|
+//! | `null`, `false`, `true` | `01`, `02`, `03` |
+//! | Negative number | `04`, then the magnitude with all bits inverted |
+//! | Zero | `05` |
+//! | Positive number | `06`, then the magnitude |
+//! | String | `07`, each byte of its UTF-8 plus 1, `00` |
+//!
+//! The magnitude of `d.ddd × 10^e` is `e + 2^31` as a big-endian `u32`, then each pair of significant digits as one
+//! byte from 1 to 100, then `00`. If `e` is at or beyond the bounds of `i32`, it saturates and the digits are omitted.
+//!
+//! Digits and strings are truncated so that a term has at most [`TERM_BYTES_MAX`] bytes. Hence `a <= b` implies
+//! `term(a) <= term(b)`, but different values can share a term of the maximum length.
+
+use std::cmp::Ordering;
+
+use krita_proto::keys::prefix_end;
+
+use crate::Path;
+use crate::decimal::Decimal;
+use crate::document::find_fields;
+use crate::scalar::Value;
+
+/// The maximum length of a term.
+pub const TERM_BYTES_MAX: usize = 320;
+
+const NULL: u8 = 1;
+const FALSE: u8 = 2;
+const TRUE: u8 = 3;
+const NEGATIVE: u8 = 4;
+const ZERO: u8 = 5;
+const POSITIVE: u8 = 6;
+const STRING: u8 = 7;
+const TERMINATOR: u8 = 0;
+
+/// The tag and the exponent.
+const NUMBER_HEADER_BYTES: usize = 5;
+
+/// Returns the term of the field at `path`. Returns `None` if `value` is not JSON, or if the field is missing, an array
+/// or an object.
+pub fn term_of(value: &[u8], path: &Path) -> Option<Term> {
+    let mut found = [None];
+    find_fields(value, std::slice::from_ref(path), &mut found)?;
+    Some(Term::encode(&Value::of_field(found[0]?)?))
+}
+
+/// An encoded scalar. Terms sort as null < false < true < numbers by value < strings by code point. No term is a prefix
+/// of another, so appending a key keeps that order.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Term(Vec<u8>);
+
+impl Term {
+    /// The encoding, of 1 to [`TERM_BYTES_MAX`] bytes.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// Returns the encoding.
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.0
+    }
+
+    /// Splits `bytes` into the term at its start and the rest. Returns `None` if it does not start with a term.
+    pub fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+        let terminated = |header: usize, terminator: u8| {
+            bytes.iter().enumerate().take(TERM_BYTES_MAX).skip(header).find(|(_, byte)| **byte == terminator)
+        };
+        let last = match *bytes.first()? {
+            NULL | FALSE | TRUE | ZERO => 0,
+            NEGATIVE => terminated(NUMBER_HEADER_BYTES, !TERMINATOR)?.0,
+            POSITIVE => terminated(NUMBER_HEADER_BYTES, TERMINATOR)?.0,
+            STRING => terminated(1, TERMINATOR)?.0,
+            _ => return None,
+        };
+        Some(bytes.split_at(last + 1))
+    }
+
+    pub(crate) fn encode(value: &Value<'_>) -> Self {
+        Self(match value {
+            Value::Null => vec![NULL],
+            Value::Boolean(false) => vec![FALSE],
+            Value::Boolean(true) => vec![TRUE],
+            Value::Number(number) => encode_number(*number),
+            Value::String(string) => {
+                let mut bytes = encode_string_prefix(string);
+                bytes.push(TERMINATOR);
+                bytes
+            }
+        })
+    }
+
+    /// Whether larger or smaller values may have the same term.
+    pub(crate) fn may_be_truncated(&self) -> bool {
+        self.0.len() == TERM_BYTES_MAX
+    }
+}
+
+/// A range of terms. The bounds need not be terms. A term is in the range exactly if the term followed by any key is,
+/// so the bounds apply to index entries as they are.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TermRange {
+    /// Inclusive, and not empty.
+    pub start: Vec<u8>,
+    /// Exclusive, and not empty.
+    pub end: Vec<u8>,
+}
+
+impl TermRange {
+    /// The range of all terms.
+    pub fn all() -> Self {
+        Self::of_tags(NULL, STRING)
+    }
+
+    /// Returns whether the range contains a term, which may be followed by a key.
+    pub fn contains(&self, term: &[u8]) -> bool {
+        self.start.as_slice() <= term && term < self.end.as_slice()
+    }
+
+    /// Returns whether `start` is a term, and the only one in the range. Its index entries are then in key order.
+    pub fn is_single_term(&self) -> bool {
+        Term::split(&self.start).is_some_and(|(_, rest)| rest.is_empty())
+            && self.end == prefix_end(&self.start)
+    }
+
+    pub(crate) fn single(term: Term) -> Self {
+        Self::with_prefix(term.0)
+    }
+
+    /// The terms of all values that have the type of `value`.
+    pub(crate) fn of_type(value: &Value<'_>) -> Self {
+        match value {
+            Value::Null => Self::of_tags(NULL, NULL),
+            Value::Boolean(_) => Self::of_tags(FALSE, TRUE),
+            Value::Number(_) => Self::of_tags(NEGATIVE, POSITIVE),
+            Value::String(_) => Self::of_tags(STRING, STRING),
+        }
+    }
+
+    /// The terms of all strings that start with `prefix`.
+    pub(crate) fn of_string_prefix(prefix: &str) -> Self {
+        Self::with_prefix(encode_string_prefix(prefix.as_bytes()))
+    }
+
+    fn of_tags(first: u8, last: u8) -> Self {
+        Self { start: vec![first], end: vec![last + 1] }
+    }
+
+    fn with_prefix(prefix: Vec<u8>) -> Self {
+        Self { end: prefix_end(&prefix).into(), start: prefix }
+    }
+}
+
+fn encode_number(number: Decimal<'_>) -> Vec<u8> {
+    let (tag, mask) = match number.sign() {
+        Ordering::Less => (NEGATIVE, 0xff),
+        Ordering::Equal => return vec![ZERO],
+        Ordering::Greater => (POSITIVE, 0),
+    };
+    let exponent = number.exponent().cast_unsigned() ^ (1 << 31);
+    let mut digits = number.digits();
+    let pairs = std::iter::from_fn(|| Some(digits.next()? * 10 + digits.next().unwrap_or(0) + 1));
+    let pairs = pairs.take(TERM_BYTES_MAX - NUMBER_HEADER_BYTES - 1);
+    let magnitude = exponent.to_be_bytes().into_iter().chain(pairs).chain([TERMINATOR]);
+
+    let mut bytes = Vec::with_capacity(16);
+    bytes.push(tag);
+    bytes.extend(magnitude.map(|byte| byte ^ mask));
+    bytes
+}
+
+/// Encodes a string without its terminator. UTF-8 never uses the byte `ff`, so adding 1 frees `00` without escapes.
+fn encode_string_prefix(string: &[u8]) -> Vec<u8> {
+    let kept = &string[..string.len().min(TERM_BYTES_MAX - 2)];
+    let mut bytes = Vec::with_capacity(kept.len() + 2);
+    bytes.push(STRING);
+    bytes.extend(kept.iter().map(|byte| byte + 1));
+    bytes
+}
