@@ -278,6 +278,11 @@ impl Authorizer {
                 true => Ok(()),
                 false => Err(denied("manage a feed with this prefix", permissions, Rights::ADMINISTER)),
             },
+            MetaChange::Index(change) => match permissions.may(Rights::ADMINISTER, change.prefix()) {
+                true => Ok(()),
+                false => Err(denied("manage an index with this prefix", permissions, Rights::ADMINISTER)),
+            },
+            MetaChange::Trial(change) => self.check_meta_change(permissions, change),
             MetaChange::RecordBackup => check_range(permissions, Rights::READ, &[], &[]),
             MetaChange::AdvanceVersions(floor) if !is_far_ahead(*floor, (self.now_ms)()) => {
                 match permissions.may_everywhere(Rights::WRITE) {

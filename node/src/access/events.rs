@@ -5,6 +5,7 @@ use bytes::Bytes;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::cluster_trial::Change as Trial;
 use krita_proto::v1::node_order::Order;
 use krita_proto::v1::shard_order::Action;
 use prost::{DecodeError, Message as _};
@@ -108,6 +109,9 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         Some(Change::Rebalance(rebalance)) => {
             Described { changes: !rebalance.dry_run, ..changing("cluster rebalance", "") }
         }
+        Some(Change::Trial(v1::ClusterTrial {
+            change: Some(Trial::CreateIndex(index) | Trial::DropIndex(index)),
+        })) => reading(changing("trial of a change to an index", with_prefix(&index))),
         Some(Change::Trial(_)) => reading(changing("dry run of a cluster change", "")),
         Some(Change::CreateRole(role)) => changing("role create", with_grants(&role.name, &role.grants)),
         Some(Change::Grant(role)) => changing("role grant", with_grants(&role.name, &role.grants)),
@@ -135,11 +139,20 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         Some(Change::DeleteFeed(prefix)) => {
             changing("feed delete", format!("{:?}", String::from_utf8_lossy(&prefix)))
         }
+        Some(Change::CreateIndex(index)) => {
+            changing("index create", format!("{}, field {:?}", with_prefix(&index), index.field))
+        }
+        Some(Change::DropIndex(index)) => changing("index drop", with_prefix(&index)),
         // Only nodes send these.
         Some(Change::Describe(_) | Change::Join(_) | Change::TokenUsed(_)) | None => {
             reading(changing("change between nodes", ""))
         }
     }
+}
+
+/// The name of an index, followed by its prefix.
+fn with_prefix(index: &v1::MetaIndex) -> String {
+    format!("{} on {:?}", index.name, String::from_utf8_lossy(&index.prefix))
 }
 
 /// The prefix of a feed, followed by its retention.

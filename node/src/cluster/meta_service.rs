@@ -184,7 +184,7 @@ impl<R: Runtime> MetaService<R> {
 }
 
 /// The part of the metadata that a read requests. A client that administers only some prefixes sees only the roles,
-/// tokens and feeds that it could delete, and no digests.
+/// tokens, feeds and indexes that it could delete, and no digests.
 fn visible_state(state: &MetaState, read: v1::ClusterRead) -> v1::MetaSnapshot {
     let mut message = state.to_message();
     if read.without_shards {
@@ -202,6 +202,8 @@ fn visible_state(state: &MetaState, read: v1::ClusterRead) -> v1::MetaSnapshot {
         message.roles.retain(|role| is_visible(AccessChange::DeleteRole(role.name.clone())));
         message.tokens.retain(|token| is_visible(AccessChange::RevokeToken(token.name.clone())));
         message.feeds.retain(|feed| viewer.may(Rights::ADMINISTER, &feed.prefix));
+        message.indexes.retain(|index| viewer.may(Rights::ADMINISTER, &index.prefix));
+        message.last_index_id = 0;
     }
     for token in message.tokens.iter_mut().filter(|_| !shows_digests) {
         token.digest.clear();

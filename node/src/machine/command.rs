@@ -55,6 +55,7 @@ use krita_proto::routing::{
 
 pub(crate) mod digest;
 pub mod history;
+pub mod index;
 mod operation;
 mod reader;
 mod regions;
@@ -205,6 +206,9 @@ pub enum CommandError {
     /// A sweep exceeds a limit, names an unknown queue, or has unsorted keys.
     #[error("the list of expired keys is invalid")]
     InvalidSweep,
+    /// An index step exceeds a limit, or has an invalid definition.
+    #[error("the index step is invalid")]
+    InvalidIndexStep,
     /// The bytes end within a field.
     #[error("the command is truncated in its {0}")]
     Truncated(&'static str),
@@ -267,6 +271,7 @@ impl CommandError {
             | Self::StepVersion(_)
             | Self::InvalidExpiry(_)
             | Self::InvalidSweep
+            | Self::InvalidIndexStep
             | Self::Truncated(_)
             | Self::TrailingBytes(_)
             | Self::StrayVersion(_)

@@ -23,6 +23,7 @@ use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::machine::command::{Operation, RequestId, WriteCommand};
 use crate::machine::evaluate::Evaluation;
 use crate::machine::history::{HISTORY_BYTES_MAX, History};
+use crate::machine::indexes::{INDEXES_BYTES_MAX, Indexes};
 use crate::machine::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
 use crate::machine::sessions::{Admission, Asked, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
 use crate::machine::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
@@ -32,6 +33,7 @@ pub mod command;
 mod evaluate;
 pub mod expiry;
 pub mod history;
+pub mod indexes;
 mod sections;
 pub mod sessions;
 pub mod spaces;
@@ -60,6 +62,7 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + CLOCK_BYTES
     + SECTIONS_OVERHEAD_BYTES_MAX
     + HISTORY_BYTES_MAX
+    + INDEXES_BYTES_MAX
     + SESSIONS_BYTES_MAX
     + TRANSACTIONS_BYTES_MAX;
 
@@ -101,6 +104,7 @@ pub struct Machine {
     sessions: Sessions,
     transactions: Transactions,
     history: History,
+    indexes: Indexes,
     /// Whether any key of the shard has ever had a deadline.
     has_deadlines: bool,
 }
@@ -218,6 +222,9 @@ impl Machine {
         if !self.history.recordings().is_empty() {
             self.add_to_history(command, versions, &mut applied);
         }
+        if !self.indexes.live().is_empty() {
+            self.add_to_indexes(&mut applied.changes);
+        }
         applied
     }
 
@@ -319,8 +326,11 @@ impl Machine {
     /// format 3 on, the clock (u64 each, little-endian), then in format 4 the sections, then the sessions, then from
     /// format 2 on the transactions. The caller adds the checksum.
     pub fn encode(&self) -> Bytes {
-        let sections =
-            Sections { expiry: self.has_deadlines.then(Bytes::new), history: self.history.encode() };
+        let sections = Sections {
+            expiry: self.has_deadlines.then(Bytes::new),
+            history: self.history.encode(),
+            indexes: self.indexes.encode(),
+        };
         let (format, clock_bytes, transactions) =
             match (self.clock.has_started(), self.transactions.is_empty()) {
                 _ if !sections.is_empty() => {
@@ -395,6 +405,7 @@ impl Machine {
             sessions,
             transactions,
             history,
+            indexes: Indexes::decode(sections.indexes.as_ref())?,
             has_deadlines,
         })
     }

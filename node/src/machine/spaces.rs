@@ -8,3 +8,5 @@ pub const DEADLINES: Space = Space(1);
 pub const HISTORY: Space = Space(2);
 /// The leases, ordered by deadline.
 pub const LEASES: Space = Space(3);
+/// The entries of the secondary indexes, ordered by index, term and key.
+pub const INDEXES: Space = Space(4);

@@ -53,6 +53,7 @@ impl Machine {
                 Outcome::Finished.alone()
             }
             Step::History(step) => self.apply_history_step(step),
+            Step::Index(step) => self.apply_index_step(step),
             Step::Expire(sweep) => self.sweep(sweep, versions),
             &Step::Refuse { operation, current_version } => {
                 self.refuse(command, Outcome::ConditionFailed { operation, current_version }).alone()

@@ -12,6 +12,7 @@ use crate::meta::access::TokenTerms;
 use crate::meta::change_access::AccessChange;
 use crate::meta::command::BACKUP_TIME_SINCE;
 use crate::meta::feeds::{Feed, FeedChange};
+use crate::meta::indexes::IndexChange;
 use crate::meta::wire::{join_from_wire, node_from_wire, terms_from_wire};
 use crate::meta::{
     Command, Enters, JobNumber, Join, META_SHARD, MemberState, MetaState, NodeDescription, NodeNumber,
@@ -59,6 +60,8 @@ pub(crate) enum MetaChange {
     RecordBackup,
     /// Creates, changes or deletes a feed.
     Feed(FeedChange),
+    /// Creates or drops a secondary index.
+    Index(IndexChange),
 }
 
 impl MetaChange {
@@ -97,6 +100,8 @@ impl MetaChange {
                         Trial::CancelJob(number) => Wire::CancelJob(number),
                         Trial::Move(of) => Wire::Move(of),
                         Trial::Lead(lead) => Wire::Lead(lead),
+                        Trial::CreateIndex(index) => Wire::CreateIndex(index),
+                        Trial::DropIndex(index) => Wire::DropIndex(index),
                     };
                 let change = Self::from_wire(v1::ClusterChange { change: Some(change), timeout_ms: 0 })?;
                 Ok(Self::Trial(Box::new(change)))
@@ -128,6 +133,8 @@ impl MetaChange {
             Wire::CreateFeed(feed) => Ok(Self::Feed(FeedChange::Create(Feed::from_wire(feed)))),
             Wire::UpdateFeed(feed) => Ok(Self::Feed(FeedChange::Update(Feed::from_wire(feed)))),
             Wire::DeleteFeed(prefix) => Ok(Self::Feed(FeedChange::Delete(prefix))),
+            Wire::CreateIndex(index) => IndexChange::create(index).map(Self::Index),
+            Wire::DropIndex(index) => Ok(Self::Index(IndexChange::drop(index))),
         }
     }
 
@@ -146,6 +153,7 @@ impl MetaChange {
             | Self::AdvanceVersions(_)
             | Self::RecordBackup
             | Self::Feed(_)
+            | Self::Index(_)
             | Self::Rebalance { .. } => false,
         }
     }
@@ -218,6 +226,7 @@ impl MetaChange {
             Self::Rebalance { .. } => Ok(None),
             Self::Access(change) => change.command(state, now_ms),
             Self::Feed(change) => change.command(&state.feeds),
+            Self::Index(change) => change.command(&state.indexes, now_ms),
         }
     }
 }

@@ -8,13 +8,15 @@ use bytes::Bytes;
 use krita_raft::ReplicaId;
 
 use crate::identity::ClusterId;
+use crate::machine::indexes::IndexId;
 use crate::meta::access::{Grant, Rights, SEVERAL_PREVIOUS_SINCE, TokenTerms};
 use crate::meta::feeds::Feed;
+use crate::meta::indexes::NamedIndex;
 use crate::meta::job::{JobState, Reason};
 use crate::meta::map::Replica;
 use crate::meta::member::{MemberState, NodeDescription};
 use crate::meta::settings::Setting;
-use crate::meta::types::{JobNumber, NodeNumber, ShardNumber, Version, WATCH_SINCE};
+use crate::meta::types::{JobNumber, NodeNumber, QUERY_SINCE, ShardNumber, Version, WATCH_SINCE};
 
 /// One command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -171,6 +173,10 @@ pub enum Command {
         /// Its prefix.
         prefix: Bytes,
     },
+    /// Declares a secondary index. It gets the given id, or the next unused one if that is higher.
+    CreateIndex(NamedIndex),
+    /// Drops a secondary index.
+    DropIndex(IndexId),
 }
 
 /// The feature version at which all members know [`Command::RecordBackup`].
@@ -248,6 +254,7 @@ impl Command {
             Self::UseToken { .. } => 4,
             Self::RecordBackup { .. } => BACKUP_TIME_SINCE,
             Self::PutFeed(_) | Self::DeleteFeed { .. } => WATCH_SINCE,
+            Self::CreateIndex(_) | Self::DropIndex(_) => QUERY_SINCE,
         }
     }
 }

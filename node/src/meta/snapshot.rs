@@ -14,6 +14,7 @@ use prost::Message;
 use crate::identity::{ClusterId, NodeUuid};
 use crate::meta::access::{AccessRole, Token};
 use crate::meta::feeds::{Feed, Feeds};
+use crate::meta::indexes::{IndexCatalog, NamedIndex};
 use crate::meta::job::{Change, Job, JobKind, JobState, Reason};
 use crate::meta::map::{Replica, Role, Shard, ShardMap};
 use crate::meta::member::{Member, MemberState, Tombstone};
@@ -96,6 +97,8 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         jobs_numbered: state.jobs_numbered,
         last_backup_ms: state.last_backup_ms,
         feeds: state.feeds().iter().map(Feed::to_wire).collect(),
+        indexes: state.indexes.all().iter().map(NamedIndex::to_wire).collect(),
+        last_index_id: state.indexes.last_id().0,
         epoch: state.map.epoch,
         members: state.members.values().map(member_to_wire).collect(),
         tombstones: state.tombstones.values().map(tombstone_to_wire).collect(),
@@ -185,6 +188,8 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
         tokens,
         last_backup_ms: m.last_backup_ms,
         feeds,
+        indexes: IndexCatalog::from_wire(m.indexes, m.last_index_id)
+            .ok_or(SnapshotError("an index is invalid"))?,
     })
 }
 

@@ -8,6 +8,7 @@ use crate::identity::{ClusterId, ClusterRecord, NodeUuid};
 use crate::meta::access::{AccessRole, Token};
 use crate::meta::command::Command;
 use crate::meta::feeds::{Feed, Feeds};
+use crate::meta::indexes::IndexCatalog;
 use crate::meta::job::{Job, JobKind, JobState};
 use crate::meta::map::{Replica, Role, Shard, ShardMap, equal_arc_start};
 use crate::meta::member::{Member, MemberState, NodeDescription, Tombstone, WEIGHT_DEFAULT};
@@ -49,6 +50,7 @@ pub struct MetaState {
     /// When the last backup completed, in log time; 0 = none has been recorded.
     pub(crate) last_backup_ms: u64,
     pub(crate) feeds: Feeds,
+    pub(crate) indexes: IndexCatalog,
 }
 
 impl MetaState {
@@ -90,6 +92,7 @@ impl MetaState {
             tokens: BTreeMap::new(),
             last_backup_ms: 0,
             feeds: Feeds::default(),
+            indexes: IndexCatalog::default(),
         }
     }
 
@@ -154,6 +157,8 @@ impl MetaState {
             Command::UseToken { name, expected, at_ms } => self.use_token(at, name, *expected, *at_ms),
             Command::PutFeed(feed) => self.feeds.put(feed),
             Command::DeleteFeed { prefix } => self.feeds.delete(prefix),
+            Command::CreateIndex(index) => self.indexes.create(index),
+            Command::DropIndex(id) => self.indexes.drop_index(*id),
             Command::RecordBackup { at_ms } => {
                 self.last_backup_ms = *at_ms;
                 Ok(Effect::Changed)
@@ -254,6 +259,11 @@ impl MetaState {
     /// The feeds, sorted by prefix.
     pub fn feeds(&self) -> &[Feed] {
         self.feeds.as_slice()
+    }
+
+    /// The secondary indexes.
+    pub fn indexes(&self) -> &IndexCatalog {
+        &self.indexes
     }
 
     /// Jobs under way, and the last that ended, by number.

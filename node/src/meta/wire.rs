@@ -12,9 +12,11 @@ use krita_raft::ReplicaId;
 use prost::Message;
 
 use crate::identity::{ClusterId, NodeUuid};
+use crate::machine::indexes::IndexId;
 use crate::meta::access::{Grant, PreviousSecret, Rights, TokenTerms};
 use crate::meta::command::{Command, Enters, Join, StartChange};
 use crate::meta::feeds::Feed;
+use crate::meta::indexes::NamedIndex;
 use crate::meta::job::{JobState, Reason};
 use crate::meta::map::{META_REPLICAS_MAX, Replica, Role};
 use crate::meta::member::{MemberState, NodeDescription};
@@ -166,6 +168,8 @@ fn to_wire(command: &Command) -> Wire {
         }
         Command::PutFeed(feed) => Wire::PutFeed(feed.to_wire()),
         Command::DeleteFeed { prefix } => Wire::DeleteFeed(prefix),
+        Command::CreateIndex(index) => Wire::CreateIndex(index.to_wire()),
+        Command::DropIndex(id) => Wire::DropIndex(id.0),
         Command::RecordBackup { at_ms } => Wire::RecordBackup(v1::MetaRecordBackup { at_ms }),
         Command::UseToken { name, expected, at_ms } => {
             Wire::UseToken(v1::MetaUseToken { name, expected: expected.0, at_ms })
@@ -250,6 +254,10 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
         Wire::DeleteToken(m) => Command::DeleteToken { name: m.name, expected: version(m.expected) },
         Wire::PutFeed(feed) => Command::PutFeed(Feed::from_wire(feed)),
         Wire::DeleteFeed(prefix) => Command::DeleteFeed { prefix },
+        Wire::CreateIndex(index) => {
+            Command::CreateIndex(NamedIndex::from_wire(index).map_err(|_| Unknown("invalid index field"))?)
+        }
+        Wire::DropIndex(id) => Command::DropIndex(IndexId(id)),
         Wire::RecordBackup(m) => Command::RecordBackup { at_ms: m.at_ms },
         Wire::UseToken(m) => {
             Command::UseToken { name: m.name, expected: version(m.expected), at_ms: m.at_ms }

@@ -6,7 +6,8 @@
 //!      0     1  step: 1 = prepare, 2 = commit, 3 = give up, 4 = decide, 5 = refuse, 6 = settle, 7 = forget,
 //!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
-//!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 34: see `history`
+//!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 34: see `history`;
+//!               40 to 45: see `index`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, give up, decide, settle, freeze, prepare with ranges:
@@ -38,6 +39,7 @@ use krita_proto::counter::AddError;
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
 
 use super::history::{self, HistoryStep};
+use super::index::{self, IndexStep};
 use super::{CommandError, Reader, Sweep, decode_add_error, encode_add_error};
 use crate::machine::versions::VERSION_MAX;
 
@@ -232,6 +234,8 @@ pub enum Step {
     AdvanceClock(u64),
     /// Deletes expired keys. Belongs to no transaction.
     Expire(Sweep),
+    /// Maintains the secondary indexes. Belongs to no transaction.
+    Index(IndexStep),
 }
 
 impl Step {
@@ -246,6 +250,7 @@ impl Step {
             | Self::Settle(_)
             | Self::Forget(_)
             | Self::History(_)
+            | Self::Index(_)
             | Self::Freeze(_)
             | Self::Expire(_)
             | Self::PrepareRanges { .. } => 0,
@@ -259,6 +264,7 @@ impl Step {
             Self::AdvanceClock(0) => Err(CommandError::StepVersion(0)),
             _ if self.version() > VERSION_MAX => Err(CommandError::StepVersion(self.version())),
             Self::History(step) => step.check(),
+            Self::Index(step) => step.check(),
             Self::Decide { others, .. } if others.len() > SHARDS_MAX => {
                 Err(CommandError::StepCount(others.len()))
             }
@@ -282,6 +288,7 @@ impl Step {
             Self::Refuse { .. } => 2 + 8,
             Self::RefuseAdd { .. } => 2 + 1,
             Self::History(step) => step.fields_bytes(),
+            Self::Index(step) => step.fields_bytes(),
             Self::Forget(transactions) => 2 + TRANSACTION_BYTES * transactions.len(),
             Self::PrepareRanges { ranges, .. } => {
                 TRANSACTION_BYTES + 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>()
@@ -329,6 +336,7 @@ impl Step {
                 out.put_u8(encode_add_error(*error));
             }
             Self::History(step) => step.encode(out),
+            Self::Index(step) => step.encode(out),
             Self::Settle(transaction) => {
                 out.put_u8(SETTLE);
                 transaction.encode(out);
@@ -384,6 +392,7 @@ impl Step {
                 Self::RefuseAdd { operation, error }
             }
             _ if history::STEPS.contains(&step) => Self::History(HistoryStep::decode(step, reader)?),
+            _ if index::STEPS.contains(&step) => Self::Index(IndexStep::decode(step, reader)?),
             SETTLE => Self::Settle(TransactionId::decode(reader)?),
             FORGET => {
                 let count = count(reader, "number of transactions")?;
