@@ -1,6 +1,8 @@
 //! The synchronous client. It has the same methods as the async client.
 
 mod expiry;
+mod query;
+mod typed;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -13,6 +15,7 @@ use krita_proto::error::ErrorCode;
 use tokio::runtime::Runtime;
 
 pub use self::expiry::Lock;
+pub use self::query::QueryResults;
 pub use self::watch::Watch;
 use crate::access::TokenRights;
 use crate::error::{Error, Result};

@@ -1,6 +1,9 @@
 //! The async client on tokio.
 
 mod expiry;
+pub(crate) mod indexes;
+mod patch;
+pub(crate) mod query;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -278,7 +281,8 @@ impl Client {
             .collect()
     }
 
-    /// Like [`Client::batch`], and also accepts adds and deadlines. A failed add fails all operations on its shard.
+    /// Like [`Client::batch`], and also accepts adds, patches and deadlines. A failed add or patch fails all operations
+    /// on its shard.
     pub async fn run_batch(&self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome>> {
         let results = self.grouped(&operations, plan_atomic, ReadOptions::default()).await;
         operations
@@ -570,8 +574,11 @@ async fn send_batch(
 ) -> Result<Vec<Outcome>> {
     let consistency = consistency.to_wire();
     let request = v1::Batch { shard, operations: operations.to_vec(), consistency, ..v1::Batch::default() };
-    let response = cluster.run(call, kind, shard, Request::Batch(request)).await;
-    match response.map_err(|error| error.with_add_key(|position| operations.get(position)?.key()))? {
+    let response = match cluster.run(call, kind, shard, Request::Batch(request)).await {
+        Err(error) if operations.iter().any(is_patch) => Err(cluster.explain_rejection(shard, error).await),
+        response => response,
+    };
+    match response.map_err(|error| error.with_failed_key(|position| operations.get(position)?.key()))? {
         Response::Batch(reply) if reply.results.len() == operations.len() => {
             let stale_at = reply.stale.then_some(reply.applied_index);
             Ok(reply.results.into_iter().map(|result| (result, stale_at)).collect())
@@ -580,9 +587,16 @@ async fn send_batch(
     }
 }
 
+fn is_patch(operation: &v1::Operation) -> bool {
+    matches!(operation.operation, Some(v1::operation::Operation::Patch(_)))
+}
+
 /// The server counts operations within the group, the caller over the whole batch.
 fn in_callers_terms(mut error: Error, positions: &[usize]) -> Error {
-    if let Error::ConditionFailed { operation, .. } | Error::AddFailed { operation, .. } = &mut error {
+    if let Error::ConditionFailed { operation, .. }
+    | Error::AddFailed { operation, .. }
+    | Error::PatchFailed { operation, .. } = &mut error
+    {
         *operation = positions.get(*operation).copied().unwrap_or(*operation);
     }
     error

@@ -1,6 +1,7 @@
 //! What all calls of a client share: the map, the sessions, the budget and the connections; and the loop that takes
 //! one call from its first attempt to its end.
 
+mod any_node;
 pub(crate) mod map;
 pub(crate) mod routing;
 
@@ -603,6 +604,8 @@ pub(crate) fn more_telling(first: Option<Error>, second: Error) -> Error {
         | Error::HistoryGone(_)
         | Error::WriteConditionFailed { .. }
         | Error::AddFailed { .. }
+        | Error::PatchFailed { .. }
+        | Error::Codec(_)
         | Error::LockLost { .. }
         | Error::ConditionFailed { .. } => 1,
         Error::Unavailable(_) => 0,

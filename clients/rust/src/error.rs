@@ -1,7 +1,8 @@
 //! Client errors, grouped by what the caller should do next.
 //!
 //! Every variant except [`Error::UnknownOutcome`] guarantees that nothing was applied. That variant means that the
-//! client could not determine the outcome before the deadline.
+//! client could not determine the outcome before the deadline. A range delete is the exception: it is not atomic, so
+//! any error may leave it partly done.
 
 use std::time::Duration;
 
@@ -56,6 +57,20 @@ pub enum Error {
         /// The error's code and message.
         detail: Detail,
     },
+    /// A patch found a stored value that is not JSON. Nothing was applied.
+    #[error("{detail}")]
+    PatchFailed {
+        /// The key of the patch.
+        key: Bytes,
+        /// The zero-based index of the patch in the batch, or 0 for a single patch or one in a transaction.
+        operation: usize,
+        /// The error's code, which is `NOT_JSON`, and its message.
+        detail: Detail,
+    },
+    /// The client cannot encode a typed value, or a stored value does not fit its type. The code is `INVALID_ARGUMENT`.
+    /// Nothing was applied.
+    #[error("{0}")]
+    Codec(Detail),
     /// The lock that fences a transaction was lost or released. Stop the work, or acquire the lock again. Nothing was
     /// applied.
     #[error("{detail}")]
@@ -116,6 +131,7 @@ impl Error {
             ErrorCode::OutOfBounds | ErrorCode::IntegerOverflow | ErrorCode::NotAnInteger => {
                 Self::AddFailed { key: Bytes::new(), operation: 0, detail }
             }
+            ErrorCode::NotJson => Self::PatchFailed { key: Bytes::new(), operation: 0, detail },
             ErrorCode::NotLeader
             | ErrorCode::Unavailable
             | ErrorCode::Overloaded
@@ -133,15 +149,23 @@ impl Error {
         Self::new(ErrorCode::InvalidArgument, message)
     }
 
+    pub(crate) fn codec(message: String) -> Self {
+        Self::Codec(Detail { code: ErrorCode::InvalidArgument, message, retry_after: None })
+    }
+
+    pub(crate) fn undecodable(key: &[u8], reason: &dyn std::fmt::Display) -> Self {
+        Self::codec(format!("cannot decode the value of \"{}\": {reason}", key.escape_ascii()))
+    }
+
     pub(crate) fn lock_lost(key: &Bytes, reason: &str) -> Self {
         let message = format!("the lock {:?} is no longer held: {reason}", String::from_utf8_lossy(key));
         let detail = Detail { code: ErrorCode::ConditionFailed, message, retry_after: None };
         Self::LockLost { key: key.clone(), detail }
     }
 
-    /// Fills in the key of a failed add, which the server identifies only by its position in the request.
-    pub(crate) fn with_add_key<'k>(mut self, key_at: impl FnOnce(usize) -> Option<&'k Bytes>) -> Self {
-        if let Self::AddFailed { key, operation, .. } = &mut self {
+    /// Fills in the key of a failed add or patch, which the server identifies only by its position in the request.
+    pub(crate) fn with_failed_key<'k>(mut self, key_at: impl FnOnce(usize) -> Option<&'k Bytes>) -> Self {
+        if let Self::AddFailed { key, operation, .. } | Self::PatchFailed { key, operation, .. } = &mut self {
             *key = key_at(*operation).cloned().unwrap_or_default();
         }
         self
@@ -161,6 +185,8 @@ impl Error {
             | Self::ConditionFailed { detail, .. }
             | Self::WriteConditionFailed { detail, .. }
             | Self::AddFailed { detail, .. }
+            | Self::PatchFailed { detail, .. }
+            | Self::Codec(detail)
             | Self::LockLost { detail, .. }
             | Self::Unavailable(detail)
             | Self::UnknownOutcome(detail)
@@ -183,6 +209,12 @@ impl Error {
     /// The exit code that the command-line tools use for this error.
     pub fn exit_code(&self) -> u8 {
         self.code().row().exit
+    }
+}
+
+impl From<krita_json::Error> for Error {
+    fn from(error: krita_json::Error) -> Self {
+        Self::invalid(error.to_string())
     }
 }
 

@@ -11,12 +11,14 @@
     reason = "a client runs anywhere, with the machine's own clock and files"
 )]
 
+mod codec;
 pub mod core;
 mod error;
 mod expiry;
 pub mod node_file;
 mod options;
 pub mod profile;
+mod query;
 mod types;
 
 #[cfg(feature = "tokio")]
@@ -52,6 +54,8 @@ mod transaction;
 #[cfg(feature = "tokio")]
 mod transport;
 #[cfg(feature = "tokio")]
+mod typed;
+#[cfg(feature = "tokio")]
 mod unsettled;
 #[cfg(feature = "tokio")]
 mod watch;
@@ -62,10 +66,19 @@ pub use access::TokenRights;
 pub use bytes::Bytes;
 #[cfg(feature = "tokio")]
 pub use client::Client;
+#[cfg(feature = "tokio")]
+pub use client::indexes::{Index, IndexCheck};
+#[cfg(feature = "tokio")]
+pub use client::query::QueryResults;
+pub use codec::{Codec, CodecError, Json, Protobuf, encode_json};
 pub use core::lock::LockOptions;
+pub use core::query::RangeDelete;
 pub use core::retry::RetryPolicy;
 pub use error::{Detail, Error, Result};
 pub use expiry::{Deadline, ExpiringPut, Expiry, Record, RecordRead, Touch};
+/// Filters, paths and merge patches, as the nodes evaluate them.
+pub use krita_json as json;
+pub use krita_json::{Field, Filter, Path, Scalar};
 /// Names and descriptions for cluster metadata.
 pub use krita_proto::admin;
 /// The status strings that nodes report.
@@ -83,6 +96,7 @@ pub use krita_proto::v1;
 pub use lock::{Fence, Lock};
 pub use options::{Options, Security};
 pub use profile::Profile;
+pub use query::{Direction, Explanation, Query, QueryPage};
 #[cfg(feature = "tokio")]
 pub use scan::Scan;
 #[cfg(feature = "tokio")]
@@ -91,9 +105,11 @@ pub use snapshot::{Snapshot, SnapshotPage};
 pub use trace::{Trace, TraceAttempt};
 #[cfg(feature = "tokio")]
 pub use transaction::{Transaction, TransactionAttempt};
+#[cfg(feature = "tokio")]
+pub use typed::{Decoded, Typed, TypedChange, TypedItem};
 pub use types::{
     Add, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Entry, MemberHealth,
-    Operation, OperationOutcome, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange, ShardVersion,
+    Operation, OperationOutcome, Patch, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange, ShardVersion,
     WriteOptions, Written,
 };
 #[cfg(feature = "tokio")]

@@ -163,13 +163,7 @@ impl Snapshot {
 
     /// Scans the snapshot in key order, like [`Client::scan`].
     pub fn scan(&self, options: ScanOptions) -> Scan {
-        let range = &self.held.range;
-        let start = options.start.clone().max(range.start.clone());
-        let end = match (options.end.is_empty(), range.end.is_empty()) {
-            (true, _) => range.end.clone(),
-            (false, true) => options.end.clone(),
-            (false, false) => options.end.clone().min(range.end.clone()),
-        };
+        let (start, end) = self.clamp(options.start.clone(), options.end.clone());
         let timeout = options.timeout.or(self.timeout);
         Scan::of_snapshot(
             self.held.cluster.clone(),
@@ -212,6 +206,36 @@ impl Snapshot {
             Some(_) | None => None,
         };
         Ok(SnapshotPage { items: reply.items, next })
+    }
+
+    /// Returns the part of a range that the snapshot covers.
+    pub(crate) fn clamp(&self, start: Bytes, end: Bytes) -> (Bytes, Bytes) {
+        let range = &self.held.range;
+        let end = match (end.is_empty(), range.end.is_empty()) {
+            (true, _) => range.end.clone(),
+            (false, true) => end,
+            (false, false) => end.min(range.end.clone()),
+        };
+        (start.max(range.start.clone()), end)
+    }
+
+    pub(crate) fn cluster(&self) -> &Arc<Cluster> {
+        &self.held.cluster
+    }
+
+    pub(crate) fn timeout(&self) -> Option<Duration> {
+        self.timeout
+    }
+
+    /// Identifies the snapshot in a query.
+    pub(crate) fn to_wire(&self) -> v1::MomentReply {
+        let Held { scan_id, applied, held_by, .. } = &*self.held;
+        v1::MomentReply {
+            scan_id: *scan_id,
+            applied_index: applied.clone(),
+            held_by: held_by.clone(),
+            ..Default::default()
+        }
     }
 
     fn check_range(&self, start: &Bytes, end: &Bytes) -> Result<()> {

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_json::PatchError;
+use krita_proto::error::ErrorCode;
 use krita_proto::keys::prefix_end;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
@@ -261,6 +263,49 @@ pub struct Added {
     pub version: u64,
 }
 
+/// A JSON merge patch (RFC 7396) of a key's value: objects are merged, `null` removes a member, and anything else
+/// replaces it. Untouched fields keep their exact text, the key keeps its deadline, and a missing key is created.
+///
+/// A patch requires read and write permission on the key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Patch {
+    /// The key.
+    pub key: Bytes,
+    /// The patch, as JSON text.
+    pub patch: Bytes,
+    /// The precondition.
+    pub condition: Condition,
+}
+
+impl Patch {
+    /// An unconditional patch.
+    pub fn new(key: impl Into<Bytes>, patch: impl Into<Bytes>) -> Self {
+        Self { key: key.into(), patch: patch.into(), condition: Condition::None }
+    }
+
+    /// Sets the precondition.
+    #[must_use]
+    pub fn condition(self, condition: Condition) -> Self {
+        Self { condition, ..self }
+    }
+
+    /// Returns the value that the patch makes of `current`, as the servers compute it. It ignores the condition.
+    ///
+    /// # Errors
+    /// [`Error::PatchFailed`](crate::Error::PatchFailed) if `current` is not JSON, or
+    /// [`Error::InvalidRequest`](crate::Error::InvalidRequest) if the patch is invalid.
+    pub fn apply(&self, current: Option<&[u8]>) -> crate::Result<Bytes> {
+        krita_json::merge_patch(current, &self.patch).map(Bytes::from).map_err(|error| match error {
+            PatchError::InvalidPatch(error) => error.into(),
+            PatchError::NotJson => {
+                let message = format!("cannot patch \"{}\": its value is not JSON", self.key.escape_ascii());
+                crate::Error::new(ErrorCode::NotJson, message).with_failed_key(|_| Some(&self.key))
+            }
+        })
+    }
+}
+
 /// Any operation of a batch. Programs match [`Operation`] exhaustively, so further kinds are added here.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -275,6 +320,8 @@ pub enum BatchOperation {
     Touch(Touch),
     /// A get that also returns the key's deadline.
     GetRecord(Bytes),
+    /// A merge patch. Its outcome is that of a put. It cannot be part of an atomic commit across shards.
+    Patch(Patch),
 }
 
 impl BatchOperation {
@@ -285,6 +332,7 @@ impl BatchOperation {
             Self::Add(Add { key, .. })
             | Self::Put(ExpiringPut { key, .. })
             | Self::Touch(Touch { key, .. })
+            | Self::Patch(Patch { key, .. })
             | Self::GetRecord(key) => key,
         }
     }
@@ -293,7 +341,7 @@ impl BatchOperation {
     pub fn is_write(&self) -> bool {
         match self {
             Self::Basic(operation) => operation.is_write(),
-            Self::Add(_) | Self::Put(_) | Self::Touch(_) => true,
+            Self::Add(_) | Self::Put(_) | Self::Touch(_) | Self::Patch(_) => true,
             Self::GetRecord(_) => false,
         }
     }
@@ -314,6 +362,12 @@ impl From<Add> for BatchOperation {
 impl From<ExpiringPut> for BatchOperation {
     fn from(put: ExpiringPut) -> Self {
         Self::Put(put)
+    }
+}
+
+impl From<Patch> for BatchOperation {
+    fn from(patch: Patch) -> Self {
+        Self::Patch(patch)
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod fake;
 mod locks;
+mod querying;
 mod tunnel;
 mod watching;
 

@@ -492,6 +492,7 @@ pub(super) fn problem(error: &ServerError) -> Problem {
         | ErrorCode::IntegerOverflow
         | ErrorCode::NotAnInteger
         | ErrorCode::HistoryGone
+        | ErrorCode::NotJson
         | ErrorCode::NotReady => false,
     };
     Problem { name: error.code.name().to_owned(), is_unknown }

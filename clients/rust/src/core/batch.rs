@@ -11,7 +11,9 @@ use krita_proto::v1::operation::Operation as Wire;
 use crate::core::message::{check_key, check_value, condition_to_wire};
 use crate::error::{Error, Result};
 use crate::expiry::{ExpiringPut, Record, Touch, ttl_ms};
-use crate::types::{Add, Added, BatchOperation, BatchOutcome, Entry, Operation, OperationOutcome, Written};
+use crate::types::{
+    Add, Added, BatchOperation, BatchOutcome, Entry, Operation, OperationOutcome, Patch, Written,
+};
 
 /// Bytes that one operation takes beside its key and value, at most.
 const OPERATION_OVERHEAD_BYTES: usize = 64;
@@ -208,6 +210,7 @@ fn expected_value(operation: &Wire) -> Option<&Bytes> {
         Wire::Put(put) => &put.condition,
         Wire::PutExpiring(put) => &put.condition,
         Wire::Touch(touch) => &touch.condition,
+        Wire::Patch(patch) => &patch.condition,
         Wire::Delete(delete) => &delete.condition,
         Wire::Get(_) | Wire::Add(_) | Wire::Renew(_) | Wire::Check(_) | Wire::CheckRange(_) => return None,
     };
@@ -221,6 +224,7 @@ fn operation_bytes(operation: &Wire) -> usize {
     let data = match operation {
         Wire::Put(put) => put.key.len() + put.value.len(),
         Wire::PutExpiring(put) => put.key.len() + put.value.len(),
+        Wire::Patch(patch) => patch.key.len() + patch.patch.len(),
         Wire::Delete(v1::OperationDelete { key, .. })
         | Wire::Touch(v1::OperationTouch { key, .. })
         | Wire::Renew(v1::OperationRenew { key, .. })
@@ -287,6 +291,11 @@ impl Plannable for BatchOperation {
                     expiry => Wire::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
                 }
             }
+            Self::Patch(Patch { key, patch, condition }) => {
+                check_value(&patch)?;
+                krita_json::validate_patch(&patch)?;
+                Wire::Patch(v1::OperationPatch { key, patch, condition: condition_to_wire(&condition)? })
+            }
             Self::Touch(Touch { key, ttl, condition }) => Wire::Touch(v1::OperationTouch {
                 key,
                 ttl_ms: ttl.map(ttl_ms).transpose()?,
@@ -301,7 +310,7 @@ impl Plannable for BatchOperation {
 pub fn batch_outcome(operation: &BatchOperation, result: v1::OperationResult) -> BatchOutcome {
     match operation {
         BatchOperation::Basic(operation) => BatchOutcome::Basic(basic_outcome(operation, result)),
-        BatchOperation::Put(_) => {
+        BatchOperation::Put(_) | BatchOperation::Patch(_) => {
             BatchOutcome::Basic(OperationOutcome::Put(Written { version: result.version }))
         }
         BatchOperation::Add(_) => BatchOutcome::Added(added(&result)),
@@ -332,9 +341,14 @@ pub fn touched(result: &v1::OperationResult) -> Option<Written> {
 /// Like [`basic_outcome`], given the operation's protocol message.
 pub fn outcome(operation: &v1::Operation, result: v1::OperationResult) -> OperationOutcome {
     match &operation.operation {
-        Some(Wire::Put(_) | Wire::PutExpiring(_) | Wire::Add(_) | Wire::Touch(_) | Wire::Renew(_)) => {
-            OperationOutcome::Put(Written { version: result.version })
-        }
+        Some(
+            Wire::Put(_)
+            | Wire::PutExpiring(_)
+            | Wire::Add(_)
+            | Wire::Touch(_)
+            | Wire::Renew(_)
+            | Wire::Patch(_),
+        ) => OperationOutcome::Put(Written { version: result.version }),
         Some(Wire::Delete(_)) => OperationOutcome::Deleted { existed: result.existed },
         Some(Wire::Get(_) | Wire::Check(_) | Wire::CheckRange(_)) | None => {
             OperationOutcome::Got(Record::of_result(result).map(Entry::from))

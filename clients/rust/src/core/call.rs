@@ -216,6 +216,8 @@ impl Call {
                     | Error::SnapshotEnded(_)
                     | Error::HistoryGone(_)
                     | Error::AddFailed { .. }
+                    | Error::PatchFailed { .. }
+                    | Error::Codec(_)
                     | Error::LockLost { .. }
                     | Error::Failed(_) => true,
                 };
@@ -305,9 +307,10 @@ impl Call {
             | ErrorCode::HistoryGone
             | ErrorCode::Corruption => self.end(error.to_error()),
             // The session records these errors, so they are the outcome of every attempt.
-            ErrorCode::OutOfBounds | ErrorCode::IntegerOverflow | ErrorCode::NotAnInteger => {
-                Next::Fail(error.to_error())
-            }
+            ErrorCode::OutOfBounds
+            | ErrorCode::IntegerOverflow
+            | ErrorCode::NotAnInteger
+            | ErrorCode::NotJson => Next::Fail(error.to_error()),
             ErrorCode::ConditionFailed => match self.kind {
                 // Remembered under the id: the answer to every attempt.
                 CallKind::Write { condition_is_remembered: true } => Next::Fail(error.to_error()),
@@ -463,7 +466,7 @@ mod tests {
     fn the_stories_of_a_write() {
         use ErrorCode as E;
         // What happened to the attempts; how the call ends, if it does.
-        let stories: [(&str, CallKind, Vec<Attempt>, Option<E>); 17] = [
+        let stories: [(&str, CallKind, Vec<Attempt>, Option<E>); 18] = [
             ("no leader", WRITE, vec![refused(E::Unavailable)], None),
             ("too busy", WRITE, vec![refused(E::Overloaded)], None),
             ("no room", WRITE, vec![refused(E::ResourceExhausted)], Some(E::ResourceExhausted)),
@@ -488,6 +491,7 @@ mod tests {
             ),
             ("refused attempts, session refused", WRITE, vec![refused(E::NotReady), session_refused()], None),
             ("no session lasts", WRITE, vec![session_refused(); 4], Some(E::Unavailable)),
+            ("lost, not JSON", WRITE, vec![lost(), refused(E::NotJson)], Some(E::NotJson)),
             ("condition", WRITE_UNREMEMBERED, vec![refused(E::ConditionFailed)], Some(E::ConditionFailed)),
             (
                 "lost, version differs",

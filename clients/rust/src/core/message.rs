@@ -52,6 +52,14 @@ pub enum Request {
     Wait(v1::Wait),
     /// Reads the next changes to a range of keys.
     Watch(v1::Watch),
+    /// Reads one page of a range across all shards.
+    Query(Box<v1::Query>),
+    /// Deletes the next keys of a range. It is safe to retry.
+    DeleteRange(v1::DeleteRange),
+    /// Lists the secondary indexes.
+    ListIndexes(v1::ListIndexes),
+    /// Checks the next keys of a shard against an index.
+    VerifyIndex(v1::VerifyIndex),
 }
 
 impl Request {
@@ -78,6 +86,10 @@ impl Request {
             Self::Acquire(_) => FrameKind::Acquire,
             Self::Wait(_) => FrameKind::Wait,
             Self::Watch(_) => FrameKind::Watch,
+            Self::Query(_) => FrameKind::Query,
+            Self::DeleteRange(_) => FrameKind::DeleteRange,
+            Self::ListIndexes(_) => FrameKind::ListIndexes,
+            Self::VerifyIndex(_) => FrameKind::VerifyIndex,
         }
     }
 
@@ -104,6 +116,10 @@ impl Request {
             Self::Acquire(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::Wait(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
             Self::Watch(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::Query(message) => frame::encode(outgoing, Flags::NONE, correlation, &**message),
+            Self::DeleteRange(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::ListIndexes(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
+            Self::VerifyIndex(message) => frame::encode(outgoing, Flags::NONE, correlation, message),
         }
     }
 
@@ -133,6 +149,10 @@ impl Request {
             Self::Acquire(message) => of(message),
             Self::Wait(message) => of(message),
             Self::Watch(message) => of(message),
+            Self::Query(message) => of(&**message),
+            Self::DeleteRange(message) => of(message),
+            Self::ListIndexes(message) => of(message),
+            Self::VerifyIndex(message) => of(message),
         }
     }
 
@@ -147,6 +167,10 @@ impl Request {
             Self::Get(_)
             | Self::Wait(_)
             | Self::Watch(_)
+            | Self::Query(_)
+            | Self::DeleteRange(_)
+            | Self::ListIndexes(_)
+            | Self::VerifyIndex(_)
             | Self::Settle(_)
             | Self::Moment(_)
             | Self::Scan(_)
@@ -184,6 +208,10 @@ impl Request {
             | Self::Acquire(_)
             | Self::Wait(_)
             | Self::Watch(_)
+            | Self::Query(_)
+            | Self::DeleteRange(_)
+            | Self::ListIndexes(_)
+            | Self::VerifyIndex(_)
             | Self::NodeOrder(_) => return false,
         };
         *trace = true;
@@ -196,6 +224,7 @@ impl Request {
             Self::Get(message) => message.consistency,
             Self::Batch(message) => message.consistency,
             Self::Scan(message) => message.consistency,
+            Self::Query(message) => message.consistency,
             Self::Put(_)
             | Self::Delete(_)
             | Self::Transact(_)
@@ -212,6 +241,9 @@ impl Request {
             | Self::Acquire(_)
             | Self::Wait(_)
             | Self::Watch(_)
+            | Self::DeleteRange(_)
+            | Self::ListIndexes(_)
+            | Self::VerifyIndex(_)
             | Self::NodeOrder(_) => return false,
         };
         consistency == v1::Consistency::Any as i32
@@ -258,6 +290,10 @@ impl Request {
             Self::Acquire(message) => message.timeout_ms = milliseconds,
             Self::Wait(message) => message.timeout_ms = milliseconds,
             Self::Watch(message) => message.timeout_ms = milliseconds,
+            Self::Query(message) => message.timeout_ms = milliseconds,
+            Self::DeleteRange(message) => message.timeout_ms = milliseconds,
+            Self::ListIndexes(message) => message.timeout_ms = milliseconds,
+            Self::VerifyIndex(message) => message.timeout_ms = milliseconds,
             Self::ClusterStatus(_) | Self::NodeStatus(_) | Self::Scrub(_) | Self::NodeOrder(_) => {}
         }
     }
@@ -302,6 +338,14 @@ pub enum Response {
     Acquire(v1::AcquireReply),
     /// The response to a watch.
     Watch(v1::WatchReply),
+    /// The response to a query.
+    Query(v1::QueryReply),
+    /// The response to a range delete.
+    DeleteRange(v1::DeleteRangeReply),
+    /// The response to an index listing.
+    ListIndexes(v1::ListIndexesReply),
+    /// The response to an index check.
+    VerifyIndex(v1::VerifyIndexReply),
 }
 
 impl Response {
@@ -326,6 +370,10 @@ impl Response {
             FrameKind::ListLocksReply => frame.decode().map(Self::ListLocks),
             FrameKind::AcquireReply => frame.decode().map(Self::Acquire),
             FrameKind::WatchReply => frame.decode().map(Self::Watch),
+            FrameKind::QueryReply => frame.decode().map(Self::Query),
+            FrameKind::DeleteRangeReply => frame.decode().map(Self::DeleteRange),
+            FrameKind::ListIndexesReply => frame.decode().map(Self::ListIndexes),
+            FrameKind::VerifyIndexReply => frame.decode().map(Self::VerifyIndex),
             other => unreachable!("no request of a client is answered by a {other} frame"),
         }
     }
@@ -350,6 +398,10 @@ impl Response {
             | Self::ListLocks(_)
             | Self::Acquire(_)
             | Self::Watch(_)
+            | Self::Query(_)
+            | Self::DeleteRange(_)
+            | Self::ListIndexes(_)
+            | Self::VerifyIndex(_)
             | Self::NodeOrder(_) => &[],
         }
     }
@@ -381,6 +433,10 @@ impl Response {
             | Self::ClusterChange(_)
             | Self::ListLocks(_)
             | Self::Watch(_)
+            | Self::Query(_)
+            | Self::DeleteRange(_)
+            | Self::ListIndexes(_)
+            | Self::VerifyIndex(_)
             | Self::NodeOrder(_) => None,
         }
     }
@@ -427,6 +483,9 @@ impl ServerError {
             },
             Error::AddFailed { key, detail, .. } => {
                 Error::AddFailed { key, operation: self.message.operation as usize, detail }
+            }
+            Error::PatchFailed { key, detail, .. } => {
+                Error::PatchFailed { key, operation: self.message.operation as usize, detail }
             }
             other => other,
         }

@@ -10,6 +10,7 @@
 //! | [`retry`] | backoff and the retry budget |
 //! | [`batch`] | the grouping of operations by shard |
 //! | [`merge`] | the ordered merge of a scan across shards |
+//! | [`query`] | the paging of queries, counts and range deletes |
 //! | [`transaction`] | a transaction's reads, writes, locks and retries |
 //! | [`lock`] | the acquisition, renewal and validity of a distributed lock |
 //!
@@ -22,6 +23,7 @@ pub mod connection;
 pub mod lock;
 pub mod merge;
 pub mod message;
+pub mod query;
 pub mod retry;
 pub mod session;
 pub mod topology;

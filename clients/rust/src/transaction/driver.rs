@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::runtime::Handle;
 
 use crate::client::Client;
+use crate::client::query::QueryResults;
 use crate::core::call::CallKind;
 use crate::core::message::Response;
 use crate::core::transaction::{
@@ -16,9 +17,10 @@ use crate::core::transaction::{
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record};
 use crate::lock::Fence;
+use crate::query::Direction;
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
-use crate::types::{Add, Condition, ReadOptions, ScanOptions};
+use crate::types::{Add, Condition, Patch, ReadOptions, ScanOptions};
 
 /// A read is canceled this long after the deadline, so that its own, more specific error normally arrives first.
 const DEADLINE_GRACE: Duration = Duration::from_millis(50);
@@ -86,7 +88,15 @@ impl TransactionAttempt {
 
     /// See [`crate::Transaction::scan`]. The attempt's own writes have version 0.
     pub async fn scan(&self, options: ScanOptions) -> Result<Vec<(Bytes, Record)>> {
-        let read = self.with_attempt(|attempt| attempt.begin_scan(options))?;
+        self.read_range(self.with_attempt(|attempt| attempt.begin_scan(options))?).await
+    }
+
+    /// See [`crate::Transaction::scan_reverse`]. The attempt's own writes have version 0.
+    pub async fn scan_reverse(&self, options: ScanOptions) -> Result<Vec<(Bytes, Record)>> {
+        self.read_range(self.with_attempt(|attempt| attempt.begin_reverse_scan(options))?).await
+    }
+
+    async fn read_range(&self, read: RangeRead) -> Result<Vec<(Bytes, Record)>> {
         let (read, source) = self.before_deadline(self.fetch_range(read)).await?;
         self.with_attempt(|attempt| attempt.end_scan(read, source))?
     }
@@ -110,6 +120,12 @@ impl TransactionAttempt {
         expiry.check()?;
         self.before_deadline(self.fetch(std::slice::from_ref(&key), Intent::Read)).await?;
         self.with_attempt(|attempt| attempt.touch(key, expiry))?
+    }
+
+    /// See [`crate::Transaction::patch_with`].
+    pub async fn patch(&self, patch: Patch) -> Result<()> {
+        self.before_deadline(self.fetch(std::slice::from_ref(&patch.key), Intent::Read)).await?;
+        self.with_attempt(|attempt| attempt.patch(patch))?
     }
 
     /// See [`crate::Transaction::delete_if`].
@@ -199,13 +215,21 @@ impl TransactionAttempt {
         let options = read.options();
         let range = KeyRange::of_scan(&options);
         self.lock(|transaction, context| transaction.plan_scan(self.number, range.clone(), context)).await?;
-        if let Some(snapshot) = self.snapshot_of(std::iter::once(range))?
-            && let Ok(read) = fill(read.clone(), snapshot.scan(options.clone())).await
-        {
-            return Ok((read, Source::Atomic));
+        if let Some(snapshot) = self.snapshot_of(std::iter::once(range))? {
+            let items = match read.direction() {
+                Direction::Forward => Items::Forward(Box::new(snapshot.scan(options.clone()))),
+                Direction::Reverse => Items::Reverse(Box::new(snapshot.scan_reverse(options.clone()))),
+            };
+            if let Ok(read) = items.fill(read.clone()).await {
+                return Ok((read, Source::Atomic));
+            }
         }
-        let scan = self.shared.client_until_deadline()?.scan(options);
-        Ok((fill(read, scan).await?, Source::Separate))
+        let client = self.shared.client_until_deadline()?;
+        let items = match read.direction() {
+            Direction::Forward => Items::Forward(Box::new(client.scan(options))),
+            Direction::Reverse => Items::Reverse(Box::new(client.scan_reverse(options))),
+        };
+        Ok((items.fill(read).await?, Source::Separate))
     }
 
     /// Returns the attempt's snapshot if it covers `ranges`. It can expire at any time, so a read that fails on it is
@@ -292,10 +316,21 @@ impl Drop for Shared {
     }
 }
 
-async fn fill(mut read: RangeRead, mut scan: Scan) -> Result<RangeRead> {
-    while let Some(item) = scan.next_record().await {
-        let (key, record) = item?;
-        read.push(key, record)?;
+/// The stored items of a range, in either direction.
+enum Items {
+    Forward(Box<Scan>),
+    Reverse(Box<QueryResults>),
+}
+
+impl Items {
+    async fn fill(mut self, mut read: RangeRead) -> Result<RangeRead> {
+        loop {
+            let item = match &mut self {
+                Self::Forward(scan) => scan.next_record().await,
+                Self::Reverse(results) => results.next_record().await,
+            };
+            let Some((key, record)) = item.transpose()? else { return Ok(read) };
+            read.push(key, record)?;
+        }
     }
-    Ok(read)
 }

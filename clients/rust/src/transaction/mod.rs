@@ -5,15 +5,18 @@ mod driver;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::Serialize;
 
 pub use self::driver::TransactionAttempt;
 use crate::client::Client;
+use crate::codec::encode_json;
 use crate::core::message::check_key;
 use crate::core::transaction::{Commit, Exchange, FunctionOutcome, Intent, entries_of};
 use crate::error::Result;
 use crate::expiry::{Expiry, Record};
 use crate::lock::Fence;
-use crate::types::{Add, BatchOperation, Condition, Entry, Operation, ScanOptions, ScannedRange};
+use crate::query::Direction;
+use crate::types::{Add, BatchOperation, Condition, Entry, Operation, Patch, ScanOptions, ScannedRange};
 
 /// One attempt of a transaction; see [`Client::transact`].
 ///
@@ -55,8 +58,42 @@ impl Transaction {
     /// is retried. With a limit, only the range up to the last returned key is checked. A transaction that scans
     /// involves every shard in its commit.
     pub async fn scan(&mut self, options: ScanOptions) -> Result<Vec<(Bytes, Bytes)>> {
-        let items = self.attempt.scan(options).await?;
-        Ok(items.into_iter().map(|(key, record)| (key, record.value)).collect())
+        self.scan_records(options, Direction::Forward).await.map(without_versions)
+    }
+
+    /// Like [`Transaction::scan`], in descending key order. With a limit, only the range from the last returned key to
+    /// the end is checked.
+    pub async fn scan_reverse(&mut self, options: ScanOptions) -> Result<Vec<(Bytes, Bytes)>> {
+        self.scan_records(options, Direction::Reverse).await.map(without_versions)
+    }
+
+    pub(crate) async fn scan_records(
+        &self,
+        options: ScanOptions,
+        direction: Direction,
+    ) -> Result<Vec<(Bytes, Record)>> {
+        match direction {
+            Direction::Forward => self.attempt.scan(options).await,
+            Direction::Reverse => self.attempt.scan_reverse(options).await,
+        }
+    }
+
+    /// Like [`Transaction::put`], with the JSON encoding of `value`. It fails only if there is none.
+    pub fn put_json(&mut self, key: impl Into<Bytes>, value: &(impl Serialize + ?Sized)) -> Result<()> {
+        encode_json(value).map(|value| self.put(key, value))
+    }
+
+    /// Reads a key, applies a JSON merge patch to it, and writes the result with the key's deadline; see [`Patch`].
+    ///
+    /// # Errors
+    /// Those of a read, and [`Error::PatchFailed`](crate::Error::PatchFailed) if the value is not JSON.
+    pub async fn patch(&mut self, key: impl Into<Bytes>, patch: impl Into<Bytes>) -> Result<()> {
+        self.patch_with(Patch::new(key, patch)).await
+    }
+
+    /// Like [`Transaction::patch`], with a condition as for [`Transaction::put_if`].
+    pub async fn patch_with(&mut self, patch: Patch) -> Result<()> {
+        self.attempt.patch(patch).await
     }
 
     /// Sets a key's value when the transaction commits.
@@ -152,6 +189,10 @@ impl Transaction {
         let outcome = if result.is_ok() { FunctionOutcome::Returned } else { FunctionOutcome::Failed };
         async move { Ok(self.attempt.finish(outcome).await?.map(|attempt| Self { attempt })) }
     }
+}
+
+fn without_versions(items: Vec<(Bytes, Record)>) -> Vec<(Bytes, Bytes)> {
+    items.into_iter().map(|(key, record)| (key, record.value)).collect()
 }
 
 impl Client {

@@ -187,6 +187,14 @@ impl Change {
         Err(Error::new(ErrorCode::HistoryGone, message))
     }
 
+    /// Parses the [value](Change::value) as JSON, like [`Entry::json`](crate::Entry::json).
+    pub fn json<T: serde::de::DeserializeOwned>(&self) -> Result<Option<T>> {
+        let decode = |value: &Bytes| {
+            serde_json::from_slice(value).map_err(|error| Error::undecodable(&self.key, &error))
+        };
+        self.value()?.map(decode).transpose()
+    }
+
     /// Whether this is a put without its value, which is larger than 64 KiB and has since been overwritten or deleted.
     /// A later change has the key's current state.
     pub fn is_value_omitted(&self) -> bool {

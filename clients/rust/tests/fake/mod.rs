@@ -74,6 +74,10 @@ pub(crate) struct World {
     pub(crate) pages: VecDeque<v1::WatchReply>,
     /// The watch requests that were served.
     pub(crate) watches: Vec<v1::Watch>,
+    /// The replies to the next queries.
+    pub(crate) query_pages: VecDeque<v1::QueryReply>,
+    /// The queries that were served.
+    pub(crate) queries: Vec<v1::Query>,
 }
 
 pub(crate) struct Fake {
@@ -284,6 +288,11 @@ impl World {
                 self.watches.push(frame.decode().unwrap());
                 send(out, correlation, &self.pages.pop_front().expect("the test has scripted a page"));
             }
+            FrameKind::Query => {
+                self.queries.push(frame.decode().unwrap());
+                send(out, correlation, &self.query_pages.pop_front().expect("the test has scripted a page"));
+            }
+            FrameKind::ListIndexes => send(out, correlation, &v1::ListIndexesReply::default()),
             FrameKind::Acquire => self.acquire(frame.decode().unwrap(), correlation, out),
             FrameKind::Scrub => send(out, correlation, &v1::ScrubReply::default()),
             FrameKind::Batch => self.batch(&frame.decode().unwrap(), correlation, out),
@@ -338,7 +347,9 @@ impl World {
             Wire::Get(get) => (&get.key, false),
             Wire::Check(check) => (&check.key, true),
             Wire::Add(add) => (&add.key, false),
-            Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) => unreachable!("no test sends it"),
+            Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) | Wire::Patch(_) => {
+                unreachable!("no test sends it")
+            }
             Wire::CheckRange(_) => unreachable!("it is for transactions"),
         });
         let keys: Vec<_> = keys.collect();
@@ -371,7 +382,9 @@ impl World {
                     let existed = self.data.remove(&delete.key).is_some();
                     v1::OperationResult { version: 0, existed, value: Bytes::new(), deadline: None }
                 }
-                Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) => unreachable!("no test sends it"),
+                Wire::PutExpiring(_) | Wire::Touch(_) | Wire::Renew(_) | Wire::Patch(_) => {
+                    unreachable!("no test sends it")
+                }
                 Wire::Check(_) | Wire::CheckRange(_) => unreachable!("its condition does not hold"),
                 Wire::Add(_) => unreachable!("no test sends an add"),
                 Wire::Get(get) => match self.data.get(&get.key).cloned() {

@@ -8,7 +8,8 @@ use super::scan::{KeyRange, RangeRead, ScannedItems};
 use super::write::{PendingAdd, Write, check_condition};
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record};
-use crate::types::{Add, BatchOperation, Condition, ScanOptions, ScannedRange};
+use crate::query::Direction;
+use crate::types::{Add, BatchOperation, Condition, Patch, ScanOptions, ScannedRange};
 
 /// Where the result of a read came from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,7 +82,12 @@ impl Attempt {
 
     /// Starts a scan, which sees the writes buffered so far.
     pub fn begin_scan(&self, options: ScanOptions) -> RangeRead {
-        RangeRead::new(options, &self.writes)
+        RangeRead::new(options, Direction::Forward, &self.writes)
+    }
+
+    /// Like [`Attempt::begin_scan`], in descending key order.
+    pub fn begin_reverse_scan(&self, options: ScanOptions) -> RangeRead {
+        RangeRead::new(options, Direction::Reverse, &self.writes)
     }
 
     /// Records a complete scan. Returns its items as the function sees them.
@@ -115,6 +121,17 @@ impl Attempt {
         let Some(record) = self.get(&key)? else { return Ok(false) };
         self.put_expiring(key, record.value, expiry, Condition::None);
         Ok(true)
+    }
+
+    /// Buffers a put of the patched value of a key that is not [missing](Attempt::missing). The key keeps its deadline.
+    ///
+    /// # Errors
+    /// Those of [`Attempt::get`] and [`Patch::apply`]. Nothing is buffered then.
+    pub fn patch(&mut self, patch: Patch) -> Result<()> {
+        let current = self.get(&patch.key)?;
+        let value = patch.apply(current.as_ref().map(|record| &record.value[..]))?;
+        self.put_expiring(patch.key, value, Expiry::Keep, patch.condition);
+        Ok(())
     }
 
     /// Buffers a delete.

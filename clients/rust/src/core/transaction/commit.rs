@@ -117,7 +117,7 @@ impl Commit {
     /// The commit's error. A failed add has its key filled in.
     pub fn received(&self, response: Result<Response>, hot_keys: &mut HotKeys) -> Result<()> {
         let written = |position: usize| self.subjects[..self.write_count].get(position)?.key();
-        let response = response.map_err(|error| error.with_add_key(written))?;
+        let response = response.map_err(|error| error.with_failed_key(written))?;
         if let Response::Transact(reply) = response {
             let contended = reply.contended.iter().filter_map(|position| written(*position as usize));
             contended.for_each(|key| hot_keys.report_contended(key));
@@ -185,6 +185,9 @@ fn checked_write(write: &BatchOperation, version: Option<u64>) -> Result<Wire> {
         Wire::PutExpiring(put) => Some(&mut put.condition),
         Wire::Touch(touch) => Some(&mut touch.condition),
         Wire::Renew(_) => return Err(Error::invalid("a transaction cannot renew a lease")),
+        Wire::Patch(_) => {
+            return Err(Error::invalid("an atomic write across shards cannot contain patches: use transact"));
+        }
         Wire::Add(add) => {
             add.return_value = false;
             None

@@ -10,6 +10,7 @@ use krita_proto::routing::TRANSACTION_RANGE_KEYS_MAX;
 use super::write::Write;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
+use crate::query::Direction;
 use crate::types::{ScanOptions, ScannedRange};
 
 /// A range of keys. The default is all keys.
@@ -54,22 +55,23 @@ impl KeyRange {
     }
 }
 
-/// A scan in progress. The driver scans with [`RangeRead::options`], and pushes each item.
+/// A scan in progress. The driver scans with [`RangeRead::options`] in [`RangeRead::direction`], and pushes each item.
 #[derive(Clone, Debug)]
 pub struct RangeRead {
     options: ScanOptions,
+    direction: Direction,
     /// The transaction's writes in the range when the scan started.
     writes: BTreeMap<Bytes, Write>,
     found: Vec<(Bytes, Record)>,
 }
 
 impl RangeRead {
-    pub(super) fn new(options: ScanOptions, writes: &BTreeMap<Bytes, Write>) -> Self {
+    pub(super) fn new(options: ScanOptions, direction: Direction, writes: &BTreeMap<Bytes, Write>) -> Self {
         let range = KeyRange::of_scan(&options);
         let from_start = writes.range::<Bytes, _>((Bound::Included(&range.start), Bound::Unbounded));
         let within = from_start.take_while(|(key, _)| range.contains(key));
         let writes = within.map(|(key, write)| (key.clone(), write.clone())).collect();
-        Self { options, writes, found: Vec::new() }
+        Self { options, direction, writes, found: Vec::new() }
     }
 
     /// The scan to run. Its limit makes up for the keys that the transaction has deleted.
@@ -81,7 +83,12 @@ impl RangeRead {
         }
     }
 
-    /// Adds the next item in key order.
+    /// The order of the scan. A reverse scan is a [query](crate::core::query) without a filter.
+    pub fn direction(&self) -> Direction {
+        self.direction
+    }
+
+    /// Adds the next item in the scan's order.
     ///
     /// # Errors
     /// The range has too many keys for a transaction.
@@ -97,7 +104,7 @@ impl RangeRead {
 
     /// Returns the items that the function sees, and what to validate unless the scan covered no key.
     pub(super) fn finish(self) -> (Result<Vec<(Bytes, Record)>>, Option<ScannedItems>) {
-        let Self { options, writes, mut found } = self;
+        let Self { options, direction, writes, mut found } = self;
         let requested = KeyRange::of_scan(&options);
         if options.limit == Some(0) || requested.is_empty() {
             return (Ok(Vec::new()), None);
@@ -107,8 +114,16 @@ impl RangeRead {
         merged.retain(|key, _| writes.get(*key) != Some(&Write::Delete));
 
         let limit = options.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+        let mut merged: Vec<_> = merged.into_iter().collect();
+        if direction == Direction::Reverse {
+            merged.reverse();
+        }
         // The function learns nothing about the keys after the limit.
-        let end = merged.keys().nth(limit - 1).map_or(options.end, |last| successor(last));
+        let covered = match (merged.get(limit - 1), direction) {
+            (None, Direction::Forward | Direction::Reverse) => requested.clone(),
+            (Some((last, _)), Direction::Forward) => KeyRange { start: options.start, end: successor(last) },
+            (Some((last, _)), Direction::Reverse) => KeyRange { start: (*last).clone(), end: options.end },
+        };
         let items = merged.into_iter().take(limit).map(|(key, stored)| match (writes.get(key), stored) {
             (None, Some(record)) => Ok((key.clone(), record.clone())),
             (Some(write), _) if !options.keys_only => {
@@ -118,7 +133,9 @@ impl RangeRead {
         });
         let items = items.collect();
 
-        let covered = KeyRange { start: options.start, end };
+        if direction == Direction::Reverse {
+            found.reverse();
+        }
         found.retain(|(key, _)| covered.contains(key));
         let mut summary = ScannedRange { start: covered.start, end: covered.end, ..ScannedRange::default() };
         found.iter().for_each(|(key, record)| summary.add(key, record.version));

@@ -136,7 +136,7 @@ impl PendingAdd {
 }
 
 fn add_failed(error: AddError, key: &Bytes) -> Error {
-    Error::new(error.code(), error.message(key)).with_add_key(|_| Some(key))
+    Error::new(error.code(), error.message(key)).with_failed_key(|_| Some(key))
 }
 
 /// Fails like the cluster would if `condition` does not hold for `stored`.

@@ -1,6 +1,7 @@
 //! Scenarios for the state machine. Each plays the cluster's responses and checks the requests, rendered as text.
 
 mod expiry;
+mod json;
 mod timeouts;
 
 use krita_proto::routing::shard_of;
@@ -143,7 +144,11 @@ impl Driver {
     }
 
     fn scan(&mut self, options: ScanOptions, stored: &[&str], source: Source) -> Vec<String> {
-        let mut scan = self.attempt().begin_scan(options);
+        let scan = self.attempt().begin_scan(options);
+        self.finish_scan(scan, stored, source)
+    }
+
+    fn finish_scan(&mut self, mut scan: RangeRead, stored: &[&str], source: Source) -> Vec<String> {
         for key in stored {
             scan.push(bytes(key), Record::new("10".into(), 1)).unwrap();
         }
@@ -266,7 +271,7 @@ fn word(operation: &v1::Operation) -> String {
             };
             format!("{}={}~{ttl}{}", text(&put.key), text(&put.value), at(&put.condition))
         }
-        Wire::Touch(_) | Wire::Renew(_) => format!("{operation:?}"),
+        Wire::Touch(_) | Wire::Renew(_) | Wire::Patch(_) => format!("{operation:?}"),
         Wire::Add(add) => {
             assert!(!add.return_value);
             format!(
@@ -649,6 +654,7 @@ fn explicit_commit_rejects_what_it_cannot_express() {
     let check = |version| (bytes("a"), version);
     for (checks, operation) in [
         (vec![], crate::Operation::get("a").into()),
+        (vec![], crate::Patch::new("a", "{}").into()),
         (vec![check(5), check(7)], crate::Operation::put("b", "v").into()),
         (vec![check(5)], Add::new("a", 1).into()),
         (vec![], Add::new("a", 1).at_least(1).at_most(0).into()),

@@ -1,0 +1,220 @@
+//! Creating, listing, dropping and verifying secondary indexes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_json::Path;
+use krita_proto::error::ErrorCode;
+use tokio::time::Instant;
+
+use super::Client;
+use crate::cluster::{Cluster, in_parallel, unexpected};
+use crate::core::call::CallKind;
+use crate::core::message::{Request, Response};
+use crate::error::{Error, Result};
+use crate::v1;
+use crate::v1::cluster_change::Change;
+
+/// The first and the longest pause between two checks of a build.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
+
+/// The shards that are verified concurrently. Each reads all of its values under the prefix.
+const VERIFIED_AT_ONCE: usize = 8;
+
+/// The most keys that an [`IndexCheck`] names.
+const MISSING_KEYS_MAX: usize = 10;
+
+/// A secondary index and the progress of its build.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Index {
+    /// The name, which is unique in the cluster.
+    pub name: String,
+    /// The index covers the keys with this prefix.
+    pub prefix: Bytes,
+    /// The indexed field of the JSON values.
+    pub field: Path,
+    /// Every shard has built it.
+    pub is_ready: bool,
+    /// The number of shards.
+    pub shards_total: u32,
+    /// The number of shards that have built it.
+    pub shards_ready: u32,
+    /// The shards that did not respond. The other figures lack them.
+    pub unreachable_shards: Vec<u32>,
+    /// The number of keys that the build has examined.
+    pub keys_built: u64,
+    /// An estimate of the build's progress, from 0 to 1,000.
+    pub progress_per_mille: u32,
+}
+
+impl Index {
+    fn from_wire(info: v1::IndexInfo) -> Result<Self> {
+        let field = Path::from_wire(&info.field.unwrap_or_default()).map_err(|error| {
+            Error::new(
+                ErrorCode::Internal,
+                format!("the index {:?} has an invalid field: {error}", info.name),
+            )
+        })?;
+        Ok(Self {
+            name: info.name,
+            prefix: info.prefix,
+            field,
+            is_ready: info.ready,
+            shards_total: info.shards_total,
+            shards_ready: info.shards_ready,
+            unreachable_shards: info.unreachable_shards,
+            keys_built: info.keys_built,
+            progress_per_mille: info.progress_per_mille,
+        })
+    }
+}
+
+/// The result of checking one shard's keys against an index.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct IndexCheck {
+    /// The number of keys checked.
+    pub keys: u64,
+    /// The number of keys that the index lacks, and that queries may therefore miss.
+    pub missing: u64,
+    /// The first few of them.
+    pub missing_keys: Vec<Bytes>,
+    /// The shard is still building the index, so it was not checked.
+    pub is_building: bool,
+}
+
+impl Client {
+    /// Declares an index on one field of the JSON values under `prefix`, and returns while the shards build it; see
+    /// [`Client::wait_for_index`]. Creating the same index again changes nothing. Requires admin permission on the
+    /// prefix.
+    pub async fn create_index(&self, name: &str, prefix: impl Into<Bytes>, field: &Path) -> Result<()> {
+        let index = v1::MetaIndex {
+            id: 0,
+            name: name.to_owned(),
+            prefix: prefix.into(),
+            field: field.names().to_vec(),
+        };
+        match self.change_cluster(Change::CreateIndex(index)).await {
+            Ok(_) => Ok(()),
+            Err(error @ Error::InvalidRequest(_)) => {
+                self.cluster.with_topology(&mut self.call(CallKind::Read, None), |_| ()).await?;
+                Err(self.cluster.explain_rejection(1, error).await)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Lists the indexes whose prefixes the token may read, sorted by name.
+    pub async fn list_indexes(&self) -> Result<Vec<Index>> {
+        self.fetch_indexes("").await
+    }
+
+    /// Returns an index, or `None` if it does not exist or the token may not read its prefix.
+    pub async fn index(&self, name: &str) -> Result<Option<Index>> {
+        Ok(self.fetch_indexes(name).await?.into_iter().find(|index| index.name == name))
+    }
+
+    /// Drops an index. The shards free its space in the background. Requires admin permission on its prefix.
+    ///
+    /// # Errors
+    /// [`Error::InvalidRequest`] if it does not exist.
+    pub async fn drop_index(&self, name: &str) -> Result<()> {
+        let Index { name, prefix, .. } = self.existing_index(name).await?;
+        let index = v1::MetaIndex { name, prefix, ..v1::MetaIndex::default() };
+        self.change_cluster(Change::DropIndex(index)).await.map(drop)
+    }
+
+    /// Waits until every shard has built an index. `Duration::MAX` waits indefinitely.
+    ///
+    /// # Errors
+    /// [`Error::InvalidRequest`] if it does not exist. [`Error::Unavailable`] after `timeout`; the build continues.
+    pub async fn wait_for_index(&self, name: &str, timeout: Duration) -> Result<Index> {
+        self.wait_for_index_with(name, timeout, |_| ()).await
+    }
+
+    /// Like [`Client::wait_for_index`], and calls `on_progress` a few times per second.
+    pub async fn wait_for_index_with(
+        &self,
+        name: &str,
+        timeout: Duration,
+        mut on_progress: impl FnMut(&Index),
+    ) -> Result<Index> {
+        let (began, mut interval) = (Instant::now(), POLL_INTERVAL_MIN);
+        loop {
+            let index = self.existing_index(name).await?;
+            on_progress(&index);
+            if index.is_ready {
+                return Ok(index);
+            }
+            let left = timeout.saturating_sub(began.elapsed());
+            if left.is_zero() {
+                let Index { shards_ready, shards_total, .. } = index;
+                let message = format!(
+                    "the index {name:?} is ready on {shards_ready} of {shards_total} shards; the build continues"
+                );
+                return Err(Error::new(ErrorCode::DeadlineExceeded, message));
+            }
+            tokio::time::sleep(interval.min(left)).await;
+            interval = POLL_INTERVAL_MAX.min(interval * 2);
+        }
+    }
+
+    /// Checks that an index has an entry for every key that needs one, on the leader of each shard. Returns the results
+    /// sorted by shard. Requires admin permission on the index's prefix.
+    pub async fn verify_index(&self, name: &str) -> Result<Vec<(u32, Result<IndexCheck>)>> {
+        let shards = self.existing_index(name).await?.shards_total;
+        Ok(self.verify_index_on(name, (1..=shards).collect()).await)
+    }
+
+    /// Like [`Client::verify_index`], for some shards.
+    pub async fn verify_index_on(&self, name: &str, shards: Vec<u32>) -> Vec<(u32, Result<IndexCheck>)> {
+        let verify = |_: Arc<Cluster>, shard: u32| {
+            let (client, name) = (self.clone(), name.to_owned());
+            async move { (shard, client.verify_shard(name, shard).await) }
+        };
+        in_parallel(shards, VERIFIED_AT_ONCE, verify, &self.cluster).await
+    }
+
+    async fn verify_shard(&self, name: String, shard: u32) -> Result<IndexCheck> {
+        let mut request = v1::VerifyIndex { shard, name, ..v1::VerifyIndex::default() };
+        let mut check = IndexCheck::default();
+        loop {
+            let mut call = self.call(CallKind::Read, None);
+            self.cluster.with_topology(&mut call, |_| ()).await?;
+            let sent = self.cluster.run(call, CallKind::Read, shard, Request::VerifyIndex(request.clone()));
+            let reply = match sent.await? {
+                Response::VerifyIndex(reply) => reply,
+                other => return Err(unexpected(&other)),
+            };
+            check.keys = check.keys.saturating_add(reply.keys);
+            check.missing = check.missing.saturating_add(reply.missing);
+            check.missing_keys.extend(reply.missing_keys);
+            check.missing_keys.truncate(MISSING_KEYS_MAX);
+            check.is_building = reply.building;
+            if reply.building || reply.next.is_empty() {
+                return Ok(check);
+            }
+            if reply.next <= request.start {
+                return Err(Error::new(ErrorCode::Internal, "the check of the index makes no progress"));
+            }
+            request.start = reply.next;
+        }
+    }
+
+    async fn existing_index(&self, name: &str) -> Result<Index> {
+        let missing =
+            || Error::invalid(format!("there is no index {name:?} on a prefix that the token may read"));
+        self.index(name).await?.ok_or_else(missing)
+    }
+
+    async fn fetch_indexes(&self, name: &str) -> Result<Vec<Index>> {
+        let request = Request::ListIndexes(v1::ListIndexes { name: name.to_owned(), timeout_ms: 0 });
+        match self.cluster.run_anywhere(request, self.timeout).await? {
+            Response::ListIndexes(reply) => reply.indexes.into_iter().map(Index::from_wire).collect(),
+            other => Err(unexpected(&other)),
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! Queries, reverse scans, counts and range deletes on tokio. The decisions are in [`crate::core::query`].
+
+use std::collections::VecDeque;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_core::Stream;
+use krita_proto::error::ErrorCode;
+
+use super::Client;
+use crate::cluster::{Cluster, unexpected};
+use crate::core::message::{Request, Response};
+use crate::core::query::{Pager, RangeDelete};
+use crate::error::{Detail, Error, Result};
+use crate::expiry::Record;
+use crate::query::{Explanation, Query, QueryPage};
+use crate::snapshot::Snapshot;
+use crate::types::{ScanItem, ScanOptions};
+use crate::v1;
+
+/// The size of [`Client::query_page`] if the query has no limit.
+const PAGE_LIMIT_DEFAULT: u64 = 1_000;
+
+impl Client {
+    /// Runs a query, fetching one page at a time as the results are consumed. Each page sees every write that was
+    /// acknowledged before it was requested. For one consistent view, use [`Snapshot::query`].
+    pub fn query(&self, query: Query) -> QueryResults {
+        self.results(query, Pager::new)
+    }
+
+    /// Returns the first results of a query, up to its limit or else 1,000, and the cursor after them. The page is
+    /// shorter only at the end of the range.
+    pub async fn query_page(&self, query: Query) -> Result<QueryPage> {
+        self.query(limited(query)).into_page().await
+    }
+
+    /// Scans a range in descending key order. It is a [query](Client::query) without a filter.
+    pub fn scan_reverse(&self, options: ScanOptions) -> QueryResults {
+        self.query(Query::from(options).reverse())
+    }
+
+    /// Counts the keys that match a [`Query`] or [`ScanOptions`] on the servers. The time grows with the keys examined.
+    pub async fn count(&self, query: impl Into<Query>) -> Result<u64> {
+        Ok(self.count_explained(query).await?.0)
+    }
+
+    /// Like [`Client::count`], and also returns how the servers found the keys.
+    pub async fn count_explained(&self, query: impl Into<Query>) -> Result<(u64, Explanation)> {
+        self.results(query.into(), Pager::counting).into_count().await
+    }
+
+    /// Deletes all keys that start with `prefix`, which must not be empty, and returns their number. Requires read and
+    /// write permission.
+    ///
+    /// It is not atomic. Every key that existed at the start and was not written meanwhile is deleted, and others may
+    /// be. The timeout applies to each of its requests.
+    ///
+    /// # Errors
+    /// Unlike with other writes, some keys may have been deleted. It is safe to repeat the call.
+    pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64> {
+        self.delete_to_end(RangeDelete::prefix(prefix)).await
+    }
+
+    /// Like [`Client::delete_prefix`], for the keys from `start`, inclusive, to `end`, exclusive. One of the bounds may
+    /// be empty, which means open.
+    pub async fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<u64> {
+        self.delete_to_end(RangeDelete::range(start, end)).await
+    }
+
+    /// Deletes the next keys of a range with one request, for callers that show progress. Call it until
+    /// [`RangeDelete::is_done`]. After an error, the next call continues from the same place.
+    pub async fn delete_next(&self, delete: &mut RangeDelete) -> Result<()> {
+        let Some(request) = delete.request()? else { return Ok(()) };
+        match self.cluster.run_anywhere(Request::DeleteRange(request), self.timeout).await? {
+            Response::DeleteRange(reply) => delete.received(reply),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn delete_to_end(&self, mut delete: RangeDelete) -> Result<u64> {
+        while !delete.is_done() {
+            let result = self.delete_next(&mut delete).await;
+            result.map_err(|error| partly_deleted(error, delete.deleted()))?;
+        }
+        Ok(delete.deleted())
+    }
+
+    fn results(&self, query: Query, pager: fn(Query) -> Pager) -> QueryResults {
+        let timeout = query.timeout.or(self.timeout);
+        QueryResults::new(self.cluster.clone(), timeout, pager(query))
+    }
+}
+
+impl Snapshot {
+    /// Like [`Client::query`], within the snapshot's range.
+    pub fn query(&self, query: Query) -> QueryResults {
+        self.results(query, Pager::new)
+    }
+
+    /// Like [`Client::query_page`], within the snapshot's range.
+    pub async fn query_page(&self, query: Query) -> Result<QueryPage> {
+        self.query(limited(query)).into_page().await
+    }
+
+    /// Like [`Client::scan_reverse`], within the snapshot's range.
+    pub fn scan_reverse(&self, options: ScanOptions) -> QueryResults {
+        self.query(Query::from(options).reverse())
+    }
+
+    /// Like [`Client::count`], within the snapshot's range.
+    pub async fn count(&self, query: impl Into<Query>) -> Result<u64> {
+        Ok(self.count_explained(query).await?.0)
+    }
+
+    /// Like [`Client::count_explained`], within the snapshot's range.
+    pub async fn count_explained(&self, query: impl Into<Query>) -> Result<(u64, Explanation)> {
+        self.results(query.into(), Pager::counting).into_count().await
+    }
+
+    fn results(&self, mut query: Query, pager: fn(Query) -> Pager) -> QueryResults {
+        (query.start, query.end) = self.clamp(query.start, query.end);
+        let timeout = query.timeout.or(self.timeout());
+        let mut results =
+            QueryResults::new(self.cluster().clone(), timeout, pager(query).on_snapshot(self.to_wire()));
+        results.snapshot = Some(self.clone());
+        results
+    }
+}
+
+/// A query in progress: a [`Stream`] of its items. It holds at most one page, and nothing on the servers. An error ends
+/// it; to resume, start a new query after [`QueryResults::cursor`].
+pub struct QueryResults {
+    cluster: Arc<Cluster>,
+    timeout: Option<Duration>,
+    pager: Pager,
+    /// Keeps the snapshot that the pager reads from being released.
+    snapshot: Option<Snapshot>,
+    /// The rest of the latest page, if the caller has received only some of its items.
+    unread: Option<UnreadPage>,
+    /// The request for the next page. It is kept here so that a cancelled wait loses nothing.
+    fetch: Option<Fetch>,
+    has_failed: bool,
+}
+
+type Fetch = Pin<Box<dyn Future<Output = Result<v1::QueryReply>> + Send>>;
+
+struct UnreadPage {
+    /// Never empty.
+    items: VecDeque<(Bytes, Record)>,
+    explanation: Explanation,
+    /// The cursor before the page's first item.
+    cursor_before: Option<String>,
+}
+
+impl QueryResults {
+    fn new(cluster: Arc<Cluster>, timeout: Option<Duration>, pager: Pager) -> Self {
+        Self { cluster, timeout, pager, snapshot: None, unread: None, fetch: None, has_failed: false }
+    }
+
+    /// Returns the next item, or `None` at the end. This method is cancel safe.
+    pub async fn next(&mut self) -> Option<Result<ScanItem>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    /// Like [`QueryResults::next`], but returns a key and its record, which has the deadline.
+    pub async fn next_record(&mut self) -> Option<Result<(Bytes, Record)>> {
+        poll_fn(|context| self.poll_record(context)).await
+    }
+
+    /// Returns the results of one request, or `None` at the end. The servers bound their work per request, so a page
+    /// may be empty. This method is cancel safe, and can be mixed with [`QueryResults::next`].
+    pub async fn next_page(&mut self) -> Option<Result<QueryPage>> {
+        let Some(UnreadPage { items, explanation, .. }) = self.unread.take() else {
+            return poll_fn(|context| self.poll_page(context)).await;
+        };
+        Some(Ok(QueryPage { items: items.into(), cursor: self.cursor().map(str::to_owned), explanation }))
+    }
+
+    /// Returns where [`Query::after`] continues without skipping an item, or `None` once the whole range has been
+    /// returned. It is exact at the limit, after a page and after an error. In the middle of a page, it is that page's
+    /// start.
+    pub fn cursor(&self) -> Option<&str> {
+        self.unread.as_ref().map_or(self.pager.cursor(), |unread| unread.cursor_before.as_deref())
+    }
+
+    /// Returns how the servers found the results so far.
+    pub fn explanation(&self) -> &Explanation {
+        self.pager.explanation()
+    }
+
+    async fn into_page(mut self) -> Result<QueryPage> {
+        let mut items = Vec::new();
+        while let Some(page) = self.next_page().await {
+            items.append(&mut page?.items);
+        }
+        let cursor = self.cursor().map(str::to_owned);
+        Ok(QueryPage { items, cursor, explanation: self.explanation().clone() })
+    }
+
+    async fn into_count(mut self) -> Result<(u64, Explanation)> {
+        while self.next_page().await.transpose()?.is_some() {}
+        Ok((self.pager.count(), self.explanation().clone()))
+    }
+
+    pub(crate) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<(Bytes, Record)>>> {
+        loop {
+            if let Some(unread) = &mut self.unread {
+                let item = unread.items.pop_front();
+                if unread.items.is_empty() {
+                    self.unread = None;
+                }
+                return Poll::Ready(item.map(Ok));
+            }
+            let cursor_before = self.pager.cursor().map(str::to_owned);
+            let Some(QueryPage { items, explanation, .. }) = ready!(self.poll_page(context)?) else {
+                return Poll::Ready(None);
+            };
+            if !items.is_empty() {
+                self.unread = Some(UnreadPage { items: items.into(), explanation, cursor_before });
+            }
+        }
+    }
+
+    fn poll_page(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<QueryPage>>> {
+        if self.fetch.is_none() && !self.has_failed {
+            let (cluster, timeout) = (self.cluster.clone(), self.timeout);
+            let start = |request: Result<v1::Query>| -> Fetch {
+                Box::pin(async move { fetch(&cluster, request?, timeout).await })
+            };
+            self.fetch = self.pager.request().transpose().map(start);
+        }
+        let Some(pending) = &mut self.fetch else { return Poll::Ready(None) };
+        let reply = ready!(pending.as_mut().poll(context));
+        let page = reply.and_then(|reply| self.pager.received(reply));
+        (self.fetch, self.has_failed) = (None, page.is_err());
+        Poll::Ready(Some(page))
+    }
+}
+
+impl Stream for QueryResults {
+    type Item = Result<ScanItem>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.get_mut().poll_record(context).map_ok(|(key, record)| record.into_item(key))
+    }
+}
+
+impl std::fmt::Debug for QueryResults {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut results = f.debug_struct("QueryResults");
+        results.field("cursor", &self.cursor()).field("snapshot", &self.snapshot).finish_non_exhaustive()
+    }
+}
+
+async fn fetch(cluster: &Cluster, query: v1::Query, timeout: Option<Duration>) -> Result<v1::QueryReply> {
+    match cluster.run_anywhere(Request::Query(Box::new(query)), timeout).await? {
+        Response::Query(reply) => Ok(reply),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn limited(query: Query) -> Query {
+    Query { limit: query.limit.or(Some(PAGE_LIMIT_DEFAULT)), ..query }
+}
+
+/// Adds a range delete's progress to an error that may have interrupted it.
+fn partly_deleted(error: Error, deleted: u64) -> Error {
+    let may_have_deleted = matches!(error, Error::Unavailable(_)) && error.code() != ErrorCode::NotReady;
+    if deleted == 0 && !may_have_deleted {
+        return error;
+    }
+    let detail = error.detail();
+    let message = format!(
+        "{}; at least {deleted} keys were deleted: repeat the call to delete the rest",
+        detail.message
+    );
+    Error::from_detail(Detail { message, ..detail.clone() })
+}

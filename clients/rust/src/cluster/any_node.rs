@@ -1,0 +1,49 @@
+//! Sends the requests of queries, range deletes and indexes, which any node serves, and recognizes a node whose release
+//! has none of them.
+
+use std::time::Duration;
+
+use krita_proto::error::ErrorCode;
+
+use super::Cluster;
+use crate::core::call::CallKind;
+use crate::core::message::{Request, Response};
+use crate::error::{Error, Result};
+use crate::v1;
+
+/// The timeout of the request that tells an older node from an invalid request.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Cluster {
+    /// Sends a request that is safe to repeat to the leader of a random shard, which spreads the load over nodes and
+    /// cores. It fails over like any other request.
+    pub(crate) async fn run_anywhere(&self, request: Request, timeout: Option<Duration>) -> Result<Response> {
+        let mut call = self.call(CallKind::Read, timeout);
+        let random = self.state().random.next() as u32;
+        let shard = self.with_topology(&mut call, |topology| 1 + random % topology.shard_count()).await?;
+        match self.run(call, CallKind::Read, shard, request).await {
+            Err(error) => Err(self.explain_rejection(shard, error).await),
+            response => response,
+        }
+    }
+
+    /// Replaces the error of a node that is too old for queries, patches and indexes. Such a node calls them invalid,
+    /// as a newer node does a malformed one. The two differ in their response to a request that is always valid.
+    pub(crate) async fn explain_rejection(&self, shard: u32, error: Error) -> Error {
+        if !matches!(error, Error::InvalidRequest(_)) {
+            return error;
+        }
+        // With a name that probably matches no index, the node contacts no shard.
+        let probe = Request::ListIndexes(v1::ListIndexes { name: "probe".to_owned(), timeout_ms: 0 });
+        let call = self.call(CallKind::Read, Some(PROBE_TIMEOUT));
+        // Boxed, so that the futures of successful calls stay small.
+        match Box::pin(self.run(call, CallKind::Read, shard, probe)).await {
+            Err(Error::InvalidRequest(_)) => Error::new(
+                ErrorCode::NotReady,
+                "the node's release has no queries, reverse scans, counts, range deletes, patches or indexes: \
+                 upgrade every node",
+            ),
+            Ok(_) | Err(_) => error,
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Conversions between Rust values and stored bytes. The servers never see a codec: they store the bytes.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::error::{Error, Result};
+use crate::expiry::Record;
+use crate::types::{Entry, ScanItem};
+
+/// Why a [`Codec`] failed. Any error converts into it with `?`. Callers receive it as [`Error::Codec`].
+pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The encoding of one type of values. Implement it for formats other than [`Json`] and [`Protobuf`].
+pub trait Codec {
+    /// The type of the values.
+    type Value;
+
+    /// Returns the bytes to store.
+    fn encode(&self, value: &Self::Value) -> Result<Bytes, CodecError>;
+
+    /// Parses stored bytes, which any client may have written.
+    fn decode(&self, bytes: &[u8]) -> Result<Self::Value, CodecError>;
+}
+
+/// Stores `T` as JSON with serde, so that queries, indexes and patches work on it.
+///
+/// Integers of up to 128 bits are exact. For exact decimals, use a string or `Box<serde_json::value::RawValue>`;
+/// `f64` and `serde_json::Value` round them.
+pub struct Json<T>(PhantomData<fn() -> T>);
+
+impl<T> Json<T> {
+    /// Creates the codec.
+    pub const fn new() -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<T> Default for Json<T> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<T> fmt::Debug for Json<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Json<{}>", std::any::type_name::<T>())
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Codec for Json<T> {
+    type Value = T;
+
+    fn encode(&self, value: &T) -> Result<Bytes, CodecError> {
+        Ok(serde_json::to_vec(value)?.into())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
+        Ok(serde_json::from_slice(bytes)?)
+    }
+}
+
+/// Stores `M` as a protobuf message with prost.
+pub struct Protobuf<M>(PhantomData<fn() -> M>);
+
+impl<M> Protobuf<M> {
+    /// Creates the codec.
+    pub const fn new() -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<M> Default for Protobuf<M> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<M> fmt::Debug for Protobuf<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Protobuf<{}>", std::any::type_name::<M>())
+    }
+}
+
+impl<M: prost::Message + Default> Codec for Protobuf<M> {
+    type Value = M;
+
+    fn encode(&self, value: &M) -> Result<Bytes, CodecError> {
+        Ok(value.encode_to_vec().into())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<M, CodecError> {
+        Ok(M::decode(bytes)?)
+    }
+}
+
+impl Entry {
+    /// Parses the value as JSON.
+    ///
+    /// # Errors
+    /// [`Error::Codec`] if it is not JSON, or does not fit `T`.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        decode_json(&self.value)
+    }
+}
+
+impl Record {
+    /// Like [`Entry::json`].
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        decode_json(&self.value)
+    }
+}
+
+impl ScanItem {
+    /// Like [`Entry::json`].
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        serde_json::from_slice(&self.value).map_err(|error| Error::undecodable(&self.key, &error))
+    }
+}
+
+/// Returns the JSON encoding of `value`, for the methods that take bytes, such as a patch or a put with a TTL.
+///
+/// # Errors
+/// [`Error::Codec`] if `value` has no JSON encoding, such as a map whose keys are not strings.
+pub fn encode_json(value: &(impl Serialize + ?Sized)) -> Result<Bytes> {
+    let encoded = serde_json::to_vec(value).map(Bytes::from);
+    encoded.map_err(|error| Error::codec(format!("cannot encode the value as JSON: {error}")))
+}
+
+fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    serde_json::from_slice(bytes).map_err(|error| Error::codec(format!("cannot decode the value: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::value::RawValue;
+
+    use super::*;
+    use crate::v1;
+
+    #[test]
+    fn large_integers_and_raw_decimals_are_exact() {
+        let codec = Json::<(u128, Box<RawValue>)>::new();
+        let text = "[340282366920938463463374607431768211455,0.1000000000000000000000010]";
+        assert_eq!(codec.encode(&codec.decode(text.as_bytes()).unwrap()).unwrap(), text);
+    }
+
+    #[test]
+    fn protobuf_round_trips() {
+        let (codec, message) = (Protobuf::new(), v1::JsonPath { names: vec!["a".to_owned()] });
+        assert_eq!(codec.decode(&codec.encode(&message).unwrap()).unwrap(), message);
+        assert!(codec.decode(b"\xff").is_err());
+    }
+
+    #[test]
+    fn value_of_another_type_is_a_codec_error_that_names_the_key() {
+        let item = ScanItem { key: "acct/ann".into(), value: "true".into(), version: 1 };
+        let Err(Error::Codec(detail)) = item.json::<u32>() else { panic!("a boolean is no number") };
+        assert!(detail.message.contains("acct/ann"), "{detail}");
+    }
+}

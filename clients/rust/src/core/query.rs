@@ -1,0 +1,344 @@
+//! The client's side of queries, counts and range deletes: one request after another, each with the previous cursor.
+//!
+//! Any node serves these requests and merges the shards, so the client keeps only a cursor. The driver sends each
+//! request as a [read](crate::core::call::CallKind::Read) to any shard, and passes the reply back. After an error the
+//! state is unchanged, so the driver may send the request again.
+
+use bytes::Bytes;
+use krita_json::{Filter, Path};
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::SCAN_ITEMS_MAX;
+use krita_proto::v1;
+
+use crate::error::{Error, Result};
+use crate::expiry::Record;
+use crate::query::{Direction, Explanation, Query, QueryPage};
+
+/// The items of one request if the caller names no number. The node also limits a page's bytes.
+const PAGE_ITEMS_DEFAULT: u32 = 1_000;
+
+/// The number of consecutive replies that may return the cursor of their request.
+const STALLS_MAX: u32 = 3;
+
+/// The paging state of one query.
+#[derive(Clone, Debug)]
+pub struct Pager {
+    /// The part that all requests share.
+    template: v1::Query,
+    /// Whether the filter is within its limits.
+    validity: Result<()>,
+    page_items: u32,
+    /// The number of items still wanted.
+    remaining: u64,
+    position: Position,
+    count: u64,
+    explanation: Explanation,
+}
+
+impl Pager {
+    /// Starts a query that returns items.
+    pub fn new(query: Query) -> Self {
+        let output = if query.keys_only { v1::QueryOutput::Keys } else { v1::QueryOutput::Values };
+        Self::with_output(query, output)
+    }
+
+    /// Starts a query that only counts its matches, whatever its limit.
+    pub fn counting(query: Query) -> Self {
+        Self::with_output(Query { limit: None, ..query }, v1::QueryOutput::Count)
+    }
+
+    fn with_output(query: Query, output: v1::QueryOutput) -> Self {
+        let validity = query.filter.as_ref().map_or(Ok(()), Filter::validate).map_err(Error::from);
+        let template = v1::Query {
+            start: query.start,
+            end: query.end,
+            prefix: query.prefix,
+            filter: query.filter.as_ref().filter(|_| validity.is_ok()).map(Filter::to_wire),
+            select: query.select.iter().map(Path::to_wire).collect(),
+            order_by: query.order_by.as_ref().map(Path::to_wire),
+            reverse: query.direction == Direction::Reverse,
+            output: output.into(),
+            without_index: query.without_index,
+            consistency: query.consistency.to_wire(),
+            ..v1::Query::default()
+        };
+        let page_items = match query.page_items {
+            0 => PAGE_ITEMS_DEFAULT,
+            items => items.min(SCAN_ITEMS_MAX as u32),
+        };
+        let position = match is_empty_range(&template.start, &template.end) {
+            true => Position::End,
+            false => Position::after(query.cursor.unwrap_or_default()),
+        };
+        let remaining = query.limit.unwrap_or(u64::MAX);
+        Self {
+            template,
+            validity,
+            page_items,
+            remaining,
+            position,
+            count: 0,
+            explanation: Explanation::default(),
+        }
+    }
+
+    /// Reads from a snapshot, which must cover the range.
+    #[must_use]
+    pub fn on_snapshot(mut self, snapshot: v1::MomentReply) -> Self {
+        self.template.snapshot = Some(snapshot);
+        // Only the nodes that hold the snapshot can serve it.
+        self.template.set_consistency(v1::Consistency::Linearizable);
+        self
+    }
+
+    /// Returns the next request, or `None` at the end of the range or at the limit.
+    ///
+    /// # Errors
+    /// The filter exceeds a limit.
+    pub fn request(&self) -> Result<Option<v1::Query>> {
+        self.validity.clone()?;
+        let items_max = self.items_max();
+        let request =
+            |cursor: &str| v1::Query { cursor: cursor.to_owned(), items_max, ..self.template.clone() };
+        Ok(self.position.cursor().filter(|_| items_max > 0).map(request))
+    }
+
+    /// Records the reply to [`Pager::request`]. The page may be empty although the range has more matches.
+    ///
+    /// # Errors
+    /// The reply has more items than were requested, or the replies make no progress.
+    pub fn received(&mut self, reply: v1::QueryReply) -> Result<QueryPage> {
+        // The cursor follows the last item, so dropping the surplus would skip keys.
+        if reply.items.len() > self.items_max() as usize {
+            return Err(Error::new(ErrorCode::Internal, "the node returned more items than were requested"));
+        }
+        self.position.advance(reply.cursor)?;
+        self.remaining -= reply.items.len() as u64;
+        self.count = self.count.saturating_add(reply.count);
+        let explanation = Explanation {
+            index: Some(reply.index).filter(|name| !name.is_empty()),
+            examined: reply.examined,
+            shards_scanned: reply.shards_scanned,
+            is_stale: reply.stale,
+        };
+        self.explanation.add(&explanation);
+        let items = reply.items.into_iter().map(Record::of_item).collect();
+        Ok(QueryPage { items, cursor: self.cursor().map(str::to_owned), explanation })
+    }
+
+    /// The cursor after the pages received so far. It is empty before the first page, and `None` at the end of the
+    /// range.
+    pub fn cursor(&self) -> Option<&str> {
+        self.position.cursor()
+    }
+
+    /// The number of matches in the pages received so far.
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// The explanation of the pages received so far.
+    pub fn explanation(&self) -> &Explanation {
+        &self.explanation
+    }
+
+    /// Never more than the limit allows, so that the last cursor is exactly at the limit.
+    fn items_max(&self) -> u32 {
+        u32::try_from(self.remaining).map_or(self.page_items, |remaining| remaining.min(self.page_items))
+    }
+}
+
+/// The progress of deleting a range of keys.
+#[derive(Clone, Debug)]
+pub struct RangeDelete {
+    template: v1::DeleteRange,
+    position: Position,
+    deleted: u64,
+}
+
+impl RangeDelete {
+    /// Deletes the keys that start with `prefix`, which must not be empty.
+    pub fn prefix(prefix: impl Into<Bytes>) -> Self {
+        Self::new(v1::DeleteRange { prefix: prefix.into(), ..v1::DeleteRange::default() })
+    }
+
+    /// Deletes the keys from `start`, inclusive, to `end`, exclusive. One of the bounds may be empty, which means open.
+    pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
+        Self::new(v1::DeleteRange { start: start.into(), end: end.into(), ..v1::DeleteRange::default() })
+    }
+
+    /// Deletes every key in the cluster.
+    pub fn all() -> Self {
+        Self::new(v1::DeleteRange { all: true, ..v1::DeleteRange::default() })
+    }
+
+    fn new(template: v1::DeleteRange) -> Self {
+        let is_empty = is_empty_range(&template.start, &template.end);
+        let position = if is_empty { Position::End } else { Position::after(String::new()) };
+        Self { template, position, deleted: 0 }
+    }
+
+    /// Returns the next request, or `None` once the range is deleted.
+    ///
+    /// # Errors
+    /// The range has no bounds, and was not created by [`RangeDelete::all`].
+    pub fn request(&self) -> Result<Option<v1::DeleteRange>> {
+        let v1::DeleteRange { start, end, prefix, all, .. } = &self.template;
+        if start.is_empty() && end.is_empty() && prefix.is_empty() && !all {
+            return Err(Error::invalid("a range delete must have a prefix or a bound; nothing was deleted"));
+        }
+        let request = |cursor: &str| v1::DeleteRange { cursor: cursor.to_owned(), ..self.template.clone() };
+        Ok(self.position.cursor().map(request))
+    }
+
+    /// Records the reply to [`RangeDelete::request`].
+    ///
+    /// # Errors
+    /// The replies make no progress.
+    pub fn received(&mut self, reply: v1::DeleteRangeReply) -> Result<()> {
+        self.deleted = self.deleted.saturating_add(reply.deleted);
+        self.position.advance(reply.cursor)
+    }
+
+    /// Whether the whole range is deleted.
+    pub fn is_done(&self) -> bool {
+        self.position.cursor().is_none()
+    }
+
+    /// The number of keys deleted so far. It lacks those of a request whose reply was lost.
+    pub fn deleted(&self) -> u64 {
+        self.deleted
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Position {
+    /// An empty cursor is the start of the range. `stalls` replies in a row have returned this cursor again.
+    After {
+        cursor: String,
+        stalls: u32,
+    },
+    End,
+}
+
+impl Position {
+    fn after(cursor: String) -> Self {
+        Self::After { cursor, stalls: 0 }
+    }
+
+    fn cursor(&self) -> Option<&str> {
+        match self {
+            Self::After { cursor, .. } => Some(cursor),
+            Self::End => None,
+        }
+    }
+
+    fn advance(&mut self, next: String) -> Result<()> {
+        match self {
+            Self::After { cursor, stalls } if !next.is_empty() && *cursor == next => {
+                if *stalls == STALLS_MAX {
+                    let message = "the node makes no progress in the range within the timeout";
+                    return Err(Error::new(ErrorCode::DeadlineExceeded, message));
+                }
+                *stalls += 1;
+            }
+            Self::After { .. } | Self::End => {
+                *self = if next.is_empty() { Self::End } else { Self::after(next) }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_empty_range(start: &Bytes, end: &Bytes) -> bool {
+    !end.is_empty() && end <= start
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reply(items: usize, cursor: &str) -> v1::QueryReply {
+        v1::QueryReply {
+            items: vec![v1::ScanItem::default(); items],
+            cursor: cursor.to_owned(),
+            count: items as u64,
+            examined: 10,
+            ..v1::QueryReply::default()
+        }
+    }
+
+    fn next(pager: &Pager) -> Option<(String, u32)> {
+        pager.request().unwrap().map(|request| (request.cursor, request.items_max))
+    }
+
+    #[test]
+    fn empty_page_with_a_cursor_continues_after_it() {
+        let mut pager = Pager::new(Query::prefix("a"));
+        assert_eq!(pager.received(reply(0, "one")).unwrap().cursor.as_deref(), Some("one"));
+        assert_eq!(next(&pager), Some(("one".to_owned(), PAGE_ITEMS_DEFAULT)));
+        assert_eq!(pager.received(reply(2, "")).unwrap().cursor, None);
+        assert_eq!((next(&pager), pager.count(), pager.explanation().examined), (None, 2, 20));
+    }
+
+    #[test]
+    fn last_request_asks_only_for_the_rest_of_the_limit() {
+        let mut pager = Pager::new(Query::prefix("a").limit(5).after("zero"));
+        assert_eq!(next(&pager), Some(("zero".to_owned(), 5)));
+        pager.received(reply(3, "one")).unwrap();
+        assert_eq!(next(&pager), Some(("one".to_owned(), 2)));
+        assert_eq!(pager.received(reply(3, "two")).unwrap_err().code(), ErrorCode::Internal);
+        pager.received(reply(2, "two")).unwrap();
+        assert_eq!((next(&pager), pager.cursor()), (None, Some("two")));
+    }
+
+    #[test]
+    fn count_ignores_the_limit() {
+        let mut pager = Pager::counting(Query::prefix("a").limit(0));
+        for cursor in ["one", ""] {
+            assert_eq!(pager.request().unwrap().unwrap().output(), v1::QueryOutput::Count);
+            pager.received(v1::QueryReply { count: 7, ..reply(0, cursor) }).unwrap();
+        }
+        assert_eq!((next(&pager), pager.count()), (None, 14));
+    }
+
+    #[test]
+    fn replies_without_progress_end_the_query() {
+        let mut pager = Pager::new(Query::prefix("a").after("one"));
+        for _ in 0..STALLS_MAX {
+            pager.received(reply(0, "one")).unwrap();
+        }
+        assert_eq!(pager.received(reply(0, "one")).unwrap_err().code(), ErrorCode::DeadlineExceeded);
+    }
+
+    #[test]
+    fn filter_over_a_limit_is_never_sent() {
+        let filter = krita_json::Field::new("a").one_of(0..=krita_json::FILTER_CONSTANTS_MAX as u64);
+        let error = Pager::new(Query::prefix("a").filter(filter)).request().unwrap_err();
+        assert_eq!(error.code(), ErrorCode::InvalidArgument);
+    }
+
+    #[test]
+    fn empty_range_needs_no_request() {
+        assert_eq!(next(&Pager::new(Query::range("b", "a"))), None);
+        assert_eq!(RangeDelete::range("b", "b").request(), Ok(None));
+    }
+
+    #[test]
+    fn deleting_all_keys_must_be_explicit() {
+        for unbounded in [RangeDelete::prefix(""), RangeDelete::range("", "")] {
+            assert_eq!(unbounded.request().unwrap_err().code(), ErrorCode::InvalidArgument);
+        }
+        assert!(RangeDelete::all().request().unwrap().unwrap().all);
+    }
+
+    #[test]
+    fn range_delete_follows_cursors_and_sums_the_keys() {
+        let mut delete = RangeDelete::prefix("a");
+        for (sent, returned) in [("", "one"), ("one", "")] {
+            assert_eq!(delete.request().unwrap().unwrap().cursor, sent);
+            delete.received(v1::DeleteRangeReply { deleted: 3, cursor: returned.to_owned() }).unwrap();
+        }
+        assert_eq!((delete.is_done(), delete.deleted()), (true, 6));
+    }
+}

@@ -1,0 +1,167 @@
+//! What a query asks for, and what it returns.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_json::{Filter, Path};
+
+use crate::expiry::Record;
+use crate::types::{Consistency, ScanOptions};
+
+/// The order of a scan or a query.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Direction {
+    /// Ascending.
+    #[default]
+    Forward,
+    /// Descending.
+    Reverse,
+}
+
+/// A range of keys that the servers filter, project and order. The default selects all keys and values.
+///
+/// ```
+/// # use kritaclient::{Filter, Path, Query};
+/// # fn main() -> kritaclient::Result<()> {
+/// let open = Filter::parse(r#"status = "open" and amount >= 100"#)?;
+/// let query = Query::prefix("pay/").filter(open).select([Path::parse("payer")?]).reverse().limit(10);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Query {
+    /// Only keys with this prefix. `start` and `end` also apply.
+    pub prefix: Bytes,
+    /// The start of the range, inclusive. Empty means the first key.
+    pub start: Bytes,
+    /// The end of the range, exclusive. Empty means no upper bound.
+    pub end: Bytes,
+    /// Only values that are JSON and match this filter.
+    pub filter: Option<Filter>,
+    /// Unless empty, each value is replaced by a JSON object with only these fields, nested as in the value.
+    pub select: Vec<Path>,
+    /// Order by this field, then by key. The field needs an index that is ready and covers the range. Values in which
+    /// the field is missing, an array or an object are left out.
+    pub order_by: Option<Path>,
+    /// The direction of the order.
+    pub direction: Direction,
+    /// Do not fetch values.
+    pub keys_only: bool,
+    /// The maximum number of items. `None` means no limit. A count ignores it.
+    pub limit: Option<u64>,
+    /// The maximum number of items per request, up to 10,000. 0 selects a default.
+    pub page_items: u32,
+    /// Continue after this cursor, which a query that differs at most in its limits has returned.
+    pub cursor: Option<String>,
+    /// Examine every key of the range, even if an index could be used.
+    pub without_index: bool,
+    /// The consistency level of each page.
+    pub consistency: Consistency,
+    /// The timeout for each request, including retries. `None` means the client's default.
+    pub timeout: Option<Duration>,
+}
+
+impl Query {
+    /// Selects the keys that start with `prefix`.
+    pub fn prefix(prefix: impl Into<Bytes>) -> Self {
+        Self { prefix: prefix.into(), ..Self::default() }
+    }
+
+    /// Selects the keys from `start`, inclusive, to `end`, exclusive. An empty bound is open.
+    pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
+        Self { start: start.into(), end: end.into(), ..Self::default() }
+    }
+
+    /// Sets the [filter](field@Query::filter), replacing an earlier one.
+    #[must_use]
+    pub fn filter(self, filter: Filter) -> Self {
+        Self { filter: Some(filter), ..self }
+    }
+
+    /// Returns only [these fields](field@Query::select) of each value.
+    #[must_use]
+    pub fn select(self, fields: impl IntoIterator<Item = Path>) -> Self {
+        Self { select: fields.into_iter().collect(), ..self }
+    }
+
+    /// Orders by [an indexed field](field@Query::order_by).
+    #[must_use]
+    pub fn order_by(self, field: Path) -> Self {
+        Self { order_by: Some(field), ..self }
+    }
+
+    /// Returns the items in descending order.
+    #[must_use]
+    pub fn reverse(self) -> Self {
+        Self { direction: Direction::Reverse, ..self }
+    }
+
+    /// Fetches only keys, without values.
+    #[must_use]
+    pub fn keys_only(self) -> Self {
+        Self { keys_only: true, ..self }
+    }
+
+    /// Limits the number of items.
+    #[must_use]
+    pub fn limit(self, limit: u64) -> Self {
+        Self { limit: Some(limit), ..self }
+    }
+
+    /// Continues after a [cursor](field@Query::cursor).
+    #[must_use]
+    pub fn after(self, cursor: impl Into<String>) -> Self {
+        Self { cursor: Some(cursor.into()), ..self }
+    }
+
+    /// Examines every key of the range, even if an index could be used.
+    #[must_use]
+    pub fn without_index(self) -> Self {
+        Self { without_index: true, ..self }
+    }
+}
+
+impl From<ScanOptions> for Query {
+    fn from(options: ScanOptions) -> Self {
+        let ScanOptions { start, end, keys_only, limit, page_items, consistency, timeout } = options;
+        Self { start, end, keys_only, limit, page_items, consistency, timeout, ..Self::default() }
+    }
+}
+
+/// Consecutive results of a query.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct QueryPage<T = (Bytes, Record)> {
+    /// The keys and their records, in the query's order. With `keys_only`, the values are empty.
+    pub items: Vec<T>,
+    /// Where to continue with [`Query::after`], on any node and at any time. `None` at the end of the range.
+    pub cursor: Option<String>,
+    /// How the servers found the items.
+    pub explanation: Explanation,
+}
+
+/// How the servers evaluated a query.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Explanation {
+    /// The name of the index that shards used.
+    pub index: Option<String>,
+    /// The number of keys and index entries that the shards examined.
+    pub examined: u64,
+    /// The highest number of shards that read their part of one page key by key, without an index.
+    pub shards_scanned: u32,
+    /// No quorum confirmed the read of some shard, so the results may be stale.
+    pub is_stale: bool,
+}
+
+impl Explanation {
+    /// Adds the explanation of a later page.
+    pub(crate) fn add(&mut self, page: &Self) {
+        if page.index.is_some() {
+            self.index.clone_from(&page.index);
+        }
+        self.examined = self.examined.saturating_add(page.examined);
+        self.shards_scanned = self.shards_scanned.max(page.shards_scanned);
+        self.is_stale |= page.is_stale;
+    }
+}

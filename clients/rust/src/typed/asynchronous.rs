@@ -1,0 +1,193 @@
+//! Typed access through the async client, its snapshots and its transactions.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_core::Stream;
+
+use super::{Decoded, Typed, TypedChange, TypedItem};
+use crate::client::Client;
+use crate::client::query::QueryResults;
+use crate::codec::Codec;
+use crate::error::Result;
+use crate::expiry::Expiry;
+use crate::query::{Direction, Query, QueryPage};
+use crate::scan::Scan;
+use crate::snapshot::Snapshot;
+use crate::transaction::Transaction;
+use crate::types::{Condition, Deleted, ScanOptions, WriteOptions, Written};
+use crate::watch::{Watch, WatchOptions};
+
+impl Client {
+    /// Returns typed access to the keys that start with `prefix`; see [`Typed`].
+    pub fn typed<C: Codec>(&self, prefix: impl Into<Bytes>, codec: C) -> Typed<Self, C> {
+        Typed::new(self.clone(), prefix.into(), codec)
+    }
+}
+
+impl<C: Codec> Typed<Client, C> {
+    /// See [`Client::get`].
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<TypedItem<C::Value>>> {
+        let key = self.key(key);
+        let record = self.store.get_record(key.clone()).await?;
+        self.keys.found(key, record)
+    }
+
+    /// See [`Client::put`].
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: &C::Value) -> Result<Written> {
+        self.put_with(key, value, Expiry::Never, WriteOptions::default()).await
+    }
+
+    /// See [`Client::put_expiring_with`].
+    pub async fn put_with(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: &C::Value,
+        expiry: impl Into<Expiry>,
+        options: WriteOptions,
+    ) -> Result<Written> {
+        let (key, value) = self.keys.encode(key.as_ref(), value)?;
+        self.store.put_expiring_with(key, value, expiry, options).await
+    }
+
+    /// See [`Client::delete`].
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Deleted> {
+        self.store.delete(self.key(key)).await
+    }
+
+    /// See [`Client::scan`].
+    pub fn scan(&self, options: ScanOptions) -> Decoded<Scan, C> {
+        self.keys.decoding(self.store.scan(self.keys.scan(options)))
+    }
+
+    /// See [`Client::query`].
+    pub fn query(&self, query: Query) -> Decoded<QueryResults, C> {
+        self.keys.decoding(self.store.query(self.keys.query(query)))
+    }
+
+    /// See [`Client::query_page`].
+    pub async fn query_page(&self, query: Query) -> Result<QueryPage<TypedItem<C::Value>>> {
+        self.keys.page(self.store.query_page(self.keys.query(query)).await?)
+    }
+
+    /// See [`Client::count`].
+    pub async fn count(&self, query: impl Into<Query>) -> Result<u64> {
+        self.store.count(self.keys.query(query.into())).await
+    }
+
+    /// See [`Client::watch`].
+    pub async fn watch(&self, options: WatchOptions) -> Result<Decoded<Watch, C>> {
+        Ok(self.keys.decoding(self.store.watch(self.keys.watch(options)).await?))
+    }
+}
+
+impl<C: Codec> Typed<Snapshot, C> {
+    /// See [`Snapshot::get`].
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<TypedItem<C::Value>>> {
+        let key = self.key(key);
+        let record = self.store.get_record(key.clone()).await?;
+        self.keys.found(key, record)
+    }
+
+    /// See [`Snapshot::scan`].
+    pub fn scan(&self, options: ScanOptions) -> Decoded<Scan, C> {
+        self.keys.decoding(self.store.scan(self.keys.scan(options)))
+    }
+
+    /// See [`Snapshot::query`].
+    pub fn query(&self, query: Query) -> Decoded<QueryResults, C> {
+        self.keys.decoding(self.store.query(self.keys.query(query)))
+    }
+
+    /// See [`Snapshot::query_page`].
+    pub async fn query_page(&self, query: Query) -> Result<QueryPage<TypedItem<C::Value>>> {
+        self.keys.page(self.store.query_page(self.keys.query(query)).await?)
+    }
+
+    /// See [`Snapshot::count`].
+    pub async fn count(&self, query: impl Into<Query>) -> Result<u64> {
+        self.store.count(self.keys.query(query.into())).await
+    }
+}
+
+impl<C: Codec> Typed<&mut Transaction, C> {
+    /// See [`Transaction::get`].
+    pub async fn get(&mut self, key: impl AsRef<[u8]>) -> Result<Option<TypedItem<C::Value>>> {
+        let key = self.key(key);
+        let record = self.store.get_record(key.clone()).await?;
+        self.keys.found(key, record)
+    }
+
+    /// See [`Transaction::scan`].
+    pub async fn scan(&mut self, options: ScanOptions) -> Result<Vec<TypedItem<C::Value>>> {
+        self.keys.items(self.store.scan_records(self.keys.scan(options), Direction::Forward).await?)
+    }
+
+    /// See [`Transaction::scan_reverse`].
+    pub async fn scan_reverse(&mut self, options: ScanOptions) -> Result<Vec<TypedItem<C::Value>>> {
+        self.keys.items(self.store.scan_records(self.keys.scan(options), Direction::Reverse).await?)
+    }
+
+    /// See [`Transaction::put`]. It fails only if the value cannot be encoded.
+    pub fn put(&mut self, key: impl AsRef<[u8]>, value: &C::Value) -> Result<()> {
+        self.put_with(key, value, Expiry::Never, Condition::None)
+    }
+
+    /// See [`Transaction::put_expiring_if`]. It fails only if the value cannot be encoded.
+    pub fn put_with(
+        &mut self,
+        key: impl AsRef<[u8]>,
+        value: &C::Value,
+        expiry: impl Into<Expiry>,
+        condition: Condition,
+    ) -> Result<()> {
+        let (key, value) = self.keys.encode(key.as_ref(), value)?;
+        self.store.put_expiring_if(key, value, expiry, condition);
+        Ok(())
+    }
+
+    /// See [`Transaction::delete`].
+    pub fn delete(&mut self, key: impl AsRef<[u8]>) {
+        self.store.delete(self.keys.full(key.as_ref()));
+    }
+}
+
+impl<C: Codec> Decoded<Scan, C> {
+    /// See [`Scan::next`].
+    pub async fn next(&mut self) -> Option<Result<TypedItem<C::Value>>> {
+        Some(self.items.next_record().await?.and_then(|item| self.keys.item(item)))
+    }
+}
+
+impl<C: Codec> Decoded<QueryResults, C> {
+    /// See [`QueryResults::next`].
+    pub async fn next(&mut self) -> Option<Result<TypedItem<C::Value>>> {
+        Some(self.items.next_record().await?.and_then(|item| self.keys.item(item)))
+    }
+}
+
+impl<C: Codec> Stream for Decoded<QueryResults, C> {
+    type Item = Result<TypedItem<C::Value>>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Self { items, keys } = self.get_mut();
+        items.poll_record(context).map(|item| Some(item?.and_then(|item| keys.item(item))))
+    }
+}
+
+impl<C: Codec> Decoded<Watch, C> {
+    /// See [`Watch::next`].
+    pub async fn next(&mut self) -> Option<Result<TypedChange<C::Value>>> {
+        Some(self.items.next().await?.and_then(|change| self.keys.change(change)))
+    }
+}
+
+impl<C: Codec> Stream for Decoded<Watch, C> {
+    type Item = Result<TypedChange<C::Value>>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Self { items, keys } = self.get_mut();
+        Pin::new(items).poll_next(context).map(|change| Some(change?.and_then(|change| keys.change(change))))
+    }
+}

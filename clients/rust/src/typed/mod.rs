@@ -1,0 +1,231 @@
+//! Typed access to the keys of one prefix: a [`Codec`] encodes the values, and keys are relative to the prefix.
+//!
+//! This file has what the async and blocking APIs share. Each of them adds the methods of its [`Typed`] variants.
+
+mod asynchronous;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use krita_proto::keys::prefix_end;
+
+use crate::codec::Codec;
+use crate::error::{Error, Result};
+use crate::expiry::{Deadline, Record};
+use crate::query::{Query, QueryPage};
+use crate::types::ScanOptions;
+use crate::watch::{Change, WatchOptions};
+
+/// The keys of one prefix, with values of one type. `S` is a client, a snapshot or a transaction, async or blocking.
+///
+/// Every key that its methods take or return is relative to the prefix, and so are the bounds of scans, queries and
+/// watches. A value that cannot be encoded or decoded gives [`Error::Codec`].
+///
+/// ```no_run
+/// # use kritaclient::{Json, ScanOptions};
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Account { balance: i64 }
+///
+/// # async fn open(client: &kritaclient::Client) -> kritaclient::Result<()> {
+/// let accounts = client.typed("acct/", Json::<Account>::new());
+/// accounts.put("ann", &Account { balance: 100 }).await?;
+/// let mut all = accounts.scan(ScanOptions::default());
+/// while let Some(account) = all.next().await {
+///     println!("{}", account?.value.balance);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct Typed<S, C> {
+    pub(crate) store: S,
+    pub(crate) keys: Keyspace<C>,
+}
+
+impl<S, C> Typed<S, C> {
+    pub(crate) fn new(store: S, prefix: Bytes, codec: C) -> Self {
+        Self { store, keys: Keyspace { prefix, codec: Arc::new(codec) } }
+    }
+
+    /// Returns the same prefix and codec in a transaction.
+    pub fn in_transaction<'t, T>(&self, transaction: &'t mut T) -> Typed<&'t mut T, C> {
+        Typed { store: transaction, keys: self.keys.clone() }
+    }
+
+    /// Returns the same prefix and codec in a snapshot.
+    pub fn in_snapshot<T: Clone>(&self, snapshot: &T) -> Typed<T, C> {
+        Typed { store: snapshot.clone(), keys: self.keys.clone() }
+    }
+
+    /// Returns the full key, for the methods that `Typed` lacks, such as `touch`.
+    pub fn key(&self, key: impl AsRef<[u8]>) -> Bytes {
+        self.keys.full(key.as_ref())
+    }
+}
+
+impl<S: Clone, C> Clone for Typed<S, C> {
+    fn clone(&self) -> Self {
+        Self { store: self.store.clone(), keys: self.keys.clone() }
+    }
+}
+
+/// A key with its decoded value.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct TypedItem<V> {
+    /// The key, without the prefix.
+    pub key: Bytes,
+    /// The value.
+    pub value: V,
+    /// The key's version. A transaction's own writes have version 0.
+    pub version: u64,
+    /// `None` if the key does not expire.
+    pub deadline: Option<Deadline>,
+}
+
+/// A change with its decoded value.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct TypedChange<V> {
+    /// The key, without the prefix.
+    pub key: Bytes,
+    /// The new value, or `None` if the key was deleted or has expired.
+    pub value: Option<V>,
+    /// The change itself, with its version and cursor.
+    pub change: Change,
+}
+
+/// Decodes the items of a scan, a query or a watch. An item that cannot be decoded is an error, but does not end them.
+#[derive(Debug)]
+pub struct Decoded<I, C> {
+    pub(crate) items: I,
+    pub(crate) keys: Keyspace<C>,
+}
+
+impl<I, C> Decoded<I, C> {
+    /// The scan, query or watch, for its cursor and other state.
+    pub fn get_ref(&self) -> &I {
+        &self.items
+    }
+}
+
+/// A prefix and a codec.
+#[derive(Debug)]
+pub(crate) struct Keyspace<C> {
+    prefix: Bytes,
+    codec: Arc<C>,
+}
+
+impl<C> Clone for Keyspace<C> {
+    fn clone(&self) -> Self {
+        Self { prefix: self.prefix.clone(), codec: self.codec.clone() }
+    }
+}
+
+impl<C> Keyspace<C> {
+    pub(crate) fn full(&self, key: &[u8]) -> Bytes {
+        [&self.prefix, key].concat().into()
+    }
+
+    pub(crate) fn decoding<I>(&self, items: I) -> Decoded<I, C> {
+        Decoded { items, keys: self.clone() }
+    }
+
+    /// Values are always fetched, because an absent one cannot be decoded.
+    pub(crate) fn scan(&self, options: ScanOptions) -> ScanOptions {
+        let (start, end) = self.bounds(&options.start, &options.end);
+        ScanOptions { start, end, keys_only: false, ..options }
+    }
+
+    pub(crate) fn query(&self, query: Query) -> Query {
+        let (start, end) = self.bounds(&query.start, &query.end);
+        Query { prefix: self.full(&query.prefix), start, end, keys_only: false, ..query }
+    }
+
+    pub(crate) fn watch(&self, options: WatchOptions) -> WatchOptions {
+        let (start, end) = self.bounds(&options.start, &options.end);
+        WatchOptions { start, end, ..options }
+    }
+
+    fn bounds(&self, start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
+        (self.full(start), if end.is_empty() { prefix_end(&self.prefix) } else { self.full(end) })
+    }
+
+    fn relative(&self, key: &Bytes) -> Bytes {
+        key.slice(self.prefix.len().min(key.len())..)
+    }
+}
+
+impl<C: Codec> Keyspace<C> {
+    /// Returns the full key and the encoded value.
+    pub(crate) fn encode(&self, key: &[u8], value: &C::Value) -> Result<(Bytes, Bytes)> {
+        let key = self.full(key);
+        match self.codec.encode(value) {
+            Ok(value) => Ok((key, value)),
+            Err(error) => {
+                Err(Error::codec(format!("cannot encode the value of \"{}\": {error}", key.escape_ascii())))
+            }
+        }
+    }
+
+    /// Decodes the record of a full key.
+    pub(crate) fn item(&self, (key, record): (Bytes, Record)) -> Result<TypedItem<C::Value>> {
+        let value = self.decode(&key, &record.value)?;
+        Ok(TypedItem { key: self.relative(&key), value, version: record.version, deadline: record.deadline })
+    }
+
+    pub(crate) fn found(&self, key: Bytes, record: Option<Record>) -> Result<Option<TypedItem<C::Value>>> {
+        record.map(|record| self.item((key, record))).transpose()
+    }
+
+    pub(crate) fn items(&self, items: Vec<(Bytes, Record)>) -> Result<Vec<TypedItem<C::Value>>> {
+        items.into_iter().map(|item| self.item(item)).collect()
+    }
+
+    pub(crate) fn page(&self, page: QueryPage) -> Result<QueryPage<TypedItem<C::Value>>> {
+        let QueryPage { items, cursor, explanation } = page;
+        Ok(QueryPage { items: self.items(items)?, cursor, explanation })
+    }
+
+    pub(crate) fn change(&self, change: Change) -> Result<TypedChange<C::Value>> {
+        let value = change.value()?.map(|value| self.decode(&change.key, value)).transpose()?;
+        Ok(TypedChange { key: self.relative(&change.key), value, change })
+    }
+
+    fn decode(&self, key: &[u8], value: &[u8]) -> Result<C::Value> {
+        self.codec.decode(value).map_err(|error| Error::undecodable(key, &error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::Json;
+
+    fn keyspace(prefix: &'static [u8]) -> Keyspace<Json<u32>> {
+        Typed::new((), prefix.into(), Json::new()).keys
+    }
+
+    #[test]
+    fn bounds_stay_within_the_prefix() {
+        for (prefix, options, start, end) in [
+            (&b"a/"[..], ScanOptions::default(), &b"a/"[..], &b"a0"[..]),
+            (b"a/", ScanOptions::prefix("x"), b"a/x", b"a/y"),
+            (b"a/", ScanOptions::prefix(&b"\xff"[..]), b"a/\xff", b"a0"),
+            (b"", ScanOptions::default(), b"", b""),
+        ] {
+            let options = keyspace(prefix).scan(options);
+            assert_eq!((&options.start[..], &options.end[..]), (start, end));
+        }
+    }
+
+    #[test]
+    fn watch_of_one_key_remains_one() {
+        assert_eq!(keyspace(b"a/").watch(WatchOptions::key("k")), WatchOptions::key("a/k"));
+    }
+
+    #[test]
+    fn items_have_relative_keys() {
+        let item = keyspace(b"a/").item(("a/k".into(), Record::new("7".into(), 3))).unwrap();
+        assert_eq!((&item.key[..], item.value, item.version), (&b"k"[..], 7, 3));
+    }
+}

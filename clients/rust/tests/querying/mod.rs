@@ -1,0 +1,117 @@
+//! Queries, range deletes and patches against fake nodes that replay scripted pages.
+
+use krita_proto::frame::FrameKind;
+use kritaclient::{Error, ErrorCode, Json, Patch, Query, v1};
+
+use crate::fake::{Fake, Fault, refusal};
+
+fn page(items: &[(&'static str, &'static str)], cursor: &str) -> v1::QueryReply {
+    let item = |(key, value): &(&'static str, &'static str)| v1::ScanItem {
+        key: (*key).into(),
+        value: (*value).into(),
+        ..Default::default()
+    };
+    v1::QueryReply {
+        items: items.iter().map(item).collect(),
+        cursor: cursor.to_owned(),
+        ..Default::default()
+    }
+}
+
+async fn cluster_with(pages: impl IntoIterator<Item = v1::QueryReply>) -> Fake {
+    let cluster = Fake::start(3, 4).await;
+    cluster.world().forwards = true;
+    cluster.world().query_pages.extend(pages);
+    cluster
+}
+
+fn cursors(cluster: &Fake) -> Vec<String> {
+    cluster.world().queries.iter().map(|query| query.cursor.clone()).collect()
+}
+
+#[tokio::test]
+async fn query_resumes_on_another_node_and_skips_empty_pages() {
+    let mut cluster =
+        cluster_with([page(&[("a", "")], "one"), page(&[], "two"), page(&[("b", "")], "")]).await;
+    let mut results = cluster.client().await.query(Query::default());
+    assert_eq!(results.next().await.unwrap().unwrap().key, "a");
+    cluster.kill(1).await;
+    assert_eq!(results.next().await.unwrap().unwrap().key, "b");
+    assert_eq!(results.next().await, None);
+    assert_eq!(cursors(&cluster), ["", "one", "two"]);
+}
+
+#[tokio::test]
+async fn query_cursor_never_passes_an_item_that_was_not_returned() {
+    let cluster = cluster_with([page(&[("a", ""), ("b", "")], "two")]).await;
+    let mut results = cluster.client().await.query(Query::default().after("one"));
+    results.next().await.unwrap().unwrap();
+    assert_eq!(results.cursor(), Some("one"));
+    results.next().await.unwrap().unwrap();
+    assert_eq!(results.cursor(), Some("two"));
+    cluster.world().always = Some(Fault::Refuse(refusal(ErrorCode::PermissionDenied)));
+    assert!(matches!(results.next().await, Some(Err(Error::Denied(_)))));
+    assert_eq!((results.next().await, results.cursor()), (None, Some("two")));
+}
+
+#[tokio::test]
+async fn query_page_is_filled_from_short_replies() {
+    let cluster =
+        cluster_with([page(&[("a", "")], "one"), page(&[], "two"), page(&[("b", "")], "three")]).await;
+    let page = cluster.client().await.query_page(Query::default().limit(2)).await.unwrap();
+    assert_eq!((page.items.len(), page.cursor.as_deref()), (2, Some("three")));
+}
+
+#[tokio::test]
+async fn typed_query_continues_after_a_value_of_another_type() {
+    let cluster = cluster_with([page(&[("n/a", "x"), ("n/b", "2")], "")]).await;
+    let mut numbers = cluster.client().await.typed("n/", Json::<u8>::new()).query(Query::default());
+    assert!(matches!(numbers.next().await, Some(Err(Error::Codec(_)))));
+    let item = numbers.next().await.unwrap().unwrap();
+    assert_eq!((&item.key[..], item.value), (&b"b"[..], 2));
+    assert_eq!(cluster.world().queries[0].prefix, "n/");
+}
+
+#[tokio::test]
+async fn node_of_an_older_release_is_reported_without_retries() {
+    let cluster = cluster_with([]).await;
+    let client = cluster.client().await;
+    cluster.world().always = Some(Fault::Refuse(refusal(ErrorCode::InvalidArgument)));
+    let errors = [
+        client.count(Query::default()).await.unwrap_err(),
+        client.delete_prefix("a").await.unwrap_err(),
+        client.patch("a", "{}").await.unwrap_err(),
+        client.list_indexes().await.unwrap_err(),
+    ];
+    for error in &errors {
+        assert!(
+            error.code() == ErrorCode::NotReady && error.to_string().ends_with("upgrade every node"),
+            "{error}"
+        );
+    }
+    assert_eq!(cluster.world().requests.len(), 2 * errors.len(), "each request, and one probe");
+}
+
+#[tokio::test]
+async fn invalid_query_keeps_the_reason_of_a_current_node() {
+    let cluster = cluster_with([]).await;
+    cluster.world().faults.push_back(Fault::Refuse(refusal(ErrorCode::InvalidArgument)));
+    let error = cluster.client().await.count(Query::default()).await.unwrap_err();
+    assert_eq!(error.to_string(), "INVALID_ARGUMENT: by script");
+}
+
+#[tokio::test]
+async fn failed_patch_names_its_key_and_position() {
+    let cluster = Fake::start(1, 1).await;
+    let client = cluster.client().await;
+    cluster
+        .world()
+        .faults
+        .push_back(Fault::Refuse(v1::Error { operation: 1, ..refusal(ErrorCode::NotJson) }));
+    let mut results =
+        client.run_batch(vec![Patch::new("a", "{}").into(), Patch::new("b", "{}").into()]).await;
+    let error = results.remove(0).unwrap_err();
+    assert!(matches!(&error, Error::PatchFailed { key, operation: 1, .. } if key == "b"), "{error:?}");
+    assert!(matches!(client.patch("a", "{").await, Err(Error::InvalidRequest(_))));
+    assert_eq!(cluster.world().requests, [(1, FrameKind::Batch)], "a malformed patch is never sent");
+}
