@@ -103,6 +103,7 @@ mod merging;
 mod packed;
 mod pinned;
 mod publish;
+mod range;
 mod read;
 mod reclaim;
 mod record;
@@ -128,6 +129,7 @@ pub use error::{Corruption, Damage, DamagedState, IoFailure, LogError, OpenError
 pub use manual::DiskUsage;
 pub use mark::LogMark;
 pub use pinned::{KeptMemory, PinnedView};
+pub use range::{Direction, ScanPage, ScanRange};
 pub use room::{bytes_for_new_logs, reserve_bytes_for};
 pub use snapshot::{Installer, SnapshotSource};
 pub use statistics::Statistics;

@@ -38,8 +38,8 @@ impl<R: Runtime> Store<R> {
         DiskUsage { run_bytes: statistics.run_bytes, segment_bytes }
     }
 
-    /// Merges all runs of a shard into one without tombstones, after any merge that is in progress. Durable on return.
-    /// Writes nothing if the shard is in that state already.
+    /// Merges the runs of each key space of a shard into one without tombstones, after any merge that is in progress.
+    /// Queues only lose their trimmed keys. Durable on return. Writes nothing if the shard is in that state already.
     ///
     /// Fails with [`LogError::DiskFull`], before it writes anything, if the new run may not fit.
     pub async fn merge_all_runs(&self, shard: ShardId) -> Result<(), LogError> {

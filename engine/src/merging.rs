@@ -67,15 +67,29 @@ pub(crate) async fn merge_all<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId) 
         let Some((space, range)) = due else { break };
         merge(inner, shard, space, range).await?;
     }
+    let spaces: Vec<Space> = {
+        let shards = inner.shards.borrow();
+        let state = shards.get(&shard).ok_or(LogError::UnknownShard(shard))?;
+        state.indexes().map(|(space, _)| space).filter(|space| !space.is_queue()).collect()
+    };
+    for space in spaces {
+        merge_space(inner, shard, space).await?;
+    }
+    Ok(())
+}
+
+/// Merges all runs of one key space, unless there is nothing to gain. The caller holds `Inner::merging`.
+async fn merge_space<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId, space: Space) -> Result<(), LogError> {
+    inner.look_at_room().await;
     let (runs, needed) = {
         let shards = inner.shards.borrow();
         let state = shards.get(&shard).ok_or(LogError::UnknownShard(shard))?;
         state.check_whole()?;
-        let runs = state.index.runs();
+        let runs = state.runs_of(space);
         if runs.len() <= 1 && runs.iter().all(|run| run.tombstones() == 0) {
             return Ok(());
         }
-        (runs.len(), state.index.run_bytes())
+        (runs.len(), runs.iter().map(|run| run.record().length).sum::<u64>())
     };
     // Like a background merge on a full disk, it may use the reserve: it frees space.
     let available = inner.available.get();
@@ -84,7 +98,7 @@ pub(crate) async fn merge_all<R: Runtime>(inner: &Rc<Inner<R>>, shard: ShardId) 
             "the merge needs up to {needed} bytes, and {available} are free"
         )));
     }
-    merge(inner, shard, Space::DATA, 0..runs).await
+    merge(inner, shard, space, 0..runs).await
 }
 
 /// The runs to merge next: first those that a trim has made obsolete, then those of the key space with the most runs
@@ -108,9 +122,9 @@ fn due<R: Runtime>(
     }
     let indexes = able().flat_map(|(id, shard)| shard.indexes().map(|(space, index)| (*id, space, index)));
     let due = indexes.filter_map(|(id, space, index)| {
-        let by_size = match space == Space::DATA {
-            true => index.merge_due(room, is_short),
-            false => spaces::merge_due(index, room),
+        let by_size = match space.is_queue() {
+            true => spaces::merge_due(index, room),
+            false => index.merge_due(room, is_short),
         };
         // A merge for tombstones alone leaves the reserve alone; on a full disk, `hides_most` decides.
         let range = by_size.or_else(|| index.tombstone_merge_due(inner.bytes_above_reserve()))?;

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use krita_runtime::Runtime;
 
 use crate::error::ReadError;
-use crate::index::{Generation, IndexView};
+use crate::index::{Generation, IndexView, PageLimits};
 use crate::inner::Inner;
+use crate::range::{ScanPage, ScanRange};
 use crate::shard::Shard;
 use crate::spaces::SpaceView;
 use crate::store::Store;
@@ -71,6 +72,35 @@ impl<R: Runtime> PinnedView<R> {
         self.inner.scan(self.shard, &self.view, start, end, items_max).await
     }
 
+    /// The first keys of a range, in its direction. The page ends after `items_max` keys, which must not be 0, or after
+    /// a few thousand tombstones. Only [`ScanPage::examined_to`] shows whether the range is finished.
+    pub async fn page(
+        &self,
+        range: ScanRange<'_>,
+        items_max: usize,
+    ) -> Result<ScanPage<(Bytes, Slot)>, ReadError> {
+        self.inner.page(self.shard, Space::DATA, &self.view, range, PageLimits::bounded(items_max)).await
+    }
+
+    /// The slot of each key, in the order of `keys`.
+    pub async fn get_many<K: AsRef<[u8]>>(&self, keys: &[K]) -> Result<Vec<Option<Slot>>, ReadError> {
+        self.view.get_many(keys).await.inspect_err(|error| self.inner.report_index(self.shard, error))
+    }
+
+    /// Like [`PinnedView::page`], for the keys of a secondary space. It reads a block of every run that overlaps the
+    /// range, so [`PinnedView::scan_space`] suits a queue better.
+    pub async fn space_keys(
+        &self,
+        space: Space,
+        range: ScanRange<'_>,
+        items_max: usize,
+    ) -> Result<ScanPage<Bytes>, ReadError> {
+        match self.space(space) {
+            Some(view) => view.keys(&self.inner, self.shard, range, items_max).await,
+            None => Ok(ScanPage::default()),
+        }
+    }
+
     /// Like [`Store::scan_space`], as of this view.
     pub async fn scan_space(
         &self,
@@ -80,10 +110,14 @@ impl<R: Runtime> PinnedView<R> {
         items_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, ReadError> {
-        match self.spaces.iter().find(|view| view.space() == space) {
+        match self.space(space) {
             Some(view) => view.scan(&self.inner, self.shard, (start, end), items_max, bytes_max).await,
             None => Ok(Vec::new()),
         }
+    }
+
+    fn space(&self, space: Space) -> Option<&SpaceView<R>> {
+        self.spaces.iter().find(|view| view.space() == space)
     }
 
     /// Identifies the memory that it may keep.

@@ -10,8 +10,9 @@ use crate::cache::Lookup;
 use crate::error::{Corruption, ReadError};
 use crate::format::Reader;
 use crate::gate::detached;
-use crate::index::{IndexView, Skipped};
+use crate::index::{IndexView, PageLimits, Skipped};
 use crate::inner::Inner;
+use crate::range::{Direction, ScanPage, ScanRange};
 use crate::record::{self, RECORD_HEADER_BYTES, RecordHeader, RecordKind};
 use crate::segment::Segments;
 use crate::shard::EntryPlace;
@@ -64,8 +65,7 @@ impl<R: Runtime> Inner<R> {
         Ok(bytes)
     }
 
-    /// Scans a view of a shard for a client. Reports corruption, and counts the skipped tombstones towards a checkpoint
-    /// or a merge.
+    /// Scans a view of a shard's data; see `Store::scan`.
     pub(crate) async fn scan(
         &self,
         shard: ShardId,
@@ -74,15 +74,29 @@ impl<R: Runtime> Inner<R> {
         end: Option<&[u8]>,
         items_max: usize,
     ) -> Result<Vec<(Bytes, Slot)>, ReadError> {
-        let found = view.scan_counting(start, end, items_max).await;
-        let (items, skipped) = found.inspect_err(|error| self.report_index(shard, error))?;
-        self.record_skips(shard, Space::DATA, skipped);
-        Ok(items)
+        let range = ScanRange { start, end, direction: Direction::Forward };
+        Ok(self.page(shard, Space::DATA, view, range, PageLimits::items(items_max)).await?.items)
+    }
+
+    /// Reads a page from a view of a key space. Reports corruption, and counts the skipped tombstones towards a
+    /// checkpoint or a merge.
+    pub(crate) async fn page(
+        &self,
+        shard: ShardId,
+        space: Space,
+        view: &IndexView<R>,
+        range: ScanRange<'_>,
+        limits: PageLimits,
+    ) -> Result<ScanPage<(Bytes, Slot)>, ReadError> {
+        let found = view.page(range, limits).await;
+        let (page, skipped) = found.inspect_err(|error| self.report_index(shard, error))?;
+        self.record_skips(shard, space, skipped);
+        Ok(page)
     }
 
     /// Counts the tombstones that a scan has skipped towards a checkpoint or a merge.
     pub(crate) fn record_skips(&self, shard: ShardId, space: Space, skipped: Skipped) {
-        let tombstones = skipped.in_memtables + skipped.in_runs;
+        let tombstones = skipped.total();
         if tombstones > 0 {
             self.statistics.borrow_mut().tombstones_skipped += tombstones;
             let mut shards = self.shards.borrow_mut();

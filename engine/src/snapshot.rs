@@ -243,7 +243,7 @@ struct Writing<R: Runtime> {
     writer: RunWriter<R>,
     identity: RunIdentity,
     items: u64,
-    /// In a secondary space, the run ends after this many more bytes of keys and values.
+    /// In a queue, the run ends after this many more bytes of keys and values.
     bytes_left: u64,
 }
 
@@ -348,7 +348,7 @@ impl<R: Runtime> Staged<R> {
         }
         let is_full = |writing: &Writing<R>| match space == Space::DATA {
             true => writing.items >= self.items_expected,
-            false => writing.bytes_left == 0,
+            false => space.is_queue() && writing.bytes_left == 0,
         };
         if self.writing.as_ref().is_some_and(|writing| writing.identity.space != space || is_full(writing)) {
             self.close_run().await?;

@@ -365,6 +365,17 @@ impl<R: Runtime> Store<R> {
         self.with(shard, |shard| shard.index.items_estimate()).unwrap_or(0)
     }
 
+    /// Like [`Store::keys_estimate`], from `start` up to but not including `end`. No I/O, but it visits the keys of the
+    /// range that are in the memtables.
+    pub fn keys_estimate_within(&self, shard: ShardId, start: &[u8], end: Option<&[u8]>) -> u64 {
+        self.with(shard, |shard| shard.index.items_estimate_within(start, end)).unwrap_or(0)
+    }
+
+    /// About how many bytes a shard's keys and values take, counted like [`Store::keys_estimate`]. No I/O.
+    pub fn data_bytes(&self, shard: ShardId) -> u64 {
+        self.with(shard, |shard| shard.index.bytes_estimate()).unwrap_or(0)
+    }
+
     /// Writes a checkpoint of the shard as it is at the first poll, when `meta.applied` must be the last
     /// applied entry; then frees the log before it. Durable on return. Writes and applies go on meanwhile.
     /// Refused while another checkpoint or an installation of the shard is under way.

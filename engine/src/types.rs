@@ -55,6 +55,7 @@ number!(
 number!(
     /// One of a shard's key spaces: [`Space::DATA`], or a secondary space from 1 to 7. A secondary space is an ordered
     /// map with inline values and no versions. It is checkpointed, pinned and sent in snapshots with the shard's data.
+    /// Spaces 1 to 3 are tuned for queues, and 4 to 7 for random writes.
     Space(u8), "space"
 );
 
@@ -65,6 +66,12 @@ impl Space {
     /// Whether this is a valid secondary space.
     pub const fn is_secondary(self) -> bool {
         matches!(self.0, 1..=7)
+    }
+
+    /// Whether this secondary space is tuned as a queue, whose keys are added near its end and removed by trimming.
+    /// The runs of the other spaces are merged like those of the data, which suits writes in any order and short scans.
+    pub(crate) const fn is_queue(self) -> bool {
+        matches!(self.0, 1..=3)
     }
 }
 
@@ -276,7 +283,7 @@ pub const PAYLOAD_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 pub const KEY_BYTES_MAX: usize = 4096;
 
 /// Longest key of a secondary [`Space`], in bytes. Such a key usually contains a data key.
-pub const SPACE_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + 64;
+pub const SPACE_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + 512;
 
 /// A shard as it was found on disk.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -26,6 +26,8 @@ use krita_runtime::Instant;
 
 use super::key::Key;
 use super::stored::Stored;
+use super::tombstones::Counts;
+use crate::range::Direction;
 use crate::run::Entry;
 use crate::types::{Extent, Extents, Held, SegmentId};
 
@@ -142,20 +144,19 @@ impl Memtable {
         self.state.borrow().newest.get(key).map(|newest| newest.entry.to_entry())
     }
 
-    /// Looks at the next `steps_max` keys: what they mapped to at `moment`, or what they map to now if there is none.
-    pub(super) fn slice(&self, from: Bound<&[u8]>, moment: Option<Moment>, steps_max: usize) -> Slice {
+    /// Looks at the next keys: what they mapped to at `moment`, or what they map to now if there is none.
+    pub(super) fn slice(&self, walk: Walk<'_>, moment: Option<Moment>) -> Slice {
         let state = self.state.borrow();
-        let mut slice = Slice { items: Vec::new(), last: None };
-        let mut last = None;
-        let range = state.newest.range::<[u8], _>((from, Bound::Unbounded));
-        for (key, newest) in range.take(steps_max) {
-            if let Some(entry) = state.seen(key, newest, moment) {
-                slice.items.push((key.to_bytes(), entry.to_entry()));
+        match walk.direction {
+            Direction::Forward => {
+                let keys = state.newest.range::<[u8], _>((walk.from, Bound::Unbounded));
+                state.slice(keys.take(walk.steps_max), moment)
             }
-            last = Some(key);
+            Direction::Backward => {
+                let keys = state.newest.range::<[u8], _>((Bound::Unbounded, walk.from));
+                state.slice(keys.rev().take(walk.steps_max), moment)
+            }
         }
-        slice.last = last.map(Key::to_bytes);
-        slice
     }
 
     /// The keys of values with several extents, one of them in `segment`.
@@ -174,6 +175,15 @@ impl Memtable {
         range
             .map(|(key, newest)| KEY_COST + Key::heap_bytes(key.as_slice()) + heap_bytes(&newest.entry))
             .sum()
+    }
+
+    /// What it holds from `start` up to but not including `end`, which must not be lower. Visits each of these keys.
+    pub(super) fn counts_within(&self, start: &[u8], end: Option<&[u8]>) -> Counts {
+        let state = self.state.borrow();
+        let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
+        state.newest.range::<[u8], _>(bounds).fold(Counts::default(), |sum, (_, newest)| {
+            sum + Counts { items: 1, tombstones: u64::from(is_tombstone(&newest.entry)) }
+        })
     }
 
     /// How many keys there are, tombstones included.
@@ -283,6 +293,21 @@ impl State {
         self.bytes += ASIDE_COST;
     }
 
+    fn slice<'a>(
+        &'a self,
+        keys: impl Iterator<Item = (&'a Key, &'a Newest)>,
+        moment: Option<Moment>,
+    ) -> Slice {
+        let (mut items, mut last) = (Vec::new(), None);
+        for (key, newest) in keys {
+            if let Some(entry) = self.seen(key, newest, moment) {
+                items.push((key.to_bytes(), entry.to_entry()));
+            }
+            last = Some(key);
+        }
+        Slice { items, last: last.map(Key::to_bytes) }
+    }
+
     /// What a view of `moment` sees of a key, or what the key maps to now if there is none.
     fn seen<'a>(&'a self, key: &Key, newest: &'a Newest, moment: Option<Moment>) -> Option<&'a Stored> {
         let Some(moment) = moment.filter(|moment| newest.since > *moment) else { return Some(&newest.entry) };
@@ -331,6 +356,15 @@ impl State {
     }
 }
 
+/// Which keys a [`Slice`] covers.
+#[derive(Clone, Copy)]
+pub(super) struct Walk<'a> {
+    /// The lower bound of a forward walk, or the upper bound of a backward one.
+    pub(super) from: Bound<&'a [u8]>,
+    pub(super) direction: Direction,
+    pub(super) steps_max: usize,
+}
+
 /// Part of a walk over a memtable.
 pub(super) struct Slice {
     pub(super) items: Vec<(Bytes, Entry)>,
@@ -366,8 +400,8 @@ impl MemtableView {
         state.seen(key, newest, Some(self.moment)).map(Stored::to_entry)
     }
 
-    pub(super) fn slice(&self, from: Bound<&[u8]>, steps_max: usize) -> Slice {
-        self.memtable.slice(from, Some(self.moment), steps_max)
+    pub(super) fn slice(&self, walk: Walk<'_>) -> Slice {
+        self.memtable.slice(walk, Some(self.moment))
     }
 }
 

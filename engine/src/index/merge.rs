@@ -22,9 +22,10 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use krita_runtime::Runtime;
 
-use super::memtable::{Memtable, MemtableView, Slice};
+use super::memtable::{Memtable, MemtableView, Slice, Walk};
 use crate::error::ReadError;
-use crate::run::{Entry, Run, RunCursor, RunIdentity, RunRecord, RunWriter, Use};
+use crate::range::Direction;
+use crate::run::{Entry, ReverseRunCursor, Run, RunCursor, RunIdentity, RunRecord, RunWriter, Use};
 
 /// Most young runs at rest.
 pub(crate) const YOUNG_MAX: usize = 7;
@@ -34,6 +35,8 @@ const BASE_SHARE: u64 = 4;
 const PLACE_BYTES: u64 = 96;
 /// How many keys a cursor takes between two pauses, and from a memtable at once.
 const STEPS: usize = 128;
+/// How many keys a cursor takes from a memtable at first. The number doubles, so a short scan copies few keys.
+const FIRST_STEPS: usize = 4;
 /// How many keys a cursor looks for between two pauses; it passes some ten others before each.
 const FINDS: usize = 16;
 
@@ -90,22 +93,27 @@ enum Layer<R: Runtime> {
     View(MemtableView, MemtableWalk),
     Memtable(Rc<Memtable>, MemtableWalk),
     Run(Box<RunCursor<R>>),
+    ReverseRun(Box<ReverseRunCursor<R>>),
 }
 
 /// How far a cursor has come in a memtable.
 struct MemtableWalk {
     from: Bound<Bytes>,
+    direction: Direction,
+    /// The size of the next slice.
+    steps_max: usize,
     items: std::vec::IntoIter<(Bytes, Entry)>,
     exhausted: bool,
 }
 
 impl MemtableWalk {
-    fn new(from: Bound<&[u8]>) -> Self {
-        Self { from: from.map(Bytes::copy_from_slice), items: Vec::new().into_iter(), exhausted: false }
+    fn new(from: Bound<&[u8]>, direction: Direction) -> Self {
+        let (from, items) = (from.map(Bytes::copy_from_slice), Vec::new().into_iter());
+        Self { from, direction, steps_max: FIRST_STEPS, items, exhausted: false }
     }
 
     /// The next item. `slice` reads several at once, from the walk's own position.
-    fn next(&mut self, slice: impl Fn(Bound<&[u8]>) -> Slice) -> Option<(Bytes, Entry)> {
+    fn next(&mut self, slice: impl Fn(Walk<'_>) -> Slice) -> Option<(Bytes, Entry)> {
         loop {
             if let Some(item) = self.items.next() {
                 return Some(item);
@@ -113,7 +121,9 @@ impl MemtableWalk {
             if self.exhausted {
                 return None;
             }
-            let slice = slice(self.from.as_ref().map(|key| &key[..]));
+            let from = self.from.as_ref().map(|key| &key[..]);
+            let slice = slice(Walk { from, direction: self.direction, steps_max: self.steps_max });
+            self.steps_max = (2 * self.steps_max).min(STEPS);
             match slice.last {
                 Some(last) => self.from = Bound::Excluded(last),
                 None => self.exhausted = true,
@@ -124,17 +134,21 @@ impl MemtableWalk {
 }
 
 impl<R: Runtime> Source<R> {
-    pub(super) fn view(view: MemtableView, from: Bound<&[u8]>) -> Self {
-        Self::new(Layer::View(view, MemtableWalk::new(from)))
+    pub(super) fn view(view: MemtableView, from: Bound<&[u8]>, direction: Direction) -> Self {
+        Self::new(Layer::View(view, MemtableWalk::new(from, direction)))
     }
 
     /// A memtable that no longer changes.
-    pub(super) fn memtable(memtable: &Rc<Memtable>, from: Bound<&[u8]>) -> Self {
-        Self::new(Layer::Memtable(memtable.clone(), MemtableWalk::new(from)))
+    pub(super) fn memtable(memtable: &Rc<Memtable>, from: Bound<&[u8]>, direction: Direction) -> Self {
+        Self::new(Layer::Memtable(memtable.clone(), MemtableWalk::new(from, direction)))
     }
 
     pub(super) fn run(cursor: RunCursor<R>) -> Self {
         Self::new(Layer::Run(Box::new(cursor)))
+    }
+
+    pub(super) fn reverse_run(cursor: ReverseRunCursor<R>) -> Self {
+        Self::new(Layer::ReverseRun(Box::new(cursor)))
     }
 
     fn new(layer: Layer<R>) -> Self {
@@ -146,9 +160,10 @@ impl<R: Runtime> Source<R> {
             return Ok(());
         }
         self.head = match &mut self.layer {
-            Layer::View(view, walk) => walk.next(|from| view.slice(from, STEPS)),
-            Layer::Memtable(memtable, walk) => walk.next(|from| memtable.slice(from, None, STEPS)),
+            Layer::View(view, walk) => walk.next(|walk| view.slice(walk)),
+            Layer::Memtable(memtable, walk) => walk.next(|walk| memtable.slice(walk, None)),
             Layer::Run(cursor) => cursor.next().await?,
+            Layer::ReverseRun(cursor) => cursor.next().await?,
         };
         self.ended = self.head.is_none();
         Ok(())
@@ -160,6 +175,7 @@ impl<R: Runtime> Source<R> {
             Layer::View(view, _) => return Ok(view.get(key)),
             Layer::Memtable(memtable, _) => return Ok(memtable.get(key)),
             Layer::Run(cursor) => cursor,
+            Layer::ReverseRun(_) => unreachable!("only a forward cursor finds keys"),
         };
         if self.head.as_ref().is_none_or(|(head, _)| &head[..] < key) && !self.ended {
             cursor.skip_to(key).await?;
@@ -170,34 +186,34 @@ impl<R: Runtime> Source<R> {
     }
 }
 
-/// Walks several layers at once in key order; of several entries for a key it returns the newest layer's. Pauses now
-/// and then. After an error it cannot be used any more.
+/// Walks several layers at once, in either key order; of several entries for a key it returns the newest layer's.
+/// Pauses now and then. After an error it cannot be used any more.
 pub(crate) struct MergeCursor<R: Runtime> {
     runtime: R,
     /// Newest first.
     sources: Vec<Source<R>>,
+    /// The same as that of every source.
+    direction: Direction,
     steps: usize,
     /// The position in `sources` of the layer that gave the last key of [`MergeCursor::next`].
     at: usize,
 }
 
 impl<R: Runtime> MergeCursor<R> {
-    pub(super) fn new(runtime: &R, sources: Vec<Source<R>>) -> Self {
-        Self { runtime: runtime.clone(), sources, steps: 0, at: 0 }
+    pub(super) fn new(runtime: &R, sources: Vec<Source<R>>, direction: Direction) -> Self {
+        Self { runtime: runtime.clone(), sources, direction, steps: 0, at: 0 }
     }
 
     /// Walks these runs, given newest first, from `start` on and in the background. Those that end before are not read.
     pub(crate) fn over_runs(runtime: &R, runs: &[Rc<Run<R>>], start: &[u8]) -> Self {
         let runs = runs.iter().filter(|run| run.last_key() >= start);
-        Self::new(
-            runtime,
-            runs.map(|run| Source::run(run.cursor(Bound::Included(start), Use::Merge))).collect(),
-        )
+        let sources = runs.map(|run| Source::run(run.cursor(Bound::Included(start), Use::Merge)));
+        Self::new(runtime, sources.collect(), Direction::Forward)
     }
 
     /// Whether the last key of [`MergeCursor::next`] came from a run and not from a memtable.
     pub(super) fn is_at_run(&self) -> bool {
-        matches!(self.sources[self.at].layer, Layer::Run(_))
+        matches!(self.sources[self.at].layer, Layer::Run(_) | Layer::ReverseRun(_))
     }
 
     /// What a key maps to, including tombstones. Ask for keys in ascending order: those in between are skipped, which
@@ -227,19 +243,19 @@ impl<R: Runtime> MergeCursor<R> {
         for source in &mut self.sources {
             source.fill().await?;
         }
-        let mut least: Option<usize> = None;
+        let mut first: Option<(usize, &[u8])> = None;
         for (position, source) in self.sources.iter().enumerate() {
             let Some((key, _)) = &source.head else { continue };
-            let lesser = least.and_then(|least| self.sources[least].head.as_ref());
-            if lesser.is_none_or(|(least_key, _)| key < least_key) {
-                least = Some(position);
+            // Of equal keys, the one in the newest layer stays first.
+            if first.is_none_or(|(_, first_key)| self.direction.precedes(key, first_key)) {
+                first = Some((position, &key[..]));
             }
         }
-        let Some(least) = least else { return Ok(None) };
-        self.at = least;
-        let found = self.sources[least].head.take();
+        let Some((first, _)) = first else { return Ok(None) };
+        self.at = first;
+        let found = self.sources[first].head.take();
         if let Some((key, _)) = &found {
-            for source in &mut self.sources[least + 1..] {
+            for source in &mut self.sources[first + 1..] {
                 source.head.take_if(|(other, _)| other == key);
             }
         }
@@ -285,8 +301,8 @@ pub(crate) async fn write_run<R: Runtime>(
 ) -> Result<Option<RunRecord>, WriteError> {
     let (mut cursor, items) = match input {
         RunInput::Memtable(memtable) => {
-            let source = Source::memtable(memtable, Bound::Included(target.floor));
-            (MergeCursor::new(target.runtime, vec![source]), memtable.len() as u64)
+            let source = Source::memtable(memtable, Bound::Included(target.floor), Direction::Forward);
+            (MergeCursor::new(target.runtime, vec![source], Direction::Forward), memtable.len() as u64)
         }
         RunInput::Runs(runs) => {
             let items = runs.iter().map(|run| run.record().items).sum();

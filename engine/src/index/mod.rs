@@ -33,6 +33,7 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::compact::{Layers, Newer};
 use crate::epochs::Epochs;
+use crate::range::{Direction, ScanRange};
 use crate::run::{Entry, Now, Run};
 use crate::types::{Deadline, Held, Index, KeyState, SegmentId, Slot};
 
@@ -41,7 +42,7 @@ pub(crate) use memtable::Memtable;
 pub(crate) use merge::{MergeCursor, RunInput, RunTarget, WriteError, merge_plan, write_run};
 pub(crate) use tombstones::Skipped;
 use tombstones::{CHECKPOINT_DELAY, Counts, SkipTotals};
-pub(crate) use view::{IndexView, Prefetched};
+pub(crate) use view::{IndexView, PageLimits, Prefetched};
 
 /// Most frozen memtables that are kept apart.
 const FROZEN_MAX: usize = 8;
@@ -397,6 +398,28 @@ impl<R: Runtime> ShardIndex<R> {
     /// The same for the runs alone.
     pub(crate) fn run_items_estimate(&self) -> u64 {
         counts_of(&self.runs).keys_estimate()
+    }
+
+    /// Like [`ShardIndex::items_estimate`], for the keys from `start` up to but not including `end`.
+    pub(crate) fn items_estimate_within(&self, start: &[u8], end: Option<&[u8]>) -> u64 {
+        let range = ScanRange { start, end, direction: Direction::Forward };
+        if range.is_empty() {
+            return 0;
+        }
+        let in_memtables = self.memtables().map(|memtable| memtable.counts_within(start, end));
+        let in_runs = self.runs.iter().map(|run| Counts {
+            items: run.share_within(run.record().items, range),
+            tombstones: run.share_within(run.tombstones(), range),
+        });
+        in_memtables.chain(in_runs).fold(Counts::default(), |sum, counts| sum + counts).keys_estimate()
+    }
+
+    /// About how many bytes the keys and values take, in all layers and in the log. Deleted keys are left out.
+    pub(crate) fn bytes_estimate(&self) -> u64 {
+        let in_log: u64 = self.memtables().map(|memtable| memtable.segments().values().sum::<u64>()).sum();
+        let stored = self.memtable_bytes() as u64 + in_log + self.run_bytes() + self.log_bytes_of_runs();
+        let counts = self.counts();
+        stored / counts.puts().max(1) * counts.keys_estimate()
     }
 
     /// Adds up the bytes (keys and regions) to which the slots of all layers point, by segment. This is an upper

@@ -12,7 +12,7 @@ use krita_runtime::sim::{Simulation, SimulationOptions};
 use krita_runtime::{Runtime, Spawn, TaskClass};
 use proptest::prelude::*;
 
-use super::memtable::{MemtableView, contributions};
+use super::memtable::{MemtableView, Walk, contributions};
 use super::merge::merge_plan;
 use super::*;
 use crate::run::{RunCaches, RunIdentity};
@@ -269,6 +269,15 @@ impl<R: Runtime> Bench<R> {
                     let expected = model.iter().filter(|(key, _)| inside(key)).take(items);
                     let expected: Vec<_> = expected.map(|(key, slot)| (key.clone(), slot.clone())).collect();
                     assert_eq!(got, expected);
+                    for direction in [Direction::Forward, Direction::Backward] {
+                        let range = ScanRange { start: &start, end: end.as_deref(), direction };
+                        let mut got = all_pages(&view, range, 1 + items % 7).await;
+                        if direction == Direction::Backward {
+                            got.reverse();
+                        }
+                        let expected = model.iter().filter(|(key, _)| inside(key));
+                        assert!(got.iter().map(|(key, slot)| (key, slot)).eq(expected), "{range:?}: {got:?}");
+                    }
                 }
             }
             Step::Prefetch(numbers) => {
@@ -328,6 +337,26 @@ impl<R: Runtime> Bench<R> {
             }
         }
         assert!(alive.iter().all(|(segment, bytes)| segments.get(segment) >= Some(bytes)), "an upper bound");
+    }
+}
+
+/// Reads a range page by page, continuing as [`crate::ScanPage::examined_to`] describes.
+async fn all_pages<R: Runtime>(
+    view: &IndexView<R>,
+    range: ScanRange<'_>,
+    items_max: usize,
+) -> Vec<(Bytes, Slot)> {
+    let (mut start, mut end, mut items) = (range.start.to_vec(), range.end.map(<[u8]>::to_vec), Vec::new());
+    loop {
+        let rest = ScanRange { start: &start, end: end.as_deref(), ..range };
+        let (page, _) = view.page(rest, PageLimits::bounded(items_max)).await.expect("the disk is well");
+        assert!(page.items.len() <= items_max);
+        items.extend(page.items);
+        match (page.examined_to, range.direction) {
+            (None, _) => return items,
+            (Some(last), Direction::Forward) => start = [&last[..], &[0]].concat(),
+            (Some(last), Direction::Backward) => end = Some(last.to_vec()),
+        }
     }
 }
 
@@ -399,8 +428,9 @@ proptest! {
                 for number in 0..8 {
                     assert_eq!(view.get(&key(number)).as_ref(), model.get(&key(number)));
                 }
-                let seen: BTreeMap<Bytes, Entry> = view.slice(Bound::Unbounded, 99).items.into_iter().collect();
-                assert_eq!(&seen, model);
+                let seen = |direction| view.slice(Walk { from: Bound::Unbounded, direction, steps_max: 99 }).items;
+                assert!(seen(Direction::Forward).into_iter().eq(model.clone()));
+                assert!(seen(Direction::Backward).into_iter().eq(model.clone().into_iter().rev()));
             }
         }
         views.clear();

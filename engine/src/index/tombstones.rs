@@ -87,6 +87,10 @@ pub(crate) struct Skipped {
 }
 
 impl Skipped {
+    pub(crate) fn total(self) -> u64 {
+        self.in_memtables + self.in_runs
+    }
+
     /// Counts the tombstone that a cursor has just returned.
     pub(crate) fn count<R: Runtime>(&mut self, cursor: &MergeCursor<R>) {
         *(if cursor.is_at_run() { &mut self.in_runs } else { &mut self.in_memtables }) += 1;

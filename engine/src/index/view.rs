@@ -14,11 +14,35 @@ use super::tombstones::Skipped;
 use super::{Generation, Now};
 use crate::epochs::Epoch;
 use crate::error::ReadError;
-use crate::run::{Entry, Run, Use};
+use crate::range::{Direction, ScanPage, ScanRange};
+use crate::run::{Entry, ReverseRunCursor, Run, Use};
 use crate::types::{SegmentId, Slot};
 
 /// How many lookups of one call may read at the same time.
 const READS_AT_ONCE: usize = 16;
+
+/// How many tombstones a bounded page skips at most.
+const PAGE_TOMBSTONES_MAX: u64 = 4096;
+
+/// When a page of a scan ends.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PageLimits {
+    items_max: usize,
+    tombstones_max: u64,
+}
+
+impl PageLimits {
+    /// Only after this many items, so a shorter page is the last.
+    pub(crate) fn items(items_max: usize) -> Self {
+        Self { items_max, tombstones_max: u64::MAX }
+    }
+
+    /// Also after [`PAGE_TOMBSTONES_MAX`] tombstones, so the work for a page is bounded.
+    pub(crate) fn bounded(items_max: usize) -> Self {
+        assert!(items_max > 0, "a page must make progress");
+        Self { items_max, tombstones_max: PAGE_TOMBSTONES_MAX }
+    }
+}
 
 /// What the runs hold of some keys; `None`: the key is not there.
 pub(crate) struct Prefetched<T> {
@@ -118,44 +142,63 @@ impl<R: Runtime> IndexView<R> {
         end: Option<&[u8]>,
         items_max: usize,
     ) -> Result<Vec<(Bytes, Slot)>, ReadError> {
-        self.scan_counting(start, end, items_max).await.map(|(items, _)| items)
+        let range = ScanRange { start, end, direction: Direction::Forward };
+        self.page(range, PageLimits::items(items_max)).await.map(|(page, _)| page.items)
     }
 
-    /// Like [`IndexView::scan`], and also returns how many tombstones were skipped.
-    pub(crate) async fn scan_counting(
+    /// The first keys of a range in its direction, and how many tombstones were skipped.
+    pub(crate) async fn page(
         &self,
-        start: &[u8],
-        end: Option<&[u8]>,
-        items_max: usize,
-    ) -> Result<(Vec<(Bytes, Slot)>, Skipped), ReadError> {
-        let (mut items, mut skipped) = (Vec::new(), Skipped::default());
-        if end.is_some_and(|end| end <= start) {
-            return Ok((items, skipped));
+        range: ScanRange<'_>,
+        limits: PageLimits,
+    ) -> Result<(ScanPage<(Bytes, Slot)>, Skipped), ReadError> {
+        let (mut page, mut skipped) = (ScanPage::default(), Skipped::default());
+        if range.is_empty() || limits.items_max == 0 {
+            return Ok((page, skipped));
         }
-        let from = Bound::Included(start);
-        let all = self.run_items().max(1);
-        let runs = self.runs.iter().map(|run| {
-            // Its part of what is wanted, if keys are spread over the runs alike.
-            let bytes = run.record().length.saturating_mul(items_max as u64) / all;
-            Source::run(run.cursor(from, Use::Scan).expecting(bytes, end))
-        });
-        let mut cursor = self.merged(from, runs);
-        while items.len() < items_max {
-            let Some((key, entry)) = cursor.next().await? else { break };
-            if end.is_some_and(|end| &key[..] >= end) {
+        let mut cursor = self.page_cursor(range, limits.items_max);
+        while let Some((key, entry)) = cursor.next().await?.filter(|(key, _)| !range.is_passed_at(key)) {
+            match entry {
+                Entry::Put(slot) => page.items.push((key, slot)),
+                Entry::Tombstone(_) => {
+                    skipped.count(&cursor);
+                    if skipped.total() >= limits.tombstones_max {
+                        page.examined_to = Some(key);
+                        break;
+                    }
+                }
+            }
+            if page.items.len() == limits.items_max {
+                page.examined_to = page.items.last().map(|(key, _)| key.clone());
                 break;
             }
-            match entry {
-                Entry::Put(slot) => items.push((key, slot)),
-                Entry::Tombstone(_) => skipped.count(&cursor),
-            }
         }
-        Ok((items, skipped))
+        Ok((page, skipped))
+    }
+
+    /// A cursor over the layers that overlap a range, which reads ahead for about `items` keys.
+    fn page_cursor(&self, range: ScanRange<'_>, items: usize) -> MergeCursor<R> {
+        let all = self.run_items().max(1);
+        let runs = self.runs.iter().filter(|run| range.overlaps(run.first_key(), run.last_key()));
+        let runs = runs.map(|run| {
+            // Its part of what is wanted, if keys are spread over the runs alike.
+            let bytes = run.record().length.saturating_mul(items as u64) / all;
+            match range.direction {
+                Direction::Forward => {
+                    Source::run(run.cursor(range.origin(), Use::Scan).expecting(bytes, range.end))
+                }
+                Direction::Backward => {
+                    Source::reverse_run(ReverseRunCursor::new(run, range.end).expecting(bytes, range.start))
+                }
+            }
+        });
+        self.merged(range.origin(), range.direction, runs)
     }
 
     /// Walks all keys from a given bound on, including tombstones.
     pub(crate) fn cursor(&self, from: Bound<&[u8]>, purpose: Use) -> MergeCursor<R> {
-        self.merged(from, self.runs.iter().map(|run| Source::run(run.cursor(from, purpose))))
+        let runs = self.runs.iter().map(|run| Source::run(run.cursor(from, purpose)));
+        self.merged(from, Direction::Forward, runs)
     }
 
     /// Prepares the first stage of a scan from `start` to `end`: a cursor over the layers that may hold `start`, and
@@ -167,15 +210,20 @@ impl<R: Runtime> IndexView<R> {
         let from = Bound::Included(start);
         let runs = self.runs.iter().filter(|run| (run.first_key()..=run.last_key()).contains(&start));
         let runs = runs.map(|run| Source::run(run.cursor(from, Use::Scan).expecting(0, next.or(end))));
-        (self.merged(from, runs), next)
+        (self.merged(from, Direction::Forward, runs), next)
     }
 
     /// The memtables above these cursors over the runs.
-    fn merged(&self, from: Bound<&[u8]>, runs: impl Iterator<Item = Source<R>>) -> MergeCursor<R> {
-        let mut sources = vec![Source::view(self.active.clone(), from)];
-        sources.extend(self.frozen.iter().map(|memtable| Source::memtable(memtable, from)));
+    fn merged(
+        &self,
+        from: Bound<&[u8]>,
+        direction: Direction,
+        runs: impl Iterator<Item = Source<R>>,
+    ) -> MergeCursor<R> {
+        let mut sources = vec![Source::view(self.active.clone(), from, direction)];
+        sources.extend(self.frozen.iter().map(|memtable| Source::memtable(memtable, from, direction)));
         sources.extend(runs);
-        MergeCursor::new(&self.runtime, sources)
+        MergeCursor::new(&self.runtime, sources, direction)
     }
 
     /// Reads what the runs hold of the keys, and keeps the part of each slot that `keep` returns.

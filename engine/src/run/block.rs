@@ -16,7 +16,7 @@
 //! [`Malformed`].
 
 use std::cmp::Ordering;
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use bytes::Bytes;
 use krita_runtime::BLOCK_SIZE;
@@ -31,7 +31,7 @@ use crate::types::{
 };
 
 /// Items from one restart to the next.
-const RESTART_ITEMS: u32 = 16;
+pub(super) const RESTART_ITEMS: u32 = 16;
 
 const FORM_TOMBSTONE: u64 = 0;
 const FORM_ONE: u64 = 1;
@@ -109,7 +109,7 @@ impl<'a> Varints<'a> {
         Some(Deadline { at_ms: self.number()?, lease_ms: self.narrow()? })
     }
 
-    fn entry(&mut self, head: &Head<'_>) -> Option<Entry> {
+    pub(super) fn entry(&mut self, head: &Head<'_>) -> Option<Entry> {
         let (version, deadline) = (Index(self.number()?), self.deadline(head)?);
         if head.form == FORM_TOMBSTONE {
             return Some(Entry::Tombstone(version));
@@ -137,7 +137,7 @@ impl<'a> Varints<'a> {
     }
 
     /// Passes over an entry, which costs less than reading it.
-    fn skip_entry(&mut self, head: &Head<'_>) -> Option<()> {
+    pub(super) fn skip_entry(&mut self, head: &Head<'_>) -> Option<()> {
         self.number()?;
         self.deadline(head)?;
         if head.form == FORM_TOMBSTONE {
@@ -159,7 +159,7 @@ impl<'a> Varints<'a> {
         Some(())
     }
 
-    fn head(&mut self) -> Option<Head<'a>> {
+    pub(super) fn head(&mut self) -> Option<Head<'a>> {
         let marked = self.length()?;
         let (shared, has_deadline) = (marked & !HAS_DEADLINE, marked & HAS_DEADLINE != 0);
         let packed = self.number()?;
@@ -170,9 +170,9 @@ impl<'a> Varints<'a> {
 }
 
 /// An item up to its version.
-struct Head<'a> {
-    shared: usize,
-    suffix: &'a [u8],
+pub(super) struct Head<'a> {
+    pub(super) shared: usize,
+    pub(super) suffix: &'a [u8],
     form: u64,
     has_deadline: bool,
 }
@@ -309,7 +309,7 @@ impl Built {
 
 /// A view of a block's items.
 #[derive(Clone, Copy)]
-struct Items<'a> {
+pub(super) struct Items<'a> {
     items: &'a [u8],
     restarts: &'a [u8],
     count: u32,
@@ -317,7 +317,7 @@ struct Items<'a> {
 
 impl<'a> Items<'a> {
     /// `block` is complete, header included, and was checked when it was read.
-    fn of(block: &'a [u8]) -> Result<Self, Malformed> {
+    pub(super) fn of(block: &'a [u8]) -> Result<Self, Malformed> {
         let (count, payload) = reopen(block).ok_or(Malformed)?;
         let restarts = 2 * count.div_ceil(RESTART_ITEMS) as usize;
         let items = payload.len().checked_sub(restarts).ok_or(Malformed)?;
@@ -330,15 +330,32 @@ impl<'a> Items<'a> {
         Some(usize::from(u16::from_le_bytes(bytes.try_into().ok()?)))
     }
 
+    /// The number of restart groups.
+    pub(super) fn groups(&self) -> usize {
+        self.restarts.len() / 2
+    }
+
+    /// Where the items of a restart group are, and how many it has.
+    pub(super) fn group(&self, number: usize) -> Option<(Range<usize>, usize)> {
+        let span = self.restart(number)?..self.restart(number + 1).unwrap_or(self.items.len());
+        let left = self.count as usize - number * RESTART_ITEMS as usize;
+        (span.start < span.end).then_some((span, left.min(RESTART_ITEMS as usize)))
+    }
+
+    /// Reads the items from an offset on.
+    pub(super) fn reader_at(&self, offset: usize) -> Result<Varints<'a>, Malformed> {
+        self.items.get(offset..).map(Varints).ok_or(Malformed)
+    }
+
     /// The last restart whose key is not above `key`, or the first if there is none.
-    fn restart_before(&self, key: &[u8]) -> Result<usize, Malformed> {
+    pub(super) fn restart_before(&self, key: &[u8]) -> Result<usize, Malformed> {
         // The first restart needs no comparison. Restarts below `low` are not above the key, those from `high` on
         // are.
-        let (mut low, mut high) = (1, (self.restarts.len() / 2).max(1));
+        let (mut low, mut high) = (1, self.groups().max(1));
         while low < high {
             let middle = low + (high - low) / 2;
             let offset = self.restart(middle).ok_or(Malformed)?;
-            let head = Varints(self.items.get(offset..).ok_or(Malformed)?).head().ok_or(Malformed)?;
+            let head = self.reader_at(offset)?.head().ok_or(Malformed)?;
             if head.suffix <= key {
                 low = middle + 1;
             } else {
@@ -357,7 +374,7 @@ pub(super) fn search(block: &[u8], key: &[u8]) -> Result<Option<Entry>, Malforme
     }
     let restart = items.restart_before(key)?;
     let offset = items.restart(restart).ok_or(Malformed)?;
-    let mut reader = Varints(items.items.get(offset..).ok_or(Malformed)?);
+    let mut reader = items.reader_at(offset)?;
     // How many bytes the last item, which is below the key, has in common with the key.
     let mut common = 0;
     while !reader.0.is_empty() {
@@ -417,7 +434,7 @@ impl BlockCursor {
         }
         let items = Items::of(&self.block)?;
         while self.read < items.count {
-            let mut reader = Varints(items.items.get(self.offset..).ok_or(Malformed)?);
+            let mut reader = items.reader_at(self.offset)?;
             let head = reader.head().filter(|head| head.shared <= self.key.len()).ok_or(Malformed)?;
             if self.read.is_multiple_of(RESTART_ITEMS) && head.shared != 0 {
                 return Err(Malformed);

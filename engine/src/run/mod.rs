@@ -29,6 +29,7 @@ use krita_runtime::{BLOCK_SIZE, Runtime, TaskClass};
 
 use crate::cache::{BlockCache, BlockKey};
 use crate::error::{Corruption, ReadError};
+use crate::range::ScanRange;
 use crate::types::{Index, KeyState, LogId, SegmentId, ShardId, Slot, Space};
 
 mod block;
@@ -38,6 +39,8 @@ mod envelope;
 mod filter;
 mod footer;
 pub(crate) mod inspect;
+mod read_ahead;
+mod reverse;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -46,12 +49,14 @@ mod writer;
 
 #[cfg(test)]
 pub(crate) use block::HAS_DEADLINE;
-pub(crate) use cursor::{RunCursor, Use};
+pub(crate) use cursor::RunCursor;
 #[cfg(test)]
 pub(crate) use envelope::RUN_HEADER_BYTES;
 pub(crate) use envelope::{BlockKind, RUN_MAGIC};
 #[cfg(test)]
 pub(crate) use footer::FOOTER_BYTES;
+pub(crate) use read_ahead::Use;
+pub(crate) use reverse::ReverseRunCursor;
 pub(crate) use writer::RunWriter;
 
 use block::{BlockCursor, Varints};
@@ -365,6 +370,16 @@ impl<R: Runtime> Run<R> {
             return self.record.length;
         }
         self.blocks.find_before(key).and_then(|block| self.blocks.start(block)).unwrap_or(0)
+    }
+
+    /// How many of `count` evenly spread items are in the blocks that overlap a range. No I/O.
+    pub(crate) fn share_within(&self, count: u64, range: ScanRange<'_>) -> u64 {
+        if self.blocks.count() == 0 || !range.overlaps(self.first_key(), self.last_key()) {
+            return 0;
+        }
+        let first = self.blocks.find_before(range.start).unwrap_or(0);
+        let last = range.end.and_then(|end| self.blocks.find_before(end)).unwrap_or(self.blocks.count() - 1);
+        count.saturating_mul(u64::from(last - first + 1)) / u64::from(self.blocks.count())
     }
 
     /// The block that would hold a key, unless memory shows that the run does not have it.

@@ -102,6 +102,23 @@ impl World {
         })
     }
 
+    /// Up to `items_max` items, last first.
+    fn take_backward(
+        &self,
+        mut cursor: ReverseRunCursor<SimRuntime>,
+        items_max: usize,
+    ) -> Result<Vec<(Bytes, Entry)>, ReadError> {
+        self.run(move |_| async move {
+            let mut items = Vec::new();
+            while items.len() < items_max
+                && let Some(item) = cursor.next().await?
+            {
+                items.push(item);
+            }
+            Ok(items)
+        })
+    }
+
     fn verify(&self, run: &SimRun) -> Result<(), ReadError> {
         let run = run.clone();
         self.run(move |_| async move { run.verify(None).await })
@@ -256,6 +273,12 @@ proptest! {
                 prop_assert_eq!(&world.walk(&run, from, purpose, usize::MAX).unwrap(), &right);
             }
         }
+        let ends = others.iter().take(5).chain(model.keys().step_by(1 + model.len() / 5));
+        for end in ends.map(|key| Some(&key[..])).chain([None]) {
+            let right = model.iter().rev().filter(|(key, _)| end.is_none_or(|end| key[..] < *end));
+            let right: Vec<_> = right.map(|(key, entry)| (key.clone(), entry.clone())).collect();
+            prop_assert_eq!(world.take_backward(ReverseRunCursor::new(&run, end), usize::MAX).unwrap(), right);
+        }
         let mut segments = BTreeMap::new();
         let mut many: BTreeMap<SegmentId, Vec<(Bytes, Slot)>> = BTreeMap::new();
         for (key, entry) in &model {
@@ -292,7 +315,12 @@ proptest! {
         let content = envelope::Envelope { kind: BlockKind::Data, count, version: 5, payload: &payload };
         envelope::seal(&mut bytes, 0, &IDENTITY, 1, &content);
         let _ = block::search(&bytes, &key);
-        let mut cursor = BlockCursor::new(Bytes::from(bytes));
+        let bytes = Bytes::from(bytes);
+        for end in [None, Some(&key[..])] {
+            let Ok(mut cursor) = reverse::ReverseBlockCursor::new(bytes.clone(), end) else { continue };
+            while let Ok(Some(_)) = cursor.next() {}
+        }
+        let mut cursor = BlockCursor::new(bytes);
         let _ = cursor.seek(Bound::Included(&key));
         while let Ok(Some(_)) = cursor.next() {}
         let mut decoder = BlocksDecoder::new(payload.clone());
@@ -449,6 +477,37 @@ fn a_scan_reads_at_once_what_it_takes_and_nothing_past_its_end() {
 }
 
 #[test]
+fn backward_seek_finds_the_key_before_every_key() {
+    let world = World::new(13);
+    let model = model(600);
+    let (_, run) = world.written(&model);
+    let mut before = None;
+    for (key, entry) in model {
+        let found = world.take_backward(ReverseRunCursor::new(&run, Some(&key)), 1).unwrap().pop();
+        assert_eq!(found, before.replace((key, entry)));
+    }
+}
+
+#[test]
+fn backward_scan_reads_ahead_but_not_below_its_start() {
+    let world = World::new(14);
+    let model = model(10_000);
+    let record = world.write(IDENTITY, &model, 10_000);
+    let read = |bytes: u64, start: usize, items: usize| {
+        let run = world.open(record, &RunCaches::new(4 << 20, 1 << 20)).unwrap();
+        let cursor = ReverseRunCursor::new(&run, None).expecting(bytes, model.keys().nth(start).unwrap());
+        let before = world.simulation.statistics();
+        assert_eq!(world.take_backward(cursor, items).unwrap().len(), items);
+        let after = world.simulation.statistics();
+        (after.disk_reads - before.disk_reads, (after.disk_read_bytes - before.disk_read_bytes) >> 10)
+    };
+    assert_eq!(read(0, 0, 1), (1, 4));
+    assert_eq!(read(1 << 20, 0, 1), (1, 256));
+    assert_eq!(read(1 << 20, 9_999, 1), (1, 4));
+    assert!(read(0, 0, 10_000).0 <= 8, "reads double in length");
+}
+
+#[test]
 fn a_reader_may_go_away() {
     let world = World::new(5);
     let (_, run) = world.written(&model(5_000));
@@ -488,6 +547,7 @@ fn a_run_without_items() {
     let (record, run) = world.written(&Model::new());
     assert_eq!((record.items, run.get_now(b""), run.get_now(b"k")), (0, Now::Absent, Now::Absent));
     assert_eq!(world.walk(&run, Bound::Unbounded, Use::Scan, 1).unwrap(), []);
+    assert_eq!(world.take_backward(ReverseRunCursor::new(&run, None), 1).unwrap(), []);
     world.verify(&run).unwrap();
 }
 

@@ -1,4 +1,4 @@
-//! A shard's secondary key spaces: ordered maps beside its data, for queues such as deadlines and history.
+//! A shard's secondary key spaces: ordered maps beside its data, for deadlines, history and secondary indexes.
 //!
 //! Each space is an index of its own, with a memtable and runs, whose values are all inline. A checkpoint flushes all
 //! spaces and publishes them in the shard's one manifest frame, so they are always consistent with the data.
@@ -7,6 +7,9 @@
 //! tombstones. The disk space returns in two steps: a checkpoint makes the floor durable, and the merge task then drops
 //! the runs below it. Only the durable floor may remove anything from a run, because recovery and Raft snapshots start
 //! from the checkpoint. [`policy`] decides what is dropped, rewritten and merged.
+//!
+//! A space that is not a queue ([`Space::is_queue`]) is written in any order, so all its runs overlap, and a seek reads
+//! a block of each. Its runs are therefore merged like those of the data, which keeps eight at most.
 
 mod policy;
 mod view;
@@ -65,7 +68,7 @@ pub(crate) fn restore<R: Runtime>(
     (data, Spaces { spaces: spaces.collect() })
 }
 
-/// Which runs of a secondary space to merge so that their number stays small, if they fit into `room` bytes.
+/// Which runs of a queue to merge so that their number stays small, if they fit into `room` bytes.
 pub(crate) fn merge_due<R: Runtime>(index: &ShardIndex<R>, room: u64) -> Option<Range<usize>> {
     policy::merge(&run_sizes(index, &[]), room)
 }

@@ -5,8 +5,9 @@ use krita_runtime::Runtime;
 
 use super::KeySpace;
 use crate::error::ReadError;
-use crate::index::{IndexView, Skipped};
+use crate::index::{IndexView, PageLimits, Skipped};
 use crate::inner::Inner;
+use crate::range::{ScanPage, ScanRange};
 use crate::run::Entry;
 use crate::store::Store;
 use crate::types::{ShardId, Space};
@@ -65,6 +66,20 @@ impl<R: Runtime> SpaceView<R> {
 
     pub(crate) fn index(&self) -> &IndexView<R> {
         &self.index
+    }
+
+    /// See [`crate::PinnedView::space_keys`].
+    pub(crate) async fn keys(
+        &self,
+        inner: &Inner<R>,
+        shard: ShardId,
+        range: ScanRange<'_>,
+        items_max: usize,
+    ) -> Result<ScanPage<Bytes>, ReadError> {
+        let range = ScanRange { start: range.start.max(&self.floor), ..range };
+        let page = inner.page(shard, self.space, &self.index, range, PageLimits::bounded(items_max)).await?;
+        let items = page.items.into_iter().map(|(key, _)| key).collect();
+        Ok(ScanPage { items, examined_to: page.examined_to })
     }
 
     /// See [`Store::scan_space`]. Reports corruption, and counts the skipped tombstones.

@@ -13,6 +13,7 @@ mod images;
 mod inspect;
 mod mending;
 mod model;
+mod pages;
 mod pinned;
 mod points;
 mod spaces;

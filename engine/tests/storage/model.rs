@@ -13,8 +13,8 @@ use crate::common::contents::*;
 use crate::common::*;
 use bytes::Bytes;
 use krita_engine::{
-    CheckpointMeta, EntryRecord, HardState, Index, LogError, RecoveredShard, ReplicaId, ShardId, StateNow,
-    Term,
+    CheckpointMeta, Direction, EntryRecord, HardState, Index, LogError, RecoveredShard, ReplicaId, ScanRange,
+    ShardId, StateNow, Term,
 };
 use krita_runtime::sim::Random;
 
@@ -190,6 +190,15 @@ fn to_batch(store: &SimStore, shard: ShardId, steps: &[Step]) -> krita_engine::B
     batch
 }
 
+/// The first `count` of some ascending items in a direction.
+fn first_of<T>(mut items: Vec<T>, direction: Direction, count: usize) -> Vec<T> {
+    if direction == Direction::Backward {
+        items.reverse();
+    }
+    items.truncate(count);
+    items
+}
+
 struct Driver {
     store: SimStore,
     random: Random,
@@ -303,10 +312,30 @@ impl Driver {
         let page =
             self.store.pinned(id).unwrap().scan_space(space, &start, Some(&end), most, usize::MAX).await;
         assert!(page.unwrap().into_iter().eq(known.state.range(space, &start, &end).into_iter().take(most)));
+        let (range, view) = (self.random_range(&start, &end), self.store.pinned(id).unwrap());
+        let expected = known.state.range(space, &start, &end).into_iter().map(|(key, _)| key);
+        let page = view.space_keys(space, range, most).await.unwrap();
+        assert_eq!(page.items, first_of(expected.collect(), range.direction, most));
+    }
+
+    async fn read_page(&self, id: ShardId, known: &Known) {
+        let (start, end, most) = (key(&self.random), key(&self.random), self.random.between(1, 30) as usize);
+        let range = self.random_range(&start, &end);
+        let page = self.store.pinned(id).unwrap().page(range, most).await.unwrap();
+        let page: Vec<_> = page.items.into_iter().map(|(key, slot)| (key, slot.version)).collect();
+        let expected = known.state.keys.range(start.clone()..).take_while(|(key, _)| **key < end);
+        let expected = expected.map(|(key, (version, _))| (key.clone(), *version));
+        assert_eq!(page, first_of(expected.collect(), range.direction, most));
+    }
+
+    fn random_range<'a>(&self, start: &'a [u8], end: &'a [u8]) -> ScanRange<'a> {
+        let direction = if self.random.chance(0.5) { Direction::Forward } else { Direction::Backward };
+        ScanRange { start, end: Some(end), direction }
     }
 
     async fn read(&self, id: ShardId, known: &Known) {
         self.read_space(id, known).await;
+        self.read_page(id, known).await;
         let keys: Vec<Bytes> = (0..self.random.between(1, 5)).map(|_| key(&self.random)).collect();
         let all_keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let slots = self.store.get_many(id, &all_keys).await.unwrap();

@@ -1,0 +1,81 @@
+//! The range and direction of a scan, and the page that it returns. Plain data, shared by all key spaces.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+/// The order in which a scan returns keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Direction {
+    /// Ascending.
+    Forward,
+    /// Descending.
+    Backward,
+}
+
+/// The keys from `start` up to but not including `end`. The bounds mean the same in both directions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ScanRange<'a> {
+    /// The lowest key.
+    pub start: &'a [u8],
+    /// `None` if there is no upper bound.
+    pub end: Option<&'a [u8]>,
+    /// The end at which the scan begins.
+    pub direction: Direction,
+}
+
+/// Part of a scan. It can be short or empty although the range has more keys, because the work for it is bounded.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ScanPage<T> {
+    /// In the order of the scan.
+    pub items: Vec<T>,
+    /// The last key that was examined, which may be a deleted one; `None` if the range is finished. Continue forward
+    /// from this key followed by a zero byte, or backward with this key as the end.
+    pub examined_to: Option<Bytes>,
+}
+
+impl Direction {
+    /// Whether a scan returns `key` before `other`.
+    #[inline]
+    pub fn precedes(self, key: &[u8], other: &[u8]) -> bool {
+        match self {
+            Self::Forward => key < other,
+            Self::Backward => key > other,
+        }
+    }
+}
+
+impl<'a> ScanRange<'a> {
+    /// Whether the range has any key from `first` through `last`.
+    pub(crate) fn overlaps(&self, first: &[u8], last: &[u8]) -> bool {
+        last >= self.start && self.end.is_none_or(|end| first < end)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.end.is_some_and(|end| end <= self.start)
+    }
+
+    /// The bound at which the scan begins.
+    pub(crate) fn origin(&self) -> Bound<&'a [u8]> {
+        match self.direction {
+            Direction::Forward => Bound::Included(self.start),
+            Direction::Backward => self.end.map_or(Bound::Unbounded, Bound::Excluded),
+        }
+    }
+
+    /// Whether a scan that has reached `key` has left the range.
+    #[inline]
+    pub(crate) fn is_passed_at(&self, key: &[u8]) -> bool {
+        match self.direction {
+            Direction::Forward => self.end.is_some_and(|end| key >= end),
+            Direction::Backward => key < self.start,
+        }
+    }
+}
+
+impl<T> Default for ScanPage<T> {
+    /// The page of an empty range.
+    fn default() -> Self {
+        Self { items: Vec::new(), examined_to: None }
+    }
+}

@@ -1,0 +1,131 @@
+//! Loads the data blocks of a run for a cursor, from the block cache or with read-ahead in the cursor's direction.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_runtime::{BLOCK_SIZE, Runtime, TaskClass};
+
+use super::Run;
+use crate::error::ReadError;
+use crate::range::Direction;
+
+/// Most bytes in one read of a merge.
+const MERGE_BYTES: usize = 256 << 10;
+/// Most bytes in one read of a scan, reached by doubling unless it is known to take as many.
+const SCAN_BYTES: usize = 256 << 10;
+
+/// What a cursor is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Use {
+    /// A scan for a client: it uses and fills the block cache, and reads ahead only little at first.
+    Scan,
+    /// A merge: it runs in the background, bypasses the block cache, and uses long reads.
+    Merge,
+}
+
+/// The block reader of one cursor. It keeps its run, and so its file.
+pub(super) struct ReadAhead<R: Runtime> {
+    run: Rc<Run<R>>,
+    purpose: Use,
+    direction: Direction,
+    /// Bytes read for the blocks from `buffer_from` on.
+    buffer: Bytes,
+    buffer_from: u32,
+    /// The most bytes that the next read takes, unless its one block is longer.
+    read_bytes_max: usize,
+    /// The farthest block that is read ahead, in the cursor's direction.
+    limit: u32,
+}
+
+impl<R: Runtime> ReadAhead<R> {
+    pub(super) fn new(run: &Rc<Run<R>>, purpose: Use, direction: Direction) -> Self {
+        let read_bytes_max = match purpose {
+            Use::Scan => 0,
+            Use::Merge => MERGE_BYTES,
+        };
+        let limit = match direction {
+            Direction::Forward => u32::MAX,
+            Direction::Backward => 0,
+        };
+        let (run, buffer) = (run.clone(), Bytes::new());
+        Self { run, purpose, direction, buffer, buffer_from: 0, read_bytes_max, limit }
+    }
+
+    pub(super) fn run(&self) -> &Run<R> {
+        &self.run
+    }
+
+    /// Lets a scan that probably takes this many bytes read them at once, and never reads ahead past the key `limit`.
+    pub(super) fn expect(&mut self, bytes: u64, limit: Option<&[u8]>) {
+        // They may begin anywhere in a block.
+        let bytes = usize::try_from(bytes).unwrap_or(SCAN_BYTES).saturating_add(BLOCK_SIZE);
+        self.read_bytes_max = bytes.min(SCAN_BYTES);
+        if let Some(limit) = limit {
+            self.limit = self.run.blocks.find_before(limit).unwrap_or(0);
+        }
+    }
+
+    /// The bytes of a block, checked. The future may be dropped at any time.
+    pub(super) async fn load(&mut self, block: u32) -> Result<Bytes, ReadError> {
+        if self.purpose == Use::Scan
+            && let Some(bytes) = self.run.caches.cached(self.run.block_key(block))
+        {
+            return Ok(bytes);
+        }
+        if let Some(bytes) = self.take_buffered(block)? {
+            return Ok(bytes);
+        }
+        let (first, start, length) = self.next_read(block)?;
+        let class = match self.purpose {
+            Use::Scan => TaskClass::Foreground,
+            Use::Merge => TaskClass::Background,
+        };
+        self.buffer = self.run.source.read(class, start, length).await?;
+        self.buffer_from = first;
+        if self.purpose == Use::Scan {
+            self.read_bytes_max = (2 * length).min(SCAN_BYTES);
+        }
+        self.take_buffered(block)?.ok_or_else(|| self.run.malformed(block))
+    }
+
+    /// What to read for a block: the lowest block of the read, its position, and the length of the read.
+    fn next_read(&self, block: u32) -> Result<(u32, u64, usize), ReadError> {
+        let (mut start, mut length) = self.run.place(block)?;
+        let (mut first, mut last) = (block, block);
+        loop {
+            let neighbour = match self.direction {
+                Direction::Forward => (last < self.limit).then(|| last + 1),
+                Direction::Backward => (first > self.limit).then(|| first - 1),
+            };
+            let place = neighbour.and_then(|neighbour| Some((neighbour, self.run.blocks.place(neighbour)?)));
+            match place {
+                Some((neighbour, (position, more))) if length + more <= self.read_bytes_max => {
+                    (first, last) = (first.min(neighbour), last.max(neighbour));
+                    (start, length) = (start.min(position), length + more);
+                }
+                Some(_) | None => return Ok((first, start, length)),
+            }
+        }
+    }
+
+    /// A block, if its bytes were read ahead.
+    fn take_buffered(&self, block: u32) -> Result<Option<Bytes>, ReadError> {
+        let Some(base) = self.run.blocks.start(self.buffer_from).filter(|_| block >= self.buffer_from) else {
+            return Ok(None);
+        };
+        let (position, length) = self.run.place(block)?;
+        let end = usize::try_from(position - base).ok().map(|offset| (offset, offset.saturating_add(length)));
+        let Some((offset, end)) = end.filter(|(_, end)| *end <= self.buffer.len()) else { return Ok(None) };
+        let bytes = self.buffer.slice(offset..end);
+        self.run.check_data(block, &bytes)?;
+        match self.purpose {
+            // Cache a copy: a block must not keep its neighbours in memory.
+            Use::Scan => {
+                let bytes = Bytes::copy_from_slice(&bytes);
+                self.run.caches.keep(self.run.block_key(block), bytes.clone());
+                Ok(Some(bytes))
+            }
+            Use::Merge => Ok(Some(bytes)),
+        }
+    }
+}

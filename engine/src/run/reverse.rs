@@ -1,0 +1,173 @@
+//! Walks a run in descending key order.
+//!
+//! Keys are prefix-compressed, so a block can be decoded only forwards, from a restart. As in Pebble's block iterator,
+//! the cursor decodes the keys of one restart group at a time and returns them last first. It decodes an entry only
+//! when it returns it, so a seek costs about as much as a forward seek.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_runtime::Runtime;
+
+use super::block::{Items, Malformed, RESTART_ITEMS, Varints};
+use super::read_ahead::{ReadAhead, Use};
+use super::{Entry, Run};
+use crate::error::ReadError;
+use crate::range::Direction;
+
+/// Space for the keys of a typical restart group.
+const GROUP_KEY_BYTES: usize = 1 << 10;
+
+/// A position in a run that moves towards its first key. A cursor keeps its run, and so its file.
+pub(crate) struct ReverseRunCursor<R: Runtime> {
+    reader: ReadAhead<R>,
+    /// The number of blocks that are not finished. The cursor is in the last of them.
+    blocks_left: u32,
+    block: Option<ReverseBlockCursor>,
+    /// Only keys below this one are returned.
+    end: Option<Box<[u8]>>,
+    /// The first key of the finished blocks: every key that follows is below it.
+    done: Option<Vec<u8>>,
+}
+
+impl<R: Runtime> ReverseRunCursor<R> {
+    /// A cursor for a scan that begins with the last key below `end`.
+    pub(crate) fn new(run: &Rc<Run<R>>, end: Option<&[u8]>) -> Self {
+        let blocks_left = match end {
+            Some(end) => run.blocks.find_before(end).map_or(0, |block| block + 1),
+            None => run.blocks.count(),
+        };
+        let reader = ReadAhead::new(run, Use::Scan, Direction::Backward);
+        Self { reader, blocks_left, block: None, end: end.map(Box::from), done: None }
+    }
+
+    /// Lets a scan that probably takes this many bytes read them at once, and never reads ahead below `start`.
+    pub(crate) fn expecting(mut self, bytes: u64, start: &[u8]) -> Self {
+        self.reader.expect(bytes, Some(start));
+        self
+    }
+
+    /// The next lower key and what the run has for it; `None` at the end, however often it is called. After an error
+    /// it fails again. The future may be dropped at any time.
+    pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
+        while let Some(number) = self.blocks_left.checked_sub(1) {
+            let found = match &mut self.block {
+                Some(block) => block.next(),
+                None => {
+                    let bytes = self.reader.load(number).await?;
+                    self.enter(bytes)
+                }
+            };
+            match found.map_err(|Malformed| self.reader.run().malformed(number))? {
+                Some(item) => return Ok(Some(item)),
+                None => {
+                    self.done = self.block.take().map(ReverseBlockCursor::into_first_key);
+                    self.blocks_left = number;
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Starts reading a block, and returns its last item within the bound.
+    fn enter(&mut self, bytes: Bytes) -> Result<Option<(Bytes, Entry)>, Malformed> {
+        let end = if self.done.is_none() { self.end.as_deref() } else { None };
+        let mut block = ReverseBlockCursor::new(bytes, end)?;
+        let last = block.next()?;
+        // Blocks ascend. Comparing keys at the border reveals it if they do not.
+        if self.done.as_ref().is_some_and(|done| last.as_ref().is_none_or(|(key, _)| key[..] >= done[..])) {
+            return Err(Malformed);
+        }
+        self.block = Some(block);
+        Ok(last)
+    }
+}
+
+/// Walks the items of one block, last first.
+pub(super) struct ReverseBlockCursor {
+    block: Bytes,
+    /// The restart group to which `keys` and `pending` belong.
+    group: usize,
+    /// The group's keys, in full and concatenated. The first is there even if it is not below the bound.
+    keys: Vec<u8>,
+    first_key_bytes: usize,
+    /// The group's items that were not returned yet, ascending.
+    pending: Vec<Pending>,
+}
+
+/// An item whose key is decoded.
+#[derive(Clone, Copy)]
+struct Pending {
+    /// Where the item starts in the block's payload.
+    offset: usize,
+    key_start: usize,
+    key_end: usize,
+}
+
+impl ReverseBlockCursor {
+    /// A cursor that begins with the last key below `end`. `block` is complete, header included, and was checked when
+    /// it was read.
+    pub(super) fn new(block: Bytes, end: Option<&[u8]>) -> Result<Self, Malformed> {
+        let items = Items::of(&block)?;
+        let group = match end {
+            Some(end) => items.restart_before(end)?,
+            None => items.groups().checked_sub(1).ok_or(Malformed)?,
+        };
+        let (keys, pending) =
+            (Vec::with_capacity(GROUP_KEY_BYTES), Vec::with_capacity(RESTART_ITEMS as usize));
+        let mut cursor = Self { block, group, keys, first_key_bytes: 0, pending };
+        cursor.decode_group(group, end)?;
+        Ok(cursor)
+    }
+
+    /// The next lower item. At a malformed item it fails each time.
+    pub(super) fn next(&mut self) -> Result<Option<(Bytes, Entry)>, Malformed> {
+        if self.pending.is_empty()
+            && let Some(group) = self.group.checked_sub(1)
+        {
+            self.decode_group(group, None).inspect_err(|Malformed| self.pending.clear())?;
+        }
+        let Some(&Pending { offset, key_start, key_end }) = self.pending.last() else { return Ok(None) };
+        let mut reader = Items::of(&self.block)?.reader_at(offset)?;
+        let entry = reader.head().and_then(|head| reader.entry(&head)).ok_or(Malformed)?;
+        self.pending.pop();
+        Ok(Some((Bytes::copy_from_slice(&self.keys[key_start..key_end]), entry)))
+    }
+
+    /// The block's first key, once [`ReverseBlockCursor::next`] has returned `None`.
+    fn into_first_key(mut self) -> Vec<u8> {
+        self.keys.truncate(self.first_key_bytes);
+        self.keys
+    }
+
+    /// Decodes the keys of a restart group that are below `end`.
+    fn decode_group(&mut self, group: usize, end: Option<&[u8]>) -> Result<(), Malformed> {
+        let items = Items::of(&self.block)?;
+        let (span, count) = items.group(group).ok_or(Malformed)?;
+        let mut reader = Varints(items.reader_at(span.start)?.take(span.len()).ok_or(Malformed)?);
+        self.keys.clear();
+        let mut previous: Range<usize> = 0..0;
+        for position in 0..count {
+            let (offset, key_start) = (span.end - reader.0.len(), self.keys.len());
+            let head = reader.head().filter(|head| head.shared <= previous.len()).ok_or(Malformed)?;
+            self.keys.extend_from_within(previous.start..previous.start + head.shared);
+            self.keys.extend_from_slice(head.suffix);
+            if position == 0 {
+                self.first_key_bytes = self.keys.len();
+            }
+            if end.is_some_and(|end| self.keys[key_start..] >= *end) {
+                self.group = group;
+                return Ok(());
+            }
+            reader.skip_entry(&head).ok_or(Malformed)?;
+            previous = key_start..self.keys.len();
+            self.pending.push(Pending { offset, key_start, key_end: previous.end });
+        }
+        if !reader.0.is_empty() {
+            return Err(Malformed);
+        }
+        self.group = group;
+        Ok(())
+    }
+}
