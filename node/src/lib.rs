@@ -31,6 +31,7 @@
 //! | `history` | Reads, merges and trims the change history that watches follow |
 //! | `watch` | Serves watches: cursors, shared buffers of recent changes, and the initial state |
 //! | `expiry` | The sweeper, which deletes expired keys and ends leases |
+//! | `patch` | Resolves JSON merge patches to puts, on the leader |
 //! | `waiters` | Long polls on one key: waiting for a change, and for a lease |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
 //! | `server` | The front ends: the native protocol, gRPC and REST |
@@ -58,6 +59,7 @@ mod metrics;
 mod node;
 mod operation;
 pub mod parsers;
+mod patch;
 mod peers;
 pub mod planner;
 mod repair;

@@ -96,6 +96,7 @@ impl Failure {
             | ErrorCode::IntegerOverflow
             | ErrorCode::NotAnInteger
             | ErrorCode::HistoryGone
+            | ErrorCode::NotJson
             | ErrorCode::Internal => false,
         }
     }

@@ -34,6 +34,7 @@ use crate::core::waiter_host::WaiterHost;
 use crate::expiry::Sweeper;
 use crate::identity::Identity;
 use crate::metrics::CoreMetrics;
+use crate::patch::Patcher;
 use crate::peers::Peers;
 use crate::repair::Repair;
 use crate::replica::source::Counters;
@@ -68,6 +69,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) repair: Repair<R>,
     pub(crate) history: HistoryComponents<R>,
     pub(crate) sweeper: Rc<Sweeper<R>>,
+    pub(crate) patcher: Patcher<R>,
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) authorizer: Rc<Authorizer>,
     pub(crate) auditor: Rc<Auditor>,
@@ -156,6 +158,7 @@ impl<R: Runtime> Core<R> {
         let replication = Replication::new(&handles, opener.clone());
         let repair = Repair::new(&handles, &replication.suspects);
         let sweeper = Rc::new(Sweeper::new(&handles));
+        let patcher = Patcher::new(&handles);
         let cluster = ClusterServices::new(&handles, memory.clone());
         let history = HistoryComponents::prepare(&handles);
         Ok(Rc::new_cyclic(|core| Self {
@@ -185,6 +188,7 @@ impl<R: Runtime> Core<R> {
             replication,
             repair,
             sweeper,
+            patcher,
             runtime,
             node,
             lifecycle,

@@ -57,6 +57,7 @@ pub(crate) mod digest;
 pub mod history;
 pub mod index;
 mod operation;
+pub mod patch;
 mod reader;
 mod regions;
 pub mod step;
@@ -209,6 +210,9 @@ pub enum CommandError {
     /// An index step exceeds a limit, or has an invalid definition.
     #[error("the index step is invalid")]
     InvalidIndexStep,
+    /// A patch step has positions that are out of range or unsorted, or an unknown reason.
+    #[error("the description of a batch's patches is invalid")]
+    InvalidPatchStep,
     /// The bytes end within a field.
     #[error("the command is truncated in its {0}")]
     Truncated(&'static str),
@@ -272,6 +276,7 @@ impl CommandError {
             | Self::InvalidExpiry(_)
             | Self::InvalidSweep
             | Self::InvalidIndexStep
+            | Self::InvalidPatchStep
             | Self::Truncated(_)
             | Self::TrailingBytes(_)
             | Self::StrayVersion(_)
@@ -524,6 +529,7 @@ fn check_limits(operations: &[Operation], step: Option<&Step>) -> Result<(), Com
                 return Err(CommandError::UnknownOperation { operation, kind: OPERATION_CHECK });
             }
             Action::Get => unreachable!("a get is answered from the index and never logged"),
+            Action::Patch(_) => unreachable!("a patch is resolved to a put before it is logged"),
             Action::Put(_)
             | Action::PutExpiring(..)
             | Action::Delete

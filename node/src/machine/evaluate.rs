@@ -37,7 +37,7 @@ struct Found {
 pub fn needs_version(operation: &Operation) -> bool {
     operation.condition != Condition::None
         || match operation.action {
-            Action::Put(_) | Action::Check | Action::Get => false,
+            Action::Put(_) | Action::Check | Action::Get | Action::Patch(_) => false,
             Action::PutExpiring(_, expiry) => expiry == Expiry::Keep,
             Action::Delete | Action::Add { .. } | Action::Touch { .. } | Action::Renew { .. } => true,
         }
@@ -140,7 +140,9 @@ impl Evaluation<'_> {
                     OperationOutcome { existed, ..UNCHANGED },
                 )
             }
-            Action::Delete | Action::Touch { .. } | Action::Check | Action::Get => return Ok(UNCHANGED),
+            Action::Delete | Action::Touch { .. } | Action::Check | Action::Get | Action::Patch(_) => {
+                return Ok(UNCHANGED);
+            }
         };
         changes.push(change);
         requeue(changes, key, found.deadline, deadline, self.now_ms);

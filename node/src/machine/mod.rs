@@ -19,6 +19,7 @@ use krita_proto::counter::AddError;
 use smallvec::SmallVec;
 use twox_hash::XxHash3_64;
 
+use crate::machine::command::patch::PatchError;
 use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::machine::command::{Operation, RequestId, WriteCommand};
 use crate::machine::evaluate::Evaluation;
@@ -34,6 +35,7 @@ mod evaluate;
 pub mod expiry;
 pub mod history;
 pub mod indexes;
+mod patches;
 mod sections;
 pub mod sessions;
 pub mod spaces;
@@ -150,6 +152,15 @@ pub enum Outcome {
         /// Why.
         error: AddError,
     },
+    /// A patch cannot be applied to its key's value; nothing was applied.
+    PatchFailed {
+        /// Which operation, from 0.
+        operation: u16,
+        /// Why.
+        error: PatchError,
+    },
+    /// A patched key changed after the leader had read it. Nothing was applied, and nothing is remembered.
+    LostRace,
     /// The session is unknown or its result forgotten: this copy was not applied, an earlier one may have been.
     SessionUnknown,
     /// No room for another session or result; this copy was not applied.

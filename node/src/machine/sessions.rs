@@ -42,6 +42,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, BytesMut};
 use krita_proto::counter::AddError;
 
+use crate::machine::command::patch::PatchError;
 use crate::machine::command::{OPERATIONS_MAX, RequestId, WriteCommand, decode_add_error, encode_add_error};
 use crate::machine::{MachineError, OperationOutcome, Outcome};
 
@@ -74,10 +75,11 @@ const SESSION_BYTES: usize = 8 + 8 + 8 + 4;
 const RESULT_BYTES: usize = 8 + 1 + 8 + 2;
 const DIGEST_BYTES: usize = 4;
 const SUM_BYTES: usize = 8;
-const ADD_FAILED_BYTES: usize = 8 + 1 + 2 + 1;
+const FAILED_BYTES: usize = 8 + 1 + 2 + 1;
 const RESULT_APPLIED: u8 = 1;
 const RESULT_CONDITION_FAILED: u8 = 2;
 const RESULT_ADD_FAILED: u8 = 5;
+const RESULT_PATCH_FAILED: u8 = 6;
 /// Added to the kind of an outcome that has a digest.
 const HAS_DIGEST: u8 = 2;
 const FLAG_EXISTED: u8 = 1;
@@ -90,7 +92,7 @@ const _: () = {
     assert!(EXPIRED_PER_COMMAND >= 2);
     let largest = RESULT_BYTES + DIGEST_BYTES + OPERATIONS_MAX * (1 + SUM_BYTES);
     assert!(largest <= RESULT_BYTES_MAX, "the largest outcome fits");
-    assert!(ADD_FAILED_BYTES <= RESULT_BYTES, "admission reserves enough for a failed add");
+    assert!(FAILED_BYTES <= RESULT_BYTES, "admission reserves enough for a failed add or patch");
 };
 
 /// The sessions of one shard. Deterministic: equal commands in equal order make equal tables.
@@ -146,6 +148,7 @@ enum Ended {
     Applied { version: u64, results: Results },
     ConditionFailed { operation: u16, current_version: u64 },
     AddFailed { operation: u16, error: AddError },
+    PatchFailed { operation: u16, error: PatchError },
 }
 
 /// The results of a write's operations as they are encoded: a flag byte for each, and after it the sum if it is an add.
@@ -238,6 +241,7 @@ impl Sessions {
             Outcome::AddFailed { operation, error } => {
                 Ended::AddFailed { operation: *operation, error: *error }
             }
+            &Outcome::PatchFailed { operation, error } => Ended::PatchFailed { operation, error },
             Outcome::ConditionFailed { operation, current_version } => {
                 Ended::ConditionFailed { operation: *operation, current_version: *current_version }
             }
@@ -246,6 +250,7 @@ impl Sessions {
             | Outcome::OtherRequest
             | Outcome::SequenceOutOfWindow
             | Outcome::Locked(_)
+            | Outcome::LostRace
             | Outcome::Prepared { .. }
             | Outcome::Finished
             | Outcome::Settled(_)
@@ -507,7 +512,7 @@ impl Remembered {
             + match &self.ended {
                 Ended::Applied { results, .. } => RESULT_BYTES + results.as_slice().len(),
                 Ended::ConditionFailed { .. } => RESULT_BYTES,
-                Ended::AddFailed { .. } => ADD_FAILED_BYTES,
+                Ended::AddFailed { .. } | Ended::PatchFailed { .. } => FAILED_BYTES,
             }
     }
 
@@ -530,7 +535,7 @@ impl Remembered {
 
     fn decode(bytes: &mut &[u8]) -> Result<Self, MachineError> {
         let [kind] = take::<1>(bytes)?;
-        if kind <= HAS_DIGEST || kind == RESULT_ADD_FAILED {
+        if kind <= HAS_DIGEST || kind == RESULT_ADD_FAILED || kind == RESULT_PATCH_FAILED {
             return Ok(Self { digest: 0, ended: Ended::decode(kind, bytes)? });
         }
         let digest = take_u32(bytes)?;
@@ -547,6 +552,7 @@ impl Ended {
             Self::Applied { .. } => RESULT_APPLIED,
             Self::ConditionFailed { .. } => RESULT_CONDITION_FAILED,
             Self::AddFailed { .. } => RESULT_ADD_FAILED,
+            Self::PatchFailed { .. } => RESULT_PATCH_FAILED,
         }
     }
 
@@ -556,6 +562,7 @@ impl Ended {
             Self::AddFailed { operation, error } => {
                 Outcome::AddFailed { operation: *operation, error: *error }
             }
+            &Self::PatchFailed { operation, error } => Outcome::PatchFailed { operation, error },
             Self::ConditionFailed { operation, current_version } => {
                 Outcome::ConditionFailed { operation: *operation, current_version: *current_version }
             }
@@ -572,6 +579,10 @@ impl Ended {
             Self::AddFailed { operation, error } => {
                 out.put_u16_le(*operation);
                 out.put_u8(encode_add_error(*error));
+            }
+            Self::PatchFailed { operation, error } => {
+                out.put_u16_le(*operation);
+                out.put_u8(*error as u8);
             }
             Self::ConditionFailed { operation, current_version } => {
                 out.put_u16_le(*operation);
@@ -597,10 +608,15 @@ impl Ended {
                 };
                 Ok(Self::Applied { version, results })
             }
-            RESULT_ADD_FAILED => {
+            RESULT_ADD_FAILED | RESULT_PATCH_FAILED => {
                 let (operation, [code]) = (u16::from_le_bytes(take(bytes)?), take(bytes)?);
-                let unknown = MachineError("a stored session result has an unknown error");
-                Ok(Self::AddFailed { operation, error: decode_add_error(code).ok_or(unknown)? })
+                let failed = match kind {
+                    RESULT_ADD_FAILED => {
+                        decode_add_error(code).map(|error| Self::AddFailed { operation, error })
+                    }
+                    _ => PatchError::decode(code).map(|error| Self::PatchFailed { operation, error }),
+                };
+                failed.ok_or(MachineError("a stored session result has an unknown error"))
             }
             RESULT_CONDITION_FAILED => Ok(Self::ConditionFailed {
                 operation: u16::from_le_bytes(take(bytes)?),

@@ -55,6 +55,7 @@ impl Machine {
             Step::History(step) => self.apply_history_step(step),
             Step::Index(step) => self.apply_index_step(step),
             Step::Expire(sweep) => self.sweep(sweep, versions),
+            Step::Patch(step) => self.apply_patch_step(step, command, versions),
             &Step::Refuse { operation, current_version } => {
                 self.refuse(command, Outcome::ConditionFailed { operation, current_version }).alone()
             }

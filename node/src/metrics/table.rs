@@ -76,6 +76,7 @@ metrics! {
     LockWaiters, Gauge, "krita_lock_waiters", [], "Requests that are waiting for a lock.";
     OldestLockAge, Gauge, "krita_oldest_lock_age_seconds", ["core"],
         "Age of the oldest lock of a prepared transaction on the shards that the core leads.";
+    PatchRetries, Counter, "krita_patch_retries_total", [], "Times the leader resolved a patch again because its key had changed or was locked.";
     ExpiredKeys, Counter, "krita_expired_keys_total", [],
         "Keys with a TTL that were deleted after their deadline, on the shards that this node leads.";
     ExpiredLeases, Counter, "krita_expired_leases_total", [], "Leases that ended because they were not renewed, on the shards that this node leads.";

@@ -92,6 +92,7 @@ operations! {
     Add:                                "add",           Write, WRITE,      None;
     Touch:                              "touch",         Write, WRITE,      None;
     Renew:                              "renew",         Write, WRITE,      None;
+    Patch:                              "patch",         Write, WRITE,      None;
     Acquire:       frame Acquire,       "acquire",       Write, WRITE,      None;
     Wait:          frame Wait,          "wait",          Read,  READ,       None;
     Watch:         frame Watch,         "watch",         Read,  READ,       None;
@@ -141,6 +142,7 @@ impl OperationKind {
             Self::Batch
             | Self::Touch
             | Self::Renew
+            | Self::Patch
             | Self::Verify
             | Self::Check
             | Self::Add
@@ -196,6 +198,9 @@ impl<'a> KeyAccess<'a> {
             Operation::PutExpiring(put) => write(OperationKind::Put, &put.key, &put.condition),
             Operation::Touch(touch) => write(OperationKind::Touch, &touch.key, &touch.condition),
             Operation::Renew(renew) => Self::key(OperationKind::Renew, &renew.key),
+            Operation::Patch(patch) => {
+                Self { reveals_value: true, ..Self::key(OperationKind::Patch, &patch.key) }
+            }
             Operation::Add(add) => {
                 let reveals_value = add.return_value || add.at_least.is_some() || add.at_most.is_some();
                 Self { reveals_value, ..Self::key(OperationKind::Add, &add.key) }

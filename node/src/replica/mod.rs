@@ -51,12 +51,14 @@ pub(crate) mod expiry;
 pub(crate) mod hashes;
 pub(crate) mod history;
 pub(crate) mod install;
+mod key_operation;
 pub(crate) mod lifecycle;
 mod linearizable;
 pub(crate) mod lock_request;
 pub(crate) mod long_poll;
 mod membership;
 pub(crate) mod pages;
+pub(crate) mod patch;
 pub(crate) mod proposals;
 pub(crate) mod read_ahead;
 pub(crate) mod reads;
@@ -313,10 +315,21 @@ impl<R: Runtime> Replica<R> {
         deadline: Instant,
     ) -> oneshot::Receiver<Result<Outcome, Failure>> {
         let (sender, receiver) = oneshot::channel();
-        let waiter = Waiter::Step(sender);
+        self.propose_step_for(Waiter::Step(sender), stamp, request, operations, step, deadline);
+        receiver
+    }
+
+    fn propose_step_for(
+        &mut self,
+        waiter: Waiter,
+        stamp: Stamp,
+        request: ClientRequest,
+        operations: Vec<command::Operation>,
+        step: Step,
+        deadline: Instant,
+    ) {
         if let Some(failure) = self.stopped_failure() {
-            waiter.fail(failure);
-            return receiver;
+            return waiter.fail(failure);
         }
         let now = stamp.now;
         let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
@@ -328,10 +341,7 @@ impl<R: Runtime> Replica<R> {
         });
         let command = match command.and_then(|command| command.at_feature(stamp.feature).for_one_entry()) {
             Ok(command) => command,
-            Err(error) => {
-                waiter.fail(Failure::invalid(error.to_string()));
-                return receiver;
-            }
+            Err(error) => return waiter.fail(Failure::invalid(error.to_string())),
         };
         match self.propose_command(now, Payload(command.encode())) {
             Ok(at) => {
@@ -340,7 +350,6 @@ impl<R: Runtime> Replica<R> {
             }
             Err(error) => waiter.fail(self.propose_failure(error)),
         }
-        receiver
     }
 
     /// Proposes a command of the meta group. The outcome comes once it is applied.
@@ -485,6 +494,12 @@ impl<R: Runtime> Replica<R> {
                 // The gets belong to the same instant as the writes, so they must not wait.
                 self.answer(responder, shape, &outcome, Basis::Applied);
             }
+            (Some(Answer::Write(outcome)), Waiter::Patch(mut waiter)) => {
+                if let Some(milestones) = milestones {
+                    waiter.responder.applied(milestones);
+                }
+                self.answer_patch(*waiter, &outcome);
+            }
             // Whoever waits may have gone away: nothing to tell then.
             (Some(Answer::Meta(outcome)), Waiter::Meta(sender)) => drop(sender.send(Ok(outcome))),
             (_, waiter) => waiter.fail(Failure::new(
@@ -563,7 +578,7 @@ impl<R: Runtime> Replica<R> {
 
     /// Answers a write with the outcome of an earlier attempt.
     pub(crate) fn answer_remembered(&mut self, write: &Write, responder: Responder, outcome: &Outcome) {
-        self.answer(responder, answer_shape(write), outcome, Basis::Now);
+        self.answer(responder, AnswerShape::of(write), outcome, Basis::Now);
     }
 }
 
@@ -577,39 +592,12 @@ pub(crate) fn gets_of(write: &Write, responder: Responder) -> reads::BatchGets {
     }
 }
 
-fn answer_shape(write: &Write) -> AnswerShape {
-    if !write.is_batch {
-        return AnswerShape::Single;
-    }
-    let gets =
-        write.operations.iter().enumerate().filter_map(|(position, operation)| match operation.action {
-            Action::Get => Some((position, operation.key.clone())),
-            Action::Put(_)
-            | Action::PutExpiring(..)
-            | Action::Delete
-            | Action::Add { .. }
-            | Action::Touch { .. }
-            | Action::Renew { .. }
-            | Action::Check => None,
-        });
-    let adds = write.operations.iter().enumerate().filter_map(|(position, operation)| {
-        let Action::Add { return_value, .. } = operation.action else { return None };
-        Some(BatchAdd { position, key: operation.key.clone(), return_value })
-    });
-    let renewals = write.operations.iter().enumerate().filter_map(|(position, operation)| {
-        let Some(Condition::Version(version)) = operation.condition else { return None };
-        operation.action.is_renewal().then_some((position, version))
-    });
-    let (gets, adds, renewals) = (gets.collect(), adds.collect(), renewals.collect());
-    AnswerShape::Batch { operations: write.operations.len(), gets, adds, renewals }
-}
-
 fn build_command(
     write: Write,
     log_time_ms: u64,
     feature: u32,
 ) -> Result<(WriteCommand, AnswerShape), Failure> {
-    let shape = answer_shape(&write);
+    let shape = AnswerShape::of(&write);
     let request = request_id(&write.request_id);
     let operations = write.operations.into_iter().filter_map(command_operation).collect();
     let command = WriteCommand::new(log_time_ms, request, operations)

@@ -17,6 +17,8 @@ use crate::base::failure::Failure;
 use crate::machine::Outcome;
 use crate::meta;
 use crate::metrics::Milestones;
+use crate::replica::patch::PatchWaiter;
+use crate::replica::request::{Action, Condition, Write};
 use crate::replica::responder::Responder;
 
 /// How long a replica waits for the next leader to commit: a few heartbeats, and less than clients wait for this
@@ -63,6 +65,8 @@ impl Proposal {
 pub(crate) enum Waiter {
     /// Whoever sent a write.
     Write { responder: Responder, shape: AnswerShape },
+    /// The sender of a batch with patches.
+    Patch(Box<PatchWaiter>),
     /// A task of this core, with a step of a transaction.
     Step(oneshot::Sender<Result<Outcome, Failure>>),
     /// A task of this core, with a command of the meta group.
@@ -73,6 +77,7 @@ impl Waiter {
     pub(crate) fn fail(self, failure: Failure) {
         match self {
             Self::Write { responder, .. } => responder.fail(&failure),
+            Self::Patch(waiter) => waiter.responder.fail(&failure),
             // The task may have ended; then there is nobody to tell.
             Self::Step(sender) => drop(sender.send(Err(failure))),
             Self::Meta(sender) => drop(sender.send(Err(failure))),
@@ -110,6 +115,34 @@ pub(crate) struct BatchAdd {
 }
 
 impl AnswerShape {
+    pub(super) fn of(write: &Write) -> Self {
+        if !write.is_batch {
+            return Self::Single;
+        }
+        let gets =
+            write.operations.iter().enumerate().filter_map(|(position, operation)| match operation.action {
+                Action::Get => Some((position, operation.key.clone())),
+                Action::Put(_)
+                | Action::PutExpiring(..)
+                | Action::Delete
+                | Action::Add { .. }
+                | Action::Touch { .. }
+                | Action::Renew { .. }
+                | Action::Patch(_)
+                | Action::Check => None,
+            });
+        let adds = write.operations.iter().enumerate().filter_map(|(position, operation)| {
+            let Action::Add { return_value, .. } = operation.action else { return None };
+            Some(BatchAdd { position, key: operation.key.clone(), return_value })
+        });
+        let renewals = write.operations.iter().enumerate().filter_map(|(position, operation)| {
+            let Some(Condition::Version(version)) = operation.condition else { return None };
+            operation.action.is_renewal().then_some((position, version))
+        });
+        let (gets, adds, renewals) = (gets.collect(), adds.collect(), renewals.collect());
+        Self::Batch { operations: write.operations.len(), gets, adds, renewals }
+    }
+
     /// The key of the add at this position of the request.
     pub(crate) fn add_key(&self, position: usize) -> Option<&Bytes> {
         let Self::Batch { adds, .. } = self else { return None };

@@ -3,11 +3,13 @@
 use bytes::Bytes;
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
+use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::base::failure::Failure;
 use crate::machine::Outcome;
+use crate::machine::command::patch::PatchError;
 use crate::replica::Replica;
 use crate::replica::proposals::AnswerShape;
 use crate::replica::source::shown;
@@ -35,6 +37,19 @@ pub(crate) fn name_add_key<'a>(failure: Failure, key_at: impl FnOnce(usize) -> O
     match key_at(failure.operation as usize) {
         Some(key) => Failure { message: error.message(key), ..failure },
         None => failure,
+    }
+}
+
+fn patch_failed(error: PatchError) -> Failure {
+    match error {
+        PatchError::NotJson => Failure::new(
+            ErrorCode::NotJson,
+            "cannot patch the key: its value is not JSON; nothing was applied",
+        ),
+        PatchError::TooLarge => Failure::invalid(format!(
+            "a value must be at most {PATCH_BYTES_MAX} bytes before and after a patch, and the values of a batch at \
+             most {ENTRY_BYTES_MAX} bytes: use a put, or smaller batches; nothing was applied"
+        )),
     }
 }
 
@@ -67,6 +82,9 @@ pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
             )
         },
         Outcome::AddFailed { operation, error } => add_failed(usize::from(*operation), *error),
+        Outcome::PatchFailed { operation, error } => {
+            Failure { operation: u32::from(*operation), ..patch_failed(*error) }
+        }
         Outcome::SessionUnknown => Failure::unknown_outcome(
             "the shard does not know this session or no longer has this request's result; this attempt was not \
                  applied",
@@ -82,7 +100,7 @@ pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
             "the request id was already used for a different write: use a new id for each write; this write was \
                  not applied",
         ),
-        Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => {
+        Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom => {
             Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")
         }
         Outcome::Prepared { .. } | Outcome::Finished | Outcome::Settled(_) => {
@@ -96,7 +114,9 @@ pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
 impl<R: Runtime> Replica<R> {
     pub(super) fn refusal(&self, outcome: &Outcome, shape: &AnswerShape) -> Failure {
         let failure = refusal_of(outcome, self.machine.log_time_ms());
-        match failure.code == ErrorCode::ConditionFailed || matches!(outcome, Outcome::AddFailed { .. }) {
+        match failure.code == ErrorCode::ConditionFailed
+            || matches!(outcome, Outcome::AddFailed { .. } | Outcome::PatchFailed { .. })
+        {
             true => {
                 let failure = Failure { operation: shape.position(failure.operation), ..failure };
                 name_add_key(failure, |position| shape.add_key(position))

@@ -20,14 +20,11 @@ use crate::meta::META_SHARD;
 use crate::meta::change::MetaChange;
 use crate::meta::order::Order;
 use crate::meta::recovery::Recovery;
-use crate::operation::{KeyAccess, OperationKind};
 use crate::replica::expiry::request as expiry_request;
 use crate::replica::lock_request::{self, LockRequest};
 use crate::replica::long_poll::{self, Round};
+use crate::replica::patch;
 use crate::replica::transaction::{self, StepRequest, Transaction};
-
-/// Room in an entry for the command's own header, beyond keys and values.
-const OPERATION_OVERHEAD_BYTES: usize = 64;
 
 /// A checked request for one shard, with the frame it came in (for forwarding). Cheap to send to another core.
 #[derive(Clone, Debug)]
@@ -113,38 +110,6 @@ pub(crate) type KeyOperation = command::Operation<Bytes, Option<Condition>>;
 
 /// What a [`KeyOperation`] does.
 pub(crate) type Action = command::Action<Bytes>;
-
-impl KeyOperation {
-    /// An upper bound on the bytes that it takes in a log entry.
-    pub(crate) fn entry_bytes(&self) -> usize {
-        self.key.len() + self.action.value().map_or(0, Bytes::len) + OPERATION_OVERHEAD_BYTES
-    }
-
-    pub(crate) fn is_write(&self) -> bool {
-        self.action.is_write()
-    }
-
-    pub(crate) fn has_value_condition(&self) -> bool {
-        matches!(self.condition, Some(Condition::Value(_)))
-    }
-
-    /// The operation as the authorizer sees it.
-    pub(crate) fn access(&self) -> KeyAccess<'_> {
-        let kind = match self.action {
-            Action::Put(_) | Action::PutExpiring(..) => OperationKind::Put,
-            Action::Touch { .. } => OperationKind::Touch,
-            Action::Renew { .. } => OperationKind::Renew,
-            Action::Delete => OperationKind::Delete,
-            Action::Get => OperationKind::Get,
-            Action::Add { .. } => OperationKind::Add,
-            Action::Check => OperationKind::Check,
-        };
-        let reveals_value = matches!(self.condition, Some(Condition::Value(_)))
-            || matches!(self.action, Action::Add { addition, return_value, .. }
-                if return_value || addition.is_bounded());
-        KeyAccess { reveals_value, ..KeyAccess::key(kind, &self.key) }
-    }
-}
 
 /// A request as its client names it, and what it asks for.
 #[derive(Clone, Copy, Default, Debug)]
@@ -491,6 +456,10 @@ pub(super) fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failu
         Some(Kind::Touch(touch)) => {
             let action = expiry_request::touch(&touch)?;
             KeyOperation { key: touch.key, action, condition: condition(touch.condition)? }
+        }
+        Some(Kind::Patch(wire)) => {
+            let action = patch::decode_action(wire.patch)?;
+            KeyOperation { key: wire.key, action, condition: condition(wire.condition)? }
         }
         Some(Kind::Renew(renew)) => expiry_request::renewal(renew)?,
         Some(Kind::Check(_) | Kind::CheckRange(_)) => {

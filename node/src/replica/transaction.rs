@@ -216,6 +216,12 @@ fn operations_of(wire: Vec<v1::Operation>) -> Result<Vec<KeyOperation>, Failure>
     if operations.iter().any(|operation| operation.action.is_renewal()) {
         return Err(Failure::invalid("cannot renew a lease in a transaction: send the renewal on its own"));
     }
+    if operations.iter().any(|operation| operation.action.is_patch()) {
+        return Err(Failure::invalid(
+            "cannot apply a patch in a transaction or an atomic batch: get the value and put the result, or send the \
+             patch on its own",
+        ));
+    }
     check_distinct(&operations)?;
     Ok(operations)
 }

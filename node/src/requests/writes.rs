@@ -57,7 +57,7 @@ impl<R: Runtime> Core<R> {
         {
             return replica.answer_remembered(&write, responder, &outcome);
         }
-        if write.operations.iter().any(KeyOperation::has_value_condition)
+        if write.operations.iter().any(KeyOperation::needs_resolving)
             || !write.changes_data()
             || self.must_queue(replica, &write)
         {
@@ -99,6 +99,11 @@ impl<R: Runtime> Core<R> {
                 }
             });
             return;
+        }
+        if write.has_patches() {
+            let lock = async |write: &mut Write| self.wait_and_resolve(shard, write, deadline).await;
+            // Boxed, so that other writes do not pay for the size of its future.
+            return Box::pin(self.patcher.execute(shard, write, deadline, responder, lock)).await;
         }
         // An earlier copy of the request may have been applied. Its outcome stands, whatever has happened to the keys.
         let remembered = |write: &Write| {

@@ -73,7 +73,9 @@ async fn outcome(
         Outcome::Applied(results) => {
             reply(true, results.iter().map(|result| result.version).max().unwrap_or(0))
         }
-        Outcome::ConditionFailed { .. } | Outcome::AddFailed { .. } => reply(false, 0),
+        Outcome::ConditionFailed { .. } | Outcome::AddFailed { .. } | Outcome::PatchFailed { .. } => {
+            reply(false, 0)
+        }
         Outcome::SessionUnknown if never_registered => reply(false, 0),
         _ => Err(host.refusal(shard, &outcome)),
     }

@@ -85,6 +85,7 @@ pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
             Wire::Touch(v1::OperationTouch { key, ttl_ms, persist: ttl_ms.is_none(), condition })
         }
         Action::Renew { .. } => unreachable!("a transaction with a renewal is rejected when it is decoded"),
+        Action::Patch(_) => unreachable!("a transaction with a patch is rejected when it is decoded"),
         Action::Check => Wire::Check(v1::OperationCheck { key, condition }),
         Action::Get => Wire::Get(v1::OperationGet { key, shared: false }),
     };

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 25] = [
+const LAYERS: [&str; 26] = [
     "base",
     "machine",
     "identity",
@@ -28,6 +28,7 @@ const LAYERS: [&str; 25] = [
     "history",
     "watch",
     "expiry",
+    "patch",
     "waiters",
     "cluster",
     "server",

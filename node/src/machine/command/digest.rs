@@ -32,8 +32,9 @@ pub(crate) fn of_operations<'a, V: 'a, C: 'a>(
             Action::Delete | Action::Check | Action::Touch { .. } | Action::Renew { .. } => {
                 !value_checksum(key, &[])
             }
-            // Inverted like a delete, so that it differs from a put of the same bytes.
+            // Inverted like a delete, so that these differ from a put of the same bytes.
             Action::Add { addition, .. } => !value_checksum(key, &encode_addition(addition)),
+            Action::Patch(patch) => !checksum(key, patch),
             Action::Get => return None,
         };
         Some(action.encode_expiry().map_or(part, |expiry| value_checksum(&part.to_le_bytes(), &expiry)))

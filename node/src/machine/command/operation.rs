@@ -64,6 +64,8 @@ pub enum Action<V = PutValue> {
     Check,
     /// Reads the key. Only in requests: the leader answers it from the index.
     Get,
+    /// Applies a JSON merge patch. Only in requests: the leader resolves it to a put.
+    Patch(V),
 }
 
 /// How a put sets the key's deadline. A TTL counts from the log time at which the put is applied.
@@ -116,7 +118,8 @@ impl<V> Action<V> {
             | Self::Delete
             | Self::Add { .. }
             | Self::Touch { .. }
-            | Self::Renew { .. } => true,
+            | Self::Renew { .. }
+            | Self::Patch(_) => true,
             Self::Check | Self::Get => false,
         }
     }
@@ -146,7 +149,12 @@ impl<V> Action<V> {
     #[inline]
     fn expiry_fields(&self) -> Option<(u8, u64)> {
         Some(match *self {
-            Self::Put(_) | Self::Delete | Self::Add { ttl_ms: None, .. } | Self::Check | Self::Get => {
+            Self::Put(_)
+            | Self::Delete
+            | Self::Add { ttl_ms: None, .. }
+            | Self::Check
+            | Self::Get
+            | Self::Patch(_) => {
                 return None;
             }
             Self::Touch { ttl_ms: None } => (EXPIRY_NONE, 0),
@@ -171,7 +179,7 @@ impl<V> Action<V> {
     /// Whether it stores a value, and so is rejected while the disk is full.
     pub fn stores_value(&self) -> bool {
         match self {
-            Self::Put(_) | Self::PutExpiring(..) | Self::Add { .. } => true,
+            Self::Put(_) | Self::PutExpiring(..) | Self::Add { .. } | Self::Patch(_) => true,
             Self::Delete | Self::Touch { .. } | Self::Renew { .. } | Self::Check | Self::Get => false,
         }
     }
@@ -181,10 +189,15 @@ impl<V> Action<V> {
         matches!(self, Self::Add { .. })
     }
 
-    /// The value that it carries, if any.
+    /// Whether it is a patch.
+    pub fn is_patch(&self) -> bool {
+        matches!(self, Self::Patch(_))
+    }
+
+    /// The value or the patch that it carries, if any.
     pub fn value(&self) -> Option<&V> {
         match self {
-            Self::Put(value) | Self::PutExpiring(value, _) => Some(value),
+            Self::Put(value) | Self::PutExpiring(value, _) | Self::Patch(value) => Some(value),
             Self::Delete
             | Self::Touch { .. }
             | Self::Renew { .. }
@@ -205,6 +218,7 @@ impl<V> Action<V> {
             Self::Renew { ttl_ms } => Action::Renew { ttl_ms },
             Self::Check => Action::Check,
             Self::Get => Action::Get,
+            Self::Patch(patch) => Action::Patch(convert(patch)),
         }
     }
 }
@@ -272,7 +286,7 @@ impl Operation {
                 }
                 Action::Add { ttl_ms, .. } => ADDITION_BYTES + ttl_ms.map_or(0, |_| EXPIRY_BYTES),
                 Action::Touch { .. } | Action::Renew { .. } => EXPIRY_BYTES,
-                Action::Delete | Action::Check | Action::Get => 0,
+                Action::Delete | Action::Check | Action::Get | Action::Patch(_) => 0,
             }
     }
 
@@ -286,7 +300,7 @@ impl Operation {
             Action::Touch { .. } => OPERATION_TOUCH,
             Action::Renew { .. } => OPERATION_RENEW,
             Action::Add { ttl_ms: Some(_), .. } => OPERATION_ADD_EXPIRING,
-            Action::Get => unreachable!("a command has no gets"),
+            Action::Get | Action::Patch(_) => unreachable!("a command has no gets and no patches"),
         });
         let (condition, version) = match self.condition {
             Condition::None => (CONDITION_NONE, 0),
@@ -304,7 +318,12 @@ impl Operation {
                 out.put_slice(&put.value);
             }
             Action::Add { addition, .. } => out.put_slice(&encode_addition(addition)),
-            Action::Delete | Action::Touch { .. } | Action::Renew { .. } | Action::Check | Action::Get => {}
+            Action::Delete
+            | Action::Touch { .. }
+            | Action::Renew { .. }
+            | Action::Check
+            | Action::Get
+            | Action::Patch(_) => {}
         }
         if let Some(expiry) = self.action.encode_expiry() {
             out.put_slice(&expiry);

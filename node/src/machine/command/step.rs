@@ -7,7 +7,7 @@
 //!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
 //!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 34: see `history`;
-//!               40 to 45: see `index`
+//!               40 to 45: see `index`; 60 and 61: see `patch`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, give up, decide, settle, freeze, prepare with ranges:
@@ -40,6 +40,7 @@ use krita_proto::routing::TRANSACTION_RANGES_MAX;
 
 use super::history::{self, HistoryStep};
 use super::index::{self, IndexStep};
+use super::patch::{self, PatchStep};
 use super::{CommandError, Reader, Sweep, decode_add_error, encode_add_error};
 use crate::machine::versions::VERSION_MAX;
 
@@ -236,6 +237,8 @@ pub enum Step {
     Expire(Sweep),
     /// Maintains the secondary indexes. Belongs to no transaction.
     Index(IndexStep),
+    /// Completes a batch with merge patches. Belongs to no transaction.
+    Patch(PatchStep),
 }
 
 impl Step {
@@ -253,6 +256,7 @@ impl Step {
             | Self::Index(_)
             | Self::Freeze(_)
             | Self::Expire(_)
+            | Self::Patch(_)
             | Self::PrepareRanges { .. } => 0,
         }
     }
@@ -261,6 +265,7 @@ impl Step {
     pub(super) fn check(&self) -> Result<(), CommandError> {
         match self {
             Self::Expire(sweep) => sweep.check(),
+            Self::Patch(step) => step.check(),
             Self::AdvanceClock(0) => Err(CommandError::StepVersion(0)),
             _ if self.version() > VERSION_MAX => Err(CommandError::StepVersion(self.version())),
             Self::History(step) => step.check(),
@@ -282,6 +287,7 @@ impl Step {
         let version_bytes = if self.version() == 0 { 0 } else { VERSION_BYTES };
         let fields_bytes = match self {
             Self::AdvanceClock(_) => 0,
+            Self::Patch(step) => step.fields_bytes(),
             Self::Expire(sweep) => sweep.encoded_bytes(),
             Self::Prepare(_) | Self::Finish { .. } | Self::Settle(_) | Self::Freeze(_) => TRANSACTION_BYTES,
             Self::Decide { others, .. } => TRANSACTION_BYTES + 2 + 4 * others.len(),
@@ -307,6 +313,7 @@ impl Step {
                 out.put_u8(EXPIRE);
                 sweep.encode(out);
             }
+            Self::Patch(step) => step.encode(out),
             Self::AdvanceClock(version) => put_versioned(out, ADVANCE_CLOCK, *version),
             Self::Finish { transaction, decision } => {
                 match decision {
@@ -371,6 +378,7 @@ impl Step {
         Ok(match step {
             ADVANCE_CLOCK => Self::AdvanceClock(version),
             EXPIRE => Self::Expire(Sweep::decode(reader)?),
+            _ if patch::STEPS.contains(&step) => Self::Patch(PatchStep::decode(step, reader)?),
             PREPARE => Self::Prepare(TransactionId::decode(reader)?),
             COMMIT | COMMIT_AT | GIVE_UP => {
                 let decision = if step == GIVE_UP { Decision::Abort } else { Decision::Commit { version } };

@@ -260,6 +260,7 @@ proptest! {
                 | Action::Add { .. }
                 | Action::Touch { .. }
                 | Action::Renew { .. }
+                | Action::Patch(_)
                 | Action::Check
                 | Action::Get => false,
             });

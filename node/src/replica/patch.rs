@@ -1,0 +1,87 @@
+//! The replica's part in a batch with merge patches: it proposes one attempt of `crate::patch`, and either responds to
+//! the client or returns the request for another attempt.
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_proto::routing::PATCH_BYTES_MAX;
+use krita_runtime::{Instant, Runtime};
+
+use crate::base::failure::Failure;
+use crate::machine::Outcome;
+use crate::machine::command::Operation;
+use crate::machine::command::patch::PatchStep;
+use crate::machine::command::step::Step;
+use crate::replica::Replica;
+use crate::replica::expiry::Basis;
+use crate::replica::proposals::{AnswerShape, Stamp, Waiter};
+use crate::replica::request::{Action, Write};
+use crate::replica::responder::Responder;
+
+/// A batch whose patches have been resolved against the versions that the leader read.
+pub(crate) struct Resolved {
+    pub(crate) operations: Vec<Operation>,
+    pub(crate) step: PatchStep,
+}
+
+/// An attempt that applied and recorded nothing, with the duty to respond.
+pub(crate) enum Retry {
+    /// A key has changed since it was read.
+    LostRace(Responder),
+    /// A transaction has locked a key.
+    Locked(Responder),
+}
+
+/// Waits for the outcome of an attempt.
+pub(crate) struct PatchWaiter {
+    pub(super) responder: Responder,
+    shape: AnswerShape,
+    retry: oneshot::Sender<Retry>,
+}
+
+impl Write {
+    pub(crate) fn has_patches(&self) -> bool {
+        self.operations.iter().any(|operation| operation.action.is_patch())
+    }
+}
+
+impl<R: Runtime> Replica<R> {
+    /// Proposes an attempt of `write`. The receiver is canceled once the client has its response.
+    pub(crate) fn propose_patch(
+        &mut self,
+        stamp: Stamp,
+        write: &Write,
+        Resolved { operations, step }: Resolved,
+        deadline: Instant,
+        responder: Responder,
+    ) -> oneshot::Receiver<Retry> {
+        let (retry, receiver) = oneshot::channel();
+        let waiter = Waiter::Patch(Box::new(PatchWaiter { responder, shape: AnswerShape::of(write), retry }));
+        // The digest is that of the patches. Their results differ between attempts.
+        self.propose_step_for(waiter, stamp, write.request(), operations, Step::Patch(step), deadline);
+        receiver
+    }
+
+    /// Called when an attempt has been applied.
+    pub(super) fn answer_patch(&mut self, waiter: PatchWaiter, outcome: &Outcome) {
+        let PatchWaiter { responder, shape, retry } = waiter;
+        // If the task has ended, the dropped responder reports an unknown outcome.
+        if *outcome == Outcome::LostRace {
+            drop(retry.send(Retry::LostRace(responder)));
+        } else if matches!(outcome, Outcome::Locked(_)) {
+            drop(retry.send(Retry::Locked(responder)));
+        } else {
+            self.answer(responder, shape, outcome, Basis::Applied);
+        }
+    }
+}
+
+/// Checks the size of a patch. Only the leader parses it, after the request has been authorized.
+pub(super) fn decode_action(patch: Bytes) -> Result<Action, Failure> {
+    if patch.len() > PATCH_BYTES_MAX {
+        let length = patch.len();
+        return Err(Failure::invalid(format!(
+            "a patch must be at most {PATCH_BYTES_MAX} bytes, not {length}"
+        )));
+    }
+    Ok(Action::Patch(patch))
+}
