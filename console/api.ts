@@ -1,0 +1,209 @@
+// The JSON bodies of the REST API that the console reads. `/v1/openapi.json` is the reference.
+
+export interface ErrorDetail {
+  name: string;
+  message: string;
+}
+
+export type Permission = 'read' | 'write' | 'admin' | 'monitor';
+
+export interface Grant {
+  prefix_base64: string;
+  rights: Permission[];
+}
+
+export interface Identity {
+  kind: 'admin' | 'anyone' | 'token' | 'anonymous';
+  name: string | null;
+  grants: Grant[];
+  may_monitor: boolean;
+  may_administer: boolean;
+  cluster_name: string | null;
+  node_id: string | null;
+}
+
+export type Health = 'healthy' | 'warning' | 'degraded' | 'unavailable';
+
+export interface Finding {
+  severity: Health;
+  message: string;
+  advice: string;
+  command: string | null;
+}
+
+export interface MemberStatus {
+  age_ms: number;
+  state: string;
+  uptime_ms: number;
+  cores: number;
+  shards_led: number;
+  stored_bytes: number;
+  free_bytes: number | null;
+  disk_full: boolean;
+  certificate_expires_ms: number | null;
+  config: { state: 'current' | 'restart_needed' | 'rejected'; restart_keys: string[]; error: string | null } | null;
+}
+
+export interface Member {
+  node_id: string;
+  node_number: number;
+  address: string;
+  zone: string;
+  membership: 'joining' | 'active' | 'draining' | 'decommissioning' | 'retired';
+  liveness: 'up' | 'unreachable' | 'unknown';
+  healthy: boolean;
+  down_for_ms: number | null;
+  problems: string[];
+  replicas: number;
+  version: string | null;
+  status: MemberStatus | null;
+}
+
+export interface Job {
+  job: number;
+  kind: 'move' | 'drain' | 'decommission' | 'unknown';
+  state: 'running' | 'cancelling' | 'done' | 'cancelled' | 'failed' | 'unknown';
+  done: number;
+  total: number;
+  failure: string;
+  node?: string;
+  shard?: number;
+  from?: string | null;
+  to?: string | null;
+  reason?: string;
+}
+
+export interface Overview {
+  node_id: string;
+  time_ms: number;
+  last_backup_ms: number | null;
+  health: { status: Health; summary: string; findings: Finding[] };
+  shards: { total: number; without_leader: number; under_replicated: number };
+  metadata: { current: boolean; age_ms: number | null };
+  members: Member[];
+  jobs: Job[];
+}
+
+export type MetricName =
+  | `${'reads' | 'writes' | 'errors'}_per_second`
+  | `${'read' | 'write' | 'flush'}_${'p50' | 'p99'}_us`
+  | 'stored_bytes'
+  | 'free_bytes';
+
+export interface Metrics extends Record<MetricName, (number | null)[]> {
+  interval_ms: number;
+  time_ms: number;
+  missing_nodes: string[];
+  at_ms: number[];
+}
+
+export interface Shard {
+  shard: number;
+  nodes: number[];
+  leader_node: number | null;
+  copies: number | null;
+  copies_wanted: number | null;
+  keys: number | null;
+  bytes: number | null;
+  reads_per_second: number | null;
+  writes_per_second: number | null;
+}
+
+export interface Shards {
+  missing_nodes: string[];
+  shards: Shard[];
+}
+
+export interface SlowRequest {
+  node_id: string;
+  operation: string;
+  key_base64?: string;
+  took_us: number;
+  ago_ms: number;
+  error: string | null;
+  stages: { stage: string; took_us: number }[];
+}
+
+export interface Activity {
+  missing_nodes: string[];
+  keys_hidden: boolean;
+  slow_requests: SlowRequest[];
+  hot_keys: { key_base64: string; per_second: number; shard: number | null }[];
+}
+
+export interface Outcome {
+  changed?: boolean;
+  job: number | null;
+}
+
+export interface Plan {
+  steps: string[];
+  findings?: string[];
+}
+
+export interface Setting {
+  name: string;
+  description: string;
+  value: number;
+  default: number;
+  least: number;
+  most: number;
+}
+
+export interface Role {
+  role: string;
+  grants: Grant[];
+}
+
+export interface Token {
+  token: string;
+  roles: string[];
+  grants: Grant[];
+  expires_ms: number | null;
+  last_used_ms: number | null;
+}
+
+export interface Feed {
+  prefix_base64: string;
+  retain_ms: number;
+}
+
+export interface Index {
+  name: string;
+  prefix_base64: string;
+  field: string;
+  ready: boolean;
+  progress_per_mille: number;
+  shards_ready: number;
+  shards_total: number;
+  unreachable_shards: number[];
+}
+
+export interface Item {
+  key_base64: string;
+  value_base64?: string;
+  version: number;
+  deadline?: { remaining_ms: number; lease: boolean };
+}
+
+export interface ScanPage {
+  items: Item[];
+  cursor: string | null;
+  versions: { stale: boolean }[];
+}
+
+export interface QueryPage {
+  items: Item[];
+  cursor: string | null;
+  count: number;
+  explain: { index: string | null; examined: number };
+  stale: boolean;
+}
+
+export interface Change {
+  kind: 'put' | 'delete' | 'expire';
+  key_base64: string;
+  value_base64?: string;
+  value_omitted?: boolean;
+  version: number;
+}

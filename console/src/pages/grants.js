@@ -1,0 +1,72 @@
+// Shows and edits the permissions of roles and tokens.
+
+/** @import { Grant, Permission } from '../../api.js' */
+/** @import { Session } from '../lib/session.js' */
+
+import { fromBase64, parseKey, showKey, toBase64 } from '../lib/bytes.js';
+import { h } from '../lib/dom.js';
+import { button, iconButton, muted } from '../widgets/basics.js';
+import { selectField, textField } from '../widgets/forms.js';
+import { prefixText, widestPrefix } from './data_parts.js';
+
+/** @type {[string, string][]} */
+const CHOICES = [
+  ['read', 'Read'],
+  ['write', 'Write'],
+  ['read write', 'Read and write'],
+  ['admin', 'Admin'],
+];
+
+/** @param {Grant[]} grants */
+export function grantList(grants) {
+  if (grants.length === 0) return muted('None');
+  return grants.map(({ rights, prefix_base64: prefix }) => {
+    const tags = rights.map((right) => h('span', { class: 'tag' }, right));
+    return h('div', { class: 'inline grant' }, tags, rights.some((right) => right !== 'monitor') && prefixText(prefix));
+  });
+}
+
+/** @param {Grant[]} grants @returns {import('../lib/command.js').Option[]} */
+export const grantOptions = (grants) =>
+  grants.flatMap(({ rights, prefix_base64: prefix }) =>
+    rights.map(
+      (right) =>
+        /** @type {import('../lib/command.js').Option} */ (right === 'monitor' ? [right] : [right, fromBase64(prefix)]),
+    ),
+  );
+
+/** A list of permissions with their prefixes. It starts empty, so that nothing is granted by default. @param {Session} session */
+export function grantsEditor(session) {
+  /** @type {Set<() => Grant>} */
+  const rows = new Set();
+  const list = h('div', { class: 'stack' });
+  const changed = () => list.dispatchEvent(new Event('input', { bubbles: true }));
+
+  function addRow() {
+    const choices = session.identity.may_administer ? CHOICES.concat([['monitor', 'Monitor']]) : CHOICES;
+    const permission = selectField('Permission', choices);
+    const prefix = textField('Key prefix', { value: showKey(widestPrefix(session, 'admin')), placeholder: 'All keys' });
+    const isMonitor = () => permission.input.value === 'monitor';
+    permission.input.addEventListener('input', () => (prefix.input.disabled = isMonitor()));
+    const read = () => ({
+      rights: /** @type {Permission[]} */ (permission.input.value.split(' ')),
+      prefix_base64: isMonitor() ? '' : toBase64(parseKey(prefix.input.value)),
+    });
+    const remove = iconButton('close', 'Remove this permission', () => {
+      rows.delete(read);
+      row.remove();
+      add.focus();
+      changed();
+    });
+    const row = h('div', { class: 'grant-row' }, permission.element, prefix.element, remove);
+    rows.add(read);
+    list.append(row);
+    permission.input.focus();
+    changed();
+  }
+  const add = button('Add a permission', addRow);
+  return {
+    element: h('div', { class: 'stack' }, list, h('div', {}, add)),
+    read: () => [...rows].map((read) => read()),
+  };
+}

@@ -1,0 +1,83 @@
+// Background jobs: replica moves, drains and decommissions.
+
+/** @import { Job } from '../../api.js' */
+/** @import { PageContext, Session } from '../lib/session.js' */
+
+import { UNKNOWN, count, label, sentence } from '../lib/format.js';
+import { detail, empty, muted, pageHeader, progress, section, status } from '../widgets/basics.js';
+import { live } from '../widgets/live.js';
+import { table } from '../widgets/table.js';
+import { cancelButton, rebalanceButton } from './cluster_actions.js';
+import { metadataAge } from './health.js';
+
+const TONES = /** @type {const} */ ({
+  running: 'busy',
+  cancelling: 'warning',
+  done: 'good',
+  cancelled: 'neutral',
+  failed: 'bad',
+  unknown: 'neutral',
+});
+
+const FINISHED_SHOWN_MAX = 50;
+
+/** @param {Job} job */
+export const isActive = (job) => job.state === 'running' || job.state === 'cancelling';
+
+/** @param {PageContext} context */
+export function jobsPage({ session, signal }) {
+  return [
+    pageHeader('Jobs', 'Changes that move data run in the background.', rebalanceButton(session)),
+    live(signal, session.overview, (overview) => {
+      const active = overview.jobs.filter(isActive);
+      const finished = overview.jobs.filter((job) => !isActive(job)).sort((a, b) => b.job - a.job);
+      const shown = finished.slice(0, FINISHED_SHOWN_MAX);
+      const note = shown.length < finished.length && muted(`The latest ${shown.length} of ${count(finished.length)}`);
+      return [
+        metadataAge(overview),
+        active.length > 0
+          ? jobsTable(session, 'Running jobs', active)
+          : empty('No jobs are running', 'Draining a node, rebalancing and repairs start jobs.'),
+        shown.length > 0 && section('Finished', note, jobsTable(session, 'Finished jobs', shown)),
+      ];
+    }),
+  ];
+}
+
+/** @param {Session} session @param {string} name @param {Job[]} jobs */
+function jobsTable(session, name, jobs) {
+  return table({
+    name,
+    rows: jobs,
+    key: (job) => job.job,
+    columns: [
+      { title: 'Job', cell: (job) => job.job },
+      {
+        title: 'Task',
+        kind: 'wide',
+        cell: (job) => [
+          task(job),
+          (job.failure || job.reason) && detail(sentence(job.failure || `reason: ${job.reason}`)),
+        ],
+      },
+      { title: 'State', cell: (job) => status(TONES[job.state], label(job.state)) },
+      {
+        title: 'Progress',
+        cell: ({ done, total }) => (total > 0 ? progress(done / total, `${count(done)} of ${count(total)}`) : UNKNOWN),
+      },
+      session.identity.may_administer &&
+        jobs.some(isActive) && {
+          title: 'Actions',
+          kind: 'actions',
+          cell: (job) => job.state === 'running' && cancelButton(session, job),
+        },
+    ],
+  });
+}
+
+/** @param {Job} job */
+function task({ kind, node, shard, from, to }) {
+  if (kind !== 'move') return `${label(kind)} ${node ?? 'job'}`;
+  if (from && to) return `Move shard ${shard} from ${from} to ${to}`;
+  return to ? `Add a replica of shard ${shard} on ${to}` : `Remove the replica of shard ${shard} from ${from}`;
+}

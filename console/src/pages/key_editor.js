@@ -1,0 +1,131 @@
+// The form that creates or edits a key. If the key has changed meanwhile, it keeps the draft and shows the other value.
+
+/** @import { Bytes } from '../lib/bytes.js' */
+/** @import { Session } from '../lib/session.js' */
+/** @import { Stored, Ttl } from './key_store.js' */
+
+import { parseKey } from '../lib/bytes.js';
+import { putCommand } from '../lib/command.js';
+import { h, patch, replace } from '../lib/dom.js';
+import { InputError, expected, hasCode } from '../lib/errors.js';
+import { exactDuration, parseDuration } from '../lib/format.js';
+import { button, commandLine, errorNotice, notice, toast } from '../widgets/basics.js';
+import { form, selectField, submitButton, textField } from '../widgets/forms.js';
+import { KEY_HINT } from './data_parts.js';
+import { ABSENT, readKey, writeKey } from './key_store.js';
+import { valueEditor, valueViewer } from './value.js';
+
+/**
+ * @typedef {object} EditorOptions
+ * @property {Session} session
+ * @property {string} name The key as it is shown. For a new key, the start of its name.
+ * @property {Stored | null} stored Null for a new key.
+ * @property {(key: Bytes) => void} saved
+ * @property {() => void} cancelled
+ */
+
+/** @param {EditorOptions} options */
+export function keyEditor({ session, name, stored, saved, cancelled }) {
+  const nameField = stored ? null : textField('Key', { value: name, hint: KEY_HINT });
+  const editor = valueEditor(stored?.value ?? new Uint8Array());
+  const expiry = expiryFields(stored);
+  const [outcome, line] = [h('div', { class: 'stack' }), h('div')];
+  const save = submitButton(stored ? 'Save' : 'Create', 'primary');
+  const version = stored?.version ?? ABSENT;
+
+  /** @param {number} expectedVersion */
+  function draft(expectedVersion) {
+    const key = parseKey(nameField?.input.value ?? name);
+    if (key.length === 0) throw new InputError('Enter a key.');
+    return { key, value: editor.read(), options: { version: expectedVersion, ttl: expiry.read() } };
+  }
+
+  function showCommand() {
+    try {
+      const { key, value, options } = draft(version);
+      patch(line, commandLine(putCommand(key, value, commandOptions(options))));
+    } catch (error) {
+      // Saving reports the error.
+      expected(error);
+      patch(line);
+    }
+  }
+
+  /** @param {number} expectedVersion */
+  async function write(expectedVersion) {
+    const { key, value, options } = draft(expectedVersion);
+    try {
+      await writeKey(key, value, options);
+    } catch (error) {
+      if (!hasCode(error, 'CONDITION_FAILED')) throw error;
+      if (!session.may('read', key)) throw new InputError('This key already exists.');
+      const current = await readKey(key);
+      return replace(
+        outcome,
+        conflict(stored, current, () => submit(current?.version ?? ABSENT)),
+      );
+    }
+    toast('Saved the key.');
+    saved(key);
+  }
+
+  /** @param {number} expectedVersion */
+  async function submit(expectedVersion) {
+    save.disabled = true;
+    replace(outcome);
+    await write(expectedVersion).catch((error) => replace(outcome, errorNotice(expected(error))));
+    save.disabled = false;
+    outcome.scrollIntoView({ block: 'nearest' });
+  }
+
+  const buttons = h('div', { class: 'actions' }, save, button('Cancel', cancelled));
+  const parts = [nameField?.element, editor.element, expiry.element, buttons, outcome, line];
+  const element = form('stack', () => submit(version), parts);
+  element.addEventListener('input', showCommand);
+  showCommand();
+  requestAnimationFrame(() => (nameField?.input ?? editor.area).focus());
+  return element;
+}
+
+/** @param {{version: number, ttl: Ttl}} options @returns {import('../lib/command.js').Option[]} */
+const commandOptions = ({ version, ttl }) => [
+  version === ABSENT ? ['if-absent'] : ['if-version', version],
+  ttl === 'keep' && ['keep-ttl'],
+  typeof ttl === 'number' && ['ttl', exactDuration(ttl)],
+];
+
+/** @param {Stored | null} stored */
+function expiryFields(stored) {
+  /** @type {[string, string][]} */
+  const choices = [
+    ['none', 'Never expires'],
+    ['set', 'Expires after…'],
+  ];
+  if (stored) choices.unshift(['keep', stored.ttlMs === null ? 'Unchanged (no TTL)' : 'Keep the current TTL']);
+  const mode = selectField('Expiry', choices);
+  const ttl = textField('TTL', { placeholder: '30s, 1h30m or 7d' });
+  ttl.element.hidden = true;
+  mode.input.addEventListener('input', () => (ttl.element.hidden = mode.input.value !== 'set'));
+  /** @returns {Ttl} */
+  function read() {
+    if (mode.input.value === 'set') return parseDuration(ttl.input.value, 'The TTL');
+    return mode.input.value === 'keep' ? 'keep' : 'none';
+  }
+  return { element: h('div', { class: 'toolbar compact' }, mode.element, ttl.element), read };
+}
+
+/** @param {Stored | null} opened What the editor started with. @param {Stored | null} current @param {() => void} overwrite */
+function conflict(opened, current, overwrite) {
+  let reason = 'This key was deleted or has expired while you were editing it. Its TTL cannot be kept.';
+  if (current) {
+    const what = opened ? 'This key was changed while you were editing it.' : 'This key already exists.';
+    reason = `${what} Its current value, version ${current.version}, is shown below.`;
+  }
+  const alert = notice('warning', h('strong', {}, 'Not saved. '), reason);
+  alert.setAttribute('role', 'alert');
+  return [
+    alert,
+    current && valueViewer(current.value, { name: 'Current value' }),
+    h('div', {}, button(current ? 'Overwrite this version' : 'Create it again', overwrite, { kind: 'danger' })),
+  ];
+}

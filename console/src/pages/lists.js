@@ -1,0 +1,31 @@
+// What the pages for settings, roles, tokens, indexes and feeds share.
+
+import { call } from '../lib/api.js';
+import { Poll } from '../lib/poll.js';
+import { openAction } from '../widgets/action.js';
+import { button } from '../widgets/basics.js';
+
+/** @template T @param {AbortSignal} signal @param {string} target @param {number} [intervalMs] @returns {Poll<T>} */
+export const pollList = (signal, target, intervalMs = 5000) =>
+  new Poll(signal, intervalMs, () => call('GET', target, { signal }));
+
+/**
+ * The `perform` of an action that is one request.
+ * @param {string} message @param {Parameters<typeof call>} request
+ */
+export const performing =
+  (message, ...request) =>
+  async () => {
+    await call(...request);
+    return message;
+  };
+
+/**
+ * The button in a table row that removes the row's object, after the user has typed its name.
+ * @param {{verb: string, kind: string, name: string, description: string, done: () => unknown}} removal
+ * @param {import('../widgets/action.js').Prepared} prepared
+ */
+export function removeButton({ verb, kind, name, description, done }, prepared) {
+  const action = { title: `${verb} the ${kind}`, verb, description, confirmName: name, prepare: () => prepared, done };
+  return button(verb, () => openAction(action), { kind: 'quiet', about: name });
+}

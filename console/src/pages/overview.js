@@ -1,0 +1,68 @@
+// The start page: the cluster's health, its key figures and its charts.
+
+/** @import { Overview } from '../../api.js' */
+
+import { h } from '../lib/dom.js';
+import { UNKNOWN, bytes, count, duration } from '../lib/format.js';
+import { link } from '../lib/router.js';
+import { pageHeader, status } from '../widgets/basics.js';
+import { live } from '../widgets/live.js';
+import { chartsSection } from './charts.js';
+import { healthPanel, metadataAge } from './health.js';
+import { isActive } from './jobs.js';
+
+/** @param {import('../lib/session.js').PageContext} context */
+export function overviewPage(context) {
+  return [
+    pageHeader('Overview'),
+    live(context.signal, context.session.overview, (overview) => [
+      healthPanel(overview.health),
+      metadataAge(overview),
+      h('div', { class: 'tiles' }, nodesTile(overview), shardsTile(overview), diskTile(overview), jobsTile(overview)),
+    ]),
+    chartsSection(context),
+  ];
+}
+
+/** @param {string} path @param {string} title @param {string} figure @param {import('../lib/dom.js').Child} note */
+const tile = (path, title, figure, note) =>
+  h(
+    'a',
+    { class: 'tile', href: link(path) },
+    h('span', { class: 'caption' }, title),
+    h('span', { class: 'figure' }, figure),
+    h('span', { class: 'muted' }, note),
+  );
+
+/** @param {Overview} overview */
+function nodesTile({ members }) {
+  const current = members.filter((member) => member.membership !== 'retired');
+  const up = current.filter((member) => member.liveness === 'up').length;
+  const down = current.filter((member) => member.liveness === 'unreachable').length;
+  const note = down > 0 ? status('bad', `${down} unreachable`) : up < current.length ? 'Checking…' : 'All reachable';
+  return tile('/nodes', 'Nodes up', `${up} of ${current.length}`, note);
+}
+
+/** @param {Overview} overview */
+function shardsTile({ shards: { total, without_leader: leaderless, under_replicated: underReplicated } }) {
+  let note = /** @type {import('../lib/dom.js').Child} */ ('Fully replicated');
+  if (leaderless > 0) note = status('bad', `${count(leaderless)} without a leader`);
+  else if (underReplicated > 0) note = status('warning', `${count(underReplicated)} under-replicated`);
+  return tile('/shards', 'Shards available', `${count(total - leaderless)} of ${count(total)}`, note);
+}
+
+/** @param {Overview} overview */
+function diskTile({ members }) {
+  const reports = members.flatMap((member) => (member.liveness === 'up' && member.status) || []);
+  const stored = reports.reduce((sum, report) => sum + report.stored_bytes, 0);
+  const free = reports.flatMap((report) => report.free_bytes ?? []);
+  const note = free.length > 0 ? `${bytes(Math.min(...free))} free on the fullest node` : UNKNOWN;
+  const isPartial = members.some((member) => member.liveness !== 'up' && member.membership !== 'retired');
+  return tile('/nodes', isPartial ? 'Stored on reachable nodes' : 'Stored', bytes(stored), note);
+}
+
+/** @param {Overview} overview */
+function jobsTile({ jobs, last_backup_ms: backupMs, time_ms: nowMs }) {
+  const note = backupMs === null ? 'No backup recorded' : `Last backup ${duration(nowMs - backupMs)} ago`;
+  return tile('/jobs', 'Running jobs', count(jobs.filter(isActive).length), note);
+}

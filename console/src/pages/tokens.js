@@ -1,0 +1,150 @@
+// Access tokens. A secret is shown once, and never stored.
+
+/** @import { Role, Token } from '../../api.js' */
+/** @import { Poll } from '../lib/poll.js' */
+/** @import { PageContext, Session } from '../lib/session.js' */
+
+import { call, path } from '../lib/api.js';
+import { command } from '../lib/command.js';
+import { h } from '../lib/dom.js';
+import { InputError } from '../lib/errors.js';
+import { date, duration, exactDuration, parseDuration } from '../lib/format.js';
+import { openAction } from '../widgets/action.js';
+import { button, copyable, detail, empty, muted, notice, pageHeader, status } from '../widgets/basics.js';
+import { checkbox, required, textField } from '../widgets/forms.js';
+import { live } from '../widgets/live.js';
+import { table } from '../widgets/table.js';
+import { grantList, grantOptions, grantsEditor } from './grants.js';
+import { performing, pollList, removeButton } from './lists.js';
+
+const EXPIRY_WARNING_MS = 7 * 86_400_000;
+
+/** The cluster records the last use of a token only this precisely. */
+const LAST_USE_PRECISION_MS = 3_600_000;
+
+/** @param {PageContext} context */
+export function tokensPage({ session, signal }) {
+  /** @type {Poll<{tokens: Token[]}>} */
+  const poll = pollList(signal, '/v1/tokens');
+  /** @type {Poll<{roles: Role[]}>} */
+  const roles = pollList(signal, '/v1/roles');
+  const done = () => poll.refresh();
+  /** @param {Token} token */
+  const buttons = (token) => [
+    button('Rotate', () => rotate(token, done), { kind: 'quiet', about: token.token }),
+    revokeButton(token, done),
+  ];
+  const list = (/** @type {Token[]} */ rows) =>
+    table({
+      name: 'Tokens',
+      rows,
+      key: (token) => token.token,
+      columns: [
+        { title: 'Token', kind: 'key', cell: (token) => h('strong', {}, token.token) },
+        { title: 'Roles', kind: 'key', cell: (token) => token.roles.join(', ') || muted('None') },
+        { title: 'Own permissions', kind: 'wide', cell: (token) => grantList(token.grants) },
+        { title: 'Expires', cell: (token) => expiry(token, session.nowMs) },
+        { title: 'Last used', cell: (token) => lastUse(token, session.nowMs) },
+        { title: 'Actions', kind: 'actions', cell: buttons },
+      ],
+    });
+  const create = button('New token', () => createToken(session, roles.data?.roles ?? [], done), { kind: 'primary' });
+  return [
+    pageHeader('Tokens', 'Give each application and each person a separate token.', create),
+    live(signal, poll, ({ tokens }) =>
+      tokens.length > 0 ? list(tokens) : empty('No tokens', 'The admin token from the configuration is not listed.'),
+    ),
+  ];
+}
+
+/** @param {Token} token @param {number} nowMs */
+function expiry({ expires_ms: expiresMs }, nowMs) {
+  if (expiresMs === null) return muted('Never');
+  const leftMs = expiresMs - nowMs;
+  const left = `in ${duration(leftMs)}`;
+  const state = leftMs <= 0 ? status('bad', 'Expired') : leftMs < EXPIRY_WARNING_MS && status('warning', left);
+  return [state || left, detail(date(expiresMs))];
+}
+
+/** @param {Token} token @param {number} nowMs */
+function lastUse({ last_used_ms: usedMs }, nowMs) {
+  if (usedMs === null) return muted('Never');
+  return nowMs - usedMs < LAST_USE_PRECISION_MS ? 'In the last hour' : `${duration(nowMs - usedMs)} ago`;
+}
+
+/** The `perform` of an action that returns a secret. @param {string} target @param {object} json */
+const revealing = (target, json) => async () => {
+  /** @type {{secret: string}} */
+  const { secret } = await call('POST', target, { json });
+  const warning = notice('warning', 'Copy the secret now. It cannot be shown again.');
+  return h('div', { class: 'stack' }, warning, copyable(secret, 'secret'));
+};
+
+/** Returns 0 for an empty field. @param {HTMLInputElement} input @param {string} what */
+const optionalDuration = (input, what) => (input.value.trim() === '' ? 0 : parseDuration(input.value, what));
+
+/** @param {Session} session @param {Role[]} offered @param {() => unknown} done */
+function createToken(session, offered, done) {
+  const nameField = textField('Name');
+  const choices = offered.map(({ role }) => ({ role, ...checkbox(role) }));
+  const editor = grantsEditor(session);
+  const lifetime = textField('Expires after', { placeholder: 'Never', hint: 'For example 12h or 90d.' });
+  function prepare() {
+    const name = required(nameField.input, 'a name');
+    const roles = choices.filter(({ input }) => input.checked).map(({ role }) => role);
+    const grants = editor.read();
+    if (roles.length + grants.length === 0) throw new InputError('Choose a role, or add a permission.');
+    const lifetimeMs = optionalDuration(lifetime.input, 'The lifetime');
+    return {
+      command: command(
+        'kritactl token create',
+        [name],
+        [
+          ...roles.map((role) => /** @type {[string, string]} */ (['role', role])),
+          ...grantOptions(grants),
+          lifetimeMs > 0 && ['expires', exactDuration(lifetimeMs)],
+        ],
+      ),
+      perform: revealing(path`/v1/tokens/${name}`, { roles, grants, lifetime_ms: lifetimeMs }),
+    };
+  }
+  const boxes = h(
+    'div',
+    { class: 'inline' },
+    choices.map(({ element }) => element),
+  );
+  const roleFields = choices.length > 0 && h('fieldset', {}, h('legend', {}, 'Roles'), boxes);
+  const fields = [nameField.element, roleFields, editor.element, lifetime.element];
+  openAction({ title: 'New token', verb: 'Create', fields, prepare, done });
+}
+
+/** @param {Token} token @param {() => unknown} done */
+function rotate({ token: name }, done) {
+  const hint = 'Leave this empty to reject the old secret immediately.';
+  const keep = textField('Keep the old secret for', { value: '1h', hint });
+  function prepare() {
+    const keepMs = optionalDuration(keep.input, 'The time');
+    return {
+      command: command('kritactl token rotate', [name], [keepMs > 0 && ['keep', exactDuration(keepMs)]]),
+      perform: revealing(path`/v1/tokens/${name}/rotate`, { keep_ms: keepMs }),
+    };
+  }
+  const description = 'The token gets a new secret, and keeps its permissions.';
+  openAction({
+    title: 'Rotate the token',
+    description,
+    verb: 'Rotate',
+    fields: keep.element,
+    confirmName: name,
+    prepare,
+    done,
+  });
+}
+
+/** @param {Token} token @param {() => unknown} done */
+function revokeButton({ token: name }, done) {
+  const description = 'All nodes reject the token within seconds. This cannot be undone.';
+  const perform = performing(`Revoked the token ${name}.`, 'DELETE', path`/v1/tokens/${name}`);
+  const line = command('kritactl token revoke', [name]);
+  return removeButton({ verb: 'Revoke', kind: 'token', name, description, done }, { command: line, perform });
+}
