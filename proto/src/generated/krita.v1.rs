@@ -2918,14 +2918,14 @@ pub struct ClusterRotation {
     pub keep_ms: u64,
 }
 /// A dry run of a change; the fields are those of ClusterChange.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterTrial {
-    #[prost(oneof = "cluster_trial::Change", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "cluster_trial::Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub change: ::core::option::Option<cluster_trial::Change>,
 }
 /// Nested message and enum types in `ClusterTrial`.
 pub mod cluster_trial {
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Change {
         #[prost(uint32, tag = "1")]
         Drain(u32),
@@ -2943,6 +2943,10 @@ pub mod cluster_trial {
         Move(super::ClusterMove),
         #[prost(message, tag = "8")]
         Lead(super::ClusterLead),
+        #[prost(message, tag = "9")]
+        CreateIndex(super::MetaIndex),
+        #[prost(message, tag = "10")]
+        DropIndex(super::MetaIndex),
     }
 }
 /// Starts a job that moves a replica of a shard from one node to another.
