@@ -1,6 +1,6 @@
 // The client of the REST API. Every request of the console passes through here, and only this module sees the token.
 
-import { ApiError, ConnectionError } from './errors.js';
+import { ApiError, ConnectionError, InputError } from './errors.js';
 
 /**
  * @typedef {object} RequestOptions
@@ -36,6 +36,8 @@ export const path = (parts, ...names) => String.raw(parts, ...names.map(encodeUR
 export async function send(method, target, options = {}) {
   const { query = {}, json, bytes, signal, timeoutMs = TIMEOUT_MS } = options;
   const url = new URL(target, location.origin);
+  // A browser resolves the segments `.` and `..`, so the request would go to another route.
+  if (url.pathname !== target) throw new InputError('A browser cannot send this name. Use the command instead.');
   for (const [name, value] of Object.entries(query)) {
     if (value !== null && value !== undefined) url.searchParams.set(name, String(value));
   }

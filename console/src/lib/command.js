@@ -9,7 +9,7 @@ import { fromText, hexByte, toBase64, toText } from './bytes.js';
 /** Longer values are read from a file. */
 const INLINE_VALUE_BYTES_MAX = 1024;
 
-/** Quotes one word. Invisible characters and binary data need the `$'...'` form of bash and zsh. @param {Word} word */
+/** Quotes one word. Invisible characters need the `$'...'` form of bash and zsh. @param {Word} word */
 export function quote(word) {
   const bytes = bytesOf(word);
   const text = visibleText(bytes);
@@ -21,12 +21,12 @@ export function quote(word) {
 }
 
 /**
- * Returns null if a word contains a zero byte, which no command line can carry.
+ * Returns null if a word is binary: the programs take only UTF-8 without zero bytes.
  * @param {string} program The program and its subcommands. @param {Word[]} operands @param {Option[]} [options]
  */
 export function command(program, operands, options = []) {
   const present = options.filter((option) => Array.isArray(option));
-  if ([...operands, ...present.flat()].some((word) => bytesOf(word).includes(0))) return null;
+  if ([...operands, ...present.flat()].some(isBinary)) return null;
   const flags = present.map(([name, value]) => {
     if (value === undefined) return `--${name}`;
     return `--${name}${looksLikeOption(value) ? '=' : ' '}${quote(value)}`;
@@ -48,14 +48,16 @@ export function keyCommand(verb, key, options = [], operands = []) {
 /** @param {Bytes} key @param {Bytes} value @param {Option[]} options */
 export function putCommand(key, value, options) {
   if (value.length > INLINE_VALUE_BYTES_MAX) return keyCommand('put', key, [['file', 'VALUE_FILE'], ...options]);
-  const text = toText(value);
   // The operand `-` stands for standard input.
-  if (text !== null && text !== '-' && !value.includes(0)) return keyCommand('put', key, options, [value]);
+  if (!isBinary(value) && toText(value) !== '-') return keyCommand('put', key, options, [value]);
   return `echo ${toBase64(value)} | base64 -d | ${keyCommand('put', key, options, ['-'])}`;
 }
 
 /** @param {Word} word */
 const bytesOf = (word) => (word instanceof Uint8Array ? word : fromText(String(word)));
+
+/** @param {Word} word */
+const isBinary = (word) => toText(bytesOf(word))?.includes('\0') ?? true;
 
 /** @param {Word} word */
 const looksLikeOption = (word) => bytesOf(word)[0] === 0x2d && bytesOf(word).length > 1;

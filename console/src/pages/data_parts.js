@@ -19,7 +19,7 @@ export const READ_OPTIONS = { consistency: 'available', timeout_ms: 4000 };
 
 export const KEY_HINT = 'Write a binary byte as \\xNN.';
 
-const PREVIEW_CHARACTERS_MAX = 200;
+const PREVIEW_BASE64_MAX = 400;
 const CURSORS_KEPT_MAX = 1000;
 
 /** The cursor of the page before each visited page. @type {Map<string, string>} */
@@ -61,11 +61,13 @@ export const staleReadNotice = () =>
 
 /** The start of a value, on one line. @param {string} base64 */
 export function preview(base64) {
-  const value = fromBase64(base64);
+  const value = fromBase64(base64.slice(0, PREVIEW_BASE64_MAX));
   if (value.length === 0) return 'empty';
-  const text = toText(value);
+  // The cut may split a character of up to four bytes.
+  const cuts = base64.length > PREVIEW_BASE64_MAX ? [0, 1, 2, 3] : [0];
+  const text = cuts.map((cut) => toText(value.subarray(0, value.length - cut))).find((each) => each !== null) ?? null;
   const isBinary = text === null || text.includes('\0');
-  return isBinary ? `binary: ${toHex(value.subarray(0, 16))}` : text.slice(0, PREVIEW_CHARACTERS_MAX);
+  return isBinary ? `binary: ${toHex(value.subarray(0, 16))}` : text + (cuts.length > 1 ? '…' : '');
 }
 
 /** @param {string} name @param {Item[]} items */

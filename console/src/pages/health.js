@@ -16,16 +16,15 @@ export const healthStatus = (health) => status(TONES[health], label(health));
 
 /** @param {Overview['health']} health */
 export function healthPanel({ status: health, summary, findings }) {
-  const items = findings
-    .slice(0, FINDINGS_SHOWN_MAX)
-    .map(({ message, advice, command }) =>
-      h(
-        'li',
-        {},
-        h('p', {}, message !== summary && findings.length > 1 && h('strong', {}, message, ' '), advice),
-        command && copyable(command, 'command'),
-      ),
-    );
+  const items = findings.slice(0, FINDINGS_SHOWN_MAX).map(({ message, advice, command }, index) =>
+    h(
+      'li',
+      {},
+      // The summary already states the first finding.
+      h('p', {}, index > 0 && h('strong', {}, message, ' '), advice),
+      command && copyable(command, 'command'),
+    ),
+  );
   const more = findings.length - items.length;
   return h(
     'div',

@@ -51,7 +51,7 @@ function jobsTable(session, name, jobs) {
     rows: jobs,
     key: (job) => job.job,
     columns: [
-      { title: 'Job', cell: (job) => job.job },
+      { title: 'Job', cell: (job) => muted(`#${job.job}`) },
       {
         title: 'Task',
         kind: 'wide',
@@ -61,7 +61,7 @@ function jobsTable(session, name, jobs) {
         ],
       },
       { title: 'State', cell: (job) => status(TONES[job.state], label(job.state)) },
-      {
+      jobs.some(isActive) && {
         title: 'Progress',
         cell: ({ done, total }) => (total > 0 ? progress(done / total, `${count(done)} of ${count(total)}`) : UNKNOWN),
       },

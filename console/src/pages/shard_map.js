@@ -29,7 +29,7 @@ const LAYOUT = { text: 312, gap: 16, narrow: 640 };
 
 /** The distance between squares is chosen so that they cover about this height. */
 const HEIGHT_WANTED = 640;
-const PITCH = { least: 5, most: 18 };
+const PITCH = { least: 6, most: 18 };
 
 /** @param {MapOptions} options */
 export function shardMap(options) {
@@ -51,7 +51,7 @@ export function shardMap(options) {
     { class: 'map-row map-header' },
     h('span', {}, 'Node'),
     h('div', { class: 'map-cells' }, heading('Leads', leadColumns), heading('Follows', columns - leadColumns)),
-    h('span', { class: 'map-total' }, 'Leads / holds'),
+    h('span', { class: 'map-total' }, 'Total · leads / holds'),
   );
   const body = rows.map(({ member, led, followed }) => {
     const held = [...led, ...followed];

@@ -13,6 +13,7 @@ import {
   empty,
   missingNodes,
   muted,
+  notice,
   oneOf,
   pageHeader,
   section,
@@ -29,6 +30,7 @@ import { shardMap } from './shard_map.js';
 
 const INTERVAL_MS = 5000;
 const PAGE_ROWS = 25;
+const LEADERLESS_NAMED_MAX = 12;
 
 /** The padding and border of `.panel`. */
 const PANEL_INSET = 34;
@@ -84,7 +86,7 @@ export function shardsPage({ session, signal }) {
       ? h('div', { class: 'selection' }, describe(selected, names), clear)
       : h('div', { class: 'selection muted' }, 'Select a shard to find its replicas.');
     return [
-      h('div', { class: 'stack' }, overview && metadataAge(overview), missingNodes(missing)),
+      h('div', { class: 'stack' }, overview && metadataAge(overview), leaderless(shards), missingNodes(missing)),
       section('Placement', measures, h('div', { class: 'panel' }, selection, map)),
       shardsTable(shards, names, parameters, change),
     ];
@@ -110,6 +112,14 @@ export function shardsPage({ session, signal }) {
     view.element,
     tooltip,
   ];
+}
+
+/** In a large map, a few crosses are easy to miss. @param {Shard[]} shards */
+function leaderless(shards) {
+  const numbers = shards.filter((shard) => shard.leader_node === null).map(({ shard }) => shard);
+  const named =
+    numbers.slice(0, LEADERLESS_NAMED_MAX).join(', ') + (numbers.length > LEADERLESS_NAMED_MAX ? ', …' : '');
+  return numbers.length > 0 && notice('bad', `${plural(numbers.length, 'shard')} without a leader: ${named}`);
 }
 
 /** @param {Member[]} members @returns {(node: number) => string} */

@@ -136,6 +136,6 @@ export function copyable(text, what) {
 
 /** @param {string | null} line From `lib/command.js`. */
 export function commandLine(line) {
-  const text = line === null ? muted('A command line cannot contain a zero byte.') : copyable(line, 'command');
+  const text = line === null ? muted('There is none, because an argument would be binary.') : copyable(line, 'command');
   return h('div', { class: 'command' }, h('div', { class: 'caption' }, 'Equivalent command'), text);
 }

@@ -23,9 +23,9 @@ const HEIGHT = 148;
 const MARGIN = { top: 8, right: 4, bottom: 20, left: 54 };
 const TICK_STEPS_MS = [1, 2, 5, 10, 15, 20, 30].map((minutes) => minutes * 60_000);
 const TICK_SPACING_MIN = 56;
+const POINT_SPACING_MIN = 2.5;
 
 export class Chart {
-  #title;
   #scale;
   #legend = h('div', { class: 'legend' });
   #time = h('span', { class: 'muted' });
@@ -39,7 +39,6 @@ export class Chart {
 
   /** @param {string} title @param {Scale} scale @param {AbortSignal} signal */
   constructor(title, scale, signal) {
-    this.#title = title;
     this.#scale = scale;
     this.#plot = h('div', {
       class: 'plot',
@@ -53,7 +52,7 @@ export class Chart {
         keydown: (event) => this.#step(event),
       },
     });
-    const header = h('header', {}, h('h3', {}, this.#title), this.#time);
+    const header = h('header', {}, h('h3', {}, title), this.#time);
     this.element = h('div', { class: 'chart' }, header, this.#legend, this.#plot);
     observeWidth(this.#plot, signal, (width) => {
       this.#width = width;
@@ -68,7 +67,7 @@ export class Chart {
   }
 
   get #plotWidth() {
-    return this.#width - MARGIN.left - MARGIN.right;
+    return Math.max(1, this.#width - MARGIN.left - MARGIN.right);
   }
 
   /** @param {number} x */
@@ -89,33 +88,39 @@ export class Chart {
     const direction = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
     if (!direction || !this.#data) return;
     event.preventDefault();
-    const { times } = this.#data;
+    const { times } = thin(this.#data, this.#plotWidth);
     const index = nearest(times, this.#pointedMs ?? this.#data.toMs);
     this.#point(times[index + direction] ?? times[index] ?? null);
   }
 
-  #draw() {
-    if (!this.#data || this.#width === 0) return;
-    const { fromMs, toMs, intervalMs, times, series } = this.#data;
-    const { format } = this.#scale;
-    const top = axisTop(Math.max(...series.flatMap(({ values }) => values.map((value) => value ?? 0)), 0), this.#scale);
-    const x = (/** @type {number} */ ms) => MARGIN.left + ((ms - fromMs) / (toMs - fromMs)) * this.#plotWidth;
-    const y = (/** @type {number} */ value) => MARGIN.top + (1 - value / top) * (HEIGHT - MARGIN.top - MARGIN.bottom);
-
-    // A point that is far from the time in question must not be shown as its value.
+  /** Returns the time of the point under the pointer, if there is one. @param {ChartData} data */
+  #drawLegend({ toMs, intervalMs, times, series }) {
     const wantedMs = this.#pointedMs ?? toMs;
     const index = nearest(times, wantedMs);
-    const atMs = times[index];
-    const isNear = atMs !== undefined && Math.abs(atMs - wantedMs) <= 3 * intervalMs;
+    const atMs = times[index] ?? Infinity;
+    // A point that is far from the time in question must not be shown as its value.
+    const isNear = Math.abs(atMs - wantedMs) <= 3 * intervalMs;
     const entries = series.map(({ name, values }, number) => {
       const value = isNear ? (values[index] ?? null) : null;
       const line = svg('path', { class: `line series-${number}`, d: 'M1 4h14' });
       const sample = svg('svg', { width: 16, height: 8, 'aria-hidden': 'true' }, line);
-      return h('span', {}, sample, name, h('strong', {}, value === null ? UNKNOWN : format(value)));
+      return h('span', {}, sample, name, h('strong', {}, value === null ? UNKNOWN : this.#scale.format(value)));
     });
+    const pointedMs = this.#pointedMs !== null && isNear ? atMs : null;
     patch(this.#legend, entries);
-    const isPointing = this.#pointedMs !== null && isNear;
-    patch(this.#time, isPointing && clock(atMs));
+    patch(this.#time, pointedMs !== null && clock(pointedMs));
+    return pointedMs;
+  }
+
+  #draw() {
+    if (!this.#data || this.#width === 0) return;
+    const drawn = thin(this.#data, this.#plotWidth);
+    const { fromMs, toMs, intervalMs, times, series } = drawn;
+    const atMs = this.#drawLegend(this.#pointedMs === null ? this.#data : drawn);
+    const { format } = this.#scale;
+    const top = axisTop(Math.max(...series.flatMap(({ values }) => values.map((value) => value ?? 0)), 0), this.#scale);
+    const x = (/** @type {number} */ ms) => MARGIN.left + ((ms - fromMs) / (toMs - fromMs)) * this.#plotWidth;
+    const y = (/** @type {number} */ value) => MARGIN.top + (1 - value / top) * (HEIGHT - MARGIN.top - MARGIN.bottom);
 
     const levels = [0, top / 2, top].map((value) => [
       svg('path', { class: 'grid', d: `M${MARGIN.left} ${Math.round(y(value)) + 0.5}h${this.#plotWidth}` }),
@@ -127,9 +132,30 @@ export class Chart {
     const lines = series.map(({ values }, number) =>
       svg('path', { class: `line series-${number}`, d: linePath(times, values, intervalMs, x, y) }),
     );
-    const cursor = isPointing && svg('path', { class: 'cursor', d: `M${x(atMs)} ${MARGIN.top}V${y(0)}` });
+    const cursor = atMs !== null && svg('path', { class: 'cursor', d: `M${x(atMs)} ${MARGIN.top}V${y(0)}` });
     patch(this.#plot, svg('svg', { width: this.#width, height: HEIGHT }, levels, ticks, lines.reverse(), cursor));
   }
+}
+
+/**
+ * Merges points that are too close to tell apart. The highest value remains, so that no spike is lost.
+ * @param {ChartData} data @param {number} width @returns {ChartData}
+ */
+function thin(data, width) {
+  const points = (data.toMs - data.fromMs) / data.intervalMs;
+  const intervalMs = data.intervalMs * Math.ceil((points * POINT_SPACING_MIN) / width);
+  /** @type {Map<number, number[]>} */
+  const groups = new Map();
+  data.times.forEach((ms, index) => {
+    const endMs = Math.ceil(ms / intervalMs) * intervalMs;
+    groups.set(endMs, [...(groups.get(endMs) ?? []), index]);
+  });
+  const highest = (/** @type {number[]} */ values) => (values.length > 0 ? Math.max(...values) : null);
+  const series = data.series.map(({ name, values }) => ({
+    name,
+    values: [...groups.values()].map((indexes) => highest(indexes.flatMap((index) => values[index] ?? []))),
+  }));
+  return { ...data, intervalMs, times: [...groups.keys()].map((ms) => Math.min(ms, data.toMs)), series };
 }
 
 /** The index of the time that is closest to `wantedMs`. @param {number[]} times @param {number} wantedMs */

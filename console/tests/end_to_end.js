@@ -1,0 +1,362 @@
+// Drives the console in Chromium against a real cluster of three nodes.
+//
+// tests/tests/processes/browser.rs starts the cluster and this script. The script prints `kill N` or `start N` to have
+// a node killed or started, and continues when it reads a line. The scenarios run in order and share one tab, because
+// the last ones take the cluster apart.
+
+import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
+import { once } from 'node:events';
+
+import axe from 'axe-core';
+
+import { ADMIN_TOKEN, ORIGIN, launch, logIn, newTab, open, rest } from './browser.js';
+
+const TRANSFER_BYTES_MAX = 300_000;
+const DEAD_NODE_MS_MAX = 5000;
+const LOST_CONNECTION_MS_MAX = 3000;
+const MARKUP = '<script>alert(1)</script><img src=x onerror=alert(2)>';
+const BIG = '12345678901234567890123';
+
+const browser = await launch();
+const page = await newTab(browser);
+page.setDefaultTimeout(20_000);
+
+/** Everything that the browser has complained about. @type {string[]} */
+const complaints = [];
+page.on('pageerror', (error) => complaints.push(String(error.stack)));
+page.on('console', (message) => ['error', 'warning'].includes(message.type()) && complaints.push(message.text()));
+page.on('dialog', (alert) => complaints.push(`a script has run: ${alert.message()}`));
+page.on('request', (request) => {
+  if (!request.url().startsWith(ORIGIN) || request.url().includes('krita_')) complaints.push(request.url());
+});
+
+const dialog = page.getByRole('dialog');
+const main = page.getByRole('main');
+/** @param {string | RegExp} text */
+const see = (text, within = main) => within.getByText(text).first().waitFor();
+/** @param {string} name */
+const buttonIn = (name, within = main) => within.getByRole('button', { name, exact: true });
+/** @param {string} name */
+const click = (name, within = main) => buttonIn(name, within).click();
+/** @param {string} name */
+const fill = (name, /** @type {string} */ value) => page.getByRole('textbox', { name, exact: true }).fill(value);
+const shownCommand = () => page.locator('.command code').innerText();
+/** Runs a command line of the console in a shell. @param {string} line */
+const shell = (line) => execFileSync('bash', ['-c', line], { stdio: 'pipe' }).toString();
+
+/** @param {string} verb @param {string} [name] */
+async function confirm(verb, name) {
+  if (name !== undefined) await dialog.getByLabel('to confirm').fill(name);
+  await click(verb, dialog);
+  await dialog.waitFor({ state: 'detached' });
+}
+
+/** @param {string} order */
+async function cluster(order) {
+  console.log(order);
+  await once(process.stdin, 'data');
+}
+
+/** @param {number} limitMs @param {string} what @param {() => Promise<unknown>} wait */
+async function seenWithin(limitMs, what, wait) {
+  const startMs = performance.now();
+  await wait();
+  const tookMs = Math.round(performance.now() - startMs);
+  console.log(`${what} was shown after ${tookMs} ms`);
+  assert.ok(tookMs <= limitMs, `${what} must be shown within ${limitMs} ms`);
+}
+
+async function checkAccessibility() {
+  if (!(await page.evaluate(() => 'axe' in window))) await page.evaluate(axe.source);
+  /** @type {axe.AxeResults} */
+  const { violations } = await page.evaluate('axe.run({ preload: false, resultTypes: ["violations"] })');
+  const found = violations.map(({ id, nodes }) => `${id}: ${nodes[0]?.html} ${nodes[0]?.failureSummary}`);
+  assert.deepEqual(found, [], page.url());
+}
+
+/**
+ * @param {string} name @param {() => Promise<void>} run
+ * @param {RegExp} [failures] Chromium logs every failed request. These are the ones that the scenario provokes.
+ */
+async function scenario(name, run, failures) {
+  const startMs = performance.now();
+  try {
+    await run();
+    const isProvoked = (/** @type {string} */ line) => line.startsWith('Failed to load resource') && failures?.test(line);
+    assert.deepEqual(complaints.splice(0).filter((line) => !isProvoked(line)), []);
+  } catch (error) {
+    console.log(`${await page.locator('body').innerText()}\n${complaints.join('\n')}\nfailed: ${name}`);
+    await browser.close();
+    throw error;
+  }
+  console.log(`ok: ${name} (${Math.round(performance.now() - startMs)} ms)`);
+}
+
+await scenario(
+  'log in',
+  async () => {
+    await page.goto(`${ORIGIN}/ui#/nodes`);
+    await logIn(page, 'wrong');
+    await see('does not accept this token');
+    await checkAccessibility();
+    await logIn(page, ADMIN_TOKEN);
+    await see('node3');
+    assert.equal(await page.evaluate(() => localStorage.length + document.cookie.length), 0);
+  },
+  /401/,
+);
+
+await scenario('the first load is small', async () => {
+  const cold = await newTab(browser);
+  await cold.addInitScript((token) => {
+    sessionStorage.setItem('krita.token', token);
+    const observer = new MutationObserver(() => {
+      if (!document.querySelector('.health')) return;
+      observer.disconnect();
+      requestAnimationFrame(() => performance.mark('useful'));
+    });
+    observer.observe(document, { childList: true, subtree: true });
+  }, ADMIN_TOKEN);
+  await cold.goto(`${ORIGIN}/ui`);
+  await cold.locator('.plot svg').first().waitFor();
+  await cold.waitForFunction(() => performance.getEntriesByName('useful').length > 0);
+  const { paintMs, bytes } = await cold.evaluate(() => ({
+    paintMs: Math.round(performance.getEntriesByName('useful')[0]?.startTime ?? NaN),
+    bytes: performance.getEntries().reduce((sum, entry) => sum + Number('transferSize' in entry && entry.transferSize), 0),
+  }));
+  await cold.close();
+  // The time depends on the other tests that share the machine, so it is only reported.
+  console.log(`first useful paint after ${paintMs} ms, ${bytes} bytes transferred`);
+  assert.ok(bytes > 10_000 && bytes < TRANSFER_BYTES_MAX);
+});
+
+await scenario(
+  'an edit shows a conflict, and keeps the TTL and large numbers',
+  async () => {
+    await rest('PUT', '/v1/kv/shop/cart?ttl=1h', `{"id":${BIG},"items":1}`);
+    await open(page, '/key?key=shop/cart');
+    await see(BIG);
+    await click('Edit');
+    await fill('Value', (await page.getByRole('textbox', { name: 'Value' }).inputValue()).replace(': 1\n', ': 2\n'));
+    await rest('PUT', '/v1/kv/shop/cart?keep_ttl=true', '{"by":"another user"}');
+    await click('Save');
+    await see('was changed while you were editing');
+    await see('another user');
+    assert.equal(await rest('GET', '/v1/kv/shop/cart'), '{"by":"another user"}');
+    await checkAccessibility();
+    await click('Overwrite this version');
+    await buttonIn('Edit').waitFor();
+    const [item] = JSON.parse(await rest('GET', '/v1/scan?prefix=shop/cart')).items;
+    assert.equal(item.value, `{"id":${BIG},"items":2}`);
+    assert.ok(item.deadline.remaining_ms > 3_000_000);
+  },
+  /412/,
+);
+
+await scenario(
+  'a binary key is created, and deleted only in the version that was seen',
+  async () => {
+    const [name, target] = ['\\x00\\xff/..', '/v1/kv/AP8vLi4?key_encoding=base64url'];
+    await open(page, '/new');
+    await fill('Key', name);
+    await click('Hex');
+    await fill('Value', '00 0d 0a ff');
+    await click('Create');
+    await see('00000000 00 0d 0a ff');
+    await rest('PUT', target, 'newer');
+    await click('Delete');
+    await dialog.getByLabel('to confirm').fill(name);
+    await click('Delete', dialog);
+    await see('has changed since you opened it');
+    await page.keyboard.press('Escape');
+    await click('Reload');
+    await see('newer');
+    await click('Delete');
+    await confirm('Delete', name);
+    await assert.rejects(rest('GET', target), /404/);
+  },
+  /412/,
+);
+
+await scenario('markup is text in a tail, a list and a value, and in a command', async () => {
+  const key = `shop/${MARKUP}`;
+  await open(page, '/tail?prefix=shop/&run=1');
+  await main.getByRole('status').getByText('Live').waitFor();
+  await rest('PUT', `/v1/kv/${encodeURIComponent(key)}`, MARKUP);
+  await see(key);
+  await checkAccessibility();
+  await open(page, '/data?prefix=shop/');
+  await main.getByRole('link', { name: key }).click();
+  await click('Edit');
+  const value = `-it's "$(echo x)" ${MARKUP}\n`;
+  await fill('Value', value);
+  shell(await shownCommand());
+  assert.equal(await rest('GET', `/v1/kv/${encodeURIComponent(key)}`), value);
+  await click('Cancel');
+  await see(value.trim(), main.locator('pre'));
+  assert.equal(await page.locator('main script, main img').count(), 0);
+});
+
+await scenario('keys are paged, queried and indexed', async () => {
+  const put = (/** @type {number} */ n) => ({ put: { key: `pay/${100 + n}`, value: `{"n":${n},"id":${BIG}}` } });
+  await rest('POST', '/v1/batch', { operations: Array.from({ length: 60 }, (_, n) => put(n)) });
+  await open(page, '/data?prefix=pay/');
+  await click('Next');
+  await see('pay/159');
+  await click('Previous');
+  await see('pay/100');
+
+  await open(page, '/indexes');
+  await click('New index');
+  await fill('Name', 'by_n');
+  await fill('Prefix', 'pay/');
+  await fill('Field', 'n');
+  assert.equal(await shownCommand(), 'kritactl index create by_n --prefix pay/ --field n');
+  await confirm('Create');
+
+  await open(page, '/query?prefix=pay/');
+  await fill('Filter', 'n >= 58');
+  await click('Run query');
+  await see(`{"n":59,"id":${BIG}}`);
+  await click('Count');
+  await see('2 matching keys');
+  assert.equal(shell(await shownCommand()).trim(), '2');
+});
+
+await scenario('a setting is validated and changed', async () => {
+  await open(page, '/settings');
+  await click('Edit replace_after_ms');
+  await fill('Value', '5');
+  await see('must be a duration from 1s to 30d');
+  assert.ok(await buttonIn('Save', dialog).isDisabled());
+  await fill('Value', '2h');
+  assert.equal(await shownCommand(), 'kritactl cluster set replace_after_ms 7200000');
+  await confirm('Save');
+  await see('2h', main.getByRole('row', { name: /^replace_after_ms/ }));
+});
+
+await scenario('a feed is created and deleted', async () => {
+  await open(page, '/feeds');
+  await click('New feed');
+  await fill('Prefix', 'shop/');
+  await confirm('Create');
+  await click('Delete shop/');
+  await confirm('Delete', 'shop/');
+  await see('No feeds');
+});
+
+await scenario(
+  'a read-only token sees only its keys, and no actions',
+  async () => {
+    await open(page, '/roles');
+    await click('New role');
+    await fill('Name', 'reader');
+    await click('Add a permission');
+    await fill('Key prefix', 'shop/');
+    await confirm('Create');
+    await open(page, '/tokens');
+    await click('New token');
+    await fill('Name', 'guest');
+    await dialog.getByLabel('reader').check();
+    await click('Create', dialog);
+    const secret = await dialog.getByText(/^krita_/).innerText();
+    await click('Done');
+
+    await page.getByRole('button', { name: 'Log out' }).click();
+    await logIn(page, secret);
+    await see('may not open this page');
+    const pages = await page.getByRole('navigation').getByRole('link').allInnerTexts();
+    assert.deepEqual(pages, ['Browse', 'Query', 'Live tail', 'Indexes']);
+    await open(page, '/data');
+    assert.doesNotMatch(await main.innerText(), /pay\/|New key/);
+    await main.getByRole('link', { name: 'shop/cart' }).click();
+    await see(BIG);
+    assert.equal(await main.getByRole('button', { name: /Edit|Delete/ }).count(), 0);
+
+    await rest('POST', '/v1/tokens/guest/rotate', { keep_ms: 0 });
+    await see('expired or was revoked');
+    await logIn(page, ADMIN_TOKEN);
+    await buttonIn('Edit').waitFor();
+  },
+  /401/,
+);
+
+await scenario('every page is accessible, and fits 400 pixels', async () => {
+  const routes = ['overview', 'nodes', 'node?name=node2', 'shards?shard=1', 'jobs', 'activity', 'data?prefix=shop/'];
+  routes.push('query?prefix=shop/&run=items', 'settings', 'roles', 'tokens', 'indexes', 'feeds');
+  for (const [index, route] of routes.entries()) {
+    // The pages share their colors, so each is checked in one theme.
+    await page.emulateMedia({ colorScheme: index % 2 ? 'light' : 'dark' });
+    await open(page, `/${route}`);
+    await checkAccessibility();
+  }
+  await page.setViewportSize({ width: 400, height: 800 });
+  for (const route of routes) {
+    await open(page, `/${route}`);
+    assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 400, route);
+  }
+  await page.setViewportSize({ width: 1280, height: 800 });
+});
+
+await scenario('a node is drained after a dry run, and the job is cancelled', async () => {
+  await open(page, '/node?name=node2');
+  await click('Drain');
+  await see('node2', dialog.getByRole('group', { name: 'Dry run' }));
+  assert.equal(await shownCommand(), 'kritactl node drain node2');
+  await dialog.getByLabel('to confirm').fill('node3');
+  assert.ok(await buttonIn('Drain', dialog).isDisabled());
+  await checkAccessibility();
+  await confirm('Drain', 'node2');
+  await buttonIn('Recommission').waitFor();
+  await open(page, '/jobs');
+  await main.getByRole('row', { name: 'Drain node2' }).getByRole('button').click();
+  await confirm('Cancel job');
+  await see('Cancelled');
+});
+
+await scenario('a dead node is shown in time', async () => {
+  await open(page, '/overview');
+  await cluster('kill 3');
+  await seenWithin(DEAD_NODE_MS_MAX, 'the dead node', () => see('node3', main.locator('.health')));
+  await open(page, '/nodes');
+  await see(/Unreachable\s*last report/, main.getByRole('row', { name: 'node3' }));
+});
+
+await scenario(
+  'without a quorum, the console loads and marks what is old',
+  async () => {
+    await cluster('kill 2');
+    await open(page, '/overview');
+    await page.reload();
+    await see('quorum', main.locator('.health'));
+    await see(/as node1 knew them \d+ s ago/);
+    await checkAccessibility();
+    await open(page, '/key?key=shop/cart');
+    await see('may be out of date');
+    await see(BIG);
+  },
+  /50[34]/,
+);
+
+await scenario(
+  'a lost connection is shown in time, and recovers',
+  async () => {
+    const banner = page.locator('.banner');
+    await open(page, '/overview');
+    await cluster('kill 1');
+    await seenWithin(LOST_CONNECTION_MS_MAX, 'the lost connection', () => see('Connection lost', banner));
+    await see(/Not current: last updated \d+ s ago/);
+    await cluster('start 1');
+    await page.getByText(/Connection lost|Not current/).first().waitFor({ state: 'detached' });
+
+    // A network that drops packets gives no error.
+    await page.route('**/v1/**', () => {});
+    await seenWithin(LOST_CONNECTION_MS_MAX, 'the silent connection', () => see('Connection lost', banner));
+  },
+  /net::ERR_|503/,
+);
+
+await browser.close();
+process.stdin.destroy();
+console.log('done');
