@@ -32,6 +32,7 @@
 //! | `watch` | Serves watches: cursors, shared buffers of recent changes, and the initial state |
 //! | `expiry` | The sweeper, which deletes expired keys and ends leases |
 //! | `patch` | Resolves JSON merge patches to puts, on the leader |
+//! | `indexing` | Builds, cleans, drops and verifies secondary indexes |
 //! | `waiters` | Long polls on one key: waiting for a change, and for a lease |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
 //! | `server` | The front ends: the native protocol, gRPC and REST |
@@ -53,6 +54,7 @@ mod core;
 mod expiry;
 mod history;
 pub mod identity;
+mod indexing;
 pub mod machine;
 pub mod meta;
 mod metrics;

@@ -349,6 +349,12 @@ requests! {
     ListLocks => ListLocksReply,
     TransactionStep => TransactionStepReply,
     ReadHistory => ReadHistoryReply,
+    Query => QueryReply,
+    DeleteRange => DeleteRangeReply,
+    ListIndexes => ListIndexesReply,
+    VerifyIndex => VerifyIndexReply,
+    QueryShards => QueryShardsReply,
+    IndexProgress => IndexProgressReply,
 }
 
 /// The flags byte.

@@ -25,6 +25,7 @@ use crate::meta::change_access::USE_NOTED_EVERY_MS;
 use crate::meta::permissions::{Access, Permissions};
 use crate::meta::{MetaState, Rights};
 use crate::operation::{KeyAccess, OperationKind};
+use crate::replica::indexing::IndexRequest;
 use crate::replica::request::{ShardOperation, ShardRequest};
 use crate::replica::transaction::ScannedRange;
 
@@ -145,6 +146,19 @@ impl Authorizer {
         self.authorize_everywhere(caller, Rights::READ).is_ok()
     }
 
+    /// Returns a test of whether the caller may see an index with a prefix: it must be able to read or administer it.
+    pub(crate) fn index_visibility(
+        &self,
+        caller: &Caller,
+    ) -> Result<impl Fn(&[u8]) -> bool + use<>, Failure> {
+        let permissions = self.permissions(caller)?;
+        Ok(move |prefix: &[u8]| {
+            permissions.as_ref().is_none_or(|permissions| {
+                permissions.may(Rights::READ, prefix) || permissions.may(Rights::ADMINISTER, prefix)
+            })
+        })
+    }
+
     /// The caller's name in the audit log.
     pub(crate) fn name_of(&self, caller: &Caller) -> String {
         match caller {
@@ -254,10 +268,24 @@ impl Authorizer {
                     .try_for_each(|(index, access)| check_operation(permissions, index, access))
             }
             ShardOperation::Verify => on_all_keys(OperationKind::Verify),
+            ShardOperation::Index(request) => self.check_index_request(permissions, request),
             ShardOperation::Order(_) | ShardOperation::Recover(_) => on_all_keys(OperationKind::ShardOrder),
             ShardOperation::Step(_) | ShardOperation::Round(_) => {
                 check_everywhere(permissions, Rights::ADMINISTER)
             }
+        }
+    }
+
+    /// An unknown name is denied like another tenant's index.
+    fn check_index_request(&self, permissions: &Permissions, request: &IndexRequest) -> Result<(), Failure> {
+        let IndexRequest::Verify { name, .. } = request else {
+            return check_everywhere(permissions, Rights::ADMINISTER);
+        };
+        let state = self.state.borrow();
+        let index = state.as_ref().and_then(|state| state.indexes().named(name));
+        match permissions.may(Rights::ADMINISTER, index.map_or(&[], |index| &index.definition.prefix)) {
+            true => Ok(()),
+            false => Err(denied("verify this index", permissions, Rights::ADMINISTER)),
         }
     }
 

@@ -84,6 +84,7 @@ impl<R: Runtime> Scraper<R> {
         if let Some(serving) = self.replicas.serving().as_ref() {
             sample_shards(serving, shards, &mut sample);
             self.sample_history(serving, &mut sample);
+            self.sample_indexes(serving, &mut sample);
             let lacking = under_replicated(&self.peers, &self.meta.gossip_view(), serving);
             sample.add(Id::ShardsUnderReplicated, &[], u64::from(lacking));
             for log in &serving.logs {
@@ -119,6 +120,14 @@ impl<R: Runtime> Scraper<R> {
             sample.add(Id::PeerConnections, &[&member.node_id], state.connections);
             sample.add(Id::PeerBurstsDropped, &[&member.node_id], state.bursts_dropped);
         }
+    }
+
+    fn sample_indexes(&self, serving: &Serving<R>, sample: &mut CoreSample) {
+        let led = serving.replicas.values().filter_map(Replica::led_indexes);
+        let building = led.flat_map(|(indexes, _)| indexes.live()).filter(|index| index.is_building());
+        sample.add(Id::IndexesBuilding, &[], building.count() as u64);
+        sample.add(Id::IndexBytes, &[], serving.replicas.values().map(Replica::index_bytes).sum());
+        self.metrics.indexes.sample(sample);
     }
 
     fn sample_history(&self, serving: &Serving<R>, sample: &mut CoreSample) {

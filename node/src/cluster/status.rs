@@ -321,6 +321,7 @@ fn shard_status<R: Runtime>(core: CoreId, replica: &Replica<R>, copies: Copies) 
         history_bytes: replica.history().map_or(0, |history| history.buckets().bytes()),
         history_floor: replica.history().map_or(0, |history| history.floor()),
         recordings: replica.history().map_or(0, |history| history.recordings().len() as u32),
+        index_bytes: replica.index_bytes(),
         ..Default::default()
     }
 }

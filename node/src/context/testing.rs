@@ -12,7 +12,7 @@ use krita_net::MemoryBudget;
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_raft::Timing;
 use krita_runtime::sim::{HostId, SimHandoff, SimMesh, SimRuntime, Simulation, SimulationOptions};
-use krita_runtime::{Clock as _, CoreId, Disk as _, Runtime as _, Spawn as _, TaskClass};
+use krita_runtime::{Clock as _, CoreId, Disk as _, Runtime as _, Spawn as _, TaskClass, timeout};
 
 use crate::config::input::NodeInput;
 use crate::config::{Sources, load};
@@ -25,9 +25,12 @@ use crate::meta::MetaState;
 use crate::metrics::CoreMetrics;
 use crate::peers::Peers;
 use crate::peers::cluster::{self, Cluster};
+use crate::replica::applying::Applied;
+use crate::replica::raft_time;
 use crate::replica::responder::{ReplySink, Responder};
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
+use crate::replication::Replication;
 use crate::replication::suspects::SuspectTracker;
 use crate::storage::open::ReplicaOpener;
 
@@ -137,6 +140,35 @@ impl TestContext {
         self.meta.set(cluster.state.clone());
         self.peers.begin(&cluster);
         self.replicas.start_serving(serving);
+    }
+
+    /// Spawns a task that does for the data shards what `core::emit` and `core::tick` do.
+    pub(crate) fn drive_data_shards(&self, replication: Replication<SimRuntime>) {
+        let (runtime, replicas) = (self.runtime.clone(), self.replicas.clone());
+        self.runtime.spawn(TaskClass::Foreground, "emit", async move {
+            loop {
+                replicas.take_dirty();
+                if let Some(serving) = replicas.serving_mut().as_mut() {
+                    for replica in serving.replicas.values_mut().filter(|replica| replica.shard() != 0) {
+                        replica.clear_dirty();
+                        replica.raft_mut().tick(raft_time(runtime.now()));
+                        while let Some(mut ready) = replica.ready(runtime.now()) {
+                            replication.group_commit.append(replica, &mut serving.logs[0], &mut ready);
+                        }
+                        match replica.apply() {
+                            Applied::All => {}
+                            Applied::More => replicas.mark_dirty(replica),
+                            Applied::Load { from, through } => {
+                                replication.log_reader.load_to_apply(replica, from, through)
+                            }
+                            Applied::Wait(wanted) => replication.log_reader.fetch_to_apply(replica, wanted),
+                        }
+                    }
+                    replication.group_commit.start_write(&mut serving.logs[0], 0);
+                }
+                timeout(&runtime, Duration::from_millis(250), replicas.round_requested()).await.ok();
+            }
+        });
     }
 
     /// A tracker for the suspect replicas of this core.

@@ -33,6 +33,7 @@ use crate::core::transaction_host::TransactionHost;
 use crate::core::waiter_host::WaiterHost;
 use crate::expiry::Sweeper;
 use crate::identity::Identity;
+use crate::indexing::Indexer;
 use crate::metrics::CoreMetrics;
 use crate::patch::Patcher;
 use crate::peers::Peers;
@@ -70,6 +71,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) history: HistoryComponents<R>,
     pub(crate) sweeper: Rc<Sweeper<R>>,
     pub(crate) patcher: Patcher<R>,
+    pub(crate) indexer: Rc<Indexer<R>>,
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) authorizer: Rc<Authorizer>,
     pub(crate) auditor: Rc<Auditor>,
@@ -159,6 +161,7 @@ impl<R: Runtime> Core<R> {
         let repair = Repair::new(&handles, &replication.suspects);
         let sweeper = Rc::new(Sweeper::new(&handles));
         let patcher = Patcher::new(&handles);
+        let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
         let cluster = ClusterServices::new(&handles, memory.clone());
         let history = HistoryComponents::prepare(&handles);
         Ok(Rc::new_cyclic(|core| Self {
@@ -189,6 +192,7 @@ impl<R: Runtime> Core<R> {
             repair,
             sweeper,
             patcher,
+            indexer,
             runtime,
             node,
             lifecycle,

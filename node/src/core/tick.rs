@@ -82,6 +82,7 @@ impl<R: Runtime> Core<R> {
         self.transactions.resolver.tick(has_transactions);
         if is_expire_due {
             self.sweeper.tick(now);
+            self.indexer.tick();
             self.views.expire(now, self.running.config().snapshot_ttl);
         }
         if is_expire_due || !superseded.is_empty() {

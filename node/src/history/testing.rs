@@ -11,7 +11,7 @@ use krita_engine::ShardId;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
-use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass, timeout};
+use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 use prost::Message as _;
 
 use crate::base::failure::Failure;
@@ -24,7 +24,6 @@ use crate::machine::command::step::{KeyRange, Step, TransactionId};
 use crate::machine::command::{Condition, Operation};
 use crate::machine::history::History;
 use crate::meta::{MetaState, WATCH_SINCE};
-use crate::replica::applying::Applied;
 use crate::replica::proposals::Stamp;
 use crate::replica::request::ClientRequest;
 use crate::replica::responder::{ReplySink, Responder};
@@ -57,7 +56,7 @@ pub(super) fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         let service = Rc::new(HistoryService::new(&handles));
         let (unreachable, requests, transactions) = Default::default();
         let node = Rc::new(Node { context, service, unreachable, requests, transactions });
-        runtime.spawn(TaskClass::Foreground, "emit", node.clone().emit_rounds(replication));
+        node.context.drive_data_shards(replication);
         let fixture = Fixture { client: HistoryClient::new(node.clone()), node };
         fixture.change_metadata(|state| state.feature = WATCH_SINCE);
         fixture.sleep(2 * SECOND).await;
@@ -205,35 +204,6 @@ impl Fixture {
             Ok(page) => Some(shown(&page.changes)),
             Err(HistoryError::Gone(_)) => None,
             Err(error) => panic!("{error:?}"),
-        }
-    }
-}
-
-impl Node {
-    /// Does what `core::emit` and `core::tick` do.
-    async fn emit_rounds(self: Rc<Self>, replication: Replication<SimRuntime>) {
-        let TestContext { runtime, replicas, .. } = &self.context;
-        loop {
-            replicas.take_dirty();
-            if let Some(serving) = replicas.serving_mut().as_mut() {
-                for replica in serving.replicas.values_mut().filter(|replica| replica.shard() != 0) {
-                    replica.clear_dirty();
-                    replica.raft_mut().tick(raft_time(runtime.now()));
-                    while let Some(mut ready) = replica.ready(runtime.now()) {
-                        replication.group_commit.append(replica, &mut serving.logs[0], &mut ready);
-                    }
-                    match replica.apply() {
-                        Applied::All => {}
-                        Applied::More => replicas.mark_dirty(replica),
-                        Applied::Load { from, through } => {
-                            replication.log_reader.load_to_apply(replica, from, through)
-                        }
-                        Applied::Wait(wanted) => replication.log_reader.fetch_to_apply(replica, wanted),
-                    }
-                }
-                replication.group_commit.start_write(&mut serving.logs[0], 0);
-            }
-            timeout(runtime, SECOND / 4, replicas.round_requested()).await.ok();
         }
     }
 }

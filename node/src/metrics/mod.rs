@@ -30,6 +30,7 @@ use self::table::{BUCKETS_US, Id};
 use crate::operation::OperationKind;
 
 pub(crate) mod expiry;
+pub(crate) mod indexes;
 mod long_polls;
 mod noteworthy;
 #[cfg(test)]
@@ -198,6 +199,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) patch_retries: Cell<u64>,
     pub(crate) transactions: transactions::TransactionMetrics,
     pub(crate) expiry: expiry::ExpiryMetrics,
+    pub(crate) indexes: indexes::IndexMetrics,
     pub(crate) long_polls: long_polls::LongPollMetrics,
     pub(crate) watches: watches::WatchMetrics,
 }
@@ -230,6 +232,7 @@ impl CoreMetrics {
             patch_retries: Cell::new(0),
             transactions: Default::default(),
             expiry: Default::default(),
+            indexes: Default::default(),
             long_polls: Default::default(),
             watches: Default::default(),
         })

@@ -77,6 +77,14 @@ metrics! {
     OldestLockAge, Gauge, "krita_oldest_lock_age_seconds", ["core"],
         "Age of the oldest lock of a prepared transaction on the shards that the core leads.";
     PatchRetries, Counter, "krita_patch_retries_total", [], "Times the leader resolved a patch again because its key had changed or was locked.";
+    IndexBytes, Gauge, "krita_secondary_index_bytes", [], "Approximate size of the secondary indexes of this node's replicas.";
+    IndexesBuilding, Gauge, "krita_secondary_indexes_building", [],
+        "Secondary indexes that are being built, summed over the shards that this node leads.";
+    IndexKeysBuilt, Counter, "krita_secondary_index_keys_built_total", [], "Keys that this node has examined to build secondary indexes.";
+    IndexEntriesRemoved, Counter, "krita_secondary_index_entries_removed_total", [],
+        "Entries of secondary indexes that were stale or dropped, and removed one by one, on the shards that this node leads.";
+    IndexSweeps, Counter, "krita_secondary_index_sweeps_total", [],
+        "Sweeps of a shard's secondary indexes for stale entries. One starts after an election, or if cleaning falls behind the writes.";
     ExpiredKeys, Counter, "krita_expired_keys_total", [],
         "Keys with a TTL that were deleted after their deadline, on the shards that this node leads.";
     ExpiredLeases, Counter, "krita_expired_leases_total", [], "Leases that ended because they were not renewed, on the shards that this node leads.";

@@ -104,6 +104,9 @@ operations! {
     ClusterStatus: frame ClusterStatus, "ClusterStatus", Read,  None,       None;
     NodeStatus:    frame NodeStatus,    "node status",   Read,  MONITOR,    None;
     ListLocks:     frame ListLocks,     "lock list",     Read,  MONITOR,    None;
+    // A client sees the indexes of the prefixes that it may read, and the admin of a prefix may verify them.
+    ListIndexes:   frame ListIndexes,   "index list",    Read,  None,       None;
+    VerifyIndex:   frame VerifyIndex,   "index verify",  Read,  ADMINISTER, None;
     // The authorizer also lets the admin of a prefix read and manage the roles and tokens of that prefix.
     ClusterRead:   frame ClusterRead,   "ClusterRead",   Read,  MONITOR,    None;
     ClusterChange: frame ClusterChange, "ClusterChange", Admin, ADMINISTER, None;
@@ -148,6 +151,8 @@ impl OperationKind {
             | Self::Add
             | Self::Lock
             | Self::ListLocks
+            | Self::ListIndexes
+            | Self::VerifyIndex
             | Self::Transact
             | Self::Snapshot
             | Self::ClusterStatus

@@ -72,6 +72,11 @@ impl<R: Runtime> Replica<R> {
         &self.lifecycle
     }
 
+    /// Whether this is the only replica of its group.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.raft.configuration().is_sole_voter(self.id)
+    }
+
     /// Recent hashes of the applied state.
     pub(crate) fn hashes(&self) -> &Hashes {
         &self.hashes

@@ -155,6 +155,9 @@ impl<R: Runtime> Replica<R> {
                 self.subscriptions.notify(&applied.changes);
                 // Only leaders are asked for values, so only they cache them.
                 let is_read_here = self.leader == Some(self.id);
+                if is_read_here && machine.indexes().last_write() == entry.index.0 {
+                    self.cleaning.record(&self.source, machine.indexes(), &applied.changes);
+                }
                 let changes = applied.changes.into_iter().map(|mut change| {
                     if let Change::Put { is_wanted, .. } = &mut change {
                         *is_wanted = is_read_here;

@@ -30,6 +30,7 @@ use crate::replica::blocked::Blocked;
 use crate::replica::expiry::{Basis, Deadlines};
 use crate::replica::hashes::Hashes;
 use crate::replica::history::HistoryLeader;
+use crate::replica::indexing::Cleaning;
 use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::membership::RemovalWatch;
 use crate::replica::proposals::{Answer, AnswerShape, BatchAdd, Proposals, Stamp, Waiter};
@@ -50,6 +51,7 @@ pub(crate) mod blocked;
 pub(crate) mod expiry;
 pub(crate) mod hashes;
 pub(crate) mod history;
+pub(crate) mod indexing;
 pub(crate) mod install;
 mod key_operation;
 pub(crate) mod lifecycle;
@@ -115,6 +117,7 @@ pub(crate) struct Replica<R: Runtime> {
     deadlines: Deadlines,
     proposals: Proposals,
     history: HistoryLeader,
+    cleaning: Cleaning<R>,
     reads: BTreeMap<u64, PendingRead>,
     /// Confirmed reads, each with the index that must be applied first.
     confirmed: VecDeque<(Index, PendingRead)>,
@@ -182,6 +185,7 @@ impl<R: Runtime> Replica<R> {
             removal_watch: RemovalWatch::new(raft.applied_membership(), id, now),
             deadlines: Deadlines::new(machine.log_time_ms(), now),
             startup: Startup::new(&raft.status(), now),
+            cleaning: Cleaning::new(machine.data(), now),
             shard,
             id,
             log,
@@ -259,20 +263,10 @@ impl<R: Runtime> Replica<R> {
         Some(node_of(self.leader?).0)
     }
 
-    /// Whether this is the only replica of its group.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.raft.configuration().is_sole_voter(self.id)
-    }
-
     /// The log time that the next command would get, if this replica leads.
     pub(crate) fn log_time_at(&self, now: Instant, clock_ms: u64) -> u64 {
         let mut log_time = self.log_time;
         log_time.next(now, self.machine.log_time_ms(), clock_ms)
-    }
-
-    /// See [`LogTime::is_even_since`].
-    pub(crate) fn has_even_time_since(&self, then: Instant) -> bool {
-        self.log_time.is_even_since(then)
     }
 
     /// See [`ReplicaLifecycle::is_quarantined`].
@@ -436,12 +430,14 @@ impl<R: Runtime> Replica<R> {
                 self.leader = Some(self.id);
                 self.log_time.leads(now);
                 self.history = HistoryLeader::default();
+                self.cleaning = Cleaning::new(self.machine.data(), now);
                 self.is_newly_elected = true;
                 self.source.views.new_leader(self.shard);
             }
             RaftChange::LostLeadership { term } => {
                 tracing::debug!(shard = self.shard, term = term.0, "lost leadership");
                 self.history = HistoryLeader::default();
+                self.cleaning = Cleaning::new(self.machine.data(), now);
                 self.subscriptions.notify_all();
                 if self.leader == Some(self.id) {
                     self.leader = None;

@@ -21,6 +21,8 @@ use crate::meta::change::MetaChange;
 use crate::meta::order::Order;
 use crate::meta::recovery::Recovery;
 use crate::replica::expiry::request as expiry_request;
+use crate::replica::hashes;
+use crate::replica::indexing::{self, IndexRequest};
 use crate::replica::lock_request::{self, LockRequest};
 use crate::replica::long_poll::{self, Round};
 use crate::replica::patch;
@@ -55,6 +57,8 @@ pub(crate) enum ShardOperation {
     Scan(Box<Scan>),
     /// Compare the replicas.
     Verify,
+    /// Report or verify the secondary indexes.
+    Index(Box<IndexRequest>),
     /// Change the group, or tell who is in it.
     Order(Order),
     /// Go on with one replica.
@@ -210,7 +214,8 @@ impl ShardRequest {
             FrameKind::Get => decode_get(body, shard_count),
             FrameKind::Batch => decode_batch(body, shard_count),
             FrameKind::Scan => decode_scan(body, shard_count),
-            FrameKind::Verify => decode_verify(body, shard_count),
+            FrameKind::Verify => hashes::decode_verify(body, shard_count),
+            FrameKind::IndexProgress | FrameKind::VerifyIndex => indexing::decode(kind, body, shard_count),
             FrameKind::ShardOrder => decode_order(body, shard_count),
             FrameKind::ClusterRead => decode_meta_read(body),
             FrameKind::ClusterChange => decode_meta_change(body),
@@ -244,6 +249,7 @@ impl ShardRequest {
         match &self.operation {
             ShardOperation::MetaChange(change) => change.is_between_nodes(),
             ShardOperation::Step(_) | ShardOperation::Round(_) => true,
+            ShardOperation::Index(request) => matches!(**request, IndexRequest::Progress),
             ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
             | ShardOperation::Lock(_)
@@ -288,6 +294,7 @@ impl ShardRequest {
             ShardOperation::Get { .. } | ShardOperation::Scan(_) => true,
             ShardOperation::Write(write) => !write.changes_data(),
             ShardOperation::Verify
+            | ShardOperation::Index(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }
@@ -308,6 +315,7 @@ impl ShardRequest {
             ShardOperation::Get { .. } | ShardOperation::Scan(_) | ShardOperation::Verify => false,
             // Whoever repeats one does no harm.
             ShardOperation::Order(_)
+            | ShardOperation::Index(_)
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }
             | ShardOperation::Settle(_)
@@ -545,12 +553,6 @@ fn decode_settle(body: &Bytes, shard_count: u32) -> Decoded {
     let age = (settle.age_ms != 0).then(|| Duration::from_millis(settle.age_ms));
     let operation = ShardOperation::Settle(Settle { request_id, key: settle.key, age });
     Ok(Checked::new(shard, operation, settle.timeout_ms))
-}
-
-fn decode_verify(body: &Bytes, shard_count: u32) -> Decoded {
-    let verify = v1::Verify::decode(body.clone()).map_err(malformed)?;
-    check_shard(verify.shard, shard_count)?;
-    Ok(Checked::new(verify.shard, ShardOperation::Verify, verify.timeout_ms))
 }
 
 fn decode_order(body: &Bytes, shard_count: u32) -> Decoded {

@@ -94,6 +94,7 @@ impl<R: Runtime> Replica<R> {
                 return reads::complete_batch(&self.source, self.served_by, confirmed, time, gets);
             }
             ShardOperation::Verify
+            | ShardOperation::Index(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }

@@ -57,7 +57,13 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         mut operations: impl Iterator<Item = &'a KeyOperation>,
     ) -> Option<Failure> {
         let puts_something = operations.any(|operation| operation.action.stores_value());
-        if !puts_something || !(self.local_space(replica).is_full() || self.peers.is_any_full()) {
+        if puts_something { self.rejection_of_values(replica) } else { None }
+    }
+
+    /// The same for anything that adds data to the shard.
+    #[inline]
+    pub(crate) fn rejection_of_values(&self, replica: &Replica<R>) -> Option<Failure> {
+        if !(self.local_space(replica).is_full() || self.peers.is_any_full()) {
             return None;
         }
         let space = |id: ReplicaId| match id == replica.id() {

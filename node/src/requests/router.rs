@@ -18,6 +18,7 @@ use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
 use crate::context::messages::{CoreMessage, RequestFromCore};
 use crate::core::Core;
+use crate::meta::QUERY_SINCE;
 use crate::replica::Replica;
 use crate::replica::reads::{self, PendingRead, Read};
 use crate::replica::request::{ShardOperation, ShardRequest};
@@ -177,6 +178,10 @@ impl<R: Runtime> Core<R> {
                 let verify = self.repair.divergence.clone().verify(shard, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "verify", verify);
             }
+            ShardOperation::Index(request) => {
+                let serve = self.indexer.clone().serve(shard, *request, deadline, responder);
+                self.runtime.spawn(TaskClass::Foreground, "inspect-index", serve);
+            }
             ShardOperation::Order(order) => {
                 let carry_out =
                     self.replication.admin_commands.clone().execute(shard, order, deadline, responder);
@@ -274,7 +279,7 @@ impl<R: Runtime> Core<R> {
         nodes.sort_by_key(|node| (!self.peers.is_connected(*node), self.peers.is_silent(*node)));
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
-            let _slot = match core.waiters.relay.admit_forwarded(&request) {
+            let _slot = match core.admit_forwarded(&request) {
                 Ok(slot) => slot,
                 Err(failure) => return responder.fail(&failure),
             };
@@ -330,11 +335,19 @@ impl<R: Runtime> Core<R> {
         responder.fail(&failure);
     }
 
+    /// Checks that a request may be sent to another node. The caller holds the result until that node has responded.
+    fn admit_forwarded(&self, request: &ShardRequest) -> Result<impl Sized + use<R>, Failure> {
+        if matches!(request.operation, ShardOperation::Index(_)) && self.meta.feature() < QUERY_SINCE {
+            return Err(Failure::needs_upgrade("indexes"));
+        }
+        self.waiters.relay.admit_forwarded(request)
+    }
+
     /// Passes the request to the node that leads the shard.
     fn forward(self: &Rc<Self>, node: u32, request: ShardRequest, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
-            let _slot = match core.waiters.relay.admit_forwarded(&request) {
+            let _slot = match core.admit_forwarded(&request) {
                 Ok(slot) => slot,
                 Err(failure) => return responder.fail(&failure),
             };

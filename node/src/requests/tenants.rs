@@ -41,6 +41,7 @@ impl ShardRequest {
                 self.body.len() <= UNMETERED_BYTES
             }
             ShardOperation::Verify
+            | ShardOperation::Index(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }

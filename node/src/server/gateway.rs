@@ -24,8 +24,8 @@ use crate::server::admission::Admission;
 use crate::server::backend::{Backend, Management};
 use crate::server::deadline::Deadline;
 use crate::server::executor::{Executor, decode_reply};
-use crate::server::lock_listing::LockLister;
 use crate::server::long_polls::{LongPolls, Received};
+use crate::server::survey::Listers;
 
 /// The header (or gRPC metadata) that carries a token without `authorization: Bearer`.
 pub(super) const TOKEN_HEADER: &str = "token";
@@ -47,7 +47,7 @@ pub(crate) struct Gateway<R: Runtime> {
     long_polls: Rc<LongPolls<R>>,
     metrics: Rc<CoreMetrics>,
     memory: MemoryBudget,
-    locks: Rc<LockLister<R>>,
+    listers: Rc<Listers<R>>,
     /// Each token's share of the scans in progress.
     scan_shares: ScanShares,
     backend: Box<dyn Backend>,
@@ -58,7 +58,7 @@ impl<R: Runtime> Gateway<R> {
     pub(super) fn new(
         handles: &Handles<'_, R>,
         admission: Rc<Admission<R>>,
-        locks: Rc<LockLister<R>>,
+        listers: Rc<Listers<R>>,
         backend: impl Backend + Management + Clone + 'static,
     ) -> Self {
         Self {
@@ -74,7 +74,7 @@ impl<R: Runtime> Gateway<R> {
             long_polls: handles.long_polls.clone(),
             metrics: handles.metrics.clone(),
             memory: handles.memory.clone(),
-            locks,
+            listers,
             scan_shares: ScanShares::default(),
             backend: Box::new(backend.clone()),
             management: Box::new(backend),
@@ -120,7 +120,13 @@ impl<R: Runtime> Gateway<R> {
             let allowed = self.authorizer.authorize_node_request(caller, kind);
             self.auditor.record_if_denied(caller, || self.auditor.describe(kind, &body).event, allowed)?;
             // Boxed, so that other requests do not carry this large future.
-            return Ok(Box::pin(self.locks.list(caller, &body, limit)).await?.encode_to_vec().into());
+            return Ok(Box::pin(self.listers.locks.list(caller, &body, limit)).await?.encode_to_vec().into());
+        }
+        if kind == FrameKind::ListIndexes {
+            return Ok(Box::pin(self.listers.indexes.list(caller, &body, limit))
+                .await?
+                .encode_to_vec()
+                .into());
         }
         if LongPoll::has_kind(kind) {
             let received = Received { caller: caller.clone(), kind, body: &body, limit };

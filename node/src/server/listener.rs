@@ -20,8 +20,8 @@ use crate::server::admission::Admission;
 use crate::server::backend::{Backend, Management, PeerHandler};
 use crate::server::gateway::Gateway;
 use crate::server::http::HttpFrontEnd;
-use crate::server::lock_listing::LockLister;
 use crate::server::native::NativeFrontEnd;
+use crate::server::survey::Listers;
 
 /// How long an HTTP connection beyond its address's limit stays open, so that the client can read the error.
 const SURPLUS_LIFETIME_MAX: Duration = Duration::from_secs(5);
@@ -45,8 +45,8 @@ pub(crate) struct Listener<R: Runtime, B> {
 impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listener<R, B> {
     pub(crate) fn new(handles: &Handles<'_, R>, backend: B) -> Rc<Self> {
         let admission = Rc::new(Admission::new(handles));
-        let locks = Rc::new(LockLister::new(handles, backend.clone()));
-        let gateway = Gateway::new(handles, admission.clone(), locks.clone(), backend.clone());
+        let listers = Rc::new(Listers::new(handles, backend.clone()));
+        let gateway = Gateway::new(handles, admission.clone(), listers.clone(), backend.clone());
         Rc::new(Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -54,7 +54,7 @@ impl<R: Runtime, B: Backend + Management + PeerHandler + Clone + 'static> Listen
             tls: handles.tls.cloned(),
             auditor: handles.auditor.clone(),
             metrics: handles.metrics.clone(),
-            native: NativeFrontEnd::new(handles, admission.clone(), locks, backend),
+            native: NativeFrontEnd::new(handles, admission.clone(), listers, backend),
             http: Rc::new(HttpFrontEnd::new(gateway)),
             admission,
         })

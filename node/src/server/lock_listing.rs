@@ -5,10 +5,9 @@ use std::cmp::Reverse;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt as _};
-use krita_proto::frame::FrameKind;
+use futures_util::StreamExt as _;
 use krita_proto::v1;
-use krita_runtime::{Runtime, timeout};
+use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::access::{Authorizer, Caller};
@@ -16,8 +15,7 @@ use crate::base::failure::Failure;
 use crate::operation::{KeyAccess, OperationKind};
 use crate::server::Handles;
 use crate::server::backend::Backend;
-use crate::server::deadline::Deadline;
-use crate::server::executor::{Executor, decode_reply};
+use crate::server::survey::Surveyor;
 
 /// The number of rows if the request has no limit.
 const ROWS_DEFAULT: u32 = 100;
@@ -25,32 +23,20 @@ const ROWS_DEFAULT: u32 = 100;
 /// The maximum number of rows, of a response and from one shard.
 pub(super) const ROWS_MAX: u32 = 1_000;
 
-const SHARDS_AT_ONCE: usize = 128;
-
-/// How long one shard may take, so that unavailable shards do not use up the time of the others.
-const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
-
 /// The maximum number of listings in progress on one core.
 const LISTINGS_MAX: usize = 4;
 
 /// Lists the locks of the whole cluster.
 pub(super) struct LockLister<R: Runtime> {
-    runtime: R,
-    executor: Rc<Executor<R>>,
+    surveyor: Surveyor<R>,
     authorizer: Rc<Authorizer>,
-    backend: Box<dyn Backend>,
-    /// Each listing in progress holds a clone.
-    in_progress: Rc<()>,
 }
 
 impl<R: Runtime> LockLister<R> {
     pub(super) fn new(handles: &Handles<'_, R>, backend: impl Backend + 'static) -> Self {
         Self {
-            runtime: handles.runtime.clone(),
-            executor: handles.executor.clone(),
+            surveyor: Surveyor::new(handles, backend, LISTINGS_MAX),
             authorizer: handles.authorizer.clone(),
-            backend: Box::new(backend),
-            in_progress: Rc::new(()),
         }
     }
 
@@ -64,28 +50,21 @@ impl<R: Runtime> LockLister<R> {
     ) -> Result<v1::ListLocksReply, Failure> {
         let request = v1::ListLocks::decode(body)
             .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
-        let shard_count = self.backend.shard_count().ok_or_else(|| self.backend.not_serving())?;
+        let survey = self.surveyor.begin(request.timeout_ms, limit)?;
+        let shard_count = survey.shard_count();
         if let Some(shard) = request.involving_shard.filter(|shard| !(1..=shard_count).contains(shard)) {
             return Err(Failure::invalid(format!(
                 "there is no shard {shard}: shards are numbered 1 to {shard_count}"
             )));
         }
-        if Rc::strong_count(&self.in_progress) > LISTINGS_MAX {
-            return Err(Failure::overloaded(
-                "cannot list locks: too many listings are in progress; retry later",
-            ));
-        }
-        let _in_progress = self.in_progress.clone();
-        // A quarter of the time is left for the response to reach the client.
-        let timeout = Deadline::of(&self.runtime, request.timeout_ms, self.executor.default_timeout(), limit);
-        let deadline = Deadline::within(&self.runtime, timeout.left(&self.runtime)? * 3 / 4);
         let mut listing = Listing::new(&request);
         let rows = listing.rows_per_shard();
-        let shards =
-            (1..=shard_count).map(async |shard| (shard, self.list_shard(shard, rows, deadline).await));
-        let mut results = stream::iter(shards).buffer_unordered(SHARDS_AT_ONCE);
-        while let Some((shard, locks)) = results.next().await {
-            listing.add(shard, locks.ok());
+        let mut results = survey.ask_shards(|shard, timeout_ms| {
+            let step = Some(v1::transaction_step::Step::ListLocks(rows));
+            v1::TransactionStep { shard, step, timeout_ms, ..Default::default() }
+        });
+        while let Some((shard, reply)) = results.next().await {
+            listing.add(shard, reply.map(|reply| reply.locks));
         }
         let may_read = |key: &_| {
             self.authorizer.authorize_access(caller, KeyAccess::key(OperationKind::Get, key)).is_ok()
@@ -95,23 +74,6 @@ impl<R: Runtime> LockLister<R> {
             lock.key = lock.key.take().filter(may_read);
         }
         Ok(reply)
-    }
-
-    async fn list_shard(
-        &self,
-        shard: u32,
-        rows: u32,
-        deadline: Deadline,
-    ) -> Result<Vec<v1::LockInfo>, Failure> {
-        let left = deadline.left(&self.runtime)?.min(SHARD_TIMEOUT);
-        let step = Some(v1::transaction_step::Step::ListLocks(rows));
-        let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
-        let body =
-            v1::TransactionStep { shard, step, timeout_ms, ..Default::default() }.encode_to_vec().into();
-        let kind = FrameKind::TransactionStep;
-        let response = self.executor.execute_with_retries(&*self.backend, &Caller::Node, kind, body, None);
-        let response = timeout(&self.runtime, left, response).await.map_err(|_| Failure::deadline())?;
-        Ok(decode_reply::<v1::TransactionStepReply>(response?)?.locks)
     }
 }
 

@@ -18,6 +18,7 @@ mod gateway;
 mod grpc;
 pub(crate) mod http;
 mod in_flight;
+mod index_listing;
 pub(crate) mod listener;
 mod lock_listing;
 mod locking;
@@ -26,6 +27,7 @@ mod native;
 mod rest;
 mod scanning;
 mod settling;
+mod survey;
 #[cfg(test)]
 mod testing;
 mod watching;

@@ -30,8 +30,8 @@ use crate::server::admission::Admission;
 use crate::server::backend::{Backend, PeerHandler, unexpected_frame};
 use crate::server::executor::decode_failure;
 use crate::server::in_flight::{ConnectionSink, InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
-use crate::server::lock_listing::LockLister;
 use crate::server::long_polls::{self, LongPolls};
+use crate::server::survey::Listers;
 
 /// How many frames of one connection are handled before its task yields.
 const FRAMES_PER_TURN: u32 = 64;
@@ -46,7 +46,7 @@ pub(super) struct NativeFrontEnd<R: Runtime, B> {
     auditor: Rc<Auditor>,
     metrics: Rc<CoreMetrics>,
     memory: MemoryBudget,
-    locks: Rc<LockLister<R>>,
+    listers: Rc<Listers<R>>,
     long_polls: Rc<LongPolls<R>>,
     backend: B,
 }
@@ -94,7 +94,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
     pub(super) fn new(
         handles: &Handles<'_, R>,
         admission: Rc<Admission<R>>,
-        locks: Rc<LockLister<R>>,
+        listers: Rc<Listers<R>>,
         backend: B,
     ) -> Self {
         Self {
@@ -106,7 +106,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             auditor: handles.auditor.clone(),
             metrics: handles.metrics.clone(),
             memory: handles.memory.clone(),
-            locks,
+            listers,
             long_polls: handles.long_polls.clone(),
             backend,
         }
@@ -300,9 +300,15 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
                 return self.backend.on_peer_request(&peer.identity, number, frame, responder);
             }
             (FrameKind::ListLocks, None) => {
-                let (locks, caller) = (self.locks.clone(), session.caller.clone());
+                let (listers, caller) = (self.listers.clone(), session.caller.clone());
                 return self.runtime.spawn(TaskClass::Foreground, "list-locks", async move {
-                    responder.result(locks.list(&caller, &frame.body, None).await);
+                    responder.result(listers.locks.list(&caller, &frame.body, None).await);
+                });
+            }
+            (FrameKind::ListIndexes, None) => {
+                let (listers, caller) = (self.listers.clone(), session.caller.clone());
+                return self.runtime.spawn(TaskClass::Foreground, "list-indexes", async move {
+                    responder.result(listers.indexes.list(&caller, &frame.body, None).await);
                 });
             }
             (FrameKind::NodeOrder, None) => frame.decode().map(|order| NodeRequest::Order(Box::new(order))),

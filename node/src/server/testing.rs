@@ -37,8 +37,8 @@ use crate::server::backend::{Backend, Management, PeerHandler};
 use crate::server::executor::Executor;
 use crate::server::gateway::Gateway;
 use crate::server::listener::Listener;
-use crate::server::lock_listing::LockLister;
 use crate::server::long_polls::LongPolls;
+use crate::server::survey::Listers;
 
 pub(super) const ADMIN_TOKEN: &str = "admin";
 
@@ -155,8 +155,8 @@ impl TestServer {
 
     pub(super) fn gateway(&self) -> Gateway<SimRuntime> {
         let handles = self.handles();
-        let locks = Rc::new(LockLister::new(&handles, self.backend.clone()));
-        Gateway::new(&handles, Rc::new(Admission::new(&handles)), locks, self.backend.clone())
+        let listers = Rc::new(Listers::new(&handles, self.backend.clone()));
+        Gateway::new(&handles, Rc::new(Admission::new(&handles)), listers, self.backend.clone())
     }
 
     /// A client with the admin token.

@@ -3,14 +3,16 @@
 use bytes::Bytes;
 use krita_node::identity::{ClusterId, ClusterRecord, Member, NodeUuid};
 use krita_node::machine::command::history::HistoryStep;
+use krita_node::machine::command::index::{BuildBatch, IndexStep};
 use krita_node::machine::command::step::{Decision, Step, TransactionId};
 use krita_node::machine::command::{
     Action, Condition, DueKey, Expiry, Operation, PutValue, RequestId, Sweep, WriteCommand, is_sound_put,
     regions_of,
 };
+use krita_node::machine::indexes::{Definition, IndexId, split};
 use krita_node::machine::{KeyVersions, Machine};
 use krita_node::meta::placement::{Candidate, place};
-use krita_node::meta::{Command, Join, MetaState, NodeDescription};
+use krita_node::meta::{Command, Join, MetaState, NamedIndex, NodeDescription};
 use krita_node::parsers;
 use krita_proto::counter::{AddError, Addition};
 
@@ -35,6 +37,9 @@ pub fn command(input: &[u8]) {
     for region in regions_of(input) {
         let end = region.offset as usize + region.length as usize;
         assert!(end <= input.len() && region.key_offset + region.key_length <= region.offset);
+    }
+    if let Some((_, term, key)) = split(input) {
+        assert!(input.ends_with(&[term, key].concat()), "an index entry is its parts");
     }
     let is_sound = is_sound_put(input);
     let Ok(command) = WriteCommand::decode(&payload) else {
@@ -110,6 +115,35 @@ fn commands() -> Vec<WriteCommand> {
             Step::Finish { transaction, decision: Decision::Commit { version: 6_000_000 } },
         ),
         step(12, operations, Step::Decide { transaction, others: vec![3], above: 7_000_000 }).at_feature(10),
+    ]
+    .into_iter()
+    .chain(index_steps().map(|index| step(19, vec![], Step::Index(index)).at_feature(14)))
+    .collect()
+}
+
+fn index(id: u64) -> Definition {
+    Definition { id: IndexId(id), prefix: Bytes::new(), field: "f.g".parse().expect("a path") }
+}
+
+/// They leave an index that is ready, one that is being built, and one that is dropped.
+fn index_steps() -> [IndexStep; 8] {
+    let entries = Vec::from_iter(index(1).entry_of(b"a", br#"{"f":{"g":1}}"#));
+    let batch = BuildBatch {
+        id: IndexId(1),
+        from: Bytes::new(),
+        next: Bytes::new(),
+        keys: 1,
+        entries: entries.clone(),
+    };
+    [
+        IndexStep::Add(index(1)),
+        IndexStep::Add(index(2)),
+        IndexStep::Add(index(3)),
+        IndexStep::Build(batch),
+        IndexStep::Remove { checked: 5, entries },
+        IndexStep::Forget(IndexId(2)),
+        IndexStep::Drop(IndexId(2)),
+        IndexStep::Cleaned(5),
     ]
 }
 
@@ -207,7 +241,13 @@ pub fn meta_examples() -> Vec<Vec<u8>> {
     let join = Join { cluster_name: "colours".to_owned(), cluster_id: None, node };
     let state = formed();
     let (_, feature_version) = state.feature();
-    let commands = [Command::Join(join), Command::RaiseFeature { to: 2, expected: feature_version }];
+    let index = NamedIndex { name: "by_g".to_owned(), definition: index(1) };
+    let commands = [
+        Command::Join(join),
+        Command::RaiseFeature { to: 2, expected: feature_version },
+        Command::CreateIndex(index),
+        Command::DropIndex(IndexId(1)),
+    ];
     let mut examples = vec![[&[0], &state.encode()[..]].concat()];
     examples.push([&[1, 1][..], &[0; 8], &state.encode()].concat());
     examples.extend(commands.iter().map(|command| [&[2], &command.encode()[..]].concat()));

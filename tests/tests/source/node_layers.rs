@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 26] = [
+const LAYERS: [&str; 27] = [
     "base",
     "machine",
     "identity",
@@ -29,6 +29,7 @@ const LAYERS: [&str; 26] = [
     "watch",
     "expiry",
     "patch",
+    "indexing",
     "waiters",
     "cluster",
     "server",

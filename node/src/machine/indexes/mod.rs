@@ -18,6 +18,8 @@ use crate::machine::{Applied, Changes, Machine, MachineError, OperationOutcome, 
 
 mod entry;
 mod last_inserts;
+#[cfg(test)]
+mod tests;
 
 pub use entry::{Definition, ID_BYTES, IndexId, PREFIX_BYTES_MAX, entry_key, entry_prefix, split};
 pub(super) use entry::{put_string, take_string};
@@ -61,6 +63,13 @@ pub struct ShardIndex {
     pub keys_built: u64,
     /// How far it is built.
     pub phase: Phase,
+}
+
+impl ShardIndex {
+    /// Whether it is not complete yet.
+    pub fn is_building(&self) -> bool {
+        matches!(self.phase, Phase::Building { .. })
+    }
 }
 
 /// How far an index is built.

@@ -87,6 +87,11 @@ impl<R: Runtime> Replica<R> {
         self.history.proposed > self.applied
     }
 
+    /// See [`LogTime::is_even_since`](crate::base::clock::LogTime::is_even_since).
+    pub(crate) fn has_even_time_since(&self, then: Instant) -> bool {
+        self.log_time.is_even_since(then)
+    }
+
     /// Notifies a read once. The read must call [`Self::forget_history_read`] when it completes.
     pub(crate) fn wake_history_read(&mut self, read: u64, wake_on: WakeOn, notify: Notify) {
         if let Some(machine) = self.machine.data() {

@@ -1,0 +1,185 @@
+//! Removes stale index entries, and the entries of dropped indexes.
+//!
+//! There are two ways to find stale entries. [`clean`] examines the keys that were just written, so its work is in
+//! proportion to the writes. [`sweep`] walks all entries slowly; it runs only if writes have escaped the former, as
+//! after an election. Both only name suspects: [`remove_if_stale`] checks each against its key's value, and the state
+//! machine keeps any that a put has inserted again since that check.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_runtime::Runtime;
+
+use crate::base::failure::Failure;
+use crate::indexing::Indexer;
+use crate::indexing::builder::COST_PER_KEY;
+use crate::indexing::view::{Entries, IndexedView, PAGE_ITEMS_MAX};
+use crate::indexing::worker::Worker;
+use crate::machine::Outcome;
+use crate::machine::command::index::IndexStep;
+use crate::machine::command::step::KeyRange;
+use crate::machine::indexes::{IndexId, split};
+use crate::replica::indexing::{Event, Window};
+
+/// A core sweeps at most 5,000 entries, or 10 MB of values, per second.
+const SWEEP_ENTRIES: usize = 256;
+const SWEEP_COST_PER_ENTRY: Duration = Duration::from_micros(200);
+const SWEEP_COST_NS_PER_BYTE: u64 = 100;
+
+/// A page in which one entry in this many was stale is worth its reads, and costs the sweep no time.
+const WORTHWHILE_SHARE: usize = 8;
+
+/// About the most suspects that are collected before they are checked.
+const SUSPECTS_MAX: usize = 4 * PAGE_ITEMS_MAX;
+
+/// The task yields after sorting this many events.
+const EVENTS_PER_SLICE: usize = 512;
+
+/// What a call of [`remove_if_stale`] did.
+#[derive(Default)]
+struct Removal {
+    entries: usize,
+    bytes_read: u64,
+}
+
+/// Removes the entries that the writes of the current window have made stale.
+pub(super) async fn clean<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure> {
+    let now = worker.indexer.runtime.now();
+    let Some(window) = worker.with_cleaning(|_, cleaning| cleaning.take_window(now))? else { return Ok(()) };
+    let cleaned = clean_window(worker, window).await;
+    if cleaned.is_err() {
+        worker.with_cleaning(|indexes, cleaning| cleaning.miss(indexes))?;
+    }
+    cleaned
+}
+
+/// Checks the next entries of the live indexes.
+pub(super) async fn sweep<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure> {
+    let Indexer { runtime, sweep_pace, metrics, .. } = &*worker.indexer;
+    let from = worker.with_cleaning(|_, cleaning| {
+        cleaning.sweep_from.clone().unwrap_or_else(|| {
+            metrics.indexes.count_sweep();
+            cleaning.start_sweep();
+            Bytes::new()
+        })
+    })?;
+    let (view, rest) = (worker.view()?, KeyRange { start: from, end: Bytes::new() });
+    let Some(range) = view.definitions().find_map(|index| index.id.entries().intersection(&rest)) else {
+        return worker.with_cleaning(|_, cleaning| cleaning.sweep_from = None);
+    };
+    let page = view.page_of_entries(&range, SWEEP_ENTRIES).await?;
+    drop(view);
+    // The position moves first, so that a value which cannot be read does not stop the sweep.
+    worker.with_cleaning(|_, cleaning| cleaning.sweep_from = Some(page.next.unwrap_or(range.end)))?;
+    let count = page.items.len();
+    let removal = remove_if_stale(worker, page.items).await?;
+    if removal.entries * WORTHWHILE_SHARE < count {
+        let of_bytes = Duration::from_nanos(SWEEP_COST_NS_PER_BYTE * removal.bytes_read);
+        sweep_pace.charge(runtime.now(), of_bytes.max(SWEEP_COST_PER_ENTRY * count as u32));
+    }
+    Ok(())
+}
+
+/// Removes the next entries of a dropped index, and forgets the index after the last.
+pub(super) async fn purge<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result<(), Failure> {
+    let (from, all) = (worker.with_cleaning(|_, cleaning| cleaning.purge_from.clone())?, id.entries());
+    let range = if all.contains(&from) { KeyRange { start: from, ..all } } else { all };
+    let view = worker.view()?;
+    let page = view.page_of_entries(&range, PAGE_ITEMS_MAX).await?;
+    let count = remove(worker, view, page.items).await?;
+    match page.next {
+        Some(next) => worker.with_cleaning(|_, cleaning| cleaning.purge_from = next)?,
+        None => drop(worker.commit(IndexStep::Forget(id)).await?),
+    }
+    worker.pace_bulk(COST_PER_KEY * count as u32).await;
+    Ok(())
+}
+
+/// Suspects every entry that a key had before the window or got during it, except those of its last write.
+async fn clean_window<R: Runtime>(worker: &Worker<R>, window: Window<R>) -> Result<(), Failure> {
+    let Window { before, events, .. } = window;
+    let before = worker.view()?.with_keys(before);
+    let (mut latest, mut replaced) = (BTreeMap::<&[u8], Entries>::new(), BTreeSet::new());
+    for slice in events.chunks(EVENTS_PER_SLICE) {
+        for event in slice {
+            match event {
+                Event::Written(key) => replaced.extend(latest.entry(&key[..]).or_default().drain(..)),
+                Event::Inserted(entry) => latest.entry(key_of(entry)).or_default().push(entry.clone()),
+                Event::Rejected(entry) => replaced.extend([entry.clone()]),
+            }
+        }
+        worker.indexer.runtime.pause().await;
+    }
+    let is_latest = |entry: &Bytes| latest.get(key_of(entry)).is_some_and(|entries| entries.contains(entry));
+    let mut suspects: Vec<Bytes> = replaced.into_iter().filter(|entry| !is_latest(entry)).collect();
+    let keys: Vec<&[u8]> = latest.keys().copied().collect();
+    let mut unread = &keys[..];
+    while !unread.is_empty() {
+        if before.source().store.space_pressure() > 1.0 {
+            return Err(Failure::overloaded("the log needs the disk space that the cleaner's view pins"));
+        }
+        let replaced = before.entries_of(unread).await?;
+        unread = &unread[replaced.len()..];
+        suspects.extend(replaced.into_iter().flatten().filter(|entry| !is_latest(entry)));
+        if suspects.len() >= SUSPECTS_MAX {
+            remove_if_stale(worker, std::mem::take(&mut suspects)).await?;
+        }
+    }
+    drop(before);
+    remove_if_stale(worker, suspects).await.map(drop)
+}
+
+/// Removes those of the entries that their keys' current values do not need.
+async fn remove_if_stale<R: Runtime>(
+    worker: &Worker<R>,
+    mut suspects: Vec<Bytes>,
+) -> Result<Removal, Failure> {
+    suspects.sort_by_cached_key(|entry| entry.slice_ref(key_of(entry)));
+    let (mut unchecked, mut removal) = (&suspects[..], Removal::default());
+    while !unchecked.is_empty() {
+        let view = worker.view()?;
+        let by_key: Vec<&[Bytes]> = unchecked[..unchecked.len().min(PAGE_ITEMS_MAX)]
+            .chunk_by(|a, b| key_of(a) == key_of(b))
+            .collect();
+        let keys: Vec<&[u8]> = by_key.iter().map(|entries| key_of(&entries[0])).collect();
+        let mut stale = Vec::new();
+        for (entries, needed) in by_key.into_iter().zip(view.entries_of(&keys).await?) {
+            stale.extend(entries.iter().filter(|entry| !needed.contains(entry)).cloned());
+            unchecked = &unchecked[entries.len()..];
+        }
+        removal.bytes_read += view.bytes_read();
+        removal.entries += remove(worker, view, stale).await?;
+    }
+    Ok(removal)
+}
+
+/// Proposes the removal of entries that are stale in the view. Returns how many were removed.
+async fn remove<R: Runtime>(
+    worker: &Worker<R>,
+    view: IndexedView<R>,
+    entries: Vec<Bytes>,
+) -> Result<usize, Failure> {
+    if entries.is_empty() {
+        return Ok(0);
+    }
+    let (checked, source) = (view.log_index(), view.into_source());
+    let Outcome::Applied(results) =
+        worker.commit(IndexStep::Remove { checked, entries: entries.clone() }).await?
+    else {
+        unreachable!("a removal always applies");
+    };
+    let rejected = entries.into_iter().zip(&results).filter(|(_, result)| !result.existed);
+    let rejected: Vec<Bytes> = rejected.map(|(entry, _)| entry).collect();
+    let removed = results.len() - rejected.len();
+    worker.indexer.metrics.indexes.count_removed(removed);
+    if !rejected.is_empty() {
+        worker.with_cleaning(|indexes, cleaning| cleaning.retry(&source, indexes, rejected))?;
+    }
+    Ok(removed)
+}
+
+/// The data key of an entry. A malformed entry belongs to the empty key, which never exists.
+fn key_of(entry: &Bytes) -> &[u8] {
+    split(entry).map_or(&[], |(_, _, key)| key)
+}

@@ -1,0 +1,149 @@
+//! Serves the requests that read a shard's indexes on its leader: `IndexProgress` and `VerifyIndex`.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+
+use crate::base::failure::Failure;
+use crate::indexing::Indexer;
+use crate::indexing::view::IndexedView;
+use crate::machine::command::step::KeyRange;
+use crate::machine::indexes::{Phase, ShardIndex, split};
+use crate::meta::QUERY_SINCE;
+use crate::replica::Replica;
+use crate::replica::indexing::IndexRequest;
+use crate::replica::responder::Responder;
+
+/// One `VerifyIndex` ends after this many keys or this much time, and at the latest after half of its timeout.
+const VERIFY_KEYS_MAX: u64 = 50_000;
+const VERIFY_TIME_MAX: Duration = Duration::from_millis(500);
+
+const MISSING_KEYS_MAX: usize = 10;
+const LOOKUPS_AT_ONCE: usize = 16;
+
+impl<R: Runtime> Indexer<R> {
+    /// Responds to a request for a shard that this core leads.
+    pub(crate) async fn serve(
+        self: Rc<Self>,
+        shard: u32,
+        request: IndexRequest,
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        if self.meta.feature() < QUERY_SINCE {
+            return responder.fail(&Failure::needs_upgrade("indexes"));
+        }
+        match request {
+            IndexRequest::Progress => responder.result(self.progress(shard, deadline).await),
+            IndexRequest::Verify { name, start } => {
+                responder.result(self.verify(shard, &name, start, deadline).await);
+            }
+        }
+    }
+
+    pub(super) async fn progress(
+        &self,
+        shard: u32,
+        deadline: Instant,
+    ) -> Result<v1::IndexProgressReply, Failure> {
+        self.read_confirmed(shard, deadline, |replica| {
+            let live = replica.machine().data().into_iter().flat_map(|machine| machine.indexes().live());
+            v1::IndexProgressReply { indexes: live.map(|index| progress_of(replica, index)).collect() }
+        })
+        .await
+    }
+
+    /// Checks that the next keys have their entries. Stale entries are no error.
+    pub(super) async fn verify(
+        &self,
+        shard: u32,
+        name: &str,
+        start: Bytes,
+        deadline: Instant,
+    ) -> Result<v1::VerifyIndexReply, Failure> {
+        let began = self.runtime.now();
+        let until = began + VERIFY_TIME_MAX.min(deadline.since(began) / 2);
+        let id =
+            self.meta.state().as_ref().and_then(|state| Some(state.indexes().named(name)?.definition.id));
+        let id = id.ok_or_else(|| {
+            Failure::not_ready("this node knows no index with this name: retry if it is new")
+        })?;
+        let view = self
+            .read_confirmed(shard, deadline, |replica| IndexedView::pin(replica, &self.reading))
+            .await??;
+        let Some((view, index)) = view.only(id).filter(|(_, index)| !index.is_building()) else {
+            return Ok(v1::VerifyIndexReply { building: true, ..Default::default() });
+        };
+        let mut reply = v1::VerifyIndexReply { next: start, ..Default::default() };
+        loop {
+            let rest = KeyRange { start: std::mem::take(&mut reply.next), end: Bytes::new() };
+            let Some(range) = index.definition.keys().intersection(&rest) else { return Ok(reply) };
+            verify_page(&view, &range, &mut reply).await?;
+            if reply.next.is_empty() || reply.keys >= VERIFY_KEYS_MAX || self.runtime.now() >= until {
+                return Ok(reply);
+            }
+        }
+    }
+
+    /// Reads the replica once it has applied everything that was acknowledged before.
+    async fn read_confirmed<T>(
+        &self,
+        shard: u32,
+        deadline: Instant,
+        read: impl FnOnce(&Replica<R>) -> T,
+    ) -> Result<T, Failure> {
+        let (now, closed) = (self.runtime.now(), || Failure::unavailable("the shard was closed"));
+        let confirmed =
+            self.replicas.with_replica(shard, |replica| replica.confirm_leadership(now, deadline));
+        let as_of = confirmed.ok_or_else(closed)?.await.map_err(|_| closed())??;
+        let read = |replica: &Replica<R>| as_of.check(replica.source()).map(|()| read(replica));
+        self.replicas.inspect(shard, read).ok_or_else(closed)?
+    }
+}
+
+async fn verify_page<R: Runtime>(
+    view: &IndexedView<R>,
+    range: &KeyRange,
+    reply: &mut v1::VerifyIndexReply,
+) -> Result<(), Failure> {
+    let page = view.page_of_keys(range).await?;
+    for keys in page.items.chunks(LOOKUPS_AT_ONCE) {
+        let lookups = keys.iter().flatten().map(async |entry| (entry, view.contains(entry).await));
+        for (entry, is_present) in stream::iter(lookups).buffered(LOOKUPS_AT_ONCE).collect::<Vec<_>>().await {
+            if !is_present? {
+                reply.missing += 1;
+                reply.missing_keys.extend(split(entry).map(|(_, _, key)| entry.slice_ref(key)));
+                reply.missing_keys.truncate(MISSING_KEYS_MAX);
+            }
+        }
+        view.source().runtime.pause().await;
+    }
+    reply.keys += page.items.len() as u64;
+    reply.next = page.next.unwrap_or_default();
+    Ok(())
+}
+
+/// The estimate compares the keys that are done with those after the position, so it ends at 100 % whatever the size of
+/// the prefix and the distribution of its keys.
+fn progress_of<R: Runtime>(replica: &Replica<R>, index: &ShardIndex) -> v1::ShardIndex {
+    let ShardIndex { definition, keys_built, phase } = index;
+    let (ready, per_mille) = match phase {
+        Phase::Ready { .. } => (true, 1_000),
+        Phase::Building { next } => {
+            let end = definition.keys().end;
+            let end = (!end.is_empty()).then_some(&end[..]);
+            let left = replica.store().keys_estimate_within(replica.engine_shard(), next, end);
+            (false, u128::from(*keys_built) * 1_000 / (u128::from(*keys_built) + u128::from(left.max(1))))
+        }
+    };
+    v1::ShardIndex {
+        id: definition.id.0,
+        ready,
+        keys_built: *keys_built,
+        progress_per_mille: per_mille as u32,
+    }
+}

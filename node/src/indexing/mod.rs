@@ -1,0 +1,128 @@
+//! Maintains the secondary indexes of the shards that one core leads. `docs/internals/queries.md` describes the design.
+//!
+//! The core's tick asks the [`Indexer`] for work. A shard that has some gets a background task, which ends when the
+//! work is done, so an idle shard causes no read and no log entry.
+//!
+//! | Module | Role |
+//! |---|---|
+//! | `plan` | Decides what a shard needs: reconciles its indexes with shard 0, and lists its other jobs |
+//! | `worker` | The task of one shard |
+//! | `builder` | Indexes the keys that existed before an index was added |
+//! | `cleaner` | Removes stale entries, and those of dropped indexes |
+//! | `view` | Reads values from a pinned view, and computes their entries |
+//! | `inspect` | Serves `IndexProgress` and `VerifyIndex` |
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_runtime::{Instant, Runtime, TaskClass};
+
+use crate::base::budget::Budget;
+use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
+use crate::indexing::plan::{Conditions, Job};
+use crate::indexing::worker::Worker;
+use crate::machine::indexes::IndexId;
+use crate::meta::QUERY_SINCE;
+use crate::metrics::CoreMetrics;
+use crate::replica::Replica;
+use crate::replication::disk_space::DiskSpaceMonitor;
+
+mod builder;
+mod cleaner;
+mod inspect;
+mod plan;
+#[cfg(test)]
+mod tests;
+mod view;
+mod worker;
+
+/// The most bytes of values that all tasks of a core read at a time.
+const READING_BYTES_MAX: u64 = 16 << 20;
+
+/// Starts the tasks that maintain indexes, and holds what they share.
+pub(crate) struct Indexer<R: Runtime> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    metrics: Rc<CoreMetrics>,
+    disk_space: Rc<DiskSpaceMonitor<R>>,
+    reading: Rc<Budget>,
+    /// The shards that have a task.
+    working: RefCell<BTreeSet<u32>>,
+    /// Builds and the removal of dropped indexes share one rate, and sweeps have another.
+    bulk_pace: Pace,
+    sweep_pace: Pace,
+}
+
+/// Limits the rate of some work over all shards of a core.
+#[derive(Default)]
+struct Pace {
+    paid_until: Cell<Instant>,
+}
+
+impl Pace {
+    /// Accounts for work that is worth this much time.
+    fn charge(&self, now: Instant, cost: Duration) {
+        self.paid_until.update(|until| until.max(now) + cost);
+    }
+
+    /// How long the next work must wait.
+    fn delay(&self, now: Instant) -> Duration {
+        self.paid_until.get().since(now)
+    }
+}
+
+impl<R: Runtime> Indexer<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            metrics: handles.metrics.clone(),
+            disk_space,
+            reading: Budget::new(READING_BYTES_MAX),
+            working: RefCell::default(),
+            bulk_pace: Pace::default(),
+            sweep_pace: Pace::default(),
+        }
+    }
+
+    /// Starts a task for each shard that has work. Reads nothing from disk, and proposes nothing.
+    pub(crate) fn tick(self: &Rc<Self>) {
+        let mut workers = Vec::new();
+        for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
+            if !self.jobs(replica).is_empty() && self.working.borrow_mut().insert(replica.shard()) {
+                workers.push(Worker::new(self.clone(), replica));
+            }
+        }
+        // A task may start at once, so the replicas must not be borrowed.
+        for worker in workers {
+            self.runtime.spawn(TaskClass::Background, "indexing", worker.run());
+        }
+    }
+
+    /// What the replica's shard needs now; nothing if the replica does not lead it.
+    fn jobs(&self, replica: &Replica<R>) -> Vec<Job> {
+        let state = self.meta.state();
+        let Some(catalog) = state.as_ref().map(|state| state.indexes()) else { return Vec::new() };
+        let has_indexes =
+            replica.machine().data().is_some_and(|machine| !machine.indexes().live().is_empty());
+        if (catalog.last_id() == IndexId(0) && !has_indexes) || self.meta.feature() < QUERY_SINCE {
+            return Vec::new();
+        }
+        let Some((indexes, cleaning)) = replica.led_indexes() else { return Vec::new() };
+        let now = self.runtime.now();
+        let conditions = Conditions {
+            now,
+            is_disk_full: self.disk_space.rejection_of_values(replica).is_some(),
+            may_sweep: self.sweep_pace.delay(now).is_zero(),
+        };
+        plan::jobs(catalog, indexes, cleaning, conditions)
+    }
+}

@@ -1,0 +1,72 @@
+//! Decides what a shard's leader must do about its indexes. Pure: state in, jobs out.
+
+use std::time::Duration;
+
+use krita_runtime::{Instant, Runtime};
+
+use crate::machine::command::index::IndexStep;
+use crate::machine::indexes::{IndexId, Indexes};
+use crate::meta::IndexCatalog;
+use crate::replica::indexing::Cleaning;
+
+/// After this long without a write, the leader records that the shard is clean, so that its successor need not sweep.
+const IDLE: Duration = Duration::from_secs(10);
+
+/// A bounded amount of work.
+pub(super) enum Job {
+    /// Proposes a step that needs no read.
+    Propose(IndexStep),
+    /// Removes the stale entries that recent writes have left.
+    Clean,
+    /// Indexes the next keys.
+    Build(IndexId),
+    /// Removes the next entries of a dropped index.
+    Purge(IndexId),
+    /// Checks the next entries of all indexes, and removes the stale ones.
+    Sweep,
+}
+
+/// What the jobs depend on, besides the shard's own state.
+#[derive(Clone, Copy)]
+pub(super) struct Conditions {
+    pub(super) now: Instant,
+    /// Puts to the shard are being rejected.
+    pub(super) is_disk_full: bool,
+    /// The core's sweeps are within their rate.
+    pub(super) may_sweep: bool,
+}
+
+/// The jobs of one round, at most one of each kind, so that none starves another.
+pub(super) fn jobs<R: Runtime>(
+    catalog: &IndexCatalog,
+    indexes: &Indexes,
+    cleaning: &Cleaning<R>,
+    Conditions { now, is_disk_full, may_sweep }: Conditions,
+) -> Vec<Job> {
+    if let Some(step) = reconcile(catalog, indexes) {
+        return vec![Job::Propose(step)];
+    }
+    let building = indexes.live().iter().find(|index| index.is_building());
+    let is_idle = cleaning.idle_since(indexes).is_some_and(|since| now >= since + IDLE);
+    let is_newly_clean = is_idle && indexes.cleaned_through() < indexes.last_write();
+    let jobs = [
+        is_newly_clean.then(|| Job::Propose(IndexStep::Cleaned(indexes.last_write()))),
+        cleaning.is_window_due(now).then_some(Job::Clean),
+        building.filter(|_| !is_disk_full).map(|index| Job::Build(index.definition.id)),
+        indexes.dropped().first().map(|id| Job::Purge(*id)),
+        (may_sweep && cleaning.needs_sweep(indexes)).then_some(Job::Sweep),
+    ];
+    jobs.into_iter().flatten().collect()
+}
+
+/// The next step that brings a shard's indexes closer to the catalog, which may be stale.
+///
+/// Drops come first, so that a key never has more indexes than the limit. Indexes are added in the order of their ids,
+/// and a shard ignores any id below its highest. An id that this skips has been dropped, since the catalog lacks it.
+pub(super) fn reconcile(catalog: &IndexCatalog, indexes: &Indexes) -> Option<IndexStep> {
+    let dropped = indexes.live().iter().map(|index| index.definition.id).find(|id| catalog.has_dropped(*id));
+    dropped.map(IndexStep::Drop).or_else(|| {
+        let added = catalog.all().iter().find(|index| indexes.can_add(index.definition.id))?;
+        Some(IndexStep::Add(added.definition.clone()))
+    })
+}

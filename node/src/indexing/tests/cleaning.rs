@@ -1,0 +1,133 @@
+//! Removing stale entries.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_engine::Headroom;
+
+use super::{Fixture, SECOND, key, put, run};
+use crate::machine::command::{Condition, Operation};
+
+fn is_sweeping(fixture: &Fixture) -> bool {
+    fixture.replica(|replica| {
+        replica.led_indexes().is_some_and(|(indexes, cleaning)| cleaning.needs_sweep(indexes))
+    })
+}
+
+#[test]
+fn overwrites_and_deletes_are_cleaned_without_a_sweep_even_on_a_full_disk() {
+    run(async |fixture| {
+        fixture.write((0..1_500).map(|number| put(number, 1))).await;
+        fixture.create_and_build("f").await;
+        fixture.create_and_build("g").await;
+        fixture.write((0..600).map(|number| put(number, 2))).await;
+        fixture.write((600..1_200).map(|number| Operation::delete(key(number), Condition::None))).await;
+        fixture.write([Operation::put(key(1_200), "not JSON".into(), Condition::None)]).await;
+        fixture.set_disk(Headroom::Full);
+        assert!(!is_sweeping(&fixture));
+        fixture.assert_exact_after(2 * SECOND).await;
+    });
+}
+
+#[test]
+fn large_values_are_cleaned_in_several_reads() {
+    run(async |fixture| {
+        fixture.create_and_build("f").await;
+        for field in [1, 2] {
+            let value = Bytes::from(format!(r#"{{"f":{field},"padding":"{}"}}"#, "x".repeat(600_000)));
+            fixture
+                .write((0..5).map(|number| Operation::put(key(number), value.clone(), Condition::None)))
+                .await;
+            fixture.assert_exact_after(2 * SECOND).await;
+        }
+    });
+}
+
+#[test]
+fn a_key_that_is_rewritten_without_pause_keeps_few_stale_entries() {
+    run(async |fixture| {
+        fixture.create_and_build("f").await;
+        let (began, mut writes) = (fixture.now(), 0);
+        while fixture.now() < began + 5 * SECOND {
+            writes += 1;
+            fixture.write([put(1, writes)]).await;
+            fixture.sleep(Duration::from_millis(2)).await;
+        }
+        let (missing, stale) = fixture.missing_and_stale().await;
+        assert!(missing == 0 && stale < writes / 4, "{stale} of {writes}");
+        fixture.assert_exact_after(3 * SECOND).await;
+    });
+}
+
+/// Each put is proposed while the removal of the same entry is on its way.
+#[test]
+fn a_put_that_races_with_the_removal_of_its_term_keeps_its_entry() {
+    run(async |fixture| {
+        fixture.create_and_build("f").await;
+        // The window is due at once, and there is always a write in flight while it is cleaned.
+        for round in 0..12 {
+            fixture.write((0..1_200).map(|number| put(number, round % 2))).await;
+            assert_eq!(fixture.missing_and_stale().await.0, 0);
+            if round % 3 == 2 {
+                fixture.indexer.tick();
+            }
+        }
+        fixture.assert_exact_after(5 * SECOND).await;
+    });
+}
+
+#[test]
+fn new_keys_and_unchanged_terms_cost_no_log_entry() {
+    run(async |fixture| {
+        fixture.create_and_build("f").await;
+        let log_length = fixture.log_length();
+        for _ in 0..2 {
+            fixture.write((0..100).map(|number| put(number, number))).await;
+            fixture.sleep(2 * SECOND).await;
+        }
+        assert_eq!(fixture.log_length(), log_length + 2);
+    });
+}
+
+#[test]
+fn a_new_leader_sweeps_what_its_predecessor_left() {
+    run(async |fixture| {
+        fixture.create_and_build("f").await;
+        fixture.create_and_build("g").await;
+        fixture.write((0..600).map(|number| put(number, 1))).await;
+        fixture.write([put(599, 2), Operation::delete(key(598), Condition::None)]).await;
+        fixture.elect().await;
+        assert!(is_sweeping(&fixture) && fixture.missing_and_stale().await == (0, 3));
+        fixture.assert_exact_after(2 * SECOND).await;
+        assert!(!is_sweeping(&fixture));
+    });
+}
+
+#[test]
+fn an_idle_shard_is_left_alone_also_by_a_new_leader() {
+    run(async |fixture| {
+        fixture.create_and_build("f").await;
+        fixture.write([put(1, 1)]).await;
+        fixture.sleep(15 * SECOND).await;
+        fixture.elect().await;
+        let log_length = fixture.log_length();
+        assert!(!is_sweeping(&fixture));
+        fixture.sleep(60 * SECOND).await;
+        assert_eq!(fixture.log_length(), log_length);
+    });
+}
+
+#[test]
+fn writes_that_overflow_the_window_are_swept() {
+    run(async |fixture| {
+        let long_key = |number: usize| Bytes::from(format!("a/{number:04000}"));
+        fixture.create_and_build("f").await;
+        for field in [r#"{"f":1}"#, r#"{"f":2}"#] {
+            fixture
+                .write((0..600).map(|number| Operation::put(long_key(number), field.into(), Condition::None)))
+                .await;
+        }
+        assert!(is_sweeping(&fixture));
+        fixture.assert_exact_after(3 * SECOND).await;
+    });
+}

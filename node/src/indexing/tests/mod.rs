@@ -1,0 +1,184 @@
+//! A single node with a real data shard and the indexer, on one simulated core.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_engine::ShardId;
+use krita_json::Path;
+use krita_runtime::sim::SimRuntime;
+use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
+
+use crate::context::testing::{self, TestContext};
+use crate::indexing::Indexer;
+use crate::machine::Outcome;
+use crate::machine::command::step::{Step, TransactionId};
+use crate::machine::command::{Condition, Operation};
+use crate::machine::indexes::{Definition, IndexId, Indexes};
+use crate::machine::spaces::INDEXES;
+use crate::meta::{IndexCatalog, MetaState, NamedIndex, QUERY_SINCE};
+use crate::replica::proposals::Stamp;
+use crate::replica::request::ClientRequest;
+use crate::replica::{Replica, raft_time};
+use crate::replication::Replication;
+
+mod building;
+mod cleaning;
+
+const SHARD: u32 = 1;
+const SECOND: Duration = Duration::from_secs(1);
+const MILLISECOND: Duration = Duration::from_millis(1);
+const TICK: Duration = Duration::from_millis(50);
+
+struct Fixture {
+    context: TestContext,
+    indexer: Rc<Indexer<SimRuntime>>,
+    transactions: Cell<u64>,
+}
+
+fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
+    testing::run(async move |context| {
+        context.serve(1).await;
+        let replication = Replication::new(&context.handles(), context.opener.clone());
+        let indexer = Rc::new(Indexer::new(&context.handles(), replication.disk_space.clone()));
+        context.drive_data_shards(replication);
+        let (runtime, ticked) = (context.runtime.clone(), indexer.clone());
+        context.runtime.spawn(TaskClass::Foreground, "tick", async move {
+            loop {
+                runtime.sleep(TICK).await;
+                ticked.tick();
+            }
+        });
+        let fixture = Fixture { context, indexer, transactions: Cell::new(0) };
+        fixture.change_metadata(|state| state.feature = QUERY_SINCE);
+        fixture.sleep(2 * SECOND).await;
+        test(fixture).await;
+    });
+}
+
+fn key(number: usize) -> Bytes {
+    format!("a/{number:05}").into()
+}
+
+fn put(number: usize, field: usize) -> Operation {
+    Operation::put(key(number), format!(r#"{{"f":{field},"g":"x"}}"#).into(), Condition::None)
+}
+
+impl Fixture {
+    fn now(&self) -> Instant {
+        self.context.runtime.now()
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        self.context.runtime.sleep(duration).await;
+    }
+
+    async fn wait_until(&self, holds: impl Fn() -> bool) {
+        let deadline = self.now() + 30 * SECOND;
+        while !holds() {
+            assert!(self.now() < deadline, "the condition never held");
+            self.sleep(MILLISECOND).await;
+        }
+    }
+
+    fn change_metadata(&self, change: impl FnOnce(&mut MetaState)) {
+        let mut state = MetaState::clone(self.context.meta.state().as_ref().expect("the core serves"));
+        change(&mut state);
+        self.context.meta.set(Arc::new(state));
+    }
+
+    fn catalog(&self) -> IndexCatalog {
+        self.context.meta.state().as_ref().expect("the core serves").indexes().clone()
+    }
+
+    /// Declares an index on a field of the keys under `a/`, named like the field.
+    fn create(&self, field: &str) -> IndexId {
+        let definition =
+            Definition { id: IndexId(0), prefix: "a/".into(), field: Path::new([field]).unwrap() };
+        let index = NamedIndex { name: field.into(), definition };
+        self.change_metadata(|state| assert!(state.indexes.create(&index).is_ok()));
+        self.catalog().last_id()
+    }
+
+    async fn create_and_build(&self, field: &str) -> IndexId {
+        let id = self.create(field);
+        self.wait_until(|| self.is_ready(id)).await;
+        id
+    }
+
+    fn drop_index(&self, id: IndexId) {
+        self.change_metadata(|state| assert!(state.indexes.drop_index(id).is_ok()));
+    }
+
+    fn replica<T>(&self, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
+        self.context.replicas.with_replica(SHARD, change).expect("the replica exists")
+    }
+
+    fn indexes<T>(&self, read: impl FnOnce(&Indexes) -> T) -> T {
+        let read = |replica: &Replica<_>| read(replica.machine().data().expect("a data shard").indexes());
+        self.context.replicas.inspect(SHARD, read).expect("the replica exists")
+    }
+
+    fn is_ready(&self, id: IndexId) -> bool {
+        self.indexes(|indexes| indexes.is_ready_at(id, u64::MAX))
+    }
+
+    fn keys_built(&self, id: IndexId) -> u64 {
+        self.indexes(|indexes| indexes.get(id).map_or(0, |index| index.keys_built))
+    }
+
+    fn log_length(&self) -> u64 {
+        self.replica(|replica| replica.raft().status().last.0)
+    }
+
+    async fn step(&self, operations: Vec<Operation>, step: Step) -> Outcome {
+        let stamp = Stamp { now: self.now(), clock_ms: self.context.clock.now_ms(), feature: QUERY_SINCE };
+        let (request, deadline) = (ClientRequest::default(), stamp.now + SECOND);
+        let outcome =
+            self.replica(|replica| replica.propose_step(stamp, request, operations, step, deadline));
+        outcome.await.expect("the replica answers").expect("the replica leads")
+    }
+
+    async fn write(&self, operations: impl IntoIterator<Item = Operation>) {
+        self.transactions.update(|count| count + 1);
+        let transaction =
+            TransactionId { deadline_ms: u64::MAX, number: self.transactions.get(), ..Default::default() };
+        let step = Step::Decide { transaction, others: Vec::new(), above: 0 };
+        assert!(matches!(self.step(operations.into_iter().collect(), step).await, Outcome::Applied(_)));
+    }
+
+    /// Makes the only replica start a new term, which forgets all that the leader had in memory.
+    async fn elect(&self) {
+        self.replica(|replica| replica.raft_mut().step_down(raft_time(self.now())));
+        let is_led =
+            |replica: &mut Replica<_>| replica.raft().leader().is_some() && replica.led_indexes().is_some();
+        self.wait_until(|| self.replica(is_led)).await;
+    }
+
+    /// The number of entries that are missing, and of those that are stale.
+    async fn missing_and_stale(&self) -> (usize, usize) {
+        let (store, shard, catalog) = (self.context.store(), ShardId(SHARD), self.catalog());
+        let view = store.pinned(shard).unwrap();
+        let stored = view.scan_space(INDEXES, &[], None, usize::MAX, usize::MAX).await.unwrap();
+        let stored: BTreeSet<Bytes> = stored.into_iter().map(|(entry, _)| entry).collect();
+        let mut needed = BTreeSet::new();
+        for (key, slot) in view.scan(&[], None, usize::MAX).await.unwrap() {
+            let value = store.value(shard, &key, &slot).await.unwrap();
+            needed.extend(catalog.all().iter().filter_map(|index| index.definition.entry_of(&key, &value)));
+        }
+        (needed.difference(&stored).count(), stored.difference(&needed).count())
+    }
+
+    /// Asserts that the entries are exactly the needed ones after this time.
+    async fn assert_exact_after(&self, duration: Duration) {
+        self.sleep(duration).await;
+        assert_eq!(self.missing_and_stale().await, (0, 0));
+    }
+
+    fn set_disk(&self, headroom: krita_engine::Headroom) {
+        self.context.peers.set_own_room(crate::peers::room::Room { headroom, free_bytes: 1 << 30 });
+    }
+}

@@ -1,0 +1,187 @@
+//! Reads values from a pinned view of a shard, and computes the index entries that they need. The builder, the cleaner
+//! and `VerifyIndex` all read through it, in bounded memory.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use krita_engine::{Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};
+use krita_proto::keys::successor;
+use krita_runtime::Runtime;
+use smallvec::SmallVec;
+
+use crate::base::budget::Budget;
+use crate::base::failure::Failure;
+use crate::machine::command::step::KeyRange;
+use crate::machine::indexes::{Definition, IndexId, ShardIndex};
+use crate::machine::spaces::INDEXES;
+use crate::replica::Replica;
+use crate::replica::reads::read_failure;
+use crate::replica::source::Source;
+
+/// The most keys or entries of one page, and about the most bytes of its keys and values.
+pub(super) const PAGE_ITEMS_MAX: usize = 512;
+const PAGE_BYTES_MAX: u64 = 1 << 20;
+
+/// The most values that are read concurrently.
+const READS_AT_ONCE: usize = 16;
+
+/// The task yields after parsing this many bytes. Each value counts for [`VALUE_OVERHEAD_BYTES`] more.
+const SLICE_BYTES: u64 = 32 << 10;
+const VALUE_OVERHEAD_BYTES: u64 = 256;
+
+/// The entries that one key needs.
+pub(super) type Entries = SmallVec<[Bytes; 1]>;
+
+/// Consecutive keys or entries.
+pub(super) struct Page<T> {
+    pub(super) items: Vec<T>,
+    /// Where the next page starts; `None` at the end of the range.
+    pub(super) next: Option<Bytes>,
+}
+
+/// A shard at one log index, with the indexes that it had then.
+pub(super) struct IndexedView<R: Runtime> {
+    source: Rc<Source<R>>,
+    keys: PinnedView<R>,
+    indexes: Vec<ShardIndex>,
+    reading: Rc<Budget>,
+    bytes_read: Cell<u64>,
+}
+
+impl<R: Runtime> IndexedView<R> {
+    /// Pins the shard as it is now. Fails unless the replica leads it.
+    pub(super) fn pin(replica: &Replica<R>, reading: &Rc<Budget>) -> Result<Self, Failure> {
+        let not_ready =
+            || Failure::unavailable(format!("the leader of shard {} is not ready yet", replica.shard()));
+        let (indexes, _) = replica.led_indexes().ok_or_else(not_ready)?;
+        let source = replica.source().clone();
+        let keys = source.store.pinned(source.shard).map_err(failure)?;
+        let (indexes, reading) = (indexes.live().to_vec(), reading.clone());
+        Ok(Self { source, keys, indexes, reading, bytes_read: Cell::new(0) })
+    }
+
+    /// The same indexes over the keys of an earlier view.
+    pub(super) fn with_keys(self, keys: PinnedView<R>) -> Self {
+        Self { keys, ..self }
+    }
+
+    /// The same view with only one index; `None` if it does not have that index.
+    pub(super) fn only(mut self, id: IndexId) -> Option<(Self, ShardIndex)> {
+        self.indexes.retain(|index| index.definition.id == id);
+        let index = self.indexes.first()?.clone();
+        Some((self, index))
+    }
+
+    pub(super) fn source(&self) -> &Source<R> {
+        &self.source
+    }
+
+    /// Releases the view.
+    pub(super) fn into_source(self) -> Rc<Source<R>> {
+        self.source
+    }
+
+    pub(super) fn log_index(&self) -> u64 {
+        self.keys.applied().0
+    }
+
+    /// Sorted by id.
+    pub(super) fn definitions(&self) -> impl Iterator<Item = &Definition> {
+        self.indexes.iter().map(|index| &index.definition)
+    }
+
+    /// The total length of the values that have been read.
+    pub(super) fn bytes_read(&self) -> u64 {
+        self.bytes_read.get()
+    }
+
+    /// The first stored keys of a range, expired ones included, each as the entries that it needs.
+    pub(super) async fn page_of_keys(&self, range: &KeyRange) -> Result<Page<Entries>, Failure> {
+        let mut page = self.keys.page(forward(range), PAGE_ITEMS_MAX).await.map_err(failure)?;
+        let count =
+            count_within_page(page.items.iter().map(|(key, slot)| key.len() as u64 + slot.value_length()));
+        if count < page.items.len() {
+            page.items.truncate(count);
+            page.examined_to = page.items.last().map(|(key, _)| key.clone());
+        }
+        let items = self.read(page.items.iter().map(|(key, slot)| (&key[..], Some(slot)))).await?;
+        Ok(Page { items, next: next_of(&page) })
+    }
+
+    /// The first entries of a range of the index space.
+    pub(super) async fn page_of_entries(
+        &self,
+        range: &KeyRange,
+        items_max: usize,
+    ) -> Result<Page<Bytes>, Failure> {
+        let page = self.keys.space_keys(INDEXES, forward(range), items_max).await.map_err(failure)?;
+        Ok(Page { next: next_of(&page), items: page.items })
+    }
+
+    /// Whether the index space has this entry.
+    pub(super) async fn contains(&self, entry: &Bytes) -> Result<bool, Failure> {
+        let range = KeyRange { start: entry.clone(), end: successor(entry) };
+        Ok(!self.page_of_entries(&range, 1).await?.items.is_empty())
+    }
+
+    /// The entries that each of the first keys needs; none if a key is absent. It reads one page, and at least one key.
+    pub(super) async fn entries_of(&self, keys: &[&[u8]]) -> Result<Vec<Entries>, Failure> {
+        let mut slots = self.keys.get_many(&keys[..keys.len().min(PAGE_ITEMS_MAX)]).await.map_err(failure)?;
+        slots.truncate(count_within_page(
+            slots.iter().map(|slot| slot.as_ref().map_or(0, Slot::value_length)),
+        ));
+        self.read(keys.iter().copied().zip(slots.iter().map(Option::as_ref))).await
+    }
+
+    async fn read<'a>(
+        &self,
+        keys: impl Iterator<Item = (&'a [u8], Option<&'a Slot>)>,
+    ) -> Result<Vec<Entries>, Failure> {
+        let mut reads =
+            stream::iter(keys).map(|(key, slot)| self.read_one(key, slot)).buffered(READS_AT_ONCE);
+        let (mut all, mut paused_at) = (Vec::new(), self.bytes_read());
+        while let Some(entries) = reads.next().await {
+            all.push(entries.map_err(failure)?);
+            let work = self.bytes_read() + all.len() as u64 * VALUE_OVERHEAD_BYTES;
+            if work >= paused_at + SLICE_BYTES {
+                paused_at = work;
+                self.source.runtime.pause().await;
+            }
+        }
+        Ok(all)
+    }
+
+    async fn read_one(&self, key: &[u8], slot: Option<&Slot>) -> Result<Entries, ReadError> {
+        let Some(slot) = slot else { return Ok(Entries::new()) };
+        let _memory = self.reading.take(slot.value_length()).await;
+        let value = self.source.value(key, slot).await?;
+        self.bytes_read.update(|bytes| bytes + slot.value_length());
+        Ok(self.definitions().filter_map(|definition| definition.entry_of(key, &value)).collect())
+    }
+}
+
+/// How many of the items with these sizes make one page.
+fn count_within_page(sizes: impl Iterator<Item = u64>) -> usize {
+    let mut bytes = 0;
+    let fits = |size: &u64| {
+        let fits = bytes < PAGE_BYTES_MAX;
+        bytes += size;
+        fits
+    };
+    sizes.take_while(fits).count()
+}
+
+fn forward(range: &KeyRange) -> ScanRange<'_> {
+    let end = (!range.end.is_empty()).then_some(&range.end[..]);
+    ScanRange { start: &range.start, end, direction: Direction::Forward }
+}
+
+fn next_of<T>(page: &ScanPage<T>) -> Option<Bytes> {
+    page.examined_to.as_deref().map(successor)
+}
+
+fn failure(error: ReadError) -> Failure {
+    read_failure(&error)
+}

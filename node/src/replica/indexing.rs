@@ -1,0 +1,179 @@
+//! The leader's part of a shard's secondary indexes: it remembers recent writes for the cleaner, and decodes the requests
+//! about indexes. `crate::indexing` drives it, on the replica's core.
+//!
+//! Nothing here affects what a query returns. If it is lost, stale entries stay until a sweep finds them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_engine::{Change, PinnedView};
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+use prost::Message as _;
+
+use crate::machine::Machine;
+use crate::machine::indexes::{Indexes, written};
+use crate::machine::spaces::INDEXES;
+use crate::replica::Replica;
+use crate::replica::request::{Checked, Decoded, ShardOperation, check_range, check_shard, malformed};
+use crate::replica::source::Source;
+
+/// Writes are cleaned after this time, or once they take this much memory. Waiting lets them share one log entry.
+const WINDOW: Duration = Duration::from_secs(1);
+const WINDOW_BYTES: usize = 256 << 10;
+
+/// If the cleaner falls this far behind, the writes are forgotten and a sweep follows.
+const WINDOW_BYTES_MAX: usize = 4 << 20;
+
+/// What an event takes in memory besides its bytes.
+const EVENT_BYTES: usize = size_of::<Event>() + 16;
+
+/// A request to a shard's leader about its indexes.
+#[derive(Clone, Debug)]
+pub(crate) enum IndexRequest {
+    Progress,
+    Verify { name: String, start: Bytes },
+}
+
+/// The writes to covered keys that the cleaner has yet to examine.
+pub(crate) struct Window<R: Runtime> {
+    /// The shard before the first of them. It has the values that they replaced.
+    pub(crate) before: PinnedView<R>,
+    /// In the order in which they were applied.
+    pub(crate) events: Vec<Event>,
+    due_at: Instant,
+    bytes: usize,
+}
+
+/// One item of a [`Window`].
+pub(crate) enum Event {
+    /// This key was put or deleted.
+    Written(Bytes),
+    /// The latest put of its key inserted this entry.
+    Inserted(Bytes),
+    /// An earlier attempt to remove this entry was rejected.
+    Rejected(Bytes),
+}
+
+/// What a leader keeps in memory about stale entries. It is replaced when leadership changes.
+pub(crate) struct Cleaning<R: Runtime> {
+    window: Option<Window<R>>,
+    /// Writes up to this log index may have left stale entries that neither a window nor the current sweep covers.
+    missed_through: u64,
+    /// When the last window was opened, or leadership began.
+    active_at: Instant,
+    /// The entry from which the current sweep continues.
+    pub(crate) sweep_from: Option<Bytes>,
+    /// The entry from which the removal of a dropped index continues.
+    pub(crate) purge_from: Bytes,
+}
+
+impl<R: Runtime> Cleaning<R> {
+    /// For a replica that has not seen the writes that `machine` has applied.
+    pub(super) fn new(machine: Option<&Machine>, now: Instant) -> Self {
+        let missed_through = machine.map_or(0, |machine| machine.indexes().last_write());
+        Self { window: None, missed_through, active_at: now, sweep_from: None, purge_from: Bytes::new() }
+    }
+
+    /// Records a command that writes covered keys. The store must not have applied it yet.
+    #[inline(never)]
+    pub(super) fn record(&mut self, source: &Source<R>, indexes: &Indexes, changes: &[Change]) {
+        let events = changes.iter().filter_map(|change| match (written(change), change) {
+            // A copy, so that the window pins no log entry in memory.
+            (Some((key, _)), _) => indexes.cover(key).then(|| Event::Written(Bytes::copy_from_slice(key))),
+            (None, Change::Insert { space: INDEXES, key, .. }) => Some(Event::Inserted(key.clone())),
+            (None, _) => None,
+        });
+        self.extend(source, indexes, events);
+    }
+
+    /// Has the cleaner try these entries again with the next window.
+    pub(crate) fn retry(&mut self, source: &Source<R>, indexes: &Indexes, entries: Vec<Bytes>) {
+        self.extend(source, indexes, entries.into_iter().map(Event::Rejected));
+    }
+
+    /// Records that some stale entries will not be found without a sweep.
+    pub(crate) fn miss(&mut self, indexes: &Indexes) {
+        self.missed_through = indexes.last_write();
+    }
+
+    /// Takes the window, if it is due.
+    pub(crate) fn take_window(&mut self, now: Instant) -> Option<Window<R>> {
+        self.window.take_if(|window| window.due_at <= now)
+    }
+
+    pub(crate) fn is_window_due(&self, now: Instant) -> bool {
+        self.window.as_ref().is_some_and(|window| window.due_at <= now)
+    }
+
+    /// Whether a sweep is under way, or must start.
+    pub(crate) fn needs_sweep(&self, indexes: &Indexes) -> bool {
+        self.sweep_from.is_some() || self.missed_through > indexes.cleaned_through()
+    }
+
+    /// Starts a sweep, which covers all writes that have been missed so far.
+    pub(crate) fn start_sweep(&mut self) {
+        (self.sweep_from, self.missed_through) = (Some(Bytes::new()), 0);
+    }
+
+    /// Since when there has been no write, if all earlier ones have been cleaned.
+    pub(crate) fn idle_since(&self, indexes: &Indexes) -> Option<Instant> {
+        (self.window.is_none() && !self.needs_sweep(indexes)).then_some(self.active_at)
+    }
+
+    fn extend(&mut self, source: &Source<R>, indexes: &Indexes, events: impl Iterator<Item = Event>) {
+        if self.window.is_none() {
+            self.active_at = source.runtime.now();
+            let (before, due_at) = (source.store.pinned(source.shard).ok(), self.active_at + WINDOW);
+            self.window = before.map(|before| Window { before, events: Vec::new(), due_at, bytes: 0 });
+        }
+        let Some(window) = &mut self.window else { return self.miss(indexes) };
+        for event in events {
+            let (Event::Written(bytes) | Event::Inserted(bytes) | Event::Rejected(bytes)) = &event;
+            window.bytes += EVENT_BYTES + bytes.len();
+            window.events.push(event);
+        }
+        if window.bytes > WINDOW_BYTES_MAX {
+            self.window = None;
+            self.miss(indexes);
+        } else if window.bytes >= WINDOW_BYTES {
+            window.due_at = self.active_at;
+        }
+    }
+}
+
+impl<R: Runtime> Replica<R> {
+    /// The shard's indexes, if this replica leads and has applied everything that earlier leaders committed.
+    pub(crate) fn led_indexes(&self) -> Option<(&Indexes, &Cleaning<R>)> {
+        let is_led = self.is_leader() && self.lifecycle.may_serve() && self.is_current();
+        Some((self.machine.data().filter(|_| is_led)?.indexes(), &self.cleaning))
+    }
+
+    /// The same, for changing the cleaner's state.
+    pub(crate) fn led_indexes_mut(&mut self) -> Option<(&Indexes, &mut Cleaning<R>)> {
+        self.led_indexes()?;
+        Some((self.machine.data()?.indexes(), &mut self.cleaning))
+    }
+
+    /// The approximate size of the index entries, in bytes.
+    pub(crate) fn index_bytes(&self) -> u64 {
+        self.store.space_bytes(self.engine_shard(), INDEXES)
+    }
+}
+
+/// Decodes an `IndexProgress` or a `VerifyIndex`.
+pub(super) fn decode(kind: FrameKind, body: &Bytes, shard_count: u32) -> Decoded {
+    let (shard, request, timeout_ms) = if kind == FrameKind::IndexProgress {
+        let v1::IndexProgress { shard, timeout_ms } =
+            v1::IndexProgress::decode(body.clone()).map_err(malformed)?;
+        (shard, IndexRequest::Progress, timeout_ms)
+    } else {
+        let v1::VerifyIndex { shard, name, start, timeout_ms } =
+            v1::VerifyIndex::decode(body.clone()).map_err(malformed)?;
+        check_range(&start, &Bytes::new())?;
+        (shard, IndexRequest::Verify { name, start }, timeout_ms)
+    };
+    check_shard(shard, shard_count)?;
+    Ok(Checked::new(shard, ShardOperation::Index(Box::new(request)), timeout_ms))
+}

@@ -1,0 +1,112 @@
+//! Sends one request to every shard's leader, for the listings that any core serves. A shard that does not respond in
+//! time is reported as such, and does not fail the listing.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::stream::{self, Stream, StreamExt as _};
+use krita_proto::frame::RequestMessage;
+use krita_runtime::{Runtime, timeout};
+
+use crate::access::Caller;
+use crate::base::failure::Failure;
+use crate::server::Handles;
+use crate::server::backend::Backend;
+use crate::server::deadline::Deadline;
+use crate::server::executor::{Executor, decode_reply};
+use crate::server::index_listing::IndexLister;
+use crate::server::lock_listing::LockLister;
+
+const SHARDS_AT_ONCE: usize = 128;
+
+/// How long one shard may take, so that unavailable shards do not use up the time of the others.
+const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// The listings of one core, which all of its front ends share.
+pub(super) struct Listers<R: Runtime> {
+    pub(super) locks: LockLister<R>,
+    pub(super) indexes: IndexLister<R>,
+}
+
+impl<R: Runtime> Listers<R> {
+    pub(super) fn new(handles: &Handles<'_, R>, backend: impl Backend + Clone + 'static) -> Self {
+        Self { locks: LockLister::new(handles, backend.clone()), indexes: IndexLister::new(handles, backend) }
+    }
+}
+
+/// Starts the surveys of one kind of listing, and limits their number.
+pub(super) struct Surveyor<R: Runtime> {
+    runtime: R,
+    executor: Rc<Executor<R>>,
+    backend: Box<dyn Backend>,
+    /// Each survey in progress holds a clone.
+    in_progress: Rc<()>,
+    in_progress_max: usize,
+}
+
+/// One listing in progress. Its requests have the node's own permissions.
+pub(super) struct Survey<'a, R: Runtime> {
+    surveyor: &'a Surveyor<R>,
+    shard_count: u32,
+    deadline: Deadline,
+    _in_progress: Rc<()>,
+}
+
+impl<R: Runtime> Surveyor<R> {
+    pub(super) fn new(
+        handles: &Handles<'_, R>,
+        backend: impl Backend + 'static,
+        in_progress_max: usize,
+    ) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            executor: handles.executor.clone(),
+            backend: Box::new(backend),
+            in_progress: Rc::new(()),
+            in_progress_max,
+        }
+    }
+
+    /// Starts a survey for a request with this timeout, whose client waits no longer than `limit`.
+    pub(super) fn begin(&self, timeout_ms: u32, limit: Option<Duration>) -> Result<Survey<'_, R>, Failure> {
+        let shard_count = self.backend.shard_count().ok_or_else(|| self.backend.not_serving())?;
+        if Rc::strong_count(&self.in_progress) > self.in_progress_max {
+            return Err(Failure::overloaded(
+                "cannot start the listing: too many are in progress; retry later",
+            ));
+        }
+        // A quarter of the time is left for the response to reach the client.
+        let timeout = Deadline::of(&self.runtime, timeout_ms, self.executor.default_timeout(), limit);
+        let deadline = Deadline::within(&self.runtime, timeout.left(&self.runtime)? * 3 / 4);
+        Ok(Survey { surveyor: self, shard_count, deadline, _in_progress: self.in_progress.clone() })
+    }
+}
+
+impl<R: Runtime> Survey<'_, R> {
+    /// The number of data shards.
+    pub(super) fn shard_count(&self) -> u32 {
+        self.shard_count
+    }
+
+    /// Sends one request, which `request` builds from its timeout in milliseconds.
+    pub(super) async fn ask<M: RequestMessage>(
+        &self,
+        request: impl FnOnce(u32) -> M,
+    ) -> Result<M::Reply, Failure> {
+        let Surveyor { runtime, executor, backend, .. } = self.surveyor;
+        let left = self.deadline.left(runtime)?.min(SHARD_TIMEOUT);
+        let body = request(u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)).encode_to_vec().into();
+        let response = executor.execute_with_retries(&**backend, &Caller::Node, M::KIND, body, None);
+        decode_reply(timeout(runtime, left, response).await.map_err(|_| Failure::deadline())??)
+    }
+
+    /// Yields each data shard with its reply, in any order; `None` if it failed. `request` gets the shard and the timeout.
+    pub(super) fn ask_shards<M: RequestMessage>(
+        &self,
+        request: impl Fn(u32, u32) -> M + Copy,
+    ) -> impl Stream<Item = (u32, Option<M::Reply>)> {
+        let ask =
+            move |shard| async move { (shard, self.ask(|timeout_ms| request(shard, timeout_ms)).await.ok()) };
+        stream::iter(1..=self.shard_count).map(ask).buffer_unordered(SHARDS_AT_ONCE)
+    }
+}
