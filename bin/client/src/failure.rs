@@ -65,6 +65,11 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// A syntax error in the `text` of a flag or argument. Two more lines show the text, with a caret under the mistake.
+    pub(crate) fn syntax(name: &str, text: &str, error: &kritaclient::json::Error) -> Self {
+        Self::Usage(format!("invalid {name}: {}", error.annotate(text)))
+    }
+
     /// Whoever read our output does not any more.
     pub(crate) fn is_broken_pipe(&self) -> bool {
         matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::BrokenPipe)

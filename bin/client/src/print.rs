@@ -6,7 +6,23 @@ use std::time::Duration;
 use kritaclient::{Added, Deadline, Deleted, Error, MemberHealth, Record, Written, v1};
 use serde_json::{Map, Value, json};
 
-use crate::output::{Output, Printer, Style, insert_bytes, shown};
+use crate::output::{Document, Output, Printer, Style, insert_bytes, shown};
+
+/// How JSON and YAML show a stored value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ValueForm {
+    /// As a string, in the field `value` or `value_base64`.
+    Bytes,
+    /// As JSON in the field `json` if it is JSON, and otherwise as bytes.
+    Json,
+}
+
+impl ValueForm {
+    fn document(self, value: &[u8], output: Output) -> Option<Document<'_>> {
+        let is_wanted = self == Self::Json && matches!(output, Output::Json | Output::Yaml);
+        is_wanted.then(|| Document::new(value)).flatten()
+    }
+}
 
 /// A value that was put.
 ///
@@ -70,35 +86,50 @@ pub fn would(print: &mut Printer<'_>, what: &str, current_version: u64) -> io::R
 ///
 /// # Errors
 /// It cannot be written.
-pub fn entry(print: &mut Printer<'_>, entry: &Record) -> io::Result<()> {
+pub fn entry(print: &mut Printer<'_>, entry: &Record, form: ValueForm) -> io::Result<()> {
     if print.output() == Output::Raw {
         return print.bytes(&entry.value);
     }
     let (style, output) = (print.style(), print.output());
+    if let Some(document) = form.document(&entry.value, output) {
+        return print.result_with_document(record_fields(entry, output), document);
+    }
     let text = |out: &mut dyn Write| {
         bytes(out, &entry.value, style)?;
         end_line(out, entry.deadline, style)
     };
     print.result(text, || {
-        let mut object = Map::new();
+        let mut object = record_fields(entry, output);
         insert_bytes(&mut object, "value", &entry.value);
-        object.insert("version".to_owned(), entry.version.into());
-        insert_deadline(&mut object, entry.deadline, output);
         Value::Object(object)
     })
 }
 
-/// One key of a list, with or without its value.
+/// One key of a list, with its value unless `form` is `None`.
 ///
 /// # Errors
 /// It cannot be written.
-pub fn scanned(print: &mut Printer<'_>, key: &[u8], item: &Record, has_value: bool) -> io::Result<()> {
+pub fn scanned(
+    print: &mut Printer<'_>,
+    key: &[u8],
+    item: &Record,
+    form: Option<ValueForm>,
+) -> io::Result<()> {
+    let has_value = form.is_some();
     if print.output() == Output::Raw {
         print.bytes(key)?;
         print.bytes(b"\0")?;
         return if has_value { print.bytes(&item.value).and_then(|()| print.bytes(b"\0")) } else { Ok(()) };
     }
     let (style, output) = (print.style(), print.output());
+    let fields = || {
+        let mut object = record_fields(item, output);
+        insert_bytes(&mut object, "key", key);
+        object
+    };
+    if let Some(document) = form.and_then(|form| form.document(&item.value, output)) {
+        return print.item_with_document(fields(), document);
+    }
     let text = |out: &mut dyn Write| {
         bytes(out, key, style)?;
         if has_value {
@@ -108,15 +139,19 @@ pub fn scanned(print: &mut Printer<'_>, key: &[u8], item: &Record, has_value: bo
         end_line(out, item.deadline, style)
     };
     print.item(text, || {
-        let mut object = Map::new();
-        insert_bytes(&mut object, "key", key);
+        let mut object = fields();
         if has_value {
             insert_bytes(&mut object, "value", &item.value);
         }
-        object.insert("version".to_owned(), item.version.into());
-        insert_deadline(&mut object, item.deadline, output);
         Value::Object(object)
     })
+}
+
+/// A record's version and deadline.
+fn record_fields(record: &Record, output: Output) -> Map<String, Value> {
+    let mut object = Map::from_iter([("version".to_owned(), record.version.into())]);
+    insert_deadline(&mut object, record.deadline, output);
+    object
 }
 
 /// Adds a key's deadline to its result. JSON and YAML get the fields of the REST API.
@@ -305,7 +340,7 @@ mod tests {
             (Output::Yaml, b"v", b"value: v\nversion: 7\n"),
             (Output::Table, b"v", b"VALUE    VERSION\nv        7\n"),
         ] {
-            assert_eq!(printed(output, |print| entry(print, &entry_of(value))), expected);
+            assert_eq!(printed(output, |print| entry(print, &entry_of(value), ValueForm::Bytes)), expected);
         }
         let item = Record::new("v".into(), 1);
         for (output, has_value, expected) in [
@@ -314,7 +349,10 @@ mod tests {
             (Output::Text, false, b"k\n"),
             (Output::Text, true, b"k\tv\n"),
         ] {
-            assert_eq!(printed(output, |print| scanned(print, b"k", &item, has_value)), expected);
+            assert_eq!(
+                printed(output, |print| scanned(print, b"k", &item, has_value.then_some(ValueForm::Bytes))),
+                expected
+            );
         }
         let version = Written { version: 3 };
         assert_eq!(printed(Output::Text, |print| written(print, version)), b"OK version 3\n");
@@ -324,10 +362,36 @@ mod tests {
     }
 
     #[test]
+    fn json_form_keeps_numbers_exact_and_other_values_as_bytes() {
+        let json = "{ \"n\": 9007199254740993.10 }\n";
+        let text = |output, value: &'static str| {
+            let record = Record::new(value.into(), 7);
+            String::from_utf8(printed(output, |print| entry(print, &record, ValueForm::Json))).unwrap()
+        };
+        assert_eq!(text(Output::Json, json), "{\"version\":7,\"json\":{\"n\":9007199254740993.10}}\n");
+        assert_eq!(text(Output::Yaml, json), "version: 7\njson: {\"n\": 9007199254740993.10}\n");
+        assert_eq!(text(Output::Json, "{"), "{\"value\":\"{\",\"version\":7}\n");
+        assert_eq!(text(Output::Raw, json), json);
+    }
+
+    #[test]
+    fn json_values_in_a_yaml_list_read_back() {
+        let record = Record::new(r#"{"a":["NO",null]}"#.into(), 7);
+        let yaml = printed(Output::Yaml, |print| {
+            (0..2).try_for_each(|_| scanned(print, b"k", &record, Some(ValueForm::Json)))?;
+            print.end_list()
+        });
+        let items: Vec<Value> = serde_saphyr::from_str(&String::from_utf8(yaml).unwrap()).unwrap();
+        assert_eq!(items, vec![json!({ "key": "k", "version": 7, "json": { "a": ["NO", null] } }); 2]);
+    }
+
+    #[test]
     fn deadline_leaves_text_and_raw_output_unchanged() {
         let mut record = Record::new("v".into(), 7);
         record.deadline = Some(v1::Deadline { at_ms: 99_000, remaining_ms: 61_500, lease: false }.into());
-        let text = |output| String::from_utf8(printed(output, |print| entry(print, &record))).unwrap();
+        let text = |output| {
+            String::from_utf8(printed(output, |print| entry(print, &record, ValueForm::Bytes))).unwrap()
+        };
         assert_eq!((text(Output::Text), text(Output::Raw)), ("v\n".to_owned(), "v".to_owned()));
         assert_eq!(text(Output::Table), "VALUE    VERSION    EXPIRES_IN\nv        7          1m 1s\n");
         let json: Value = serde_json::from_str(&text(Output::Json)).unwrap();

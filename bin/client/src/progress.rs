@@ -32,6 +32,11 @@ impl Progress {
         Self::new(ProgressBar::new(total), "{msg}  {bar:30}  {pos} of {len} shards", what)
     }
 
+    /// Of work whose progress is an estimate from 0 to 1,000; see [`Progress::describe`].
+    pub fn of_per_mille(what: &'static str) -> Self {
+        Self::new(ProgressBar::new(1_000), "{msg}  {bar:30}  {percent} %  {prefix}", what)
+    }
+
     /// Of keys whose number is not known.
     pub fn of_unknown(what: &'static str) -> Self {
         Self::new(ProgressBar::no_length(), "{msg}  {human_pos} keys  {per_sec}", what)
@@ -45,6 +50,11 @@ impl Progress {
         bar.set_message(what);
         bar.enable_steady_tick(Duration::from_millis(200));
         Self(bar)
+    }
+
+    /// Sets the text after the bar of [`Progress::of_per_mille`].
+    pub fn describe(&self, details: String) {
+        self.0.set_prefix(details);
     }
 
     /// It is this far.

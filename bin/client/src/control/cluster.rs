@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use kritaclient::{Error, MemberHealth, v1};
 use serde_json::{Value, json};
 
+use super::index_checks::IndexChecks;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::health::{ask, judge};
@@ -68,7 +69,7 @@ fn verdict(reply: &v1::VerifyReply) -> Verdict {
     }
 }
 
-/// Compares the replicas of one shard, or of all.
+/// Compares the replicas of one shard, or of all, and checks their indexes.
 pub(super) fn verify(target: &Target, shard: Option<u32>, print: &mut Printer<'_>) -> Result<(), Failure> {
     let client = target.client()?;
     let status = client.cluster_status()?;
@@ -78,7 +79,8 @@ pub(super) fn verify(target: &Target, shard: Option<u32>, print: &mut Printer<'_
         Some(shard) => vec![shard],
         None => status.shards.iter().map(|place| place.shard).collect(),
     };
-    let verified = client.verify_all(shards);
+    let verified = client.verify_all(shards.clone());
+    let indexes = IndexChecks::run(client, &shards);
     let count = |wanted: Verdict| {
         verified.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(|it| verdict(it) == wanted)).count()
     };
@@ -90,23 +92,27 @@ pub(super) fn verify(target: &Target, shard: Option<u32>, print: &mut Printer<'_
             for (shard, reply) in &verified {
                 verified_text(out, *shard, reply, &names, style)?;
             }
+            indexes.write_text(out, style)?;
             writeln!(out, "{equal} shards equal, {different} different, {open} not compared in full")
         },
         || {
             let shards: Vec<Value> =
                 verified.iter().map(|(shard, reply)| verified_value(*shard, reply)).collect();
-            json!({ "equal": equal, "different": different, "open": open, "shards": shards })
+            let mut result =
+                json!({ "equal": equal, "different": different, "open": open, "shards": shards });
+            indexes.add_to(&mut result);
+            result
         },
     )?;
     let denied = verified.iter().find_map(|(_, reply)| match reply {
         Err(error @ (Error::Denied(_) | Error::Configuration(_) | Error::InvalidRequest(_))) => Some(error),
         Ok(_) | Err(_) => None,
     });
-    match (different, open, denied) {
-        (1.., _, _) => Err(Failure::Damaged),
-        (0, _, Some(error)) => Err(error.clone().into()),
-        (0, 1.., None) => Err(Failure::Unhealthy),
-        (0, 0, None) => Ok(()),
+    match (different > 0 || indexes.found_corruption(), open > 0 || indexes.is_incomplete(), denied) {
+        (true, _, _) => Err(Failure::Damaged),
+        (false, _, Some(error)) => Err(error.clone().into()),
+        (false, true, None) => Err(Failure::Unhealthy),
+        (false, false, None) => Ok(()),
     }
 }
 

@@ -79,7 +79,8 @@ pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> R
     }
 }
 
-fn label(prefix: &[u8]) -> String {
+/// A prefix for text output.
+pub(super) fn label(prefix: &[u8]) -> String {
     if prefix.is_empty() { "(all keys)".to_owned() } else { shown(prefix).into_owned() }
 }
 

@@ -14,6 +14,8 @@ pub mod debug;
 mod doctor;
 mod feeds;
 mod files;
+mod index_checks;
+mod indexes;
 mod inventory;
 mod jobs;
 mod json;
@@ -46,6 +48,7 @@ Examples:
   kritactl job list
   kritactl cluster rebalance --dry-run
   kritactl backup create /var/backups/krita
+  kritactl index create by_email --prefix acct/ --field email
   kritactl token create shop --read item/ --write order/
   kritactl cert show
   kritactl verify
@@ -123,10 +126,13 @@ Examples:
     /// Manage feeds: prefixes whose changes are always recorded for watches, and retained longer.
     #[command(subcommand)]
     Feed(feeds::Feed),
+    /// Manage secondary indexes, which find JSON values by a field.
+    #[command(subcommand)]
+    Index(indexes::IndexCommand),
     /// Create, verify and restore consistent backups of the cluster.
     #[command(subcommand)]
     Backup(backup::Backup),
-    /// Check that the replicas of each shard hold the same data, and list the shards where they differ.
+    /// Check that the replicas of each shard hold the same data, and that the indexes lack no key.
     #[command(after_help = "Examples:\n  kritactl verify\n  kritactl verify --shard 5 -o json")]
     Verify {
         /// Check only this shard.
@@ -519,6 +525,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
         Command::Config(Config::Status) => config_status::status(&target()?, print),
         Command::Cert(command) => cert::run(command, &arguments.connection, print),
         Command::Feed(command) => feeds::run(&target()?, command, print),
+        Command::Index(command) => indexes::run(&target()?, command, print),
         Command::Role(command) => access::role(&target()?, command, print),
         Command::Token(command) => access::token(&target()?, command, print),
         Command::Shard(Shard::List) => inventory::shards(&target()?, print),

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use kritaclient::{Condition, Consistency};
@@ -11,6 +12,8 @@ use kritaclient::{Condition, Consistency};
 use super::expiry::{ExpiryArguments, TOUCH_HELP, TouchArguments, parse_ttl};
 use super::forms::Columns;
 use super::lock::{LOCK_HELP, LockArguments};
+use super::patch::{PATCH_HELP, PatchArguments};
+use super::query::{QUERY_HELP, QueryArguments};
 use super::watch::{WAIT_HELP, WATCH_HELP, WaitArguments, WatchArguments};
 use crate::connection::{ConnectionArguments, PROFILE_HELP};
 use crate::failure::{EXIT_CODES, Failure};
@@ -21,6 +24,7 @@ Examples:
   kritaclient put hello world
   kritaclient get hello
   kritaclient list-keys user: --limit 10 -o table
+  kritaclient query pay/ --where 'amount >= 100' --select payer,amount -o table
   kritaclient delete --prefix session: --dry-run
   kritaclient export backup.jsonl && kritaclient --profile other import backup.jsonl
   kritaclient shell";
@@ -63,6 +67,7 @@ Examples:
 Examples:
   kritaclient get hello
   kritaclient get photo -o raw > photo.jpg
+  kritaclient get acct/ann -o json --as-json
   kritaclient get counter -o json        # includes the version, for --if-version, and any deadline")]
     Get(GetArguments),
     /// Atomically add to an integer, and print the sum.
@@ -75,21 +80,25 @@ Examples:
   kritaclient add stock/apples -3 --at-least 0
   kritaclient add rate/10.1.2.3 1 --ttl 1m")]
     Add(AddArguments),
+    /// Atomically change some fields of a JSON value.
+    #[command(after_help = PATCH_HELP)]
+    Patch(PatchArguments),
     /// Set or remove the TTL of a key.
     #[command(after_help = TOUCH_HELP)]
     Touch(TouchArguments),
     /// Run a command while holding a distributed lock.
     #[command(after_help = LOCK_HELP)]
     Lock(LockArguments),
-    /// Delete a key, or all keys with a prefix.
+    /// Delete a key, or all keys with a prefix or in a range.
     #[command(after_help = "\
-Deleting by prefix is not atomic. If it is interrupted, run the same command again to delete the remaining keys.
+Deleting a prefix or a range is not atomic. If it is interrupted, run the same command again to delete the rest.
 
 Examples:
   kritaclient delete hello
   kritaclient delete counter --if-version 41
   kritaclient delete --prefix session: --dry-run
-  kritaclient delete --prefix session: --yes")]
+  kritaclient delete --prefix session: --yes
+  kritaclient delete --start log/2024 --end log/2025 --yes")]
     Delete(DeleteArguments),
     /// List keys in sorted order: all of them, or those with a prefix.
     #[command(after_help = "\
@@ -103,8 +112,13 @@ Examples:
     #[command(after_help = "\
 Examples:
   kritaclient scan capital: -o table
+  kritaclient scan pay/ --reverse --limit 10
+  kritaclient scan pay/ --count
   kritaclient scan --start user:0100 --end user:0200 -o json")]
     Scan(RangeArguments),
+    /// Find JSON values by their fields. The servers filter them, with an index if there is one.
+    #[command(after_help = QUERY_HELP)]
+    Query(QueryArguments),
     /// Print the changes to a prefix, a range or one key as they happen.
     #[command(after_help = WATCH_HELP)]
     Watch(WatchArguments),
@@ -274,11 +288,13 @@ const STDIN: &str = "/dev/stdin";
 impl Command {
     /// Whether it reads stdin to its end.
     pub(super) fn reads_stdin(&self) -> bool {
+        let is_stdin = |(file, value): (Option<&Path>, Option<&str>)| match file {
+            Some(file) => file == Path::new(STDIN),
+            None => value == Some("-"),
+        };
         match self {
-            Self::Put(put) => match &put.file {
-                Some(file) => file == Path::new(STDIN),
-                None => put.value.as_deref() == Some("-"),
-            },
+            Self::Put(put) => is_stdin(put.input()),
+            Self::Patch(patch) => is_stdin(patch.input()),
             Self::Batch { file, .. } | Self::Import { file, .. } => {
                 [Path::new("-"), Path::new(STDIN)].contains(&file.as_path())
             }
@@ -289,6 +305,7 @@ impl Command {
             | Self::Delete(_)
             | Self::ListKeys(_)
             | Self::Scan(_)
+            | Self::Query(_)
             | Self::Watch(_)
             | Self::Wait(_)
             | Self::Export { .. }
@@ -329,6 +346,13 @@ pub struct PutArguments {
     pub dry_run: bool,
 }
 
+impl PutArguments {
+    /// The file and the argument, one of which gives the value.
+    pub(super) fn input(&self) -> (Option<&Path>, Option<&str>) {
+        (self.file.as_deref(), self.value.as_deref())
+    }
+}
+
 /// What to add.
 #[derive(Args, Debug)]
 #[command(allow_negative_numbers = true)]
@@ -365,6 +389,9 @@ pub struct GetArguments {
     /// Decode the key from base64 (RFC 4648).
     #[arg(long)]
     pub base64: bool,
+    /// With -o json or -o yaml, print a JSON value in the field "json", with exact numbers, instead of as a string.
+    #[arg(long)]
+    pub as_json: bool,
     /// Fail with exit code 1 unless the key has this version.
     #[arg(long, value_name = "VERSION")]
     pub if_version: Option<u64>,
@@ -399,12 +426,20 @@ impl Freshness {
 #[derive(Args, Debug)]
 pub struct DeleteArguments {
     /// The key.
-    #[arg(required_unless_present = "prefix")]
+    #[arg(required_unless_present_any = ["prefix", "start", "end"])]
     pub key: Option<String>,
     /// Delete all keys with this prefix, after confirmation; "" matches every key.
     #[arg(long, conflicts_with_all = ["key", "if_version", "if_value"])]
     pub prefix: Option<String>,
-    /// Decode the key or prefix from base64 (RFC 4648).
+    /// Delete the keys from this one on (inclusive), after confirmation.
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_version", "if_value"])]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    pub start: Option<String>,
+    /// Delete the keys before this one (exclusive), after confirmation.
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_version", "if_value"])]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    pub end: Option<String>,
+    /// Decode the key, prefix or range bounds from base64 (RFC 4648).
     #[arg(long)]
     pub base64: bool,
     /// When the delete is applied.
@@ -436,6 +471,12 @@ pub struct RangeArguments {
     /// Print at most this many keys.
     #[arg(long, value_name = "NUMBER")]
     pub limit: Option<u64>,
+    /// List in descending order, from the end of the range. To get the next page, pass the last key as --end.
+    #[arg(long)]
+    pub reverse: bool,
+    /// Print only the number of keys.
+    #[arg(long, conflicts_with_all = ["limit", "reverse"])]
+    pub count: bool,
     /// Decode the prefix and the range bounds from base64 (RFC 4648).
     #[arg(long)]
     pub base64: bool,
@@ -531,6 +572,11 @@ mod tests {
             "list-keys P",
             "list-keys P --consistency available",
             "scan P --limit 3",
+            "scan P --reverse --limit 3",
+            "list-keys P --count",
+            "query P --where a=1 --select a,b --order-by a --reverse --cursor -x --explain",
+            "patch K {} --if-version 3",
+            "delete --start A --end B --yes",
             "batch",
             "export F --resume",
             "import F --dry-run",
@@ -566,6 +612,10 @@ mod tests {
             "get A B",
             "delete",
             "delete K --prefix P",
+            "delete K --end B",
+            "scan --count --limit 3",
+            "query --count --select a",
+            "patch K",
             "delete --prefix P --if-version 3",
             "frobnicate",
             "get K --port 99999",
@@ -586,6 +636,7 @@ mod tests {
     fn who_reads_stdin_is_known() {
         for (line, reads) in [
             ("put K -", true),
+            ("patch K -", true),
             ("put K V", false),
             ("put K --file -", false),
             ("put K --file /dev/stdin", true),

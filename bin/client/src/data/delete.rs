@@ -1,14 +1,15 @@
-//! `delete --prefix`: removes all keys that begin alike, over all shards, piece by piece.
+//! `delete --prefix`, `--start` and `--end`: deletes a range of keys across all shards.
 //!
-//! It can be interrupted at any moment: what was removed is removed, and the same command goes on with the rest.
+//! It is not atomic. After an interruption, the same command deletes the rest. The servers count and delete the keys;
+//! if the cluster's release cannot, the command lists the keys and deletes them in batches.
 
 use bytes::Bytes;
-use kritaclient::Error;
 use kritaclient::blocking::Client;
+use kritaclient::{Error, ErrorCode, RangeDelete, ScanOptions};
 use serde_json::{Map, Value};
 
-use super::arguments::DeleteArguments;
-use super::keys::Patient;
+use super::arguments::{DeleteArguments, key_bytes};
+use super::keys::{Patient, narrowed};
 use crate::confirm::{can_ask, confirm, nobody_to_ask};
 use crate::connection::Target;
 use crate::failure::Failure;
@@ -16,94 +17,168 @@ use crate::output::{Printer, insert_bytes, shown};
 use crate::pieces;
 use crate::progress::Progress;
 
-/// Keys that are removed in one round trip for each shard.
+/// The number of keys in one batch of deletes.
 const PIECE_KEYS: usize = 1_000;
 
-/// Removes them, or says how many there are.
-pub(super) fn prefix(
-    prefix: &Bytes,
+/// How often in a row a request may find the cluster unavailable. Each time has the whole timeout.
+const ATTEMPTS: u32 = 5;
+
+/// Deletes the keys, or counts them.
+pub(super) fn range(
     delete: &DeleteArguments,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
-    let which = match prefix.is_empty() {
-        true => "EVERY key in the cluster".to_owned(),
-        false => format!("all keys with prefix \"{}\"", shown(prefix)),
-    };
+    let selection = Selection::new(delete)?;
+    let which = selection.description();
     if !delete.dry_run && !delete.yes && !can_ask() {
         return Err(nobody_to_ask(&format!("this deletes {which}")));
     }
     let client = target.client()?;
-    if delete.dry_run {
-        let keys = count(client, prefix)?;
-        return Ok(report(print, "would delete", prefix, keys, delete.dry_run)?);
-    }
-    let mut total = None;
-    if !delete.yes {
-        let keys = count(client, prefix)?;
-        confirm(&format!("delete {which} (currently {keys})"))?;
-        total = Some(keys);
-    }
-    let keys = remove(client, prefix, total)?;
-    Ok(report(print, "deleted", prefix, keys, delete.dry_run)?)
-}
-
-fn report(
-    print: &mut Printer<'_>,
-    verb: &str,
-    prefix: &Bytes,
-    keys: u64,
-    dry_run: bool,
-) -> std::io::Result<()> {
+    let (verb, keys) = if delete.dry_run {
+        ("would delete", count(client, &selection.range)?)
+    } else {
+        let total = (!delete.yes).then(|| count(client, &selection.range)).transpose()?;
+        let progress = match total {
+            Some(total) => {
+                confirm(&format!("delete {which} (currently {total})"))?;
+                Progress::of_keys("deleting", total)
+            }
+            None => Progress::of_unknown("deleting"),
+        };
+        ("deleted", remove(client, &selection.range, &progress)?)
+    };
     print.result(
         |out| writeln!(out, "{verb} {keys} keys"),
         || {
             let mut object = Map::new();
-            insert_bytes(&mut object, "prefix", prefix);
+            selection.flags.iter().for_each(|(name, bytes)| insert_bytes(&mut object, name, bytes));
             object.insert("keys".to_owned(), keys.into());
-            object.insert("dry_run".to_owned(), dry_run.into());
+            object.insert("dry_run".to_owned(), delete.dry_run.into());
             Value::Object(object)
         },
-    )
+    )?;
+    Ok(())
 }
 
-fn count(client: &Client, prefix: &Bytes) -> Result<u64, Failure> {
-    let progress = Progress::of_unknown("counting");
-    let mut keys = 0;
-    for item in Patient::keys_of_prefix(client, prefix) {
-        item?;
-        keys += 1;
-        progress.at(keys);
+/// The keys to delete.
+struct Selection {
+    /// The flags that were given, with their decoded values.
+    flags: Vec<(&'static str, Bytes)>,
+    range: ScanOptions,
+}
+
+impl Selection {
+    fn new(delete: &DeleteArguments) -> Result<Self, Failure> {
+        let decode = |text: &str| key_bytes(text, delete.base64);
+        let prefix = delete.prefix.as_deref().unwrap_or_default();
+        let given = [("prefix", &delete.prefix), ("start", &delete.start), ("end", &delete.end)];
+        let flags = given
+            .into_iter()
+            .filter_map(|(name, text)| Some(decode(text.as_ref()?).map(|bytes| (name, bytes))));
+        Ok(Self {
+            flags: flags.collect::<Result<_, _>>()?,
+            range: narrowed(prefix, [&delete.start, &delete.end], decode)?.keys_only(),
+        })
     }
-    Ok(keys)
-}
 
-/// Returns how many were there and are gone.
-fn remove(client: &Client, prefix: &Bytes, total: Option<u64>) -> Result<u64, Failure> {
-    let progress = match total {
-        Some(total) => Progress::of_keys("deleting", total),
-        None => Progress::of_unknown("deleting"),
-    };
-    let (mut removed, mut piece) = (0, Vec::with_capacity(PIECE_KEYS));
-    for item in Patient::keys_of_prefix(client, prefix) {
-        piece.push(item.map_err(|error| interrupted(removed, error))?.0);
-        if piece.len() == PIECE_KEYS {
-            remove_piece(client, &mut piece, &mut removed)?;
-            progress.at(removed);
+    fn description(&self) -> String {
+        let limits = self.flags.iter().filter(|(_, bytes)| !bytes.is_empty());
+        let limits: Vec<String> =
+            limits.map(|(name, bytes)| format!("{name} \"{}\"", shown(bytes))).collect();
+        match limits.is_empty() {
+            true => "EVERY key in the cluster".to_owned(),
+            false => format!("all keys with {}", limits.join(" and ")),
         }
     }
-    remove_piece(client, &mut piece, &mut removed)?;
-    Ok(removed)
 }
 
-/// Empties the piece, and adds up what is gone.
-fn remove_piece(client: &Client, piece: &mut Vec<Bytes>, removed: &mut u64) -> Result<(), Failure> {
-    let done = pieces::delete(client, std::mem::take(piece));
-    *removed += done.keys;
-    done.left.map_or(Ok(()), |error| Err(interrupted(*removed, error)))
+/// Whether the error may mean that the cluster has no queries yet.
+fn needs_upgrade(error: &Error) -> bool {
+    error.code() == ErrorCode::NotReady
+}
+
+fn count(client: &Client, range: &ScanOptions) -> Result<u64, Failure> {
+    match client.count(range.clone()) {
+        Err(error) if needs_upgrade(&error) => {
+            Ok(Patient::new(client, range.clone()).try_fold(0, |keys, item| item.map(|_| keys + 1))?)
+        }
+        keys => Ok(keys?),
+    }
+}
+
+/// Returns the number of keys that it deleted.
+fn remove(client: &Client, range: &ScanOptions, progress: &Progress) -> Result<u64, Failure> {
+    let mut delete = match range.start.is_empty() && range.end.is_empty() {
+        true => RangeDelete::all(),
+        false => RangeDelete::range(range.start.clone(), range.end.clone()),
+    };
+    let mut failures = 0;
+    while !delete.is_done() {
+        match client.delete_next(&mut delete) {
+            Ok(()) => failures = 0,
+            Err(error) if needs_upgrade(&error) => {
+                return remove_by_key(client, range, delete.deleted(), progress);
+            }
+            Err(Error::Unavailable(_)) if failures + 1 < ATTEMPTS => failures += 1,
+            Err(error) => return Err(interrupted(delete.deleted(), error)),
+        }
+        progress.at(delete.deleted());
+    }
+    Ok(delete.deleted())
+}
+
+fn remove_by_key(
+    client: &Client,
+    range: &ScanOptions,
+    mut removed: u64,
+    progress: &Progress,
+) -> Result<u64, Failure> {
+    let mut items = Patient::new(client, range.clone());
+    loop {
+        let piece: Result<Vec<Bytes>, Error> =
+            items.by_ref().take(PIECE_KEYS).map(|item| Ok(item?.0)).collect();
+        let piece = piece.map_err(|error| interrupted(removed, error))?;
+        if piece.is_empty() {
+            return Ok(removed);
+        }
+        let done = pieces::delete(client, piece);
+        removed += done.keys;
+        if let Some(error) = done.left {
+            return Err(interrupted(removed, error));
+        }
+        progress.at(removed);
+    }
 }
 
 fn interrupted(removed: u64, error: Error) -> Failure {
-    let done = format!("{removed} keys were deleted; run the same command again to delete the rest");
+    let done = format!("at least {removed} keys were deleted; run the same command again to delete the rest");
     Failure::Interrupted { error, done }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::data::{Arguments, Command};
+
+    fn selection(words: &[&str]) -> Option<Selection> {
+        let arguments = Arguments::try_parse_from([&["kritaclient", "delete"], words].concat()).ok()?;
+        let Command::Delete(delete) = arguments.command else { panic!("{words:?}") };
+        Selection::new(&delete).ok()
+    }
+
+    #[test]
+    fn bounds_narrow_the_prefix_and_are_named_in_the_question() {
+        let selected = selection(&["--prefix", "log/", "--end", "log/2026"]).unwrap();
+        assert_eq!((&selected.range.start[..], &selected.range.end[..]), (&b"log/"[..], &b"log/2026"[..]));
+        assert_eq!(selected.description(), r#"all keys with prefix "log/" and end "log/2026""#);
+        assert_eq!(selection(&["--prefix", ""]).unwrap().description(), "EVERY key in the cluster");
+    }
+
+    #[test]
+    fn empty_bound_does_not_select_every_key() {
+        assert!(selection(&["--start", ""]).is_none() && selection(&["--start", "a", "--end", ""]).is_none());
+    }
 }

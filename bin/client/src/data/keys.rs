@@ -6,11 +6,12 @@ use kritaclient::keys::successor;
 use kritaclient::{Error, Record, ScanOptions};
 
 use super::arguments::{RangeArguments, key_bytes};
+use super::query;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
-use crate::print;
+use crate::print::{self, ValueForm};
 
 /// What is listed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,6 +20,16 @@ pub(super) enum What {
     Keys,
     /// Keys and their values.
     Values,
+}
+
+impl What {
+    /// How the values are printed, if they are.
+    pub(super) fn value_form(self) -> Option<ValueForm> {
+        match self {
+            Self::Keys => None,
+            Self::Values => Some(ValueForm::Bytes),
+        }
+    }
 }
 
 /// Prints a range.
@@ -35,10 +46,16 @@ pub(super) fn list(
         );
     }
     options.keys_only = what == What::Keys;
+    if range.count {
+        return query::count(target.client()?, options.into(), print).map(drop);
+    }
+    if range.reverse {
+        return query::scan_reverse(target.client()?, options.into(), what, print);
+    }
     let mut scan = Patient::new(target.client()?, options);
     for item in scan.by_ref() {
         let (key, record) = item?;
-        print::scanned(print, &key, &record, what == What::Values)?;
+        print::scanned(print, &key, &record, what.value_form())?;
     }
     scan.say_what_it_saw();
     Ok(print.end_list()?)

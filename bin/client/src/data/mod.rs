@@ -16,8 +16,10 @@ mod lock;
 mod made;
 mod order;
 mod part;
+mod patch;
 mod place;
 mod proto;
+mod query;
 mod rows;
 mod shell;
 pub(crate) mod source;
@@ -36,7 +38,7 @@ use crate::failure::Failure;
 use crate::health;
 use crate::note;
 use crate::output::Printer;
-use crate::print;
+use crate::print::{self, ValueForm};
 
 pub use arguments::{Arguments, Command};
 use arguments::{GetArguments, key_bytes};
@@ -63,10 +65,10 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
         Command::Add(add) => write::add(add, target, print),
         Command::Touch(touch) => expiry::touch(touch, target, print),
         Command::Get(wanted) => get(wanted, target, print),
-        Command::Delete(delete) => match &delete.prefix {
-            Some(prefix) => delete::prefix(&key_bytes(prefix, delete.base64)?, delete, target, print),
-            None => write::delete(delete, target, print),
-        },
+        Command::Patch(patch) => patch::run(patch, target, print),
+        Command::Delete(delete) if delete.key.is_some() => write::delete(delete, target, print),
+        Command::Delete(delete) => delete::range(delete, target, print),
+        Command::Query(arguments) => query::run(arguments, target, print),
         Command::ListKeys(range) => keys::list(range, keys::What::Keys, target, print),
         Command::Scan(range) => keys::list(range, keys::What::Values, target, print),
         Command::Watch(arguments) => watch::watch(arguments, target, print),
@@ -110,7 +112,8 @@ fn get(wanted: &GetArguments, target: &Target, print: &mut Printer<'_>) -> Resul
     if let Some(expected) = wanted.if_version.filter(|expected| *expected != version) {
         return Err(condition_failed(format!("the key has version {version}, not {expected}"), version));
     }
-    Ok(print::entry(print, &record.ok_or(Failure::Absent)?)?)
+    let form = if wanted.as_json { ValueForm::Json } else { ValueForm::Bytes };
+    Ok(print::entry(print, &record.ok_or(Failure::Absent)?, form)?)
 }
 
 /// A condition that was found not to hold on this side.

@@ -160,7 +160,7 @@ pub(super) fn wait(
         return Err(Failure::Interrupted { error, done: "raise --timeout, or pass --forever".to_owned() });
     }
     let record = record.ok_or(Failure::Absent)?;
-    Ok(print::entry(print, &record)?)
+    Ok(print::entry(print, &record, print::ValueForm::Bytes)?)
 }
 
 fn with_advice(error: Error) -> Failure {

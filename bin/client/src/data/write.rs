@@ -22,7 +22,7 @@ use crate::print;
 /// Sets a key.
 pub(super) fn put(put: &PutArguments, target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
     let key = key_bytes(&put.key, put.base64)?;
-    let value = value_bytes(put)?;
+    let value = input_bytes(put.input())?;
     let options = WriteOptions { condition: put.condition.condition(put.if_absent), timeout: None };
     if put.dry_run {
         let what = format!("put {} bytes under {}", value.len(), put.key);
@@ -171,8 +171,8 @@ fn holds(condition: &Condition, current: Option<&Entry>) -> bool {
 }
 
 /// The value as given, or all of a file or of stdin.
-fn value_bytes(put: &PutArguments) -> Result<Bytes, Failure> {
-    match (&put.file, put.value.as_deref().unwrap_or_default()) {
+pub(super) fn input_bytes((file, value): (Option<&Path>, Option<&str>)) -> Result<Bytes, Failure> {
+    match (file, value.unwrap_or_default()) {
         (Some(path), _) => Ok(read_bounded(open(path)?)?),
         (None, "-") => Ok(read_bounded(io::stdin().lock())?),
         (None, value) => Ok(value.to_owned().into()),

@@ -4,15 +4,17 @@
 //! asked for; tables, YAML and raw lines are made from the value. So every command has every format.
 
 mod bytes;
+mod document;
 mod style;
 mod table;
 
 use std::io::{self, Write};
 
 use clap::ValueEnum;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 pub use bytes::{base64_decoded, insert_bytes, shown};
+pub use document::Document;
 pub use style::Style;
 use table::Table;
 
@@ -102,6 +104,50 @@ impl<'w> Printer<'w> {
             Output::Table => self.table.add(self.out, &value(), self.style),
             Output::Raw => table::raw(self.out, &value()),
         }
+    }
+
+    /// Like [`Printer::result`] for JSON and YAML, with `document` as the last field, `json`.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn result_with_document(
+        &mut self,
+        fields: Map<String, Value>,
+        document: Document<'_>,
+    ) -> io::Result<()> {
+        match self.output {
+            Output::Yaml => writeln!(self.out, "{}json: {}", yaml(&fields.into())?, document.flow()),
+            Output::Json | Output::Text | Output::Table | Output::Raw => {
+                let fields =
+                    fields.into_iter().map(|(name, value)| format!("{}:{value},", Value::from(name)));
+                writeln!(self.out, "{{{}\"json\":{}}}", fields.collect::<String>(), document.compact())
+            }
+        }
+    }
+
+    /// Like [`Printer::result_with_document`], for one result of many.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn item_with_document(
+        &mut self,
+        fields: Map<String, Value>,
+        document: Document<'_>,
+    ) -> io::Result<()> {
+        self.items += 1;
+        match self.output {
+            Output::Yaml => {
+                writeln!(self.out, "{}  json: {}", yaml(&Value::Array(vec![fields.into()]))?, document.flow())
+            }
+            Output::Json | Output::Text | Output::Table | Output::Raw => {
+                self.result_with_document(fields, document)
+            }
+        }
+    }
+
+    /// Sets the order of the next table's columns.
+    pub fn order_columns(&mut self, names: Vec<String>) {
+        self.table = Table::with_order(names);
     }
 
     /// Ends a list of items, of which there may have been none.

@@ -44,12 +44,19 @@ const FIRST: [&str; 20] = [
 /// A table that grows.
 #[derive(Default)]
 pub(super) struct Table {
+    /// The columns that come before all others.
+    order: Vec<String>,
     columns: Vec<(String, usize)>,
     held: Vec<Map<String, Value>>,
     has_begun: bool,
 }
 
 impl Table {
+    /// A table whose columns are in this order.
+    pub(super) fn with_order(order: Vec<String>) -> Self {
+        Self { order, ..Self::default() }
+    }
+
     /// Adds a row.
     pub(super) fn add(&mut self, out: &mut dyn Write, row: &Value, style: Style) -> io::Result<()> {
         let row = match row {
@@ -82,6 +89,8 @@ impl Table {
         self.columns.retain(|(name, _)| new.iter().all(|(other, _)| other != name));
         self.columns.extend(new);
         sort(&mut self.columns);
+        let rank = |name: &String| self.order.iter().position(|first| first == name).unwrap_or(usize::MAX);
+        self.columns.sort_by_key(|(name, _)| rank(name));
         self.has_begun = true;
         let titles: Vec<String> = self.columns.iter().map(|(name, _)| name.to_uppercase()).collect();
         let line = padded(titles.iter().map(String::as_str).zip(self.columns.iter().map(|column| column.1)));

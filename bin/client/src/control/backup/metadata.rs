@@ -1,7 +1,7 @@
-//! Roles, tokens, cluster settings and feeds in a backup: how they are read, stored in the manifest, and restored.
+//! Roles, tokens, cluster settings, feeds and indexes in a backup: how they are read, stored and restored.
 //!
 //! A token is stored as the digests of its secrets, never as a secret. A restore only adds: it never replaces a role
-//! or token that the target cluster already has.
+//! or token that the target cluster already has. Of an index, only the definition is stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +19,9 @@ use crate::failure::Failure;
 /// The feature version from which every node exports and restores tokens.
 const METADATA_SINCE: u32 = 10;
 
+/// The feature version from which a cluster has indexes.
+const INDEXES_SINCE: u32 = 14;
+
 /// The part of a cluster's state that applications depend on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Metadata {
@@ -28,6 +31,18 @@ pub(super) struct Metadata {
     settings: BTreeMap<String, u64>,
     #[serde(default)]
     feeds: Vec<Feed>,
+    #[serde(default)]
+    indexes: BTreeMap<String, Index>,
+    /// The feature version of the cluster that it was read from; 0 if it was read from a backup.
+    #[serde(skip)]
+    feature: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Index {
+    prefix: Base64,
+    /// The member names, outermost first.
+    field: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -98,6 +113,7 @@ pub(super) struct Counts {
     pub(super) tokens: usize,
     pub(super) settings: usize,
     pub(super) feeds: usize,
+    pub(super) indexes: usize,
 }
 
 impl Metadata {
@@ -128,6 +144,12 @@ impl Metadata {
                 .into_iter()
                 .map(|feed| Feed { prefix: Base64(feed.prefix), retain_ms: feed.retain_ms })
                 .collect(),
+            indexes: state
+                .indexes
+                .into_iter()
+                .map(|index| (index.name, Index { prefix: Base64(index.prefix), field: index.field }))
+                .collect(),
+            feature: state.feature,
             roles: state.roles.into_iter().map(|role| (role.name, grants_from_wire(role.grants))).collect(),
             tokens: state
                 .tokens
@@ -190,7 +212,28 @@ impl Metadata {
                 })),
             }
         }
+        self.plan_indexes(present, &mut plan);
         plan
+    }
+
+    fn plan_indexes(&self, present: &Self, plan: &mut Plan) {
+        for (name, index) in &self.indexes {
+            let reason = if present.feature < INDEXES_SINCE {
+                "indexes require feature version 14; upgrade the cluster, then create it"
+            } else if present.indexes.get(name).is_some_and(|other| other != index) {
+                "a different index has this name"
+            } else {
+                let (prefix, field) = (index.prefix.0.clone(), index.field.clone());
+                plan.changes.push(Change::CreateIndex(v1::MetaIndex {
+                    id: 0,
+                    name: name.clone(),
+                    prefix,
+                    field,
+                }));
+                continue;
+            };
+            plan.skipped.push(format!("index {name:?} is not restored: {reason}"));
+        }
     }
 }
 
@@ -203,6 +246,7 @@ impl Plan {
             tokens: count(|change| matches!(change, Change::RestoreToken(_))),
             settings: count(|change| matches!(change, Change::Setting(_))),
             feeds: count(|change| matches!(change, Change::CreateFeed(_))),
+            indexes: count(|change| matches!(change, Change::CreateIndex(_))),
         }
     }
 }
@@ -329,7 +373,7 @@ mod tests {
         let plan = backed_up().plan(&backed_up());
         assert_eq!(
             (plan.counts(), plan.skipped.len()),
-            (Counts { roles: 1, tokens: 1, settings: 1, feeds: 0 }, 0)
+            (Counts { roles: 1, tokens: 1, settings: 1, feeds: 0, indexes: 0 }, 0)
         );
     }
 
@@ -338,7 +382,7 @@ mod tests {
         let plan = backed_up().plan(&metadata(vec![role(b"")], vec![], None));
         assert_eq!(
             (plan.counts(), plan.skipped.len()),
-            (Counts { roles: 0, tokens: 0, settings: 1, feeds: 0 }, 2)
+            (Counts { roles: 0, tokens: 0, settings: 1, feeds: 0, indexes: 0 }, 2)
         );
     }
 
@@ -347,7 +391,7 @@ mod tests {
         let plan = backed_up().plan(&metadata(vec![role(b"a/\xff")], vec![token(2)], Some(3)));
         assert_eq!(
             (plan.counts(), plan.skipped.len()),
-            (Counts { roles: 1, tokens: 0, settings: 0, feeds: 0 }, 2)
+            (Counts { roles: 1, tokens: 0, settings: 0, feeds: 0, indexes: 0 }, 2)
         );
     }
 
@@ -362,6 +406,31 @@ mod tests {
             (plan.counts().feeds, plan.skipped.len())
         };
         assert_eq!([planned(metadata(vec![], vec![], None)), planned(with_feed(90_000))], [(1, 0), (0, 1)]);
+    }
+
+    fn with_index(field: &str) -> Metadata {
+        let index =
+            v1::MetaIndex { id: 7, name: "i".to_owned(), prefix: "a/".into(), field: vec![field.to_owned()] };
+        Metadata::of(v1::MetaSnapshot { feature: INDEXES_SINCE, indexes: vec![index], ..Default::default() })
+            .unwrap()
+    }
+
+    #[test]
+    fn index_is_restored_unless_its_name_is_taken_or_the_cluster_is_too_old() {
+        let stored: Metadata =
+            serde_json::from_str(&serde_json::to_string(&with_index("x")).unwrap()).unwrap();
+        let planned = [with_index("x"), with_index("y"), metadata(vec![], vec![], None)].map(|present| {
+            let plan = stored.plan(&present);
+            (plan.counts().indexes, plan.skipped.len())
+        });
+        assert_eq!(planned, [(1, 0), (0, 1), (0, 1)]);
+    }
+
+    #[test]
+    fn backup_from_before_indexes_is_readable() {
+        let stored: Metadata =
+            serde_json::from_str(r#"{"roles": {}, "tokens": {}, "settings": {}}"#).unwrap();
+        assert_eq!(stored.plan(&with_index("x")), Plan::default());
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! | [`draft`] | the manifest while a backup is being made |
 //! | [`copying`] | copies what has changed in a shard |
 //! | [`change_log`], [`live`] | complete a copy that takes longer than one snapshot lasts |
-//! | [`metadata`] | roles, tokens, settings and feeds |
+//! | [`metadata`] | roles, tokens, settings, feeds and index definitions |
 //! | [`feature`] | checks that the cluster can take snapshots |
 //! | [`create`], [`restore`], [`look`] | the commands |
 
@@ -101,8 +101,8 @@ Examples:
     /// Restore a backup into a cluster with any number of nodes and shards.
     #[command(after_help = "\
 The backup is verified first. The cluster must have no keys, unless --mix or --resume is given. Restored keys get new
-versions, above all versions in the backup. With an admin token, roles, tokens and cluster settings are restored too;
-existing ones are never replaced.
+versions, above all versions in the backup. With an admin token, roles, tokens, cluster settings, feeds and indexes
+are restored too; existing ones are never replaced.
 
 Examples:
   kritactl backup restore /var/backups/krita/2026-12-22T02-00-00Z --dry-run

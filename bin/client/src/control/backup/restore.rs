@@ -82,12 +82,15 @@ pub(super) fn restore(
     }
     let (taken_at, counts) = (&manifest.taken_at, plan.as_ref().map(Plan::counts));
     let verb = if wanted.dry_run { "would restore" } else { "restored" };
-    if let Some(Counts { roles, tokens, settings, feeds }) =
-        counts.filter(|it| it.roles + it.tokens + it.settings + it.feeds > 0)
+    if let Some(Counts { roles, tokens, settings, feeds, indexes }) =
+        counts.filter(|it| it.roles + it.tokens + it.settings + it.feeds + it.indexes > 0)
     {
         note::say(format_args!(
-            "note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}, feeds: {feeds}"
+            "note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}, feeds: {feeds}, indexes: {indexes}"
         ));
+        if indexes > 0 && !wanted.dry_run {
+            note::say("note: the indexes are being built; follow them with `kritactl index list`");
+        }
         if tokens > 0 {
             note::say("note: this includes tokens that were revoked after the backup; revoke those again");
         }

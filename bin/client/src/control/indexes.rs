@@ -1,0 +1,182 @@
+//! `kritactl index`: secondary indexes on a field of the JSON values under a prefix.
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use kritaclient::blocking::Client;
+use kritaclient::{Error, Index, Path};
+use serde_json::{Map, Value, json};
+
+use super::access::end_list;
+use super::feeds::label;
+use crate::confirm;
+use crate::connection::Target;
+use crate::failure::Failure;
+use crate::output::{Printer, insert_bytes};
+use crate::progress::Progress;
+
+/// Manage indexes.
+#[derive(Subcommand, Debug)]
+pub enum IndexCommand {
+    /// Create an index, and wait until it is built. Requires admin permission on the prefix.
+    #[command(after_help = "\
+Reads and writes continue during the build. If the command is interrupted, the build continues; run the same command \
+again to wait for it.
+
+Examples:
+  kritactl index create by_email --prefix acct/ --field email
+  kritactl index create by_city --prefix acct/ --field address.city --no-wait")]
+    Create(CreateArguments),
+    /// List the indexes and their states.
+    List,
+    /// Show the definition of an index, and the progress of its build.
+    Show {
+        /// The name of the index.
+        name: String,
+    },
+    /// Drop an index. Filters on its field then examine every key, and ordering by it fails.
+    #[command(after_help = "Examples:\n  kritactl index drop by_email --yes")]
+    Drop {
+        /// The name of the index.
+        name: String,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+        /// Show what would be done; change nothing.
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+/// The definition of an index.
+#[derive(Args, Debug)]
+pub struct CreateArguments {
+    /// The name of the index: letters, digits, '_', '-' and '.'.
+    name: String,
+    /// Index the keys with this prefix; '' means all keys.
+    #[arg(long)]
+    prefix: String,
+    /// Index this field of the JSON values, such as email or address.city.
+    #[arg(long)]
+    field: String,
+    /// Return at once, while the build continues.
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// Runs a `kritactl index` command.
+pub(super) fn run(target: &Target, command: &IndexCommand, print: &mut Printer<'_>) -> Result<(), Failure> {
+    match command {
+        IndexCommand::Create(arguments) => create(target, arguments, print),
+        IndexCommand::List => {
+            let indexes = target.client()?.list_indexes()?;
+            for index in &indexes {
+                print.item(|out| write_line(out, index), || to_json(index))?;
+            }
+            end_list(indexes.is_empty(), "no indexes", print)
+        }
+        IndexCommand::Show { name } => {
+            let index = existing(target.client()?, name)?;
+            Ok(print.result(|out| write_details(out, &index), || to_json(&index))?)
+        }
+        IndexCommand::Drop { name, yes, dry_run } => {
+            let client = target.client()?;
+            let index = existing(client, name)?;
+            let what = format!("drop index {name} on {} of {}", index.field, label(&index.prefix));
+            if !dry_run {
+                if !yes {
+                    confirm::confirm(&what)?;
+                }
+                client.drop_index(name)?;
+            }
+            let line = if *dry_run { format!("would {what}") } else { format!("{what}: done") };
+            Ok(print.result(|out| writeln!(out, "{line}"), || json!({ "name": name, "dry_run": dry_run }))?)
+        }
+    }
+}
+
+fn create(target: &Target, arguments: &CreateArguments, print: &mut Printer<'_>) -> Result<(), Failure> {
+    let CreateArguments { name, prefix, field, no_wait } = arguments;
+    let field = Path::parse(field).map_err(|error| Failure::syntax("--field", field, &error))?;
+    let client = target.client()?;
+    client.create_index(name, prefix.clone(), &field)?;
+    let index = if *no_wait { existing(client, name)? } else { wait(client, name)? };
+    Ok(print.result(|out| write_line(out, &index), || to_json(&index))?)
+}
+
+fn wait(client: &Client, name: &str) -> Result<Index, Failure> {
+    let progress = Progress::of_per_mille("building");
+    let show = |index: &Index| {
+        progress.at(index.progress_per_mille.into());
+        progress.describe(format!("{} keys, {}", index.keys_built, shards(index)));
+    };
+    client.wait_for_index_with(name, Duration::MAX, show).map_err(|error| {
+        if !matches!(error, Error::Unavailable(_)) {
+            return error.into();
+        }
+        let done = format!("the index was created; follow its build with `kritactl index show {name}`");
+        Failure::Interrupted { error, done }
+    })
+}
+
+fn existing(client: &Client, name: &str) -> Result<Index, Failure> {
+    let missing =
+        || Failure::Refused(format!("there is no index {name:?}; `kritactl index list` shows them"));
+    client.index(name)?.ok_or_else(missing)
+}
+
+/// A shard that does not respond may have finished, so the state is then unknown unless another one has not.
+fn state(index: &Index) -> &'static str {
+    let building =
+        index.shards_total.saturating_sub(index.shards_ready) as usize > index.unreachable_shards.len();
+    match (index.is_ready, building) {
+        (true, _) => "ready",
+        (false, true) => "building",
+        (false, false) => "unknown",
+    }
+}
+
+fn shards(index: &Index) -> String {
+    let ready = format!("{} of {} shards ready", index.shards_ready, index.shards_total);
+    match index.unreachable_shards.len() {
+        0 => ready,
+        unreachable => format!("{ready}, {unreachable} unreachable"),
+    }
+}
+
+fn write_line(out: &mut dyn Write, index: &Index) -> io::Result<()> {
+    write!(out, "{}  {}  {}  {}", index.name, label(&index.prefix), index.field, state(index))?;
+    if !index.is_ready {
+        write!(out, "  {} %, {}", index.progress_per_mille / 10, shards(index))?;
+    }
+    writeln!(out)
+}
+
+fn write_details(out: &mut dyn Write, index: &Index) -> io::Result<()> {
+    writeln!(out, "name: {}\nprefix: {}\nfield: {}", index.name, label(&index.prefix), index.field)?;
+    writeln!(out, "state: {}, {}", state(index), shards(index))?;
+    writeln!(out, "build: {} %, {} keys examined", index.progress_per_mille / 10, index.keys_built)?;
+    if !index.unreachable_shards.is_empty() {
+        writeln!(out, "unreachable shards: {:?}", index.unreachable_shards)?;
+    }
+    Ok(())
+}
+
+fn to_json(index: &Index) -> Value {
+    let mut object = Map::from_iter(
+        [
+            ("name", json!(index.name)),
+            ("field", json!(index.field.to_string())),
+            ("state", json!(state(index))),
+            ("shards_total", json!(index.shards_total)),
+            ("shards_ready", json!(index.shards_ready)),
+            ("unreachable_shards", json!(index.unreachable_shards)),
+            ("keys_built", json!(index.keys_built)),
+            ("progress_per_mille", json!(index.progress_per_mille)),
+        ]
+        .map(|(name, value)| (name.to_owned(), value)),
+    );
+    insert_bytes(&mut object, "prefix", &index.prefix);
+    object.into()
+}
