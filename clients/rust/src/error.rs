@@ -149,6 +149,11 @@ impl Error {
         Self::new(ErrorCode::InvalidArgument, message)
     }
 
+    /// Not a `From` conversion: a second one would break type inference for `?` in the closures of released programs.
+    pub(crate) fn invalid_json(error: krita_json::Error) -> Self {
+        Self::invalid(error.to_string())
+    }
+
     pub(crate) fn codec(message: String) -> Self {
         Self::Codec(Detail { code: ErrorCode::InvalidArgument, message, retry_after: None })
     }
@@ -209,12 +214,6 @@ impl Error {
     /// The exit code that the command-line tools use for this error.
     pub fn exit_code(&self) -> u8 {
         self.code().row().exit
-    }
-}
-
-impl From<krita_json::Error> for Error {
-    fn from(error: krita_json::Error) -> Self {
-        Self::invalid(error.to_string())
     }
 }
 

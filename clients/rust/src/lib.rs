@@ -96,7 +96,7 @@ pub use krita_proto::v1;
 pub use lock::{Fence, Lock};
 pub use options::{Options, Security};
 pub use profile::Profile;
-pub use query::{Direction, Explanation, Query, QueryPage};
+pub use query::{Direction, Explanation, Query, QueryPage, parse_filter, parse_path};
 #[cfg(feature = "tokio")]
 pub use scan::Scan;
 #[cfg(feature = "tokio")]

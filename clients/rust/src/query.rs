@@ -5,8 +5,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_json::{Filter, Path};
 
+use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::types::{Consistency, ScanOptions};
+
+/// Like [`Filter::parse`], with this crate's error. To keep user input out of the text, build the filter from
+/// [`Field`](crate::Field)s instead.
+pub fn parse_filter(text: &str) -> Result<Filter> {
+    Filter::parse(text).map_err(Error::invalid_json)
+}
+
+/// Like [`Path::parse`], with this crate's error.
+pub fn parse_path(text: &str) -> Result<Path> {
+    Path::parse(text).map_err(Error::invalid_json)
+}
 
 /// The order of a scan or a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -21,10 +33,10 @@ pub enum Direction {
 /// A range of keys that the servers filter, project and order. The default selects all keys and values.
 ///
 /// ```
-/// # use kritaclient::{Filter, Path, Query};
+/// # use kritaclient::{Query, parse_filter, parse_path};
 /// # fn main() -> kritaclient::Result<()> {
-/// let open = Filter::parse(r#"status = "open" and amount >= 100"#)?;
-/// let query = Query::prefix("pay/").filter(open).select([Path::parse("payer")?]).reverse().limit(10);
+/// let open = parse_filter(r#"status = "open" and amount >= 100"#)?;
+/// let query = Query::prefix("pay/").filter(open).select([parse_path("payer")?]).reverse().limit(10);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

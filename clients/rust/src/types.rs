@@ -297,7 +297,7 @@ impl Patch {
     /// [`Error::InvalidRequest`](crate::Error::InvalidRequest) if the patch is invalid.
     pub fn apply(&self, current: Option<&[u8]>) -> crate::Result<Bytes> {
         krita_json::merge_patch(current, &self.patch).map(Bytes::from).map_err(|error| match error {
-            PatchError::InvalidPatch(error) => error.into(),
+            PatchError::InvalidPatch(error) => crate::Error::invalid_json(error),
             PatchError::NotJson => {
                 let message = format!("cannot patch \"{}\": its value is not JSON", self.key.escape_ascii());
                 crate::Error::new(ErrorCode::NotJson, message).with_failed_key(|_| Some(&self.key))

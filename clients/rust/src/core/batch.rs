@@ -293,7 +293,7 @@ impl Plannable for BatchOperation {
             }
             Self::Patch(Patch { key, patch, condition }) => {
                 check_value(&patch)?;
-                krita_json::validate_patch(&patch)?;
+                krita_json::validate_patch(&patch).map_err(Error::invalid_json)?;
                 Wire::Patch(v1::OperationPatch { key, patch, condition: condition_to_wire(&condition)? })
             }
             Self::Touch(Touch { key, ttl, condition }) => Wire::Touch(v1::OperationTouch {

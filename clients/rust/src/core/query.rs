@@ -48,7 +48,7 @@ impl Pager {
     }
 
     fn with_output(query: Query, output: v1::QueryOutput) -> Self {
-        let validity = query.filter.as_ref().map_or(Ok(()), Filter::validate).map_err(Error::from);
+        let validity = query.filter.as_ref().map_or(Ok(()), Filter::validate).map_err(Error::invalid_json);
         let template = v1::Query {
             start: query.start,
             end: query.end,
@@ -197,6 +197,11 @@ impl RangeDelete {
     /// The replies make no progress.
     pub fn received(&mut self, reply: v1::DeleteRangeReply) -> Result<()> {
         self.deleted = self.deleted.saturating_add(reply.deleted);
+        // A node returns the same cursor if it has deleted only some of a page's keys.
+        if reply.deleted > 0 && !reply.cursor.is_empty() {
+            self.position = Position::after(reply.cursor);
+            return Ok(());
+        }
         self.position.advance(reply.cursor)
     }
 
@@ -335,10 +340,10 @@ mod tests {
     #[test]
     fn range_delete_follows_cursors_and_sums_the_keys() {
         let mut delete = RangeDelete::prefix("a");
-        for (sent, returned) in [("", "one"), ("one", "")] {
+        for (sent, returned) in [("", "one")].into_iter().chain([("one", "one"); 5]).chain([("one", "")]) {
             assert_eq!(delete.request().unwrap().unwrap().cursor, sent);
             delete.received(v1::DeleteRangeReply { deleted: 3, cursor: returned.to_owned() }).unwrap();
         }
-        assert_eq!((delete.is_done(), delete.deleted()), (true, 6));
+        assert_eq!((delete.is_done(), delete.deleted()), (true, 21));
     }
 }
