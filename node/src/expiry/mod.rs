@@ -12,6 +12,7 @@ use crate::context::{Handles, LogClock, MetaView};
 use crate::replica::expiry::PostponedReads;
 use crate::replica::proposals::Stamp;
 
+mod pace;
 mod sweeper;
 
 pub(crate) use sweeper::Sweeper;

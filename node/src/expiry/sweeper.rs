@@ -14,6 +14,7 @@ use krita_engine::Deadline;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 
 use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
+use crate::expiry::pace::Pace;
 use crate::expiry::stamp;
 use crate::machine::Outcome;
 use crate::machine::command::{DueKey, SWEEP_KEYS_MAX, Sweep};
@@ -24,17 +25,10 @@ use crate::replica::reads::AsOf;
 use crate::replica::source::Source;
 
 /// The size of one sweep: queue items, and their approximate bytes.
-const ITEMS_MAX: usize = 128;
+const ITEMS_MAX: usize = 64;
 const ITEM_BYTES_MAX: usize = 64 << 10;
 
 const _: () = assert!(ITEMS_MAX <= SWEEP_KEYS_MAX);
-
-/// The pause for each item: a core starts at 5,000 keys per second.
-const PAUSE_PER_ITEM: Duration = Duration::from_micros(200);
-
-/// The rate grows by its initial value for each such interval of lag, so that it matches any sustained load.
-const SPEED_UP_INTERVAL_MS: u64 = 30_000;
-const SPEED_UP_MAX: u64 = 32;
 
 /// How long a shard rests after a sweep that removed all due items, so that the next one has more to do; and after a
 /// failure.
@@ -50,6 +44,7 @@ pub(crate) struct Sweeper<R: Runtime> {
     clock: Rc<LogClock<R>>,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
+    pace: RefCell<Pace>,
     /// By [`Queue`].
     wake: [Notify; Queue::ALL.len()],
     /// The queues that must not be swept now, by shard.
@@ -85,6 +80,7 @@ impl<R: Runtime> Sweeper<R> {
             clock: handles.clock.clone(),
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
+            pace: RefCell::default(),
             wake: Default::default(),
             unavailable: RefCell::default(),
         }
@@ -99,14 +95,16 @@ impl<R: Runtime> Sweeper<R> {
 
     /// Wakes the tasks that have work. Reads nothing from disk, and proposes nothing.
     pub(crate) fn tick(&self, now: Instant) {
-        let mut lag_ms = 0;
+        let (mut lag_ms, mut inserted) = (0, 0);
         for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
+            inserted += replica.take_queue_inserts();
             for queue in Queue::ALL {
                 let Some(since_ms) = replica.due_since_ms(queue, now) else { continue };
                 self.wake[queue as usize].notify();
                 lag_ms = lag_ms.max(lag_of(replica, since_ms, now));
             }
         }
+        self.pace.borrow_mut().record_inserts(now, inserted);
         self.metrics.expiry.set_lag(Duration::from_millis(lag_ms));
     }
 
@@ -175,7 +173,7 @@ impl<R: Runtime> Sweeper<R> {
             sweeper.rest(shard, queue, rest);
             sweeper.wake[queue as usize].notify();
         });
-        pause_after(front.items, lag_ms)
+        self.pace.borrow().pause_after(queue, front.items, lag_ms)
     }
 
     fn rest(&self, shard: u32, queue: Queue, duration: Duration) {
@@ -220,9 +218,4 @@ async fn read_front<R: Runtime>(
 /// For how long an item has been due; 0 if that is not known yet.
 fn lag_of<R: Runtime>(replica: &Replica<R>, since_ms: u64, now: Instant) -> u64 {
     if since_ms == 0 { 0 } else { replica.log_time_now(now).saturating_sub(since_ms) }
-}
-
-fn pause_after(items: usize, lag_ms: u64) -> Duration {
-    let speed_up = (1 + lag_ms / SPEED_UP_INTERVAL_MS).min(SPEED_UP_MAX);
-    PAUSE_PER_ITEM * items as u32 / speed_up as u32
 }

@@ -43,10 +43,10 @@ fn mass_expiry_is_paced_and_passes_a_locked_key() {
         shard.pass(2_000).await;
         shard.start_sweeper();
         shard.pass(1_000).await;
-        assert!((4_000..7_000).contains(&shard.stored().await));
+        assert!((7_000..9_000).contains(&shard.stored().await));
         let began_ms = shard.now_ms();
         assert!(!shard.get("k09999").await.found && shard.now_ms() - began_ms < 20);
-        shard.pass(2_000).await;
+        shard.pass(5_000).await;
         assert_eq!(shard.stored().await, 1);
         shard.commit(holder).await;
         shard.pass(1_500).await;

@@ -2,7 +2,7 @@
 //! and the timers of leases. `crate::expiry` has the tasks that use it, and `crate::machine::expiry` the replicated
 //! part.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -44,6 +44,8 @@ pub(super) struct Deadlines {
     ending: EndingLeases,
     /// A sweep with at least this log time is in the log of the current leadership.
     proposed_ms: u64,
+    /// The number of queue items inserted since the sweeper last took it.
+    inserts: Cell<u64>,
 }
 
 /// A lower bound on the log times of a queue's items: the lesser of the two fields.
@@ -84,6 +86,7 @@ impl Deadlines {
             leases: LeaseTimers::new(log_time_ms, now),
             ending: EndingLeases::default(),
             proposed_ms: 0,
+            inserts: Cell::new(0),
         }
     }
 
@@ -105,6 +108,7 @@ impl Deadlines {
                     {
                         let earliest = &mut self.earliest[queue as usize];
                         earliest.inserted_ms = earliest.inserted_ms.min(at_ms);
+                        *self.inserts.get_mut() += 1;
                     }
                 }
                 Change::Put { .. }
@@ -131,6 +135,12 @@ impl<R: Runtime> Replica<R> {
         let earliest_ms = self.deadlines.earliest_ms(queue);
         let may_sweep = self.machine.has_deadlines() && self.is_leader() && self.lifecycle.may_serve();
         (may_sweep && earliest_ms <= self.log_time_now(now)).then_some(earliest_ms)
+    }
+
+    /// The number of queue items inserted since the last call; 0 unless this replica leads.
+    pub(crate) fn take_queue_inserts(&self) -> u64 {
+        let inserts = self.deadlines.inserts.take();
+        if self.is_leader() { inserts } else { 0 }
     }
 
     /// The log time that a command would get now.
