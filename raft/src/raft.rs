@@ -411,6 +411,16 @@ impl<P: Payload> Raft<P> {
         self.core.log.durable()
     }
 
+    /// The current term.
+    pub fn term(&self) -> Term {
+        self.core.term()
+    }
+
+    /// The index of the last entry in the log.
+    pub fn last_index(&self) -> Index {
+        self.core.log.last()
+    }
+
     /// Tells that the state machine has applied everything up to `index`, which is at most [`Ready::apply_through`].
     pub fn applied(&mut self, index: Index) {
         self.core.set_applied(index);

@@ -206,9 +206,9 @@ impl<R: Runtime> HistoryService<R> {
         let mut guard = self.replicas.serving_mut();
         let serving = guard.as_mut().ok_or_else(|| self.replicas.not_serving())?;
         let replica = serving.replicas.get_mut(shard.requested.shard).ok_or_else(no_replica)?;
-        let last = replica.raft().status().last;
+        let last = replica.raft().last_index();
         let inspected = shard.inspect(request, replica, stamp);
-        if replica.raft().status().last != last {
+        if replica.raft().last_index() != last {
             self.replicas.mark_dirty(replica);
         }
         inspected

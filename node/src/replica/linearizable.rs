@@ -54,7 +54,7 @@ impl<R: Runtime> Replica<R> {
 
     /// Serves a read once every entry that is in the log now has been applied. This confirms nothing.
     pub(crate) fn read_after_proposals(&mut self, read: PendingRead) {
-        match self.raft.status().last {
+        match self.raft.last_index() {
             last if last <= self.applied => self.serve(read),
             last => self.confirmed.push_back((last, read)),
         }
@@ -62,7 +62,7 @@ impl<R: Runtime> Replica<R> {
 
     /// Whether the replica has applied an entry of its current term, and so all that earlier leaders committed.
     pub(crate) fn is_current(&self) -> bool {
-        self.applied_term == self.raft.status().term
+        self.applied_term == self.raft.term()
     }
 
     pub(super) fn on_read(&mut self, outcome: ReadOutcome) {

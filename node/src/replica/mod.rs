@@ -444,7 +444,7 @@ impl<R: Runtime> Replica<R> {
                     self.led_until = Some(now);
                 }
                 self.abandon_postponed();
-                match self.raft.status().term > term {
+                match self.raft.term() > term {
                     true => self.proposals.limit(now),
                     // It stepped down since it hears no quorum: whoever settles this will not be heard here either.
                     false => self.proposals.give_up("leadership was lost before the write was applied"),

@@ -108,7 +108,7 @@ impl<R: Runtime> LeaderBalancer<R> {
         let mut is_waiting = false;
         for replica in replicas.values_mut().filter(|replica| replica.leader().is_none()) {
             let is_preferred = cluster.preferred_leader(replica.shard()) == Some(replica.id());
-            let term = replica.raft().status().term;
+            let term = replica.raft().term();
             // A later term means that an election is in progress, which another campaign would disrupt.
             if !is_preferred || *first_terms.entry(replica.shard()).or_insert(term) != term {
                 continue;

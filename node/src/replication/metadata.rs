@@ -71,7 +71,7 @@ impl<R: Runtime> MetadataPublisher<R> {
     pub(crate) fn leader_state(&self) -> Option<(Term, Arc<MetaState>)> {
         let guard = self.replicas.serving();
         let replica = guard.as_ref()?.replicas.get(META_SHARD.0).filter(|replica| replica.is_leader())?;
-        Some((replica.raft().status().term, replica.machine().meta_state()?.clone()))
+        Some((replica.raft().term(), replica.machine().meta_state()?.clone()))
     }
 
     /// Sends the state of shard 0 to every core, if this core has the replica and it has applied more.

@@ -14,6 +14,7 @@ mod buffer;
 mod catch_up;
 mod cursor;
 mod index;
+mod pacing;
 mod poll;
 mod range;
 mod reply;

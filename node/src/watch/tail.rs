@@ -15,6 +15,7 @@ use super::batches::{Batch, BatchReader};
 use super::buffer::{Buffer, Page, PageLimit};
 use super::cursor::Position;
 use super::index::{Handle, RangeIndex};
+use super::pacing::{Pacing, Published};
 use super::range::WatchRange;
 use crate::base::budget::Budget;
 use crate::history::api::{ChangeReader, History, HistoryError, Shards};
@@ -30,12 +31,6 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// The pause between two attempts to start.
 const START_INTERVAL: Duration = Duration::from_millis(100);
-
-/// After it has woken many watchers, a tail pauses for about as long as their replies take. The next changes then
-/// arrive together, and the core has time left for writes.
-const PAUSE_PER_WATCHER: Duration = Duration::from_micros(20);
-const PAUSE_MIN: Duration = Duration::from_millis(1);
-const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// See the module.
 pub(super) struct Tail {
@@ -267,6 +262,7 @@ impl Tail {
         mut reader: BatchReader<impl ChangeReader>,
         on_step: impl Fn(),
     ) {
+        let mut pacing = Pacing::default();
         while self.is_needed(clock.now()) {
             reader.advance_to(self.wanted.get());
             let read = reader.next(clock.now() + READ_WAIT);
@@ -276,11 +272,10 @@ impl Tail {
                 Either::Left((Err(error), _)) => return tracing::debug!(?error, "a watch tail has ended"),
                 Either::Right(_) => continue,
             };
-            let woken = self.publish(batch);
+            let published = Published { changes: batch.changes.len(), watchers_woken: self.publish(batch) };
             on_step();
-            let pause = PAUSE_PER_WATCHER * u32::try_from(woken).unwrap_or(u32::MAX);
-            if pause >= PAUSE_MIN {
-                clock.sleep(pause.min(PAUSE_MAX)).await;
+            if let Some(pause) = pacing.pause_after(clock.now(), published) {
+                clock.sleep(pause).await;
             }
         }
     }

@@ -167,7 +167,7 @@ impl<R: Runtime> Replica<R> {
     }
 
     fn log_state(&self, ceiling: u64) -> LogState {
-        let (applied, last) = (self.applied, self.raft.status().last);
+        let (applied, last) = (self.applied, self.raft.last_index());
         let next =
             (applied < last).then(|| self.raft.entries(applied.next(), applied.next()).next()).flatten();
         let command = next.filter(|entry| entry.kind == EntryKind::Command);
