@@ -1,4 +1,4 @@
-//! `cargo xtask compare --features`: TTLs, locks and watches on Krita and etcd, in runs that take turns.
+//! `cargo xtask compare --features`: TTLs, locks, watches and queries on Krita and etcd, in runs that take turns.
 
 use std::path::Path;
 
@@ -20,6 +20,10 @@ pub(super) enum Feature {
     Watch,
     /// 10,000 idle watches. One round, Krita only.
     IdleWatches,
+    /// Queries and indexes on a million documents. One round, Krita only.
+    Queries,
+    /// Lookups by index in ten million documents. One round, Krita only.
+    LargeIndex,
 }
 
 /// How a case runs `krita-bench`.
@@ -36,6 +40,21 @@ type Case = (&'static str, Run, &'static [&'static str]);
 
 const RATE: &[&str] = &["ops_per_second", "p99_us"];
 const IDLE: &[&str] = &["server_cpu_percent", "server_memory_growth_mib", "server_disk_mib_per_second"];
+const QUERIES: &[&str] = &[
+    "index_build_seconds",
+    "get_p50_ms",
+    "by_index_p50_ms",
+    "first_ten_p50_ms",
+    "last_ten_p50_ms",
+    "filter_seconds",
+    "count_seconds",
+    "p99_alone_ms",
+    "p99_beside_query_ms",
+    "longest_page_ms",
+    "plain_put_cpu_us",
+    "indexed_put_cpu_us",
+    "delete_seconds",
+];
 
 impl Feature {
     fn cases(self) -> &'static [Case] {
@@ -83,13 +102,19 @@ impl Feature {
                     IDLE,
                 ),
             ],
+            Self::Queries => &[("queries", Run::Scenario("queries"), QUERIES)],
+            Self::LargeIndex => &[(
+                "ten million",
+                Run::Scenario("queries --documents 10000000 --lookups-only"),
+                &["index_build_seconds", "get_p50_ms", "by_index_p50_ms"],
+            )],
         }
     }
 
     fn is_comparison(self) -> bool {
         match self {
             Self::Expiry | Self::Watch => true,
-            Self::MassExpiry | Self::IdleWatches => false,
+            Self::MassExpiry | Self::IdleWatches | Self::Queries | Self::LargeIndex => false,
         }
     }
 }

@@ -1,25 +1,13 @@
 //! The `mass-expiry` scenario: many keys expire in the same millisecond, while other keys get a steady load.
 
-use std::cell::RefCell;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use kritaclient::{Client, Expiry, ScanOptions};
 
-use super::{Latencies, Results, fresh_prefix};
+use super::probes::{self, PERIOD};
+use super::{Results, fresh_prefix};
 use crate::Failure;
-
-const BATCH_KEYS: u64 = 5_000;
-const BATCHES_AT_ONCE: usize = 4;
-
-/// Each probe alternates between a put and a get: 1,000 requests per second in total.
-const PROBES: u32 = 20;
-const PROBE_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The length of the baseline before the deadline, and of each period after it.
-const PERIOD: Duration = Duration::from_secs(10);
 
 /// The keys count as reclaimed once the indexes hold no more than this share of them.
 const RECLAIMED_SHARE: f64 = 0.05;
@@ -59,13 +47,13 @@ pub(super) async fn run(client: &Client, options: &Options) -> Result<Results, F
     let loaded = usage(client).await?;
     tokio::time::sleep_until((deadline - PERIOD).into()).await;
 
-    let baseline_ms = probe_p99_ms(client, &probed).await?;
+    let baseline_ms = probes::p99_ms(client, &probed).await?;
     let (mut worst_ms, mut current) = (0f64, loaded);
     while current.keys - empty.keys > RECLAIMED_SHARE * (loaded.keys - empty.keys) {
         if deadline.elapsed() > RECLAIM_TIME_MAX {
             return Err(Failure::new("the expired keys were not reclaimed within ten minutes"));
         }
-        worst_ms = worst_ms.max(probe_p99_ms(client, &probed).await?);
+        worst_ms = worst_ms.max(probes::p99_ms(client, &probed).await?);
         current = usage(client).await?;
     }
     let reclaimed_after = deadline.elapsed();
@@ -85,38 +73,8 @@ pub(super) async fn run(client: &Client, options: &Options) -> Result<Results, F
 async fn load(client: &Client, options: &Options, prefix: &str, expiry: Expiry) -> Result<(), Failure> {
     let value = Bytes::from(vec![b'.'; options.value_size as usize]);
     let put = |number: u64| (Bytes::from(format!("{prefix}{number}")), value.clone(), expiry);
-    let batch = async |first: u64| {
-        let puts = (first..options.keys.min(first + BATCH_KEYS)).map(put).collect();
-        client.put_many_expiring(puts).await.into_iter().try_for_each(|result| result.map(drop))
-    };
-    let batches = (0..options.keys).step_by(BATCH_KEYS as usize).map(&batch);
-    Ok(stream::iter(batches).buffer_unordered(BATCHES_AT_ONCE).try_collect().await?)
-}
-
-/// Runs the steady load for one period. Latency counts from the scheduled time if the previous request was late.
-async fn probe_p99_ms(client: &Client, prefix: &str) -> Result<f64, Failure> {
-    let (start, latencies) = (Instant::now(), RefCell::new(Latencies::default()));
-    let probe = async |probe: u32| {
-        for round in 0..(PERIOD.as_millis() / PROBE_INTERVAL.as_millis()) as u32 {
-            let due = start + PROBE_INTERVAL * round + PROBE_INTERVAL * probe / PROBES;
-            let began = match Instant::now() < due {
-                true => {
-                    tokio::time::sleep_until(due.into()).await;
-                    Instant::now()
-                }
-                false => due,
-            };
-            let key = format!("{prefix}{probe}/{}", round / 2 % 16);
-            match round % 2 {
-                0 => client.put(key, "value").await.map(drop)?,
-                _ => client.get(key).await.map(drop)?,
-            }
-            latencies.borrow_mut().record(began.elapsed());
-        }
-        Ok::<_, Failure>(())
-    };
-    try_join_all((0..PROBES).map(&probe)).await?;
-    Ok(latencies.into_inner().quantile_ms(0.99))
+    probes::load(options.keys, async |numbers| client.put_many_expiring(numbers.map(put).collect()).await)
+        .await
 }
 
 async fn usage(client: &Client) -> Result<Usage, Failure> {

@@ -1,4 +1,4 @@
-//! Scenarios that measure more than the latency of single requests: watches, lock handovers and mass expiry.
+//! Scenarios that measure more than single puts and gets: watches, lock handovers, mass expiry and queries.
 //!
 //! Each runs on one thread, so that the times at which different clients see one event are comparable. Krita is reached
 //! through its client library, and etcd through its gRPC API.
@@ -6,6 +6,8 @@
 mod database;
 mod handover;
 mod mass_expiry;
+mod probes;
+mod queries;
 mod watch;
 
 use std::io::{Write as _, stdout};
@@ -24,7 +26,7 @@ use crate::targets::etcd::Etcd;
 use crate::targets::{Reach, on_tokio};
 use crate::{Failure, report};
 
-/// Measure watches, locks or expiry.
+/// Measure watches, locks, expiry or queries.
 #[derive(Parser, Debug)]
 #[command(name = "krita-bench")]
 pub struct Arguments {
@@ -40,6 +42,8 @@ enum Scenario {
     LockHandover(WithTarget<handover::Options>),
     /// Let many keys expire at once, and measure the latency of other requests and the disk space. Krita only.
     MassExpiry(WithTarget<mass_expiry::Options>),
+    /// Load JSON documents, and measure queries with and without an index. Krita only.
+    Queries(WithTarget<queries::Options>),
 }
 
 #[derive(clap::Args, Debug)]
@@ -92,7 +96,8 @@ pub fn is_scenario(word: &str) -> bool {
 pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     let (Scenario::Watch(WithTarget { common, .. })
     | Scenario::LockHandover(WithTarget { common, .. })
-    | Scenario::MassExpiry(WithTarget { common, .. })) = &arguments.scenario;
+    | Scenario::MassExpiry(WithTarget { common, .. })
+    | Scenario::Queries(WithTarget { common, .. })) = &arguments.scenario;
     let results = on_tokio(async {
         let servers = Servers { pids: common.server_pids.clone(), device: None };
         match common.target {
@@ -120,13 +125,12 @@ async fn measure(
     arguments: &Arguments,
     servers: &Servers,
 ) -> Result<Results, Failure> {
+    let krita = || database.krita().ok_or_else(|| Failure::new("this scenario supports only Krita"));
     match &arguments.scenario {
         Scenario::Watch(scenario) => watch::run(&database, &scenario.options, servers).await,
         Scenario::LockHandover(scenario) => handover::run(&database, &scenario.options).await,
-        Scenario::MassExpiry(scenario) => match database.krita() {
-            Some(client) => mass_expiry::run(client, &scenario.options).await,
-            None => Err(Failure::new("the mass-expiry scenario supports only Krita")),
-        },
+        Scenario::MassExpiry(scenario) => mass_expiry::run(krita()?, &scenario.options).await,
+        Scenario::Queries(scenario) => queries::run(krita()?, &scenario.options, servers).await,
     }
 }
 
@@ -167,7 +171,7 @@ mod tests {
 
     #[test]
     fn no_scenario_hides_a_workload() {
-        assert!(["watch", "lock-handover", "mass-expiry"].into_iter().all(is_scenario));
+        assert!(["watch", "lock-handover", "mass-expiry", "queries"].into_iter().all(is_scenario));
         assert!(!Workload::value_variants().iter().any(|workload| is_scenario(workload.name())));
     }
 

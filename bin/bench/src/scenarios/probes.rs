@@ -1,0 +1,59 @@
+//! A light, steady load that shows how much other work delays requests, and the bulk load that precedes it.
+
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
+
+use futures_util::future::try_join_all;
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use kritaclient::{Client, Written};
+
+use super::Latencies;
+use crate::Failure;
+
+/// How long [`p99_ms`] takes.
+pub(super) const PERIOD: Duration = Duration::from_secs(10);
+
+/// Each probe alternates between a put and a get: 1,000 requests per second in total.
+const PROBES: u32 = 20;
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
+
+const BATCH_KEYS: u64 = 5_000;
+const BATCHES_AT_ONCE: usize = 4;
+
+/// Writes so many keys. `put` writes those with the given numbers.
+pub(super) async fn load(
+    keys: u64,
+    put: impl AsyncFn(std::ops::Range<u64>) -> Vec<kritaclient::Result<Written>>,
+) -> Result<(), Failure> {
+    let batch = async |first: u64| {
+        put(first..keys.min(first + BATCH_KEYS)).await.into_iter().try_for_each(|result| result.map(drop))
+    };
+    let batches = (0..keys).step_by(BATCH_KEYS as usize).map(&batch);
+    Ok(stream::iter(batches).buffer_unordered(BATCHES_AT_ONCE).try_collect().await?)
+}
+
+/// Runs the steady load for one period. Latency counts from the scheduled time if the previous request was late.
+pub(super) async fn p99_ms(client: &Client, prefix: &str) -> Result<f64, Failure> {
+    let (start, latencies) = (Instant::now(), RefCell::new(Latencies::default()));
+    let probe = async |probe: u32| {
+        for round in 0..(PERIOD.as_millis() / PROBE_INTERVAL.as_millis()) as u32 {
+            let due = start + PROBE_INTERVAL * round + PROBE_INTERVAL * probe / PROBES;
+            let began = match Instant::now() < due {
+                true => {
+                    tokio::time::sleep_until(due.into()).await;
+                    Instant::now()
+                }
+                false => due,
+            };
+            let key = format!("{prefix}{probe}/{}", round / 2 % 16);
+            match round % 2 {
+                0 => client.put(key, "value").await.map(drop)?,
+                _ => client.get(key).await.map(drop)?,
+            }
+            latencies.borrow_mut().record(began.elapsed());
+        }
+        Ok::<_, Failure>(())
+    };
+    try_join_all((0..PROBES).map(&probe)).await?;
+    Ok(latencies.into_inner().quantile_ms(0.99))
+}
