@@ -85,8 +85,11 @@ impl<R: Runtime> Store<R> {
         };
         let deleting = || {
             fitting().find(|(_, shard)| {
-                shard.index.is_tombstone_checkpoint_due(now)
-                    || shard.spaces.indexes().any(|(_, index)| index.is_checkpoint_paid_for())
+                shard.indexes().any(|(space, index)| match space.is_queue() {
+                    // A queue's tombstones go when it is trimmed.
+                    true => index.is_checkpoint_paid_for(),
+                    false => index.is_tombstone_checkpoint_due(now),
+                })
             })
         };
         let optional = || slowest_to_replay().or_else(deleting).map(|(id, _)| *id);

@@ -491,8 +491,8 @@ fn backward_seek_finds_the_key_before_every_key() {
 #[test]
 fn backward_scan_reads_ahead_but_not_below_its_start() {
     let world = World::new(14);
-    let model = model(10_000);
-    let record = world.write(IDENTITY, &model, 10_000);
+    let model = model(15_000);
+    let record = world.write(IDENTITY, &model, 15_000);
     let read = |bytes: u64, start: usize, items: usize| {
         let run = world.open(record, &RunCaches::new(4 << 20, 1 << 20)).unwrap();
         let cursor = ReverseRunCursor::new(&run, None).expecting(bytes, model.keys().nth(start).unwrap());
@@ -503,8 +503,8 @@ fn backward_scan_reads_ahead_but_not_below_its_start() {
     };
     assert_eq!(read(0, 0, 1), (1, 4));
     assert_eq!(read(1 << 20, 0, 1), (1, 256));
-    assert_eq!(read(1 << 20, 9_999, 1), (1, 4));
-    assert!(read(0, 0, 10_000).0 <= 8, "reads double in length");
+    assert_eq!(read(1 << 20, 14_999, 1), (1, 4));
+    assert!(read(0, 0, 15_000).0 <= 8, "reads double in length");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Pages of a pinned view in both directions, and a secondary space that is used as an index. Costs are judged by counts.
+//! Pages of a pinned view in both directions, and a secondary space that is used as an index. Costs are counted.
 
 use std::ops::Range;
 
