@@ -35,6 +35,20 @@ pub fn has_opened_all(node: &v1::NodeStatusReply) -> bool {
     of(node).reports_all_replicas
 }
 
+/// Whether a node serves and all of its shards have a leader. It is healthy if it also has no problems.
+pub fn is_serving(node: &v1::NodeStatusReply) -> bool {
+    node.state == SERVING && node.shards_with_leader == node.shards_total
+}
+
+/// A node's problems, except that it cannot reach members that are down: that is their fault. If such a member is up,
+/// the network between the two is broken, which stays a problem of both.
+pub fn own_problems(node: &v1::NodeStatusReply, is_down: impl Fn(u32) -> bool) -> Vec<String> {
+    let mut excused = of(node).peer_problems;
+    excused.retain(|problem| is_down(problem.node_number));
+    let is_own = |problem: &&String| excused.iter().all(|excused| excused.problem != **problem);
+    node.problems.iter().filter(is_own).cloned().collect()
+}
+
 /// Returns the condition of a node of any release.
 pub fn of(node: &v1::NodeStatusReply) -> v1::NodeCondition {
     node.condition.clone().unwrap_or_else(|| of_earlier_release(node))

@@ -48,16 +48,11 @@ fn is_lost(member: &MemberHealth) -> bool {
     member.status.as_ref().is_err_and(|error| !print::is_refusal(error))
 }
 
-/// A member that cannot talk to one that is down is not ill for that: the fault stands with the other. Where the other
-/// answers us, the way between the two is broken, and that stays a problem of both.
+/// Removes the problems of a member that only report the `lost` members.
 fn settle(member: &mut MemberHealth, lost: &[MemberHealth]) {
     let Ok(status) = &mut member.status else { return };
-    let is_lost = |number: u32| lost.iter().any(|it| it.node_number == number);
-    let peers = status.peers.iter().filter(|peer| !peer.connected && is_lost(peer.node_number));
-    let excused: Vec<u32> = peers.map(|peer| peer.node_number).collect();
-    let mut peer_problems = condition::of(status).peer_problems;
-    peer_problems.retain(|it| excused.contains(&it.node_number));
-    status.problems.retain(|problem| peer_problems.iter().all(|it| it.problem != *problem));
+    status.problems =
+        condition::own_problems(status, |number| lost.iter().any(|it| it.node_number == number));
 }
 
 fn ask_each(target: &Target, all: bool) -> Result<Vec<MemberHealth>, Failure> {

@@ -206,11 +206,10 @@ pub(crate) fn bytes(out: &mut dyn Write, bytes: &[u8], style: Style) -> io::Resu
 
 /// Whether a member serves and has nothing to report.
 pub fn is_healthy(member: &MemberHealth) -> bool {
-    member.status.as_ref().is_ok_and(|status| {
-        status.state == "serving"
-            && status.problems.is_empty()
-            && status.shards_with_leader == status.shards_total
-    })
+    member
+        .status
+        .as_ref()
+        .is_ok_and(|status| kritaclient::condition::is_serving(status) && status.problems.is_empty())
 }
 
 /// Whether a member refused to say how it is, which says nothing of its health.

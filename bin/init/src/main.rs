@@ -12,7 +12,7 @@ fn main() -> ExitCode {
     let arguments: InitCommand = krita_cli::start::parse(krita_version::VERSION);
     let result = match &arguments.node {
         None => krita_server::init::run(&arguments.init),
-        Some(InitNode::Node(node)) => krita_server::node::run(node),
+        Some(InitNode::Node(node)) => krita_server::node::run(node, krita_console::FILES),
     };
     krita_server::finish("init", result)
 }

@@ -10,7 +10,7 @@ static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator
 #[cfg(target_os = "linux")]
 fn main() -> ExitCode {
     // A wrong usage ends here, with exit code 2.
-    krita_server::kritad(&krita_cli::start::parse(krita_version::VERSION))
+    krita_server::kritad(&krita_cli::start::parse(krita_version::VERSION), krita_console::FILES)
 }
 
 #[cfg(not(target_os = "linux"))]

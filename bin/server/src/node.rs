@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use krita_node::config::Config;
 use krita_node::{
-    Addresses, CoreMessage, NodeInput, Reload, StopSignal, claim_directory, run_core, run_first_core,
+    Addresses, ConsoleFiles, CoreMessage, NodeInput, Reload, StopSignal, claim_directory, run_core,
+    run_first_core,
 };
 use krita_runtime::glommio::{
     GlommioHandoff, GlommioMesh, GlommioRuntime, NodeOptions, Preflight, Signal, Signals, preflight, signals,
@@ -34,7 +35,7 @@ const STOP_MAX: Duration = Duration::from_secs(9);
 ///
 /// # Errors
 /// It cannot start. A node that fails later ends the process at once.
-pub fn run(arguments: &NodeArguments) -> Result<(), Failure> {
+pub fn run(arguments: &NodeArguments, console: ConsoleFiles) -> Result<(), Failure> {
     let loaded = load_config(arguments)?;
     let config = loaded.config;
     let verified = VerifiedSet::load(&config, certificates::now())?;
@@ -69,7 +70,8 @@ pub fn run(arguments: &NodeArguments) -> Result<(), Failure> {
     let hint = hint(arguments.config.as_deref(), &config);
     let descriptors = krita_node::Descriptors::new(machine.open_files);
     let input =
-        Arc::new(NodeInput { config, certificates, boot_id, stop, hint, audit, addresses, descriptors });
+        NodeInput { config, certificates, boot_id, stop, hint, audit, addresses, descriptors, console };
+    let input = Arc::new(input);
     let written = pid_file.clone();
     let handle = start(options, move |runtime, mesh| {
         let outside = Outside { signals: signals.clone(), poke: poke.clone(), reloads: reloads.clone() };

@@ -22,7 +22,7 @@ use crate::base::failure::Failure;
 use crate::machine::versions::is_far_ahead;
 use crate::meta::change::MetaChange;
 use crate::meta::change_access::USE_NOTED_EVERY_MS;
-use crate::meta::permissions::{Access, Permissions};
+use crate::meta::permissions::{Access, KnownSecret, Permissions};
 use crate::meta::{MetaState, Rights};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::replica::indexing::IndexRequest;
@@ -31,6 +31,15 @@ use crate::replica::transaction::ScannedRange;
 
 const MISSING: &str = "no token given";
 const UNKNOWN: &str = "the token is not recognized";
+
+/// An authenticated caller.
+pub(crate) enum Principal {
+    /// Any client of a node that has no admin token.
+    Anyone,
+    /// The holder of the configured admin token.
+    Admin,
+    Token(KnownSecret),
+}
 
 /// One core's copy of the tokens and their permissions.
 pub(crate) struct Authorizer {
@@ -157,6 +166,20 @@ impl Authorizer {
                 permissions.may(Rights::READ, prefix) || permissions.may(Rights::ADMINISTER, prefix)
             })
         })
+    }
+
+    /// Who the caller is. `None`: it has no valid token.
+    pub(crate) fn principal(&self, caller: &Caller) -> Option<Principal> {
+        match caller {
+            Caller::Node | Caller::Admin(_) if self.admin.get().is_none() => Some(Principal::Anyone),
+            Caller::Node => Some(Principal::Admin),
+            Caller::Admin(digest) => self.is_admin(digest).then_some(Principal::Admin),
+            Caller::Token(digest) => {
+                self.tokens.borrow().find(digest, (self.now_ms)()).cloned().map(Principal::Token)
+            }
+            Caller::Anonymous => None,
+            Caller::Remote(remote) => self.principal(&remote.caller),
+        }
     }
 
     /// The caller's name in the audit log.

@@ -11,5 +11,5 @@ pub(crate) mod events;
 pub(crate) mod testing;
 
 pub(crate) use auditor::Auditor;
-pub(crate) use authorizer::Authorizer;
+pub(crate) use authorizer::{Authorizer, Principal};
 pub(crate) use caller::{Caller, Origin};

@@ -13,6 +13,7 @@
 //! | [`reports`] | every core | reports this node's description and token uses to shard 0 |
 //! | [`recovery`] | every core | forces a shard that has lost its quorum to continue |
 //! | [`status`], [`status_log`], [`readiness`], [`scrape`] | every core | report on the node |
+//! | [`recent_metrics`] | every core | keeps the last hour of metrics, on core 0 |
 //! | [`compaction`] | every core | runs a manual compaction |
 //!
 //! A component takes what it needs from `context::Handles` when it is built. It reaches the rest of the node through
@@ -32,6 +33,7 @@ pub(crate) mod meta_leader;
 pub(crate) mod meta_service;
 pub(crate) mod promise;
 pub(crate) mod readiness;
+pub(crate) mod recent_metrics;
 pub(crate) mod recovery;
 pub(crate) mod refresh;
 pub(crate) mod reports;

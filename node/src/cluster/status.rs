@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use krita_proto::{condition, v1};
 use krita_raft::RoleKind;
 use krita_runtime::{CoreId, Runtime};
 
+use crate::base::clock::milliseconds;
 use crate::base::failure::Failure;
 use crate::cluster::host::CoreRequests;
 use crate::cluster::readiness::ReadinessCheck;
@@ -140,6 +142,8 @@ impl<R: Runtime> StatusReporter<R> {
             status.problems.push("the TLS certificate or one of its CAs has expired: renew it".to_owned());
         }
         status.config = Some(config);
+        status.certificate_expires_ms = self.running.certificate_expiry().unwrap_or(0).saturating_mul(1_000);
+        status.metadata_age_ms = self.metadata_age().map_or(u64::MAX, milliseconds);
         status.shards.sort_by_key(|shard| shard.shard);
         // Every core reports the same problems with peers.
         status.problems.sort();
@@ -219,6 +223,15 @@ impl<R: Runtime> StatusReporter<R> {
         reply
     }
 
+    /// How long this core's replica of shard 0 has been without a leader. `None`: it has had none yet.
+    fn metadata_age(&self) -> Option<Duration> {
+        let now = self.runtime.now();
+        self.replicas.inspect(META_SHARD.0, |replica| match replica.is_led(now) {
+            true => Some(Duration::ZERO),
+            false => replica.led_until().map(|until| now.since(until)),
+        })?
+    }
+
     fn state_text(&self, status: &v1::NodeStatusReply, has_opened_all: bool) -> String {
         let own = self.replicas.status().state.clone();
         if own != condition::SERVING {
@@ -292,6 +305,7 @@ fn election_state(status: &v1::NodeStatusReply) -> String {
 fn shard_status<R: Runtime>(core: CoreId, replica: &Replica<R>, copies: Copies) -> v1::ShardStatus {
     let status = replica.raft().status();
     let checkpoint = replica.store().checkpoint_meta(replica.engine_shard());
+    let load = replica.source().load.rates();
     v1::ShardStatus {
         shard: replica.shard(),
         core: u32::from(core.0),
@@ -322,7 +336,9 @@ fn shard_status<R: Runtime>(core: CoreId, replica: &Replica<R>, copies: Copies) 
         history_floor: replica.history().map_or(0, |history| history.floor()),
         recordings: replica.history().map_or(0, |history| history.recordings().len() as u32),
         index_bytes: replica.index_bytes(),
-        ..Default::default()
+        data_bytes: replica.store().data_bytes(replica.engine_shard()),
+        reads_per_second: load.reads_per_second,
+        writes_per_second: load.writes_per_second,
     }
 }
 

@@ -27,7 +27,12 @@ pub struct NodeInput {
     pub addresses: Addresses,
     /// The process's file descriptors.
     pub descriptors: Descriptors,
+    /// What the node serves below `/ui`.
+    pub console: ConsoleFiles,
 }
+
+/// The files of the admin console: each path, such as `lib/api.js`, with its content.
+pub type ConsoleFiles = &'static [(&'static str, &'static [u8])];
 
 /// What comes of changed files while the node runs.
 #[derive(Clone, Debug)]

@@ -100,7 +100,7 @@ const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
 
 /// Every key, in the order of the documentation.
 #[rustfmt::skip]
-pub const KEYS: [Key; 44] = [
+pub const KEYS: [Key; 45] = [
     key("cluster_name", Kind::Name, None,
         "Name of the cluster. Nodes and clients that use a different name are rejected."),
     key("node_id", Kind::Name, None,
@@ -137,6 +137,8 @@ pub const KEYS: [Key; 44] = [
         "SHA-256 digest of the admin token, in hexadecimal. init writes this key.")),
     key("insecure", Kind::Boolean, Some("false"),
         "Disable TLS, and require no token unless one is configured. Use it only for testing on one machine."),
+    key("console", Kind::Boolean, Some("true"),
+        "Serve the admin console at /ui. The REST API that it uses stays available either way."),
     key("cores", Kind::IntegerOrAuto { min: 1, max: 1024, unit: "cores" }, Some("auto"),
         "Number of CPU cores to use. auto: all cores available to the process."),
     key("shards", integer(1, 4096, "shards"), Some("64"),

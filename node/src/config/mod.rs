@@ -64,6 +64,8 @@ pub struct Config {
     pub token_digest: Option<TokenDigest>,
     /// Plain text allowed.
     pub insecure: bool,
+    /// Whether the node serves the admin console.
+    pub console: bool,
     /// Cores to use; `None` = as many as the machine gives.
     pub cores: Option<u16>,
     /// Data shards of a cluster that is formed anew.
@@ -362,6 +364,7 @@ fn assemble(values: &Values<'_>, wrong: &mut Wrong<'_>, warnings: &mut Vec<Strin
         value_cache_bytes: values.budget("value_cache_bytes"),
         checkpoint_after_bytes: values.bytes("checkpoint_after_bytes"),
         scrub_bytes_per_second: values.bytes("scrub_bytes_per_second"),
+        console: values.boolean("console"),
         wait_for_order: values.boolean("wait_for_order"),
         feature_version_max: values
             .optional("feature_version_max")

@@ -3,10 +3,11 @@
 use super::Config;
 
 /// Keys that count at once. `docs/reference/configuration.md` marks them.
-pub const RUNNING: [&str; 23] = [
+pub const RUNNING: [&str; 24] = [
     "tls_cert_path",
     "token",
     "token_sha256",
+    "console",
     "memtable_bytes",
     "block_cache_bytes",
     "value_cache_bytes",
@@ -59,6 +60,7 @@ impl Config {
             tls_cert_path,
             token_digest,
             insecure,
+            console,
             cores,
             shards,
             replication_factor,
@@ -92,6 +94,7 @@ impl Config {
         let running = [
             ("tls_cert_path", stays_open && self.tls_cert_path != *tls_cert_path),
             ("token_sha256", stays_open && self.token_digest != *token_digest),
+            ("console", self.console != *console),
             ("memtable_bytes", self.memtable_bytes != *memtable_bytes),
             ("block_cache_bytes", self.block_cache_bytes != *block_cache_bytes),
             ("value_cache_bytes", self.value_cache_bytes != *value_cache_bytes),
@@ -151,6 +154,7 @@ impl Config {
         let taken = Self {
             tls_cert_path,
             token_digest,
+            console: *console,
             memtable_bytes: *memtable_bytes,
             block_cache_bytes: *block_cache_bytes,
             value_cache_bytes: *value_cache_bytes,

@@ -117,8 +117,8 @@ pub enum NodeRequest {
     },
     /// The node's state, all cores together. For core 0.
     NodeStatus {
-        /// With each shard, slow requests and hot keys.
-        shards: bool,
+        /// What to include.
+        request: v1::NodeStatus,
         /// The caller may see keys.
         sees_keys: bool,
     },
@@ -132,6 +132,8 @@ pub enum NodeRequest {
         /// With each shard.
         shards: bool,
     },
+    /// Ends the current interval of one core's recent metrics, and returns it.
+    EndMetricsInterval,
     /// One core's part of the readiness check.
     CoreReadiness,
     /// An admin command for this node. For core 0.

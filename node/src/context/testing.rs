@@ -35,7 +35,7 @@ use crate::replication::suspects::SuspectTracker;
 use crate::storage::open::ReplicaOpener;
 
 /// The simulated time after which a test fails.
-const TEST_DURATION_MAX: Duration = Duration::from_secs(3600);
+const TEST_DURATION_MAX: Duration = Duration::from_secs(2 * 3600);
 
 type Endpoint = SimMesh<CoreMessage<SimHandoff>>;
 
@@ -288,5 +288,6 @@ fn input(settings: &str) -> NodeInput {
         audit: Default::default(),
         addresses: Default::default(),
         descriptors: Default::default(),
+        console: &[("index.html", b"<!doctype html>"), ("lib/api.js", b"export {};")],
     }
 }

@@ -23,6 +23,7 @@ use crate::cluster::host::{Checkpoints, MembershipFollower, MetaGroup, ShardRequ
 use crate::cluster::meta_service::MetaService;
 use crate::cluster::promise::Promises;
 use crate::cluster::readiness::ReadinessCheck;
+use crate::cluster::recent_metrics::RecentMetrics;
 use crate::cluster::recovery::ShardRecovery;
 use crate::cluster::scrape::Scraper;
 use crate::cluster::status::StatusReporter;
@@ -48,6 +49,7 @@ pub(crate) struct ClusterServices<R: Runtime> {
     pub(crate) readiness: Rc<ReadinessCheck<R>>,
     pub(crate) status: Rc<StatusReporter<R>>,
     pub(crate) scraper: Scraper<R>,
+    pub(crate) recent_metrics: Rc<RecentMetrics<R>>,
     pub(crate) compactor: Rc<Compactor<R>>,
 }
 
@@ -58,11 +60,12 @@ impl<R: Runtime> ClusterServices<R> {
         let promises = Rc::new(Promises::new(handles));
         let metadata = Rc::new(MetaService::new(handles));
         let readiness = Rc::new(ReadinessCheck::new(handles));
+        let status = Rc::new(StatusReporter::new(handles, readiness.clone()));
         Self {
             bootstrap: Rc::new(Bootstrap::new(handles, duplicates.clone(), gossip.clone(), promises.clone())),
             admission: Rc::new(Admission::new(handles)),
             recovery: ShardRecovery::new(handles, metadata.clone()),
-            status: Rc::new(StatusReporter::new(handles, readiness.clone())),
+            recent_metrics: Rc::new(RecentMetrics::new(handles, status.clone())),
             scraper: Scraper::new(handles, memory),
             compactor: Rc::new(Compactor::new(handles)),
             duplicates,
@@ -70,6 +73,7 @@ impl<R: Runtime> ClusterServices<R> {
             promises,
             metadata,
             readiness,
+            status,
         }
     }
 }

@@ -90,21 +90,9 @@ impl MetaChange {
             Wire::CallBack(number) => Ok(Self::Member(NodeNumber(number), MemberState::Active)),
             Wire::Retire(number) => Ok(Self::Member(NodeNumber(number), MemberState::Retired)),
             Wire::Trial(trial) => {
-                let change =
-                    match trial.change.ok_or_else(|| Failure::invalid("the dry run names no change"))? {
-                        Trial::Drain(number) => Wire::Drain(number),
-                        Trial::Decommission(number) => Wire::Decommission(number),
-                        Trial::Retire(number) => Wire::Retire(number),
-                        Trial::CallBack(number) => Wire::CallBack(number),
-                        Trial::Setting(setting) => Wire::Setting(setting),
-                        Trial::CancelJob(number) => Wire::CancelJob(number),
-                        Trial::Move(of) => Wire::Move(of),
-                        Trial::Lead(lead) => Wire::Lead(lead),
-                        Trial::CreateIndex(index) => Wire::CreateIndex(index),
-                        Trial::DropIndex(index) => Wire::DropIndex(index),
-                    };
-                let change = Self::from_wire(v1::ClusterChange { change: Some(change), timeout_ms: 0 })?;
-                Ok(Self::Trial(Box::new(change)))
+                let trial = trial.change.ok_or_else(|| Failure::invalid("the dry run names no change"))?;
+                let change = v1::ClusterChange { change: Some(real_change(trial)), timeout_ms: 0 };
+                Ok(Self::Trial(Box::new(Self::from_wire(change)?)))
             }
             Wire::CancelJob(number) => Ok(Self::Cancel(JobNumber(number))),
             Wire::Lead(lead) => Ok(Self::Lead(ShardNumber(lead.shard), NodeNumber(lead.node))),
@@ -228,6 +216,22 @@ impl MetaChange {
             Self::Feed(change) => change.command(&state.feeds),
             Self::Index(change) => change.command(&state.indexes, now_ms),
         }
+    }
+}
+
+/// The change that a dry run tries.
+pub(crate) fn real_change(trial: Trial) -> Wire {
+    match trial {
+        Trial::Drain(number) => Wire::Drain(number),
+        Trial::Decommission(number) => Wire::Decommission(number),
+        Trial::Retire(number) => Wire::Retire(number),
+        Trial::CallBack(number) => Wire::CallBack(number),
+        Trial::Setting(setting) => Wire::Setting(setting),
+        Trial::CancelJob(number) => Wire::CancelJob(number),
+        Trial::Move(of) => Wire::Move(of),
+        Trial::Lead(lead) => Wire::Lead(lead),
+        Trial::CreateIndex(index) => Wire::CreateIndex(index),
+        Trial::DropIndex(index) => Wire::DropIndex(index),
     }
 }
 

@@ -43,6 +43,11 @@ impl Permissions {
         self.rights.into_iter().map(|(key_prefix, rights)| Grant { key_prefix, rights }).collect()
     }
 
+    /// Each prefix with what is granted on it.
+    pub(crate) fn by_prefix(&self) -> impl Iterator<Item = (&[u8], Rights)> {
+        self.rights.iter().map(|(prefix, rights)| (&prefix[..], *rights))
+    }
+
     /// Whether the right is granted on the key.
     pub(crate) fn may(&self, wanted: Rights, key: &[u8]) -> bool {
         self.with(wanted).any(|prefix| key.starts_with(prefix))
@@ -107,8 +112,8 @@ pub(crate) struct KnownSecret {
     /// When the cluster believes that the token was last used.
     pub(crate) last_used_ms: u64,
     digest: TokenDigest,
-    /// 0 = for ever.
-    until_ms: u64,
+    /// When the secret expires; 0 = never.
+    pub(crate) until_ms: u64,
 }
 
 /// Every token of a state, found by the digest of its secret.

@@ -81,6 +81,31 @@ impl Setting {
         self.row().name
     }
 
+    /// What it means, as in `docs/reference/cluster_settings.md`.
+    pub(crate) fn description(self) -> &'static str {
+        match self {
+            Self::ReplicationFactor => "Replicas of each data shard, each on a different node",
+            Self::ReplaceAfterMs => "How long a node can be down before its replicas are rebuilt elsewhere",
+            Self::MetaReplaceAfterMs => {
+                "How long a node can be down before it is replaced in shard 0, which stores the cluster's metadata"
+            }
+            Self::MetaVoters => "Voting replicas of shard 0; must be odd",
+            Self::MovesMax => "Concurrent replica moves in the cluster",
+            Self::MovesPerNodeMax => "Concurrent replica moves per node",
+            Self::MoveBytesPerSecondMax => {
+                "The rate at which each node sends data to new replicas; 0 is unlimited"
+            }
+            Self::ReadFallback => "1 allows stale reads when no leader is reachable",
+            Self::Balance => "0 moves replicas only for repairs and on request",
+            Self::HistoryRetainMs => {
+                "How long changes to watched keys are retained, unless a feed asks for longer"
+            }
+            Self::HistoryDiskPercent => {
+                "The size limit of the change history on each node, as a percentage of its free disk space"
+            }
+        }
+    }
+
     /// The lowest value, the value of a cluster that has set none, and the highest value.
     pub fn bounds(self) -> (u64, u64, u64) {
         let row = self.row();
@@ -117,5 +142,19 @@ impl Settings {
     /// When it was last set; 0 = never.
     pub fn version(&self, setting: Setting) -> Version {
         self.set.get(&setting).map_or(Version(0), |(_, version)| *version)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn descriptions_match_the_manual() {
+        let page = include_str!("../../../docs/reference/cluster_settings.md");
+        let page = page.replace("[stale reads](../develop/consistency.md#stale-reads)", "stale reads");
+        for setting in Setting::ALL {
+            assert!(page.contains(&format!("| {} |", setting.description())), "{}", setting.name());
+        }
     }
 }

@@ -61,6 +61,16 @@ impl MetaState {
         to_wire(self)
     }
 
+    /// A message with only the members, the jobs and the time of the last backup. It is small for any number of shards.
+    pub(crate) fn to_summary(&self) -> v1::MetaSnapshot {
+        v1::MetaSnapshot {
+            members: self.members.values().map(member_to_wire).collect(),
+            jobs: self.jobs.values().map(job_to_wire).collect(),
+            last_backup_ms: self.last_backup_ms,
+            ..Default::default()
+        }
+    }
+
     /// Reads what [`MetaState::encode`] wrote.
     ///
     /// # Errors

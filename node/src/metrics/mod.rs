@@ -6,6 +6,7 @@
 //! - [`noteworthy`]: the last slow requests, and hot keys.
 //! - [`sample`]: one core's figures as they cross the mesh, and their sum. [`scrape`]: asks all cores, and reads what
 //!   the engine, Raft and the runtime count for themselves: they know nothing of metrics.
+//! - [`interval`]: the few metrics of which a node keeps the last hour.
 //! - [`text`]: the exposition format.
 //!
 //! Labels are bounded: kinds of requests, front ends, error codes, cores, members, and shards only on request.
@@ -27,10 +28,11 @@ use prost::Message as _;
 use self::noteworthy::{Asked, Noteworthy, Slow};
 use self::sample::CoreSample;
 use self::table::{BUCKETS_US, Id};
-use crate::operation::OperationKind;
+use crate::operation::{Audit, OperationKind};
 
 pub(crate) mod expiry;
 pub(crate) mod indexes;
+pub(crate) mod interval;
 mod long_polls;
 mod noteworthy;
 #[cfg(test)]
@@ -43,6 +45,7 @@ pub(crate) mod text;
 pub(crate) mod transactions;
 mod watches;
 
+pub(crate) use noteworthy::KEY_BYTES_KEPT;
 pub(crate) use text::CONTENT_TYPE;
 
 /// Slowest time that is told apart, in microseconds; slower ones count as this.
@@ -161,6 +164,13 @@ impl Times {
         self.sum_us.set(self.sum_us.get() + microseconds);
     }
 
+    /// Adds the times to a histogram of [`interval`].
+    fn add_to(&self, buckets: &mut Vec<u32>) {
+        for recorded in self.histogram.borrow().iter_recorded() {
+            interval::record(buckets, recorded.value_iterated_to(), recorded.count_at_value());
+        }
+    }
+
     /// How many times lie in each bucket of the table, and behind the last.
     fn buckets(&self) -> Vec<u64> {
         let histogram = self.histogram.borrow();
@@ -275,6 +285,27 @@ impl CoreMetrics {
         self.log_writes.record((self.now)().since(began));
     }
 
+    /// The requests and log writes since the start. A forwarded request is counted only where it first arrived, but
+    /// its time is recorded on both nodes.
+    pub(crate) fn totals(&self) -> v1::MetricsInterval {
+        let mut totals = v1::MetricsInterval { writes: self.transactions.commits(), ..Default::default() };
+        for &operation in OperationKind::MEASURED {
+            let (requests, times) = match operation.audit() {
+                Audit::Read => (&mut totals.reads, &mut totals.read_times),
+                Audit::Write | Audit::Admin => (&mut totals.writes, &mut totals.write_times),
+            };
+            self.times[operation as usize].add_to(times);
+            for front_end in [FrontEnd::Native, FrontEnd::Http] {
+                let by_code = &self.requests[operation as usize][front_end as usize];
+                *requests += by_code.iter().map(Cell::get).sum::<u64>();
+                let failures = ERRORS.iter().filter(|row| is_server_failure(row.code));
+                totals.errors += failures.map(|row| by_code[place_of(row.code)].get()).sum::<u64>();
+            }
+        }
+        self.log_writes.add_to(&mut totals.flush_times);
+        totals
+    }
+
     /// Adds what was counted.
     pub(crate) fn sample(&self, sample: &mut CoreSample) {
         for &operation in OperationKind::MEASURED {
@@ -324,6 +355,11 @@ fn code_name(place: usize) -> &'static str {
         None => "OK",
         Some(row) => ERRORS[row].name,
     }
+}
+
+/// Whether an error is the cluster's fault. A redirect to the leader is routine.
+fn is_server_failure(code: ErrorCode) -> bool {
+    code != ErrorCode::NotLeader && (code.row().http >= 500 || code == ErrorCode::Overloaded)
 }
 
 fn place_of(code: ErrorCode) -> usize {
@@ -507,6 +543,22 @@ mod tests {
         metrics.sample(&mut sample);
         assert_eq!(sample.value(Id::Requests, &["get", "native", "OK"]), Some(1e6));
         assert_eq!(metrics.times[OperationKind::Get as usize].buckets()[1], 1_000_000);
+    }
+
+    #[test]
+    fn totals_omit_forwarded_requests_and_errors_of_the_client() {
+        let metrics = CoreMetrics::new(Instant::default);
+        for (front_end, kind, code) in [
+            (FrontEnd::Native, FrameKind::Get, ErrorCode::Unavailable),
+            (FrontEnd::Peer, FrameKind::Get, ErrorCode::Unavailable),
+            (FrontEnd::Http, FrameKind::Put, ErrorCode::ConditionFailed),
+            (FrontEnd::Native, FrameKind::Put, ErrorCode::NotLeader),
+        ] {
+            let error = v1::Error { code: code as u32, ..Default::default() }.encode_to_vec();
+            metrics.begin(front_end, kind, &Bytes::new()).unwrap().end(FrameKind::Error, &error.into());
+        }
+        let totals = metrics.totals();
+        assert_eq!((totals.reads, totals.writes, totals.errors), (1, 2, 1));
     }
 
     #[test]

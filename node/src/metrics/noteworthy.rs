@@ -32,7 +32,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 const FRAME_BYTES_KEPT: usize = 1024;
 
 /// No more of a key is kept.
-const KEY_BYTES_KEPT: usize = 128;
+pub(crate) const KEY_BYTES_KEPT: usize = 128;
 
 /// A request that has been answered.
 #[derive(Clone, Copy, Debug)]

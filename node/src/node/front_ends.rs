@@ -76,6 +76,10 @@ impl<R: Runtime> Management for Rc<Core<R>> {
         self.replicas.serving().as_ref().map(|serving| serving.cluster.clone())
     }
 
+    fn log_time_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
+
     fn sightings(&self) -> Vec<v1::NodeSighting> {
         Management::cluster(self).map(|cluster| self.cluster.status.sightings(&cluster)).unwrap_or_default()
     }

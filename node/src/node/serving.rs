@@ -100,6 +100,8 @@ impl<R: Runtime> Core<R> {
             self.runtime.spawn(TaskClass::Foreground, "lead", leader.run());
             let reporter = Reporter::new(&self.handles(), self.clone());
             self.runtime.spawn(TaskClass::Background, "describe", reporter.report_description());
+            let record = self.cluster.recent_metrics.clone().run(self.clone());
+            self.runtime.spawn(TaskClass::Foreground, "recent-metrics", record);
             self.runtime.spawn(
                 TaskClass::Background,
                 "promise",

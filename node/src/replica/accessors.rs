@@ -58,6 +58,11 @@ impl<R: Runtime> Replica<R> {
         self.leader
     }
 
+    /// When the replica last lost its leader. `None`: not since it was opened.
+    pub(crate) fn led_until(&self) -> Option<krita_runtime::Instant> {
+        self.led_until
+    }
+
     /// The index of the last applied entry.
     pub(crate) fn applied(&self) -> Index {
         self.applied

@@ -56,6 +56,7 @@ pub(crate) mod install;
 mod key_operation;
 pub(crate) mod lifecycle;
 mod linearizable;
+pub(crate) mod load;
 pub(crate) mod lock_request;
 pub(crate) mod long_poll;
 mod membership;

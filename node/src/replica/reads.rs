@@ -143,6 +143,7 @@ pub(crate) fn serve<R: Runtime>(
     time: ReadTime,
     read: Read,
 ) {
+    source.load.count_read();
     let (runtime, source) = (&source.runtime, source.clone());
     match read {
         Read::Get { key, mut responder } => run(runtime, "get", async move {

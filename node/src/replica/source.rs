@@ -16,6 +16,7 @@ use crate::base::clock::Clock;
 use crate::machine::command::step::KeyRange;
 use crate::peers::Peers;
 use crate::replica::expiry::{PostponedReads, ReadTime};
+use crate::replica::load::Load;
 use crate::replica::views::Views;
 
 /// How long one peer has to answer with a value.
@@ -71,6 +72,7 @@ pub(crate) struct Source<R: Runtime> {
     pub(crate) clock: Rc<Cell<Clock>>,
     /// Takes the reads that must wait because a key is expiring.
     pub(crate) postponed: Rc<PostponedReads>,
+    pub(crate) load: Load,
 }
 
 /// A pinned view of a shard, with the shard's version at that point.

@@ -114,10 +114,13 @@ fn serve<R: Runtime>(core: &Rc<Core<R>>, request: NodeRequest, responder: Respon
             let executed = cluster.bootstrap.execute(*order, core.clone());
             responder.result(executed.map(|()| v1::NodeOrderReply::default()));
         }
-        NodeRequest::NodeStatus { shards, sees_keys } => {
+        NodeRequest::NodeStatus { request, sees_keys } => {
             let task = core.clone();
             core.runtime.spawn(TaskClass::Foreground, "node-status", async move {
-                let mut status = task.cluster.status.node_status(&task, shards).await;
+                let mut status = task.cluster.status.node_status(&task, request.shards).await;
+                if request.metrics_since_ms != 0 {
+                    status.metrics = task.cluster.recent_metrics.since(request.metrics_since_ms);
+                }
                 if !sees_keys {
                     status.hot_keys.clear();
                     status.slow_requests.iter_mut().for_each(|slow| slow.key.clear());
@@ -137,6 +140,7 @@ fn serve<R: Runtime>(core: &Rc<Core<R>>, request: NodeRequest, responder: Respon
         NodeRequest::CoreMetrics { shards } => {
             respond_to_core(responder, &cluster.scraper.core_sample(shards));
         }
+        NodeRequest::EndMetricsInterval => respond_to_core(responder, &cluster.recent_metrics.end_interval()),
         NodeRequest::CoreReadiness => respond_to_core(responder, &cluster.readiness.core_report()),
         NodeRequest::CoreCompact(request) => {
             responder.result(cluster.compactor.on_core(core, &request).map(compaction_reply));

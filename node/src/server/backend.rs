@@ -52,6 +52,9 @@ pub(crate) trait Management {
     /// The members and the shard map. `None`: the core does not serve yet.
     fn cluster(&self) -> Option<Arc<Cluster>>;
 
+    /// The log time, in milliseconds since the Unix epoch.
+    fn log_time_ms(&self) -> u64;
+
     /// What gossip reports about each member.
     fn sightings(&self) -> Vec<v1::NodeSighting>;
 

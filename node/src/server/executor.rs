@@ -236,8 +236,8 @@ fn execute_on_node(
     match kind {
         FrameKind::ClusterStatus => backend.cluster_status(responder),
         FrameKind::NodeStatus => match v1::NodeStatus::decode(body.clone()) {
-            Ok(v1::NodeStatus { shards, .. }) => {
-                backend.execute_on_node(NodeRequest::NodeStatus { shards, sees_keys }, responder);
+            Ok(request) => {
+                backend.execute_on_node(NodeRequest::NodeStatus { request, sees_keys }, responder);
             }
             Err(error) => responder.fail(&Failure::invalid(error.to_string())),
         },

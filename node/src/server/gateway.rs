@@ -25,6 +25,8 @@ use crate::server::backend::{Backend, Management};
 use crate::server::deadline::Deadline;
 use crate::server::executor::{Executor, decode_reply};
 use crate::server::long_polls::{LongPolls, Received};
+use crate::server::monitoring::probes::Probes;
+use crate::server::rest::console::Console;
 use crate::server::survey::Listers;
 
 /// The header (or gRPC metadata) that carries a token without `authorization: Bearer`.
@@ -50,6 +52,8 @@ pub(crate) struct Gateway<R: Runtime> {
     listers: Rc<Listers<R>>,
     /// Each token's share of the scans in progress.
     scan_shares: ScanShares,
+    console: Console,
+    probes: Rc<Probes<R>>,
     backend: Box<dyn Backend>,
     management: Box<dyn Management>,
 }
@@ -76,6 +80,8 @@ impl<R: Runtime> Gateway<R> {
             memory: handles.memory.clone(),
             listers,
             scan_shares: ScanShares::default(),
+            console: Console::new(handles.node.input().console, handles.running.clone()),
+            probes: Rc::new(Probes::new(handles.runtime.clone())),
             backend: Box::new(backend.clone()),
             management: Box::new(backend),
         }
@@ -206,6 +212,14 @@ impl<R: Runtime> Gateway<R> {
 
     pub(super) fn auditor(&self) -> &Auditor {
         &self.auditor
+    }
+
+    pub(super) fn console(&self) -> &Console {
+        &self.console
+    }
+
+    pub(super) fn probes(&self) -> &Rc<Probes<R>> {
+        &self.probes
     }
 
     pub(super) fn backend(&self) -> &dyn Backend {

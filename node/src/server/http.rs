@@ -117,6 +117,18 @@ mod tests {
     }
 
     #[test]
+    fn browser_may_write_only_from_the_nodes_own_origin() {
+        run("", async |server| {
+            server.backend.respond(&v1::WriteReply::default());
+            for (origin, status) in [("https://node1:1", 403), ("null", 403), ("https://node1", 200)] {
+                let headers = format!("token: {ADMIN_TOKEN}\r\norigin: {origin}\r\n");
+                let response = server.http_with_headers("DELETE /v1/kv/shop/1", &headers).await;
+                assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{origin}: {response}");
+            }
+        });
+    }
+
+    #[test]
     fn rest_request_is_retried_through_an_election() {
         run("", async |server| {
             server.backend.respond(&Failure::unavailable("no leader").to_wire());

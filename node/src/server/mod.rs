@@ -7,7 +7,8 @@
 //!
 //! A front end authenticates its clients (`admission`), authorizes and audits each request (`access`), and passes it to
 //! a [`Backend`](backend::Backend). It knows nothing about replicas or routing, so its tests use a fake backend.
-//! Requests that wait for a change take a path of their own, through `long_polls`.
+//! Requests that wait for a change take a path of their own, through `long_polls`. `monitoring` combines the status
+//! of all members.
 
 mod admission;
 pub(crate) mod backend;
@@ -23,6 +24,7 @@ pub(crate) mod listener;
 mod lock_listing;
 mod locking;
 pub(crate) mod long_polls;
+mod monitoring;
 mod native;
 mod rest;
 mod scanning;

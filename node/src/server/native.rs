@@ -291,8 +291,9 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         }
         let request = match (frame.kind, &session.peer) {
             (FrameKind::ClusterStatus, _) => return self.backend.cluster_status(responder),
-            (FrameKind::NodeStatus, _) => frame.decode().map(|v1::NodeStatus { shards, .. }| {
-                NodeRequest::NodeStatus { shards, sees_keys: self.authorizer.sees_all_keys(&session.caller) }
+            (FrameKind::NodeStatus, _) => frame.decode().map(|request| NodeRequest::NodeStatus {
+                request,
+                sees_keys: self.authorizer.sees_all_keys(&session.caller),
             }),
             (FrameKind::Scrub, _) => Ok(NodeRequest::Scrub),
             (_, Some(peer)) => {

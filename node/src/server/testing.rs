@@ -45,10 +45,15 @@ pub(super) const ADMIN_TOKEN: &str = "admin";
 /// May read the keys that begin with `shop/`.
 pub(super) const READER_TOKEN: &str = "reader";
 
+/// May see the cluster's status, but no keys.
+pub(super) const MONITOR_TOKEN: &str = "monitor";
+
 /// The only node that the fake backend accepts as a member.
 pub(super) const MEMBER: &str = "member";
 
 pub(super) const SHARD_COUNT: u32 = 4;
+
+pub(super) const LOG_TIME_MS: u64 = 1_000_000;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -73,7 +78,10 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
     run_with_config(&settings, async move |context| {
         let runtime = context.runtime.clone();
         let authorizer = Rc::new(Authorizer::new(Some(TokenDigest::of(ADMIN_TOKEN)), || 0));
-        authorizer.follow(&state_with_tokens(&[(READER_TOKEN, "shop/", Rights::READ)]));
+        authorizer.follow(&state_with_tokens(&[
+            (READER_TOKEN, "shop/", Rights::READ),
+            (MONITOR_TOKEN, "", Rights::MONITOR),
+        ]));
         let ((log, records), config) = (audit_log(), context.node.config());
         let auditor =
             Rc::new(Auditor::new(log, &config.audit, authorizer.clone(), context.meta.clone(), || {
@@ -159,6 +167,11 @@ impl TestServer {
         Gateway::new(&handles, Rc::new(Admission::new(&handles)), listers, self.backend.clone())
     }
 
+    /// Makes this node 1 of a cluster with two data shards. The other nodes do not run.
+    pub(super) fn form_cluster(&self, nodes: u8) {
+        self.backend.cluster.replace(Some(self.context.cluster(nodes)));
+    }
+
     /// A client with the admin token.
     pub(super) fn admin(&self) -> Caller {
         Caller::Admin(TokenDigest::of(ADMIN_TOKEN)).at(Origin::native(None))
@@ -178,9 +191,18 @@ impl TestServer {
 
     /// Sends an HTTP/1.1 request without a body, such as `GET /livez`, and returns the whole response.
     pub(super) async fn http(&self, request: &str, token: &str) -> String {
+        self.http_with_headers(request, &format!("token: {token}\r\n")).await
+    }
+
+    /// The same without a token.
+    pub(super) async fn http_without_token(&self, request: &str) -> String {
+        self.http_with_headers(request, "").await
+    }
+
+    /// The same with these header lines, each of which ends with CRLF.
+    pub(super) async fn http_with_headers(&self, request: &str, headers: &str) -> String {
         let mut stream = self.runtime().connect(&self.address, CONNECT_TIMEOUT).await.unwrap();
-        let head =
-            format!("{request} HTTP/1.1\r\nhost: node1\r\ntoken: {token}\r\nconnection: close\r\n\r\n");
+        let head = format!("{request} HTTP/1.1\r\nhost: node1\r\n{headers}connection: close\r\n\r\n");
         stream.write_all(head.as_bytes()).await.unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
@@ -192,6 +214,7 @@ impl TestServer {
 #[derive(Default)]
 pub(super) struct FakeBackend {
     shard_count: Cell<Option<u32>>,
+    cluster: RefCell<Option<Arc<Cluster>>>,
     responses: RefCell<VecDeque<(FrameKind, Bytes)>>,
     requests: RefCell<Vec<ShardRequest>>,
     long_polls: RefCell<Vec<(FrameKind, Bytes)>>,
@@ -280,7 +303,11 @@ impl Backend for Rc<FakeBackend> {
 
 impl Management for Rc<FakeBackend> {
     fn cluster(&self) -> Option<Arc<Cluster>> {
-        None
+        self.cluster.borrow().clone()
+    }
+
+    fn log_time_ms(&self) -> u64 {
+        LOG_TIME_MS
     }
 
     fn sightings(&self) -> Vec<v1::NodeSighting> {

@@ -280,6 +280,7 @@ impl<R: Runtime> ReplicaOpener<R> {
                 machine_version,
                 clock: self.clock.shared(),
                 postponed: self.postponed.clone(),
+                load: Default::default(),
             },
             now: self.runtime.now(),
             served_by: v1::ServedBy {

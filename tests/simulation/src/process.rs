@@ -40,6 +40,7 @@ pub fn start(
         audit: AuditLog::default(),
         addresses: Addresses::default(),
         descriptors: krita_node::Descriptors::default(),
+        console: &[],
     });
     let (world, gave_up): (_, Rc<dyn Fn(CoreId, String)>) = (simulation.clone(), Rc::new(gave_up));
     let main = move |runtime: SimRuntime, mesh: SimMesh<CoreMessage<SimHandoff>>| {

@@ -10,7 +10,7 @@ use krita_tests::process::run;
 use krita_tests::source::{assert_none, root};
 
 /// These have no dependencies, no tests of Rust's, or nothing else.
-const EXCEPTED: [&str; 3] = ["krita-raft", "krita-python", "krita-features"];
+const EXCEPTED: [&str; 4] = ["krita-raft", "krita-console", "krita-python", "krita-features"];
 
 /// For each crate with its version the sets of features that are wanted of it: one for programs, perhaps another for
 /// what runs while others are compiled.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use krita_tests::source::{SourceFile, assert_none, files, names};
 
 /// For each crate the crates of ours that it may depend on, and why no others.
-const MAY_DEPEND_ON: [(&str, &[&str], &str); 22] = [
+const MAY_DEPEND_ON: [(&str, &[&str], &str); 23] = [
     ("proto", &[], "the wire is read by everyone, so it drags nothing along"),
     ("json", &["proto"], "nodes and clients must agree on what a filter and a patch mean"),
     ("runtime", &[], "the seam knows the machine, and nothing of Krita"),
@@ -33,9 +33,18 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 22] = [
         "commands over the client library, the codecs of files, and what makes certificates",
     ),
     ("bin/server", &["cli", "client", "net", "node", "proto", "runtime"], "commands: the work is in node"),
+    ("console", &[], "it only holds files, and changes to them must not recompile the server"),
     ("bin/version", &[], "it is new with each commit, so only programs may stand on it"),
-    ("bin/krita", &["cli", "runtime", "server", "version"], "thin mains: the work is in the libraries"),
-    ("bin/init", &["cli", "runtime", "server", "version"], "a thin main: the work is in the libraries"),
+    (
+        "bin/krita",
+        &["cli", "console", "runtime", "server", "version"],
+        "thin mains: the work is in the libraries",
+    ),
+    (
+        "bin/init",
+        &["cli", "console", "runtime", "server", "version"],
+        "a thin main: the work is in the libraries",
+    ),
     (
         "bin/bench",
         &["cli", "client", "net", "proto", "runtime", "version"],

@@ -12,6 +12,7 @@ use krita_runtime::sim::SimRuntime;
 use super::{Fixture, run};
 use crate::cluster::compaction::Compactor;
 use crate::cluster::readiness::{Readiness, ReadinessCheck};
+use crate::cluster::recent_metrics::RecentMetrics;
 use crate::cluster::scrape::Scraper;
 use crate::cluster::status::StatusReporter;
 
@@ -101,6 +102,30 @@ fn a_scrape_has_the_series_of_the_cores_that_respond() {
             fixture.host.set_core_reply(core, &scraper.core_sample(false));
         }
         assert_eq!(value(followers).await, Some(6));
+    });
+}
+
+#[test]
+fn recent_metrics_keep_one_hour_of_aligned_intervals() {
+    run(async |fixture| {
+        let recent = Rc::new(RecentMetrics::new(&fixture.handles(), Rc::new(reporter(&fixture))));
+        fixture.host.set_core_reply(0, &v1::MetricsInterval { reads: 7, cores: 1, ..Default::default() });
+        fixture.spawn(recent.clone().run(fixture.host.clone()));
+        fixture.pass_seconds(3_700).await;
+        let hour = recent.since(1);
+        assert_eq!((hour.len(), hour[0].reads, hour[0].cores), (720, 7, 1), "core 1 does not respond");
+        assert!(hour.iter().all(|interval| interval.at_ms % 5_000 == 0));
+        assert!(hour.windows(2).all(|pair| pair[1].at_ms - pair[0].at_ms == 5_000));
+        assert_eq!(recent.since(hour[717].at_ms), hour[718..]);
+    });
+}
+
+#[test]
+fn an_interval_has_only_what_was_counted_since_the_previous_one() {
+    run(async |fixture| {
+        let recent = RecentMetrics::new(&fixture.handles(), Rc::new(reporter(&fixture)));
+        fixture.metrics.transactions.count_commit();
+        assert_eq!([recent.end_interval().writes, recent.end_interval().writes], [1, 0]);
     });
 }
 

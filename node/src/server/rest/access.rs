@@ -8,11 +8,17 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 
-use super::bodies::access::{RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens};
+use super::bodies::access::{Identity, RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens};
 use super::changes::{absent, ask, carry_out, parse, state};
 use super::refusal::Refusal;
 use super::{Call, answer};
 use crate::server::gateway::Gateway;
+
+/// `GET /v1/whoami`.
+pub(crate) fn who_am_i<R: Runtime>(gateway: &Gateway<R>, call: &Call<'_>) -> Response<OutgoingBody> {
+    let principal = gateway.authorizer().principal(&call.caller);
+    answer::json(StatusCode::OK, &Identity::new(principal.as_ref(), gateway.node().config()))
+}
 
 /// `GET /v1/roles`.
 pub(crate) async fn roles<R: Runtime>(

@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use super::Call;
 use super::answer;
 use super::bodies::admin::{Changed, Job, Jobs, MoveBody, Plan, SettingBody, Settings, TransferLeaderBody};
+use super::dry_run::{self, Action};
 use super::kv::parse_json;
 use super::refusal::Refusal;
 use crate::base::failure::Failure;
@@ -27,10 +28,10 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 pub(crate) async fn member<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
-    change: fn(u32) -> Change,
+    action: fn(u32) -> Action,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let number = number_of(&state(gateway, call).await?, &call.named()?)?;
-    carry_out(gateway, call, change(number)).await
+    dry_run::execute(gateway, call, action(number)).await
 }
 
 /// `POST /v1/nodes/{node}/retire`.
@@ -49,7 +50,7 @@ pub(crate) async fn retire<R: Runtime>(
             loss.shards.len()
         )));
     }
-    carry_out(gateway, call, Change::Retire(number)).await
+    dry_run::execute(gateway, call, Action::Retire(number)).await
 }
 
 /// `POST /v1/shards/{shard}/move`.
@@ -63,7 +64,7 @@ pub(crate) async fn move_replica<R: Runtime>(
     let state = state(gateway, call).await?;
     let number = |named: Option<String>| named.map_or(Ok(0), |named| number_of(&state, &named));
     let (from_node, to_node) = (number(from)?, number(to)?);
-    carry_out(gateway, call, Change::Move(v1::ClusterMove { shard, from_node, to_node })).await
+    dry_run::execute(gateway, call, Action::Move(v1::ClusterMove { shard, from_node, to_node })).await
 }
 
 /// `POST /v1/shards/{shard}/transfer-leader`.
@@ -75,7 +76,7 @@ pub(crate) async fn transfer_leader<R: Runtime>(
     let shard = call.number()?;
     let TransferLeaderBody { to } = parse(call, body).await?;
     let node = number_of(&state(gateway, call).await?, &to)?;
-    carry_out(gateway, call, Change::Lead(v1::ClusterLead { shard, node })).await
+    dry_run::execute(gateway, call, Action::Lead(v1::ClusterLead { shard, node })).await
 }
 
 /// `POST /v1/cluster/rebalance`.
@@ -108,7 +109,7 @@ pub(crate) async fn set<R: Runtime>(
     let name = call.named()?;
     let row = SettingRow::named(&name).ok_or_else(|| absent(format!("there is no setting {name:?}")))?;
     let SettingBody { value } = parse(call, body).await?;
-    carry_out(gateway, call, Change::Setting(v1::ClusterSetting { setting: row.number, value })).await
+    dry_run::execute(gateway, call, Action::Setting(v1::ClusterSetting { setting: row.number, value })).await
 }
 
 /// `GET /v1/jobs`.
@@ -140,7 +141,7 @@ pub(crate) async fn cancel<R: Runtime>(
     if !state(gateway, call).await?.jobs.iter().any(|job| job.job == number) {
         return Err(no_job(number));
     }
-    carry_out(gateway, call, Change::CancelJob(number)).await
+    dry_run::execute(gateway, call, Action::CancelJob(number)).await
 }
 
 pub(crate) async fn parse<T: DeserializeOwned>(
@@ -176,7 +177,7 @@ pub(crate) async fn carry_out<R: Runtime>(
     change: Change,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let reply = ask(gateway, call, change).await?;
-    let body = Changed { changed: reply.changed, job: NonZeroU64::new(reply.job) };
+    let body = Changed::from_wire(&reply);
     Ok(answer::json(StatusCode::OK, &body))
 }
 
@@ -188,7 +189,7 @@ fn no_job(number: u64) -> Refusal {
     absent(format!("there is no job {number}, or it finished too long ago to be listed"))
 }
 
-fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, Refusal> {
+pub(crate) fn number_of(state: &v1::MetaSnapshot, named: &str) -> Result<u32, Refusal> {
     let member = find_member(state, named).map(|member| member.node_number);
     member.ok_or_else(|| {
         absent(format!("there is no member named {named:?}; GET /v1/cluster lists all members"))

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
@@ -13,9 +12,7 @@ use super::answer;
 use super::bodies::cluster::{Cluster, Gossip, Member, MemberDetails, MemberStatus, Nodes, Shards};
 use super::refusal::Refusal;
 use crate::server::gateway::Gateway;
-
-/// How long a member has to say how it is. All are asked at once.
-const MEMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
+use crate::server::monitoring::{MEMBER_TIMEOUT, member_status, own_status};
 
 /// What a member says of itself, or why nothing was heard of it.
 pub(crate) struct MemberState {
@@ -124,13 +121,7 @@ pub(crate) async fn member_states<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<M
             .collect(),
     };
     let asking = others.into_iter().map(|(node_number, node_id, address)| async move {
-        let request = v1::NodeStatus::default();
-        let answer = gateway.peers().request(node_number, 0, &request, MEMBER_TIMEOUT);
-        let status = match timeout(gateway.runtime(), MEMBER_TIMEOUT, answer).await {
-            Ok(Ok(status)) => Ok(status),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(no_answer()),
-        };
+        let status = member_status(gateway, node_number, v1::NodeStatus::default(), MEMBER_TIMEOUT).await;
         MemberState { node_number, node_id, address, status, sighting: None }
     });
     let (own, mut members) = futures_util::future::join(own_state(gateway), join_all(asking)).await;
@@ -147,12 +138,7 @@ pub(crate) async fn member_states<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Vec<M
 
 /// This node's own state.
 pub(crate) async fn own_state<R: Runtime>(gateway: &Rc<Gateway<R>>) -> MemberState {
-    let asked = v1::NodeStatus::default();
-    let status = match timeout(gateway.runtime(), MEMBER_TIMEOUT, gateway.execute_as_node(&asked)).await {
-        Ok(Ok(status)) => Ok(status),
-        Ok(Err(failure)) => Err(failure.message),
-        Err(_) => Err(no_answer()),
-    };
+    let status = own_status(gateway, v1::NodeStatus::default(), MEMBER_TIMEOUT).await;
     let identity = status.as_ref().ok().and_then(|status| status.node.clone());
     let identity = identity.unwrap_or_else(|| gateway.node().bare_identity());
     MemberState {
@@ -162,8 +148,4 @@ pub(crate) async fn own_state<R: Runtime>(gateway: &Rc<Gateway<R>>) -> MemberSta
         status,
         sighting: None,
     }
-}
-
-fn no_answer() -> String {
-    format!("no response within {} ms", MEMBER_TIMEOUT.as_millis())
 }

@@ -5,6 +5,7 @@ use krita_proto::admin::SETTINGS;
 use super::bodies::admin::{Changed, Job, Jobs, MoveBody, Plan, SettingBody, Settings, TransferLeaderBody};
 use super::bodies::cluster::{Cluster, Nodes, Shards};
 use super::compaction;
+use super::dry_run::DRY_RUN;
 use super::routes::{
     Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter, READ_ERRORS, Route,
 };
@@ -12,7 +13,7 @@ use super::routes::{
 /// Statuses of what changes the cluster; 404 where the path names what is not there.
 pub(super) const CHANGE_ERRORS: &[u16] =
     &[400, 401, 403, 404, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 520];
-const FIND_ERRORS: &[u16] = &[400, 401, 403, 404, 421, 429, 431, 500, 503, 504];
+pub(super) const FIND_ERRORS: &[u16] = &[400, 401, 403, 404, 421, 429, 431, 500, 503, 504];
 
 /// The highest shard number that a parameter accepts.
 pub(super) const SHARD_MAX: u32 = 65_536;
@@ -125,7 +126,7 @@ pub(super) const DRAIN: Operation = Operation {
     description: "Transfers the node's leaderships immediately, then moves its replicas to other nodes. The node stays \
                   a member.",
     access: Access::Token,
-    parameters: &[NODE],
+    parameters: &[NODE, DRY_RUN],
     body: &[],
     answers: CHANGED,
     errors: CHANGE_ERRORS,
@@ -156,6 +157,7 @@ const RETIRE: Operation = Operation {
                   Fails if a shard would lose its quorum.",
     parameters: &[
         NODE,
+        DRY_RUN,
         Parameter {
             name: "accept_data_loss",
             location: Location::Query,
@@ -173,7 +175,7 @@ const MOVE: Operation = Operation {
     summary: "Move a replica of a shard",
     description: "Moves a replica from one node to another. With only `to`, adds a replica; with only `from`, removes \
                   one.",
-    parameters: &[SHARD],
+    parameters: &[SHARD, DRY_RUN],
     body: &[Content::json::<MoveBody>()],
     ..DRAIN
 };
@@ -192,13 +194,7 @@ const REBALANCE: Operation = Operation {
     id: "rebalance",
     summary: "Rebalance replicas and leaders",
     description: "Plans replica moves and leadership transfers and starts them, even if the balance setting is off.",
-    parameters: &[Parameter {
-        name: "dry_run",
-        location: Location::Query,
-        is_required: false,
-        kind: Kind::Switch,
-        description: "Return the plan without starting it.",
-    }],
+    parameters: &[DRY_RUN],
     answers: &[Answer {
         status: 200,
         description: "The plan.",
@@ -212,7 +208,7 @@ const GET_SETTINGS: Operation = Operation {
     endpoint: Endpoint::GetSettings,
     id: "getSettings",
     summary: "List cluster settings",
-    description: "Returns the value, default, minimum (least) and maximum (most) of each setting.",
+    description: "Returns the value, default, minimum (least), maximum (most) and description of each setting.",
     answers: &[Answer {
         status: 200,
         description: "All settings.",
@@ -238,13 +234,16 @@ const PUT_SETTING: Operation = Operation {
     id: "putSetting",
     summary: "Change a cluster setting",
     description: "Takes effect immediately on every node.",
-    parameters: &[Parameter {
-        name: "setting",
-        location: Location::Path,
-        is_required: true,
-        kind: Kind::OneOf(&SETTING_NAMES),
-        description: "Name of the setting.",
-    }],
+    parameters: &[
+        Parameter {
+            name: "setting",
+            location: Location::Path,
+            is_required: true,
+            kind: Kind::OneOf(&SETTING_NAMES),
+            description: "Name of the setting.",
+        },
+        DRY_RUN,
+    ],
     body: &[Content::json::<SettingBody>()],
     ..DRAIN
 };
@@ -286,6 +285,6 @@ const CANCEL_JOB: Operation = Operation {
     id: "cancelJob",
     summary: "Cancel a job",
     description: "The change is rolled back, or completed if it is too late to roll it back.",
-    parameters: &[JOB],
+    parameters: &[JOB, DRY_RUN],
     ..DRAIN
 };

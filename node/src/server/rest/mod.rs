@@ -7,7 +7,8 @@
 //! - `query`, `durations`, `conditions`: what stands in the target and in the headers. `bodies`: the JSON types.
 //! - `unused`: rejects requests that would be partly ignored.
 //! - `kv`, `batch`, `scan`, `watch`, `locks`: data. `access`: roles and tokens.
-//! - `management`, `changes`, `health`, `metrics`: the cluster.
+//! - `management`, `changes`, `dry_run`, `health`, `metrics`, `monitoring`: the cluster.
+//! - `console`: the files of the admin console, which are not in the table.
 //! - `answer`, `refusal`: what goes out. `openapi`: the table as a document.
 
 use std::rc::Rc;
@@ -23,6 +24,7 @@ use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::{Runtime, TaskClass, timeout};
 
+use self::dry_run::Action;
 use self::query::{Plus, Query, percent_decode};
 use self::refusal::Refusal;
 use self::routes::{Access, Endpoint, Matched, Operation};
@@ -42,7 +44,9 @@ mod bodies;
 mod changes;
 mod compaction;
 mod conditions;
+pub(super) mod console;
 mod contention_routes;
+mod dry_run;
 mod durations;
 mod expiry_routes;
 mod feeds;
@@ -53,6 +57,8 @@ mod locks;
 mod management;
 mod management_routes;
 mod metrics;
+mod monitoring;
+mod monitoring_routes;
 mod openapi;
 mod query;
 mod refusal;
@@ -205,6 +211,12 @@ async fn answer_request<R: Runtime>(
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let Asked { method, uri, headers, origin } = asked;
+    if let Some(path) = console::file_path(uri.path()) {
+        return match origin.is_surplus {
+            true => Err(too_many_connections().into()),
+            false => gateway.console().serve(method, path, headers),
+        };
+    }
     let Matched { operation, path_text } = routes::find(uri.path(), method.as_str())?;
     // Whoever asks whether the node is well may do so all the same.
     if origin.is_surplus && operation.access != Access::Open {
@@ -246,9 +258,9 @@ async fn answer_request<R: Runtime>(
         Endpoint::Cluster => management::cluster(gateway).await,
         Endpoint::Nodes => management::nodes(gateway).await,
         Endpoint::Shards => management::shards(gateway).await,
-        Endpoint::Drain => changes::member(gateway, &call, Change::Drain).await,
-        Endpoint::Decommission => changes::member(gateway, &call, Change::Decommission).await,
-        Endpoint::CallBack => changes::member(gateway, &call, Change::CallBack).await,
+        Endpoint::Drain => changes::member(gateway, &call, Action::Drain).await,
+        Endpoint::Decommission => changes::member(gateway, &call, Action::Decommission).await,
+        Endpoint::CallBack => changes::member(gateway, &call, Action::CallBack).await,
         Endpoint::Retire => changes::retire(gateway, &call).await,
         Endpoint::StartCompaction => compaction::start(gateway, &call).await,
         Endpoint::GetCompaction => compaction::show(gateway, &call).await,
@@ -260,6 +272,8 @@ async fn answer_request<R: Runtime>(
         Endpoint::Jobs => changes::jobs(gateway, &call).await,
         Endpoint::GetJob => changes::job(gateway, &call).await,
         Endpoint::CancelJob => changes::cancel(gateway, &call).await,
+        Endpoint::Monitoring(report) => Box::pin(monitoring::serve(gateway, &call, report)).await,
+        Endpoint::WhoAmI => Ok(access::who_am_i(gateway, &call)),
         Endpoint::GetRoles => access::roles(gateway, &call).await,
         Endpoint::CreateRole => access::create_role(gateway, &call, body).await,
         Endpoint::GrantToRole => access::change_role(gateway, &call, body, Change::Grant).await,

@@ -13,7 +13,7 @@ use super::expiry_routes::{self, KEEP_TTL, TTL};
 use super::openapi::Document;
 use super::refusal::Refusal;
 use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
-use super::{access_routes, contention_routes, feeds, management_routes, watch_routes};
+use super::{access_routes, contention_routes, feeds, management_routes, monitoring_routes, watch_routes};
 
 /// What a request is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,6 +51,8 @@ pub(crate) enum Endpoint {
     Jobs,
     GetJob,
     CancelJob,
+    Monitoring(monitoring_routes::Report),
+    WhoAmI,
     GetRoles,
     CreateRole,
     GrantToRole,
@@ -276,6 +278,7 @@ pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
         .chain(contention_routes::ROUTES)
         .chain(watch_routes::ROUTES)
         .chain(management_routes::ROUTES)
+        .chain(monitoring_routes::ROUTES)
         .chain(access_routes::ROUTES)
         .chain(expiry_routes::ROUTES)
         .chain(feeds::ROUTES)

@@ -1,4 +1,4 @@
-//! The bodies of `/v1/roles` and `/v1/tokens`.
+//! The bodies of `/v1/roles`, `/v1/tokens` and `/v1/whoami`.
 
 use std::num::NonZeroU64;
 
@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::encoding::Base64;
 use super::object::Object;
+use crate::access::Principal;
+use crate::config::Config;
+use crate::meta::Rights;
 use crate::meta::access::{GRANTS_MAX, TOKEN_GRANTS_MAX, TOKEN_ROLES_MAX};
 use crate::server::rest::refusal::Refusal;
 
@@ -125,10 +128,14 @@ struct Granted<'a> {
 
 impl<'a> Granted<'a> {
     fn from_wire(grant: &'a v1::MetaGrant) -> Self {
+        Self::new(&grant.key_prefix, grant.rights)
+    }
+
+    fn new(prefix: &'a [u8], rights: u32) -> Self {
         Self {
-            prefix: std::str::from_utf8(&grant.key_prefix).ok(),
-            prefix_base64: Base64(&grant.key_prefix),
-            rights: admin::rights_names(grant.rights).into_iter().map(Permission).collect(),
+            prefix: std::str::from_utf8(prefix).ok(),
+            prefix_base64: Base64(prefix),
+            rights: admin::rights_names(rights).into_iter().map(Permission).collect(),
         }
     }
 }
@@ -188,6 +195,59 @@ impl<'a> Tokens<'a> {
         });
         Self { tokens: tokens.collect() }
     }
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Identity<'a> {
+    /// admin: the configured admin token. anyone: the node requires no token. anonymous: the node requires a token, and
+    /// the request has none.
+    #[schemars(extend("enum" = ["admin", "anyone", "token", "anonymous"]))]
+    kind: &'static str,
+    /// The name of the token, if the kind is token.
+    name: Option<&'a str>,
+    expires_ms: Option<NonZeroU64>,
+    /// Including the grants of the token's roles, and the permissions that admin implies.
+    grants: Vec<Granted<'a>>,
+    may_monitor: bool,
+    /// The caller has the admin permission on all keys, so it may change the cluster.
+    may_administer: bool,
+    /// Null for an anonymous caller.
+    cluster_name: Option<&'a str>,
+    node_id: Option<&'a str>,
+}
+
+impl<'a> Identity<'a> {
+    pub(crate) fn new(principal: Option<&'a Principal>, node: &'a Config) -> Self {
+        let everything = || vec![(&[][..], Rights::ADMINISTER)];
+        let (kind, token, grants) = match principal {
+            None => ("anonymous", None, Vec::new()),
+            Some(Principal::Anyone) => ("anyone", None, everything()),
+            Some(Principal::Admin) => ("admin", None, everything()),
+            Some(Principal::Token(token)) => ("token", Some(token), token.permissions.by_prefix().collect()),
+        };
+        let may_everywhere =
+            |wanted| grants.iter().any(|(prefix, rights)| prefix.is_empty() && rights.include(wanted));
+        Self {
+            kind,
+            name: token.map(|token| &*token.token),
+            expires_ms: token.and_then(|token| NonZeroU64::new(token.until_ms)),
+            may_monitor: may_everywhere(Rights::MONITOR),
+            may_administer: may_everywhere(Rights::ADMINISTER),
+            grants: grants
+                .iter()
+                .map(|&(prefix, rights)| Granted::new(prefix, implied(prefix, rights)))
+                .collect(),
+            cluster_name: principal.map(|_| &*node.cluster_name),
+            node_id: principal.map(|_| &*node.node_id),
+        }
+    }
+}
+
+/// The bits of all permissions that a grant implies. The monitor permission exists only on all keys.
+fn implied(prefix: &[u8], rights: Rights) -> u32 {
+    let monitor = prefix.is_empty().then_some(Rights::MONITOR);
+    let all = [Rights::READ, Rights::WRITE, Rights::ADMINISTER].into_iter().chain(monitor);
+    all.filter(|right| rights.include(*right)).map(Rights::bits).sum()
 }
 
 #[derive(Serialize, JsonSchema)]

@@ -7,6 +7,8 @@ use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::meta;
+
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(extend("minProperties" = 1))]
@@ -34,8 +36,24 @@ pub(crate) struct SettingBody {
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Change", deny_unknown_fields)]
 pub(crate) struct Changed {
-    pub(crate) changed: bool,
-    pub(crate) job: Option<NonZeroU64>,
+    changed: bool,
+    job: Option<NonZeroU64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    dry_run: bool,
+    /// Only in a dry run: what the change would do. Empty if there is nothing to do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<String>")]
+    steps: Option<Vec<String>>,
+}
+
+impl Changed {
+    pub(crate) fn from_wire(reply: &v1::ClusterChangeReply) -> Self {
+        Self { changed: reply.changed, job: NonZeroU64::new(reply.job), dry_run: false, steps: None }
+    }
+
+    pub(crate) fn dry_run(steps: Vec<String>) -> Self {
+        Self { changed: false, job: None, dry_run: true, steps: Some(steps) }
+    }
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -61,6 +79,7 @@ struct Setting {
     default: u64,
     least: u64,
     most: u64,
+    description: &'static str,
 }
 
 impl Settings {
@@ -71,6 +90,7 @@ impl Settings {
             default: row.default,
             least: row.least,
             most: row.most,
+            description: meta::Setting::from_number(row.number).map_or("", meta::Setting::description),
         });
         Self { settings: settings.collect() }
     }

@@ -1,0 +1,108 @@
+//! Keeps the last hour of a node's main metrics in memory, so that the console can chart them without Prometheus.
+//!
+//! At the end of each interval, core 0 collects what every core has counted since the previous one and stores the sum.
+//! Status requests, which core 0 serves, return the stored intervals. Nothing is persisted or replicated.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_proto::v1::MetricsInterval;
+use krita_runtime::{CoreId, Runtime};
+
+use crate::cluster::host::CoreRequests;
+use crate::cluster::status::StatusReporter;
+use crate::context::messages::NodeRequest;
+use crate::context::{Handles, Lifecycle, LogClock, ReplicaSet};
+use crate::metrics::CoreMetrics;
+use crate::metrics::interval::{self, INTERVAL_MS, UNKNOWN_BYTES};
+
+/// One hour. An interval takes at most 1.4 KB.
+const INTERVALS_MAX: usize = (3_600_000 / INTERVAL_MS) as usize;
+
+/// The log clock may be adjusted during a sleep. An interval that ends this soon has just been recorded.
+const EARLY_MS_MAX: u64 = 500;
+
+pub(crate) struct RecentMetrics<R: Runtime> {
+    runtime: R,
+    cores: u16,
+    lifecycle: Rc<Lifecycle>,
+    clock: Rc<LogClock<R>>,
+    replicas: Rc<ReplicaSet<R>>,
+    metrics: Rc<CoreMetrics>,
+    status: Rc<StatusReporter<R>>,
+    /// This core's running totals at the end of the previous interval.
+    totals: RefCell<MetricsInterval>,
+    /// Only on core 0. Sorted by time; at most [`INTERVALS_MAX`].
+    intervals: RefCell<VecDeque<MetricsInterval>>,
+}
+
+impl<R: Runtime> RecentMetrics<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>, status: Rc<StatusReporter<R>>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            cores: handles.mesh.cores(),
+            lifecycle: handles.lifecycle.clone(),
+            clock: handles.clock.clone(),
+            replicas: handles.replicas.clone(),
+            metrics: handles.metrics.clone(),
+            status,
+            totals: RefCell::default(),
+            intervals: RefCell::default(),
+        }
+    }
+
+    /// Records intervals until the core ends. Runs on core 0.
+    pub(crate) async fn run(self: Rc<Self>, cores: impl CoreRequests) {
+        while !self.lifecycle.is_ending() {
+            let now_ms = self.clock.now_ms();
+            let end_ms = (now_ms + EARLY_MS_MAX).next_multiple_of(INTERVAL_MS);
+            self.runtime.sleep(Duration::from_millis(end_ms - now_ms)).await;
+            // Later than planned if the process was paused, or the clock has jumped.
+            let at_ms = end_ms.max(self.clock.now_ms() / INTERVAL_MS * INTERVAL_MS);
+            self.store(self.collect(&cores, at_ms).await);
+        }
+    }
+
+    /// Ends the interval on this core, and returns what the core has counted in it.
+    pub(crate) fn end_interval(&self) -> MetricsInterval {
+        let now = self.runtime.now();
+        for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
+            replica.source().load.sample(now, replica.applied());
+        }
+        let busy_us = self.runtime.core_figures().busy.as_micros() as u64;
+        let earlier = self.totals.replace(MetricsInterval { busy_us, ..self.metrics.totals() });
+        interval::difference(&self.totals.borrow(), &earlier)
+    }
+
+    /// The intervals that ended after a log time, oldest first.
+    pub(crate) fn since(&self, since_ms: u64) -> Vec<MetricsInterval> {
+        let intervals = self.intervals.borrow();
+        intervals.range(intervals.partition_point(|interval| interval.at_ms <= since_ms)..).cloned().collect()
+    }
+
+    async fn collect(&self, cores: &impl CoreRequests, at_ms: u64) -> MetricsInterval {
+        let mut sum = MetricsInterval { at_ms, ..MetricsInterval::default() };
+        for core in (0..self.cores).map(CoreId) {
+            if let Some(part) = cores.query_core(core, NodeRequest::EndMetricsInterval).await {
+                interval::add(&mut sum, &part);
+            }
+        }
+        let storage = self.status.node_status(cores, false).await.storage;
+        sum.stored_bytes = storage.map_or(0, |storage| storage.stored_bytes);
+        sum.free_bytes = storage.map_or(UNKNOWN_BYTES, |storage| storage.free_bytes);
+        sum
+    }
+
+    fn store(&self, interval: MetricsInterval) {
+        let mut intervals = self.intervals.borrow_mut();
+        // Keeps the order if the clock has jumped back.
+        let earlier = intervals.partition_point(|stored| stored.at_ms < interval.at_ms);
+        intervals.truncate(earlier);
+        if intervals.len() == INTERVALS_MAX {
+            intervals.pop_front();
+        }
+        intervals.push_back(interval);
+    }
+}

@@ -1,0 +1,115 @@
+//! The rows of the route table for the reports that combine all members, and for the caller's identity.
+
+use super::bodies::access::Identity;
+use super::bodies::monitoring::{Activity, RecentMetrics, ShardReports};
+use super::bodies::overview::ClusterOverview;
+use super::management_routes::{CLUSTER, FIND_ERRORS, NODE};
+use super::routes::{Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter, Route};
+
+/// A report that needs the monitor permission, but no quorum.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Report {
+    Overview,
+    Metrics,
+    Shards,
+    Activity,
+}
+
+pub(super) const ROUTES: &[Route] = &[
+    Route { path: "/v1/whoami", allow: "GET, HEAD", operations: &[WHO_AM_I] },
+    Route { path: "/v1/cluster/overview", allow: "GET, HEAD", operations: &[OVERVIEW] },
+    Route { path: "/v1/cluster/metrics", allow: "GET, HEAD", operations: &[METRICS] },
+    Route { path: "/v1/cluster/shards", allow: "GET, HEAD", operations: &[SHARDS] },
+    Route { path: "/v1/cluster/activity", allow: "GET, HEAD", operations: &[ACTIVITY] },
+];
+
+const WHO_AM_I: Operation = Operation {
+    endpoint: Endpoint::WhoAmI,
+    id: "whoAmI",
+    summary: "Show the caller's identity and permissions",
+    description: "Needs no permission and no quorum. Without a token, the kind is anonymous.",
+    access: Access::Open,
+    answers: &[Answer {
+        status: 200,
+        description: "The caller.",
+        content: &[Content::json::<Identity<'_>>()],
+        has_etag: false,
+    }],
+    ..CLUSTER
+};
+
+const OVERVIEW: Operation = Operation {
+    endpoint: Endpoint::Monitoring(Report::Overview),
+    id: "clusterOverview",
+    summary: "Show the cluster's health, members and jobs",
+    description: "Needs no quorum, and waits at most 250 ms for other members. A member that is slower keeps its \
+                  previous status until a later request; each status has its age.",
+    access: Access::Monitor,
+    answers: &[Answer {
+        status: 200,
+        description: "The cluster as this node sees it, whether or not it is healthy.",
+        content: &[Content::json::<ClusterOverview<'_>>()],
+        has_etag: false,
+    }],
+    ..CLUSTER
+};
+
+const METRICS: Operation = Operation {
+    endpoint: Endpoint::Monitoring(Report::Metrics),
+    id: "clusterMetrics",
+    summary: "Get the last hour of the main metrics",
+    description: "Returns one point per 5 s, summed over the members that respond within 1 s. A node keeps its points \
+                  in memory, so they begin at its start.",
+    parameters: &[
+        Parameter {
+            name: "since_ms",
+            location: Location::Query,
+            is_required: false,
+            kind: Kind::LargeNumber,
+            description: "Return only the points after this time: the last at_ms of the previous response.",
+        },
+        Parameter {
+            location: Location::Query,
+            is_required: false,
+            description: "Return only the metrics of the member with this node_id or node number.",
+            ..NODE
+        },
+    ],
+    answers: &[Answer {
+        status: 200,
+        description: "The points, in columns of equal length.",
+        content: &[Content::json::<RecentMetrics>()],
+        has_etag: false,
+    }],
+    errors: FIND_ERRORS,
+    ..OVERVIEW
+};
+
+const SHARDS: Operation = Operation {
+    endpoint: Endpoint::Monitoring(Report::Shards),
+    id: "clusterShards",
+    summary: "List shards with their size and load",
+    description: "Combines the reports of the members that respond within 1 s.",
+    answers: &[Answer {
+        status: 200,
+        description: "All data shards.",
+        content: &[Content::json::<ShardReports>()],
+        has_etag: false,
+    }],
+    ..OVERVIEW
+};
+
+const ACTIVITY: Operation = Operation {
+    endpoint: Endpoint::Monitoring(Report::Activity),
+    id: "clusterActivity",
+    summary: "List slow requests and hot keys",
+    description: "Combines the reports of the members that respond within 1 s. Keys that the caller may not read are \
+                  omitted.",
+    answers: &[Answer {
+        status: 200,
+        description: "The slow requests and the hot keys.",
+        content: &[Content::json::<Activity<'_>>()],
+        has_etag: false,
+    }],
+    ..OVERVIEW
+};
