@@ -234,13 +234,14 @@ impl Demo {
 
     fn next_steps(&self, started: Instant) -> String {
         let port = self.ports[0];
-        let mut client = command_line("kritaclient");
+        let (mut client, mut control) = (command_line("kritaclient"), command_line("kritactl"));
         let directory = shown(&self.directory);
         // By itself kritaclient looks into this folder first, then into the demo's usual one.
         let has_own =
             ["admin.token", "certs", CONFIG_FILE, "node1"].iter().any(|name| Path::new(name).exists());
         if has_own || self.directory != Path::new(DEFAULT_DIRECTORY) {
             client = format!("{client} --profile {directory}");
+            control = format!("{control} --profile {directory}");
         }
         let victim = self.ports.len();
         let kill_text = if victim >= 3 {
@@ -257,6 +258,7 @@ impl Demo {
              write a key        {client} put hello world\n\
              list keys          {client} list-keys capital:\n\
              check health       {client} health-check --all\n\
+             open the console   {control} ui\n\
              \n\
              {kill_text}:\n\
              kill a leader      kill -9 $(cat {directory}/node{victim}/kritad.pid)\n\

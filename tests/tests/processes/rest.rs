@@ -3,6 +3,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
 
+mod console;
 mod contention;
 mod document;
 mod expiry;

@@ -26,6 +26,7 @@ mod recover;
 mod survey;
 mod text;
 mod transactions;
+mod ui;
 
 use std::path::PathBuf;
 
@@ -40,6 +41,7 @@ use crate::output::{Output, Printer};
 const EXAMPLES: &str = "\
 Examples:
   kritactl status
+  kritactl ui
   kritactl doctor --config /etc/krita/krita.yaml
   kritactl node list -o table
   kritactl shard show 5
@@ -78,6 +80,8 @@ pub enum Command {
     /// Show the health and storage status of every node.
     #[command(after_help = "Examples:\n  kritactl status\n  kritactl status -o json")]
     Status,
+    /// Open the admin console in a browser, using the current profile.
+    Ui(ui::UiArguments),
     /// Check this machine and its connections to peers for problems that would stop a node from starting or joining.
     #[command(after_help = "\
 Checks the kernel, io_uring, the locked-memory and open-file limits, the data directory's disk, the certificates and \
@@ -531,6 +535,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
         Command::Shard(Shard::List) => inventory::shards(&target()?, print),
         Command::Shard(Shard::Show { shard }) => inventory::shard(&target()?, *shard, print),
         Command::Verify { shard } => cluster::verify(&target()?, *shard, print),
+        Command::Ui(arguments) => ui::run(&target()?, arguments, print),
         Command::Slow => noteworthy::slow(&target()?, print),
         Command::Locks(arguments) => transactions::locks(&target()?, arguments, print),
         Command::Top => noteworthy::top(&target()?, print),

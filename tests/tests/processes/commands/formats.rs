@@ -175,7 +175,8 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("node-recommission", vec!["node", "recommission", "node3"], b"", OK),
     ];
     // What only fresh nodes obey is tried in by_hand.rs, and each token is made once: see rights.rs.
-    let elsewhere = ["job-cancel", "cluster-create", "node-join", "token-create", "compact"];
+    // `ui` runs until it is interrupted: see rest/console.rs.
+    let elsewhere = ["job-cancel", "cluster-create", "node-join", "token-create", "compact", "ui"];
     let elsewhere = [&elsewhere[..], &CERTIFICATES.map(|it| it.0)].concat();
     no_command_is_left_out(world, "kritactl", &[&rows, &leadership_rows()], &elsewhere);
     in_every_format(world, "kritactl", &rows);
