@@ -48,3 +48,28 @@ impl<R: Runtime> LogClock<R> {
         self.clock.set(clock.set(now, self.runtime.wall_clock().0, log_ms, peers_ahead_ms));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use krita_proto::v1;
+    use krita_runtime::Clock as _;
+
+    use crate::context::testing::run;
+    use crate::peers::PeerCore;
+
+    #[test]
+    fn step_of_the_own_wall_clock_between_bursts_does_not_move_log_time() {
+        run(async |context| {
+            let burst = v1::RaftBurst { wall_clock_ms: context.runtime.wall_clock().0, ..Default::default() };
+            for node_number in [2, 3] {
+                context.peers.on_heard(PeerCore { node_number, core: 0 }, &burst);
+            }
+            context.runtime.sleep(Duration::from_millis(200)).await;
+            context.simulation.step_wall_clock(context.host, 3_600_000);
+            context.clock.adjust(context.runtime.now(), context.peers.clocks_ahead_ms(), || 0);
+            assert!(context.clock.now_ms().abs_diff(burst.wall_clock_ms + 200) < 10);
+        });
+    }
+}
