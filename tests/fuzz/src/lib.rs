@@ -8,10 +8,12 @@
 //!
 //! - [`wire`]: frames, gossip and the messages of Raft. [`state`]: what is replicated, and files beside the logs.
 //! - [`text`]: `krita.yaml`, and what commands read. [`disk`]: the files of the storage engine.
+//! - [`json`]: filters, patches and the values that they read.
 //! - [`doors`]: a simulated node, spoken to by strangers, clients and nodes.
 
 pub mod disk;
 pub mod doors;
+pub mod json;
 mod message;
 pub mod mutation;
 pub mod state;
@@ -32,7 +34,7 @@ pub struct Target {
 }
 
 /// All of them.
-pub const TARGETS: [Target; 20] = [
+pub const TARGETS: [Target; 21] = [
     Target { name: "frames", run: wire::frames, examples: wire::frame_examples, tries: 20_000 },
     Target { name: "gossip", run: wire::gossip, examples: wire::gossip_examples, tries: 10_000 },
     Target { name: "raft", run: wire::raft, examples: wire::raft_examples, tries: 10_000 },
@@ -50,6 +52,7 @@ pub const TARGETS: [Target; 20] = [
     Target { name: "import", run: text::import, examples: text::import_examples, tries: 5_000 },
     Target { name: "batch", run: text::batch, examples: text::batch_examples, tries: 5_000 },
     Target { name: "backup", run: text::backup, examples: text::backup_examples, tries: 5_000 },
+    Target { name: "json", run: json::json, examples: json::json_examples, tries: 10_000 },
     Target { name: "log_files", run: disk::files, examples: disk::file_examples, tries: 1_000 },
     Target { name: "log_open", run: disk::open, examples: disk::open_examples, tries: 100 },
     Target { name: "stranger", run: doors::stranger, examples: doors::stranger_examples, tries: 300 },

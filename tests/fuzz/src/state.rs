@@ -4,6 +4,7 @@ use bytes::Bytes;
 use krita_node::identity::{ClusterId, ClusterRecord, Member, NodeUuid};
 use krita_node::machine::command::history::HistoryStep;
 use krita_node::machine::command::index::{BuildBatch, IndexStep};
+use krita_node::machine::command::patch::{PatchError, PatchStep, Rejection};
 use krita_node::machine::command::step::{Decision, Step, TransactionId};
 use krita_node::machine::command::{
     Action, Condition, DueKey, Expiry, Operation, PutValue, RequestId, Sweep, WriteCommand, is_sound_put,
@@ -89,6 +90,7 @@ fn commands() -> Vec<WriteCommand> {
     ];
     let keys = vec![DueKey { key: "ee".into(), remaining_ms: 0 }];
     let sweep = Sweep { checked_ms: 1_000, below: "z".into(), keys, ..Sweep::default() };
+    let rejection = PatchStep::Reject { operation: 2, reason: Rejection::Value(PatchError::NotJson) };
     vec![
         one.clone().at_feature(9),
         many.expect("within all limits"),
@@ -108,6 +110,8 @@ fn commands() -> Vec<WriteCommand> {
         step(14, vec![], Step::RefuseAdd { operation: 1, error: AddError::OutOfBounds }),
         WriteCommand::new(1_003, RequestId { sequence: 15, ..request }, vec![add])
             .expect("within all limits"),
+        step(19, operations.clone(), Step::Patch(PatchStep::Apply(vec![1]))).at_feature(14),
+        step(20, vec![Operation::check("hh".into(), 0)], Step::Patch(rejection)).at_feature(14),
         step(10, vec![], Step::AdvanceClock(5_000_000)).at_feature(10),
         step(
             11,

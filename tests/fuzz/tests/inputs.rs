@@ -82,6 +82,6 @@ macro_rules! tests {
 }
 
 tests! {
-    frames gossip raft membership command machine meta small_file config import batch backup log_files log_open
-    stranger client node grpc rest server
+    frames gossip raft membership command machine meta small_file config import batch backup json log_files
+    log_open stranger client node grpc rest server
 }

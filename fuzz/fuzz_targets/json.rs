@@ -1,0 +1,4 @@
+//! `json` of `tests/fuzz`, for libFuzzer.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| (krita_fuzz::target("json").run)(input));

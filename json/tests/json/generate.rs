@@ -1,0 +1,103 @@
+//! Random scalars, documents and filters. They draw on few names and values, so that they often meet, and include
+//! values around the length at which terms are truncated.
+
+use krita_json::{Field, Filter, Path, Scalar};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+use proptest::test_runner::RngSeed;
+
+/// The same cases in every run, unless `PROPTEST_RNG_SEED` chooses others.
+pub(crate) fn config(cases: u32) -> ProptestConfig {
+    let default = ProptestConfig::default();
+    let rng_seed = if default.rng_seed == RngSeed::Random { RngSeed::Fixed(47) } else { default.rng_seed };
+    ProptestConfig { cases, rng_seed, failure_persistence: None, ..default }
+}
+
+/// A number in thousandths, and one of its spellings.
+pub(crate) fn small_number() -> impl Strategy<Value = (i128, String)> {
+    let thousandths =
+        prop_oneof![(-3..4i128).prop_map(|n| n * 1000), -1200..1200i128, any::<i64>().prop_map(i128::from)];
+    (thousandths, 0..4).prop_map(|(value, spelling)| {
+        let (sign, magnitude) = (if value < 0 { "-" } else { "" }, value.abs());
+        let text = match spelling {
+            0 => format!("{value}e-3"),
+            1 => format!("{sign}0.00{magnitude:020}E+19"),
+            2 if value % 1000 == 0 => (value / 1000).to_string(),
+            _ => format!("{sign}{}.{:03}0", magnitude / 1000, magnitude % 1000),
+        };
+        (value, text)
+    })
+}
+
+pub(crate) fn string() -> impl Strategy<Value = String> {
+    let characters = select(&['\0', 'a', 'b', '"', '\\', '\n', '\u{e9}', '\u{ffff}', '\u{10ffff}'][..]);
+    (select(&[0, 0, 0, 316, 317][..]), vec(characters, 0..4))
+        .prop_map(|(padding, tail)| "a".repeat(padding) + &String::from_iter(tail))
+}
+
+pub(crate) fn scalar() -> impl Strategy<Value = Scalar> {
+    let long_number = (select(&["", "-"][..]), 625..629usize, 0..1000).prop_map(|(sign, zeros, tail)| {
+        Scalar::number(&format!("{sign}1.{}{tail:03}", "0".repeat(zeros))).unwrap()
+    });
+    prop_oneof![
+        1 => Just(Scalar::null()),
+        1 => any::<bool>().prop_map(Scalar::from),
+        3 => small_number().prop_map(|(_, text)| Scalar::number(&text).unwrap()),
+        2 => long_number,
+        4 => string().prop_map(Scalar::from),
+    ]
+}
+
+/// An object with the members `a` and `b`, which may be missing, repeated or nested.
+pub(crate) fn document() -> impl Strategy<Value = String> {
+    let leaf =
+        prop_oneof![8 => scalar().prop_map(|scalar| scalar.to_string()), 1 => Just("[1, {}]".to_owned())]
+            .boxed();
+    object(prop_oneof![3 => leaf.clone(), 1 => object(leaf)])
+}
+
+fn object(value: impl Strategy<Value = String>) -> impl Strategy<Value = String> {
+    vec((select(&["a", "b", r"\u0061"][..]), value), 0..4).prop_map(|members| {
+        let members: Vec<_> = members.iter().map(|(name, value)| format!(r#""{name}" : {value}"#)).collect();
+        format!("{{{}}}", members.join(", "))
+    })
+}
+
+/// A path into [`document`].
+pub(crate) fn known_path() -> impl Strategy<Value = Path> {
+    select(&["a", "a", "a", "b", "a.a", "a.b"][..]).prop_map(crate::path)
+}
+
+/// A path whose text form needs care.
+pub(crate) fn awkward_path() -> impl Strategy<Value = Path> {
+    let words =
+        &["a", "not", "AND", "in", "exists", "true", "null", "is", "a.b", "a b", "a-1", "-", "0", "\u{e9}"];
+    vec(prop_oneof![3 => select(&words[..]).prop_map(str::to_owned), 1 => string()], 1..4)
+        .prop_map(|names| Path::new(names).unwrap())
+}
+
+pub(crate) fn filter(path: impl Strategy<Value = Path> + 'static) -> impl Strategy<Value = Filter> {
+    let condition =
+        (path, 0..9, vec(scalar(), 1..4), string()).prop_map(|(path, kind, mut values, prefix)| {
+            let (field, value) = (Field::from(path), values.remove(0));
+            match kind {
+                0 => field.equals(value),
+                1 => field.not_equals(value),
+                2 => field.less_than(value),
+                3 => field.at_most(value),
+                4 => field.greater_than(value),
+                5 => field.at_least(value),
+                6 => field.one_of(values),
+                7 => field.starts_with(prefix),
+                _ => field.exists(),
+            }
+        });
+    condition.prop_recursive(3, 12, 3, |inner| {
+        prop_oneof![
+            2 => vec(inner.clone(), 0..4).prop_map(Filter::all),
+            2 => vec(inner.clone(), 0..4).prop_map(Filter::any),
+            1 => inner.prop_map(|filter| !filter),
+        ]
+    })
+}

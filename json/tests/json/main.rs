@@ -1,0 +1,24 @@
+//! Tests of the crate's public API, in one program so that it is linked once.
+
+mod filters;
+mod generate;
+mod golden;
+mod patches;
+mod projections;
+mod syntax;
+mod terms;
+
+use krita_json::{Filter, Path};
+
+fn filter(text: &str) -> Filter {
+    Filter::parse(text).unwrap_or_else(|error| panic!("{}", error.annotate(text)))
+}
+
+fn path(text: &str) -> Path {
+    Path::parse(text).unwrap()
+}
+
+/// `innermost` inside `depth` objects with the member `a`.
+fn nested(depth: usize, innermost: &str) -> String {
+    format!("{}{innermost}{}", r#"{"a":"#.repeat(depth), "}".repeat(depth))
+}

@@ -1,0 +1,102 @@
+//! Merge patches.
+
+use krita_json::{PATCH_DEPTH_MAX, PatchError, merge_patch, validate_patch};
+use proptest::prelude::*;
+use serde_json::Value;
+
+use crate::generate::{config, document};
+use crate::nested;
+
+fn patched(target: &str, patch: &str) -> String {
+    String::from_utf8(merge_patch(Some(target.as_bytes()), patch.as_bytes()).unwrap()).unwrap()
+}
+
+/// The pseudocode of RFC 7396, section 2.
+fn reference(target: Option<Value>, patch: Value) -> Value {
+    let Value::Object(patch) = patch else { return patch };
+    let mut members = target.and_then(|target| target.as_object().cloned()).unwrap_or_default();
+    for (name, value) in patch {
+        let before = members.remove(&name);
+        if !value.is_null() {
+            members.insert(name, reference(before, value));
+        }
+    }
+    members.into()
+}
+
+#[test]
+fn examples_of_rfc_7396() {
+    for (target, patch, result) in [
+        (r#"{"a":"b"}"#, r#"{"a":"c"}"#, r#"{"a":"c"}"#),
+        (r#"{"a":"b"}"#, r#"{"b":"c"}"#, r#"{"a":"b","b":"c"}"#),
+        (r#"{"a":"b"}"#, r#"{"a":null}"#, "{}"),
+        (r#"{"a":"b","b":"c"}"#, r#"{"a":null}"#, r#"{"b":"c"}"#),
+        (r#"{"a":["b"]}"#, r#"{"a":"c"}"#, r#"{"a":"c"}"#),
+        (r#"{"a":"c"}"#, r#"{"a":["b"]}"#, r#"{"a":["b"]}"#),
+        (r#"{"a":{"b":"c"}}"#, r#"{"a":{"b":"d","c":null}}"#, r#"{"a":{"b":"d"}}"#),
+        (r#"{"a":[{"b":"c"}]}"#, r#"{"a":[1]}"#, r#"{"a":[1]}"#),
+        (r#"["a","b"]"#, r#"["c","d"]"#, r#"["c","d"]"#),
+        (r#"{"a":"b"}"#, r#"["c"]"#, r#"["c"]"#),
+        (r#"{"a":"foo"}"#, "null", "null"),
+        (r#"{"a":"foo"}"#, r#""bar""#, r#""bar""#),
+        (r#"{"e":null}"#, r#"{"a":1}"#, r#"{"e":null,"a":1}"#),
+        ("[1,2]", r#"{"a":"b","c":null}"#, r#"{"a":"b"}"#),
+        ("{}", r#"{"a":{"bb":{"ccc":null}}}"#, r#"{"a":{"bb":{}}}"#),
+    ] {
+        assert_eq!(patched(target, patch), result);
+    }
+}
+
+#[test]
+fn untouched_members_keep_their_text_and_order() {
+    let target =
+        r#"{"z": 12345678901234567890.10, "n": 1, "\u0079": {"b": 1E400, "a": [ -0 ]}, "x": {"k": 0.10}}"#;
+    let result = r#"{"z":12345678901234567890.10,"n":2.50,"\u0079":{"b": 1E400, "a": [ -0 ]},"x":{"k":0.10,"j":1},"c":1,"b":2}"#;
+    assert_eq!(patched(target, r#"{"c": 1, "x": {"j": 1}, "b": 2, "n": 2.50}"#), result);
+}
+
+#[test]
+fn a_patched_duplicate_does_not_uncover_an_earlier_one() {
+    let target = r#"{"a":{"x":1},"b":1,"\u0061":{"y":2},"b":2}"#;
+    assert_eq!(patched(target, r#"{"a":null}"#), r#"{"b":1,"b":2}"#);
+    assert_eq!(patched(target, r#"{"a":null,"a":{"z":3}}"#), r#"{"b":1,"\u0061":{"y":2,"z":3},"b":2}"#);
+}
+
+#[test]
+fn an_absent_value_is_created_without_nulls() {
+    assert_eq!(merge_patch(None, br#"{"a":null,"b":[null]}"#).unwrap(), br#"{"b":[null]}"#);
+}
+
+#[test]
+fn a_value_that_is_not_json_is_never_replaced() {
+    for target in [&b""[..], b"text", b"{\"a\":", b"\"\xff\""] {
+        assert_eq!(merge_patch(Some(target), b"{}"), Err(PatchError::NotJson));
+        assert_eq!(merge_patch(Some(target), b"1"), Err(PatchError::NotJson));
+    }
+}
+
+#[test]
+fn an_invalid_patch_is_reported_before_the_value() {
+    for patch in [&b""[..], b"{a:1}", b"\"\xff\"", nested(PATCH_DEPTH_MAX + 1, "1").as_bytes()] {
+        let error = validate_patch(patch).unwrap_err();
+        assert_eq!(merge_patch(Some(b"text"), patch), Err(PatchError::InvalidPatch(error)));
+    }
+}
+
+#[test]
+fn only_the_objects_of_the_patch_have_a_depth_limit() {
+    let patch = nested(PATCH_DEPTH_MAX, &format!("[{}]", nested(1000, "1")));
+    assert_eq!(patched(&nested(1000, "0"), &patch), patch);
+}
+
+proptest! {
+    #![proptest_config(config(500))]
+
+    #[test]
+    fn result_is_that_of_the_rfc(target in document(), patch in document()) {
+        let tree = |text: &str| serde_json::from_str::<Value>(text).unwrap();
+        let result = patched(&target, &patch);
+        prop_assert_eq!(tree(&result), reference(Some(tree(&target)), tree(&patch)));
+        prop_assert_eq!(patched(&result, &patch), result, "a patch is idempotent");
+    }
+}

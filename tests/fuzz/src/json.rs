@@ -1,0 +1,68 @@
+//! Filters, index terms, projections and merge patches, on any text and any value.
+
+use krita_json::{Filter, PatchError, Path, Projection, Term, is_json, merge_patch, term_of};
+use krita_proto::v1;
+use prost::Message as _;
+
+/// The fields that the examples use.
+const FIELDS: &str = "a, b, b.c";
+
+/// A filter or a patch, a zero byte, and a value.
+pub fn json(input: &[u8]) {
+    let mut parts = input.splitn(2, |byte| *byte == 0);
+    let (request, value) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let paths = Path::parse_list(FIELDS).expect("valid paths");
+    if let Ok(text) = str::from_utf8(request) {
+        match Filter::parse(text) {
+            Ok(filter) => check_filter(&filter, &paths, value),
+            Err(error) => {
+                assert!(error.column().is_none_or(|column| column <= text.chars().count() + 1));
+                error.annotate(text);
+            }
+        }
+        if let Ok(path) = Path::parse(text) {
+            assert_eq!(Path::parse(&path.to_string()), Ok(path));
+        }
+    }
+    if let Ok(Ok(filter)) = v1::Filter::decode(request).map(|wire| Filter::from_wire(&wire)) {
+        check_filter(&filter, &paths, value);
+    }
+    match merge_patch(Some(value), request) {
+        Ok(result) => assert!(is_json(value) && is_json(request) && is_json(&result)),
+        Err(PatchError::NotJson) => assert!(!is_json(value)),
+        Err(PatchError::InvalidPatch(_)) => {}
+    }
+    let projected = Projection::new(paths).expect("few fields").apply(value);
+    assert_eq!(projected.is_some_and(|projected| is_json(&projected)), is_json(value));
+}
+
+/// Filters in both forms and a patch, each with a value.
+pub fn json_examples() -> Vec<Vec<u8>> {
+    let value = r#"{"a": 1, "b": {"c": "\u00e9\ud800x", "d": [null, {"e": true}]}, "\u0061": -12.50e+1}"#;
+    let filter = r#"(a >= -125 and a < 1e3 or a in (null, "x", true)) and not exists b."c.d" and b.c starts_with "\u00e9""#;
+    let wire = Filter::parse("not a = 1 or b.c != true").expect("a valid filter").to_wire().encode_to_vec();
+    let requests = [
+        filter.as_bytes(),
+        br#"b.c > "a" and a not in (0.5)"#,
+        br#"{"a": null, "b": {"c": {"x": 1.0}}}"#,
+        &wire,
+    ];
+    requests.map(|request| [request, b"\0", value.as_bytes()].concat()).to_vec()
+}
+
+fn check_filter(filter: &Filter, paths: &[Path], value: &[u8]) {
+    assert_eq!(Filter::parse(&filter.to_string()).as_ref(), Ok(filter));
+    assert_eq!(Filter::from_wire(&filter.to_wire()).as_ref(), Ok(filter));
+    let matches = filter.matches(value);
+    assert_eq!(matches || (!filter.clone()).matches(value), is_json(value));
+    for path in paths {
+        let term = term_of(value, path).map(Term::into_bytes);
+        assert!(term.as_ref().is_none_or(|term| Term::split(term) == Some((term, &[]))));
+        if let Some(ranges) = filter.term_ranges(path).filter(|_| matches) {
+            assert!(
+                term.is_some_and(|term| ranges.iter().any(|range| range.contains(&term))),
+                "an index misses a match"
+            );
+        }
+    }
+}
