@@ -480,6 +480,20 @@ mod tests {
     }
 
     #[test]
+    fn patch_requires_read_and_write_permission() {
+        let patch = v1::OperationPatch { key: "shop/1".into(), patch: "{}".into(), condition: None };
+        let operations = vec![v1::Operation { operation: Some(Operation::Patch(patch)) }];
+        let batch = v1::Batch { shard: 1, operations, ..Default::default() };
+        let authorizer = authorizer();
+        for (token, expected) in [("reader", DENIED), ("writer", DENIED), ("owner", Ok(()))] {
+            assert_eq!(authorize(token, &batch), expected);
+            let by_gateway =
+                authorizer.authorize_batch(&authorizer.authenticate(token).unwrap(), &batch.operations);
+            assert_eq!(by_gateway.map_err(|failure| failure.code), expected);
+        }
+    }
+
+    #[test]
     fn scan_must_stay_within_readable_prefixes() {
         let scan = |end: &'static str| v1::Scan {
             shard: 1,

@@ -48,4 +48,4 @@ fn stamp<R: Runtime>(runtime: &R, clock: &LogClock<R>, meta: &MetaView) -> Stamp
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

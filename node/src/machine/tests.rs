@@ -14,6 +14,7 @@ use crate::machine::sessions::{
 };
 
 mod adds;
+mod patches;
 
 /// A storage index in miniature.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]

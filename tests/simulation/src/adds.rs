@@ -14,14 +14,14 @@ use super::alone::{Alone, LIMIT};
 use super::wrong_clock::{Scene, first_of, key, put, settle};
 
 /// Long enough for requests whose responses are not read to be applied.
-const PAUSE: Duration = Duration::from_secs(1);
+pub(super) const PAUSE: Duration = Duration::from_secs(1);
 
 /// An add to the shard's key, whose sum must not be negative.
 fn add(shard: u32, delta: i64) -> Wire {
     Wire::Add(Addition::new(delta, Some(0), None).to_wire(key(shard)))
 }
 
-fn operations(operations: impl IntoIterator<Item = Wire>) -> Vec<v1::Operation> {
+pub(super) fn operations(operations: impl IntoIterator<Item = Wire>) -> Vec<v1::Operation> {
     operations.into_iter().map(|operation| v1::Operation { operation: Some(operation) }).collect()
 }
 
@@ -38,7 +38,10 @@ fn single(shard: u32, delta: i64, request_id: Option<v1::RequestId>) -> Request 
 }
 
 /// A transaction that shard 1 coordinates.
-fn transaction(request_id: Option<v1::RequestId>, parts: impl IntoIterator<Item = Wire>) -> Request {
+pub(super) fn transaction(
+    request_id: Option<v1::RequestId>,
+    parts: impl IntoIterator<Item = Wire>,
+) -> Request {
     Request::Transact(v1::Transact {
         shard: 1,
         operations: operations(parts),
@@ -47,7 +50,7 @@ fn transaction(request_id: Option<v1::RequestId>, parts: impl IntoIterator<Item 
     })
 }
 
-async fn call(alone: &mut Alone, request: &Request) -> Result<Response, v1::Error> {
+pub(super) async fn call(alone: &mut Alone, request: &Request) -> Result<Response, v1::Error> {
     alone.link.call(&alone.runtime, request, LIMIT).await.map_err(|attempt| match attempt {
         Attempt::Refused(error) => error.message,
         other => panic!("{request:?} got no response: {other:?}"),
@@ -76,7 +79,7 @@ async fn assert_fails(alone: &mut Alone, request: &Request, code: ErrorCode, (po
 }
 
 /// Starts a node and waits until its cluster supports adds. The counters of shards 1 and 2 start at `initial`.
-fn begin(seed: u64, initial: i64) -> Scene {
+pub(super) fn begin(seed: u64, initial: i64) -> Scene {
     let scene = Scene::begin(seed, 0);
     scene.ask(move |mut alone, _| async move {
         call(&mut alone, &transaction(None, [add(1, initial), add(2, initial)])).await.expect("it commits");

@@ -65,6 +65,7 @@ mod nemesis;
 pub(crate) mod observer;
 pub mod old_damage;
 pub mod operators;
+pub mod patches;
 pub(crate) mod plan;
 mod probes;
 pub mod process;

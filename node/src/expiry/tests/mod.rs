@@ -1,5 +1,6 @@
 //! Tests of expiry on one simulated core, with a real store and the only replica of its group. The sweeper runs only
-//! in tests that start it, so that the others see expired keys that are still stored.
+//! in tests that start it, so that the others see expired keys that are still stored. The tests of patches
+//! share the fixture.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -37,17 +38,17 @@ mod leases;
 mod locks;
 mod sweeps;
 
-const SHARD: u32 = 1;
-const HOUR_MS: u64 = 3_600_000;
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const SHARD: u32 = 1;
+pub(crate) const HOUR_MS: u64 = 3_600_000;
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-struct Fixture {
-    context: TestContext,
+pub(crate) struct Fixture {
+    pub(crate) context: TestContext,
     replication: Replication<SimRuntime>,
 }
 
 /// The response to a request.
-struct Pending(oneshot::Receiver<(FrameKind, Bytes)>);
+pub(crate) struct Pending(oneshot::Receiver<(FrameKind, Bytes)>);
 
 struct Sink(Cell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
 
@@ -58,7 +59,7 @@ impl ReplySink for Sink {
 }
 
 impl Pending {
-    async fn result<M: FrameMessage>(self) -> Result<M, v1::Error> {
+    pub(crate) async fn result<M: FrameMessage>(self) -> Result<M, v1::Error> {
         match self.0.await.expect("every request is answered") {
             (FrameKind::Error, body) => Err(v1::Error::decode(body).unwrap()),
             (_, body) => Ok(M::decode(body).unwrap()),
@@ -70,7 +71,7 @@ impl Pending {
     }
 }
 
-fn run(test: impl AsyncFnOnce(Rc<Fixture>) + 'static) {
+pub(crate) fn run(test: impl AsyncFnOnce(Rc<Fixture>) + 'static) {
     testing::run(async move |context| {
         context.serve(1).await;
         let replication = Replication::new(&context.handles(), context.opener.clone());
@@ -92,7 +93,7 @@ fn run(test: impl AsyncFnOnce(Rc<Fixture>) + 'static) {
     });
 }
 
-fn operation(key: impl Into<Bytes>, action: Action) -> KeyOperation {
+pub(crate) fn operation(key: impl Into<Bytes>, action: Action) -> KeyOperation {
     KeyOperation { key: key.into(), action, condition: None }
 }
 
@@ -115,11 +116,11 @@ fn add(key: &'static str, ttl_ms: u64) -> KeyOperation {
     )
 }
 
-fn at_version(version: u64, operation: KeyOperation) -> KeyOperation {
+pub(crate) fn at_version(version: u64, operation: KeyOperation) -> KeyOperation {
     KeyOperation { condition: Some(Condition::Version(version)), ..operation }
 }
 
-fn decode<M: FrameMessage>(request: &M) -> Result<ShardOperation, Failure> {
+pub(crate) fn decode<M: FrameMessage>(request: &M) -> Result<ShardOperation, Failure> {
     let request = ShardRequest::decode(M::KIND, &request.encode_to_vec().into(), false, SHARD, TIMEOUT);
     request.expect("it is a request for a shard").map(|request| request.operation)
 }
@@ -129,7 +130,7 @@ fn keys_of(page: &v1::ScanReply) -> Vec<&str> {
 }
 
 impl Fixture {
-    fn replica<T>(&self, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
+    pub(crate) fn replica<T>(&self, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
         self.context.replicas.with_replica(SHARD, change).expect("the replica exists")
     }
 
@@ -172,11 +173,11 @@ impl Fixture {
     }
 
     /// Lets simulated time pass.
-    async fn pass(&self, milliseconds: u64) {
+    pub(crate) async fn pass(&self, milliseconds: u64) {
         self.context.runtime.sleep(Duration::from_millis(milliseconds)).await;
     }
 
-    fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         self.context.clock.now_ms()
     }
 
@@ -185,7 +186,7 @@ impl Fixture {
         self.context.clock.shared().set(Clock::new(self.context.runtime.now(), now_ms));
     }
 
-    fn stamp(&self) -> Stamp {
+    pub(crate) fn stamp(&self) -> Stamp {
         Stamp { now: self.context.runtime.now(), clock_ms: self.now_ms(), feature: FEATURE_MAX }
     }
 
@@ -193,24 +194,27 @@ impl Fixture {
         self.replica(|replica| replica.applied().0)
     }
 
-    fn responder(&self) -> (Responder, Pending) {
+    pub(crate) fn responder(&self) -> (Responder, Pending) {
         let (sender, receiver) = oneshot::channel();
         let responder = Responder::new(Rc::new(Sink(Cell::new(Some(sender)))), 0, false);
         (responder.until(self.context.runtime.now() + TIMEOUT), Pending(receiver))
     }
 
-    fn send_write(&self, request_id: v1::RequestId, operations: Vec<KeyOperation>) -> Pending {
+    pub(crate) fn send_write(&self, request_id: v1::RequestId, operations: Vec<KeyOperation>) -> Pending {
         let ((responder, pending), stamp) = (self.responder(), self.stamp());
         let write = Write { operations, request_id, is_batch: true, transaction: 0 };
         self.replica(|replica| replica.propose(stamp, write, stamp.now + TIMEOUT, responder));
         pending
     }
 
-    async fn write_all(&self, operations: Vec<KeyOperation>) -> Result<Vec<v1::OperationResult>, v1::Error> {
+    pub(crate) async fn write_all(
+        &self,
+        operations: Vec<KeyOperation>,
+    ) -> Result<Vec<v1::OperationResult>, v1::Error> {
         Ok(self.send_write(v1::RequestId::default(), operations).result::<v1::BatchReply>().await?.results)
     }
 
-    async fn write(&self, operation: KeyOperation) -> v1::OperationResult {
+    pub(crate) async fn write(&self, operation: KeyOperation) -> v1::OperationResult {
         self.write_all(vec![operation]).await.expect("the write is applied").remove(0)
     }
 
@@ -233,11 +237,11 @@ impl Fixture {
         self.send_read(|responder| Read::Get { key: key.into(), responder })
     }
 
-    async fn get(&self, key: &'static str) -> v1::GetReply {
+    pub(crate) async fn get(&self, key: &'static str) -> v1::GetReply {
         self.send_get(key).result().await.expect("the get succeeds")
     }
 
-    async fn deadline(&self, key: &'static str) -> Option<u64> {
+    pub(crate) async fn deadline(&self, key: &'static str) -> Option<u64> {
         let reply = self.get(key).await;
         assert!(reply.found);
         reply.deadline.map(|deadline| deadline.at_ms)
@@ -271,7 +275,7 @@ impl Fixture {
     }
 
     /// Prepares a new transaction as its participant.
-    async fn prepare(&self, number: u64, operation: KeyOperation) -> TransactionId {
+    pub(crate) async fn prepare(&self, number: u64, operation: KeyOperation) -> TransactionId {
         let transaction = self.transaction(number);
         let outcome =
             self.step(command_operation(operation).into_iter().collect(), Step::Prepare(transaction)).await;
@@ -279,7 +283,7 @@ impl Fixture {
         transaction
     }
 
-    async fn commit(&self, transaction: TransactionId) {
+    pub(crate) async fn commit(&self, transaction: TransactionId) {
         let writes = self.replica(|replica| replica.machine().transactions()?.prepared_writes(&transaction));
         let step = Step::Finish { transaction, decision: Decision::Commit { version: 0 } };
         self.step(writes.expect("it is prepared"), step).await;
@@ -296,7 +300,7 @@ impl Fixture {
     }
 
     /// Moves all keys from memory to disk.
-    async fn checkpoint(&self) {
+    pub(crate) async fn checkpoint(&self) {
         let meta = self.replica(|replica| replica.checkpoint_meta());
         self.context.store().checkpoint(ShardId(SHARD), meta).await.unwrap();
     }

@@ -19,7 +19,7 @@ fn set(key: &'static str, value: &'static str) -> Operation {
 
 impl Shard {
     /// Applies the command as a follower receives it, and then restarts from a checkpoint.
-    fn replicate(&mut self, command: WriteCommand) -> Outcome {
+    pub(super) fn replicate(&mut self, command: WriteCommand) -> Outcome {
         let decoded = WriteCommand::decode(&command.encode()).unwrap();
         assert_eq!(decoded, command);
         let outcome = self.apply(&decoded).outcome;

@@ -19,6 +19,7 @@ mod meta;
 mod money;
 mod moves;
 mod operators;
+mod patches;
 mod shutdown;
 mod slow_reads;
 mod versions;

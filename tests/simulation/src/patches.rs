@@ -1,0 +1,107 @@
+//! Merge patches as a client sees them, on a single node that is killed and restarted.
+
+use bytes::Bytes;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
+use krita_runtime::Clock as _;
+use kritaclient::ErrorCode;
+use kritaclient::core::message::{Request, Response};
+
+use super::adds::{PAUSE, begin, call, operations, transaction};
+use super::alone::Alone;
+use super::wrong_clock::{first_of, key, put, settle};
+
+/// A patch of the key of shard 1.
+fn patch(
+    patch: impl Into<Bytes>,
+    if_value: Option<&'static str>,
+    request_id: Option<v1::RequestId>,
+) -> Request {
+    let condition = if_value
+        .map(|value| v1::Condition { condition: Some(v1::condition::Condition::IfValue(value.into())) });
+    let operations =
+        operations([Wire::Patch(v1::OperationPatch { key: key(1), patch: patch.into(), condition })]);
+    Request::Batch(v1::Batch { shard: 1, operations, request_id, ..Default::default() })
+}
+
+fn set(value: &'static str) -> Wire {
+    Wire::Put(v1::OperationPut { key: key(1), value: value.into(), condition: None })
+}
+
+async fn value(alone: &mut Alone) -> Bytes {
+    match call(alone, &Request::Get(v1::Get { key: key(1), ..Default::default() })).await {
+        Ok(Response::Get(reply)) => reply.value,
+        other => panic!("unexpected response {other:?}"),
+    }
+}
+
+async fn error_of(alone: &mut Alone, request: &Request) -> ErrorCode {
+    ErrorCode::from_number(call(alone, request).await.expect_err("the patch fails").code)
+}
+
+/// One patch is applied and another is rejected, their responses are lost, and the node restarts.
+///
+/// # Panics
+/// If a retry does not return the first outcome, or changes the value.
+pub fn a_retry_returns_the_first_outcome(seed: u64) {
+    let scene = begin(seed, 10);
+    let (applied, rejected) = scene.ask(|mut alone, runtime| async move {
+        let ids = (first_of(7, &mut alone).await, first_of(8, &mut alone).await);
+        let requests = [
+            patch("1", Some("10"), Some(ids.0)),
+            transaction(None, [set("text")]),
+            patch("2", None, Some(ids.1)),
+        ];
+        for request in requests {
+            alone.link.only_send(&[request]).await;
+            runtime.sleep(PAUSE).await;
+        }
+        ids
+    });
+    scene.set_clock(0);
+    scene.ask(move |mut alone, _| async move {
+        call(&mut alone, &transaction(None, [set("{}")])).await.expect("it commits");
+        call(&mut alone, &patch("1", Some("10"), Some(applied))).await.expect("it was applied");
+        assert_eq!(error_of(&mut alone, &patch("2", None, Some(rejected))).await, ErrorCode::NotJson);
+        assert!(matches!(settle(&mut alone, applied, PAUSE).await, Ok(true)));
+        assert!(matches!(settle(&mut alone, rejected, PAUSE).await, Ok(false)));
+        assert_eq!(error_of(&mut alone, &patch("3", Some("10"), None)).await, ErrorCode::ConditionFailed);
+        assert_eq!(value(&mut alone).await, "{}");
+    });
+}
+
+/// Sixty-four pipelined patches of one key alternate with transactions that lock it and give it a new version.
+///
+/// # Panics
+/// If a patch is lost.
+pub fn pipelined_patches_all_apply(seed: u64) {
+    begin(seed, 10).ask(|mut alone, runtime| async move {
+        let touch = Wire::Touch(v1::OperationTouch { key: key(1), persist: true, ..Default::default() });
+        let locking =
+            v1::Transact { shard: 2, operations: operations([put(2), touch]), ..Default::default() };
+        let requests = (0..64)
+            .flat_map(|n| [patch(format!(r#"{{"{n}":0}}"#), None, None), Request::Transact(locking.clone())]);
+        alone.link.only_send(&requests.collect::<Vec<_>>()).await;
+        runtime.sleep(5 * PAUSE).await;
+        assert_eq!(value(&mut alone).await.iter().filter(|byte| **byte == b':').count(), 64);
+    });
+}
+
+/// The disk fills up, and then has space again.
+///
+/// # Panics
+/// If a patch is accepted on the full disk, or its request id cannot be used afterwards.
+pub fn patches_are_rejected_on_a_full_disk(seed: u64) {
+    let scene = begin(seed, 10);
+    let disk = scene.disk();
+    scene.ask(move |mut alone, runtime| async move {
+        let request = patch("{}", None, Some(first_of(7, &mut alone).await));
+        disk.set_capacity(Some(disk.used_bytes() + (1 << 20)));
+        runtime.sleep(2 * PAUSE).await;
+        assert_eq!(error_of(&mut alone, &request).await, ErrorCode::ResourceExhausted);
+        disk.set_capacity(None);
+        runtime.sleep(2 * PAUSE).await;
+        call(&mut alone, &request).await.expect("the disk has space");
+        assert_eq!(value(&mut alone).await, "{}");
+    });
+}
