@@ -6,6 +6,7 @@
 mod counters;
 mod files;
 mod formats;
+mod queries;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -100,6 +101,10 @@ fn commands_do_what_they_say_on_a_cluster() {
         counters::rejected_add_changes_nothing(&world);
         counters::batch_returns_requested_sums(&world);
         counters::atomic_batch_applies_all_adds_or_none(&world);
+        queries::query_filters_selects_and_pages(&world);
+        queries::index_orders_a_query_until_it_is_dropped(&world);
+        queries::range_is_reversed_counted_and_deleted(&world);
+        queries::patch_keeps_other_fields_exact(&world);
         a_call_tells_where_its_time_went(&world);
         what_is_exported_is_imported(&world);
         a_table_comes_in_and_goes_out(&world);

@@ -44,7 +44,7 @@ const CONTROL: [&str; 32] = [
 const PUT: &str = r#"{"op":"put","key":"a","value":"1"}"#;
 
 /// `kritaclient` commands with their input.
-const CLIENT: [(&str, &str); 15] = [
+const CLIENT: [(&str, &str); 19] = [
     ("get a", ""),
     ("put a 1", ""),
     ("put a 1 --dry-run", ""),
@@ -52,6 +52,10 @@ const CLIENT: [(&str, &str); 15] = [
     ("delete --prefix a --yes", ""),
     ("list-keys a", ""),
     ("scan a", ""),
+    ("scan a --reverse", ""),
+    ("scan a --count", ""),
+    ("query a --where x=1", ""),
+    ("patch a {}", ""),
     ("batch", PUT),
     ("batch --atomic", PUT),
     ("export -", ""),
@@ -88,6 +92,7 @@ fn denied_commands_report_it_and_exit_with_4() {
     }
     control(&tenant, &["backup", "create", &backups.path().to_string_lossy()]);
     control(&tenant, &["cluster", "destroy", "--name", cluster.cluster_name()]);
+    control(&tenant, &["index", "create", "mine", "--prefix", "other/", "--field", "x"]);
     control(&tenant, &["node", "join", &cluster.address(1)]);
     control(&tenant, &["cluster", "create", &cluster.address(1)]);
     // Nodes hide hot keys from a token that cannot read all keys.

@@ -14,7 +14,10 @@ pub(crate) fn is_in_format(name: &str, format: &str, answer: &Answer) {
         return assert!(!answer.stderr.is_empty(), "a refusal has a reason: {what}");
     }
     // A write that was acknowledged has nothing to add in raw form.
-    assert!(!text.is_empty() || (format == "raw" && ["put", "touch", "delete"].contains(&name)), "{what}");
+    assert!(
+        !text.is_empty() || (format == "raw" && ["put", "patch", "touch", "delete"].contains(&name)),
+        "{what}"
+    );
     match format {
         "json" => text.lines().for_each(|line| {
             serde_json::from_str::<Value>(line).unwrap_or_else(|error| panic!("{error}: {what}"));

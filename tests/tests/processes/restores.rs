@@ -12,7 +12,7 @@ const OK: i32 = 0;
 const FAILED: i32 = 1;
 const DENIED: i32 = 4;
 
-/// A cluster with an application: a role, a token, a setting and a key that was written twice.
+/// A cluster with an application: a role, a token, a setting, an index and a key that was written twice.
 struct Source {
     cluster: Cluster,
     directory: TestDirectory,
@@ -27,6 +27,9 @@ impl Source {
         cluster.control(1, &["role", "create", "shop", "--read", "app/", "--write", "app/"]).expect(OK);
         let app_token = token(&cluster, &["app", "--role", "shop"]);
         cluster.control(1, &["cluster", "set", "replace_after_ms", "7200000"]).expect(OK);
+        cluster
+            .control(1, &["index", "create", "by_x", "--prefix", "app/", "--field", "x", "--no-wait"])
+            .expect(OK);
         let written = cluster.client(1, &["put", "app/balance", "100"]).expect(OK).text();
         let stale_version = written.split_whitespace().last().unwrap().to_owned();
         cluster.client(1, &["put", "app/balance", "0"]).expect(OK);
@@ -88,6 +91,7 @@ fn an_admin_restores_roles_tokens_and_settings_but_no_version() {
     assert_eq!(source.app_reads(&target).expect(OK).text().trim(), "0");
     let settings = target.control(1, &["cluster", "settings"]).expect(OK).text();
     assert!(settings.contains("replace_after_ms = 7200000"), "{settings}");
+    assert!(target.control(1, &["index", "list"]).expect(OK).text().starts_with("by_x  app/  x"));
     let found: Value =
         serde_json::from_str(&target.client(1, &["get", "app/balance", "-o", "json"]).text()).unwrap();
     assert!(found["version"].as_u64().unwrap() > source.stale_version.parse::<u64>().unwrap() + 1, "{found}");

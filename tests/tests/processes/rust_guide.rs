@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use krita_tests::process::Cluster;
 use kritaclient::blocking::Client;
-use kritaclient::{Add, Bytes, Condition, Error, ErrorCode, Operation, Options, Result, ScanOptions};
+use kritaclient::{
+    Add, Bytes, Condition, Error, ErrorCode, Field, Json, Operation, Options, Query, Result, ScanOptions,
+    parse_path,
+};
 
 use crate::desk::{blocks, document};
 
@@ -61,6 +64,35 @@ fn restock(client: &Client) -> Result<i64> {
     items.map(|item| Ok(parse(Some(item?.value)))).sum()
 }
 
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Payment {
+    payer: String,
+    cents: u64,
+}
+
+fn add_fee(client: &Client) -> Result<u64> {
+    let payments = client.typed("pay/", Json::<Payment>::new());
+    payments.put("17", &Payment { payer: "ann".to_owned(), cents: 950 })?;
+    client.transact(|t| {
+        let mut payments = payments.in_transaction(t);
+        for mut last in payments.scan_reverse(ScanOptions::default().limit(1))? {
+            last.value.cents += 50;
+            payments.put(&last.key, &last.value)?;
+        }
+        Ok(())
+    })?;
+    Ok(payments.get("17")?.map_or(0, |payment| payment.value.cents))
+}
+
+fn largest_payments(client: &Client, payer: &str) -> Result<Vec<Payment>> {
+    let cents = parse_path("cents")?;
+    client.create_index("by_cents", "pay/", &cents)?;
+    client.wait_for_index("by_cents", Duration::from_secs(60))?;
+    let filter = Field::new("payer").equals(payer) & Field::new("cents").at_least(100);
+    let query = Query::prefix("pay/").filter(filter).order_by(cents).reverse().limit(10);
+    client.query(query).map(|item| item?.json()).collect()
+}
+
 fn follow(client: &Client, mut apply: impl FnMut(&Bytes, Option<&Bytes>) -> bool) -> Result<()> {
     for change in client.watch(kritaclient::WatchOptions::prefix("fruit/").initial())? {
         let change = change?;
@@ -101,6 +133,14 @@ fn the_rust_examples_run() {
     follow(&client, |key, value| !(key == "fruit/fig" && value.is_some())).unwrap();
     assert!(log_in(&client).unwrap() > Some(Duration::from_secs(3000)));
     assert_eq!((bill_once(&client), client.get("billing")), (Ok(true), Ok(None)));
+    client.put_json("pay/16", &Payment { payer: "ann".to_owned(), cents: 1 }).unwrap();
+    let snapshot = client.snapshot_of(ScanOptions::prefix("pay/")).unwrap();
+    client.patch("pay/16", r#"{"cents": 200}"#).unwrap();
+    assert_eq!(add_fee(&client), Ok(1_000));
+    let largest = largest_payments(&client, "ann").unwrap();
+    assert_eq!(largest.iter().map(|payment| payment.cents).collect::<Vec<_>>(), [1_000, 200]);
+    assert_eq!(client.delete_prefix("pay/"), Ok(2));
+    assert_eq!(snapshot.count(Query::default().filter(Field::new("cents").equals(1))), Ok(1));
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (node, ca) = (format!("127.0.0.1:{}", cluster.port(1)), cluster.certificates().display().to_string());

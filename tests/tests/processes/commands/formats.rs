@@ -43,8 +43,11 @@ fn no_command_is_left_out(world: &World, program: &str, rows: &[&[Row<'_>]], oth
         .filter_map(|name| Some(name.strip_prefix(&format!("{program}-"))?.strip_suffix(".1")?.to_owned()))
         // Commands that only hold others.
         .filter(|name| {
-            !["backup", "cert", "cluster", "config", "debug", "feed", "job", "node", "role", "shard", "token"]
-                .contains(&name.as_str())
+            ![
+                "backup", "cert", "cluster", "config", "debug", "feed", "index", "job", "node", "role",
+                "shard", "token",
+            ]
+            .contains(&name.as_str())
         })
         .collect();
     let tried = rows.iter().flat_map(|rows| rows.iter()).map(|row| row.0).chain(others.iter().copied());
@@ -56,7 +59,7 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
     let (export, manual) = (world.file("format.jsonl"), world.file("pages"));
     world.client(&["export", &export, "--prefix", "fruit-"]).expect(OK);
     let batch = b"{\"op\":\"get\",\"key\":\"fruit-1\"}\n{\"op\":\"get\",\"key\":\"absent\"}\n";
-    let rows: [Row<'_>; 17] = [
+    let rows: [Row<'_>; 19] = [
         ("add", vec!["add", "format-count", "1"], b"", OK),
         ("put", vec!["put", "format", "v"], b"", OK),
         ("get", vec!["get", "format"], b"", OK),
@@ -66,6 +69,8 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
         ("delete", vec!["delete", "format-gone"], b"", OK),
         ("list-keys", vec!["list-keys", "fruit-"], b"", OK),
         ("scan", vec!["scan", "fruit-"], b"", OK),
+        ("patch", vec!["patch", "format-json", r#"{"a": {"b": 1.10}}"#], b"", OK),
+        ("query", vec!["query", "format-json", "--where", "a.b > 1", "--select", "a.b"], b"", OK),
         ("batch", vec!["batch"], batch, OK),
         ("export", vec!["export", &export, "--prefix", "fruit-", "--restart"], b"", OK),
         ("import", vec!["import", &export], b"", OK),
@@ -116,7 +121,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
     let backups = world.file("backups");
     let backup = json_of(&world.ctl(&["backup", "create", &backups, "-o", "json"]).expect(OK));
     let backup = backup["backup"].as_str().expect("its folder").to_owned();
-    let rows: [Row<'_>; 49] = [
+    let rows: [Row<'_>; 53] = [
         ("locks", vec!["locks"], b"", OK),
         ("status", vec!["status"], b"", OK),
         ("doctor", vec!["doctor"], b"", OK),
@@ -160,6 +165,10 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("feed-update", vec!["feed", "update", "fed/", "--retain", "3h"], b"", OK),
         ("feed-list", vec!["feed", "list"], b"", OK),
         ("feed-delete", vec!["feed", "delete", "nothing", "--yes"], b"", FAILED),
+        ("index-create", vec!["index", "create", "formats", "--prefix", "format", "--field", "a.b"], b"", OK),
+        ("index-list", vec!["index", "list"], b"", OK),
+        ("index-show", vec!["index", "show", "formats"], b"", OK),
+        ("index-drop", vec!["index", "drop", "formats", "--dry-run"], b"", OK),
         ("role-list", vec!["role", "list"], b"", OK),
         ("token-list", vec!["token", "list"], b"", OK),
         // Refused alike: there is neither.
