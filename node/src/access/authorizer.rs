@@ -528,6 +528,49 @@ mod tests {
     }
 
     #[test]
+    fn managing_an_index_requires_admin_permission_on_its_prefix() {
+        use v1::cluster_change::Change;
+        for (token, prefix, expected) in
+            [("owner", "shop/a/", Ok(())), ("owner", "sho", DENIED), ("writer", "shop/", DENIED)]
+        {
+            let index =
+                v1::MetaIndex { id: 0, name: "a".into(), prefix: prefix.into(), field: vec!["f".into()] };
+            let trial =
+                v1::ClusterTrial { change: Some(v1::cluster_trial::Change::CreateIndex(index.clone())) };
+            for change in [Change::CreateIndex(index.clone()), Change::DropIndex(index), Change::Trial(trial)]
+            {
+                assert_eq!(
+                    authorize(token, &v1::ClusterChange { change: Some(change), timeout_ms: 0 }),
+                    expected
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn verifying_an_index_requires_admin_permission_on_its_prefix() {
+        let authorizer = authorizer();
+        let mut state = MetaState::clone(authorizer.state.borrow().as_ref().unwrap());
+        for name in ["shop", "bank"] {
+            let index = v1::MetaIndex {
+                id: 0,
+                name: name.into(),
+                prefix: format!("{name}/").into(),
+                field: vec!["f".into()],
+            };
+            state.indexes.create(&crate::meta::NamedIndex::from_wire(index).unwrap()).unwrap();
+        }
+        authorizer.follow(&Arc::new(state));
+        let verify = |token, name: &str| {
+            let mut request =
+                shard_request(&v1::VerifyIndex { shard: 1, name: name.into(), ..Default::default() });
+            code(authorizer.authorize(&authorizer.authenticate(token).unwrap(), &mut request))
+        };
+        assert_eq!([verify("owner", "shop"), verify("reader", "shop")], [Ok(()), DENIED]);
+        assert_eq!([verify("owner", "bank"), verify("owner", "unknown")], [DENIED; 2]);
+    }
+
+    #[test]
     fn prefix_admin_reads_only_its_part_of_the_metadata() {
         let authorizer = authorizer();
         let mut request = shard_request(&v1::ClusterRead::default());

@@ -253,6 +253,12 @@ mod tests {
             described(Change::Setting(v1::ClusterSetting { setting: 9, value: 0 })),
             (text("cluster set"), text("balance 0"), true)
         );
+        let index =
+            v1::MetaIndex { id: 0, name: "by_f".into(), prefix: "a/".into(), field: vec!["f".into()] };
+        assert_eq!(
+            described(Change::CreateIndex(index)),
+            (text("index create"), text(r#"by_f on "a/", field ["f"]"#), true)
+        );
         let grant = v1::MetaGrant { key_prefix: "shop/".into(), rights: 3 };
         let token = v1::ClusterToken {
             name: text("till"),

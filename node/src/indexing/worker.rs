@@ -1,7 +1,7 @@
 //! The task that maintains the indexes of one shard, for at most one term.
 //!
-//! It runs its jobs one after another. So a write that overtakes a batch of the builder is cleaned only after that batch
-//! is in the log, and the stale entry that the batch inserts is removed too.
+//! It runs its jobs one after another. So a write that overtakes a batch of the builder is cleaned only after
+//! that batch is in the log, and the stale entry that the batch inserts is removed too.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The leader's part of a shard's secondary indexes: it remembers recent writes for the cleaner, and decodes the requests
-//! about indexes. `crate::indexing` drives it, on the replica's core.
+//! The leader's part of a shard's secondary indexes: it remembers recent writes for the cleaner, and decodes the
+//! requests about indexes. `crate::indexing` drives it, on the replica's core.
 //!
 //! Nothing here affects what a query returns. If it is lost, stale entries stay until a sweep finds them.
 

@@ -1,5 +1,5 @@
-//! Serves `ListIndexes` for all front ends of one core: reads the definitions from shard 0, removes those that the client
-//! may not see, and adds the progress that each shard's leader reports.
+//! Serves `ListIndexes` for all front ends of one core: reads the definitions from shard 0, removes those that the
+//! client may not see, and adds the progress that each shard's leader reports.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -45,7 +45,7 @@ impl<R: Runtime> IndexLister<R> {
         let is_visible = self.authorizer.index_visibility(caller)?;
         let survey = self.surveyor.begin(request.timeout_ms, limit)?;
         let read = |timeout_ms| v1::ClusterRead { without_shards: true, timeout_ms, ..Default::default() };
-        let mut indexes = survey.ask(read).await?.state.unwrap_or_default().indexes;
+        let mut indexes = survey.ask(Duration::MAX, read).await?.state.unwrap_or_default().indexes;
         indexes.retain(|index| {
             (request.name.is_empty() || index.name == request.name) && is_visible(&index.prefix)
         });

@@ -88,25 +88,28 @@ impl<R: Runtime> Survey<'_, R> {
         self.shard_count
     }
 
-    /// Sends one request, which `request` builds from its timeout in milliseconds.
+    /// Sends one request, which `request` builds from its timeout in milliseconds. It may take up to `limit`.
     pub(super) async fn ask<M: RequestMessage>(
         &self,
+        limit: Duration,
         request: impl FnOnce(u32) -> M,
     ) -> Result<M::Reply, Failure> {
         let Surveyor { runtime, executor, backend, .. } = self.surveyor;
-        let left = self.deadline.left(runtime)?.min(SHARD_TIMEOUT);
+        let left = self.deadline.left(runtime)?.min(limit);
         let body = request(u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)).encode_to_vec().into();
         let response = executor.execute_with_retries(&**backend, &Caller::Node, M::KIND, body, None);
         decode_reply(timeout(runtime, left, response).await.map_err(|_| Failure::deadline())??)
     }
 
-    /// Yields each data shard with its reply, in any order; `None` if it failed. `request` gets the shard and the timeout.
+    /// Yields each data shard with its reply, in any order; `None` if it failed.
+    /// `request` gets the shard and the timeout.
     pub(super) fn ask_shards<M: RequestMessage>(
         &self,
         request: impl Fn(u32, u32) -> M + Copy,
     ) -> impl Stream<Item = (u32, Option<M::Reply>)> {
-        let ask =
-            move |shard| async move { (shard, self.ask(|timeout_ms| request(shard, timeout_ms)).await.ok()) };
+        let ask = move |shard| async move {
+            (shard, self.ask(SHARD_TIMEOUT, |timeout_ms| request(shard, timeout_ms)).await.ok())
+        };
         stream::iter(1..=self.shard_count).map(ask).buffer_unordered(SHARDS_AT_ONCE)
     }
 }

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join;
 use krita_engine::Headroom;
 
 use super::{Fixture, SECOND, key, put, run};
 use crate::machine::command::{Condition, Operation};
+use crate::replica::Replica;
 
 fn is_sweeping(fixture: &Fixture) -> bool {
     fixture.replica(|replica| {
@@ -59,20 +61,21 @@ fn a_key_that_is_rewritten_without_pause_keeps_few_stale_entries() {
     });
 }
 
-/// Each put is proposed while the removal of the same entry is on its way.
+/// The put is in the log, but not applied yet, when the cleaner finds its entry stale.
 #[test]
 fn a_put_that_races_with_the_removal_of_its_term_keeps_its_entry() {
     run(async |fixture| {
         fixture.create_and_build("f").await;
-        // The window is due at once, and there is always a write in flight while it is cleaned.
-        for round in 0..12 {
-            fixture.write((0..1_200).map(|number| put(number, round % 2))).await;
-            assert_eq!(fixture.missing_and_stale().await.0, 0);
-            if round % 3 == 2 {
-                fixture.indexer.tick();
-            }
-        }
-        fixture.assert_exact_after(5 * SECOND).await;
+        fixture.write([put(1, 1)]).await;
+        fixture.write([put(1, 2)]).await;
+        let is_due = |replica: &mut Replica<_>| replica.led_indexes().unwrap().1.is_window_due(fixture.now());
+        fixture.wait_until(|| fixture.replica(is_due)).await;
+        let log_length = fixture.log_length();
+        join(fixture.write([put(1, 1)]), async { fixture.indexer.tick() }).await;
+        fixture.sleep(SECOND / 2).await;
+        assert_eq!(fixture.log_length(), log_length + 2, "a removal follows the put");
+        assert_eq!(fixture.missing_and_stale().await, (0, 1));
+        fixture.assert_exact_after(2 * SECOND).await;
     });
 }
 

@@ -205,7 +205,7 @@ impl Indexes {
         }
     }
 
-    /// The inserts are blind: if a key has been written since the leader read it, that write has inserted its own entry.
+    /// The inserts are blind: a write since the leader read a key has inserted its own entry.
     fn build(&mut self, batch: &BuildBatch, log_index: u64, changes: &mut Changes) {
         let continues = |index: &&mut ShardIndex| {
             index.definition.id == batch.id
