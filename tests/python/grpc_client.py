@@ -325,6 +325,29 @@ def test_scans_are_ordered_and_resumable():
         assert code == grpc.StatusCode.INVALID_ARGUMENT, code
 
 
+def test_documents_are_patched_queried_and_deleted() -> None:
+    for number in range(3):
+        patch = service_pb2.KeyPatch(key=b"grpc/json/%d" % number, patch=b'{"n":%d.50}' % number)
+        assert STUBS[number].Patch(patch, metadata=AUTHORIZED).version
+    path, one = data_pb2.JsonPath(names=["n"]), data_pb2.JsonScalar(number="1")
+    above = data_pb2.FilterCompare(path=path, comparison=data_pb2.COMPARISON_GREATER, value=one)
+    query = data_pb2.Query(prefix=b"grpc/json/", filter=data_pb2.Filter(compare=above), reverse=True)
+    values = [item.value for reply in all_replies(STUB.Query, query) for item in reply.items]
+    assert values == [b'{"n":2.50}', b'{"n":1.50}']
+    assert not STUBS[1].ListIndexes(data_pb2.ListIndexes(name="absent"), metadata=AUTHORIZED).indexes
+    replies = all_replies(STUBS[2].DeleteRange, data_pb2.DeleteRange(prefix=b"grpc/json/"))
+    assert sum(reply.deleted for reply in replies) == 3
+
+
+def all_replies(method, request):
+    while True:
+        reply = method(request, metadata=AUTHORIZED)
+        yield reply
+        request.cursor = reply.cursor
+        if not reply.cursor:
+            return
+
+
 def test_a_transaction_depends_on_what_was_scanned():
     keys = [b"grpc/range/%d" % number for number in range(20)]
     batch(STUB, [operation(put=data_pb2.OperationPut(key=key, value=b"v")) for key in keys])

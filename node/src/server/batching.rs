@@ -69,7 +69,7 @@ pub(super) async fn add<R: Runtime>(
     if sum.is_some() == wants_sum { Ok((sum, result.version)) } else { Err(missing_result()) }
 }
 
-/// Executes a single write that has no request of its own: a put with a TTL, a touch or a renewal.
+/// Executes a single write that has no request of its own: a put with a TTL, a touch, a renewal or a patch.
 pub(super) async fn write<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,

@@ -201,9 +201,14 @@ impl TestServer {
 
     /// The same with these header lines, each of which ends with CRLF.
     pub(super) async fn http_with_headers(&self, request: &str, headers: &str) -> String {
+        self.http_with_body(request, headers, "").await
+    }
+
+    /// The same with a body, whose length must be among the headers.
+    pub(super) async fn http_with_body(&self, request: &str, headers: &str, body: &str) -> String {
         let mut stream = self.runtime().connect(&self.address, CONNECT_TIMEOUT).await.unwrap();
-        let head = format!("{request} HTTP/1.1\r\nhost: node1\r\n{headers}connection: close\r\n\r\n");
-        stream.write_all(head.as_bytes()).await.unwrap();
+        let text = format!("{request} HTTP/1.1\r\nhost: node1\r\n{headers}connection: close\r\n\r\n{body}");
+        stream.write_all(text.as_bytes()).await.unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
         response

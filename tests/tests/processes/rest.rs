@@ -8,6 +8,7 @@ mod contention;
 mod document;
 mod expiry;
 mod feeds;
+mod queries;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -48,6 +49,8 @@ fn rest_keeps_its_promises() {
         contention::release_ends_a_lock(&nodes);
         contention::range_can_be_locked_without_keys(&nodes);
         contention::misplaced_options_are_rejected(&nodes);
+        queries::documents_are_patched_queried_and_deleted(&nodes);
+        queries::an_index_is_created_used_and_dropped(&nodes);
         bad_input_is_told_and_disturbs_nobody(&nodes);
         strangers_are_refused_and_learn_nothing(&nodes);
         the_cluster_is_shown(&nodes);

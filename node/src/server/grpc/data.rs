@@ -77,6 +77,17 @@ pub(super) async fn touch<R: Runtime>(
     .await
 }
 
+/// Applies a JSON merge patch.
+pub(super) async fn patch<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyPatch { key, patch, condition, request_id, timeout_ms }| {
+        (Kind::Patch(v1::OperationPatch { key, patch, condition }), request_id, timeout_ms)
+    })
+    .await
+}
+
 /// Extends a lease.
 pub(super) async fn renew<R: Runtime>(
     call: &Call<R>,

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use krita_net::http::{HeaderMap, HeaderValue, OutgoingBody, Response, StatusCode, header};
+use krita_runtime::Runtime;
 use serde::Serialize;
 
 /// The media types that REST speaks.
@@ -10,11 +11,43 @@ pub(crate) const BYTES: &str = "application/octet-stream";
 pub(crate) const NDJSON: &str = "application/x-ndjson";
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 
+/// How many bytes of a long response are written without a pause, or sent together.
+pub(crate) const PIECE_BYTES: usize = 32 * 1024;
+
+/// The JSON text of a page up to its first item.
+const PAGE_START: &[u8] = br#"{"items":["#;
+
 /// A JSON response. It ends with a line feed, for people at terminals.
 pub(crate) fn json<T: Serialize>(status: StatusCode, body: &T) -> Response<OutgoingBody> {
     let mut text = Vec::with_capacity(128);
     write_line(&mut text, body);
     bytes(status, JSON, Bytes::from(text))
+}
+
+/// A page as JSON: `envelope`, whose first field is an empty `items`, with these items. A large page is written in
+/// pieces, so that other tasks have their turn.
+pub(crate) async fn page<R: Runtime>(
+    runtime: &R,
+    envelope: &impl Serialize,
+    items: impl Iterator<Item: Serialize>,
+) -> Response<OutgoingBody> {
+    let mut json = Vec::new();
+    write_line(&mut json, envelope);
+    assert!(json.starts_with(PAGE_START), "the items are the first field of a page");
+    let page_end = json.split_off(PAGE_START.len());
+    let mut paused_at = 0;
+    for (position, item) in items.enumerate() {
+        if position > 0 {
+            json.push(b',');
+        }
+        write_json(&mut json, &item);
+        if json.len() - paused_at >= PIECE_BYTES {
+            paused_at = json.len();
+            runtime.pause().await;
+        }
+    }
+    json.extend_from_slice(&page_end);
+    bytes(StatusCode::OK, JSON, Bytes::from(json))
 }
 
 /// Appends `value` as JSON, followed by a line feed.

@@ -273,8 +273,13 @@ fn quality(accepted: &[&str], form: &str) -> u32 {
 
 /// Whether the body is JSON, by its content type's essence.
 pub(crate) fn is_json(headers: &HeaderMap) -> bool {
+    has_type(headers, JSON)
+}
+
+/// Whether the body has this media type, with any parameters.
+pub(crate) fn has_type(headers: &HeaderMap, media_type: &str) -> bool {
     let text = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    text.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(JSON)
+    text.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(media_type)
 }
 
 /// Values are stored and given back as they are, without a word of how they were coded: only those that are not coded

@@ -19,7 +19,7 @@ use super::bodies::counter::{AddBody, Added};
 use super::bodies::kv::{Deleted, Item, PutBody, Settled, Version, Written};
 use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::refusal::Refusal;
-use super::{Call, bodies, durations};
+use super::{Call, bodies, documents, durations};
 use crate::base::failure::Failure;
 use crate::machine::versions::VERSION_MAX;
 use crate::server::gateway::Gateway;
@@ -34,13 +34,37 @@ const JSON_VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long a wait lasts by default: less than the idle timeout of most proxies.
 const WAIT_MS_DEFAULT: u32 = 30_000;
 
+/// The form in which a read returns a value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Form {
+    Bytes,
+    /// A JSON object with the key, the version and the value.
+    Envelope,
+    /// The value itself, which must be JSON.
+    Document,
+}
+
+impl Form {
+    fn negotiate(headers: &HeaderMap) -> Result<Self, Refusal> {
+        Ok(if conditions::negotiate(headers, &[BYTES, JSON])? == JSON { Self::Envelope } else { Self::Bytes })
+    }
+}
+
 /// `GET` and `HEAD /v1/kv/{key}`.
 pub(crate) async fn get<R: Runtime>(
-    gateway: &Rc<Gateway<R>>,
+    gateway: &Gateway<R>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
+    read(gateway, call, Form::negotiate(call.headers)?).await
+}
+
+/// Reads the key of the path.
+pub(super) async fn read<R: Runtime>(
+    gateway: &Gateway<R>,
+    call: &Call<'_>,
+    form: Form,
+) -> Result<Response<OutgoingBody>, Refusal> {
     let consistency = call.query.consistency()? as i32;
-    let form = conditions::negotiate(call.headers, &[BYTES, JSON])?;
     let conditions = ReadConditions::of(call.headers)?;
     let key = call.key()?;
     let request =
@@ -56,7 +80,7 @@ pub(crate) async fn wait<R: Runtime>(
     gateway: &Gateway<R>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let form = conditions::negotiate(call.headers, &[BYTES, JSON])?;
+    let form = Form::negotiate(call.headers)?;
     let request = v1::Wait {
         key: call.key()?,
         version: call.query.number("after_version", 0, VERSION_MAX)?.unwrap_or(0),
@@ -69,12 +93,12 @@ pub(crate) async fn wait<R: Runtime>(
     read_response(&request.key, reply, verdict, form)
 }
 
-/// The response to a read, with the media type `form`.
+/// The response to a read.
 fn read_response(
     key: &[u8],
     reply: v1::GetReply,
     verdict: ReadVerdict,
-    form: &str,
+    form: Form,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let v1::GetReply { found, value, version, stale, applied_index, deadline, .. } = reply;
     let mut response = match verdict {
@@ -85,17 +109,20 @@ fn read_response(
         }
         _ if !found => return Err(Refusal::absent_key(stale.then_some(applied_index))),
         ReadVerdict::NotModified => answer::with_body(StatusCode::NOT_MODIFIED, BYTES, OutgoingBody::empty()),
-        ReadVerdict::Answer if form == JSON && value.len() > JSON_VALUE_BYTES_MAX => {
+        ReadVerdict::Answer if form == Form::Envelope && value.len() > JSON_VALUE_BYTES_MAX => {
             let message = format!(
                 "a value of {} bytes is too large for JSON: request it with Accept: {BYTES}",
                 value.len()
             );
             return Err(Refusal::with_status(StatusCode::NOT_ACCEPTABLE, message));
         }
-        ReadVerdict::Answer if form == JSON => {
-            answer::json(StatusCode::OK, &Item::new(key, Some(&value), version).with_deadline(deadline))
-        }
-        ReadVerdict::Answer => answer::bytes(StatusCode::OK, BYTES, value),
+        ReadVerdict::Answer => match form {
+            Form::Bytes => answer::bytes(StatusCode::OK, BYTES, value),
+            Form::Envelope => {
+                answer::json(StatusCode::OK, &Item::new(key, Some(&value), version).with_deadline(deadline))
+            }
+            Form::Document => documents::response(value)?,
+        },
     };
     let headers = response.headers_mut();
     if stale {
@@ -136,38 +163,63 @@ pub(crate) async fn put<R: Runtime>(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    if call.headers.contains_key(header::CONTENT_RANGE) {
-        // Taken for the whole value, the rest of an upload that goes on would replace it (RFC 9110, 14.5).
-        return Err(Refusal::invalid(
-            "Content-Range is not supported: send the complete value in one request",
-        ));
+    let mut options = PutOptions::of(call)?;
+    if !conditions::is_json(call.headers) {
+        return options.put(gateway, call, collect(body, VALUE_BYTES_MAX).await?).await;
     }
-    let condition = conditions::write_condition(call.headers)?;
-    let request_id = conditions::request_id(call.headers)?;
-    let timeout_ms = call.query.timeout_ms()?;
-    let expiry = durations::expiry(call.query.ttl_ms()?, Some(call.query.switch("keep_ttl")?))?;
-    let key = call.key()?;
-    let (value, condition) = match conditions::is_json(call.headers) {
-        false => (collect(body, VALUE_BYTES_MAX).await?, condition),
-        true => {
-            let advice = "; to store a JSON document as the value, send it with Content-Type: application/octet-stream";
-            let parsed: PutBody = bodies::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, advice)?;
-            let (value, stated) = parsed.into_parts()?;
-            if condition.is_some() && stated.is_some() {
-                return Err(Refusal::invalid(
-                    "the condition must be in either the headers or the body, not both",
-                ));
-            }
-            (value, condition.or(stated))
+    let advice = "; to store a JSON document as the value, put it to /v1/json/{key}, or send it with Content-Type: \
+                  application/octet-stream";
+    let parsed: PutBody = bodies::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, advice)?;
+    let (value, condition) = parsed.into_parts()?;
+    if options.condition.is_some() && condition.is_some() {
+        return Err(Refusal::invalid("the condition must be in either the headers or the body, not both"));
+    }
+    options.condition = options.condition.or(condition);
+    options.put(gateway, call, value).await
+}
+
+/// What the target and the headers of a put contain. They are checked before the body is read.
+pub(super) struct PutOptions {
+    key: Bytes,
+    condition: Option<v1::Condition>,
+    request_id: Option<v1::RequestId>,
+    timeout_ms: u32,
+    expiry: Option<v1::Expiry>,
+}
+
+impl PutOptions {
+    pub(super) fn of(call: &Call<'_>) -> Result<Self, Refusal> {
+        if call.headers.contains_key(header::CONTENT_RANGE) {
+            // Taken for the whole value, the rest of an upload that goes on would replace it (RFC 9110, 14.5).
+            return Err(Refusal::invalid(
+                "Content-Range is not supported: send the complete value in one request",
+            ));
         }
-    };
-    if expiry.is_some() {
-        let put = Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry });
-        return Ok(written(execute_operation(gateway, call, put, request_id).await?.version));
+        Ok(Self {
+            condition: conditions::write_condition(call.headers)?,
+            request_id: conditions::request_id(call.headers)?,
+            timeout_ms: call.query.timeout_ms()?,
+            expiry: durations::expiry(call.query.ttl_ms()?, Some(call.query.switch("keep_ttl")?))?,
+            key: call.key()?,
+        })
     }
-    let request = v1::Put { key, value, condition, request_id, timeout_ms, trace: false };
-    let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_refusal(failure))?;
-    Ok(written(reply.version))
+
+    /// Stores the value.
+    pub(super) async fn put<R: Runtime>(
+        self,
+        gateway: &Gateway<R>,
+        call: &Call<'_>,
+        value: Bytes,
+    ) -> Result<Response<OutgoingBody>, Refusal> {
+        let Self { key, condition, request_id, timeout_ms, expiry } = self;
+        if expiry.is_some() {
+            let put = Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry });
+            return Ok(written(execute_operation(gateway, call, put, request_id).await?.version));
+        }
+        let request = v1::Put { key, value, condition, request_id, timeout_ms, trace: false };
+        let reply = gateway.execute(&call.caller, &request).await;
+        Ok(written(reply.map_err(|failure| call.key_refusal(failure))?.version))
+    }
 }
 
 /// `POST /v1/touch/{key}`.

@@ -6,7 +6,7 @@
 //!
 //! - `query`, `durations`, `conditions`: what stands in the target and in the headers. `bodies`: the JSON types.
 //! - `unused`: rejects requests that would be partly ignored.
-//! - `kv`, `batch`, `scan`, `watch`, `locks`: data. `access`: roles and tokens.
+//! - `kv`, `documents`, `batch`, `scan`, `ranges`, `indexes`, `watch`, `locks`: data. `access`: roles and tokens.
 //! - `management`, `changes`, `dry_run`, `health`, `metrics`, `monitoring`: the cluster.
 //! - `console`: the files of the admin console, which are not in the table.
 //! - `answer`, `refusal`: what goes out. `openapi`: the table as a document.
@@ -46,11 +46,13 @@ mod compaction;
 mod conditions;
 pub(super) mod console;
 mod contention_routes;
+mod documents;
 mod dry_run;
 mod durations;
 mod expiry_routes;
 mod feeds;
 mod health;
+mod indexes;
 mod kv;
 mod leases;
 mod locks;
@@ -61,6 +63,10 @@ mod monitoring;
 mod monitoring_routes;
 mod openapi;
 mod query;
+#[cfg(test)]
+mod query_tests;
+mod range_routes;
+mod ranges;
 mod refusal;
 mod routes;
 mod scan;
@@ -242,6 +248,12 @@ async fn answer_request<R: Runtime>(
         Endpoint::GetKey => kv::get(gateway, &call).await,
         Endpoint::PutKey => kv::put(gateway, &call, body).await,
         Endpoint::DeleteKey => kv::delete(gateway, &call).await,
+        Endpoint::PatchKey => documents::patch(gateway, &call, body).await,
+        Endpoint::GetDocument => documents::get(gateway, &call).await,
+        Endpoint::PutDocument => documents::put(gateway, &call, body).await,
+        Endpoint::Query => ranges::query(gateway, &call, body).await,
+        Endpoint::Count => ranges::count(gateway, &call).await,
+        Endpoint::DeleteRange => ranges::delete(gateway, &call).await,
         Endpoint::Scan => scan::scan(gateway, &call).await,
         Endpoint::Watch => watch::watch(gateway, &call).await,
         Endpoint::Batch => batch::batch(gateway, &call, body).await,
@@ -286,6 +298,10 @@ async fn answer_request<R: Runtime>(
         Endpoint::GetFeeds => feeds::list(gateway, &call).await,
         Endpoint::PutFeed => feeds::put(gateway, &call, body).await,
         Endpoint::DeleteFeed => feeds::delete(gateway, &call).await,
+        Endpoint::GetIndexes => indexes::list(gateway, &call).await,
+        Endpoint::GetIndex => indexes::show(gateway, &call).await,
+        Endpoint::CreateIndex => indexes::create(gateway, &call, body).await,
+        Endpoint::DropIndex => indexes::remove(gateway, &call).await,
         Endpoint::OpenApi => Ok(openapi::answer()),
         Endpoint::Metrics => metrics::metrics(gateway, &call).await,
         Endpoint::Live => health::live(gateway, &call),

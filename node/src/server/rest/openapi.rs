@@ -195,7 +195,7 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
         406 => "The response is not available in a media type that the Accept header allows.",
         408 => "The request body did not arrive in time.",
         409 => {
-            "An add is out of bounds, overflows, or applies to a value that is not an integer. Nothing was applied."
+            "An add is out of bounds or overflows, or the value is not an integer or not JSON. Nothing was applied."
         }
         410 => "The changes after the starting point are no longer stored, or were never recorded.",
         412 => "The condition failed; current_version is the key's current version. Nothing was applied.",

@@ -29,8 +29,10 @@ pub(crate) struct Refusal {
     is_absent_key: bool,
     /// No quorum confirmed it: as of which entry of its shard it is. 0: it is confirmed.
     stale_at: u64,
-    /// The key of a failed add, or the contended key.
+    /// The key of a failed add or patch, or the contended key.
     key: Option<Bytes>,
+    /// Where the text of a filter is malformed.
+    column: Option<u32>,
 }
 
 impl From<Failure> for Refusal {
@@ -42,12 +44,13 @@ impl From<Failure> for Refusal {
             is_absent_key: false,
             stale_at: 0,
             key: None,
+            column: None,
         }
     }
 }
 
 impl Refusal {
-    /// Adds the key to the error of a failed add or lock wait. `key_at` returns the key of the operation at a position.
+    /// Adds the key to the error of a failed add, patch or lock wait. `key_at` returns the key at a batch position.
     pub(crate) fn naming_key(failure: Failure, key_at: impl FnOnce(usize) -> Option<Bytes>) -> Self {
         let key = concerns_key(&failure).then(|| key_at(failure.operation as usize)).flatten();
         Self { key, ..failure.into() }
@@ -61,6 +64,11 @@ impl Refusal {
     /// 400: the operation at `position` of a batch is invalid.
     pub(crate) fn invalid_at(position: usize, message: impl fmt::Display) -> Self {
         Self::invalid(format!("operation {position}: {message}"))
+    }
+
+    /// Adds the position of the mistake in a filter's text.
+    pub(crate) fn at_column(self, column: Option<usize>) -> Self {
+        Self { column: column.and_then(|column| column.try_into().ok()), ..self }
     }
 
     /// The request breaks a rule for which HTTP has a status of its own.
@@ -125,6 +133,7 @@ impl Refusal {
             stale: self.stale_at > 0,
             applied_index: (self.stale_at > 0).then_some(self.stale_at),
             log_time_ms: has_log_time.then_some(failure.log_time_ms),
+            column: self.column,
         }
     }
 
@@ -156,9 +165,9 @@ impl Refusal {
     }
 }
 
-/// Whether the failure is a failed add or lock wait, whose `operation` identifies the key.
+/// Whether the failure is a failed add, patch or lock wait, whose `operation` identifies the key.
 fn concerns_key(failure: &Failure) -> bool {
-    failure.contended || AddError::from_code(failure.code).is_some()
+    failure.contended || failure.code == ErrorCode::NotJson || AddError::from_code(failure.code).is_some()
 }
 
 #[cfg(test)]

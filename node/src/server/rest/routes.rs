@@ -1,19 +1,20 @@
 //! Every path, method, parameter and answer of REST, in one table: requests are dispatched by it, queries are checked
 //! against it, and the OpenAPI document is made from it, so that none of them can say something else.
 
-use krita_proto::routing::{KEY_BYTES_MAX, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
+use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
-use super::answer::{BYTES, JSON, NDJSON};
+use super::answer::{BYTES, JSON};
 use super::bodies::batch::{BatchBody, BatchResults};
 use super::bodies::health::Health;
 use super::bodies::kv::{Deleted, Item, PutBody, Settled, Written};
-use super::bodies::scan::Page;
 use super::expiry_routes::{self, KEEP_TTL, TTL};
 use super::openapi::Document;
 use super::refusal::Refusal;
-use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
-use super::{access_routes, contention_routes, feeds, management_routes, monitoring_routes, watch_routes};
+use super::{
+    access_routes, contention_routes, documents, feeds, indexes, management_routes, monitoring_routes,
+    range_routes, watch_routes,
+};
 
 /// What a request is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,7 +22,13 @@ pub(crate) enum Endpoint {
     GetKey,
     PutKey,
     DeleteKey,
+    PatchKey,
+    GetDocument,
+    PutDocument,
     Scan,
+    Query,
+    Count,
+    DeleteRange,
     Watch,
     Batch,
     Settle,
@@ -65,6 +72,10 @@ pub(crate) enum Endpoint {
     GetFeeds,
     PutFeed,
     DeleteFeed,
+    GetIndexes,
+    GetIndex,
+    CreateIndex,
+    DropIndex,
     OpenApi,
     Metrics,
     Live,
@@ -185,7 +196,7 @@ pub(super) const KEY: Parameter = Parameter {
     location: Location::Path,
     is_required: true,
     kind: Kind::Text { least: 1, most: KEY_TEXT_MAX },
-    description: "The key: 1 to 4,096 bytes, percent-encoded. It is everything after /v1/kv/, including slashes.",
+    description: "The key: 1 to 4,096 bytes, percent-encoded. It is the rest of the path, including slashes.",
 };
 pub(super) const KEY_ENCODING: Parameter = Parameter {
     name: "key_encoding",
@@ -195,7 +206,7 @@ pub(super) const KEY_ENCODING: Parameter = Parameter {
     description: "Encoding of keys in the URL: plain (the key's bytes, percent-encoded) or base64url (RFC 4648, \
                   section 5, padding optional), which proxies and libraries do not alter.",
 };
-const CONSISTENCY: Parameter = Parameter {
+pub(super) const CONSISTENCY: Parameter = Parameter {
     name: "consistency",
     location: Location::Query,
     is_required: false,
@@ -220,7 +231,7 @@ pub(super) const IF_MATCH: Parameter = Parameter {
     description: "Write only if the key has this version, as returned in ETag. Otherwise the response is 412, with the \
                   current version.",
 };
-const IF_NONE_MATCH_PUT: Parameter = Parameter {
+pub(super) const IF_NONE_MATCH_PUT: Parameter = Parameter {
     name: "If-None-Match",
     location: Location::Header,
     is_required: false,
@@ -265,7 +276,6 @@ const VERBOSE: Parameter = Parameter {
 /// Statuses that any operation with a token can end with.
 pub(super) const READ_ERRORS: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504];
 const KEY_ERRORS: &[u16] = &[400, 401, 403, 404, 406, 412, 421, 429, 431, 500, 503, 504];
-const SCAN_ERRORS: &[u16] = &[400, 401, 403, 406, 421, 429, 431, 500, 503, 504];
 const WRITE_ERRORS: &[u16] = &[400, 401, 403, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
 const BATCH_ERRORS: &[u16] =
     &[400, 401, 403, 408, 409, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
@@ -275,6 +285,8 @@ const SETTLE_ERRORS: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504, 507
 pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
     ROUTES
         .iter()
+        .chain(range_routes::ROUTES)
+        .chain(documents::ROUTES)
         .chain(contention_routes::ROUTES)
         .chain(watch_routes::ROUTES)
         .chain(management_routes::ROUTES)
@@ -282,15 +294,15 @@ pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
         .chain(access_routes::ROUTES)
         .chain(expiry_routes::ROUTES)
         .chain(feeds::ROUTES)
+        .chain(indexes::ROUTES)
 }
 
 const ROUTES: &[Route] = &[
     Route {
         path: "/v1/kv/{key}",
-        allow: "GET, HEAD, PUT, DELETE",
-        operations: &[GET_KEY, HEAD_KEY, PUT_KEY, DELETE_KEY],
+        allow: "GET, HEAD, PUT, PATCH, DELETE",
+        operations: &[GET_KEY, HEAD_KEY, PUT_KEY, documents::PATCH, DELETE_KEY],
     },
-    Route { path: "/v1/scan", allow: "GET, HEAD", operations: &[SCAN] },
     Route { path: "/v1/batch", allow: "POST", operations: &[BATCH] },
     Route { path: "/v1/settle", allow: "POST", operations: &[SETTLE] },
     Route { path: "/v1/openapi.json", allow: "GET, HEAD", operations: &[OPEN_API] },
@@ -302,7 +314,14 @@ const ROUTES: &[Route] = &[
     Route { path: "/cluster/healthcheck", allow: "GET, HEAD", operations: &[CLUSTER_HEALTH] },
 ];
 
-const GET_KEY: Operation = Operation {
+pub(super) const NOT_MODIFIED: Answer = Answer {
+    status: 304,
+    description: "Not modified: the key's version matches If-None-Match.",
+    content: &[],
+    has_etag: true,
+};
+
+pub(super) const GET_KEY: Operation = Operation {
     endpoint: Endpoint::GetKey,
     method: "GET",
     id: "getKey",
@@ -320,12 +339,7 @@ const GET_KEY: Operation = Operation {
             content: &[Content::raw(BYTES), Content::json::<Item<'_>>()],
             has_etag: true,
         },
-        Answer {
-            status: 304,
-            description: "Not modified: the key's version matches If-None-Match.",
-            content: &[],
-            has_etag: true,
-        },
+        NOT_MODIFIED,
     ],
     errors: KEY_ERRORS,
 };
@@ -337,17 +351,12 @@ const HEAD_KEY: Operation = Operation {
     description: "Same as GET, without the value.",
     answers: &[
         Answer { status: 200, description: "The key exists.", content: &[], has_etag: true },
-        Answer {
-            status: 304,
-            description: "Not modified: the key's version matches If-None-Match.",
-            content: &[],
-            has_etag: true,
-        },
+        NOT_MODIFIED,
     ],
     ..GET_KEY
 };
 
-const PUT_KEY: Operation = Operation {
+pub(super) const PUT_KEY: Operation = Operation {
     endpoint: Endpoint::PutKey,
     method: "PUT",
     id: "putKey",
@@ -367,7 +376,7 @@ const PUT_KEY: Operation = Operation {
     errors: WRITE_ERRORS,
 };
 
-const DELETE_KEY: Operation = Operation {
+pub(super) const DELETE_KEY: Operation = Operation {
     endpoint: Endpoint::DeleteKey,
     method: "DELETE",
     id: "deleteKey",
@@ -382,77 +391,6 @@ const DELETE_KEY: Operation = Operation {
         has_etag: false,
     }],
     ..PUT_KEY
-};
-
-const SCAN: Operation = Operation {
-    endpoint: Endpoint::Scan,
-    method: "GET",
-    id: "scan",
-    summary: "Scan keys in order",
-    description: "Returns keys from all shards in byte order. application/json returns one page of at most limit \
-                  items, with a cursor for the next page. application/x-ndjson streams one item per line, followed by \
-                  an end line.",
-    access: Access::Token,
-    parameters: &[
-        Parameter {
-            name: "prefix",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::Text { least: 0, most: KEY_TEXT_MAX },
-            description: "Return only keys with this prefix.",
-        },
-        Parameter {
-            name: "start",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::Text { least: 0, most: KEY_TEXT_MAX },
-            description: "First key of the range, inclusive.",
-        },
-        Parameter {
-            name: "end",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::Text { least: 0, most: KEY_TEXT_MAX },
-            description: "End of the range, exclusive.",
-        },
-        Parameter {
-            name: "keys_only",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::Switch,
-            description: "Return keys without their values.",
-        },
-        Parameter {
-            name: "limit",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::Number { least: 1, most: SCAN_ITEMS_MAX as u32 },
-            description: "Maximum number of items. Default: 1,000 for a JSON page, unlimited for a stream. A JSON page \
-                          ends earlier if its values are large.",
-        },
-        Parameter {
-            name: "cursor",
-            location: Location::Query,
-            is_required: false,
-            kind: Kind::Pattern(CURSOR_PATTERN, CURSOR_TEXT_MIN),
-            description: "The cursor from the previous page. The other query parameters must stay the same.",
-        },
-        KEY_ENCODING,
-        CONSISTENCY,
-        Parameter {
-            description: "Timeout for each shard's part of a page, in milliseconds. Default: the node's \
-                          request_timeout_ms.",
-            ..TIMEOUT
-        },
-    ],
-    body: &[],
-    answers: &[Answer {
-        status: 200,
-        description: "A page or a stream of items.",
-        content: &[Content::json::<Page<'_>>(), Content::raw(NDJSON)],
-        has_etag: false,
-    }],
-    errors: SCAN_ERRORS,
 };
 
 const BATCH: Operation = Operation {
@@ -686,7 +624,7 @@ mod tests {
             ("/v1/nodes/a/b/drain", "POST", 404, None),
             ("/v1/jobs/", "GET", 404, None),
             ("/v1/scan", "POST", 405, Some("GET, HEAD")),
-            ("/v1/kv/k", "PATCH", 405, Some("GET, HEAD, PUT, DELETE")),
+            ("/v1/kv/k", "POST", 405, Some("GET, HEAD, PUT, PATCH, DELETE")),
             ("/v1/batch", "get", 405, Some("POST")),
         ] {
             let response = find(path, method).unwrap_err().response();

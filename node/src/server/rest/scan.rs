@@ -2,7 +2,8 @@
 //!
 //! A cursor holds where the next page begins, the scan's name and a mark of the range that it belongs to: any node
 //! takes it, at any time. What the shards hold under the name, so that all pages see each of them as of one log
-//! entry, is bounded in time; without it the scan goes on as of later entries, and the page says so.
+//! entry, is bounded in time; without it the scan goes on as of later entries, and the page says so. A reverse
+//! scan pins nothing.
 
 use std::rc::Rc;
 
@@ -14,23 +15,18 @@ use krita_proto::routing::{KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
-use super::answer::{JSON, NDJSON, write_json, write_line};
+use super::answer::{JSON, NDJSON, PIECE_BYTES, write_line};
 use super::bodies::kv::Item;
 use super::bodies::scan::{CheckedRange, EndLine, ShardVersion, StreamEnd};
 use super::query::{BASE64_URL, Query};
 use super::refusal::Refusal;
 use super::{Call, answer, bodies, conditions};
+use crate::base::failure::Failure;
 use crate::server::gateway::Gateway;
-use crate::server::scanning::{Page, PageSize, ScanName, ScanRange, Scanner};
+use crate::server::scanning::{Page, PageSize, ReverseScanner, ScanName, ScanRange, Scanner};
 
 /// Keys and values of one page, in bytes, after which it ends early; a single item may exceed it.
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
-
-/// Bytes of lines that are sent together.
-const PIECE_BYTES: usize = 32 * 1024;
-
-/// The JSON text of a page up to its first item.
-const PAGE_START: &[u8] = br#"{"items":["#;
 
 /// First byte of a cursor.
 const CURSOR_VERSION: u8 = 2;
@@ -41,12 +37,19 @@ pub(crate) const CURSOR_PATTERN: &str = "^A[g-v][A-Za-z0-9_-]+$";
 pub(crate) const CURSOR_TEXT_MIN: usize = ((1 + 4 + 8 + 1) * 8_usize).div_ceil(6);
 const _: () = assert!(CURSOR_VERSION == 2, "the pattern begins with the version");
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Direction {
+    Forward,
+    Reverse,
+}
+
 /// What is scanned.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Range {
     start: Bytes,
     /// Exclusive; empty = to the last key.
     end: Bytes,
+    direction: Direction,
     /// Binds a cursor to the query that it came from.
     mark: [u8; 4],
     /// The scan that a cursor names.
@@ -63,7 +66,11 @@ impl Range {
             mark.update(&length.to_le_bytes());
             mark.update(key.as_deref().unwrap_or_default());
         }
-        let range = Self { start, end, mark: mark.finalize().to_le_bytes(), resumed: None };
+        let direction = if query.switch("reverse")? { Direction::Reverse } else { Direction::Forward };
+        if direction == Direction::Reverse {
+            mark.update(b"reverse");
+        }
+        let range = Self { start, end, direction, mark: mark.finalize().to_le_bytes(), resumed: None };
         match query.text("cursor")? {
             None => Ok(range),
             Some(cursor) => range.continue_at(cursor),
@@ -90,10 +97,14 @@ impl Range {
         }
         if *mark != self.mark {
             return Err(Refusal::invalid(
-                "the cursor belongs to a different range: use the prefix, start and end of the scan that returned it",
+                "the cursor belongs to a different range: keep the prefix, start, end and reverse of its scan",
             ));
         }
-        Ok(Self { start: successor(last), resumed: Some(u64::from_le_bytes(*scan_id)), ..self })
+        let resumed = Some(u64::from_le_bytes(*scan_id));
+        Ok(match self.direction {
+            Direction::Forward => Self { start: successor(last), resumed, ..self },
+            Direction::Reverse => Self { end: Bytes::copy_from_slice(last), resumed, ..self },
+        })
     }
 }
 
@@ -103,6 +114,26 @@ struct Listing {
     scan: ScanName,
     keys_only: bool,
     limit: Option<usize>,
+}
+
+/// Where the pages come from.
+enum Source<R: Runtime> {
+    Forward(Box<Scanner<R>>),
+    Reverse(Box<ReverseScanner<R>>),
+}
+
+impl<R: Runtime> Source<R> {
+    async fn next_page(&mut self, size: PageSize) -> Result<Page, Failure> {
+        match self {
+            Self::Forward(scanner) => scanner.next_page(size).await,
+            Self::Reverse(scanner) => scanner.next_page(size).await,
+        }
+    }
+
+    /// Whether a reverse scan may be stale. A forward scan reports that for each shard, in its versions.
+    fn is_stale(&self) -> bool {
+        matches!(self, Self::Reverse(scanner) if scanner.is_stale())
+    }
 }
 
 /// `GET /v1/scan`.
@@ -134,17 +165,21 @@ pub(crate) async fn scan<R: Runtime>(
         scan: wanted.scan,
         limit: if form == JSON { wanted.page_size(0).items_max } else { wanted.limit.unwrap_or(0) },
     };
-    let mut scanner = Scanner::new(gateway, call.caller.clone(), scan)?;
+    let caller = call.caller.clone();
+    let mut source = match wanted.range.direction {
+        Direction::Forward => Source::Forward(Box::new(Scanner::new(gateway, caller, scan)?)),
+        Direction::Reverse => Source::Reverse(Box::new(ReverseScanner::new(gateway, caller, scan))),
+    };
     // The first page before the answer begins: what refuses the whole scan shall be its status.
-    let first = scanner.next_page(wanted.page_size(0)).await?;
+    let first = source.next_page(wanted.page_size(0)).await?;
     if form == JSON {
-        if !first.more {
+        if let (Source::Forward(scanner), false) = (&mut source, first.more) {
             scanner.release();
         }
-        return page(gateway.runtime(), &wanted, &first).await;
+        return Ok(page(gateway.runtime(), &wanted, &source, &first).await);
     }
     let (sender, body) = OutgoingBody::channel();
-    let streaming = stream(gateway.clone(), scanner, wanted, first, sender);
+    let streaming = stream(gateway.clone(), source, wanted, first, sender);
     gateway.runtime().spawn(TaskClass::Foreground, "rest-scan", streaming);
     Ok(answer::with_body(StatusCode::OK, NDJSON, body))
 }
@@ -161,42 +196,31 @@ fn item_body(item: &v1::ScanItem, keys_only: bool) -> Item<'_> {
     Item::new(&item.key, (!keys_only).then_some(&item.value[..]), item.version).with_deadline(item.deadline)
 }
 
-/// The page as JSON. A large one is written piece by piece, so that others have their turn.
+/// The page as JSON.
 async fn page<R: Runtime>(
     runtime: &R,
     wanted: &Listing,
+    source: &Source<R>,
     page: &Page,
-) -> Result<Response<OutgoingBody>, Refusal> {
+) -> Response<OutgoingBody> {
+    let Listing { range, scan, keys_only, .. } = wanted;
     let last = page.items.last().filter(|_| page.more);
-    let empty = bodies::scan::Page {
+    let check_range =
+        (range.direction == Direction::Forward).then(|| page.check_range(&range.start, &range.end));
+    let envelope = bodies::scan::Page {
         items: Vec::new(),
-        cursor: last.map(|last| wanted.range.cursor_behind(wanted.scan.id, &last.key)),
+        cursor: last.map(|last| range.cursor_behind(scan.id, &last.key)),
         versions: page.versions.iter().map(ShardVersion::from_wire).collect(),
-        check_range: CheckedRange::from_wire(&page.check_range(&wanted.range.start, &wanted.range.end)),
+        check_range: check_range.as_ref().map(CheckedRange::from_wire),
+        stale: source.is_stale(),
     };
-    let mut json = Vec::new();
-    write_line(&mut json, &empty);
-    assert!(json.starts_with(PAGE_START), "the items are the first field of a page");
-    let page_end = json.split_off(PAGE_START.len());
-    let mut rested = 0;
-    for (place, item) in page.items.iter().enumerate() {
-        if place > 0 {
-            json.push(b',');
-        }
-        write_json(&mut json, &item_body(item, wanted.keys_only));
-        if json.len() - rested >= PIECE_BYTES {
-            rested = json.len();
-            runtime.pause().await;
-        }
-    }
-    json.extend_from_slice(&page_end);
-    Ok(answer::bytes(StatusCode::OK, JSON, Bytes::from(json)))
+    answer::page(runtime, &envelope, page.items.iter().map(|item| item_body(item, *keys_only))).await
 }
 
 /// Sends the items of all pages as lines, and then a line that says how the scan ended: a stream without one was cut.
 async fn stream<R: Runtime>(
     gateway: Rc<Gateway<R>>,
-    mut scanner: Scanner<R>,
+    mut source: Source<R>,
     wanted: Listing,
     first: Page,
     mut sender: BodySender,
@@ -220,13 +244,14 @@ async fn stream<R: Runtime>(
             break (cursor, None);
         }
         gateway.runtime().pause().await;
-        page = match scanner.next_page(wanted.page_size(sent)).await {
+        page = match source.next_page(wanted.page_size(sent)).await {
             Ok(page) => page,
             Err(failure) => break (cursor, Some(Refusal::from(failure).detail())),
         };
     };
     let mut line = Vec::new();
-    write_line(&mut line, &EndLine { end: StreamEnd { items: sent, cursor, versions, error } });
+    let end = StreamEnd { items: sent, cursor, versions, stale: source.is_stale(), error };
+    write_line(&mut line, &EndLine { end });
     if sender.send(Bytes::from(line)).await.is_ok() {
         sender.finish(None);
     }

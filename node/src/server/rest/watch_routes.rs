@@ -72,6 +72,7 @@ const WATCH: Operation = Operation {
     errors: &[400, 401, 403, 406, 410, 421, 429, 431, 500, 503, 504],
 };
 
-const fn query(name: &'static str, kind: Kind, description: &'static str) -> Parameter {
+/// An optional query parameter.
+pub(super) const fn query(name: &'static str, kind: Kind, description: &'static str) -> Parameter {
     Parameter { name, location: Location::Query, is_required: false, kind, description }
 }

@@ -105,6 +105,16 @@ fn it_says_what_the_node_takes(checker: &Path, node: &Rest) {
         ("POST", "/v1/batch", "BatchBody", false, operation(json!({ "touch": { "key": "a" } }))),
         ("POST", "/v1/locks", "LockBody", true, json!({ "keys": [{ "key": "document" }], "lease_ms": 1 })),
         ("POST", "/v1/locks", "LockBody", false, json!({ "keys": [{}] })),
+        (
+            "POST",
+            "/v1/query",
+            "QueryBody",
+            true,
+            json!({ "prefix": "a", "where": "a = 1", "select": [["a"]] }),
+        ),
+        ("POST", "/v1/query", "QueryBody", true, json!({ "prefix": "a", "where": equals(json!(null)) })),
+        ("POST", "/v1/query", "QueryBody", false, json!({ "prefix": "a", "where": equals(json!([1])) })),
+        ("POST", "/v1/query", "QueryBody", false, json!({ "limit": 0 })),
     ] {
         let status = node.call(method, target, &json_type, body.to_string().as_bytes()).status;
         hold(json!({ "$ref": format!("#/components/schemas/{schema}") }), body, is_right, status);
@@ -137,6 +147,10 @@ fn it_says_what_the_node_takes(checker: &Path, node: &Rest) {
     assert!(answer.code == Some(0) && said.is_empty(), "{}\n{}", said.join("\n"), answer.stderr);
 }
 
+fn equals(value: Value) -> Value {
+    json!({ "not": { "eq": { "field": "a", "value": value } } })
+}
+
 fn operation(operation: Value) -> Value {
     json!({ "operations": [operation] })
 }
@@ -166,6 +180,8 @@ fn every_answer_is_as_it_says(cluster: &Cluster, checker: &Path, directory: &Pat
     for change in ["drainNode", "decommissionNode", "moveReplica", "rebalance", "putSetting"] {
         command.args(["--exclude-operation-id", change]);
     }
+    // A random range would delete the keys that other checks read; `queries` tests it.
+    command.args(["--exclude-operation-id", "deleteRange"]);
     // Random locks would make the other writes wait for their leases.
     command.args(["--exclude-operation-id", "readForUpdate"]);
     // Its response never ends; `watches` tests it.
@@ -199,7 +215,7 @@ negative_data_rejection.expected-statuses = [400, 401, 404, 405, 406, 409, 412, 
 # Headers whose schema is a pattern are drawn cut short (`"1` for `"1"`), against that pattern; and a cursor is
 # opaque: one that is drawn is none. Nor do keys and their encoding, or prefixes and rights, always go together.
 [[operations]]
-include-path-regex = "^/v1/(kv|add|touch|leases|wait|locks|batch|scan|settle|roles|tokens|feeds)"
+include-path-regex = "^/v1/(kv|json|query|count|indexes|add|touch|leases|wait|locks|batch|scan|settle|roles|tokens|feeds)"
 checks.positive_data_acceptance.enabled = false
 
 # These say with 503 that a shard is just being led by another node, as it may be at any time.

@@ -9,6 +9,7 @@ use krita_proto::v1::operation::Operation as Kind;
 use schemars::{JsonSchema, Schema};
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use super::condition::{Conditions, Field, Nulls};
@@ -19,6 +20,7 @@ use super::expiry::{BatchTouch, Deadline, Ttl};
 use super::kv::Version;
 use super::locks::LockToken;
 use super::object::Object;
+use super::patch::BatchPatch;
 use super::rules;
 use super::scan::CheckedRange;
 use crate::server::rest::durations;
@@ -86,6 +88,7 @@ enum OperationBody {
     CheckRange(CheckedRange),
     Add(BatchAdd),
     Touch(BatchTouch),
+    Patch(BatchPatch),
 }
 
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -155,6 +158,7 @@ impl OperationBody {
             Self::CheckRange(range) => Kind::CheckRange(range.into_wire()?),
             Self::Add(add) => Kind::Add(add.into_wire(nulls)?),
             Self::Touch(touch) => Kind::Touch(touch.into_wire(nulls)?),
+            Self::Patch(patch) => Kind::Patch(patch.into_wire(nulls)?),
         };
         Ok(v1::Operation { operation: Some(operation) })
     }
@@ -169,6 +173,7 @@ impl OperationBody {
             "check_range" => fields.parse().map(Self::CheckRange),
             "add" => fields.parse().map(Self::Add),
             "touch" => fields.parse().map(Self::Touch),
+            "patch" => fields.parse().map(Self::Patch),
             _ => return None,
         })
     }
@@ -229,7 +234,7 @@ impl<'de> Deserialize<'de> for OperationBody {
 
 struct OperationVisitor;
 
-const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, touch, get, check or \
+const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, touch, patch, get, check or \
                             check_range, or an op field with one of these names";
 
 impl<'de> Visitor<'de> for OperationVisitor {
@@ -256,17 +261,30 @@ impl<'de> Visitor<'de> for OperationVisitor {
 
 /// Reads the rest of `{"op": "put", ...}`, whose `first` field name has been read.
 fn visit_flat_form<'de, A: MapAccess<'de>>(first: String, mut map: A) -> Result<OperationBody, A::Error> {
-    let mut fields = Map::from_iter([(first, map.next_value()?)]);
-    while let Some((field, value)) = map.next_entry::<String, _>()? {
+    let (mut fields, mut next) = (Map::new(), Some(first));
+    // A `Value` would round the numbers of a patch, so its text is kept aside.
+    let mut patch_text: Option<Box<RawValue>> = None;
+    while let Some(field) = next {
         if fields.contains_key(&field) {
             return Err(de::Error::custom(format!("duplicate field `{field}`")));
         }
-        fields.insert(field, value);
+        if field == "json" {
+            patch_text = Some(map.next_value()?);
+            fields.insert(field, Value::Null);
+        } else {
+            fields.insert(field, map.next_value()?);
+        }
+        next = map.next_key()?;
     }
     let name = fields.remove("op");
     let name = name.as_ref().and_then(Value::as_str);
     let operation = name.and_then(|name| OperationBody::deserialize_named(name, fields));
-    operation.ok_or_else(|| de::Error::custom(NO_OPERATION))?.map_err(de::Error::custom)
+    let mut operation =
+        operation.ok_or_else(|| de::Error::custom(NO_OPERATION))?.map_err(de::Error::custom)?;
+    if let (OperationBody::Patch(patch), Some(text)) = (&mut operation, patch_text) {
+        patch.json = text;
+    }
+    Ok(operation)
 }
 
 /// Adds `{"op": NAME, ...}` to the schema for each `{NAME: {...}}` that was derived.
@@ -400,6 +418,15 @@ mod tests {
     }
 
     #[test]
+    fn both_forms_of_a_patch_keep_its_numbers() {
+        let patch = v1::OperationPatch { key: "a".into(), patch: r#"{"n": 0.10}"#.into(), condition: None };
+        let expected = v1::Operation { operation: Some(Kind::Patch(patch)) };
+        let body = r#"{"operations": [{"patch": {"key": "a", "json": {"n": 0.10}}},
+                       {"json": {"n": 0.10}, "op": "patch", "key": "a"}]}"#;
+        assert_eq!(read(body).unwrap().operations, [expected.clone(), expected]);
+    }
+
+    #[test]
     fn nested_and_flat_operations_are_equivalent() {
         let nested = r#"{"operations": [{"put": {"key": "a", "value": "1", "if_version": 0}}, {"get": {"key": "b"}}]}"#;
         let flat = r#"{"operations": [{"key": "a", "op": "put", "value": "1", "if_absent": true},
@@ -411,6 +438,8 @@ mod tests {
     fn malformed_operations_are_rejected() {
         for wrong in [
             r#"{"operations": [{}]}"#,
+            r#"{"operations": [{"op": "patch", "key": "a"}]}"#,
+            r#"{"operations": [{"op": "put", "key": "a", "value": "1", "json": 1}]}"#,
             r#"{"operations": [{"add": {"key": "a", "delta": -1, "at_least": null}}]}"#,
             r#"{"operations": [{"add": {"key": "a", "delta": 1, "if_version": 1}}]}"#,
             r#"{"operations": [{"get": ["a", null]}]}"#,

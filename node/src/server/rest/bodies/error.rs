@@ -29,14 +29,14 @@ pub(crate) struct ErrorDetail {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64")]
     pub(crate) current_version: Option<u64>,
-    /// Zero-based position of the operation whose condition or add failed, or that was contended.
+    /// Zero-based position of the operation whose condition, add or patch failed, or that was contended.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u32")]
     pub(crate) operation: Option<u32>,
     /// The request failed while it waited for a lock. Nothing was applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) contended: bool,
-    // The key of a failed add, or the contended key.
+    // The key of a failed add or patch, or the contended key.
     #[serde(flatten)]
     pub(crate) key: Option<EncodedKey>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -53,4 +53,8 @@ pub(crate) struct ErrorDetail {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64", range(min = 1))]
     pub(crate) log_time_ms: Option<u64>,
+    /// The position of the mistake in the text form of a filter, in characters from 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u32", range(min = 1))]
+    pub(crate) column: Option<u32>,
 }

@@ -38,6 +38,16 @@ pub(super) fn bounds(schema: &mut Schema) {
     not_both(schema, is_set("end"), is_set("end_base64"));
 }
 
+/// The prefix is set as text, as base64 or not at all.
+pub(super) fn prefix(schema: &mut Schema) {
+    not_both(schema, is_set("prefix"), is_set("prefix_base64"));
+}
+
+/// Exactly one of `prefix` and `prefix_base64` is set.
+pub(super) fn required_prefix(schema: &mut Schema) {
+    exactly_one(schema, "prefix");
+}
+
 /// The coordinator's key is set as text, as base64 or not at all.
 pub(super) fn coordinator_key(schema: &mut Schema) {
     not_both(schema, is_set("coordinator_key"), is_set("coordinator_key_base64"));

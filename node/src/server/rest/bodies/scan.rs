@@ -15,12 +15,18 @@ use crate::server::rest::refusal::Refusal;
 #[derive(Serialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub(crate) struct Page<'a> {
-    // Must be the first field: the handler serializes an empty page and writes the items into it one by one.
+    // Must be the first field; see `answer::page`.
     pub(crate) items: Vec<Item<'a>>,
     /// Pass this as the cursor parameter to get the next page; null at the end of the range.
     pub(crate) cursor: Option<String>,
     pub(crate) versions: Vec<ShardVersion>,
-    pub(crate) check_range: CheckedRange,
+    /// Omitted in a reverse scan.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "CheckedRange")]
+    pub(crate) check_range: Option<CheckedRange>,
+    /// A reverse scan, which has no versions, was not confirmed by a quorum and may be stale.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) stale: bool,
 }
 
 /// The last line of a stream.
@@ -34,6 +40,8 @@ pub(crate) struct StreamEnd {
     pub(crate) items: usize,
     pub(crate) cursor: Option<String>,
     pub(crate) versions: Vec<ShardVersion>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) stale: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<ErrorDetail>,
 }

@@ -1,0 +1,134 @@
+//! The rows of the route table that read or delete a range of keys: scans, queries, counts and range deletes.
+
+use krita_proto::routing::SCAN_ITEMS_MAX;
+
+use super::answer::NDJSON;
+use super::bodies::query::{Count, QueryBody, QueryPage, RangeDeleted};
+use super::bodies::scan::Page;
+use super::routes::{
+    Access, Answer, CONSISTENCY, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Operation, Parameter,
+    READ_ERRORS, Route, TIMEOUT,
+};
+use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
+use super::watch_routes::query;
+
+pub(super) const ROUTES: &[Route] = &[
+    Route { path: "/v1/scan", allow: "GET, HEAD", operations: &[SCAN] },
+    Route { path: "/v1/query", allow: "POST", operations: &[QUERY] },
+    Route { path: "/v1/count", allow: "GET, HEAD", operations: &[COUNT] },
+    Route { path: "/v1/range", allow: "DELETE", operations: &[DELETE] },
+];
+
+const BOUND: Kind = Kind::Text { least: 0, most: KEY_TEXT_MAX };
+const PREFIX: Parameter = query("prefix", BOUND, "Include only keys with this prefix.");
+const START: Parameter = query("start", BOUND, "First key of the range, inclusive.");
+const END: Parameter = query("end", BOUND, "End of the range, exclusive.");
+const CURSOR: Parameter = query(
+    "cursor",
+    Kind::Pattern("^[A-Za-z0-9_-]*$", 0),
+    "The cursor from the previous response. The other query parameters must stay the same.",
+);
+
+const SCAN: Operation = Operation {
+    endpoint: Endpoint::Scan,
+    method: "GET",
+    id: "scan",
+    summary: "Scan keys in order",
+    description: "Returns keys from all shards in byte order. application/json returns one page of at most limit \
+                  items, with a cursor for the next page. application/x-ndjson streams one item per line, followed by \
+                  an end line.",
+    access: Access::Token,
+    parameters: &[
+        PREFIX,
+        START,
+        END,
+        query("keys_only", Kind::Switch, "Return keys without their values."),
+        query(
+            "limit",
+            Kind::Number { least: 1, most: SCAN_ITEMS_MAX as u32 },
+            "Maximum number of items. Default: 1,000 for a JSON page, unlimited for a stream. A JSON page ends earlier \
+             if its values are large.",
+        ),
+        Parameter { kind: Kind::Pattern(CURSOR_PATTERN, CURSOR_TEXT_MIN), ..CURSOR },
+        KEY_ENCODING,
+        CONSISTENCY,
+        Parameter {
+            description: "Timeout for each shard's part of a page, in milliseconds. Default: the node's \
+                          request_timeout_ms.",
+            ..TIMEOUT
+        },
+        query("reverse", Kind::Switch, "Use descending order. Each page then reads the current state."),
+    ],
+    body: &[],
+    answers: &[Answer {
+        status: 200,
+        description: "A page or a stream of items.",
+        content: &[Content::json::<Page<'_>>(), Content::raw(NDJSON)],
+        has_etag: false,
+    }],
+    errors: &[400, 401, 403, 406, 421, 429, 431, 500, 503, 504],
+};
+
+const QUERY: Operation = Operation {
+    endpoint: Endpoint::Query,
+    method: "POST",
+    id: "query",
+    summary: "Query JSON values",
+    description: "Returns one page of the keys in a range whose JSON values match a filter, in the order of the keys or \
+                  of an indexed field. Repeat the request with the cursor until that is null. Requires read \
+                  permission on the whole range.",
+    access: Access::Token,
+    parameters: &[CONSISTENCY, TIMEOUT],
+    body: &[Content::json::<QueryBody>()],
+    answers: &[Answer {
+        status: 200,
+        description: "A page of matches.",
+        content: &[Content::json::<QueryPage<'_>>()],
+        has_etag: false,
+    }],
+    errors: &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500, 503, 504],
+};
+
+const COUNT: Operation = Operation {
+    endpoint: Endpoint::Count,
+    id: "count",
+    summary: "Count keys",
+    description: "Counts the keys of a range. If that takes more than half of the timeout, the response has the count \
+                  so far and a cursor.",
+    parameters: &[PREFIX, START, END, CURSOR, KEY_ENCODING, CONSISTENCY, TIMEOUT],
+    answers: &[Answer {
+        status: 200,
+        description: "The count.",
+        content: &[Content::json::<Count<'_>>()],
+        has_etag: false,
+    }],
+    errors: READ_ERRORS,
+    ..SCAN
+};
+
+const DELETE: Operation = Operation {
+    endpoint: Endpoint::DeleteRange,
+    method: "DELETE",
+    id: "deleteRange",
+    summary: "Delete a range of keys",
+    description: "Deletes the keys of a range, not atomically. If that takes more than half of the timeout, the \
+                  response has a cursor. The request is safe to repeat; after an error, some keys may have been \
+                  deleted. Requires read and write permission on the whole range.",
+    parameters: &[
+        PREFIX,
+        START,
+        END,
+        query("all", Kind::Switch, "Delete every key. It is required if no prefix, start or end is given."),
+        CURSOR,
+        KEY_ENCODING,
+        TIMEOUT,
+    ],
+    answers: &[Answer {
+        status: 200,
+        description: "The number of keys that were deleted.",
+        content: &[Content::json::<RangeDeleted<'_>>()],
+        has_etag: false,
+    }],
+    errors: &[400, 401, 403, 421, 429, 431, 500, 503, 504, 520],
+    ..SCAN
+};

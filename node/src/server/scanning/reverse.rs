@@ -1,0 +1,69 @@
+//! A scan in descending order, as a sequence of queries without a filter. It pins nothing: each query reads the
+//! current state. To resume, make a new scanner whose range ends at the last key.
+
+use std::rc::Rc;
+
+use krita_proto::v1;
+use krita_runtime::Runtime;
+
+use super::{Page, PageSize, ScanRange};
+use crate::access::Caller;
+use crate::base::failure::Failure;
+use crate::server::gateway::Gateway;
+
+/// A running scan in descending order.
+pub(crate) struct ReverseScanner<R: Runtime> {
+    gateway: Rc<Gateway<R>>,
+    caller: Caller,
+    /// The next request.
+    query: v1::Query,
+    is_stale: bool,
+}
+
+impl<R: Runtime> ReverseScanner<R> {
+    /// Begins a scan. Its first page authorizes it.
+    pub(crate) fn new(gateway: &Rc<Gateway<R>>, caller: Caller, range: ScanRange) -> Self {
+        let output = if range.keys_only { v1::QueryOutput::Keys } else { v1::QueryOutput::Values };
+        let query = v1::Query {
+            start: range.start,
+            end: range.end,
+            reverse: true,
+            output: output as i32,
+            consistency: range.consistency as i32,
+            timeout_ms: range.timeout_ms,
+            ..Default::default()
+        };
+        Self { gateway: gateway.clone(), caller, query, is_stale: false }
+    }
+
+    /// The next items. A page that has more after it is never empty. Must not be called after the last page.
+    pub(crate) async fn next_page(&mut self, size: PageSize) -> Result<Page, Failure> {
+        let deadline = self.gateway.deadline(self.query.timeout_ms, None);
+        let mut page = Page { items: Vec::new(), more: true, versions: Vec::new() };
+        let mut bytes = 0;
+        while page.more && page.items.len() < size.items_max && bytes < size.bytes_max {
+            self.query.items_max = u32::try_from(size.items_max - page.items.len()).unwrap_or(u32::MAX);
+            let reply = match deadline.left(self.gateway.runtime()) {
+                Ok(left) => self.gateway.execute_within(&self.caller, &self.query, Some(left)).await,
+                Err(failure) => Err(failure),
+            };
+            let reply = match reply {
+                Ok(reply) => reply,
+                Err(failure) if page.items.is_empty() => return Err(failure),
+                // If the error persists, the next page reports it.
+                Err(_) => break,
+            };
+            bytes += reply.items.iter().map(|item| item.key.len() + item.value.len()).sum::<usize>();
+            page.items.extend(reply.items);
+            page.more = !reply.cursor.is_empty();
+            self.query.cursor = reply.cursor;
+            self.is_stale |= reply.stale;
+        }
+        Ok(page)
+    }
+
+    /// Whether no quorum confirmed some of the pages so far.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+}

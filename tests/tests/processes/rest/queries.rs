@@ -1,0 +1,59 @@
+//! JSON values, queries, range deletes and indexes over REST.
+
+use krita_tests::process::wait_until;
+use krita_tests::rest::Rest;
+use serde_json::{Value, json};
+
+use super::contention::post;
+use super::{PATIENCE, assert_error};
+
+const JSON: [(&str, &str); 1] = [("Content-Type", "application/json")];
+const MERGE_PATCH: [(&str, &str); 1] = [("Content-Type", "application/merge-patch+json")];
+
+pub(crate) fn documents_are_patched_queried_and_deleted(nodes: &[Rest]) {
+    nodes[0].put("/v1/json/doc/1", &JSON, br#"{"n":1.10,"m":1}"#).expect(200);
+    nodes[0].put("/v1/kv/doc/2", &[], b"text").expect(200);
+    nodes[1].call("PATCH", "/v1/kv/doc/1", &MERGE_PATCH, br#"{"m":null}"#).expect(200);
+    let not_json = nodes[1].call("PATCH", "/v1/kv/doc/2", &MERGE_PATCH, b"{}");
+    assert_eq!(assert_error(&not_json, 409, "NOT_JSON")["key"], "doc/2");
+    assert_eq!(nodes[2].get("/v1/json/doc/1").expect(200).body, br#"{"n":1.10}"#);
+
+    assert_eq!(query(&nodes[2], json!({ "prefix": "doc/", "where": "n = 1.1" })), ["doc/1"]);
+    let last = nodes[0].get("/v1/scan?prefix=doc/&reverse=true&limit=1").expect(200).json();
+    assert_eq!(last["items"][0]["key"], "doc/2");
+    assert_eq!(nodes[1].get("/v1/count?prefix=doc/").expect(200).json()["count"], 2);
+    nodes[2].call("DELETE", "/v1/range?prefix=doc/", &[], b"").expect(200);
+    assert_eq!(nodes[0].get("/v1/count?prefix=doc/").expect(200).json()["count"], 0);
+}
+
+pub(crate) fn an_index_is_created_used_and_dropped(nodes: &[Rest]) {
+    nodes[0].put("/v1/json/ranked/a", &JSON, br#"{"rank":2}"#).expect(200);
+    nodes[0].put("/v1/json/ranked/b", &JSON, br#"{"rank":1}"#).expect(200);
+    post(&nodes[0], "/v1/indexes", &json!({ "name": "by_rank", "prefix": "ranked/", "field": "rank" }))
+        .expect(200);
+    let ready = wait_until("the index is ready", PATIENCE, || {
+        (nodes[1].get("/v1/indexes/by_rank").expect(200).json()["ready"] == true).then_some(())
+    });
+    ready.unwrap_or_else(|error| panic!("{error}"));
+    assert_eq!(
+        query(&nodes[1], json!({ "prefix": "ranked/", "order_by": "rank" })),
+        ["ranked/b", "ranked/a"]
+    );
+    nodes[2].call("DELETE", "/v1/indexes/by_rank", &[], b"").expect(200);
+    nodes[0].get("/v1/indexes/by_rank").expect(404);
+}
+
+/// The keys of all pages.
+fn query(node: &Rest, mut body: Value) -> Vec<Value> {
+    let mut keys = Vec::new();
+    loop {
+        let page = post(node, "/v1/query", &body).expect(200).json();
+        keys.extend(
+            page["items"].as_array().expect("a page has items").iter().map(|item| item["key"].clone()),
+        );
+        if page["cursor"].is_null() {
+            return keys;
+        }
+        body["cursor"] = page["cursor"].clone();
+    }
+}
