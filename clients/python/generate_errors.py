@@ -52,6 +52,7 @@ the deadline whether the write was applied. The client retries internally, and r
      +-- OutcomeUnknown
      +-- ManyFailed
      +-- ValueOmitted
+     +-- DecodeError
 """
 
 from __future__ import annotations
@@ -127,6 +128,17 @@ ADD = '''
         #: The key of the add.
         self.key = cast("Data", key)
         #: The zero-based index of the add in a batch.
+        self.operation = operation
+'''
+
+PATCH = '''
+    def __init__(
+        self, message: str = "", *, retry_after: float | None = None, key: bytes = b"", operation: int = 0
+    ) -> None:
+        super().__init__(message, retry_after=retry_after)
+        #: The key of the patch.
+        self.key = cast("Data", key)
+        #: The zero-based index of the patch in a batch.
         self.operation = operation
 '''
 
@@ -208,6 +220,13 @@ class ValueOmitted(KritaError):
     advice = "check value_omitted first; a later change has the key's current state"
 
 
+class DecodeError(KritaError, ValueError):
+    """A value is not in the format of its codec, or does not fit the codec's type."""
+
+    name = "DECODE_ERROR"
+    advice = "check that the prefix holds only values of this type"
+
+
 BY_CODE: dict[int, type[KritaError]] = {
 @BY_CODE@
 }
@@ -228,7 +247,7 @@ def _from_code(
         return WriteConditionFailed(message, retry_after=retry_after, current_version=current_version, key=key)
     if issubclass(error_class, ConditionFailed):
         return error_class(message, retry_after=retry_after, current_version=current_version, operation=operation)
-    if issubclass(error_class, AddFailed):
+    if issubclass(error_class, (AddFailed, NotJson)):
         return error_class(message, retry_after=retry_after, key=key, operation=operation)
     error = error_class(message, retry_after=retry_after)
     if isinstance(error, OutcomeUnknown):
@@ -282,11 +301,10 @@ def generate() -> str:
         if row[4] == "Condition":
             classes += [row_class(row, "NotApplied"), CONDITION]
             tree += [f"     |    +-- {class_name(row[1])}", "     |    |    +-- WriteConditionFailed"]
-        elif row[4] in ("Snapshot", "History"):
+        elif row[4] in ("Snapshot", "History", "Patch"):
             classes.append(row_class(row, "NotApplied"))
             tree.append(f"     |    +-- {class_name(row[1])}")
-            if row[4] == "History":
-                classes.append(HISTORY)
+            classes.append({"History": HISTORY, "Patch": PATCH}.get(row[4], ""))
         elif row[4] == "Unknown":
             classes += [row_class(row, "KritaError"), UNKNOWN]
         else:

@@ -132,7 +132,9 @@ impl Workshop {
         let mut install: Vec<PathBuf> = vec!["--python".into(), its_python.clone()];
         install.extend(["install", "-q", "--no-index", "--find-links"].map(Into::into));
         install.extend([self.path("wheelhouse"), "--find-links".into(), wheels]);
-        install.extend(["kritaclient", "gevent", "mypy", "pytest"].map(Into::into));
+        install.extend(
+            ["kritaclient[msgpack,protobuf]", "gevent", "mypy", "pydantic", "pytest"].map(Into::into),
+        );
         self.run(&self.path("tools/bin/pip"), &install, "install")?;
         fs::write(installed, run.unwrap_or_default()).map_err(|error| error.to_string())?;
         Ok(its_python)

@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kritaclient::{
     Add, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Error, ErrorCode, ExpiringPut,
-    MemberHealth, Operation, OperationOutcome, Record, RecordRead, Touch, Written, v1,
+    Explanation, Index, MemberHealth, Operation, OperationOutcome, Patch, Record, RecordRead, Touch, Written,
+    v1,
 };
 use pyo3::exceptions::{PyOverflowError, PyTypeError, PyValueError};
 use pyo3::intern;
@@ -15,6 +16,7 @@ use pyo3::types::{PyByteArray, PyBytes, PyDict, PyList, PyMemoryView, PyString, 
 
 use crate::expiry::{ExpiryArguments, expiry, ttl};
 use crate::lock::Lock;
+use crate::query::index_fields;
 use crate::transaction::Attempt;
 
 /// What a call returns when it succeeds.
@@ -31,6 +33,10 @@ pub(crate) enum Reply {
     Reads(Vec<Result<RecordRead, Error>>),
     Outcomes(Vec<Result<BatchOutcome, Error>>),
     Items(Vec<(Bytes, Record)>),
+    /// The items of a query, and the cursor after them.
+    Page(Vec<(Bytes, Record)>, Option<String>, Explanation),
+    Count(u64),
+    Indexes(Vec<Index>),
     Health(Vec<MemberHealth>),
     Sum(Option<i64>),
     Locks(v1::ListLocksReply),
@@ -136,6 +142,10 @@ pub(crate) fn operation(object: &Bound<'_, PyAny>) -> PyResult<BatchOperation> {
             Touch::new(data(&key)?, ttl(&lifetime)?).condition(condition(wanted)?).into()
         }
         "persist" => Touch::persist(data(&key)?).condition(condition(rest.extract()?)?).into(),
+        "patch" => {
+            let (patch, wanted): (Any<'_>, _) = rest.extract()?;
+            Patch::new(data(&key)?, data(&patch)?).condition(condition(wanted)?).into()
+        }
         "add" => {
             let (delta, at_least, at_most, lifetime, return_value): (
                 Any<'_>,
@@ -189,6 +199,11 @@ pub(crate) fn failure(py: Python<'_>, error: &Error) -> PyErr {
     exception(py, error).map_or_else(|broken| broken, |exception| PyErr::from_value(exception))
 }
 
+/// The exception for an argument that breaks a rule.
+pub(crate) fn invalid(py: Python<'_>, message: impl Into<String>) -> PyErr {
+    failure(py, &Error::new(ErrorCode::InvalidArgument, message))
+}
+
 fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>> {
     static MAKE: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     let make = of_package(py, &MAKE, "kritaclient.errors", "_from_code")?;
@@ -197,7 +212,9 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
     let (current_version, operation, key) = match error {
         Error::ConditionFailed { current_version, operation, .. } => (*current_version, *operation, &[][..]),
         Error::WriteConditionFailed { key, current_version, .. } => (*current_version, 0, &key[..]),
-        Error::AddFailed { key, operation, .. } => (0, *operation, &key[..]),
+        Error::AddFailed { key, operation, .. } | Error::PatchFailed { key, operation, .. } => {
+            (0, *operation, &key[..])
+        }
         Error::LockLost { key, .. } => (0, 0, &key[..]),
         _others => (0, 0, &[][..]),
     };
@@ -261,6 +278,16 @@ impl Reply {
                 let parts = (PyBytes::new(py, &key), value(py, &record, None)?);
                 Ok(parts.into_pyobject(py)?.into_any().unbind())
             }),
+            Self::Page(items, cursor, Explanation { index, examined, shards_scanned, is_stale, .. }) => {
+                let page = (
+                    Self::Items(items).into_python(py)?,
+                    cursor,
+                    (index, examined, shards_scanned, is_stale),
+                );
+                Ok(page.into_pyobject(py)?.into_any().unbind())
+            }
+            Self::Count(count) => Ok(count.into_pyobject(py)?.into_any().unbind()),
+            Self::Indexes(indexes) => list(py, indexes, |index| index_fields(py, &index)),
             Self::Health(members) => list(py, members, |member| health(py, &member)),
             Self::Sum(sum) => Ok(sum.into_pyobject(py)?.unbind()),
             Self::Locks(reply) => {
@@ -349,6 +376,7 @@ fn category(error: &Error) -> &'static str {
         Error::Denied(_) => "Denied",
         Error::ConditionFailed { .. } => "Condition",
         Error::AddFailed { .. } => "Add",
+        Error::PatchFailed { .. } => "Patch",
         Error::Unavailable(_) => "Unavailable",
         Error::UnknownOutcome(_) => "Unknown",
         Error::SnapshotEnded(_) => "Snapshot",

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use kritaclient::{Error, ErrorCode, Expiry};
+use kritaclient::Expiry;
 use pyo3::exceptions::{PyOverflowError, PyTypeError};
 use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::PyBool;
 
-use crate::convert::failure;
+use crate::convert::{failure, invalid};
 
 /// The arguments `ttl`, `keep_ttl` and `expires_at` of a put.
 pub(crate) type ExpiryArguments<'py> = (Option<Bound<'py, PyAny>>, bool, Option<Bound<'py, PyAny>>);
@@ -94,8 +94,4 @@ fn number(object: &Bound<'_, PyAny>, name: &str, expected: &str) -> PyResult<f64
 
 fn saturating(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
-}
-
-fn invalid(py: Python<'_>, message: impl Into<String>) -> PyErr {
-    failure(py, &Error::new(ErrorCode::InvalidArgument, message))
 }

@@ -18,6 +18,7 @@ use crate::convert::{Reply, addition, condition, confirmed, data, duration, fail
 use crate::expiry::{self, ExpiryArguments};
 use crate::lock::Lock;
 use crate::process::{Owned, Process};
+use crate::query::{Query, direction, next_page, path};
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
 use crate::transaction::Attempt;
@@ -371,7 +372,7 @@ impl Handle {
     }
 
     /// Goes over keys in order.
-    #[pyo3(signature = (*, prefix, start, end, keys_only, limit, page_items, consistency, timeout))]
+    #[pyo3(signature = (*, prefix, start, end, keys_only, reverse, limit, page_items, consistency, timeout))]
     #[expect(clippy::too_many_arguments, reason = "they have names where they are called")]
     fn scan(
         &self,
@@ -380,6 +381,7 @@ impl Handle {
         start: Option<&Bound<'_, PyAny>>,
         end: Option<&Bound<'_, PyAny>>,
         keys_only: bool,
+        reverse: bool,
         limit: Option<u64>,
         page_items: u32,
         consistency: &str,
@@ -393,7 +395,100 @@ impl Handle {
             timeout: duration(timeout)?,
             ..scan_options(prefix, start, end)?
         };
-        self.on_connection(py, |connection| Scan::new(connection, options))
+        self.on_connection(py, |connection| Scan::new(connection, (options, direction(reverse))))
+    }
+
+    /// Reads one page of a query. Returns `(items, cursor, explanation)`.
+    fn query_page(
+        &self,
+        py: Python<'_>,
+        query: &Query,
+        cursor: Option<String>,
+        limit: Option<u64>,
+    ) -> PyResult<Call> {
+        let query = query.at(cursor, limit);
+        self.call(py, |client| next_page(client.query(query)))
+    }
+
+    /// Counts the matches of a query.
+    fn count(&self, py: Python<'_>, query: &Query) -> PyResult<Call> {
+        let query = query.at(None, None);
+        self.call(py, |client| async move { client.count(query).await.map(Reply::Count) })
+    }
+
+    /// Applies a merge patch. Returns the version.
+    fn patch(
+        &self,
+        key: &Bound<'_, PyAny>,
+        patch: &Bound<'_, PyAny>,
+        if_version: Option<u64>,
+        if_value: Option<&Bound<'_, PyAny>>,
+        timeout: Option<f64>,
+    ) -> PyResult<Call> {
+        let options =
+            WriteOptions { condition: condition(if_version, if_value)?, timeout: duration(timeout)? };
+        let (py, key, patch) = (key.py(), data(key)?, data(patch)?);
+        self.call(
+            py,
+            |client| async move { client.patch_with(key, patch, options).await.map(Reply::Written) },
+        )
+    }
+
+    /// Deletes the keys of a range. Returns their number.
+    fn delete_range(
+        &self,
+        py: Python<'_>,
+        prefix: Option<&Bound<'_, PyAny>>,
+        start: Option<&Bound<'_, PyAny>>,
+        end: Option<&Bound<'_, PyAny>>,
+        timeout: Option<f64>,
+    ) -> PyResult<Call> {
+        let (ScanOptions { start, end, .. }, timeout) =
+            (scan_options(prefix, start, end)?, duration(timeout)?);
+        self.call(py, move |client| async move {
+            with_timeout(client, timeout).delete_range(start, end).await.map(Reply::Count)
+        })
+    }
+
+    /// Declares an index.
+    fn create_index(
+        &self,
+        name: String,
+        prefix: &Bound<'_, PyAny>,
+        field: &Bound<'_, PyAny>,
+    ) -> PyResult<Call> {
+        let (py, prefix, field) = (prefix.py(), data(prefix)?, path(field)?);
+        self.call(py, |client| async move {
+            client.create_index(&name, prefix, &field).await.map(|()| Reply::Nothing)
+        })
+    }
+
+    /// Waits until an index is ready. Returns a list with its fields.
+    fn wait_for_index(
+        &self,
+        py: Python<'_>,
+        name: String,
+        timeout: Option<&Bound<'_, PyAny>>,
+    ) -> PyResult<Call> {
+        let timeout = expiry::wait_limit(timeout)?.unwrap_or(Duration::MAX);
+        self.call(py, move |client| async move {
+            Ok(Reply::Indexes(vec![client.wait_for_index(&name, timeout).await?]))
+        })
+    }
+
+    /// Returns a list with the fields of each index, or of the one with this name.
+    fn list_indexes(&self, py: Python<'_>, name: Option<String>) -> PyResult<Call> {
+        self.call(py, |client| async move {
+            Ok(Reply::Indexes(match name {
+                Some(name) => Vec::from_iter(client.index(&name).await?),
+                None => client.list_indexes().await?,
+            }))
+        })
+    }
+
+    /// Drops an index.
+    fn drop_index(&self, py: Python<'_>, name: String) -> PyResult<Call> {
+        self.call(py, |client| async move { client.drop_index(&name).await.map(|()| Reply::Nothing) })
     }
 
     /// Creates a watch. Does no I/O. The caller has checked that the arguments do not conflict.

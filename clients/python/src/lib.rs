@@ -6,6 +6,7 @@
 //! | [`handle`] | a connection to a cluster, and the calls that can be made on it |
 //! | [`call`] | one call: waited for with the GIL released, or run for an asyncio loop |
 //! | [`scan`] | a scan, a few items at a time |
+//! | [`query`] | filters and fields as arguments; pages and indexes as results |
 //! | [`snapshot`] | all shards as of one moment |
 //! | [`transaction`] | one attempt of a transaction |
 //! | [`lock`] | a distributed lock that was granted |
@@ -25,6 +26,7 @@ mod expiry;
 mod handle;
 mod lock;
 mod process;
+mod query;
 mod scan;
 mod snapshot;
 mod transaction;
@@ -47,6 +49,8 @@ mod native {
     use crate::handle::Handle;
     #[pymodule_export]
     use crate::lock::Lock;
+    #[pymodule_export]
+    use crate::query::Query;
     #[pymodule_export]
     use crate::scan::Scan;
     #[pymodule_export]

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use kritaclient::{Error, ErrorCode, Record, ScanOptions, ShardVersion, Snapshot};
+use kritaclient::{Direction, Error, ErrorCode, QueryResults, Record, ScanOptions, ShardVersion, Snapshot};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -25,11 +25,26 @@ struct State {
     /// What it reads, if not the shards as they are.
     held: Option<Result<Snapshot, Error>>,
     /// Until the first step.
-    options: Option<ScanOptions>,
-    scan: Option<kritaclient::Scan>,
+    options: Option<(ScanOptions, Direction)>,
+    scan: Option<Running>,
     /// Has ended it, perhaps behind items that were good.
     failure: Option<Error>,
     versions: Versions,
+}
+
+/// A scan of the Rust client.
+enum Running {
+    Forward(Box<kritaclient::Scan>),
+    Reverse(Box<QueryResults>),
+}
+
+impl Running {
+    async fn next_record(&mut self) -> Option<Result<(Bytes, Record), Error>> {
+        match self {
+            Self::Forward(scan) => scan.next_record().await,
+            Self::Reverse(results) => results.next_record().await,
+        }
+    }
 }
 
 /// A running scan. Dropping it ends it.
@@ -43,7 +58,7 @@ pub(crate) struct Scan {
 type Versions = Arc<Mutex<BTreeMap<u32, ShardVersion>>>;
 
 impl Scan {
-    pub(crate) fn new(connection: &Owned<Arc<Connection>>, options: ScanOptions) -> Self {
+    pub(crate) fn new(connection: &Owned<Arc<Connection>>, options: (ScanOptions, Direction)) -> Self {
         Self::of(connection.process(), (**connection).clone(), None, options)
     }
 
@@ -52,7 +67,7 @@ impl Scan {
         process: &'static Process,
         connection: Arc<Connection>,
         held: Result<Snapshot, Error>,
-        options: ScanOptions,
+        options: (ScanOptions, Direction),
     ) -> Self {
         Self::of(process, connection, Some(held), options)
     }
@@ -61,7 +76,7 @@ impl Scan {
         process: &'static Process,
         connection: Arc<Connection>,
         held: Option<Result<Snapshot, Error>>,
-        options: ScanOptions,
+        options: (ScanOptions, Direction),
     ) -> Self {
         let versions = Versions::default();
         let state = State {
@@ -110,17 +125,20 @@ impl State {
             // Whoever asks again must not take it for whole.
             self.failure = Some(error.clone());
         }
-        if let Some(scan) = &self.scan {
+        if let Some(Running::Forward(scan)) = &self.scan {
             *self.versions.lock().unwrap_or_else(PoisonError::into_inner) = scan.versions().clone();
         }
         items
     }
 
     async fn items(&mut self) -> Result<Vec<(Bytes, Record)>, Error> {
-        if let Some(options) = self.options.clone() {
-            let scan = match self.held.take() {
-                Some(held) => held?.scan(options),
-                None => self.connection.client()?.scan(options),
+        if let Some((options, direction)) = self.options.clone() {
+            let client = self.connection.client()?;
+            let scan = match (self.held.take().transpose()?, direction) {
+                (Some(held), Direction::Forward) => Running::Forward(Box::new(held.scan(options))),
+                (Some(held), Direction::Reverse) => Running::Reverse(Box::new(held.scan_reverse(options))),
+                (None, Direction::Forward) => Running::Forward(Box::new(client.scan(options))),
+                (None, Direction::Reverse) => Running::Reverse(Box::new(client.scan_reverse(options))),
             };
             (self.scan, self.options) = (Some(scan), None);
         }

@@ -10,6 +10,7 @@ use crate::call::Call;
 use crate::convert::{Reply, confirmed, data, duration};
 use crate::handle::{Connection, scan_options};
 use crate::process::Owned;
+use crate::query::{Query, direction, next_page};
 use crate::scan::Scan;
 
 struct State {
@@ -93,7 +94,7 @@ impl Snapshot {
     }
 
     /// Goes over keys in order.
-    #[pyo3(signature = (*, prefix, start, end, keys_only, limit, page_items, timeout))]
+    #[pyo3(signature = (*, prefix, start, end, keys_only, reverse, limit, page_items, timeout))]
     #[expect(clippy::too_many_arguments, reason = "they have names where they are called")]
     fn scan(
         &self,
@@ -101,6 +102,7 @@ impl Snapshot {
         start: Option<&Bound<'_, PyAny>>,
         end: Option<&Bound<'_, PyAny>>,
         keys_only: bool,
+        reverse: bool,
         limit: Option<u64>,
         page_items: u32,
         timeout: Option<f64>,
@@ -108,6 +110,23 @@ impl Snapshot {
         let range = scan_options(prefix, start, end)?;
         let options = ScanOptions { keys_only, limit, page_items, ..range };
         let connection = self.state.connection.clone();
-        Ok(Scan::of_snapshot(self.state.process(), connection, self.held(timeout)?, options))
+        Ok(Scan::of_snapshot(
+            self.state.process(),
+            connection,
+            self.held(timeout)?,
+            (options, direction(reverse)),
+        ))
+    }
+
+    /// Reads one page of a query. Returns `(items, cursor, explanation)`.
+    fn query_page(&self, query: &Query, cursor: Option<String>, limit: Option<u64>) -> PyResult<Call> {
+        let query = query.at(cursor, limit);
+        self.call(None, |held| next_page(held.query(query)))
+    }
+
+    /// Counts the matches of a query.
+    fn count(&self, query: &Query) -> PyResult<Call> {
+        let query = query.at(None, None);
+        self.call(None, |held| async move { held.count(query).await.map(Reply::Count) })
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::core::transaction::{FunctionOutcome, Intent};
-use kritaclient::{ScanOptions, TransactionAttempt};
+use kritaclient::{Patch, ScanOptions, TransactionAttempt};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 
@@ -67,11 +67,16 @@ impl Attempt {
         start: Option<&Bound<'_, PyAny>>,
         end: Option<&Bound<'_, PyAny>>,
         keys_only: bool,
+        reverse: bool,
         limit: Option<u64>,
     ) -> PyResult<Call> {
         let options = ScanOptions { keys_only, limit, ..scan_options(prefix, start, end)? };
         let (process, attempt) = self.running()?;
-        Ok(Call::new(process, async move { attempt.scan(options).await.map(Reply::Items) }))
+        Ok(Call::new(process, async move {
+            let items =
+                if reverse { attempt.scan_reverse(options).await } else { attempt.scan(options).await };
+            items.map(Reply::Items)
+        }))
     }
 
     /// Buffers a put.
@@ -96,6 +101,13 @@ impl Attempt {
     /// Like `touch`, but removes the deadline.
     fn persist(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
         self.rewrite(data(key)?, None)
+    }
+
+    /// Reads a key and buffers a put of its patched value.
+    fn patch(&self, key: &Bound<'_, PyAny>, patch: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let patch = Patch::new(data(key)?, data(patch)?);
+        let (process, attempt) = self.running()?;
+        Ok(Call::new(process, async move { attempt.patch(patch).await.map(|()| Reply::Nothing) }))
     }
 
     /// Buffers a delete.

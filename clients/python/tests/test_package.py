@@ -42,6 +42,8 @@ def test_what_is_handed_out_can_be_copied_and_sent_to_other_processes() -> None:
         *(KritaClient, kritaclient.Scan, kritaclient.Snapshot, kritaclient.Transaction),
         *(AsyncKritaClient, kritaclient.AsyncScan, kritaclient.AsyncSnapshot, kritaclient.AsyncTransaction),
         *(kritaclient.DistributedLock, kritaclient.AsyncDistributedLock),
+        *(getattr(kritaclient, name) for name in kritaclient.__all__ if "Typed" in name),
+        *(kritaclient.Query, kritaclient.AsyncQuery),
     }
     value, put = kritaclient.Value("v", 7, 9), kritaclient.Put("k", "v", if_value=None)
     failed = errors.ConditionFailed("why", retry_after=1.5, current_version=7, operation=3)
@@ -59,11 +61,15 @@ def test_what_is_handed_out_can_be_copied_and_sent_to_other_processes() -> None:
     change = kritaclient.Change("put", kritaclient.Data(b"k"), value, 7, 9, True, False, None, "cursor")
     pause = kritaclient.Pause("why", (3,), failed)
     made += [change, pause, kritaclient.WatchPage([change], "cursor", 7, pause)]
+    made += [kritaclient.Patch("k", {"a": 1}), kritaclient.F("a"), kritaclient.F("a") == 1]
+    made += [kritaclient.Record(value, 1, 7), kritaclient.QueryPage([value], "cursor"), kritaclient.Explanation()]
+    made.append(kritaclient.Index("by_a", value, "a", True, 1.0, 8, 8, []))
+    codecs = {kritaclient.Codec, kritaclient.Json, kritaclient.Protobuf, kritaclient.MessagePack}
     public = {member for member in vars(kritaclient).values() if inspect.isclass(member)}
     classes = {member for member in vars(errors).values() if inspect.isclass(member)}
     of_errors = {member for member in classes if issubclass(member, KritaError)}
     made += [member("why", retry_after=1.5) for member in of_errors - {type(failed), type(parts)}]
-    assert {type(one) for one in made} == (public | of_errors) - bound
+    assert {type(one) for one in made} == (public | of_errors) - bound - codecs
 
     def told(one: object) -> object:
         """What it says, down to the exceptions within, which are equal only to themselves."""

@@ -1,18 +1,19 @@
 """The one definition of the methods that the blocking and asyncio APIs share: signatures, documentation and logic.
 
 A method that waits for the cluster is a coroutine that awaits nothing but ``self._run``. The asyncio classes inherit
-it. The blocking classes have a ``_run`` that blocks instead of suspending, and expose the method with :func:`blocking`.
+it. The blocking classes have a ``_run`` that blocks instead of suspending, and expose the method with ``blocking``.
 """
 
 from __future__ import annotations
 
-import inspect
 import os
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from abc import abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Generic, TypeVar
 
-from . import _calls, _native
+from . import _calls, _json, _native
+from ._documents import BaseQueries, QueriesMethods, RangeAndIndexMethods
+from ._query import Pager
 from ._values import (
     Bytes,
     Consistency,
@@ -28,41 +29,15 @@ from ._values import (
 )
 from .errors import OutcomeUnknown, RequestError
 
-P = ParamSpec("P")
 T = TypeVar("T")
 ScanT = TypeVar("ScanT")
 KeysT = TypeVar("KeysT")
 SnapshotT = TypeVar("SnapshotT")
 WatchT = TypeVar("WatchT")
+QueryT = TypeVar("QueryT")
 
 
-def blocking(definition: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
-    """Returns the blocking version of a shared method, with the same signature and documentation."""
-
-    def method(self: object, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        try:
-            definition(self, *args, **kwargs).send(None)
-        except StopIteration as returned:
-            result: T = returned.value
-            return result
-        raise AssertionError(f"{definition.__name__} must await only self._run")
-
-    # functools.wraps would also set __wrapped__, and unittest.mock would then treat the method as a coroutine function.
-    for name in ("__name__", "__qualname__", "__doc__", "__annotations__"):
-        setattr(method, name, getattr(definition, name))
-    vars(method)["__signature__"] = inspect.signature(definition)
-    return method
-
-
-class Runner(ABC):
-    """An object that runs native calls, either by blocking or on an event loop."""
-
-    @abstractmethod
-    async def _run(self, call: _native.Call[T]) -> T:
-        """Runs a call and returns its result."""
-
-
-class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT, WatchT]):
+class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, QueryT]):
     """The client methods that are not coroutines in either API."""
 
     def __init__(
@@ -98,6 +73,10 @@ class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT, WatchT]):
     def _wrap_watch(self, watch: _native.Watch, cursor: str | None) -> WatchT: ...
 
     @property
+    def _source(self) -> _native.Handle:
+        return self._handle
+
+    @property
     def _settler(self) -> object:
         """The client to attach to an unknown outcome, so that ``error.settle()`` works. ``None`` with asyncio."""
         return None
@@ -119,6 +98,7 @@ class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT, WatchT]):
         start: Bytes | None = None,
         end: Bytes | None = None,
         keys_only: bool = False,
+        reverse: bool = False,
         limit: int | None = None,
         page_items: int = 0,
         consistency: Consistency = "linearizable",
@@ -134,6 +114,7 @@ class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT, WatchT]):
         :param start: the start of the range, inclusive.
         :param end: the end of the range, exclusive.
         :param keys_only: do not fetch values.
+        :param reverse: iterate in descending order. Each page then reads the current state, and ``versions`` is empty.
         :param limit: the maximum number of items.
         :param page_items: the number of keys per page and shard. 0 selects a default with low memory use.
         :param consistency: see :meth:`get`.
@@ -144,6 +125,7 @@ class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT, WatchT]):
             start=start,
             end=end,
             keys_only=keys_only,
+            reverse=reverse,
             limit=limit,
             page_items=page_items,
             consistency=consistency,
@@ -229,7 +211,7 @@ class BaseClient(Runner, Generic[ScanT, KeysT, SnapshotT, WatchT]):
         return self._wrap_keys(self.scan(prefix, keys_only=True, limit=limit))
 
 
-class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT]):
+class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], QueriesMethods[QueryT], RangeAndIndexMethods):
     """The client methods that wait for the cluster."""
 
     async def put(
@@ -258,6 +240,46 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT]):
         :raises kritaclient.OutcomeUnknown: the write may have been applied, or may still be. See :meth:`settle`.
         """
         return await self._run(self._handle.put(key, value, if_version, if_value, (ttl, keep_ttl, expires_at), timeout))
+
+    async def put_json(
+        self,
+        key: Bytes,
+        value: object,
+        *,
+        if_version: int | None = None,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        expires_at: Timestamp | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Like :meth:`put`, but stores the value as JSON. Read it with :meth:`Value.json`.
+
+        An ``int`` of any size and a ``Decimal`` are stored exactly, as numbers. Besides the types of ``json.dumps``, a
+        value may contain dataclasses, pydantic models, sets and enums. Dates, datetimes and UUIDs become strings.
+
+        :raises kritaclient.RequestError: the value contains NaN or an infinity.
+        """
+        expiry = (ttl, keep_ttl, expires_at)
+        return await self._run(self._handle.put(key, _json.dumps(value), if_version, None, expiry, timeout))
+
+    async def patch(
+        self,
+        key: Bytes,
+        patch: Mapping[str, object],
+        *,
+        if_version: int | None = None,
+        if_value: Bytes | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Changes some fields of a JSON value, atomically and exactly once, and returns the key's new version.
+
+        ``patch`` is a JSON merge patch (RFC 7396): nested mappings are merged, ``None`` removes a field, and any other
+        value replaces it. Other fields and the key's deadline stay as they are. A missing key is created. It requires
+        both read and write permission. Conditions and errors are the same as for :meth:`put`.
+
+        :raises kritaclient.NotJson: the key holds something else, and nothing was written.
+        """
+        return await self._run(self._handle.patch(key, _json.dumps_patch(patch), if_version, if_value, timeout))
 
     async def get(
         self, key: Bytes, *, consistency: Consistency = "linearizable", timeout: float | None = None
@@ -463,15 +485,22 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT]):
         return _calls.locks_of(*await self._run(self._handle.list_locks(limit)))
 
 
-class BaseSnapshot(Runner, Generic[ScanT]):
+class BaseSnapshot(BaseQueries[QueryT], Generic[ScanT, QueryT]):
     """The snapshot methods that are not coroutines in either API."""
 
-    def __init__(self, client: BaseClient[ScanT, Any, Any, Any], snapshot: _native.Snapshot) -> None:
+    def __init__(self, client: BaseClient[ScanT, Any, Any, Any, QueryT], snapshot: _native.Snapshot) -> None:
         self._client = client
         self._snapshot = snapshot
 
     async def _run(self, call: _native.Call[T]) -> T:
         return await self._client._run(call)
+
+    @property
+    def _source(self) -> _native.Snapshot:
+        return self._snapshot
+
+    def _wrap_query(self, pager: Pager) -> QueryT:
+        return self._client._wrap_query(pager)
 
     def scan(
         self,
@@ -480,6 +509,7 @@ class BaseSnapshot(Runner, Generic[ScanT]):
         start: Bytes | None = None,
         end: Bytes | None = None,
         keys_only: bool = False,
+        reverse: bool = False,
         limit: int | None = None,
         page_items: int = 0,
         timeout: float | None = None,
@@ -490,6 +520,7 @@ class BaseSnapshot(Runner, Generic[ScanT]):
             start=start,
             end=end,
             keys_only=keys_only,
+            reverse=reverse,
             limit=limit,
             page_items=page_items,
             timeout=timeout,
@@ -497,7 +528,7 @@ class BaseSnapshot(Runner, Generic[ScanT]):
         return self._client._wrap_scan(scan)
 
 
-class SnapshotMethods(BaseSnapshot[ScanT]):
+class SnapshotMethods(BaseSnapshot[ScanT, QueryT], QueriesMethods[QueryT]):
     """The snapshot methods that wait for the cluster."""
 
     async def get(self, key: Bytes, *, timeout: float | None = None) -> Value | None:

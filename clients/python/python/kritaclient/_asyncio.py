@@ -11,8 +11,12 @@ from typing import TypeVar
 
 from . import _calls, _native
 from ._api import ClientMethods, SnapshotMethods
+from ._codecs import Codec
 from ._lock import AsyncDistributedLock, BaseLock, grant_of
+from ._query import AsyncQuery, Pager
+from ._records import Namespace
 from ._transaction import AsyncTransaction
+from ._typed_asyncio import AsyncTyped
 from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import is_exiting
 from ._watch import AsyncWatch
@@ -24,7 +28,7 @@ T = TypeVar("T")
 _EXIT_POLL_INTERVAL = 0.05
 
 
-class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSnapshot", AsyncWatch]):
+class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSnapshot", AsyncWatch, AsyncQuery[Item]]):
     """The asyncio version of :class:`kritaclient.KritaClient`, with the same parameters. The first call connects.
 
     Tasks can share one client. If a task is cancelled during a write, the write may or may not be applied.
@@ -58,6 +62,9 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
     def _wrap_watch(self, watch: _native.Watch, cursor: str | None) -> AsyncWatch:
         return AsyncWatch(self, watch, cursor)
 
+    def _wrap_query(self, pager: Pager) -> AsyncQuery[Item]:
+        return AsyncQuery(self, pager, lambda item: item)
+
     def _begin(self, call: _native.Call[T]) -> tuple[asyncio.Future[T], _native.Task]:
         """Starts a call whose result is delivered to the running loop. It runs until it finishes or is aborted."""
         loop, process = asyncio.get_running_loop(), os.getpid()
@@ -76,6 +83,10 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         except asyncio.CancelledError:
             task.abort()
             raise
+
+    def typed(self, prefix: Bytes, codec: Codec[T]) -> AsyncTyped[T]:
+        """See :meth:`kritaclient.KritaClient.typed`."""
+        return AsyncTyped(self, Namespace(prefix, codec))
 
     def lock(
         self, key: Bytes, ttl: Duration, *, timeout: Duration | None = None, value: Bytes = b""
@@ -108,7 +119,7 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         return result
 
 
-class AsyncSnapshot(SnapshotMethods["AsyncScan"]):
+class AsyncSnapshot(SnapshotMethods["AsyncScan", AsyncQuery[Item]]):
     """A consistent, read-only view of all shards; see :meth:`kritaclient.KritaClient.snapshot`."""
 
     async def __aenter__(self) -> AsyncSnapshot:

@@ -21,6 +21,7 @@ from ._values import (
     LockList,
     MemberHealth,
     Operation,
+    Patch,
     Persist,
     Put,
     Result,
@@ -38,7 +39,7 @@ Authority = Union[str, bytes, "os.PathLike[str]"]
 Pairs = Union[Mapping[Any, Bytes], Iterable[tuple[Bytes, Bytes]]]
 
 _STRINGS = (str, bytes, bytearray, memoryview)
-_OPERATIONS = (Put, Delete, Get, Add, Touch, Persist)
+_OPERATIONS = (Put, Delete, Get, Add, Touch, Persist, Patch)
 
 
 def handle(
@@ -149,7 +150,7 @@ def pairs_of(pairs: Pairs) -> list[tuple[Bytes, Bytes]]:
 
 def operations_of(operations: Iterable[Operation]) -> list[Operation]:
     """Returns the operations of a batch as a list, and rejects anything else."""
-    expected = "operations must be a collection of Put, Delete, Get, Add, Touch and Persist objects"
+    expected = "operations must be a collection of Put, Delete, Get, Add, Touch, Persist and Patch objects"
     if isinstance(operations, (*_STRINGS, *_OPERATIONS)):
         raise TypeError(f"{expected}, not a single {type(operations).__name__}")
     listed = list(operations)

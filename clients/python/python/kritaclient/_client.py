@@ -9,9 +9,14 @@ from types import TracebackType
 from typing import TypeVar
 
 from . import _calls, _native
-from ._api import BaseClient, BaseSnapshot, ClientMethods, SnapshotMethods, blocking
+from ._api import BaseClient, BaseSnapshot, ClientMethods, SnapshotMethods
+from ._codecs import Codec
 from ._lock import BaseLock, DistributedLock, grant_of
+from ._query import Pager, Query
+from ._records import Namespace
+from ._running import blocking
 from ._transaction import Transaction
+from ._typed import Typed
 from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import BackgroundCall, is_cooperative, wait
 from ._watch import Watch
@@ -20,7 +25,7 @@ from .errors import OutcomeUnknown
 T = TypeVar("T")
 
 
-class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch]):
+class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[Item]]):
     """A client for one cluster. It is thread-safe, and calls from different threads share its connections.
 
     Connect to any node: the client discovers the shard leaders, follows leader changes, and retries until the timeout.
@@ -93,7 +98,12 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch]):
         established._blocking_establish()
         return established
 
+    def _wrap_query(self, pager: Pager) -> Query[Item]:
+        return Query(self, pager, lambda item: item)
+
     put = blocking(ClientMethods.put)
+    put_json = blocking(ClientMethods.put_json)
+    patch = blocking(ClientMethods.patch)
     get = blocking(ClientMethods.get)
     read = blocking(ClientMethods.read)
     wait = blocking(ClientMethods.wait)
@@ -106,11 +116,31 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch]):
     get_together = blocking(ClientMethods.get_together)
     put_many = blocking(ClientMethods.put_many)
     batch = blocking(ClientMethods.batch)
+    count = blocking(ClientMethods.count)
+    delete_prefix = blocking(ClientMethods.delete_prefix)
+    delete_range = blocking(ClientMethods.delete_range)
+    create_index = blocking(ClientMethods.create_index)
+    wait_for_index = blocking(ClientMethods.wait_for_index)
+    get_index = blocking(ClientMethods.get_index)
+    list_indexes = blocking(ClientMethods.list_indexes)
+    drop_index = blocking(ClientMethods.drop_index)
     create_token = blocking(ClientMethods.create_token)
     rotate_token = blocking(ClientMethods.rotate_token)
     revoke_token = blocking(ClientMethods.revoke_token)
     health = blocking(ClientMethods.health)
     list_locks = blocking(ClientMethods.list_locks)
+
+    def typed(self, prefix: Bytes, codec: Codec[T]) -> Typed[T]:
+        """Returns the keys of a prefix, with values that ``codec`` converts. Keys are relative to the prefix::
+
+            accounts = client.typed('acct/', codec=Json(Account))
+            accounts.put('ann', Account('ann@example.org', Decimal('100.00')))
+            client.transact(lambda t: accounts.within(t).get('ann'))
+
+        :param codec: :class:`kritaclient.Json`, :class:`kritaclient.Protobuf`, :class:`kritaclient.MessagePack`, or any
+            object with ``encode`` and ``decode``.
+        """
+        return Typed(self, Namespace(prefix, codec))
 
     def lock(
         self, key: Bytes, ttl: Duration, *, timeout: Duration | None = None, value: Bytes = b""
@@ -179,7 +209,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch]):
         return result
 
 
-class Snapshot(BaseSnapshot["Scan"]):
+class Snapshot(BaseSnapshot["Scan", Query[Item]]):
     """A consistent, read-only view of all shards; see :meth:`KritaClient.snapshot`."""
 
     def __enter__(self) -> Snapshot:
@@ -199,6 +229,7 @@ class Snapshot(BaseSnapshot["Scan"]):
 
     get = blocking(SnapshotMethods.get)
     get_many = blocking(SnapshotMethods.get_many)
+    count = blocking(SnapshotMethods.count)
 
 
 class _Keys(Iterator[Data]):

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _calls, _native
-from ._api import Runner, blocking
+from ._running import Runner, blocking
 from ._values import Bytes, Data, Duration
 from .errors import KritaError, LockTimeout
 
@@ -36,7 +36,12 @@ class BaseLock(Runner):
     """The lock methods that are not coroutines in either API."""
 
     def __init__(
-        self, client: BaseClient[Any, Any, Any, Any], key: Bytes, ttl: Duration, timeout: Duration | None, value: Bytes
+        self,
+        client: BaseClient[Any, Any, Any, Any, Any],
+        key: Bytes,
+        ttl: Duration,
+        timeout: Duration | None,
+        value: Bytes,
     ) -> None:
         #: The lock's key.
         self.key = Data(_calls.data_of(key))

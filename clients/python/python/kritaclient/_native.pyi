@@ -4,7 +4,7 @@ from asyncio import Future
 from collections import deque
 from collections.abc import Callable, Sequence
 from os import PathLike
-from typing import Any, Generic, NoReturn, TypeVar, final
+from typing import Any, Generic, NoReturn, TypeAlias, TypeVar, final
 
 from ._values import Bytes, Duration, Value, _Expiry
 from .errors import KritaError
@@ -18,6 +18,7 @@ __all__ = [
     "Completions",
     "Handle",
     "Lock",
+    "Query",
     "Scan",
     "Snapshot",
     "Task",
@@ -27,6 +28,10 @@ __all__ = [
 ]
 
 VERSION: str
+
+#: The items, the cursor and the fields of the explanation.
+_Page: TypeAlias = tuple[list[tuple[bytes, Value]], str | None, tuple[str | None, int, int, bool]]
+_Path: TypeAlias = str | Sequence[str]
 
 def error_table() -> list[tuple[int, str, int, bool, str, str]]: ...
 def run_command(arguments: Sequence[str]) -> NoReturn: ...
@@ -53,6 +58,28 @@ class Scan:
     def step(self) -> Call[list[tuple[bytes, Value]]]: ...
 
 @final
+class Query:
+    def __new__(
+        cls,
+        prefix: Bytes | None,
+        start: Bytes | None,
+        end: Bytes | None,
+        condition: str | tuple[Any, ...] | None,
+        consistency: str,
+        timeout: float | None,
+    ) -> Query: ...
+    def returning(
+        self,
+        *,
+        select: Sequence[_Path],
+        order_by: _Path | None,
+        reverse: bool,
+        keys_only: bool,
+        page_items: int,
+        use_index: bool,
+    ) -> Query: ...
+
+@final
 class Watch:
     @property
     def is_closed(self) -> bool: ...
@@ -73,10 +100,13 @@ class Snapshot:
         start: Bytes | None,
         end: Bytes | None,
         keys_only: bool,
+        reverse: bool,
         limit: int | None,
         page_items: int,
         timeout: float | None,
     ) -> Scan: ...
+    def query_page(self, query: Query, cursor: str | None, limit: int | None) -> Call[_Page]: ...
+    def count(self, query: Query) -> Call[int]: ...
 
 @final
 class Lock:
@@ -90,13 +120,20 @@ class Lock:
 class Attempt:
     def get_many(self, keys: Sequence[Bytes], for_update: bool) -> Call[list[Value | None]]: ...
     def scan(
-        self, prefix: Bytes | None, start: Bytes | None, end: Bytes | None, keys_only: bool, limit: int | None
+        self,
+        prefix: Bytes | None,
+        start: Bytes | None,
+        end: Bytes | None,
+        keys_only: bool,
+        reverse: bool,
+        limit: int | None,
     ) -> Call[list[tuple[bytes, Value]]]: ...
     def put(
         self, key: Bytes, value: Bytes, if_version: int | None, if_value: Bytes | None, expiry: _Expiry
     ) -> None: ...
     def touch(self, key: Bytes, ttl: Duration) -> Call[bool]: ...
     def persist(self, key: Bytes) -> Call[bool]: ...
+    def patch(self, key: Bytes, patch: bytes) -> Call[None]: ...
     def delete(self, key: Bytes, if_version: int | None, if_value: Bytes | None) -> None: ...
     def add(self, key: Bytes, delta: int, at_least: int | None, at_most: int | None, ttl: Duration | None) -> None: ...
     def finish(self, failed: bool) -> Call[Attempt | None]: ...
@@ -171,11 +208,24 @@ class Handle:
         start: Bytes | None,
         end: Bytes | None,
         keys_only: bool,
+        reverse: bool,
         limit: int | None,
         page_items: int,
         consistency: str,
         timeout: float | None,
     ) -> Scan: ...
+    def query_page(self, query: Query, cursor: str | None, limit: int | None) -> Call[_Page]: ...
+    def count(self, query: Query) -> Call[int]: ...
+    def patch(
+        self, key: Bytes, patch: bytes, if_version: int | None, if_value: Bytes | None, timeout: float | None
+    ) -> Call[int]: ...
+    def delete_range(
+        self, prefix: Bytes | None, start: Bytes | None, end: Bytes | None, timeout: float | None
+    ) -> Call[int]: ...
+    def create_index(self, name: str, prefix: Bytes, field: _Path) -> Call[None]: ...
+    def wait_for_index(self, name: str, timeout: Duration | None) -> Call[list[dict[str, Any]]]: ...
+    def list_indexes(self, name: str | None) -> Call[list[dict[str, Any]]]: ...
+    def drop_index(self, name: str) -> Call[None]: ...
     def watch(
         self,
         *,

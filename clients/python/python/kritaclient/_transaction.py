@@ -7,11 +7,11 @@ function, and rejects uses of it that would silently lose writes.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TypeVar
 
-from . import _calls, _native
-from ._api import Runner, blocking
+from . import _calls, _json, _native
+from ._running import Runner, blocking
 from ._values import Bytes, Duration, Item, Timestamp, Value
 from .errors import KritaError
 
@@ -87,6 +87,19 @@ class BaseTransaction(Runner):
         """
         self._use().put(key, value, if_version, if_value, (ttl, keep_ttl, expires_at))
 
+    def put_json(
+        self,
+        key: Bytes,
+        value: object,
+        *,
+        if_version: int | None = None,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        expires_at: Timestamp | None = None,
+    ) -> None:
+        """Like :meth:`put`, but stores the value as JSON; see :meth:`kritaclient.KritaClient.put_json`."""
+        self.put(key, _json.dumps(value), if_version=if_version, ttl=ttl, keep_ttl=keep_ttl, expires_at=expires_at)
+
     def delete(self, key: Bytes, *, if_version: int | None = None, if_value: Bytes | None = None) -> None:
         """Deletes a key when the transaction commits. The conditions are the same as for :meth:`put`."""
         self._use().delete(key, if_version, if_value)
@@ -131,6 +144,10 @@ class TransactionMethods(BaseTransaction):
         """Like :meth:`touch`, but removes the key's deadline."""
         return await self._run(self._use().persist(key))
 
+    async def patch(self, key: Bytes, patch: Mapping[str, object]) -> None:
+        """Reads a key and writes it back with a merge patch applied; see :meth:`kritaclient.KritaClient.patch`."""
+        await self._run(self._use().patch(key, _json.dumps_patch(patch)))
+
     async def scan(
         self,
         prefix: Bytes | None = None,
@@ -138,6 +155,7 @@ class TransactionMethods(BaseTransaction):
         start: Bytes | None = None,
         end: Bytes | None = None,
         keys_only: bool = False,
+        reverse: bool = False,
         limit: int | None = None,
     ) -> list[Item]:
         """Returns a range as a list in key order, including this transaction's own writes; at most 100,000 keys.
@@ -146,7 +164,7 @@ class TransactionMethods(BaseTransaction):
         key in the range before the commit, the transaction runs again. With a ``limit``, only the range up to the last
         returned key is checked. A transaction that scans involves every shard in its commit.
         """
-        items = await self._run(self._use().scan(prefix, start, end, keys_only, limit))
+        items = await self._run(self._use().scan(prefix, start, end, keys_only, reverse, limit))
         return [_calls.item_of(item) for item in items]
 
 
@@ -160,6 +178,7 @@ class Transaction(BaseTransaction):
     get_many = blocking(TransactionMethods.get_many)
     touch = blocking(TransactionMethods.touch)
     persist = blocking(TransactionMethods.persist)
+    patch = blocking(TransactionMethods.patch)
     scan = blocking(TransactionMethods.scan)
 
     def _call(self, body: Callable[[Transaction], T]) -> T:
@@ -172,7 +191,7 @@ class Transaction(BaseTransaction):
 
 
 class AsyncTransaction(TransactionMethods):
-    """One attempt of :meth:`kritaclient.AsyncKritaClient.transact`. Await its reads, ``touch`` and ``persist``.
+    """One attempt of :meth:`kritaclient.AsyncKritaClient.transact`. Await all methods that read a key.
 
     It is valid only while the transaction function runs. Afterwards, its methods raise :class:`RuntimeError`.
     """

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from decimal import Decimal
 from typing import Any, Literal, NamedTuple, Union
 
+from . import _json
 from .errors import KritaError
 
 #: The accepted types of keys and values. A ``str`` is stored as UTF-8.
@@ -38,6 +41,15 @@ class Data(bytes):
     def text(self) -> str:
         """The bytes decoded as UTF-8. Raises :class:`UnicodeDecodeError` if they are invalid."""
         return self.decode("utf-8")
+
+    def json(self, *, parse_float: Callable[[str], object] = Decimal) -> Any:  # noqa: ANN401
+        """The bytes parsed as JSON. Raises :class:`kritaclient.DecodeError` if they are something else.
+
+        Numbers are exact: an ``int``, or a ``Decimal`` if the number has a fraction or an exponent.
+
+        :param parse_float: pass ``float`` to get floats instead of decimals.
+        """
+        return _json.loads(self, parse_float)
 
     def __str__(self) -> str:
         try:
@@ -121,6 +133,10 @@ class Item(NamedTuple):
     def version(self) -> int:
         """The key's version."""
         return self.value.version
+
+    def json(self) -> Any:  # noqa: ANN401
+        """The value parsed as JSON; see :meth:`Value.json`."""
+        return self.value.json()
 
 
 @dataclass(frozen=True)
@@ -217,7 +233,22 @@ class Persist:
         return ("persist", self.key, (self.if_version, self.if_value))
 
 
-Operation = Union[Put, Delete, Get, Add, Touch, Persist]
+@dataclass(frozen=True)
+class Patch:
+    """A batch operation that changes fields of a JSON value; see :meth:`kritaclient.KritaClient.patch`."""
+
+    key: Bytes
+    patch: Mapping[str, object]
+    #: Apply the operation only if the key has this version.
+    if_version: int | None = None
+    #: Apply the operation only if the key has this value.
+    if_value: Bytes | None = None
+
+    def _native(self) -> tuple[Any, ...]:
+        return ("patch", self.key, (_json.dumps_patch(self.patch), (self.if_version, self.if_value)))
+
+
+Operation = Union[Put, Delete, Get, Add, Touch, Persist, Patch]
 
 
 @dataclass(frozen=True)
@@ -228,7 +259,7 @@ class Result:
     operation: Operation
     #: The value that a get returned, or the sum of an add as text. ``None`` for a missing key and for other writes.
     value: Value | None = None
-    #: The key's new version after a put, an add or a touch, or its current version for a get.
+    #: The key's new version after a put, a patch, an add or a touch, or its current version for a get.
     version: int | None = None
     #: For a get, a delete, a touch or a persist, whether the key existed.
     existed: bool | None = None

@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
-from typing import Any, Generic, TypeVar
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from typing import Any, TypeVar
 
 from . import _native
-from ._api import Runner, blocking
 from ._changes import Change, Pause, WatchPage
+from ._running import Runner, UntilNone, blocking
 from ._values import Data, Value
 from .errors import KritaError
 
@@ -255,21 +255,8 @@ class AsyncWatch(WatchMethods, AsyncIterator[Change]):
 
     def transactions(self) -> AsyncIterator[list[Change]]:
         """See :meth:`kritaclient.Watch.transactions`."""
-        return _UntilNone(self._next_transaction)
+        return UntilNone(self._next_transaction)
 
     def pages(self) -> AsyncIterator[WatchPage]:
         """See :meth:`kritaclient.Watch.pages`."""
-        return _UntilNone(self._next_page)
-
-
-class _UntilNone(AsyncIterator[T], Generic[T]):
-    """Like ``iter(function, None)``. Unlike an async generator, it can continue after a cancelled wait."""
-
-    def __init__(self, function: Callable[[], Awaitable[T | None]]) -> None:
-        self._function = function
-
-    async def __anext__(self) -> T:
-        item = await self._function()
-        if item is None:
-            raise StopAsyncIteration
-        return item
+        return UntilNone(self._next_page)

@@ -31,11 +31,13 @@ the deadline whether the write was applied. The client retries internally, and r
      |    |    +-- WriteConditionFailed
      |    +-- SnapshotEnded
      |    +-- HistoryGone
+     |    +-- NotJson
      |    +-- LockLost
      |    +-- LockTimeout
      +-- OutcomeUnknown
      +-- ManyFailed
      +-- ValueOmitted
+     +-- DecodeError
 """
 
 from __future__ import annotations
@@ -346,6 +348,25 @@ class HistoryGone(NotApplied):
         return f"{super().__str__()} (initial=True)"
 
 
+class NotJson(NotApplied):
+    """Replace the value with a put, or delete the key."""
+
+    code = 20
+    name = "NOT_JSON"
+    advice = "replace the value with a put, or delete the key"
+    retryable = False
+    exit_code = 1
+
+    def __init__(
+        self, message: str = "", *, retry_after: float | None = None, key: bytes = b"", operation: int = 0
+    ) -> None:
+        super().__init__(message, retry_after=retry_after)
+        #: The key of the patch.
+        self.key = cast("Data", key)
+        #: The zero-based index of the patch in a batch.
+        self.operation = operation
+
+
 class LockLost(NotApplied):
     """The lock that fences a transaction was lost or released. Stop the work, or acquire the lock again."""
 
@@ -396,6 +417,13 @@ class ValueOmitted(KritaError):
     advice = "check value_omitted first; a later change has the key's current state"
 
 
+class DecodeError(KritaError, ValueError):
+    """A value is not in the format of its codec, or does not fit the codec's type."""
+
+    name = "DECODE_ERROR"
+    advice = "check that the prefix holds only values of this type"
+
+
 BY_CODE: dict[int, type[KritaError]] = {
     1: InvalidArgument,
     2: WrongCluster,
@@ -416,6 +444,7 @@ BY_CODE: dict[int, type[KritaError]] = {
     17: IntegerOverflow,
     18: NotAnInteger,
     19: HistoryGone,
+    20: NotJson,
 }
 
 
@@ -434,7 +463,7 @@ def _from_code(
         return WriteConditionFailed(message, retry_after=retry_after, current_version=current_version, key=key)
     if issubclass(error_class, ConditionFailed):
         return error_class(message, retry_after=retry_after, current_version=current_version, operation=operation)
-    if issubclass(error_class, AddFailed):
+    if issubclass(error_class, (AddFailed, NotJson)):
         return error_class(message, retry_after=retry_after, key=key, operation=operation)
     error = error_class(message, retry_after=retry_after)
     if isinstance(error, OutcomeUnknown):

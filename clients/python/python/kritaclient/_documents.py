@@ -1,0 +1,183 @@
+"""The methods for queries, range deletes and indexes. ``_api`` explains how both APIs share them."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Generic, SupportsIndex, TypeVar
+
+from . import _calls, _native
+from ._filters import Field, Where, filter_of, path_of
+from ._query import Pager
+from ._running import Runner
+from ._values import Bytes, Consistency, Data, Duration
+from .errors import RequestError
+
+QueryT = TypeVar("QueryT")
+
+
+@dataclass(frozen=True)
+class Index:
+    """A secondary index, and the progress of its build."""
+
+    name: str
+    #: The keys that it covers.
+    prefix: Data
+    #: The indexed field, as a path such as ``address.city``.
+    field: str
+    #: Whether every shard has built it.
+    is_ready: bool
+    #: An estimate of the build's progress, from 0 to 1.
+    progress: float
+    shards_ready: int
+    shards_total: int
+    #: The shards that did not respond, which the other figures lack.
+    unreachable_shards: list[int]
+
+
+class BaseQueries(Runner, Generic[QueryT]):
+    """The query methods of a client or a snapshot that are not coroutines in either API."""
+
+    @property
+    @abstractmethod
+    def _source(self) -> _native.Handle | _native.Snapshot:
+        """What is read."""
+
+    @abstractmethod
+    def _wrap_query(self, pager: Pager) -> QueryT: ...
+
+    def query(
+        self,
+        prefix: Bytes | None = None,
+        *,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        where: Where | None = None,
+        select: Iterable[Field] | None = None,
+        order_by: Field | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        keys_only: bool = False,
+        page_items: int = 0,
+        use_index: bool = True,
+        consistency: Consistency = "linearizable",
+        timeout: float | None = None,
+    ) -> QueryT:
+        """Iterates over the keys whose JSON values match a filter, which the cluster evaluates::
+
+            for item in client.query('pay/', where=(F('status') == 'open') & (F('amount') >= 100), limit=50):
+                print(item.key, item.value.json())
+
+        Pages are fetched on demand, in bounded memory. With asyncio, use ``async for``. The range and the parameters
+        that are not listed here are those of ``scan``.
+
+        :param where: a filter built from :class:`kritaclient.F`, or its text form, as in ``'amount >= 100'``. Never
+            format user input into the text form. A value that is not JSON matches nothing.
+        :param select: return only these fields of each value.
+        :param order_by: order by this field instead of by key. It needs an index that is ready, and leaves out values
+            in which the field is missing, an array or an object.
+        :param cursor: continue after an earlier call's :attr:`Query.cursor`. The range, the filter and the order must
+            be the same.
+        :param page_items: the most items in a page. 0 selects the default.
+        :param use_index: pass ``False`` to examine every key of the range.
+        :raises kritaclient.RequestError: the filter is malformed or exceeds a limit.
+        """
+        if limit is not None and not isinstance(limit, SupportsIndex):
+            raise TypeError(f"limit must be an integer, not {type(limit).__name__}")
+        if limit is not None and limit < 0:
+            raise RequestError(f"limit must be 0 or more, not {limit}")
+        fields = [] if select is None else [path_of(field) for field in _calls.collection_of(select, "select")]
+        if select is not None and not fields:
+            raise RequestError("select must name at least one field; for no values, pass keys_only=True")
+        query = _native.Query(prefix, start, end, filter_of(where), consistency, timeout).returning(
+            select=fields,
+            order_by=None if order_by is None else path_of(order_by),
+            reverse=reverse,
+            keys_only=keys_only,
+            page_items=page_items,
+            use_index=use_index,
+        )
+        return self._wrap_query(Pager(partial(self._source.query_page, query), cursor or None, limit))
+
+
+class QueriesMethods(BaseQueries[QueryT]):
+    """The query methods of a client or a snapshot that wait for the cluster."""
+
+    async def count(
+        self,
+        prefix: Bytes | None = None,
+        *,
+        start: Bytes | None = None,
+        end: Bytes | None = None,
+        where: Where | None = None,
+        consistency: Consistency = "linearizable",
+        timeout: float | None = None,
+    ) -> int:
+        """Counts the keys of a range, or those that match ``where``, on the servers. See :meth:`query`.
+
+        It takes time in proportion to the keys that it examines. ``timeout`` applies to each of its requests.
+        """
+        query = _native.Query(prefix, start, end, filter_of(where), consistency, timeout)
+        return await self._run(self._source.count(query))
+
+
+class RangeAndIndexMethods(Runner):
+    """The client methods that delete ranges and manage indexes."""
+
+    _handle: _native.Handle
+
+    async def delete_prefix(self, prefix: Bytes, *, timeout: float | None = None) -> int:
+        """Deletes the keys that start with ``prefix``, which must not be empty. Returns their number.
+
+        It is not atomic. Every key that existed before the call and was not written during it is deleted, and others
+        may be. After an error, call it again. It requires both read and write permission.
+
+        :param timeout: the timeout for each of its requests.
+        """
+        return await self._run(self._handle.delete_range(_calls.data_of(prefix), None, None, timeout))
+
+    async def delete_range(self, start: Bytes | None, end: Bytes | None, *, timeout: float | None = None) -> int:
+        """Like :meth:`delete_prefix`, for the keys from ``start`` (inclusive) to ``end`` (exclusive).
+
+        One of the bounds may be ``None``, which leaves that side open.
+        """
+        return await self._run(self._handle.delete_range(None, start, end, timeout))
+
+    async def create_index(self, name: str, *, prefix: Bytes, field: Field) -> None:
+        """Declares an index on one field of the JSON values under a prefix. It requires ``admin`` on the prefix.
+
+        The cluster builds the index in the background; see :meth:`wait_for_index`. Queries then use it by themselves.
+        Repeating the call has no effect.
+
+        :raises kritaclient.ConditionFailed: the name belongs to an index with another definition.
+        """
+        await self._run(self._handle.create_index(name, prefix, path_of(field)))
+
+    async def wait_for_index(self, name: str, *, timeout: Duration | None = None) -> Index:
+        """Waits until every shard has built an index.
+
+        :param timeout: raise :class:`kritaclient.UnavailableError` after this long. ``None`` waits indefinitely.
+        """
+        return _index_of((await self._run(self._handle.wait_for_index(name, timeout)))[0])
+
+    async def get_index(self, name: str) -> Index | None:
+        """Returns an index, or ``None`` if there is none with this name whose prefix the token may read."""
+        return next(map(_index_of, await self._run(self._handle.list_indexes(name))), None)
+
+    async def list_indexes(self) -> list[Index]:
+        """Returns the indexes whose prefixes the token may read, sorted by name."""
+        return list(map(_index_of, await self._run(self._handle.list_indexes(None))))
+
+    async def drop_index(self, name: str) -> None:
+        """Drops an index. The data is not affected. It requires ``admin`` on the index's prefix.
+
+        :raises kritaclient.RequestError: there is no such index.
+        """
+        await self._run(self._handle.drop_index(name))
+
+
+def _index_of(fields: dict[str, Any]) -> Index:
+    return Index(**{**fields, "prefix": Data(fields["prefix"])})

@@ -1,0 +1,138 @@
+"""Filters as Python expressions. They travel as structured data, so a constant never becomes part of an expression."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NoReturn, Union
+
+from . import _calls, _json
+
+#: A field of a JSON object: a path such as ``'address.city'``, a list of member names, or an :class:`F`.
+Field = Union[str, Sequence[str], "F"]
+
+#: A filter: an expression built from :class:`F`, or the text form.
+Where = Union["Filter", str]
+
+_PARENTHESES = "put each comparison in parentheses, as in (F('a') == 1) & (F('b') > 2)"
+
+
+class Filter:
+    """A condition on a JSON value; see :class:`F`. Combine filters with ``&`` (and), ``|`` (or) and ``~`` (not)."""
+
+    def __init__(self, operator: str, *operands: object) -> None:
+        #: The form that the native module converts.
+        self._tree: tuple[Any, ...] = (operator, *operands)
+
+    def __and__(self, other: Filter) -> Filter:
+        return self._join("and", other)
+
+    def __or__(self, other: Filter) -> Filter:
+        return self._join("or", other)
+
+    def __invert__(self) -> Filter:
+        return Filter("not", self._tree)
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError(
+            "a filter has no truth value: write &, | and ~ instead of and, or and not, F('a').is_in([...]) instead of "
+            "in, and (F('a') > 1) & (F('a') < 5) instead of a chained comparison"
+        )
+
+    def __repr__(self) -> str:
+        return f"Filter{self._tree!r}"
+
+    def _join(self, operator: str, other: object) -> Filter:
+        if not isinstance(other, Filter):
+            raise TypeError(f"cannot combine a filter with a {type(other).__name__}: {_PARENTHESES}")
+        # A long chain stays flat, so it does not reach the limit on nesting.
+        sides = [tree[1] if tree[0] == operator else (tree,) for tree in (self._tree, other._tree)]
+        return Filter(operator, (*sides[0], *sides[1]))
+
+
+class F:
+    """A field of a JSON object, from which filters are built::
+
+        (F('status') == 'open') & (F('amount') >= 100) & ~F('payer.blocked').exists()
+
+    A constant is a string, a number, a boolean or ``None``, or another scalar that ``put_json`` accepts. No comparison
+    holds for a missing field. If the types differ, only ``!=`` holds.
+
+    :param path: names separated by dots. For a name that has other characters than letters, digits and underscores, or
+        that comes from a user, pass a list of names: ``F(['labels', name])``.
+    """
+
+    def __init__(self, path: str | Sequence[str]) -> None:
+        self._path = path_of(path)
+
+    def __eq__(self, constant: object) -> Filter:  # type: ignore[override]
+        return self._compare("==", constant)
+
+    def __ne__(self, constant: object) -> Filter:  # type: ignore[override]
+        return self._compare("!=", constant)
+
+    def __lt__(self, constant: object) -> Filter:
+        return self._compare("<", constant)
+
+    def __le__(self, constant: object) -> Filter:
+        return self._compare("<=", constant)
+
+    def __gt__(self, constant: object) -> Filter:
+        return self._compare(">", constant)
+
+    def __ge__(self, constant: object) -> Filter:
+        return self._compare(">=", constant)
+
+    def is_in(self, constants: Iterable[object]) -> Filter:
+        """The field equals one of the constants."""
+        return Filter("in", self._path, [_scalar_of(one) for one in _calls.collection_of(constants, "constants")])
+
+    def startswith(self, prefix: str) -> Filter:
+        """The field is a string that starts with ``prefix``."""
+        if not isinstance(prefix, str):
+            raise TypeError(f"prefix must be str, not {type(prefix).__name__}")
+        return Filter("startswith", self._path, prefix)
+
+    def exists(self) -> Filter:
+        """The field exists. It may be null."""
+        return Filter("exists", self._path)
+
+    def __repr__(self) -> str:
+        return f"F({self._path!r})"
+
+    def _compare(self, operator: str, constant: object) -> Filter:
+        return Filter(operator, self._path, _scalar_of(constant))
+
+    def _is_not_a_filter(self, *_: object) -> NoReturn:
+        raise TypeError(f"{self!r} is a field, not a filter: compare it with a constant, and {_PARENTHESES}")
+
+    __bool__ = __invert__ = __and__ = __rand__ = __or__ = __ror__ = _is_not_a_filter
+
+
+def path_of(field: Field) -> str | list[str]:
+    """Returns a field in the native module's format: the text form, or the member names."""
+    if isinstance(field, F):
+        return field._path
+    if isinstance(field, str):
+        return field
+    if not isinstance(field, Sequence) or not all(isinstance(name, str) for name in field):
+        raise TypeError(f"a field must be a path such as 'address.city' or a list of names, not {field!r}")
+    return list(field)
+
+
+def filter_of(where: Where | None) -> str | tuple[Any, ...] | None:
+    """Returns a filter in the native module's format."""
+    if isinstance(where, Filter):
+        return where._tree
+    if where is None or isinstance(where, str):
+        return where
+    raise TypeError(f"where must be a filter such as F('status') == 'open', or its text form, not {where!r}")
+
+
+def _scalar_of(constant: object) -> str:
+    """Returns a constant as JSON text."""
+    if isinstance(constant, (F, Filter)):
+        raise TypeError(f"a field can be compared only with a constant, not with {constant!r}")
+    text = _json.dumps(constant).decode("utf-8")
+    if text[0] in "[{":
+        raise TypeError(f"a constant must be a string, a number, a boolean or None, not {type(constant).__name__}")
+    return text

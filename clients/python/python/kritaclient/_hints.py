@@ -1,0 +1,149 @@
+"""Builds a typed object from parsed JSON, guided by type hints. It is how :class:`kritaclient.Json` decodes."""
+
+from __future__ import annotations
+
+import dataclasses
+import types
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from datetime import date, datetime
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from typing import Any, Literal, Union
+from uuid import UUID
+
+from ._json import is_pydantic_model
+from .errors import DecodeError
+
+#: For each scalar type: the types that parsed JSON may have for it, and the conversion.
+_SCALARS: dict[object, tuple[tuple[type, ...], Callable[[Any], object]]] = {
+    type(None): ((type(None),), lambda _: None),
+    bool: ((bool,), bool),
+    int: ((int,), int),
+    float: ((int, Decimal), float),
+    Decimal: ((int, Decimal), Decimal),
+    str: ((str,), str),
+    date: ((str,), date.fromisoformat),
+    # Python 3.10 does not know the suffix Z.
+    datetime: ((str,), lambda text: datetime.fromisoformat(text.replace("Z", "+00:00"))),
+    UUID: ((str,), UUID),
+}
+
+#: For each type that is stored as an array: the class to build.
+_ARRAYS: dict[object, type] = {list: list, Sequence: list, tuple: tuple, set: set, frozenset: frozenset}
+
+_JSON_TYPES = {type(None): "null", bool: "a boolean", int: "an integer", Decimal: "a decimal number", str: "a string"}
+_JSON_TYPES |= {list: "an array", dict: "an object"}
+
+
+def build(hint: Any, value: Any, path: str = "value") -> Any:  # noqa: ANN401
+    """Converts ``value``, whose fractions are ``Decimal``, to the type ``hint``. ``path`` names it in errors.
+
+    :raises kritaclient.DecodeError: the value does not fit the type.
+    :raises TypeError: the type is not supported.
+    """
+    origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
+    if hint is Any or hint is object:
+        return value
+    if isinstance(hint, typing.NewType):
+        return build(hint.__supertype__, value, path)
+    if _qualifier_of(hint):
+        return build(arguments[0], value, path)
+    if origin in (Union, types.UnionType):
+        return _first_that_fits(arguments, value, path)
+    if origin is Literal:
+        return _one_of(arguments, value, path)
+    if origin in _SCALARS:
+        accepted, convert = _SCALARS[origin]
+        _require(type(value) in accepted, origin.__name__, value, path)
+        return _checked(lambda: convert(value), path)
+    if origin in _ARRAYS:
+        return _array(_ARRAYS[origin], arguments, value, path)
+    if origin in (dict, Mapping) and arguments[:1] in [(), (str,)]:
+        _require(isinstance(value, dict), "an object", value, path)
+        member_hint = arguments[1] if arguments else Any
+        return {name: build(member_hint, member, f"{path}.{name}") for name, member in value.items()}
+    if isinstance(origin, type) and issubclass(origin, Enum):
+        return _one_of(list(origin), value, path)
+    if is_pydantic_model(origin):
+        return _checked(lambda: hint.model_validate(value, strict=False), path)
+    if dataclasses.is_dataclass(origin) or hasattr(origin, "__required_keys__"):
+        return _record(origin, value, path)
+    raise TypeError(f"cannot decode {path} from JSON: the type {hint} is not supported; write a codec for it")
+
+
+def _first_that_fits(hints: Sequence[object], value: object, path: str) -> object:
+    if value is None and type(None) in hints:
+        return None
+    problems = []
+    # The value's own type comes first, so that ``float | int`` does not round an integer.
+    for hint in sorted(hints, key=lambda hint: hint is not type(value)):
+        if hint is not type(None):
+            try:
+                return build(hint, value, path)
+            except DecodeError as error:
+                problems.append(error.message)
+    raise DecodeError("; or ".join(problems))
+
+
+def _one_of(choices: Sequence[object], value: object, path: str) -> object:
+    """Returns the literal or the member of an enum that is stored as ``value``."""
+    stored = [choice.value if isinstance(choice, Enum) else choice for choice in choices]
+    for choice, constant in zip(choices, stored, strict=True):
+        exact = Decimal(repr(constant)) if isinstance(constant, float) else constant
+        if exact == value and isinstance(exact, bool) == isinstance(value, bool):
+            return choice
+    raise DecodeError(f"{path} must be one of {stored}")
+
+
+def _array(kind: type, hints: Sequence[object], value: Any, path: str) -> object:  # noqa: ANN401
+    _require(isinstance(value, list), "an array", value, path)
+    if kind is not tuple or not hints or hints[-1] is ...:
+        hints = [hints[0] if hints else Any] * len(value)
+    if len(hints) != len(value):
+        raise DecodeError(f"{path} must have {len(hints)} elements, not {len(value)}")
+    return kind(build(hints[position], element, f"{path}[{position}]") for position, element in enumerate(value))
+
+
+def _record(kind: Any, value: Any, path: str) -> object:  # noqa: ANN401
+    """Builds a dataclass or a TypedDict. Members that it does not declare are ignored."""
+    _require(isinstance(value, dict), "an object", value, path)
+    hints, required = _members_of(kind)
+    if missing := sorted(required - value.keys()):
+        raise DecodeError(f"{path}.{missing[0]} is missing")
+    members = {name: build(hint, value[name], f"{path}.{name}") for name, hint in hints.items() if name in value}
+    return _checked(lambda: kind(**members), path)
+
+
+@lru_cache(maxsize=1024)
+def _members_of(kind: Any) -> tuple[dict[str, Any], frozenset[str]]:  # noqa: ANN401
+    """Returns the type of each argument of the class, and the names of those without a default."""
+    hints = typing.get_type_hints(kind, localns={kind.__name__: kind})
+    if not dataclasses.is_dataclass(kind):
+        # With postponed annotations, __required_keys__ overlooks Required and NotRequired.
+        marked = typing.get_type_hints(kind, localns={kind.__name__: kind}, include_extras=True)
+        marks = {name: _qualifier_of(hint) for name, hint in marked.items()}
+        required = {name for name in kind.__required_keys__ if marks[name] != "NotRequired"}
+        return hints, frozenset(required | {name for name, mark in marks.items() if mark == "Required"})
+    fields = [field for field in dataclasses.fields(kind) if field.init]
+    required = {field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING}
+    return {field.name: hints[field.name] for field in fields}, frozenset(required)
+
+
+def _qualifier_of(hint: object) -> str | None:
+    """Names the mark around the type of a TypedDict's member. In Python 3.10, the marks are in typing_extensions."""
+    name = getattr(typing.get_origin(hint), "_name", None)
+    return name if name in ("Required", "NotRequired", "ReadOnly") else None
+
+
+def _require(holds: bool, expected: str, value: object, path: str) -> None:
+    if not holds:
+        raise DecodeError(f"{path} must be {expected}, not {_JSON_TYPES[type(value)]}")
+
+
+def _checked(convert: Callable[[], object], path: str) -> object:
+    try:
+        return convert()
+    except (ValueError, OverflowError) as error:
+        raise DecodeError(f"{path} is invalid: {error}") from error

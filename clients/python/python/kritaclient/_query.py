@@ -1,0 +1,170 @@
+"""The results of a query, for the blocking and the asyncio client.
+
+A cursor is all the state that a query has, so each page is a call of its own, and an interrupted one is repeated.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator
+from dataclasses import dataclass, replace
+from typing import Any, Generic, TypeVar
+
+from . import _calls, _native
+from ._running import Runner, UntilNone, blocking
+from ._values import Item
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Explanation:
+    """How the cluster has executed a query."""
+
+    #: The index that was used, if any.
+    index: str | None = None
+    #: The number of keys and index entries that the shards examined.
+    examined: int = 0
+    #: The most shards that read a page key by key, without an index.
+    shards_scanned: int = 0
+    #: No quorum confirmed the read of some shard, so the items may be stale.
+    is_stale: bool = False
+
+    def _plus(self, page: Explanation) -> Explanation:
+        return Explanation(
+            page.index or self.index,
+            self.examined + page.examined,
+            max(self.shards_scanned, page.shards_scanned),
+            self.is_stale or page.is_stale,
+        )
+
+
+@dataclass(frozen=True)
+class QueryPage(Generic[T]):
+    """Consecutive items of a query."""
+
+    #: The items. There may be none, because the work for one page is bounded.
+    items: list[T]
+    #: Pass it to the same query as ``cursor`` to continue after this page. ``None`` at the end.
+    cursor: str | None
+
+
+@dataclass(frozen=True)
+class Pager:
+    """What a query reads next."""
+
+    #: Requests one page, given the cursor and the most items.
+    request: Callable[[str | None, int | None], _native.Call[_native._Page]]
+    cursor: str | None
+    #: The number of items that the limit still allows.
+    remaining: int | None
+    explanation: Explanation = Explanation()
+    has_started: bool = False
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the range or the limit is exhausted."""
+        return self.remaining == 0 or (self.has_started and self.cursor is None)
+
+    def after(self, page: _native._Page) -> Pager:
+        """Returns the state after a page."""
+        items, cursor, explanation = page
+        return replace(
+            self,
+            cursor=cursor,
+            remaining=None if self.remaining is None else self.remaining - len(items),
+            explanation=self.explanation._plus(Explanation(*explanation)),
+            has_started=True,
+        )
+
+
+class BaseQuery(Generic[T]):
+    """The query methods that are not coroutines in either API."""
+
+    def __init__(self, client: Runner, pager: Pager, convert: Callable[[Item], T]) -> None:
+        self._client = client
+        self._pager = pager
+        self._convert = convert
+        #: The rest of the current page.
+        self._items: deque[Item] = deque()
+
+    @property
+    def cursor(self) -> str | None:
+        """Pass it to the same query as ``cursor`` to get the items after ``limit``. ``None`` if there are no more.
+
+        It is valid on any node and at any time.
+
+        :raises RuntimeError: the iteration has not started, or has stopped inside a page.
+        """
+        if self._items or not self._pager.has_started:
+            raise RuntimeError("the cursor is known only after a page: pass limit and read all items, or use pages()")
+        return self._pager.cursor
+
+    async def _fetch(self) -> bool:
+        """Reads the next page, unless items are left. Returns ``False`` at the end."""
+        pager = self._pager
+        if self._items or pager.is_done:
+            return bool(self._items)
+        page = await self._client._run(pager.request(pager.cursor, pager.remaining))
+        # Another task may have read the same page meanwhile.
+        if self._pager is pager:
+            self._items, self._pager = deque(map(_calls.item_of, page[0])), pager.after(page)
+        return True
+
+    async def _next_item(self) -> Item | None:
+        while not self._items:
+            if not await self._fetch():
+                return None
+        return self._items.popleft()
+
+    async def _next_page(self) -> QueryPage[T] | None:
+        if not await self._fetch():
+            return None
+        items = [self._convert(item) for item in self._items]
+        self._items.clear()
+        return QueryPage(items, self._pager.cursor)
+
+
+class QueryMethods(BaseQuery[T]):
+    """The query methods that wait for the cluster."""
+
+    async def explain(self) -> Explanation:
+        """Returns the index that the query used and the work that it did. It first reads and discards what is left."""
+        while await self._fetch():
+            self._items.clear()
+        return self._pager.explanation
+
+
+class Query(BaseQuery[T], Iterator[T]):
+    """An iterator over the matches of :meth:`KritaClient.query`. Only one thread may read it at a time.
+
+    After an error, iterating again repeats the request that failed.
+    """
+
+    explain = blocking(QueryMethods[Any].explain)
+    _blocking_item = blocking(BaseQuery[Any]._next_item)
+    _blocking_page = blocking(BaseQuery[Any]._next_page)
+
+    def __next__(self) -> T:
+        item = self._blocking_item()
+        if item is None:
+            raise StopIteration
+        return self._convert(item)
+
+    def pages(self) -> Iterator[QueryPage[T]]:
+        """Iterates over the pages as the cluster returns them, each with its cursor."""
+        return iter(self._blocking_page, None)
+
+
+class AsyncQuery(QueryMethods[T], AsyncIterator[T]):
+    """The asyncio version of :class:`kritaclient.Query`. Cancelling a wait loses no items."""
+
+    async def __anext__(self) -> T:
+        item = await self._next_item()
+        if item is None:
+            raise StopAsyncIteration
+        return self._convert(item)
+
+    def pages(self) -> AsyncIterator[QueryPage[T]]:
+        """See :meth:`kritaclient.Query.pages`."""
+        return UntilNone(self._next_page)

@@ -1,0 +1,172 @@
+"""What the blocking and the asyncio version of :class:`kritaclient.Typed` share: results, keys and options."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Generic, Literal, TypedDict, TypeVar
+
+from . import _calls
+from ._changes import Change
+from ._codecs import Codec
+from ._filters import Field, Where
+from ._values import Bytes, Data, Duration, Item, Timestamp, Value
+from .errors import DecodeError
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Record(Generic[T]):
+    """A key with its decoded value."""
+
+    #: The key, without the prefix.
+    key: Data
+    value: T
+    #: The key's version, for use with ``if_version``.
+    version: int
+    #: The seconds that were left when the key was read, or ``None`` if it does not expire.
+    expires_in: float | None = None
+
+
+class Namespace(Generic[T]):
+    """A prefix and the codec of its values."""
+
+    def __init__(self, prefix: Bytes, codec: Codec[T]) -> None:
+        if isinstance(codec, type) or not (hasattr(codec, "encode") and hasattr(codec, "decode")):
+            raise TypeError(f"codec must be an object with encode and decode, such as Json(Account), not {codec!r}")
+        self.prefix = _calls.data_of(prefix)
+        self.codec = codec
+
+    def key(self, key: Bytes) -> bytes:
+        """Returns the stored key."""
+        return self.prefix + _calls.data_of(key)
+
+    def keys(self, keys: Iterable[Bytes]) -> list[Bytes]:
+        """Returns the stored keys."""
+        return [self.key(key) for key in _calls.collection_of(keys, "keys")]
+
+    def pairs(self, pairs: Mapping[Any, T] | Iterable[tuple[Bytes, T]]) -> list[tuple[Bytes, Bytes]]:
+        """Returns the stored keys and values."""
+        listed = pairs.items() if isinstance(pairs, Mapping) else pairs
+        return [(self.key(key), self.codec.encode(value)) for key, value in listed]
+
+    def range(self, prefix: Bytes, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the arguments of a call on a range, with stored keys. An empty bound is no bound."""
+        bounds = {name: self.key(options[name]) if options.get(name) else None for name in ("start", "end")}
+        return {**options, **bounds, "prefix": self.key(prefix)}
+
+    def value(self, key: Bytes, value: Value | None) -> T | None:
+        """Decodes the value of a stored key, if there is one."""
+        return None if value is None else self._decode(key, value)
+
+    def values(self, keys: Iterable[Bytes], values: Iterable[Value | None]) -> list[T | None]:
+        """Decodes the values of stored keys."""
+        return [self.value(key, value) for key, value in zip(keys, values, strict=True)]
+
+    def record(self, item: Item) -> Record[T]:
+        """Decodes a stored key and its value."""
+        key, value = item
+        return Record(self.relative(key), self._decode(key, value), value.version, value.expires_in)
+
+    def optional_record(self, key: bytes, value: Value | None) -> Record[T] | None:
+        """Like :meth:`record`, for a key that may be missing."""
+        return None if value is None else self.record(Item(Data(key), value))
+
+    def relative(self, key: bytes) -> Data:
+        """Returns a stored key without the prefix."""
+        return Data(key[len(self.prefix) :])
+
+    def _decode(self, key: Bytes, value: Value) -> T:
+        try:
+            return self.codec.decode(value)
+        except DecodeError as error:
+            raise DecodeError(f"cannot decode {Data(_calls.data_of(key))}: {error.message}") from error
+
+
+class TypedChange(Generic[T]):
+    """A :class:`kritaclient.Change` whose value is decoded when it is read."""
+
+    def __init__(self, namespace: Namespace[T], change: Change) -> None:
+        self._namespace = namespace
+        #: The change as it is stored, with all of its attributes.
+        self.raw = change
+        self.kind: Literal["put", "delete", "expire"] = change.kind
+        #: The key, without the prefix.
+        self.key = namespace.relative(change.key)
+        self.version = change.version
+        #: The position after this change, for ``watch(after=...)``.
+        self.cursor = change.cursor
+
+    @property
+    def value(self) -> T | None:
+        """The new value, or ``None`` if the key was deleted or has expired."""
+        return self._namespace.value(self.raw.key, self.raw.value)
+
+    def __repr__(self) -> str:
+        return f"TypedChange({self.raw!r})"
+
+
+# The keyword arguments that typed methods pass on. The methods of the client document them.
+
+
+class Timeout(TypedDict, total=False):
+    timeout: float | None
+
+
+class Condition(TypedDict, total=False):
+    if_version: int | None
+
+
+class Expiry(TypedDict, total=False):
+    ttl: Duration | None
+    keep_ttl: bool
+    expires_at: Timestamp | None
+
+
+class Bounds(TypedDict, total=False):
+    start: Bytes | None
+    end: Bytes | None
+
+
+class ChangeOptions(Condition, Timeout, total=False):
+    pass
+
+
+class BufferedPutOptions(Condition, Expiry, total=False):
+    pass
+
+
+class PutOptions(BufferedPutOptions, Timeout, total=False):
+    pass
+
+
+class PutManyOptions(Expiry, Timeout, total=False):
+    pass
+
+
+class RangeOptions(Bounds, total=False):
+    reverse: bool
+    limit: int | None
+
+
+class ScanOptions(RangeOptions, Timeout, total=False):
+    page_items: int
+
+
+class CountOptions(Bounds, Timeout, total=False):
+    where: Where | None
+
+
+class QueryOptions(ScanOptions, total=False):
+    where: Where | None
+    order_by: Field | None
+    cursor: str | None
+    use_index: bool
+
+
+class WatchOptions(Bounds, Timeout, total=False):
+    initial: bool
+    after: str | None
+    after_version: int | None
+    since: Duration | None

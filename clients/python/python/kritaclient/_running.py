@@ -1,0 +1,52 @@
+"""What lets the blocking and the asyncio API share one definition of a method; see ``_api``."""
+
+from __future__ import annotations
+
+import inspect
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from . import _native
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def blocking(definition: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+    """Returns the blocking version of a shared method, with the same signature and documentation."""
+
+    def method(self: object, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            definition(self, *args, **kwargs).send(None)
+        except StopIteration as returned:
+            result: T = returned.value
+            return result
+        raise AssertionError(f"{definition.__name__} must await only self._run")
+
+    # functools.wraps would also set __wrapped__, and unittest.mock would then treat the method as a coroutine function.
+    for name in ("__name__", "__qualname__", "__doc__", "__annotations__"):
+        setattr(method, name, getattr(definition, name))
+    vars(method)["__signature__"] = inspect.signature(definition)
+    return method
+
+
+class Runner(ABC):
+    """An object that runs native calls, either by blocking or on an event loop."""
+
+    @abstractmethod
+    async def _run(self, call: _native.Call[T]) -> T:
+        """Runs a call and returns its result."""
+
+
+class UntilNone(AsyncIterator[T]):
+    """Like ``iter(function, None)``. Unlike an async generator, it can continue after a cancelled wait."""
+
+    def __init__(self, function: Callable[[], Awaitable[T | None]]) -> None:
+        self._function = function
+
+    async def __anext__(self) -> T:
+        item = await self._function()
+        if item is None:
+            raise StopAsyncIteration
+        return item

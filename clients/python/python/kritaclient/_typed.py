@@ -1,0 +1,172 @@
+"""Typed access to a prefix with the blocking client. Each method converts keys and values around the untyped one.
+
+``_typed_asyncio`` has the same classes. They do not share definitions as in ``_api``, because ``blocking`` cannot keep
+the type parameter of a class.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+
+from ._query import Query
+from ._records import (
+    BufferedPutOptions,
+    ChangeOptions,
+    Condition,
+    CountOptions,
+    Namespace,
+    PutManyOptions,
+    PutOptions,
+    QueryOptions,
+    RangeOptions,
+    Record,
+    ScanOptions,
+    Timeout,
+    TypedChange,
+    WatchOptions,
+)
+from ._transaction import Transaction
+from ._values import Bytes
+from ._watch import Watch
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    from ._client import KritaClient, Snapshot
+
+T = TypeVar("T")
+
+
+class TypedReader(Generic[T]):
+    """Reads the decoded values of a prefix, from the cluster or from a snapshot. Keys are relative to the prefix."""
+
+    def __init__(self, source: KritaClient | Snapshot, namespace: Namespace[T]) -> None:
+        self._source = source
+        self._namespace = namespace
+
+    def get(self, key: Bytes, **options: Unpack[Timeout]) -> T | None:
+        """Returns a key's value, or ``None`` if the key does not exist."""
+        record = self.get_record(key, **options)
+        return None if record is None else record.value
+
+    def get_record(self, key: Bytes, **options: Unpack[Timeout]) -> Record[T] | None:
+        """Like :meth:`get`, but also returns the version, for a conditional write."""
+        stored = self._namespace.key(key)
+        return self._namespace.optional_record(stored, self._source.get(stored, **options))
+
+    def get_many(self, keys: Iterable[Bytes], **options: Unpack[Timeout]) -> list[T | None]:
+        """See :meth:`kritaclient.KritaClient.get_many`."""
+        stored = self._namespace.keys(keys)
+        return self._namespace.values(stored, self._source.get_many(stored, **options))
+
+    def scan(self, prefix: Bytes = b"", **options: Unpack[ScanOptions]) -> Iterator[Record[T]]:
+        """See :meth:`kritaclient.KritaClient.scan`."""
+        return map(self._namespace.record, self._source.scan(**self._namespace.range(prefix, options)))
+
+    def query(self, prefix: Bytes = b"", **options: Unpack[QueryOptions]) -> Query[Record[T]]:
+        """See :meth:`kritaclient.KritaClient.query`."""
+        query = self._source.query(**self._namespace.range(prefix, options))
+        return Query(query._client, query._pager, self._namespace.record)
+
+    def count(self, prefix: Bytes = b"", **options: Unpack[CountOptions]) -> int:
+        """See :meth:`kritaclient.KritaClient.count`."""
+        return self._source.count(**self._namespace.range(prefix, options))
+
+
+class Typed(TypedReader[T]):
+    """The keys of a prefix, with values that a codec converts; see :meth:`kritaclient.KritaClient.typed`."""
+
+    def __init__(self, client: KritaClient, namespace: Namespace[T]) -> None:
+        super().__init__(client, namespace)
+        self._client = client
+
+    def put(self, key: Bytes, value: T, **options: Unpack[PutOptions]) -> int:
+        """See :meth:`kritaclient.KritaClient.put`."""
+        return self._client.put(self._namespace.key(key), self._namespace.codec.encode(value), **options)
+
+    def put_many(
+        self, pairs: Mapping[Any, T] | Iterable[tuple[Bytes, T]], **options: Unpack[PutManyOptions]
+    ) -> list[int]:
+        """See :meth:`kritaclient.KritaClient.put_many`."""
+        return self._client.put_many(self._namespace.pairs(pairs), **options)
+
+    def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[ChangeOptions]) -> int:
+        """See :meth:`kritaclient.KritaClient.patch`. The result is not checked against the codec's type."""
+        return self._client.patch(self._namespace.key(key), patch, **options)
+
+    def delete(self, key: Bytes, **options: Unpack[ChangeOptions]) -> bool:
+        """See :meth:`kritaclient.KritaClient.delete`."""
+        return self._client.delete(self._namespace.key(key), **options)
+
+    def watch(self, prefix: Bytes = b"", **options: Unpack[WatchOptions]) -> TypedWatch[T]:
+        """See :meth:`kritaclient.KritaClient.watch`."""
+        return TypedWatch(self._client.watch(**self._namespace.range(prefix, options)), self._namespace)
+
+    @overload
+    def within(self, scope: Transaction) -> TypedTransaction[T]: ...
+
+    @overload
+    def within(self, scope: Snapshot) -> TypedReader[T]: ...
+
+    def within(self, scope: Transaction | Snapshot) -> TypedTransaction[T] | TypedReader[T]:
+        """Returns the same prefix and codec inside a transaction or a snapshot."""
+        if isinstance(scope, Transaction):
+            return TypedTransaction(scope, self._namespace)
+        return TypedReader(scope, self._namespace)
+
+
+class TypedTransaction(Generic[T]):
+    """The keys of a prefix in a transaction; see :meth:`Typed.within`."""
+
+    def __init__(self, transaction: Transaction, namespace: Namespace[T]) -> None:
+        self._transaction = transaction
+        self._namespace = namespace
+
+    def get(self, key: Bytes, *, for_update: bool = False) -> T | None:
+        """See :meth:`kritaclient.Transaction.get`."""
+        return self.get_many([key], for_update=for_update)[0]
+
+    def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[T | None]:
+        """See :meth:`kritaclient.Transaction.get_many`."""
+        stored = self._namespace.keys(keys)
+        return self._namespace.values(stored, self._transaction.get_many(stored, for_update=for_update))
+
+    def scan(self, prefix: Bytes = b"", **options: Unpack[RangeOptions]) -> list[Record[T]]:
+        """See :meth:`kritaclient.Transaction.scan`."""
+        return list(map(self._namespace.record, self._transaction.scan(**self._namespace.range(prefix, options))))
+
+    def put(self, key: Bytes, value: T, **options: Unpack[BufferedPutOptions]) -> None:
+        """See :meth:`kritaclient.Transaction.put`."""
+        self._transaction.put(self._namespace.key(key), self._namespace.codec.encode(value), **options)
+
+    def patch(self, key: Bytes, patch: Mapping[str, object]) -> None:
+        """See :meth:`kritaclient.Transaction.patch`."""
+        self._transaction.patch(self._namespace.key(key), patch)
+
+    def delete(self, key: Bytes, **options: Unpack[Condition]) -> None:
+        """See :meth:`kritaclient.Transaction.delete`."""
+        self._transaction.delete(self._namespace.key(key), **options)
+
+
+class TypedWatch(Iterator[TypedChange[T]]):
+    """An iterator over the changes to a prefix; see :meth:`Typed.watch`. A ``with`` block closes it."""
+
+    def __init__(self, watch: Watch, namespace: Namespace[T]) -> None:
+        #: The untyped watch, which has the ``cursor``, the ``pause`` and ``close``.
+        self.raw = watch
+        self._namespace = namespace
+
+    def __enter__(self) -> TypedWatch[T]:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.raw.close()
+
+    def __next__(self) -> TypedChange[T]:
+        return TypedChange(self._namespace, next(self.raw))
+
+    def poll(self, timeout: float | None) -> TypedChange[T] | None:
+        """See :meth:`kritaclient.Watch.poll`."""
+        change = self.raw.poll(timeout)
+        return None if change is None else TypedChange(self._namespace, change)

@@ -1,0 +1,184 @@
+"""AsyncTyped access to a prefix with the asyncio client; see ``_typed``."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Generator, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+
+from ._query import AsyncQuery
+from ._records import (
+    BufferedPutOptions,
+    ChangeOptions,
+    Condition,
+    CountOptions,
+    Namespace,
+    PutManyOptions,
+    PutOptions,
+    QueryOptions,
+    RangeOptions,
+    Record,
+    ScanOptions,
+    Timeout,
+    TypedChange,
+    WatchOptions,
+)
+from ._transaction import AsyncTransaction
+from ._values import Bytes, Item
+from ._watch import AsyncWatch
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    from ._asyncio import AsyncKritaClient, AsyncSnapshot
+
+T = TypeVar("T")
+
+
+class AsyncTypedReader(Generic[T]):
+    """The asyncio version of :class:`kritaclient.TypedReader`."""
+
+    def __init__(self, source: AsyncKritaClient | AsyncSnapshot, namespace: Namespace[T]) -> None:
+        self._source = source
+        self._namespace = namespace
+
+    async def get(self, key: Bytes, **options: Unpack[Timeout]) -> T | None:
+        """Returns a key's value, or ``None`` if the key does not exist."""
+        record = await self.get_record(key, **options)
+        return None if record is None else record.value
+
+    async def get_record(self, key: Bytes, **options: Unpack[Timeout]) -> Record[T] | None:
+        """Like :meth:`get`, but also returns the version, for a conditional write."""
+        stored = self._namespace.key(key)
+        return self._namespace.optional_record(stored, await self._source.get(stored, **options))
+
+    async def get_many(self, keys: Iterable[Bytes], **options: Unpack[Timeout]) -> list[T | None]:
+        """See :meth:`kritaclient.KritaClient.get_many`."""
+        stored = self._namespace.keys(keys)
+        return self._namespace.values(stored, await self._source.get_many(stored, **options))
+
+    def scan(self, prefix: Bytes = b"", **options: Unpack[ScanOptions]) -> AsyncIterator[Record[T]]:
+        """See :meth:`kritaclient.KritaClient.scan`."""
+        return _Records(self._namespace, self._source.scan(**self._namespace.range(prefix, options)))
+
+    def query(self, prefix: Bytes = b"", **options: Unpack[QueryOptions]) -> AsyncQuery[Record[T]]:
+        """See :meth:`kritaclient.KritaClient.query`."""
+        query = self._source.query(**self._namespace.range(prefix, options))
+        return AsyncQuery(query._client, query._pager, self._namespace.record)
+
+    async def count(self, prefix: Bytes = b"", **options: Unpack[CountOptions]) -> int:
+        """See :meth:`kritaclient.KritaClient.count`."""
+        return await self._source.count(**self._namespace.range(prefix, options))
+
+
+class AsyncTyped(AsyncTypedReader[T]):
+    """The asyncio version of :class:`kritaclient.Typed`."""
+
+    def __init__(self, client: AsyncKritaClient, namespace: Namespace[T]) -> None:
+        super().__init__(client, namespace)
+        self._client = client
+
+    async def put(self, key: Bytes, value: T, **options: Unpack[PutOptions]) -> int:
+        """See :meth:`kritaclient.KritaClient.put`."""
+        return await self._client.put(self._namespace.key(key), self._namespace.codec.encode(value), **options)
+
+    async def put_many(
+        self, pairs: Mapping[Any, T] | Iterable[tuple[Bytes, T]], **options: Unpack[PutManyOptions]
+    ) -> list[int]:
+        """See :meth:`kritaclient.KritaClient.put_many`."""
+        return await self._client.put_many(self._namespace.pairs(pairs), **options)
+
+    async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[ChangeOptions]) -> int:
+        """See :meth:`kritaclient.KritaClient.patch`. The result is not checked against the codec's type."""
+        return await self._client.patch(self._namespace.key(key), patch, **options)
+
+    async def delete(self, key: Bytes, **options: Unpack[ChangeOptions]) -> bool:
+        """See :meth:`kritaclient.KritaClient.delete`."""
+        return await self._client.delete(self._namespace.key(key), **options)
+
+    def watch(self, prefix: Bytes = b"", **options: Unpack[WatchOptions]) -> AsyncTypedWatch[T]:
+        """See :meth:`kritaclient.KritaClient.watch`."""
+        return AsyncTypedWatch(self._client.watch(**self._namespace.range(prefix, options)), self._namespace)
+
+    @overload
+    def within(self, scope: AsyncTransaction) -> AsyncTypedTransaction[T]: ...
+
+    @overload
+    def within(self, scope: AsyncSnapshot) -> AsyncTypedReader[T]: ...
+
+    def within(self, scope: AsyncTransaction | AsyncSnapshot) -> AsyncTypedTransaction[T] | AsyncTypedReader[T]:
+        """Returns the same prefix and codec inside a transaction or a snapshot."""
+        if isinstance(scope, AsyncTransaction):
+            return AsyncTypedTransaction(scope, self._namespace)
+        return AsyncTypedReader(scope, self._namespace)
+
+
+class AsyncTypedTransaction(Generic[T]):
+    """The asyncio version of :class:`kritaclient.TypedTransaction`. Await its reads and ``patch``."""
+
+    def __init__(self, transaction: AsyncTransaction, namespace: Namespace[T]) -> None:
+        self._transaction = transaction
+        self._namespace = namespace
+
+    async def get(self, key: Bytes, *, for_update: bool = False) -> T | None:
+        """See :meth:`kritaclient.Transaction.get`."""
+        return (await self.get_many([key], for_update=for_update))[0]
+
+    async def get_many(self, keys: Iterable[Bytes], *, for_update: bool = False) -> list[T | None]:
+        """See :meth:`kritaclient.Transaction.get_many`."""
+        stored = self._namespace.keys(keys)
+        return self._namespace.values(stored, await self._transaction.get_many(stored, for_update=for_update))
+
+    async def scan(self, prefix: Bytes = b"", **options: Unpack[RangeOptions]) -> list[Record[T]]:
+        """See :meth:`kritaclient.Transaction.scan`."""
+        items = await self._transaction.scan(**self._namespace.range(prefix, options))
+        return list(map(self._namespace.record, items))
+
+    def put(self, key: Bytes, value: T, **options: Unpack[BufferedPutOptions]) -> None:
+        """See :meth:`kritaclient.Transaction.put`."""
+        self._transaction.put(self._namespace.key(key), self._namespace.codec.encode(value), **options)
+
+    async def patch(self, key: Bytes, patch: Mapping[str, object]) -> None:
+        """See :meth:`kritaclient.Transaction.patch`."""
+        await self._transaction.patch(self._namespace.key(key), patch)
+
+    def delete(self, key: Bytes, **options: Unpack[Condition]) -> None:
+        """See :meth:`kritaclient.Transaction.delete`."""
+        self._transaction.delete(self._namespace.key(key), **options)
+
+
+class AsyncTypedWatch(AsyncIterator[TypedChange[T]]):
+    """The asyncio version of :class:`kritaclient.TypedWatch`. ``await`` or ``async with`` establishes it."""
+
+    def __init__(self, watch: AsyncWatch, namespace: Namespace[T]) -> None:
+        #: The untyped watch, which has the ``cursor``, the ``pause`` and ``close``.
+        self.raw = watch
+        self._namespace = namespace
+
+    def __await__(self) -> Generator[Any, None, AsyncTypedWatch[T]]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> AsyncTypedWatch[T]:
+        await self.raw
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        self.raw.close()
+
+    async def __anext__(self) -> TypedChange[T]:
+        return TypedChange(self._namespace, await anext(self.raw))
+
+    async def poll(self, timeout: float | None) -> TypedChange[T] | None:
+        """See :meth:`kritaclient.Watch.poll`."""
+        change = await self.raw.poll(timeout)
+        return None if change is None else TypedChange(self._namespace, change)
+
+
+class _Records(AsyncIterator[Record[T]]):
+    """The decoded items of a scan. Unlike an async generator, it can continue after a cancelled wait."""
+
+    def __init__(self, namespace: Namespace[T], items: AsyncIterator[Item]) -> None:
+        self._namespace = namespace
+        self._items = items
+
+    async def __anext__(self) -> Record[T]:
+        return self._namespace.record(await anext(self._items))

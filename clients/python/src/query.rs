@@ -1,0 +1,158 @@
+//! Queries and indexes: Python's filters and fields in, pages and index descriptions out.
+
+use kritaclient::json::FILTER_DEPTH_MAX;
+use kritaclient::{
+    Direction, Error, Explanation, Field, Filter, Index, Path, QueryPage, QueryResults, Scalar, ScanOptions,
+    json,
+};
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PyDict, PyString};
+
+use crate::convert::{Reply, duration, failure, freshness, invalid};
+use crate::handle::scan_options;
+
+type Any<'py> = Bound<'py, PyAny>;
+
+/// What a query asks for, without its position. Creating it validates the filter and the fields.
+#[pyclass(frozen, module = "kritaclient._native")]
+pub(crate) struct Query(kritaclient::Query);
+
+#[pymethods]
+impl Query {
+    /// Selects the keys of a range that match `condition`, which is the text form or a tree from `_filters`.
+    #[new]
+    fn new(
+        prefix: Option<&Any<'_>>,
+        start: Option<&Any<'_>>,
+        end: Option<&Any<'_>>,
+        condition: Option<&Any<'_>>,
+        consistency: &str,
+        timeout: Option<f64>,
+    ) -> PyResult<Self> {
+        let (consistency, timeout) = (freshness(consistency)?, duration(timeout)?);
+        let mut query = kritaclient::Query::from(ScanOptions {
+            consistency,
+            timeout,
+            ..scan_options(prefix, start, end)?
+        });
+        query.filter = condition.map(filter).transpose()?;
+        Ok(Self(query))
+    }
+
+    /// Returns a copy with this output and order.
+    #[pyo3(signature = (*, select, order_by, reverse, keys_only, page_items, use_index))]
+    fn returning(
+        &self,
+        select: Vec<Any<'_>>,
+        order_by: Option<&Any<'_>>,
+        reverse: bool,
+        keys_only: bool,
+        page_items: u32,
+        use_index: bool,
+    ) -> PyResult<Self> {
+        let mut query = self.0.clone();
+        query.select = select.iter().map(path).collect::<PyResult<_>>()?;
+        query.order_by = order_by.map(path).transpose()?;
+        query.direction = direction(reverse);
+        query.keys_only = keys_only;
+        query.page_items = page_items;
+        query.without_index = !use_index;
+        Ok(Self(query))
+    }
+}
+
+impl Query {
+    /// The query for at most `limit` items after `cursor`.
+    pub(crate) fn at(&self, cursor: Option<String>, limit: Option<u64>) -> kritaclient::Query {
+        let mut query = self.0.clone();
+        (query.cursor, query.limit) = (cursor, limit);
+        query
+    }
+}
+
+/// Converts the argument `reverse`.
+pub(crate) fn direction(reverse: bool) -> Direction {
+    if reverse { Direction::Reverse } else { Direction::Forward }
+}
+
+/// Reads the next page. A range that is empty by its bounds has none.
+pub(crate) async fn next_page(mut results: QueryResults) -> Result<Reply, Error> {
+    Ok(match results.next_page().await.transpose()? {
+        Some(QueryPage { items, cursor, explanation, .. }) => Reply::Page(items, cursor, explanation),
+        None => Reply::Page(Vec::new(), None, Explanation::default()),
+    })
+}
+
+/// Converts a field: the text form of a path, or a list of member names.
+pub(crate) fn path(field: &Any<'_>) -> PyResult<Path> {
+    match field.cast::<PyString>() {
+        Ok(text) => parse(text, Path::parse),
+        Err(_) => {
+            Path::new(field.extract::<Vec<String>>()?).map_err(|error| failure(field.py(), &error.into()))
+        }
+    }
+}
+
+/// The fields of `kritaclient.Index`.
+pub(crate) fn index_fields(py: Python<'_>, index: &Index) -> PyResult<Py<PyAny>> {
+    let fields = PyDict::new(py);
+    fields.set_item("name", &index.name)?;
+    fields.set_item("prefix", PyBytes::new(py, &index.prefix))?;
+    fields.set_item("field", index.field.to_string())?;
+    fields.set_item("is_ready", index.is_ready)?;
+    fields.set_item("progress", f64::from(index.progress_per_mille) / 1000.0)?;
+    fields.set_item("shards_ready", index.shards_ready)?;
+    fields.set_item("shards_total", index.shards_total)?;
+    fields.set_item("unreachable_shards", &index.unreachable_shards)?;
+    Ok(fields.into_any().unbind())
+}
+
+fn filter(condition: &Any<'_>) -> PyResult<Filter> {
+    if let Ok(text) = condition.cast::<PyString>() {
+        return parse(text, Filter::parse);
+    }
+    let filter = filter_of_tree(condition, 0)?;
+    filter.validate().map_err(|error| failure(condition.py(), &error.into()))?;
+    Ok(filter)
+}
+
+/// Converts `(operator, operands...)`, which has `depth` trees around it.
+fn filter_of_tree(tree: &Any<'_>, depth: usize) -> PyResult<Filter> {
+    let py = tree.py();
+    if depth > FILTER_DEPTH_MAX {
+        return Err(invalid(py, format!("a filter must be nested at most {FILTER_DEPTH_MAX} levels deep")));
+    }
+    let operands = || -> PyResult<Vec<Filter>> {
+        tree.get_item(1)?.try_iter()?.map(|operand| filter_of_tree(&operand?, depth + 1)).collect()
+    };
+    let field = || PyResult::Ok(Field::from(path(&tree.get_item(1)?)?));
+    let scalar = |text: &str| Scalar::from_json(text).map_err(|error| failure(py, &error.into()));
+    let constant = || scalar(&tree.get_item(2)?.extract::<String>()?);
+    Ok(match tree.get_item(0)?.extract::<String>()?.as_str() {
+        "and" => Filter::all(operands()?),
+        "or" => Filter::any(operands()?),
+        "not" => !filter_of_tree(&tree.get_item(1)?, depth + 1)?,
+        "==" => field()?.equals(constant()?),
+        "!=" => field()?.not_equals(constant()?),
+        "<" => field()?.less_than(constant()?),
+        "<=" => field()?.at_most(constant()?),
+        ">" => field()?.greater_than(constant()?),
+        ">=" => field()?.at_least(constant()?),
+        "in" => {
+            let texts: Vec<String> = tree.get_item(2)?.extract()?;
+            field()?.one_of(texts.iter().map(|text| scalar(text)).collect::<PyResult<Vec<_>>>()?)
+        }
+        "startswith" => field()?.starts_with(tree.get_item(2)?.extract::<String>()?),
+        "exists" => field()?.exists(),
+        other => {
+            return Err(PyValueError::new_err(format!("unknown operator {other:?}: build filters with F")));
+        }
+    })
+}
+
+/// Parses a text form. The error shows the text with a caret under the mistake.
+fn parse<T>(text: &Bound<'_, PyString>, parser: fn(&str) -> Result<T, json::Error>) -> PyResult<T> {
+    let (py, text) = (text.py(), text.to_cow()?);
+    parser(&text).map_err(|error| invalid(py, error.annotate(&text)))
+}
