@@ -9,7 +9,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
 
-use crate::convert::{Reply, duration, failure, freshness, invalid};
+use crate::convert::{Reply, duration, freshness, invalid};
 use crate::handle::scan_options;
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -89,7 +89,7 @@ pub(crate) fn path(field: &Any<'_>) -> PyResult<Path> {
     match field.cast::<PyString>() {
         Ok(text) => parse(text, Path::parse),
         Err(_) => {
-            Path::new(field.extract::<Vec<String>>()?).map_err(|error| failure(field.py(), &error.into()))
+            Path::new(field.extract::<Vec<String>>()?).map_err(|error| invalid(field.py(), error.to_string()))
         }
     }
 }
@@ -113,7 +113,7 @@ fn filter(condition: &Any<'_>) -> PyResult<Filter> {
         return parse(text, Filter::parse);
     }
     let filter = filter_of_tree(condition, 0)?;
-    filter.validate().map_err(|error| failure(condition.py(), &error.into()))?;
+    filter.validate().map_err(|error| invalid(condition.py(), error.to_string()))?;
     Ok(filter)
 }
 
@@ -127,7 +127,7 @@ fn filter_of_tree(tree: &Any<'_>, depth: usize) -> PyResult<Filter> {
         tree.get_item(1)?.try_iter()?.map(|operand| filter_of_tree(&operand?, depth + 1)).collect()
     };
     let field = || PyResult::Ok(Field::from(path(&tree.get_item(1)?)?));
-    let scalar = |text: &str| Scalar::from_json(text).map_err(|error| failure(py, &error.into()));
+    let scalar = |text: &str| Scalar::from_json(text).map_err(|error| invalid(py, error.to_string()));
     let constant = || scalar(&tree.get_item(2)?.extract::<String>()?);
     Ok(match tree.get_item(0)?.extract::<String>()?.as_str() {
         "and" => Filter::all(operands()?),
