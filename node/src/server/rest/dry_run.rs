@@ -153,7 +153,7 @@ mod tests {
         let accepts = |operation: &&Operation| operation.parameters.iter().any(|it| it.name == DRY_RUN.name);
         let ids: Vec<&str> = operations.filter(accepts).map(|operation| operation.id).collect();
         let expected = "rebalance putSetting drainNode decommissionNode callNodeBack retireNode moveReplica \
-                        transferLeader cancelJob";
+                        transferLeader cancelJob createIndex dropIndex";
         assert_eq!(ids.join(" "), expected);
     }
 

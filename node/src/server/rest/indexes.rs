@@ -4,11 +4,11 @@ use std::rc::Rc;
 
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::v1;
-use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 
 use super::bodies::indexes::{Index, IndexBody, Indexes};
-use super::changes::{absent, carry_out, parse};
+use super::changes::{absent, parse};
+use super::dry_run::{self, Action, DRY_RUN};
 use super::management_routes::{CLUSTER, DRAIN, FIND_ERRORS};
 use super::refusal::Refusal;
 use super::routes::{Answer, Content, Endpoint, Kind, Location, Operation, Parameter, Route, TIMEOUT};
@@ -65,7 +65,7 @@ const CREATE: Operation = Operation {
     summary: "Create a secondary index",
     description: "Declares an index on one field of the JSON values under a prefix, which the shards then build in the \
                   background. Requires admin permission on the prefix.",
-    parameters: &[],
+    parameters: &[DRY_RUN],
     body: &[Content::json::<IndexBody>()],
     ..DRAIN
 };
@@ -76,7 +76,7 @@ const DROP: Operation = Operation {
     id: "dropIndex",
     summary: "Drop a secondary index",
     description: "The data is not affected. Requires admin permission on the index's prefix.",
-    parameters: &[NAME],
+    parameters: &[NAME, DRY_RUN],
     ..DRAIN
 };
 
@@ -104,7 +104,7 @@ pub(super) async fn create<R: Runtime>(
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let index = parse::<IndexBody>(call, body).await?.into_wire()?;
-    carry_out(gateway, call, Change::CreateIndex(index)).await
+    dry_run::execute(gateway, call, Action::CreateIndex(index)).await
 }
 
 /// `DELETE /v1/indexes/{index}`.
@@ -113,7 +113,8 @@ pub(super) async fn remove<R: Runtime>(
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let v1::IndexInfo { name, prefix, .. } = find(gateway, call).await?;
-    carry_out(gateway, call, Change::DropIndex(v1::MetaIndex { name, prefix, ..Default::default() })).await
+    dry_run::execute(gateway, call, Action::DropIndex(v1::MetaIndex { name, prefix, ..Default::default() }))
+        .await
 }
 
 /// The index that the path names.

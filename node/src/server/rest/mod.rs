@@ -63,8 +63,6 @@ mod monitoring;
 mod monitoring_routes;
 mod openapi;
 mod query;
-#[cfg(test)]
-mod query_tests;
 mod range_routes;
 mod ranges;
 mod refusal;

@@ -173,10 +173,11 @@ pub(crate) async fn scan<R: Runtime>(
     // The first page before the answer begins: what refuses the whole scan shall be its status.
     let first = source.next_page(wanted.page_size(0)).await?;
     if form == JSON {
-        if let (Source::Forward(scanner), false) = (&mut source, first.more) {
+        let response = page(gateway.runtime(), &wanted, &source, &first).await;
+        if let (Source::Forward(scanner), false) = (source, first.more) {
             scanner.release();
         }
-        return Ok(page(gateway.runtime(), &wanted, &source, &first).await);
+        return Ok(response);
     }
     let (sender, body) = OutgoingBody::channel();
     let streaming = stream(gateway.clone(), source, wanted, first, sender);
