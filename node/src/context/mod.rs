@@ -15,6 +15,7 @@ use crate::replica::source::Counters;
 use crate::replica::views::Views;
 
 pub(crate) mod compaction;
+pub(crate) mod leaders;
 mod lifecycle;
 mod local_node;
 mod log_clock;

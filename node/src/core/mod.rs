@@ -51,6 +51,7 @@ mod cluster;
 mod emit;
 pub(crate) mod history;
 mod metadata;
+pub(crate) mod shard_cores;
 mod step;
 mod tick;
 mod transaction_host;

@@ -7,10 +7,11 @@ use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Clock as _, Instant, timeout};
 
 use crate::base::failure::Failure;
+use crate::context::leaders::retry_delay;
 use crate::history::api::{History, HistoryError, RANGES_MAX, RangeAfter, Shards};
 use crate::history::page::position_to_wire;
 use crate::history::reader::Reader;
-use crate::history::router::{Host, Router, retry_delay};
+use crate::history::router::{Host, Router};
 use crate::machine::command::step::KeyRange;
 use crate::machine::history::Position;
 

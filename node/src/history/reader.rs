@@ -16,10 +16,11 @@ use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Clock as _, Instant, timeout};
 
 use crate::base::failure::Failure;
+use crate::context::leaders::retry_delay;
 use crate::history::api::{ChangeReader, HistoryError, Page, PageLimits, RangeAfter, Shards};
 use crate::history::merge::Merge;
 use crate::history::page::{position_from_wire, position_to_wire};
-use crate::history::router::{Host, Router, ShardResult, retry_delay};
+use crate::history::router::{Host, Router, ShardResult};
 use crate::history::service::{REPLY_BYTES_MAX, WAIT_MAX};
 use crate::machine::versions::VERSION_MAX;
 

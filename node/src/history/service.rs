@@ -16,6 +16,7 @@ use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
 use crate::base::failure::Failure;
+use crate::context::leaders::BATCH_SHARDS_MAX;
 use crate::context::{Handles, LogClock, MetaView, ReplicaSet};
 use crate::history::api::{RANGES_MAX, RangeAfter};
 use crate::history::page::{ShardPage, position_from_wire, position_to_wire};
@@ -28,9 +29,6 @@ use crate::replica::history::{Resolved, WakeOn};
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::index_failure;
 use crate::replica::responder::Responder;
-
-/// The most shards in one request.
-pub(super) const SHARDS_MAX: usize = 64;
 
 /// The pages of one response end at this size in total, plus one change for each shard.
 pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
@@ -356,7 +354,7 @@ fn decode(id: u64, wire: v1::ReadHistory) -> Option<(Request, Vec<ShardRead>)> {
         HistoryMode::Fetch => Mode::Fetch,
         HistoryMode::Wait => Mode::Wait,
     };
-    let is_valid = (1..=SHARDS_MAX).contains(&wire.positions.len())
+    let is_valid = (1..=BATCH_SHARDS_MAX).contains(&wire.positions.len())
         && wire.ranges.len() <= RANGES_MAX
         && wire.resolve <= RESOLVE_MAX;
     if !is_valid {

@@ -15,6 +15,7 @@ use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 use prost::Message as _;
 
 use crate::base::failure::Failure;
+use crate::context::leaders::Topology;
 use crate::context::testing::{self, TestContext};
 use crate::history::api::{ChangeReader, History as _, HistoryError, Page, PageLimits, RangeAfter, Shards};
 use crate::history::reader::Reader;
@@ -219,6 +220,17 @@ impl ReplySink for Sink {
     }
 }
 
+impl Topology for Rc<Node> {
+    /// The preferred leader is down.
+    fn voters(&self, _: u32) -> Vec<u32> {
+        vec![2, 1]
+    }
+
+    fn core_of(&self, _: u32, shard: u32) -> u16 {
+        shard as u16
+    }
+}
+
 impl Host for Rc<Node> {
     type Runtime = SimRuntime;
 
@@ -228,15 +240,6 @@ impl Host for Rc<Node> {
 
     fn shard_count(&self) -> u32 {
         2
-    }
-
-    /// The preferred leader is down.
-    fn voters(&self, _: u32) -> Vec<u32> {
-        vec![2, 1]
-    }
-
-    fn core_of(&self, _: u32, shard: u32) -> u16 {
-        shard as u16
     }
 
     async fn send(

@@ -42,14 +42,11 @@ const LAYERS: [&str; 27] = [
 const WIRING: [&str; 3] = ["core", "requests", "node"];
 
 /// A file, what it may use from higher layers, and why.
-const EXCEPTIONS: [(&str, &[&str], &str); 4] = [
+const EXCEPTIONS: [(&str, &[&str], &str); 5] = [
     ("core/waiter_host.rs", &["dispatch"], "the waiters send their requests through the router"),
     ("core/cluster.rs", &["ask", "barrier"], "the cluster components send requests through the router"),
-    (
-        "core/history.rs",
-        &["ask", "ask_core"],
-        "readers of the history send requests through the router and the mesh",
-    ),
+    ("core/history.rs", &["ask"], "readers of the history send requests through the router"),
+    ("core/shard_cores.rs", &["ask_core"], "requests for this node's shards go through the mesh"),
     (
         "core/transaction_host.rs",
         &["requests::ask", "barrier", "resolve"],

@@ -1,0 +1,101 @@
+//! Sends a request for several shards to the core that owns them, through the mesh or to another node. The readers of
+//! the history and the queries of a core use it.
+
+use std::pin::pin;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use krita_net::RequestError;
+use krita_proto::frame::RequestMessage;
+use krita_runtime::{CoreId, Runtime};
+
+use crate::base::failure::Failure;
+use crate::context::leaders::{Destination, Topology};
+use crate::context::messages::NodeRequest;
+use crate::context::{Handles, MetaView, ReplicaSet};
+use crate::core::Core;
+use crate::peers::Peers;
+
+/// How often a request checks that its node is still heard. A long poll would otherwise outlast an election.
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const SILENCE_RECENT: Duration = Duration::from_secs(30);
+
+/// The way from this core to the cores of the cluster.
+pub(crate) struct ShardCores<R: Runtime> {
+    pub(crate) runtime: R,
+    pub(crate) replicas: Rc<ReplicaSet<R>>,
+    pub(crate) meta: Rc<MetaView>,
+    peers: Rc<Peers<R>>,
+    /// Weak, because the core owns the components that hold this.
+    core: Weak<Core<R>>,
+}
+
+impl<R: Runtime> ShardCores<R> {
+    /// Returns a function that builds it once the core's address is known.
+    pub(super) fn prepare(handles: &Handles<'_, R>) -> impl FnOnce(Weak<Core<R>>) -> Self + use<R> {
+        let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
+        let (meta, peers) = (handles.meta.clone(), handles.peers.clone());
+        move |core| Self { runtime, replicas, meta, peers, core }
+    }
+
+    pub(crate) fn core(&self) -> Result<Rc<Core<R>>, Failure> {
+        self.core.upgrade().ok_or_else(|| Failure::not_ready("the node is shutting down"))
+    }
+
+    /// Sends a request to the core of a node that owns a shard. `local` wraps it for a core of this node.
+    pub(crate) async fn request<Q: RequestMessage>(
+        &self,
+        Destination { node, shard }: Destination,
+        request: Q,
+        local: fn(Box<Q>) -> NodeRequest,
+        limit: Duration,
+    ) -> Result<Q::Reply, Failure> {
+        if self.is_local(node) {
+            let (core, to) = (self.core()?, CoreId(self.core_of(node, shard)));
+            return core.ask_core(to, local(Box::new(request)), limit).await;
+        }
+        match select(pin!(self.peers.request(node, shard, &request, limit)), pin!(self.await_silence(node)))
+            .await
+        {
+            Either::Left((Ok(reply), _)) => Ok(reply),
+            Either::Left((Err(RequestError::Refused(error)), _)) => Err(Failure::from_wire(*error)),
+            Either::Left((Err(error), _)) => {
+                Err(Failure::unavailable(format!("cannot reach node {node}: {error}")))
+            }
+            Either::Right(_) => Err(Failure::unavailable(format!("node {node} has stopped responding"))),
+        }
+    }
+
+    fn is_local(&self, node: u32) -> bool {
+        self.replicas.serving().as_ref().is_some_and(|serving| serving.cluster.node_number == node)
+    }
+
+    /// Completes if the node has recently fallen silent. A core that shares no shard with it never hears from it.
+    async fn await_silence(&self, node: u32) {
+        loop {
+            self.runtime.sleep(SILENCE_CHECK_INTERVAL).await;
+            let was_heard =
+                self.peers.heard_at(node).is_some_and(|at| self.runtime.now() < at + SILENCE_RECENT);
+            if was_heard && self.peers.is_silent(node) {
+                return;
+            }
+        }
+    }
+}
+
+impl<R: Runtime> Topology for ShardCores<R> {
+    fn voters(&self, shard: u32) -> Vec<u32> {
+        self.replicas.cluster().map(|cluster| cluster.voting_nodes(shard)).unwrap_or_default()
+    }
+
+    fn core_of(&self, node: u32, shard: u32) -> u16 {
+        let core = match self.replicas.serving().as_ref() {
+            Some(serving) if serving.cluster.node_number == node => {
+                serving.cluster.core_of(shard).map(|core| core.0)
+            }
+            Some(_) | None => self.peers.core_of_shard(node, shard),
+        };
+        core.unwrap_or(0)
+    }
+}
