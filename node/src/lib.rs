@@ -30,6 +30,7 @@
 //! | `transaction` | Two-phase commit and cluster-wide snapshots |
 //! | `history` | Reads, merges and trims the change history that watches follow |
 //! | `watch` | Serves watches: cursors, shared buffers of recent changes, and the initial state |
+//! | `query` | Serves queries: merges the shards' parts, and reads them by a scan or from an index |
 //! | `expiry` | The sweeper, which deletes expired keys and ends leases |
 //! | `patch` | Resolves JSON merge patches to puts, on the leader |
 //! | `indexing` | Builds, cleans, drops and verifies secondary indexes |
@@ -64,6 +65,7 @@ pub mod parsers;
 mod patch;
 mod peers;
 pub mod planner;
+mod query;
 mod repair;
 mod replica;
 mod replication;

@@ -217,8 +217,8 @@ impl Authorizer {
         self.permissions(caller)?.map_or(Ok(()), |permissions| check(&permissions))
     }
 
-    /// `None`: the caller may do everything.
-    fn permissions(&self, caller: &Caller) -> Result<Option<Rc<Permissions>>, Failure> {
+    /// The caller's current permissions. `None`: the caller may do everything.
+    pub(crate) fn permissions(&self, caller: &Caller) -> Result<Option<Rc<Permissions>>, Failure> {
         let digest = match caller {
             Caller::Node => return Ok(None),
             Caller::Admin(digest) if self.is_admin(digest) => return Ok(None),

@@ -148,6 +148,8 @@ pub enum NodeRequest {
     CoreLeaders,
     /// Reads the history of shards that one core leads.
     ReadHistory(Box<v1::ReadHistory>),
+    /// Reads a part of a query from the shards of one core.
+    QueryShards(Box<v1::QueryShards>),
 }
 
 /// What a core needs to start serving.

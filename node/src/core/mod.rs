@@ -29,6 +29,7 @@ use crate::context::{
 };
 use crate::core::cluster::ClusterServices;
 use crate::core::history::HistoryComponents;
+use crate::core::shard_cores::ShardCores;
 use crate::core::transaction_host::TransactionHost;
 use crate::core::waiter_host::WaiterHost;
 use crate::expiry::Sweeper;
@@ -37,6 +38,7 @@ use crate::indexing::Indexer;
 use crate::metrics::CoreMetrics;
 use crate::patch::Patcher;
 use crate::peers::Peers;
+use crate::query::{Coordinator, QueryService};
 use crate::repair::Repair;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
@@ -70,6 +72,8 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) replication: Replication<R>,
     pub(crate) repair: Repair<R>,
     pub(crate) history: HistoryComponents<R>,
+    pub(crate) query_coordinator: Coordinator<R, ShardCores<R>>,
+    pub(crate) query_service: Rc<QueryService<R>>,
     pub(crate) sweeper: Rc<Sweeper<R>>,
     pub(crate) patcher: Patcher<R>,
     pub(crate) indexer: Rc<Indexer<R>>,
@@ -165,7 +169,12 @@ impl<R: Runtime> Core<R> {
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
         let cluster = ClusterServices::new(&handles, memory.clone());
         let history = HistoryComponents::prepare(&handles);
+        let query_service = Rc::new(QueryService::new(&handles));
+        let (coordinator, shard_cores) =
+            (Coordinator::prepare(&handles, memory.clone()), ShardCores::prepare(&handles));
         Ok(Rc::new_cyclic(|core| Self {
+            query_coordinator: coordinator(shard_cores(core.clone())),
+            query_service,
             history: history(core.clone()),
             transactions: TransactionService::new(TransactionHost {
                 runtime: runtime.clone(),

@@ -35,6 +35,7 @@ pub(crate) mod indexes;
 pub(crate) mod interval;
 mod long_polls;
 mod noteworthy;
+mod queries;
 #[cfg(test)]
 mod reference_tests;
 #[cfg(test)]
@@ -97,10 +98,12 @@ pub(crate) enum Limit {
     LongPolls,
     /// Those of one token.
     LongPollsPerToken,
+    /// A token's share of the queries in progress.
+    QueriesPerToken,
 }
 
 impl Limit {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Connections,
         Self::ConnectionsPerAddress,
         Self::Handshakes,
@@ -111,6 +114,7 @@ impl Limit {
         Self::LocksPerToken,
         Self::LongPolls,
         Self::LongPollsPerToken,
+        Self::QueriesPerToken,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -125,6 +129,7 @@ impl Limit {
             Self::LocksPerToken => "locks_per_token",
             Self::LongPolls => "long_polls",
             Self::LongPollsPerToken => "long_polls_per_token",
+            Self::QueriesPerToken => "queries_per_token",
         }
     }
 }
@@ -212,6 +217,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) indexes: indexes::IndexMetrics,
     pub(crate) long_polls: long_polls::LongPollMetrics,
     pub(crate) watches: watches::WatchMetrics,
+    pub(crate) queries: queries::QueryMetrics,
 }
 
 /// Counts one more.
@@ -245,6 +251,7 @@ impl CoreMetrics {
             indexes: Default::default(),
             long_polls: Default::default(),
             watches: Default::default(),
+            queries: Default::default(),
         })
     }
 
@@ -263,6 +270,12 @@ impl CoreMetrics {
     /// Another core of this node has passed on a request that it counts itself: only its time is of interest.
     pub(crate) fn follow(self: &Rc<Self>, kind: FrameKind) -> Option<Measured> {
         Some(Measured::new(self.clone(), None, measured_operation(kind)?, Asked::Key(None)))
+    }
+
+    /// A number that changes whenever this core answers a request other than a query.
+    pub(crate) fn activity_besides_queries(&self) -> u64 {
+        let others = OperationKind::MEASURED.iter().filter(|operation| **operation != OperationKind::Query);
+        others.map(|operation| self.times[*operation as usize].sum_us.get()).sum()
     }
 
     /// A client has reached a limit.
@@ -343,6 +356,7 @@ impl CoreMetrics {
         }
         self.watches.sample(sample);
         sample.add(Id::PatchRetries, &[], self.patch_retries.get());
+        self.queries.sample(sample);
         sample.add(Id::ReadsFallenBack, &[], self.reads_fallen_back.get());
         sample.add(Id::RaftMessages, &["sent"], self.raft_messages_sent.get());
         sample.add(Id::RaftMessages, &["received"], self.raft_messages_received.get());

@@ -59,6 +59,9 @@ metrics! {
     RequestsInFlight, Gauge, "krita_requests_in_flight", [], "Data requests in progress.";
     LongPolls, Gauge, "krita_long_polls", ["operation"], "Open long polls of this node's clients. operation is wait, acquire or watch.";
     LongPollsEnded, Counter, "krita_long_polls_total", ["operation", "code"], "Long polls completed. code is OK or the error name.";
+    QueryKeysExamined, Counter, "krita_query_keys_examined_total", ["access"],
+        "Keys and index entries that this node's replicas examined for queries. access is index or scan.";
+    QueryMatches, Counter, "krita_query_matches_total", [], "Keys among those examined that matched their query.";
     WatchChanges, Counter, "krita_watch_changes_total", [], "Changes delivered to watchers, counted once per watcher.";
     WatchCatchUpReads, Counter, "krita_watch_catch_up_reads_total", [],
         "Pages of history read for watchers that were behind the buffer of recent changes.";

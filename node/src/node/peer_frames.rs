@@ -129,6 +129,11 @@ impl<R: Runtime> PeerHandler for Rc<Core<R>> {
                     self.history.service.on_request(read, responder)
                 });
             }
+            (FrameKind::QueryShards, Some(_)) => {
+                decode_then(frame, responder, |query, responder| {
+                    self.query_service.on_request(query, responder)
+                });
+            }
             (FrameKind::CompareHashes, Some(_)) => {
                 decode_then(frame, responder, |hashes, responder| {
                     self.repair.divergence.on_compare_hashes(hashes, responder)

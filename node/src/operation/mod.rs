@@ -88,6 +88,7 @@ operations! {
     Batch:         frame Batch,         "batch",         Write, None,       Some("batch");
     Scan:          frame Scan,          "scan",          Read,  READ,       Some("scan");
     Verify:        frame Verify,        "verify",        Read,  ADMINISTER, Some("verify");
+    Query:         frame Query,         "query",         Read,  READ,       Some("query");
     Check:                              "check",         Read,  READ,       None;
     Add:                                "add",           Write, WRITE,      None;
     Touch:                              "touch",         Write, WRITE,      None;
@@ -141,6 +142,7 @@ impl OperationKind {
             Self::Settle => v1::Settle::decode(body)?.key,
             Self::Acquire => v1::Acquire::decode(body)?.key,
             Self::Wait => v1::Wait::decode(body)?.key,
+            Self::Query => v1::Query::decode(body).map(|query| query.start.max(query.prefix))?,
             Self::Watch => v1::Watch::decode(body)?.start,
             Self::Batch
             | Self::Touch

@@ -6,14 +6,14 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
 use crate::base::wire::Payload;
-use crate::machine::command::step::TransactionId;
+use crate::machine::command::step::{KeyRange, TransactionId};
 use crate::machine::transactions::Transactions;
 use crate::replica::Replica;
 use crate::replica::expiry::{Basis, Postponed, ReadTime};
 use crate::replica::proposals::Waiter;
 use crate::replica::reads::{self, BatchGets, Confirmed, PendingRead, Read};
 use crate::replica::refusals::lock_timeout;
-use crate::replica::request::{KeyOperation, Scan};
+use crate::replica::request::KeyOperation;
 
 /// Most requests of one shard that wait so.
 const BLOCKED_MAX: usize = 4096;
@@ -69,6 +69,7 @@ impl<R: Runtime> Replica<R> {
                 let postponed = self.obstacle_to_pinning(&time).filter(|_| scan.scan_id != 0);
                 (time, postponed)
             }
+            Read::Range(read) => (self.time_of_range(basis, &read.range), None),
             Read::Barrier(_) => (ReadTime::default(), None),
         };
         match postponed {
@@ -91,15 +92,18 @@ impl<R: Runtime> Replica<R> {
 
     /// Whether a scan has waited for long in whose range a transaction with these operations would keep keys.
     pub(crate) fn is_scan_next(&self, operations: &[KeyOperation], now: Instant) -> bool {
-        let concerns = |scan: &Scan| {
-            let is_within = |key: &[u8]| *scan.start <= *key && (scan.end.is_empty() || *key < *scan.end);
-            operations.iter().any(|operation| is_within(&operation.key))
+        let concerns = |read: &Read| {
+            let is_within =
+                |range: &KeyRange| operations.iter().any(|operation| range.contains(&operation.key));
+            match read {
+                Read::Scan { scan, .. } => is_within(&scan.range()),
+                Read::Range(read) => is_within(&read.range),
+                Read::Get { .. } | Read::Barrier(_) => false,
+            }
         };
         self.blocked.iter().any(|blocked| match blocked {
-            Blocked::Read { read: PendingRead { read: Read::Scan { scan, .. }, .. }, since } => {
-                now.since(*since) >= SCAN_WAITS && concerns(scan)
-            }
-            _ => false,
+            Blocked::Read { read, since } => now.since(*since) >= SCAN_WAITS && concerns(&read.read),
+            Blocked::Write { .. } | Blocked::Gets { .. } | Blocked::Postponed { .. } => false,
         })
     }
 
@@ -119,6 +123,7 @@ impl<R: Runtime> Replica<R> {
         match read {
             Read::Get { key, .. } => self.machine.is_written(key),
             Read::Scan { scan, .. } => self.machine.is_written_within(&scan.start, &scan.end),
+            Read::Range(read) => self.machine.is_written_within(&read.range.start, &read.range.end),
             Read::Barrier(_) => false,
         }
     }

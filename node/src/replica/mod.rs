@@ -63,6 +63,7 @@ mod membership;
 pub(crate) mod pages;
 pub(crate) mod patch;
 pub(crate) mod proposals;
+pub(crate) mod range_reads;
 pub(crate) mod read_ahead;
 pub(crate) mod reads;
 pub(crate) mod refusals;

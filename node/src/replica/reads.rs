@@ -24,6 +24,7 @@ use crate::replica::blocked::Blocked;
 use crate::replica::expiry::live_keys::PageError;
 use crate::replica::expiry::{Postponed, ReadTime};
 use crate::replica::pages::{held_page, read_page, share_of_page};
+use crate::replica::range_reads::RangeRead;
 use crate::replica::request::Scan;
 use crate::replica::responder::Responder;
 use crate::replica::source::Source;
@@ -38,7 +39,7 @@ const FOUND_BYTES: u64 = 32;
 /// Most bytes of values that one core reads for answers at a time. Values smaller than `READING_COUNTED` do not
 /// count.
 pub(crate) const READING_BYTES_MAX: u64 = 32 << 20;
-const READING_COUNTED: u64 = 16 << 10;
+pub(super) const READING_COUNTED: u64 = 16 << 10;
 
 /// How long a read waits for memory. Its caller gives up soon after.
 const READING_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -59,6 +60,8 @@ pub(crate) enum Read {
         scan: Box<Scan>,
         responder: Responder,
     },
+    /// A task of this core pins a view of a range.
+    Range(Box<RangeRead>),
     /// A task of this core waits until all earlier writes are applied.
     Barrier(oneshot::Sender<Result<AsOf, Failure>>),
 }
@@ -74,6 +77,7 @@ impl PendingRead {
     pub(crate) fn fail(self, failure: Failure) {
         match self.read {
             Read::Get { responder, .. } | Read::Scan { responder, .. } => responder.fail(&failure),
+            Read::Range(read) => (read.pin)(Err(failure)),
             // Whoever waits may have gone away: nothing to tell then.
             Read::Barrier(sender) => drop(sender.send(Err(failure))),
         }
@@ -185,6 +189,7 @@ pub(crate) fn serve<R: Runtime>(
                 }
             }
         }),
+        Read::Range(read) => (read.pin)(Ok(time)),
         Read::Barrier(sender) => drop(sender.send(Ok(AsOf::now(&source)))),
     }
 }
@@ -196,6 +201,7 @@ pub(super) fn postpone<R: Runtime>(source: &Source<R>, read: Read, postponed: Po
         Read::Get { responder, .. } | Read::Scan { responder, .. } => {
             responder.deadline().unwrap_or_default()
         }
+        Read::Range(read) => read.deadline,
         Read::Barrier(_) => unreachable!("a barrier reads no key"),
     };
     let read = Blocked::Read { read: PendingRead { read, deadline }, since: source.runtime.now() };
@@ -296,7 +302,7 @@ pub(crate) struct Stored {
 }
 
 /// Why a read has no result.
-pub(super) enum Stopped {
+pub(crate) enum Stopped {
     Failed(Failure),
     Postponed(Postponed),
 }

@@ -358,7 +358,7 @@ impl Checked {
 pub(super) type Decoded = Result<Checked, Failure>;
 
 /// A newer client may know others: they must not be taken for one of these.
-fn consistency(number: i32) -> Result<v1::Consistency, Failure> {
+pub(crate) fn consistency(number: i32) -> Result<v1::Consistency, Failure> {
     v1::Consistency::try_from(number)
         .map_err(|_| Failure::invalid(format!("consistency level {number} is not supported by this node")))
 }
@@ -529,7 +529,7 @@ fn decode_moment(body: &Bytes, shard_count: u32) -> Decoded {
     Ok(Checked::new(moment.shard, ShardOperation::Moment(range), moment.timeout_ms))
 }
 
-pub(super) fn check_range(start: &[u8], end: &[u8]) -> Result<(), Failure> {
+pub(crate) fn check_range(start: &[u8], end: &[u8]) -> Result<(), Failure> {
     match start.len() > KEY_BYTES_MAX + 1 || end.len() > KEY_BYTES_MAX + 1 {
         true => Err(Failure::invalid("a scan bound is longer than the maximum key length")),
         false => Ok(()),
@@ -641,6 +641,6 @@ pub(super) fn check_distinct(operations: &[KeyOperation]) -> Result<(), Failure>
     }
 }
 
-pub(super) fn malformed(error: prost::DecodeError) -> Failure {
+pub(crate) fn malformed(error: prost::DecodeError) -> Failure {
     Failure::invalid(format!("cannot decode the request: {error}"))
 }

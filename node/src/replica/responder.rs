@@ -168,9 +168,10 @@ impl Responder {
     /// The error to send instead of a response with values that does not fit into the memory budget.
     #[cold]
     fn rejection(&self, kind: FrameKind, bytes: usize) -> Option<Failure> {
-        use FrameKind::{BatchReply, GetReply, ScanReply, TransactReply, WatchReply};
-        let has_values = matches!(kind, GetReply | ScanReply | BatchReply | TransactReply | WatchReply)
-            && (!self.changes_data || bytes > SMALL_WRITE_RESPONSE_BYTES);
+        use FrameKind::{BatchReply, GetReply, QueryReply, ScanReply, TransactReply, WatchReply};
+        let has_values =
+            matches!(kind, GetReply | ScanReply | QueryReply | BatchReply | TransactReply | WatchReply)
+                && (!self.changes_data || bytes > SMALL_WRITE_RESPONSE_BYTES);
         if !has_values || self.sink.as_ref()?.admit(self.ticket, bytes) {
             return None;
         }

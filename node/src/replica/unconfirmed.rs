@@ -66,7 +66,7 @@ impl<R: Runtime> Replica<R> {
     }
 
     /// The error for a stale read, if this replica cannot serve one.
-    fn unreadable(&self) -> Option<Failure> {
+    pub(super) fn unreadable(&self) -> Option<Failure> {
         if let Some(failure) = self.stopped_failure() {
             return Some(failure);
         }

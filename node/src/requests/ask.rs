@@ -1,6 +1,7 @@
 //! Connects the front ends to this core's router, and lets the node send requests of its own along the same path.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::frame::{FrameKind, RequestMessage};
@@ -14,6 +15,7 @@ use crate::base::tenant::Tenant;
 use crate::context::messages::NodeRequest;
 use crate::core::Core;
 use crate::metrics::Place;
+use crate::query::ClientQuery;
 use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
@@ -68,6 +70,10 @@ impl<R: Runtime> Backend for Rc<Core<R>> {
                 self.runtime.spawn(TaskClass::Foreground, "acquire", serve);
             }
         }
+    }
+
+    fn execute_query(&self, query: Rc<ClientQuery>, timeout: Duration, responder: Responder) {
+        super::queries::serve(self, query, timeout, responder);
     }
 
     fn execute_on_node(&self, request: NodeRequest, responder: Responder) {

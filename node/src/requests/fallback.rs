@@ -28,6 +28,16 @@ const OUTAGE_DURATION: Duration = Duration::from_secs(5);
 const OUTAGE_SEARCH_MAX: Duration = Duration::from_millis(500);
 
 impl<R: Runtime> Core<R> {
+    /// Whether any replica may answer a read of this level if no leader confirms it.
+    #[inline]
+    pub(super) fn may_fall_back(&self, consistency: v1::Consistency) -> bool {
+        match consistency {
+            v1::Consistency::Linearizable => self.replication.metadata.reads_fall_back(),
+            v1::Consistency::Available => true,
+            v1::Consistency::Any => false,
+        }
+    }
+
     /// Tries a linearizable read for three quarters of the timeout, and then a stale read.
     pub(crate) fn read_or_fall_back(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
         let core = self.clone();
@@ -67,13 +77,13 @@ impl<R: Runtime> Core<R> {
     }
 
     /// The time limit for finding a leader. It is short during an outage, or a scan of many shards would never end.
-    fn leader_search_max(&self) -> Duration {
+    pub(super) fn leader_search_max(&self) -> Duration {
         let now = self.runtime.now();
         let has_just_failed = self.fell_back_at.get().is_some_and(|last| now.since(last) < OUTAGE_DURATION);
         if has_just_failed { OUTAGE_SEARCH_MAX } else { Duration::MAX }
     }
 
-    fn record_fallback(&self, shard: u32, failure: &Failure) {
+    pub(super) fn record_fallback(&self, shard: u32, failure: &Failure) {
         metrics::count(&self.metrics.reads_fallen_back);
         let now = self.runtime.now();
         if self.fell_back_at.get().is_none_or(|last| now.since(last) >= LOG_INTERVAL) {

@@ -3,6 +3,7 @@
 pub(crate) mod ask;
 pub(crate) mod fallback;
 mod node_requests;
+mod queries;
 pub(crate) mod router;
 mod tenants;
 mod watches;

@@ -50,12 +50,7 @@ impl<R: Runtime> Core<R> {
 
     /// Whether any replica may answer the read if no leader confirms it.
     fn falls_back(&self, request: &ShardRequest) -> bool {
-        let may = match request.consistency {
-            v1::Consistency::Linearizable => self.replication.metadata.reads_fall_back(),
-            v1::Consistency::Available => true,
-            v1::Consistency::Any => false,
-        };
-        may && !request.forwarded && !request.is_release()
+        self.may_fall_back(request.consistency) && !request.forwarded && !request.is_release()
     }
 
     /// Passes the request to whoever has its shard.

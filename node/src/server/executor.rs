@@ -20,6 +20,7 @@ use crate::base::failure::Failure;
 use crate::context::RunningConfig;
 use crate::context::messages::NodeRequest;
 use crate::metrics::{CoreMetrics, FrontEnd};
+use crate::query::ClientQuery;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::{ReplySink, Responder};
 use crate::server::backend::Backend;
@@ -126,6 +127,11 @@ impl<R: Runtime> Executor<R> {
                 Ok(Authorized::Shard(ShardRequest { timeout, ..request }))
             }
             Some(Err(failure)) => Err(failure),
+            None if kind == FrameKind::Query => {
+                let query = ClientQuery::authorize(&self.authorizer, caller, &body, self.default_timeout())?;
+                let timeout = limit.map_or(query.timeout(), |limit| limit.min(query.timeout()));
+                Ok(Authorized::Query { query: Rc::new(query), body, timeout })
+            }
             None => {
                 self.authorizer.authorize_node_request(caller, kind)?;
                 Ok(Authorized::Node { kind, body, sees_keys: self.authorizer.sees_all_keys(caller) })
@@ -136,6 +142,7 @@ impl<R: Runtime> Executor<R> {
     fn timeout_of(&self, request: &Authorized) -> Duration {
         match request {
             Authorized::Shard(request) => request.timeout,
+            Authorized::Query { timeout, .. } => *timeout,
             Authorized::Node { .. } => self.default_timeout(),
         }
     }
@@ -165,9 +172,10 @@ impl<R: Runtime> Executor<R> {
             Authorized::Shard(ShardRequest { kind, body, .. }) | Authorized::Node { kind, body, .. } => {
                 (*kind, body.len())
             }
+            Authorized::Query { body, .. } => (FrameKind::Query, body.len()),
         };
         let (sink, receiver) = TaskSink::new(
-            (kind == FrameKind::Scan).then(|| self.memory.clone()),
+            matches!(kind, FrameKind::Scan | FrameKind::Query).then(|| self.memory.clone()),
             (bytes > UNMETERED_BYTES).then(|| self.memory.charge(Lane::of_request(bytes), bytes)),
         );
         match request {
@@ -176,6 +184,10 @@ impl<R: Runtime> Executor<R> {
                 let measured = self.metrics.begin(FrontEnd::Http, request.kind, &request.body);
                 let responder = Responder::new(sink, 0, request.changes_data()).measured(measured);
                 backend.execute(request, responder);
+            }
+            Authorized::Query { query, body, .. } => {
+                let measured = self.metrics.begin(FrontEnd::Http, kind, body);
+                backend.execute_query(query.clone(), left, Responder::new(sink, 0, false).measured(measured));
             }
             Authorized::Node { kind, body, sees_keys } => {
                 execute_on_node(backend, *kind, body, *sees_keys, Responder::new(sink, 0, false));
@@ -223,6 +235,7 @@ pub(crate) fn decode_failure(body: &Bytes) -> Failure {
 /// A request that its caller may make.
 enum Authorized {
     Shard(ShardRequest),
+    Query { query: Rc<ClientQuery>, body: Bytes, timeout: Duration },
     Node { kind: FrameKind, body: Bytes, sees_keys: bool },
 }
 

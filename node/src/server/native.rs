@@ -22,6 +22,7 @@ use crate::base::failure::Failure;
 use crate::context::messages::NodeRequest;
 use crate::context::{Lifecycle, RunningConfig};
 use crate::metrics::{CoreMetrics, FrontEnd, Limit};
+use crate::query::ClientQuery;
 use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::{ReplySink, Responder};
@@ -270,7 +271,28 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
                 }
             }
             Some(Err(failure)) => measured_responder(false).fail(&failure),
+            None if frame.kind == FrameKind::Query && !is_peer => self.on_query(session, &frame),
             None => self.on_node_request(session, frame),
+        }
+    }
+
+    fn on_query(&self, session: &Session, frame: &Frame) {
+        let measured = self.metrics.begin(FrontEnd::Native, frame.kind, &frame.body);
+        let responder = self.responder(session, frame, false).measured(measured);
+        match ClientQuery::authorize(
+            &self.authorizer,
+            &session.caller,
+            &frame.body,
+            self.running.request_timeout(),
+        ) {
+            Ok(query) => {
+                let timeout = query.timeout();
+                self.backend.execute_query(Rc::new(query), timeout, responder);
+            }
+            Err(failure) => {
+                self.audit_denial(session, frame.kind, &frame.body, &failure);
+                responder.fail(&failure);
+            }
         }
     }
 
@@ -480,6 +502,23 @@ mod tests {
             assert_eq!(request(&mut connection, Flags::NONE, &put()).await, Err(ErrorCode::PermissionDenied));
             assert_eq!(server.backend.executed(), []);
             assert_eq!(server.records.take(), ["token:reader native put PERMISSION_DENIED"]);
+        });
+    }
+
+    #[test]
+    fn query_is_authorized_for_its_range_and_audited_only_if_denied() {
+        run("", async |server| {
+            server.backend.respond(&v1::QueryReply::default());
+            let mut connection = server.connect(client(READER_TOKEN)).await.unwrap();
+            for (prefix, expected) in [
+                ("shop/".into(), Ok(FrameKind::QueryReply)),
+                ("shop".into(), Err(ErrorCode::PermissionDenied)),
+                ("shop/".repeat(1_000), Err(ErrorCode::InvalidArgument)),
+            ] {
+                let query = v1::Query { prefix: prefix.into(), ..Default::default() };
+                assert_eq!(request(&mut connection, Flags::NONE, &query).await, expected);
+            }
+            assert_eq!(server.records.take(), ["token:reader native query PERMISSION_DENIED"]);
         });
     }
 

@@ -28,6 +28,7 @@ use crate::meta::Rights;
 use crate::metrics::{CoreMetrics, Place};
 use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
+use crate::query::ClientQuery;
 use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
@@ -284,6 +285,10 @@ impl Backend for Rc<FakeBackend> {
 
     fn execute_long_poll(&self, poll: LongPoll, _: Tenant, responder: Responder) {
         self.long_polls.borrow_mut().push(poll.encode());
+        self.reply(responder);
+    }
+
+    fn execute_query(&self, _: Rc<ClientQuery>, _: Duration, responder: Responder) {
         self.reply(responder);
     }
 

@@ -27,6 +27,7 @@ const LAYERS: [&str; 27] = [
     "transaction",
     "history",
     "watch",
+    "query",
     "expiry",
     "patch",
     "indexing",

@@ -1,0 +1,326 @@
+//! Serves the pages of queries on the client's core. A page runs in rounds: one `QueryShards` to each core that leads
+//! a shard that [`Merge`] wants more of. A shard that fails is retried alone, on another node if that may help.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use krita_net::memory::UNMETERED_BYTES;
+use krita_net::{Lane, MemoryBudget};
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_proto::v1::{self, Consistency};
+use krita_runtime::{Instant, Runtime};
+
+use crate::base::failure::Failure;
+use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
+use crate::context::leaders::{self, Batch, Destination, LeaderCache, Topology, retry_delay};
+use crate::context::{Handles, MetaView, ReplicaSet};
+use crate::meta::QUERY_SINCE;
+use crate::metrics::{CoreMetrics, Limit};
+use crate::peers::cluster::Cluster;
+use crate::query::merge::{Merge, Round};
+use crate::query::position::Position;
+use crate::query::request::ClientQuery;
+use crate::replica::reads::moment_ended;
+
+/// A page starts no further round after this time, or after a third of its timeout, unless it has not advanced.
+const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// What the coordinator needs from its core.
+pub(crate) trait Host: Topology {
+    /// Sends a request to the core of a node, which may be this one, that owns the request's first shard.
+    async fn send(
+        &self,
+        to: Destination,
+        request: v1::QueryShards,
+        limit: Duration,
+    ) -> Result<v1::QueryShardsReply, Failure>;
+
+    /// How long a read searches for a leader before it accepts a stale state. `None`: it never does.
+    fn leader_search_max(&self, consistency: Consistency) -> Option<Duration>;
+
+    /// Reports that a shard is read without a quorum after this failure.
+    fn record_fallback(&self, shard: u32, failure: &Failure);
+}
+
+/// The queries of one core's clients.
+pub(crate) struct Coordinator<R: Runtime, H> {
+    runtime: R,
+    host: H,
+    replicas: Rc<ReplicaSet<R>>,
+    meta: Rc<MetaView>,
+    metrics: Rc<CoreMetrics>,
+    memory: MemoryBudget,
+    leaders: LeaderCache,
+    /// Each token's share of the pages in progress.
+    shares: ScanShares,
+}
+
+/// One page in progress.
+struct Page<'a, R: Runtime, H> {
+    coordinator: &'a Coordinator<R, H>,
+    request: &'a ClientQuery,
+    cluster: &'a Cluster,
+    /// 0 = none.
+    index_id: u64,
+    times: Times,
+    /// The shards that have failed in this page.
+    failures: BTreeMap<u32, Failed>,
+    /// The shards that any replica may serve although the query asked for a confirmed read.
+    fallen_back: BTreeSet<u32>,
+    /// By shard: whether one of its parts came from the index.
+    used_index: BTreeMap<u32, bool>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Failed {
+    InLastRound,
+    Earlier,
+}
+
+struct Times {
+    /// See [`PAGE_TIME_MAX`].
+    close_at: Instant,
+    /// A shard that fails from then on is read without a quorum.
+    fall_back_at: Option<Instant>,
+    /// The deadline of confirmed reads, which leaves time to fall back.
+    confirm_by: Instant,
+    /// The shards respond by then.
+    deadline: Instant,
+    /// How long their responses may take to arrive. The client's timeout is as much later again.
+    grace: Duration,
+}
+
+type ShardResult = (Destination, Result<v1::ShardPage, Failure>);
+
+impl<R: Runtime, H: Host> Coordinator<R, H> {
+    /// Returns a function that builds it once its host exists.
+    pub(crate) fn prepare(
+        handles: &Handles<'_, R>,
+        memory: MemoryBudget,
+    ) -> impl FnOnce(H) -> Self + use<R, H> {
+        let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
+        let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
+        let (leaders, shares) = Default::default();
+        move |host| Self { runtime, host, replicas, meta, metrics, memory, leaders, shares }
+    }
+
+    /// Reads the next page, within `timeout`.
+    pub(crate) async fn page(
+        &self,
+        request: &ClientQuery,
+        timeout: Duration,
+    ) -> Result<v1::QueryReply, Failure> {
+        let cluster = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?;
+        let state = self.meta.state().clone().filter(|state| state.feature().0 >= QUERY_SINCE);
+        let state = state.ok_or_else(|| Failure::needs_upgrade("queries"))?;
+        request.snapshot.as_ref().map_or(Ok(()), |snapshot| check_snapshot(snapshot, &cluster))?;
+        let index = request.choose_index(state.indexes().all())?;
+        let _slot = self.admit(request)?;
+        let mut page = Page {
+            coordinator: self,
+            request,
+            cluster: &cluster,
+            index_id: index.map_or(0, |index| index.definition.id.0),
+            times: self.times(request, timeout),
+            failures: BTreeMap::new(),
+            fallen_back: BTreeSet::new(),
+            used_index: BTreeMap::new(),
+        };
+        let (reply, position) = page.run().await?.finish();
+        let shards_scanned = page.used_index.values().filter(|used| !**used).count();
+        let index = index.filter(|_| shards_scanned < page.used_index.len());
+        Ok(v1::QueryReply {
+            cursor: request.cursor.encode(&position),
+            index: index.map(|index| index.name.clone()).unwrap_or_default(),
+            shards_scanned: shards_scanned as u32,
+            ..reply
+        })
+    }
+
+    fn admit(&self, request: &ClientQuery) -> Result<ScanSlot, Failure> {
+        let memory = match self.memory.has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
+            true => ScanMemory::Available,
+            false => ScanMemory::Exhausted,
+        };
+        self.shares.admit(request.tenant, memory).ok_or_else(|| {
+            self.metrics.count_limit(Limit::QueriesPerToken);
+            Failure::overloaded(
+                "cannot start the query: this token has too many queries in progress; retry later",
+            )
+        })
+    }
+
+    fn times(&self, request: &ClientQuery, timeout: Duration) -> Times {
+        let (now, grace) = (self.runtime.now(), timeout / 20);
+        let deadline = now + (timeout - 2 * grace);
+        let search =
+            self.host.leader_search_max(request.query.consistency).filter(|_| request.snapshot.is_none());
+        Times {
+            close_at: now + PAGE_TIME_MAX.min(timeout / 3),
+            fall_back_at: search.map(|search| now + search.min(timeout / 2)),
+            confirm_by: if search.is_some() { now + timeout * 2 / 3 } else { deadline },
+            deadline,
+            grace,
+        }
+    }
+}
+
+impl<R: Runtime, H: Host> Page<'_, R, H> {
+    async fn run(&mut self) -> Result<Merge, Failure> {
+        let Coordinator { runtime, memory, .. } = self.coordinator;
+        let ClientQuery { query, items_max, start, .. } = self.request;
+        let mut merge =
+            Merge::new(query.direction, query.output, *items_max, start.clone(), self.cluster.shard_count());
+        let (mut failure, mut failed_rounds, mut _held) = (Failure::deadline(), 0, None);
+        loop {
+            if runtime.now() >= self.times.close_at {
+                merge.close();
+            }
+            let Some(round) = merge.next_round() else { return Ok(merge) };
+            // The first failure usually names the new leader, so its retry does not wait.
+            if failed_rounds > 1 {
+                runtime
+                    .sleep(retry_delay(failed_rounds - 1).min(self.times.deadline.since(runtime.now())))
+                    .await;
+            }
+            if runtime.now() >= self.times.deadline {
+                return Err(failure);
+            }
+            let results = self.send(&round).await;
+            self.failures.values_mut().for_each(|failed| *failed = Failed::Earlier);
+            let mut last_failure = None;
+            for (from, result) in results {
+                match result {
+                    Ok(part) => {
+                        *self.used_index.entry(from.shard).or_default() |= part.used_index;
+                        merge.receive(&round.until, part)?;
+                    }
+                    Err(failure) => last_failure = Some(self.prepare_retry(from, failure)?),
+                }
+            }
+            failed_rounds = if last_failure.is_some() { failed_rounds + 1 } else { 0 };
+            failure = last_failure.unwrap_or_else(Failure::deadline);
+            merge.advance();
+            let bytes = merge.held_bytes();
+            _held = (bytes > UNMETERED_BYTES).then(|| memory.charge(Lane::Scans, bytes));
+        }
+    }
+
+    /// Sends the requests of a round. While shards are failing, the others wait for them.
+    async fn send(&self, round: &Round) -> Vec<ShardResult> {
+        let is_failing = |shard: &u32| self.failures.get(shard) == Some(&Failed::InLastRound);
+        let is_retry = round.shards.iter().any(|(shard, _)| is_failing(shard));
+        let shards = round.shards.iter().filter(|(shard, _)| !is_retry || is_failing(shard));
+        let mut requests = Vec::new();
+        for consistency in [Consistency::Linearizable, Consistency::Any] {
+            let shards = shards.clone().filter(|(shard, _)| self.consistency(*shard) == consistency);
+            let routed =
+                shards.map(|(shard, after)| (self.destination(*shard), self.position(*shard, after)));
+            let batches = leaders::batches(&self.coordinator.host, routed);
+            requests.extend(batches.into_iter().map(|batch| self.send_batch(round, consistency, batch)));
+        }
+        join_all(requests).await.into_iter().flatten().collect()
+    }
+
+    async fn send_batch(
+        &self,
+        round: &Round,
+        consistency: Consistency,
+        Batch { node, positions }: Batch<v1::QueryPosition>,
+    ) -> Vec<ShardResult> {
+        let deadline =
+            if consistency == Consistency::Any { self.times.deadline } else { self.times.confirm_by };
+        let left = deadline.since(self.coordinator.runtime.now());
+        let shards: Vec<_> =
+            positions.iter().map(|position| Destination { node, shard: position.shard }).collect();
+        let query = v1::Query {
+            consistency: consistency.into(),
+            timeout_ms: (left.as_millis() as u32).max(1),
+            ..self.request.for_shards.clone()
+        };
+        let request = v1::QueryShards {
+            query: Some(query),
+            positions,
+            index_id: self.index_id,
+            items_max: round.limits.items_max as u32,
+            bytes_max: round.limits.bytes_max as u32,
+            examined_max: round.limits.examined_max as u32,
+            until: round.until.to_wire(),
+        };
+        let reply = self.coordinator.host.send(shards[0], request, left + self.times.grace).await;
+        let mut parts = reply.map(|reply| reply.shards.into_iter());
+        let results = shards.into_iter().map(|from| match &mut parts {
+            Ok(parts) => (from, result_of(from.shard, parts.next())),
+            // Only a shard's own NOT_READY concerns its index.
+            Err(failure) if failure.is_passing() => {
+                (from, Err(Failure::unavailable(failure.message.clone())))
+            }
+            Err(failure) => (from, Err(failure.clone())),
+        });
+        results.collect()
+    }
+
+    /// Returns the failure, as an error if a retry cannot help.
+    fn prepare_retry(&mut self, from: Destination, failure: Failure) -> Result<Failure, Failure> {
+        let Coordinator { runtime, host, leaders, .. } = self.coordinator;
+        if matches!(failure.code, ErrorCode::NotLeader | ErrorCode::Unavailable) {
+            leaders.on_failure(host, from, &failure);
+        } else if !matches!(failure.code, ErrorCode::Overloaded | ErrorCode::DeadlineExceeded) {
+            return Err(failure);
+        }
+        self.failures.insert(from.shard, Failed::InLastRound);
+        let may_fall_back = failure.code != ErrorCode::Overloaded
+            && self.times.fall_back_at.is_some_and(|at| runtime.now() >= at);
+        if may_fall_back && self.fallen_back.insert(from.shard) {
+            host.record_fallback(from.shard, &failure);
+            self.failures.remove(&from.shard);
+        }
+        Ok(match failure.code {
+            // The client has no use for the leader of one shard.
+            ErrorCode::NotLeader => Failure::unavailable(format!("shard {} has no leader", from.shard)),
+            _ => failure,
+        })
+    }
+
+    /// The level that the shard is asked for, which is never `Available`.
+    fn consistency(&self, shard: u32) -> Consistency {
+        match self.request.query.consistency == Consistency::Any || self.fallen_back.contains(&shard) {
+            true => Consistency::Any,
+            false => Consistency::Linearizable,
+        }
+    }
+
+    fn destination(&self, shard: u32) -> Destination {
+        let (Coordinator { host, leaders, .. }, node) = (self.coordinator, self.cluster.node_number);
+        if let Some(snapshot) = &self.request.snapshot {
+            return Destination { node: snapshot.held_by[shard as usize - 1], shard };
+        }
+        let is_local = self.consistency(shard) == Consistency::Any
+            && !self.failures.contains_key(&shard)
+            && host.voters(shard).contains(&node);
+        if is_local { Destination { node, shard } } else { leaders.leader(host, shard) }
+    }
+
+    fn position(&self, shard: u32, after: &Position) -> v1::QueryPosition {
+        let snapshot = self.request.snapshot.as_ref();
+        let applied_index = snapshot.map_or(0, |snapshot| snapshot.applied_index[shard as usize - 1]);
+        v1::QueryPosition { shard, after: after.to_wire(), applied_index }
+    }
+}
+
+fn check_snapshot(snapshot: &v1::MomentReply, cluster: &Cluster) -> Result<(), Failure> {
+    let shard_count = cluster.shard_count() as usize;
+    if snapshot.applied_index.len() != shard_count || snapshot.held_by.len() != shard_count {
+        return Err(Failure::invalid("the snapshot of a query must be the unchanged reply that opened it"));
+    }
+    snapshot.held_by.iter().all(|node| cluster.has_member(*node)).then_some(()).ok_or_else(moment_ended)
+}
+
+fn result_of(shard: u32, part: Option<v1::ShardPage>) -> Result<v1::ShardPage, Failure> {
+    let part = part.filter(|part| part.shard == shard);
+    let mut part = part.ok_or_else(|| Failure::new(ErrorCode::Internal, "the response lacks a shard"))?;
+    part.error.take().map_or(Ok(part), |error| Err(Failure::from_wire(error)))
+}

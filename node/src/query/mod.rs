@@ -1,0 +1,27 @@
+//! Queries: reads of a key range across all shards that filter, project, count, run backwards or follow an index.
+//! `docs/internals/queries.md` describes the design.
+//!
+//! Any core serves a client's `Query`, one page at a time, and keeps nothing between pages. It sends `QueryShards` to
+//! the cores that lead the shards, and merges their parts.
+//!
+//! | Module | Runs on | Job |
+//! |---|---|---|
+//! | `request` | Both | Validates and authorizes a query, and chooses its index |
+//! | `position` | Both | Places in the query's order, and the cursor |
+//! | `coordinator` | The client's core | Admits a page, and runs its rounds within the deadline |
+//! | `merge` | The client's core | Orders the shards' parts, and plans each round |
+//! | `service` | The shards' core | Answers `QueryShards`: pins a view of each shard |
+//! | `shard_read` | The shards' core | Reads one shard's part, by a scan or from the index |
+//! | `pacer` | The shards' core | Keeps long reads from delaying other requests |
+
+mod coordinator;
+mod merge;
+mod pacer;
+mod position;
+mod request;
+mod service;
+mod shard_read;
+
+pub(crate) use coordinator::{Coordinator, Host};
+pub(crate) use request::{ClientQuery, key_range};
+pub(crate) use service::QueryService;

@@ -1,0 +1,89 @@
+//! Shares one core between its queries and its other requests.
+//!
+//! A request does its first slice of work at once, so a small query never waits. Each further slice needs the core's
+//! single turn, which ends with a pause. However many shards and queries are being read, another request thus waits for
+//! one slice at most. While other requests are arriving, the pause lasts longer than a slice: the threads of the cores
+//! may share their CPUs with other processes, and the kernel runs a thread that sleeps sooner.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_runtime::{Instant, Runtime};
+
+use crate::base::budget::Budget;
+use crate::metrics::CoreMetrics;
+
+/// The work of about 100 microseconds. A unit is the reading and parsing of [`UNIT_BYTES`], or the reading of a key.
+const SLICE_UNITS: usize = 256;
+const UNIT_BYTES: usize = 256;
+const SEEK_UNITS: usize = 4;
+
+/// The pause between slices while the core serves other requests, and for how long after the last of them.
+const REST: Duration = Duration::from_micros(200);
+const CONTENDED_FOR: Duration = Duration::from_millis(100);
+
+/// The turn of one core.
+pub(super) struct Pacer<R: Runtime> {
+    runtime: R,
+    metrics: Rc<CoreMetrics>,
+    turn: Rc<Budget>,
+    /// The last value of [`CoreMetrics::activity_besides_queries`], and until when its change counts.
+    activity: Cell<(u64, Instant)>,
+}
+
+/// The current slice of one request, which all its shards share.
+pub(super) struct Slice<'a, R: Runtime> {
+    pacer: &'a Pacer<R>,
+    units: Cell<usize>,
+}
+
+impl<R: Runtime> Pacer<R> {
+    pub(super) fn new(runtime: R, metrics: Rc<CoreMetrics>) -> Self {
+        Self { runtime, metrics, turn: Budget::new(1), activity: Cell::default() }
+    }
+
+    /// The first slice of a request.
+    pub(super) fn slice(&self) -> Slice<'_, R> {
+        Slice { pacer: self, units: Cell::new(0) }
+    }
+
+    async fn rest(&self) {
+        let (now, activity) = (self.runtime.now(), self.metrics.activity_besides_queries());
+        if activity != self.activity.get().0 {
+            self.activity.set((activity, now + CONTENDED_FOR));
+        }
+        match now < self.activity.get().1 {
+            true => self.runtime.sleep(REST).await,
+            false => self.runtime.pause().await,
+        }
+    }
+}
+
+impl<R: Runtime> Slice<'_, R> {
+    /// Called before each piece of work. Waits for the next slice if this one is used up.
+    pub(super) async fn proceed(&self) {
+        if self.units.get() < SLICE_UNITS {
+            return;
+        }
+        // The turn is not held during the slice, which may wait for the disk.
+        let _turn = self.pacer.turn.take(1).await;
+        // Another shard of the request may have left most of a slice meanwhile.
+        if self.units.get() >= SLICE_UNITS {
+            self.pacer.rest().await;
+            self.units.set(0);
+        }
+    }
+
+    pub(super) fn charge_keys(&self, keys: usize) {
+        self.units.update(|units| units + keys);
+    }
+
+    pub(super) fn charge_seeks(&self, seeks: usize) {
+        self.charge_keys(seeks * SEEK_UNITS);
+    }
+
+    pub(super) fn charge_bytes(&self, bytes: usize) {
+        self.charge_keys(bytes.div_ceil(UNIT_BYTES).max(1));
+    }
+}

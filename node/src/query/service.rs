@@ -1,0 +1,270 @@
+//! Answers `QueryShards` for the replicas of this core. One task pins a view of each shard of a request, decides
+//! whether that view has the index, and has [`ShardRead`] read it.
+
+use std::cell::{Cell, OnceCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use krita_json::TermRange;
+use krita_proto::error::ErrorCode;
+use krita_proto::routing::{PAGE_BYTES_MAX, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime, TaskClass, timeout};
+
+use crate::base::failure::Failure;
+use crate::context::leaders::BATCH_SHARDS_MAX;
+use crate::context::{Handles, ReplicaSet};
+use crate::machine::command::step::KeyRange;
+use crate::machine::indexes::IndexId;
+use crate::metrics::CoreMetrics;
+use crate::query::merge::{EXAMINED_MAX, Limits};
+use crate::query::pacer::{Pacer, Slice};
+use crate::query::position::Position;
+use crate::query::request::Query;
+use crate::query::shard_read::{IndexAccess, ShardRead, sort_keys_between};
+use crate::replica::range_reads::PendingView;
+use crate::replica::reads::{Stopped, moment_ended};
+use crate::replica::responder::Responder;
+use crate::replica::source::{ShardView, Source};
+
+/// The most requests in progress on one core.
+const REQUESTS_MAX: usize = 256;
+
+/// The shards' byte limits in one request add up to at most this.
+const REPLY_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
+
+/// A shard stops reading after this time, or after a quarter of the request's timeout.
+const READ_TIME_MAX: Duration = Duration::from_millis(250);
+
+pub(crate) struct QueryService<R: Runtime> {
+    runtime: R,
+    replicas: Rc<ReplicaSet<R>>,
+    metrics: Rc<CoreMetrics>,
+    pacer: Pacer<R>,
+    in_progress: Cell<usize>,
+}
+
+/// A validated request, without its shards.
+struct Request {
+    query: Query,
+    snapshot_id: Option<u64>,
+    index_id: IndexId,
+    /// The terms to read, once a replica has supplied the index's definition. This core's metadata may lag behind.
+    terms: OnceCell<Option<Vec<TermRange>>>,
+    until: Position,
+    limits: Limits,
+    timeout: Duration,
+    deadline: Instant,
+}
+
+/// A shard's view, or the wait for it.
+enum Pinned<R: Runtime> {
+    Now(Rc<ShardView<R>>),
+    Later(PendingView<R>),
+}
+
+impl<R: Runtime> QueryService<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            replicas: handles.replicas.clone(),
+            metrics: handles.metrics.clone(),
+            pacer: Pacer::new(handles.runtime.clone(), handles.metrics.clone()),
+            in_progress: Cell::new(0),
+        }
+    }
+
+    /// Starts a task that answers the request.
+    pub(crate) fn on_request(self: &Rc<Self>, wire: v1::QueryShards, responder: Responder) {
+        if !self.replicas.is_serving() {
+            return responder.fail(&self.replicas.not_serving());
+        }
+        if self.in_progress.get() >= REQUESTS_MAX {
+            return responder
+                .fail(&Failure::overloaded("too many queries are in progress on a node; retry later"));
+        }
+        let request = match self.decode(&wire) {
+            Ok(request) => request,
+            Err(failure) => return responder.fail(&failure),
+        };
+        self.in_progress.update(|count| count + 1);
+        let service = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "query-shards", async move {
+            let slice = service.pacer.slice();
+            let parts = wire.positions.iter().map(|position| service.part(&request, position, &slice));
+            responder.message(&v1::QueryShardsReply { shards: join_all(parts).await });
+            service.in_progress.update(|count| count - 1);
+        });
+    }
+
+    fn decode(&self, wire: &v1::QueryShards) -> Result<Request, Failure> {
+        let has_shards = (1..=BATCH_SHARDS_MAX).contains(&wire.positions.len());
+        let Some(asked) = wire.query.as_ref().filter(|_| has_shards) else {
+            return Err(Failure::invalid(format!(
+                "the request must have a query and 1 to {BATCH_SHARDS_MAX} shards"
+            )));
+        };
+        let query = Query::from_wire(asked)?;
+        let timeout = Duration::from_millis(asked.timeout_ms.min(TIMEOUT_MS_MAX).into());
+        Ok(Request {
+            snapshot_id: asked.snapshot.as_ref().map(|snapshot| snapshot.scan_id),
+            index_id: IndexId(wire.index_id),
+            terms: OnceCell::new(),
+            until: Position::from_wire(query.direction, wire.until.clone()).unwrap_or(Position::End),
+            limits: Limits {
+                items_max: (wire.items_max as usize).clamp(1, SCAN_ITEMS_MAX),
+                bytes_max: (wire.bytes_max as usize).min(REPLY_BYTES_MAX / wire.positions.len()),
+                examined_max: (wire.examined_max as usize).clamp(1, EXAMINED_MAX),
+            },
+            timeout,
+            deadline: self.runtime.now() + timeout,
+            query,
+        })
+    }
+
+    async fn part(
+        &self,
+        request: &Request,
+        position: &v1::QueryPosition,
+        slice: &Slice<'_, R>,
+    ) -> v1::ShardPage {
+        let shard = position.shard;
+        match self.read(request, position, slice).await {
+            Ok(part) => {
+                let metrics = &self.metrics.queries;
+                let examined =
+                    if part.used_index { &metrics.examined_by_index } else { &metrics.examined_by_scan };
+                examined.update(|count| count + part.examined);
+                metrics.matches.update(|count| count + part.count);
+                let stale =
+                    request.query.consistency == v1::Consistency::Any && request.snapshot_id.is_none();
+                v1::ShardPage { shard, stale, ..part }
+            }
+            Err(failure) => v1::ShardPage { shard, error: Some(failure.to_wire()), ..Default::default() },
+        }
+    }
+
+    async fn read(
+        &self,
+        request: &Request,
+        position: &v1::QueryPosition,
+        slice: &Slice<'_, R>,
+    ) -> Result<v1::ShardPage, Failure> {
+        let Request { query, limits, deadline, .. } = request;
+        let after = Position::from_wire(query.direction, position.after.clone()).unwrap_or(Position::Start);
+        let sort_keys = sort_keys_between(query.direction, &after, &request.until);
+        // An ordered query can meet any key of its range at any position.
+        let keys = match query.order_by {
+            Some(_) => query.range.intersection(&KeyRange::default()),
+            None => query.range.intersection(&sort_keys),
+        };
+        let Some(keys) = keys else { return Ok(v1::ShardPage::default()) };
+        let (source, mut pinned) = self.pin(request, position, &keys)?;
+        loop {
+            let view = match pinned {
+                Pinned::Now(view) => view,
+                Pinned::Later(view) => self.await_view(position.shard, view, *deadline).await?,
+            };
+            let index = self.index_access(request, position.shard, &view)?;
+            let stop_at = self.runtime.now() + READ_TIME_MAX.min(request.timeout / 4);
+            let read = ShardRead::new(query, &source, &view, slice, *limits, stop_at.min(*deadline));
+            match read.run(&keys, &sort_keys, index).await {
+                Ok(part) => return Ok(part),
+                Err(Stopped::Failed(failure)) if failure.code == ErrorCode::NotReady => {
+                    return Err(Failure::unavailable(failure.message));
+                }
+                Err(Stopped::Failed(failure)) => return Err(failure),
+                Err(Stopped::Postponed(postponed)) => {
+                    pinned = Pinned::Later(source.pin_after(postponed, keys.clone(), *deadline));
+                }
+            }
+        }
+    }
+
+    fn pin(
+        &self,
+        request: &Request,
+        position: &v1::QueryPosition,
+        keys: &KeyRange,
+    ) -> Result<(Rc<Source<R>>, Pinned<R>), Failure> {
+        let (now, mut guard) = (self.runtime.now(), self.replicas.serving_mut());
+        let serving = guard.as_mut().expect("a core that serves continues to");
+        let here =
+            serving.replicas.get_mut(position.shard).filter(|replica| !replica.lifecycle().is_removing());
+        let Some(replica) = here else {
+            let is_elsewhere =
+                serving.cluster.core_of(position.shard).is_some_and(|core| core != self.runtime.core());
+            return Err(match request.snapshot_id {
+                Some(_) if !is_elsewhere => moment_ended(),
+                Some(_) | None => Failure::new(ErrorCode::NotLeader, "this core has no replica of the shard"),
+            });
+        };
+        let pinned = if let Some(id) = request.snapshot_id {
+            Pinned::Now(replica.snapshot_view(now, id, position.applied_index)?)
+        } else if request.query.consistency == v1::Consistency::Any {
+            Pinned::Now(Rc::new(replica.pin_applied()?))
+        } else {
+            let mut view = replica.pin_confirmed(now, keys.clone(), request.deadline);
+            match view.try_recv() {
+                Ok(Some(view)) => Pinned::Now(Rc::new(view?)),
+                Ok(None) | Err(_) => {
+                    self.replicas.mark_dirty(replica);
+                    Pinned::Later(view)
+                }
+            }
+        };
+        Ok((replica.source().clone(), pinned))
+    }
+
+    async fn await_view(
+        &self,
+        shard: u32,
+        view: PendingView<R>,
+        deadline: Instant,
+    ) -> Result<Rc<ShardView<R>>, Failure> {
+        match timeout(&self.runtime, deadline.since(self.runtime.now()), view).await {
+            Ok(Ok(view)) => view.map(Rc::new),
+            Ok(Err(_)) => Err(Failure::unavailable(format!("the replica of shard {shard} was removed"))),
+            Err(_) => Err(match self.replicas.inspect(shard, |replica| replica.is_waited_for()) {
+                Some(true) => Failure::deadline(),
+                Some(false) | None => Failure::unavailable(format!(
+                    "no quorum confirmed the read of shard {shard} within its deadline"
+                )),
+            }),
+        }
+    }
+
+    /// The request's index, if the view has all of its entries.
+    ///
+    /// # Errors
+    /// It does not, and the query needs its order.
+    fn index_access<'a>(
+        &self,
+        request: &'a Request,
+        shard: u32,
+        view: &ShardView<R>,
+    ) -> Result<Option<IndexAccess<'a>>, Failure> {
+        let terms_at = |log_index| {
+            self.replicas.inspect(shard, |replica| {
+                let indexes = replica.machine().data()?.indexes();
+                let index = indexes
+                    .get(request.index_id)
+                    .filter(|_| indexes.is_ready_at(request.index_id, log_index))?;
+                request.terms.get_or_init(|| request.query.term_ranges(&index.definition)).as_deref()
+            })?
+        };
+        match (terms_at(view.keys.applied().0), &request.query.order_by) {
+            (Some(terms), _) => Ok(Some(IndexAccess { id: request.index_id, terms })),
+            (None, None) => Ok(None),
+            (None, Some(field)) if request.snapshot_id.is_some() && terms_at(u64::MAX).is_some() => {
+                Err(Failure::invalid(format!(
+                    "cannot order by {field}: its index was built after the snapshot; take a new snapshot"
+                )))
+            }
+            (None, Some(field)) => Err(Failure::not_ready(format!(
+                "cannot order by {field}: its index is not ready yet; `kritactl index list` shows the progress"
+            ))),
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Pins views for a task of the replica's core that reads a range by itself, as a query does. The task gets the state
+//! that a page of a scan would read: confirmed, free of write locks in the range, and with the time that judges expiry.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_engine::{ReadError, Slot};
+use krita_runtime::{Instant, Runtime};
+
+use crate::base::failure::Failure;
+use crate::machine::command::step::KeyRange;
+use crate::replica::Replica;
+use crate::replica::expiry::{Postponed, ReadTime};
+use crate::replica::reads::{
+    self, PendingRead, READING_COUNTED, Read, index_failure, mended_value, moment_ended, read_failure,
+    share_of_reading,
+};
+use crate::replica::request::Scan;
+use crate::replica::source::{ShardView, Source};
+use crate::replica::views::ViewKind;
+
+/// A read that waits until its range may be pinned.
+pub(crate) struct RangeRead {
+    pub(super) range: KeyRange,
+    pub(super) deadline: Instant,
+    /// Pins the view at once, because a later state might show a write and not the transaction before it.
+    pub(super) pin: Box<dyn FnOnce(Result<ReadTime, Failure>)>,
+}
+
+/// Yields the view of a [`RangeRead`].
+pub(crate) type PendingView<R> = oneshot::Receiver<Result<ShardView<R>, Failure>>;
+
+impl<R: Runtime> Replica<R> {
+    /// Pins the range as a linearizable read. The caller must mark the replica dirty unless the view is ready at once.
+    pub(crate) fn pin_confirmed(
+        &mut self,
+        now: Instant,
+        range: KeyRange,
+        deadline: Instant,
+    ) -> PendingView<R> {
+        let (read, view) = range_read(&self.source, range, deadline);
+        if let Some(read) = self.read_at_once(now, PendingRead { read, deadline }) {
+            self.read(now, read);
+        }
+        view
+    }
+
+    /// Pins the applied state, for a stale read.
+    pub(crate) fn pin_applied(&self) -> Result<ShardView<R>, Failure> {
+        self.unreadable().map_or(Ok(()), Err)?;
+        self.source.pinned(ReadTime::stale(self.machine.log_time_ms())).map_err(|error| index_failure(&error))
+    }
+
+    /// The view of a cluster-wide snapshot, which `version` identifies as in a scan.
+    pub(crate) fn snapshot_view(
+        &self,
+        now: Instant,
+        scan_id: u64,
+        version: u64,
+    ) -> Result<Rc<ShardView<R>>, Failure> {
+        let scan = Scan { scan_id, applied_index: version, ..Scan::default() };
+        let view = self.source.views.find(self.shard, &scan, ViewKind::Confirmed, now);
+        view.filter(|view| view.version == version && self.unreadable().is_none()).ok_or_else(moment_ended)
+    }
+}
+
+impl<R: Runtime> Source<R> {
+    /// Pins the range again once the obstacle is gone that a confirmed read has met at an expiring key.
+    pub(crate) fn pin_after(
+        self: &Rc<Self>,
+        postponed: Postponed,
+        range: KeyRange,
+        deadline: Instant,
+    ) -> PendingView<R> {
+        let (read, view) = range_read(self, range, deadline);
+        reads::postpone(self, read, postponed);
+        view
+    }
+
+    /// Reads a value of a view that is still pinned, within the core's memory for large values.
+    pub(crate) async fn pinned_value(self: &Rc<Self>, key: &[u8], slot: &Slot) -> Result<Bytes, Failure> {
+        let _share = match slot.value_length() {
+            bytes if bytes > READING_COUNTED => Some(share_of_reading(self, bytes).await?),
+            _ => None,
+        };
+        let value = match self.value(key, slot).await {
+            Err(ReadError::Stale) => Box::pin(mended_value(self, key, slot.version)).await,
+            read => read,
+        };
+        value.map_err(|error| read_failure(&error))
+    }
+}
+
+fn range_read<R: Runtime>(
+    source: &Rc<Source<R>>,
+    range: KeyRange,
+    deadline: Instant,
+) -> (Read, PendingView<R>) {
+    let (source, (sender, view)) = (source.clone(), oneshot::channel());
+    let pin = move |time: Result<ReadTime, Failure>| {
+        // The task may have timed out.
+        drop(sender.send(time.and_then(|time| source.pinned(time).map_err(|error| index_failure(&error)))));
+    };
+    (Read::Range(Box::new(RangeRead { range, deadline, pin: Box::new(pin) })), view)
+}

@@ -1,0 +1,60 @@
+//! Connects this core's query coordinator to the front ends, to the other cores, and to the fallback of reads.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_proto::v1::{self, Consistency};
+use krita_runtime::{Runtime, TaskClass};
+use prost::Message as _;
+
+use crate::base::failure::Failure;
+use crate::context::leaders::Destination;
+use crate::context::messages::NodeRequest;
+use crate::core::Core;
+use crate::core::shard_cores::ShardCores;
+use crate::query::{ClientQuery, Host};
+use crate::replica::responder::Responder;
+
+/// Serves one page in a task of its own.
+pub(super) fn serve<R: Runtime>(
+    core: &Rc<Core<R>>,
+    query: Rc<ClientQuery>,
+    timeout: Duration,
+    responder: Responder,
+) {
+    if let Some(removed) = core.replication.node_removal.failure() {
+        return responder.fail(&removed);
+    }
+    let (owned, responder) = (core.clone(), responder.until(core.runtime.now() + timeout));
+    core.runtime.spawn(TaskClass::Foreground, "query", async move {
+        let page = async {
+            let page = owned.query_coordinator.page(&query, timeout).await?;
+            responder.room(&owned.runtime, page.encoded_len() as u64).await?;
+            Ok(page)
+        };
+        let page = page.await;
+        responder.result(page);
+    });
+}
+
+impl<R: Runtime> Host for ShardCores<R> {
+    async fn send(
+        &self,
+        to: Destination,
+        request: v1::QueryShards,
+        limit: Duration,
+    ) -> Result<v1::QueryShardsReply, Failure> {
+        self.request(to, request, NodeRequest::QueryShards, limit).await
+    }
+
+    fn leader_search_max(&self, consistency: Consistency) -> Option<Duration> {
+        let core = self.core().ok()?;
+        core.may_fall_back(consistency).then(|| core.leader_search_max())
+    }
+
+    fn record_fallback(&self, shard: u32, failure: &Failure) {
+        if let Ok(core) = self.core() {
+            core.record_fallback(shard, failure);
+        }
+    }
+}
