@@ -163,6 +163,9 @@ impl TestContext {
                             }
                             Applied::Wait(wanted) => replication.log_reader.fetch_to_apply(replica, wanted),
                         }
+                        if replica.retry_blocked(runtime.now()) {
+                            replicas.mark_dirty(replica);
+                        }
                     }
                     replication.group_commit.start_write(&mut serving.logs[0], 0);
                 }

@@ -21,6 +21,8 @@ mod position;
 mod request;
 mod service;
 mod shard_read;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use coordinator::{Coordinator, Host};
 pub(crate) use request::{ClientQuery, key_range};

@@ -1,0 +1,191 @@
+//! Which index a query uses, and that it never changes the result.
+
+use std::collections::BTreeMap;
+
+use krita_json::term_of;
+use krita_runtime::sim::Random;
+
+use super::*;
+
+/// Scalars on which an index and a filter could disagree, as JSON text.
+fn scalars() -> Vec<String> {
+    let long = "x".repeat(400);
+    let short = [
+        "1",
+        "1.0",
+        "10e-1",
+        "\"1\"",
+        "2",
+        "-0",
+        "0",
+        "null",
+        "true",
+        "9007199254740992",
+        "9007199254740993",
+    ];
+    let long = [format!("\"{long}a\""), format!("\"{long}b\""), format!("1{}1", "0".repeat(900))];
+    short.map(str::to_owned).into_iter().chain(long).collect()
+}
+
+fn document(random: &Random) -> String {
+    let scalars = scalars();
+    let scalar = || &scalars[random.index(scalars.len())];
+    match random.below(12) {
+        0 => format!(r#"{{"a": {}, "a": {}}}"#, scalar(), scalar()),
+        1 => format!(r#"{{"b": {}1{}, "a": {}}}"#, "[".repeat(200), "]".repeat(200), scalar()),
+        2 => format!(r#"{{"a": [{}]}}"#, scalar()),
+        3 => format!(r#"{{"a": {}"#, scalar()),
+        4 => format!(r#"{{"b": {}}}"#, scalar()),
+        _ => format!(r#"{{"a": {}, "b": {}}}"#, scalar(), random.below(3)),
+    }
+}
+
+fn filter(random: &Random) -> Filter {
+    let scalars = scalars();
+    let scalar = || &scalars[random.index(scalars.len())];
+    let text = match random.below(8) {
+        0 | 1 => format!("a = {}", scalar()),
+        2 => format!("a {} {}", ["<", "<=", ">", ">=", "!="][random.index(5)], scalar()),
+        3 => format!("a in ({}, {}) and b != 1", scalar(), scalar()),
+        4 => format!("a = {} or a > {}", scalar(), scalar()),
+        5 => format!("a >= {} and a <= {}", scalar(), scalar()),
+        6 => "a starts_with \"xx\"".to_owned(),
+        _ => format!("not a = {}", scalar()),
+    };
+    Filter::parse(&text).unwrap()
+}
+
+/// Three generations of writes and deletes leave many stale entries. Requests fail at random, and are so slow that
+/// pages end early.
+#[test]
+fn random_queries_agree_with_a_model_with_and_without_the_index() {
+    run(async |fixture| {
+        let (random, field) = (Random::new(47), Path::parse("a").unwrap());
+        let (key, mut model) = (|number: u64| format!("d/{number:03}"), BTreeMap::new());
+        fixture.create_index("d", "a").await;
+        for shard in [1, 2, 1, 2, 1, 2] {
+            let numbers = (0..300).filter(|number| (number % 3 == 0) == (shard == 1) && random.chance(0.7));
+            let writes = numbers.map(|number| match random.chance(0.15) {
+                true => {
+                    model.remove(&key(number));
+                    Operation::delete(key(number).into(), Condition::None)
+                }
+                false => {
+                    put(key(number), model.entry(key(number)).insert_entry(document(&random)).get().clone())
+                }
+            });
+            fixture.write(shard, writes).await;
+        }
+        for case in 0..150 {
+            let (filter, start, end) =
+                (filter(&random), key(random.below(60)), key(random.between(200, 320)));
+            let (is_ordered, reverse) = (random.chance(0.4), random.chance(0.5));
+            let matches =
+                model.range(start.clone()..end.clone()).filter(|(_, value)| filter.matches(value.as_bytes()));
+            let mut expected: Vec<_> = matches
+                .map(|(key, value)| {
+                    (term_of(value.as_bytes(), &field).filter(|_| is_ordered), &key[..], value.as_bytes())
+                })
+                .filter(|(term, ..)| term.is_some() == is_ordered)
+                .collect();
+            expected.sort_by(|a, b| if reverse { b.cmp(a) } else { a.cmp(b) });
+            let query = v1::Query {
+                start: start.into(),
+                end: end.into(),
+                filter: Some(filter.to_wire()),
+                order_by: is_ordered.then(|| field.to_wire()),
+                reverse,
+                items_max: [3, 20, 0][random.index(3)],
+                without_index: !is_ordered && random.chance(0.3),
+                timeout_ms: 60_000,
+                ..all()
+            };
+            fixture.network.latency.set(SECOND * random.below(2) as u32);
+            fixture.network.faults.replace((0..8).map(|_| random.chance(0.2)).collect());
+            let items = fixture.results(query.clone()).await.items;
+            let found = items.iter().map(|item| (&item.key[..], &item.value[..]));
+            let is_equal = found.eq(expected.iter().map(|(_, key, value)| (key.as_bytes(), *value)));
+            assert!(is_equal, "case {case}: {filter}: {:?}", keys_of(&items));
+            assert_eq!(
+                fixture.results(counted(query)).await.count,
+                expected.len() as u64,
+                "case {case}: {filter}"
+            );
+        }
+    });
+}
+
+#[test]
+fn selective_filters_examine_only_their_matches() {
+    run(async |fixture| {
+        fixture.create_index("d/", "a").await;
+        fixture.fill(3_000, |number| format!(r#"{{"a": {}}}"#, 3_000 - number)).await;
+        for (filter, count) in
+            [("a = 7", 1), ("a in (1, 2, 0)", 2), ("a > 2900", 100), ("a = 1 and a = 2", 0)]
+        {
+            let results = fixture.results(filtered(filter)).await;
+            assert_eq!(
+                (results.count, results.examined, &results.index[..]),
+                (count, count, "a"),
+                "{filter}"
+            );
+        }
+        let unselective = fixture.page(&v1::Query { items_max: 10, ..filtered("a > 0") }).await.unwrap();
+        assert_eq!((unselective.count, unselective.shards_scanned, &unselective.index[..]), (10, 2, ""));
+        assert_eq!(fixture.results(counted(filtered("a > 0"))).await.count, 3_000);
+    });
+}
+
+#[test]
+fn stale_entry_does_not_repeat_a_key_in_the_order() {
+    run(async |fixture| {
+        fixture.create_index("d/", "a").await;
+        fixture.write(1, [put("d/1", r#"{"a": 1}"#), put("d/2", r#"{"a": 2}"#)]).await;
+        fixture.write(1, [put("d/1", r#"{"a": 3}"#)]).await;
+        assert_eq!(fixture.keys(ordered("a", all())).await, "2 1");
+    });
+}
+
+#[test]
+fn equality_is_preferred_to_a_range() {
+    run(async |fixture| {
+        fixture.create_index("d/", "a").await;
+        fixture.create_index("d", "b").await;
+        fixture.create_index("d/1", "c").await;
+        for (filter, index) in
+            [("a > 1 and b = 1", "b"), ("a = 1 and b = 1", "a"), ("c = 1", ""), ("a = 1 or b = 1", "")]
+        {
+            assert_eq!(fixture.results(filtered(filter)).await.index, index, "{filter}");
+        }
+    });
+}
+
+#[test]
+fn shard_that_is_still_building_scans_and_cannot_order() {
+    run(async |fixture| {
+        let index = fixture.declare_index("d/", "a");
+        fixture.build_index(1, &index, Vec::new()).await;
+        fixture.fill(2, |_| r#"{"a": 1}"#.into()).await;
+        fixture.step(2, Vec::new(), Step::Index(IndexStep::Add(index))).await;
+        let page = fixture.page(&filtered("a = 1")).await.unwrap();
+        assert_eq!((page.count, page.shards_scanned, &page.index[..]), (2, 1, "a"));
+        assert_eq!(code(fixture.page(&ordered("a", all())).await), Some(ErrorCode::NotReady));
+    });
+}
+
+#[test]
+fn token_uses_no_index_whose_prefix_it_cannot_read() {
+    run(async |fixture| {
+        fixture.create_index("d/", "a").await;
+        fixture.write(1, [put("d/1", r#"{"a": 1}"#), put("d/2", r#"{"a": 2}"#)]).await;
+        let caller = fixture.authorizer.authenticate("narrow").unwrap();
+        assert_eq!(code(fixture.page_as(&caller, &counted(all())).await), Some(ErrorCode::PermissionDenied));
+        let query = v1::Query { prefix: "d/1".into(), ..filtered("a > 0") };
+        let page = fixture.page_as(&caller, &query).await.unwrap();
+        assert_eq!((page.count, page.examined, &page.index[..]), (1, 1, ""));
+        assert_eq!(
+            code(fixture.page_as(&caller, &ordered("a", query)).await),
+            Some(ErrorCode::InvalidArgument)
+        );
+    });
+}

@@ -1,0 +1,127 @@
+//! Runs the merge against model shards that stop early, fail, and hold values of all sizes.
+
+use std::collections::BTreeMap;
+
+use krita_engine::Direction;
+use krita_proto::routing::PAGE_BYTES_MAX;
+use krita_runtime::sim::Random;
+
+use super::*;
+use crate::query::merge::{Limits, Merge, Round, item_bytes};
+use crate::query::position::Position;
+
+/// A shard's keys in the query's order, with the value of those that match.
+type Shard = BTreeMap<Position, Option<Bytes>>;
+
+struct Case {
+    random: Random,
+    direction: Direction,
+    output: QueryOutput,
+    items_max: usize,
+    shards: Vec<Shard>,
+}
+
+impl Case {
+    fn new(seed: u64, zeros: &Bytes) -> Self {
+        let random = Random::new(seed);
+        let direction = [Direction::Forward, Direction::Backward][random.index(2)];
+        let output = [QueryOutput::Values, QueryOutput::Keys, QueryOutput::Count][random.index(3)];
+        let mut shards = vec![Shard::new(); [1, 2, 3, 8, 64][random.index(5)]];
+        let (selectivity, large) = ([0.0, 0.05, 0.5, 1.0][random.index(4)], [0.0, 0.1, 0.9][random.index(3)]);
+        for number in 0..random.below(120) {
+            let is_large = random.chance(large);
+            let bytes = if is_large { zeros.len() >> random.below(7) } else { random.index(9) };
+            let value = zeros.slice(..if output == QueryOutput::Values { bytes } else { 0 });
+            // Low shards get more keys.
+            let shard = random.index(random.index(shards.len()) + 1);
+            let position = Position::after(direction, format!("{number:03}").into());
+            shards[shard].insert(position, random.chance(selectivity).then_some(value));
+        }
+        Self { direction, output, items_max: [1, 2, 7, 1_000][random.index(4)], shards, random }
+    }
+
+    fn part(&self, shard: u32, after: &Position, round: &Round) -> v1::ShardPage {
+        let Limits { items_max, bytes_max, examined_max } = round.limits;
+        let (mut part, mut bytes) = (v1::ShardPage { shard, ..Default::default() }, 0);
+        let keys = self.shards[shard as usize - 1].range(after..=&round.until);
+        for (position, value) in keys.filter(|(position, _)| *position != after) {
+            part.examined += 1;
+            part.count += u64::from(value.is_some());
+            if let Some(value) = value.clone().filter(|_| self.output != QueryOutput::Count) {
+                let omitted = value.len() > bytes_max && bytes_max < PAGE_BYTES_MAX;
+                bytes += value.len();
+                let value = if omitted { Bytes::new() } else { value };
+                part.items.push(v1::ScanItem {
+                    key: position.to_wire(),
+                    value,
+                    omitted,
+                    ..Default::default()
+                });
+            }
+            let is_full = part.items.len() >= items_max || bytes >= bytes_max;
+            if is_full || part.examined as usize >= examined_max || self.random.chance(0.15) {
+                part.examined_to = position.to_wire();
+                break;
+            }
+        }
+        part
+    }
+
+    fn page(&self, start: Position) -> (v1::QueryReply, Position) {
+        let mut merge =
+            Merge::new(self.direction, self.output, self.items_max, start, self.shards.len() as u32);
+        for _ in 0..10_000 {
+            if self.random.chance(0.1) {
+                merge.close();
+            }
+            let Some(round) = merge.next_round() else { return merge.finish() };
+            for (shard, after) in round.shards.iter().filter(|_| self.random.chance(0.9)) {
+                merge.receive(&round.until, self.part(*shard, after, &round)).unwrap();
+            }
+            assert!(merge.held_bytes() <= 8 * PAGE_BYTES_MAX, "{}", merge.held_bytes());
+            merge.advance();
+        }
+        panic!("the page does not end");
+    }
+
+    /// The matches after `start`, up to and including `end`, each with the length of its value.
+    fn expected(&self, start: &Position, end: &Position) -> Vec<(Bytes, usize)> {
+        let all: BTreeMap<_, _> = self.shards.iter().flat_map(|shard| shard.range(start..=end)).collect();
+        let later = all.into_iter().filter(|(position, _)| *position != start);
+        later.filter_map(|(position, value)| Some((position.to_wire(), value.as_ref()?.len()))).collect()
+    }
+}
+
+#[test]
+fn each_page_has_exactly_the_matches_up_to_its_cursor() {
+    let zeros = Bytes::from(vec![0; PAGE_BYTES_MAX * 3 / 2]);
+    for seed in 0..400 {
+        let (case, mut start) = (Case::new(seed, &zeros), Position::Start);
+        while start != Position::End {
+            let (page, end) = case.page(start.clone());
+            assert!(end > start, "seed {seed}");
+            let expected = case.expected(&start, &end);
+            assert_eq!(page.count, expected.len() as u64, "seed {seed}");
+            let found: Vec<_> = page.items.iter().map(|item| (item.key.clone(), item.value.len())).collect();
+            assert_eq!(
+                found,
+                if case.output == QueryOutput::Count { Vec::new() } else { expected },
+                "seed {seed}"
+            );
+            let bytes: usize = page.items.iter().map(item_bytes).sum();
+            assert!(
+                found.len() <= case.items_max && (found.len() == 1 || bytes <= PAGE_BYTES_MAX),
+                "seed {seed}"
+            );
+            start = end;
+        }
+    }
+}
+
+#[test]
+fn part_that_does_not_advance_is_an_error() {
+    let start = Position::after(Direction::Forward, "b".into());
+    let mut merge = Merge::new(Direction::Forward, QueryOutput::Keys, 1, start, 1);
+    let part = v1::ShardPage { shard: 1, examined_to: "b".into(), ..Default::default() };
+    assert_eq!(code(merge.receive(&Position::End, part)), Some(ErrorCode::Internal));
+}

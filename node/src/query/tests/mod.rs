@@ -1,0 +1,284 @@
+//! Tests of queries on one simulated core, with the real coordinator and service and two real shards. The tests place
+//! keys in either shard, whatever their hash. `merging` tests the merge alone, with many shards.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use krita_json::{Filter, Path};
+use krita_net::MemoryBudget;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_proto::v1::{self, Consistency, QueryOutput};
+use krita_runtime::sim::SimRuntime;
+use krita_runtime::{Clock as _, Spawn as _, TaskClass};
+use prost::Message as _;
+
+use super::*;
+use crate::access::testing::{encode, state_with_tokens};
+use crate::access::{Authorizer, Caller};
+use crate::base::auth::TokenDigest;
+use crate::base::failure::Failure;
+use crate::context::leaders::{Destination, Topology};
+use crate::context::testing::{self, TestContext};
+use crate::expiry::return_postponed_reads;
+use crate::machine::Outcome;
+use crate::machine::command::index::{BuildBatch, IndexStep};
+use crate::machine::command::step::{Step, TransactionId};
+use crate::machine::command::{Condition, Operation};
+use crate::machine::indexes::{Definition, IndexId};
+use crate::meta::indexes::NamedIndex;
+use crate::meta::{MetaState, QUERY_SINCE, Rights};
+use crate::replica::Replica;
+use crate::replica::proposals::Stamp;
+use crate::replica::request::ClientRequest;
+use crate::replica::responder::{ReplySink, Responder};
+use crate::replication::Replication;
+
+mod consistency;
+mod indexes;
+mod merging;
+mod paging;
+
+const SECOND: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(5);
+const SHARDS: [u32; 2] = [1, 2];
+
+struct Fixture {
+    context: TestContext,
+    network: Rc<Network>,
+    coordinator: Coordinator<SimRuntime, Rc<Network>>,
+    authorizer: Authorizer,
+    transactions: Cell<u64>,
+}
+
+/// Routes each shard to its own "core". The preferred leader is node 2, which is down.
+struct Network {
+    runtime: SimRuntime,
+    service: Rc<QueryService<SimRuntime>>,
+    latency: Cell<Duration>,
+    /// Whether each of the next requests fails.
+    faults: RefCell<VecDeque<bool>>,
+    /// This shard serves only stale reads.
+    without_quorum: Cell<Option<u32>>,
+    fallbacks: Cell<u32>,
+}
+
+/// All pages of a query.
+#[derive(Default, Debug)]
+struct Results {
+    items: Vec<v1::ScanItem>,
+    count: u64,
+    examined: u64,
+    pages: usize,
+    index: String,
+}
+
+fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
+    testing::run(async move |context| {
+        context.serve(1).await;
+        context.drive_data_shards(Replication::new(&context.handles(), context.opener.clone()));
+        let (handles, runtime) = (context.handles(), context.runtime.clone());
+        let return_reads = return_postponed_reads(&handles, context.opener.postponed_reads());
+        runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
+        let (latency, faults, without_quorum, fallbacks) = Default::default();
+        let service = Rc::new(QueryService::new(&handles));
+        let network = Rc::new(Network { runtime, service, latency, faults, without_quorum, fallbacks });
+        let coordinator = Coordinator::prepare(&handles, MemoryBudget::new(64 << 20))(network.clone());
+        let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
+        authorizer.follow(&state_with_tokens(&[("narrow", "d/1", Rights::READ)]));
+        let fixture = Fixture { context, network, coordinator, authorizer, transactions: Cell::new(0) };
+        fixture.change_metadata(|state| state.feature = QUERY_SINCE);
+        fixture.sleep(2 * SECOND).await;
+        test(fixture).await;
+    });
+}
+
+/// A query of the prefix `d/`.
+fn all() -> v1::Query {
+    v1::Query { prefix: "d/".into(), ..Default::default() }
+}
+
+fn filtered(filter: &str) -> v1::Query {
+    v1::Query { filter: Some(Filter::parse(filter).unwrap().to_wire()), ..all() }
+}
+
+fn ordered(field: &str, query: v1::Query) -> v1::Query {
+    v1::Query { order_by: Some(Path::parse(field).unwrap().to_wire()), ..query }
+}
+
+fn counted(query: v1::Query) -> v1::Query {
+    v1::Query { output: QueryOutput::Count.into(), ..query }
+}
+
+fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
+    Operation::put(key.into(), value.into(), Condition::None)
+}
+
+fn code<T>(result: Result<T, Failure>) -> Option<ErrorCode> {
+    result.err().map(|failure| failure.code)
+}
+
+fn keys_of(items: &[v1::ScanItem]) -> Vec<&str> {
+    items.iter().map(|item| str::from_utf8(&item.key).unwrap()).collect()
+}
+
+impl Fixture {
+    async fn sleep(&self, duration: Duration) {
+        self.context.runtime.sleep(duration).await;
+    }
+
+    fn change_metadata(&self, change: impl FnOnce(&mut MetaState)) {
+        let mut state = MetaState::clone(self.context.meta.state().as_ref().expect("the core serves"));
+        change(&mut state);
+        self.context.meta.set(Arc::new(state));
+    }
+
+    fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica<SimRuntime>) -> T) -> T {
+        self.context.replicas.with_replica(shard, change).expect("the replica exists")
+    }
+
+    fn transaction(&self) -> TransactionId {
+        self.transactions.update(|count| count + 1);
+        TransactionId {
+            deadline_ms: u64::MAX,
+            number: self.transactions.get(),
+            coordinator: 1,
+            ..Default::default()
+        }
+    }
+
+    async fn step(&self, shard: u32, operations: Vec<Operation>, step: Step) -> Outcome {
+        let now = self.context.runtime.now();
+        let stamp = Stamp { now, clock_ms: self.context.clock.now_ms(), feature: QUERY_SINCE };
+        let propose = |replica: &mut Replica<_>| {
+            replica.propose_step(stamp, ClientRequest::default(), operations, step, now + TIMEOUT)
+        };
+        self.replica(shard, propose).await.expect("the replica answers").expect("the replica leads")
+    }
+
+    async fn write(&self, shard: u32, operations: impl IntoIterator<Item = Operation>) {
+        for batch in operations.into_iter().collect::<Vec<_>>().chunks(1_000) {
+            let step = Step::Decide { transaction: self.transaction(), others: Vec::new(), above: 0 };
+            let outcome = self.step(shard, batch.to_vec(), step).await;
+            assert!(matches!(outcome, Outcome::Applied(_)), "{outcome:?}");
+        }
+    }
+
+    /// Writes the keys `d/00000`, `d/00001` and so on, alternately to each shard.
+    async fn fill(&self, count: usize, value: impl Fn(usize) -> String) {
+        for (first, shard) in SHARDS.into_iter().enumerate() {
+            let numbers = (first..count).step_by(SHARDS.len());
+            self.write(shard, numbers.map(|number| put(format!("d/{number:05}"), value(number)))).await;
+        }
+    }
+
+    /// Declares an index with the name of its field, which no shard has yet.
+    fn declare_index(&self, prefix: &'static str, field: &str) -> Definition {
+        let definition =
+            Definition { id: IndexId(1), prefix: prefix.into(), field: Path::parse(field).unwrap() };
+        let index = NamedIndex { name: field.to_owned(), definition };
+        self.change_metadata(|state| drop(state.indexes.create(&index).unwrap()));
+        self.context.meta.state().as_ref().unwrap().indexes().named(field).unwrap().definition.clone()
+    }
+
+    /// Makes an index ready, with these entries for the keys that the shard has already.
+    async fn build_index(&self, shard: u32, index: &Definition, entries: Vec<Bytes>) {
+        self.step(shard, Vec::new(), Step::Index(IndexStep::Add(index.clone()))).await;
+        let batch =
+            BuildBatch { id: index.id, from: index.prefix.clone(), next: Bytes::new(), keys: 0, entries };
+        self.step(shard, Vec::new(), Step::Index(IndexStep::Build(batch))).await;
+    }
+
+    /// Creates an index on an empty prefix. No cleaner runs, so all stale entries stay.
+    async fn create_index(&self, prefix: &'static str, field: &str) {
+        let index = self.declare_index(prefix, field);
+        for shard in SHARDS {
+            self.build_index(shard, &index, Vec::new()).await;
+        }
+    }
+
+    async fn page_as(&self, caller: &Caller, query: &v1::Query) -> Result<v1::QueryReply, Failure> {
+        let query = ClientQuery::authorize(&self.authorizer, caller, &encode(query), TIMEOUT)?;
+        self.coordinator.page(&query, query.timeout()).await
+    }
+
+    async fn page(&self, query: &v1::Query) -> Result<v1::QueryReply, Failure> {
+        self.page_as(&Caller::Node, query).await
+    }
+
+    async fn results(&self, mut query: v1::Query) -> Results {
+        let mut results = Results::default();
+        loop {
+            let page = self.page(&query).await.expect("the query succeeds");
+            assert!(query.items_max == 0 || page.items.len() <= query.items_max as usize);
+            results.items.extend(page.items);
+            results.count += page.count;
+            results.examined += page.examined;
+            results.pages += 1;
+            results.index = results.index.max(page.index);
+            if page.cursor.is_empty() {
+                return results;
+            }
+            assert_ne!(page.cursor, query.cursor, "every page advances");
+            query.cursor = page.cursor;
+        }
+    }
+
+    /// The keys of all pages, without `d/`, separated by spaces.
+    async fn keys(&self, query: v1::Query) -> String {
+        keys_of(&self.results(query).await.items).join(" ").replace("d/", "")
+    }
+}
+
+struct Sink(Cell<Option<oneshot::Sender<Bytes>>>);
+
+impl ReplySink for Sink {
+    fn reply(&self, _: u64, kind: FrameKind, body: Bytes) {
+        // A request that is still open when the test ends gets an error.
+        if let (FrameKind::QueryShardsReply, Some(sender)) = (kind, self.0.take()) {
+            drop(sender.send(body));
+        }
+    }
+}
+
+impl Topology for Rc<Network> {
+    fn voters(&self, _: u32) -> Vec<u32> {
+        vec![2, 1]
+    }
+
+    fn core_of(&self, _: u32, shard: u32) -> u16 {
+        shard as u16
+    }
+}
+
+impl Host for Rc<Network> {
+    async fn send(
+        &self,
+        to: Destination,
+        request: v1::QueryShards,
+        _: Duration,
+    ) -> Result<v1::QueryShardsReply, Failure> {
+        self.runtime.sleep(self.latency.get()).await;
+        let lacks_quorum = self.without_quorum.get() == Some(to.shard)
+            && request.query.as_ref().unwrap().consistency() != Consistency::Any;
+        if to.node != 1 || lacks_quorum || self.faults.borrow_mut().pop_front() == Some(true) {
+            return Err(Failure::unavailable("cannot reach the node"));
+        }
+        let (sender, reply) = oneshot::channel();
+        self.service.on_request(request, Responder::new(Rc::new(Sink(Cell::new(Some(sender)))), 0, false));
+        Ok(v1::QueryShardsReply::decode(reply.await.expect("the service answers")).expect("a valid message"))
+    }
+
+    fn leader_search_max(&self, consistency: Consistency) -> Option<Duration> {
+        (consistency == Consistency::Available).then_some(Duration::MAX)
+    }
+
+    fn record_fallback(&self, _: u32, _: &Failure) {
+        self.fallbacks.update(|count| count + 1);
+    }
+}
