@@ -18,9 +18,10 @@ use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
 use crate::context::leaders::{self, Batch, Destination, LeaderCache, Topology, retry_delay};
 use crate::context::{Handles, MetaView, ReplicaSet};
 use crate::meta::QUERY_SINCE;
+use crate::meta::indexes::NamedIndex;
 use crate::metrics::{CoreMetrics, Limit};
 use crate::peers::cluster::Cluster;
-use crate::query::merge::{Merge, Round};
+use crate::query::merge::{EXAMINED_MAX, Merge, Round};
 use crate::query::position::Position;
 use crate::query::request::ClientQuery;
 use crate::replica::reads::moment_ended;
@@ -37,6 +38,9 @@ pub(crate) trait Host: Topology {
         request: v1::QueryShards,
         limit: Duration,
     ) -> Result<v1::QueryShardsReply, Failure>;
+
+    /// The cluster's indexes, by a linearizable read of shard 0.
+    async fn current_indexes(&self, limit: Duration) -> Result<Vec<NamedIndex>, Failure>;
 
     /// How long a read searches for a leader before it accepts a stale state. `None`: it never does.
     fn leader_search_max(&self, consistency: Consistency) -> Option<Duration>;
@@ -117,14 +121,22 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
         let state = self.meta.state().clone().filter(|state| state.feature().0 >= QUERY_SINCE);
         let state = state.ok_or_else(|| Failure::needs_upgrade("queries"))?;
         request.snapshot.as_ref().map_or(Ok(()), |snapshot| check_snapshot(snapshot, &cluster))?;
-        let index = request.choose_index(state.indexes().all())?;
-        let _slot = self.admit(request)?;
+        let (_slot, times) = (self.admit(request)?, self.times(request, timeout));
+        let current;
+        let index = match request.choose_index(state.indexes().all()) {
+            Ok(index) => index,
+            // The error is final, so it must not result from a copy of the metadata that lags behind.
+            Err(_) => {
+                current = self.host.current_indexes(timeout / 2).await?;
+                request.choose_index(&current)?
+            }
+        };
         let mut page = Page {
             coordinator: self,
             request,
             cluster: &cluster,
             index_id: index.map_or(0, |index| index.definition.id.0),
-            times: self.times(request, timeout),
+            times,
             failures: BTreeMap::new(),
             fallen_back: BTreeSet::new(),
             used_index: BTreeMap::new(),
@@ -203,10 +215,21 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             }
             failed_rounds = if last_failure.is_some() { failed_rounds + 1 } else { 0 };
             failure = last_failure.unwrap_or_else(Failure::deadline);
+            if failed_rounds == 0 && self.is_index_useless(&round) {
+                self.index_id = 0;
+            }
             merge.advance();
             let bytes = merge.held_bytes();
             _held = (bytes > UNMETERED_BYTES).then(|| memory.charge(Lane::Scans, bytes));
         }
+    }
+
+    /// Whether all shards have preferred a scan although the round allowed the most work. They need not try again.
+    fn is_index_useless(&self, round: &Round) -> bool {
+        let is_optional = self.request.query.order_by.is_none();
+        is_optional
+            && round.limits.examined_max == EXAMINED_MAX
+            && !self.used_index.values().any(|used| *used)
     }
 
     /// Sends the requests of a round. While shards are failing, the others wait for them.

@@ -33,6 +33,9 @@ use crate::replica::source::{ShardView, Source};
 const CHUNK_MAX: usize = 256;
 const FILTERED_CHUNK_MIN: usize = 32;
 
+/// What the few thousand tombstones that cut a read of the view short count as, in keys.
+const TOMBSTONE_RUN_KEYS: usize = 1_024;
+
 /// The most keys that are looked up together.
 const LOOKUPS_MAX: usize = 32;
 
@@ -362,9 +365,10 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         Ok((chunk, skipped))
     }
 
-    /// Charges a read of the view to the slice. Returns what a run of tombstones that cut it short counts as, in keys.
+    /// Charges a read of the view to the slice. Returns the work that tombstones took, in keys.
     fn charge_chunk<T>(&self, chunk: &ScanPage<T>, wanted: usize) -> usize {
-        let skipped = if chunk.examined_to.is_some() && chunk.items.len() < wanted { CHUNK_MAX } else { 0 };
+        let skipped =
+            if chunk.examined_to.is_some() && chunk.items.len() < wanted { TOMBSTONE_RUN_KEYS } else { 0 };
         self.slice.charge_seeks(1);
         self.slice.charge_keys(chunk.items.len() + skipped);
         skipped

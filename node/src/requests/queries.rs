@@ -7,11 +7,13 @@ use krita_proto::v1::{self, Consistency};
 use krita_runtime::{Runtime, TaskClass};
 use prost::Message as _;
 
+use crate::access::Caller;
 use crate::base::failure::Failure;
 use crate::context::leaders::Destination;
 use crate::context::messages::NodeRequest;
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
+use crate::meta::indexes::NamedIndex;
 use crate::query::{ClientQuery, Host};
 use crate::replica::responder::Responder;
 
@@ -45,6 +47,18 @@ impl<R: Runtime> Host for ShardCores<R> {
         limit: Duration,
     ) -> Result<v1::QueryShardsReply, Failure> {
         self.request(to, request, NodeRequest::QueryShards, limit).await
+    }
+
+    async fn current_indexes(&self, limit: Duration) -> Result<Vec<NamedIndex>, Failure> {
+        let read = v1::ClusterRead {
+            without_shards: true,
+            timeout_ms: (limit.as_millis() as u32).max(1),
+            ..Default::default()
+        };
+        let reply = self.core()?.ask(&Caller::Node, &read).await.map_err(|failure| {
+            Failure::unavailable(format!("cannot look up the query's index: {}", failure.message))
+        })?;
+        reply.state.unwrap_or_default().indexes.into_iter().map(NamedIndex::from_wire).collect()
     }
 
     fn leader_search_max(&self, consistency: Consistency) -> Option<Duration> {

@@ -174,6 +174,16 @@ fn shard_that_is_still_building_scans_and_cannot_order() {
 }
 
 #[test]
+fn node_with_old_metadata_orders_by_a_new_index() {
+    run(async |fixture| {
+        fixture.create_index("d/", "a").await;
+        fixture.fill(2, |number| format!(r#"{{"a": -{number}}}"#)).await;
+        fixture.change_metadata(|state| state.indexes = Default::default());
+        assert_eq!(fixture.keys(ordered("a", all())).await, "00001 00000");
+    });
+}
+
+#[test]
 fn token_uses_no_index_whose_prefix_it_cannot_read() {
     run(async |fixture| {
         fixture.create_index("d/", "a").await;

@@ -66,6 +66,8 @@ struct Network {
     /// This shard serves only stale reads.
     without_quorum: Cell<Option<u32>>,
     fallbacks: Cell<u32>,
+    /// What shard 0 has.
+    indexes: RefCell<Vec<NamedIndex>>,
 }
 
 /// All pages of a query.
@@ -85,9 +87,10 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         let (handles, runtime) = (context.handles(), context.runtime.clone());
         let return_reads = return_postponed_reads(&handles, context.opener.postponed_reads());
         runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
-        let (latency, faults, without_quorum, fallbacks) = Default::default();
+        let (latency, faults, without_quorum, fallbacks, indexes) = Default::default();
         let service = Rc::new(QueryService::new(&handles));
-        let network = Rc::new(Network { runtime, service, latency, faults, without_quorum, fallbacks });
+        let network =
+            Rc::new(Network { runtime, service, latency, faults, without_quorum, fallbacks, indexes });
         let coordinator = Coordinator::prepare(&handles, MemoryBudget::new(64 << 20))(network.clone());
         let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
         authorizer.follow(&state_with_tokens(&[("narrow", "d/1", Rights::READ)]));
@@ -182,8 +185,10 @@ impl Fixture {
         let definition =
             Definition { id: IndexId(1), prefix: prefix.into(), field: Path::parse(field).unwrap() };
         let index = NamedIndex { name: field.to_owned(), definition };
-        self.change_metadata(|state| drop(state.indexes.create(&index).unwrap()));
-        self.context.meta.state().as_ref().unwrap().indexes().named(field).unwrap().definition.clone()
+        self.change_metadata(|state| assert!(state.indexes.create(&index).is_ok()));
+        let index = self.context.meta.state().as_ref().unwrap().indexes().named(field).unwrap().clone();
+        self.network.indexes.borrow_mut().push(index.clone());
+        index.definition
     }
 
     /// Makes an index ready, with these entries for the keys that the shard has already.
@@ -272,6 +277,10 @@ impl Host for Rc<Network> {
         let (sender, reply) = oneshot::channel();
         self.service.on_request(request, Responder::new(Rc::new(Sink(Cell::new(Some(sender)))), 0, false));
         Ok(v1::QueryShardsReply::decode(reply.await.expect("the service answers")).expect("a valid message"))
+    }
+
+    async fn current_indexes(&self, _: Duration) -> Result<Vec<NamedIndex>, Failure> {
+        Ok(self.indexes.borrow().clone())
     }
 
     fn leader_search_max(&self, consistency: Consistency) -> Option<Duration> {
