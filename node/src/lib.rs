@@ -31,6 +31,7 @@
 //! | `history` | Reads, merges and trims the change history that watches follow |
 //! | `watch` | Serves watches: cursors, shared buffers of recent changes, and the initial state |
 //! | `query` | Serves queries: merges the shards' parts, and reads them by a scan or from an index |
+//! | `range_delete` | Deletes a range: lists a page of its keys, and deletes them in batches |
 //! | `expiry` | The sweeper, which deletes expired keys and ends leases |
 //! | `patch` | Resolves JSON merge patches to puts, on the leader |
 //! | `indexing` | Builds, cleans, drops and verifies secondary indexes |
@@ -66,6 +67,7 @@ mod patch;
 mod peers;
 pub mod planner;
 mod query;
+mod range_delete;
 mod repair;
 mod replica;
 mod replication;

@@ -373,7 +373,8 @@ fn check_key(permissions: &Permissions, wanted: Rights, key: &[u8]) -> Result<()
 fn check_range(permissions: &Permissions, wanted: Rights, start: &[u8], end: &[u8]) -> Result<(), Failure> {
     match permissions.may_range(wanted, start, end) {
         true => Ok(()),
-        false => Err(denied("list all of these keys", permissions, wanted)),
+        false if wanted == Rights::READ => Err(denied("list all of these keys", permissions, wanted)),
+        false => Err(denied("write all of these keys", permissions, wanted)),
     }
 }
 

@@ -34,6 +34,7 @@ fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Resul
     Ok(match kind {
         OperationKind::Batch => of_operations(name, &v1::Batch::decode(body)?.operations),
         OperationKind::Transact => of_operations(name, &v1::Transact::decode(body)?.operations),
+        OperationKind::DeleteRange => of_range_delete(name, &v1::DeleteRange::decode(body)?),
         OperationKind::ClusterChange => of_change(v1::ClusterChange::decode(body)?.change, state),
         OperationKind::NodeOrder => of_node_command(v1::NodeOrder::decode(body)?.order),
         OperationKind::ShardOrder => of_shard_command(&v1::ShardOrder::decode(body)?),
@@ -80,6 +81,13 @@ fn of_operations(what: &str, operations: &[v1::Operation]) -> Described {
         }
     }
     Described { event, changes }
+}
+
+/// Names all three bounds, so that a record shows what a single key would not: how far the range reaches.
+fn of_range_delete(what: &str, range: &v1::DeleteRange) -> Described {
+    let bounds = [("prefix", &range.prefix), ("start", &range.start), ("end", &range.end)];
+    let keys = bounds.map(|(name, key)| (name, key.to_vec())).into();
+    Described { event: AuditEvent { keys, ..AuditEvent::new(what, "") }, changes: true }
 }
 
 fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {

@@ -39,6 +39,7 @@ use crate::metrics::CoreMetrics;
 use crate::patch::Patcher;
 use crate::peers::Peers;
 use crate::query::{Coordinator, QueryService};
+use crate::range_delete::RangeDeleter;
 use crate::repair::Repair;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
@@ -74,6 +75,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) history: HistoryComponents<R>,
     pub(crate) query_coordinator: Coordinator<R, ShardCores<R>>,
     pub(crate) query_service: Rc<QueryService<R>>,
+    pub(crate) range_deleter: RangeDeleter<R>,
     pub(crate) sweeper: Rc<Sweeper<R>>,
     pub(crate) patcher: Patcher<R>,
     pub(crate) indexer: Rc<Indexer<R>>,
@@ -175,6 +177,7 @@ impl<R: Runtime> Core<R> {
         Ok(Rc::new_cyclic(|core| Self {
             query_coordinator: coordinator(shard_cores(core.clone())),
             query_service,
+            range_deleter: RangeDeleter::new(runtime.clone(), metrics.clone()),
             history: history(core.clone()),
             transactions: TransactionService::new(TransactionHost {
                 runtime: runtime.clone(),

@@ -210,6 +210,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) raft_messages_sent: Cell<u64>,
     pub(crate) raft_messages_received: Cell<u64>,
     pub(crate) reads_fallen_back: Cell<u64>,
+    pub(crate) range_deleted_keys: Cell<u64>,
     /// Attempts of patches that lost a race or met a lock.
     pub(crate) patch_retries: Cell<u64>,
     pub(crate) transactions: transactions::TransactionMetrics,
@@ -245,6 +246,7 @@ impl CoreMetrics {
             raft_messages_sent: Cell::new(0),
             raft_messages_received: Cell::new(0),
             reads_fallen_back: Cell::new(0),
+            range_deleted_keys: Cell::new(0),
             patch_retries: Cell::new(0),
             transactions: Default::default(),
             expiry: Default::default(),
@@ -357,6 +359,7 @@ impl CoreMetrics {
         self.watches.sample(sample);
         sample.add(Id::PatchRetries, &[], self.patch_retries.get());
         self.queries.sample(sample);
+        sample.add(Id::RangeDeletedKeys, &[], self.range_deleted_keys.get());
         sample.add(Id::ReadsFallenBack, &[], self.reads_fallen_back.get());
         sample.add(Id::RaftMessages, &["sent"], self.raft_messages_sent.get());
         sample.add(Id::RaftMessages, &["received"], self.raft_messages_received.get());

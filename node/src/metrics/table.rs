@@ -62,6 +62,7 @@ metrics! {
     QueryKeysExamined, Counter, "krita_query_keys_examined_total", ["access"],
         "Keys and index entries that this node's replicas examined for queries. access is index or scan.";
     QueryMatches, Counter, "krita_query_matches_total", [], "Keys among those examined that matched their query.";
+    RangeDeletedKeys, Counter, "krita_range_deleted_keys_total", [], "Keys deleted by the range deletes that this node served.";
     WatchChanges, Counter, "krita_watch_changes_total", [], "Changes delivered to watchers, counted once per watcher.";
     WatchCatchUpReads, Counter, "krita_watch_catch_up_reads_total", [],
         "Pages of history read for watchers that were behind the buffer of recent changes.";

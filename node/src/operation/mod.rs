@@ -89,6 +89,7 @@ operations! {
     Scan:          frame Scan,          "scan",          Read,  READ,       Some("scan");
     Verify:        frame Verify,        "verify",        Read,  ADMINISTER, Some("verify");
     Query:         frame Query,         "query",         Read,  READ,       Some("query");
+    DeleteRange:   frame DeleteRange,   "delete range",  Write, WRITE,      Some("delete_range");
     Check:                              "check",         Read,  READ,       None;
     Add:                                "add",           Write, WRITE,      None;
     Touch:                              "touch",         Write, WRITE,      None;
@@ -143,6 +144,7 @@ impl OperationKind {
             Self::Acquire => v1::Acquire::decode(body)?.key,
             Self::Wait => v1::Wait::decode(body)?.key,
             Self::Query => v1::Query::decode(body).map(|query| query.start.max(query.prefix))?,
+            Self::DeleteRange => v1::DeleteRange::decode(body).map(|range| range.start.max(range.prefix))?,
             Self::Watch => v1::Watch::decode(body)?.start,
             Self::Batch
             | Self::Touch

@@ -15,12 +15,12 @@ use crate::base::tenant::Tenant;
 use crate::context::messages::NodeRequest;
 use crate::core::Core;
 use crate::metrics::Place;
-use crate::query::ClientQuery;
 use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
 use crate::server::backend::Backend;
 pub(crate) use crate::server::executor::decode_failure;
+use crate::server::range_request::RangeRequest;
 
 impl<R: Runtime> Core<R> {
     /// Executes a request once, as a native client would send it. Its `timeout_ms` bounds the wait.
@@ -72,8 +72,11 @@ impl<R: Runtime> Backend for Rc<Core<R>> {
         }
     }
 
-    fn execute_query(&self, query: Rc<ClientQuery>, timeout: Duration, responder: Responder) {
-        super::queries::serve(self, query, timeout, responder);
+    fn execute_on_range(&self, request: RangeRequest, timeout: Duration, responder: Responder) {
+        match request {
+            RangeRequest::Query(query) => super::queries::serve(self, query, timeout, responder),
+            RangeRequest::Delete(delete) => super::range_deletes::serve(self, delete, timeout, responder),
+        }
     }
 
     fn execute_on_node(&self, request: NodeRequest, responder: Responder) {

@@ -4,6 +4,7 @@ pub(crate) mod ask;
 pub(crate) mod fallback;
 mod node_requests;
 mod queries;
+mod range_deletes;
 pub(crate) mod router;
 mod tenants;
 mod watches;

@@ -1,6 +1,5 @@
 //! What the front ends need from the rest of their core. The node implements these traits, and tests fake them.
 
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,10 +13,10 @@ use crate::cluster::readiness::Readiness;
 use crate::context::messages::NodeRequest;
 use crate::metrics::Place;
 use crate::peers::cluster::Cluster;
-use crate::query::ClientQuery;
 use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
+use crate::server::range_request::RangeRequest;
 
 /// Executes requests that have been authorized. No method blocks: the response goes to the [`Responder`], at once or
 /// later.
@@ -34,8 +33,8 @@ pub(crate) trait Backend {
     /// Executes a long poll for a tenant. It must respond soon after [`Responder::abandoned`] completes.
     fn execute_long_poll(&self, poll: LongPoll, tenant: Tenant, responder: Responder);
 
-    /// Reads one page of a query, within `timeout`.
-    fn execute_query(&self, query: Rc<ClientQuery>, timeout: Duration, responder: Responder);
+    /// Serves one page of a query or a range delete, within `timeout`.
+    fn execute_on_range(&self, request: RangeRequest, timeout: Duration, responder: Responder);
 
     /// Executes a request that concerns this node instead of a shard.
     fn execute_on_node(&self, request: NodeRequest, responder: Responder);

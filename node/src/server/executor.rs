@@ -20,10 +20,10 @@ use crate::base::failure::Failure;
 use crate::context::RunningConfig;
 use crate::context::messages::NodeRequest;
 use crate::metrics::{CoreMetrics, FrontEnd};
-use crate::query::ClientQuery;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::{ReplySink, Responder};
 use crate::server::backend::Backend;
+use crate::server::range_request::RangeRequest;
 
 /// How long a request is retried while its shard has no leader. Native clients retry on other nodes, but an HTTP client
 /// knows only this one.
@@ -127,14 +127,19 @@ impl<R: Runtime> Executor<R> {
                 Ok(Authorized::Shard(ShardRequest { timeout, ..request }))
             }
             Some(Err(failure)) => Err(failure),
-            None if kind == FrameKind::Query => {
-                let query = ClientQuery::authorize(&self.authorizer, caller, &body, self.default_timeout())?;
-                let timeout = limit.map_or(query.timeout(), |limit| limit.min(query.timeout()));
-                Ok(Authorized::Query { query: Rc::new(query), body, timeout })
-            }
             None => {
-                self.authorizer.authorize_node_request(caller, kind)?;
-                Ok(Authorized::Node { kind, body, sees_keys: self.authorizer.sees_all_keys(caller) })
+                match RangeRequest::authorize(&self.authorizer, caller, kind, &body, self.default_timeout())
+                    .transpose()?
+                {
+                    Some(request) => {
+                        let timeout = limit.map_or(request.timeout(), |limit| limit.min(request.timeout()));
+                        Ok(Authorized::Range { request, kind, body, timeout })
+                    }
+                    None => {
+                        self.authorizer.authorize_node_request(caller, kind)?;
+                        Ok(Authorized::Node { kind, body, sees_keys: self.authorizer.sees_all_keys(caller) })
+                    }
+                }
             }
         }
     }
@@ -142,7 +147,7 @@ impl<R: Runtime> Executor<R> {
     fn timeout_of(&self, request: &Authorized) -> Duration {
         match request {
             Authorized::Shard(request) => request.timeout,
-            Authorized::Query { timeout, .. } => *timeout,
+            Authorized::Range { timeout, .. } => *timeout,
             Authorized::Node { .. } => self.default_timeout(),
         }
     }
@@ -169,10 +174,9 @@ impl<R: Runtime> Executor<R> {
         left: Duration,
     ) -> Result<Bytes, Failure> {
         let (kind, bytes) = match request {
-            Authorized::Shard(ShardRequest { kind, body, .. }) | Authorized::Node { kind, body, .. } => {
-                (*kind, body.len())
-            }
-            Authorized::Query { body, .. } => (FrameKind::Query, body.len()),
+            Authorized::Shard(ShardRequest { kind, body, .. })
+            | Authorized::Range { kind, body, .. }
+            | Authorized::Node { kind, body, .. } => (*kind, body.len()),
         };
         let (sink, receiver) = TaskSink::new(
             matches!(kind, FrameKind::Scan | FrameKind::Query).then(|| self.memory.clone()),
@@ -185,9 +189,10 @@ impl<R: Runtime> Executor<R> {
                 let responder = Responder::new(sink, 0, request.changes_data()).measured(measured);
                 backend.execute(request, responder);
             }
-            Authorized::Query { query, body, .. } => {
+            Authorized::Range { request, body, .. } => {
                 let measured = self.metrics.begin(FrontEnd::Http, kind, body);
-                backend.execute_query(query.clone(), left, Responder::new(sink, 0, false).measured(measured));
+                let responder = Responder::new(sink, 0, request.changes_data()).measured(measured);
+                backend.execute_on_range(request.clone(), left, responder);
             }
             Authorized::Node { kind, body, sees_keys } => {
                 execute_on_node(backend, *kind, body, *sees_keys, Responder::new(sink, 0, false));
@@ -235,7 +240,7 @@ pub(crate) fn decode_failure(body: &Bytes) -> Failure {
 /// A request that its caller may make.
 enum Authorized {
     Shard(ShardRequest),
-    Query { query: Rc<ClientQuery>, body: Bytes, timeout: Duration },
+    Range { request: RangeRequest, kind: FrameKind, body: Bytes, timeout: Duration },
     Node { kind: FrameKind, body: Bytes, sees_keys: bool },
 }
 
@@ -363,6 +368,16 @@ mod tests {
         run("", async |server| {
             assert!(put(&server).now_or_never().is_none());
             assert_eq!(server.records.take(), ["admin native put UNKNOWN_OUTCOME"]);
+        });
+    }
+
+    #[test]
+    fn range_delete_is_executed_and_audited() {
+        run("", async |server| {
+            server.backend.respond(&v1::DeleteRangeReply { deleted: 3, cursor: String::new() });
+            let delete = v1::DeleteRange { prefix: "shop/".into(), ..Default::default() };
+            assert_eq!(server.gateway().execute(&server.admin(), &delete).await.unwrap().deleted, 3);
+            assert_eq!(server.records.take(), ["admin native delete range OK"]);
         });
     }
 

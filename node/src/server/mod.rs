@@ -26,6 +26,7 @@ mod locking;
 pub(crate) mod long_polls;
 mod monitoring;
 mod native;
+pub(crate) mod range_request;
 mod rest;
 mod scanning;
 mod settling;

@@ -22,7 +22,6 @@ use crate::base::failure::Failure;
 use crate::context::messages::NodeRequest;
 use crate::context::{Lifecycle, RunningConfig};
 use crate::metrics::{CoreMetrics, FrontEnd, Limit};
-use crate::query::ClientQuery;
 use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::{ReplySink, Responder};
@@ -32,6 +31,7 @@ use crate::server::backend::{Backend, PeerHandler, unexpected_frame};
 use crate::server::executor::decode_failure;
 use crate::server::in_flight::{ConnectionSink, InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
 use crate::server::long_polls::{self, LongPolls};
+use crate::server::range_request::RangeRequest;
 use crate::server::survey::Listers;
 
 /// How many frames of one connection are handled before its task yields.
@@ -271,26 +271,27 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
                 }
             }
             Some(Err(failure)) => measured_responder(false).fail(&failure),
-            None if frame.kind == FrameKind::Query && !is_peer => self.on_query(session, &frame),
+            None if !is_peer => self.on_unrouted_request(session, frame),
             None => self.on_node_request(session, frame),
         }
     }
 
-    fn on_query(&self, session: &Session, frame: &Frame) {
-        let measured = self.metrics.begin(FrontEnd::Native, frame.kind, &frame.body);
-        let responder = self.responder(session, frame, false).measured(measured);
-        match ClientQuery::authorize(
-            &self.authorizer,
-            &session.caller,
-            &frame.body,
-            self.running.request_timeout(),
-        ) {
-            Ok(query) => {
-                let timeout = query.timeout();
-                self.backend.execute_query(Rc::new(query), timeout, responder);
+    /// Handles a client's request that no single shard serves.
+    fn on_unrouted_request(&self, session: &Session, frame: Frame) {
+        let (kind, timeout_default) = (frame.kind, self.running.request_timeout());
+        let authorized =
+            RangeRequest::authorize(&self.authorizer, &session.caller, kind, &frame.body, timeout_default);
+        let Some(authorized) = authorized else { return self.on_node_request(session, frame) };
+        let measured = self.metrics.begin(FrontEnd::Native, kind, &frame.body);
+        let changes_data = authorized.as_ref().is_ok_and(RangeRequest::changes_data);
+        let responder = self.responder(session, &frame, changes_data).measured(measured);
+        match authorized {
+            Ok(request) => {
+                let timeout = request.timeout();
+                self.backend.execute_on_range(request, timeout, responder);
             }
             Err(failure) => {
-                self.audit_denial(session, frame.kind, &frame.body, &failure);
+                self.audit_denial(session, kind, &frame.body, &failure);
                 responder.fail(&failure);
             }
         }
@@ -519,6 +520,26 @@ mod tests {
                 assert_eq!(request(&mut connection, Flags::NONE, &query).await, expected);
             }
             assert_eq!(server.records.take(), ["token:reader native query PERMISSION_DENIED"]);
+        });
+    }
+
+    #[test]
+    fn range_delete_is_audited_once_whatever_its_outcome() {
+        run("", async |server| {
+            server.backend.respond(&v1::DeleteRangeReply::default());
+            let delete = v1::DeleteRange { prefix: "shop/".into(), ..Default::default() };
+            for (token, expected, record) in [
+                (ADMIN_TOKEN, Ok(FrameKind::DeleteRangeReply), "admin native delete range OK"),
+                (
+                    READER_TOKEN,
+                    Err(ErrorCode::PermissionDenied),
+                    "token:reader native delete range PERMISSION_DENIED",
+                ),
+            ] {
+                let mut connection = server.connect(client(token)).await.unwrap();
+                assert_eq!(request(&mut connection, Flags::NONE, &delete).await, expected);
+                assert_eq!(server.records.take(), [record]);
+            }
         });
     }
 

@@ -28,7 +28,6 @@ use crate::meta::Rights;
 use crate::metrics::{CoreMetrics, Place};
 use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
-use crate::query::ClientQuery;
 use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
@@ -39,6 +38,7 @@ use crate::server::executor::Executor;
 use crate::server::gateway::Gateway;
 use crate::server::listener::Listener;
 use crate::server::long_polls::LongPolls;
+use crate::server::range_request::RangeRequest;
 use crate::server::survey::Listers;
 
 pub(super) const ADMIN_TOKEN: &str = "admin";
@@ -288,7 +288,7 @@ impl Backend for Rc<FakeBackend> {
         self.reply(responder);
     }
 
-    fn execute_query(&self, _: Rc<ClientQuery>, _: Duration, responder: Responder) {
+    fn execute_on_range(&self, _: RangeRequest, _: Duration, responder: Responder) {
         self.reply(responder);
     }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 28] = [
+const LAYERS: [&str; 29] = [
     "base",
     "machine",
     "identity",
@@ -28,6 +28,7 @@ const LAYERS: [&str; 28] = [
     "history",
     "watch",
     "query",
+    "range_delete",
     "expiry",
     "patch",
     "indexing",

@@ -1,0 +1,46 @@
+//! Connects this core's range deleter to the front ends, and lets it list and delete keys through the router.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_proto::v1;
+use krita_runtime::{Runtime, TaskClass};
+
+use crate::access::Caller;
+use crate::base::failure::Failure;
+use crate::core::Core;
+use crate::meta::QUERY_SINCE;
+use crate::range_delete::{RangeDelete, Requests};
+use crate::replica::responder::Responder;
+use crate::server::backend::Backend as _;
+
+/// Deletes one page in a task of its own, which continues if the client disconnects.
+pub(super) fn serve<R: Runtime>(
+    core: &Rc<Core<R>>,
+    request: Rc<RangeDelete>,
+    timeout: Duration,
+    responder: Responder,
+) {
+    let Some(shard_count) = core.shard_count() else { return responder.fail(&core.not_serving()) };
+    if core.meta.feature() < QUERY_SINCE {
+        return responder.fail(&Failure::needs_upgrade("range deletes"));
+    }
+    let owned = core.clone();
+    core.runtime.spawn(TaskClass::Foreground, "delete-range", async move {
+        responder.result(owned.range_deleter.delete_page(&owned, shard_count, &request, timeout).await);
+    });
+}
+
+impl<R: Runtime> Requests for Rc<Core<R>> {
+    async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure> {
+        self.ask(&Caller::Node, &request).await
+    }
+
+    async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure> {
+        self.ask(&Caller::Node, &request).await
+    }
+
+    async fn batch(&self, request: v1::Batch) -> Result<v1::BatchReply, Failure> {
+        self.ask(&Caller::Node, &request).await
+    }
+}
