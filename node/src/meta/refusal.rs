@@ -153,7 +153,7 @@ pub enum Refusal {
         needed: u64,
     },
     /// No setting has this number, or not this value.
-    #[error("{} must be {} to {}, not {value}", .setting.name(), .setting.bounds().0, .setting.bounds().2)]
+    #[error("{} must be {}, not {value}", .setting.name(), .setting.allowed_values())]
     SettingValue {
         /// Which.
         setting: Setting,

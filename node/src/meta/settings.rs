@@ -112,6 +112,13 @@ impl Setting {
         (row.least, row.default, row.most)
     }
 
+    /// What [`Self::allows`] accepts, for an error message.
+    pub(crate) fn allowed_values(self) -> String {
+        let (lowest, _, highest) = self.bounds();
+        let parity = if self == Self::MetaVoters { " and odd" } else { "" };
+        format!("{lowest} to {highest}{parity}")
+    }
+
     /// Whether the setting may have this value.
     pub fn allows(self, value: u64) -> bool {
         let (lowest, _, highest) = self.bounds();
@@ -148,6 +155,12 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn even_number_of_voters_is_explained() {
+        let refusal = crate::meta::Refusal::SettingValue { setting: Setting::MetaVoters, value: 4 };
+        assert_eq!(refusal.to_string(), "meta_voters must be 1 to 7 and odd, not 4");
+    }
 
     #[test]
     fn descriptions_match_the_manual() {

@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::overview::{MemberView, Metadata, Overview, ShardCounts};
+use super::probes::Liveness;
 use crate::meta::MemberState;
 
 /// A certificate is reported this long before it expires.
@@ -39,6 +40,7 @@ pub(crate) enum FindingKind {
     DiskFull,
     NodeProblem,
     UnderReplicated,
+    NodeUnknown,
     CertificateExpiring,
     RestartNeeded,
     MixedVersions,
@@ -130,6 +132,7 @@ impl FindingKind {
                 "Do not stop another node until the replicas have caught up or been rebuilt.",
                 "kritactl shard list",
             ),
+            Self::NodeUnknown => (Warning, "Check again in two seconds.", "kritactl status"),
             Self::CertificateExpiring => (
                 Warning,
                 "Renew the certificate. The node loads it without a restart.",
@@ -270,7 +273,10 @@ fn warnings(overview: &Overview) -> impl Iterator<Item = Finding> {
         let message = format!("The nodes run different versions: {}.", Vec::from_iter(versions).join(", "));
         FindingKind::MixedVersions.finding(Vec::new(), message)
     });
+    let unknown = names(overview, |member| member.liveness == Liveness::Unknown);
     [
+        FindingKind::NodeUnknown
+            .about(unknown, |Subject { names, .. }| format!("The state of {names} is not known yet.")),
         FindingKind::CertificateExpiring.about(expiring, |Subject { names, .. }| {
             format!("The certificate of {names} expires within 30 days.")
         }),

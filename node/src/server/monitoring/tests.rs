@@ -131,6 +131,18 @@ fn check(
 }
 
 #[test]
+fn member_that_has_not_responded_yet_is_not_presumed_healthy() {
+    run(async |context| {
+        let observations = [(1, Observation { liveness: Liveness::Unknown, report: None })];
+        let diagnosis = diagnose(&Overview::new(&context.cluster(1), observations.into(), &[], NOW_MS));
+        assert_eq!(
+            (diagnosis.status, diagnosis.findings[0].kind),
+            (Severity::Warning, FindingKind::NodeUnknown)
+        );
+    });
+}
+
+#[test]
 fn leadership_in_transit_is_healthy() {
     check([1, 0, 0].map(|led| Some(serving(led))), Severity::Healthy, "The cluster is healthy.", &[]);
 }

@@ -17,8 +17,9 @@ use super::bodies::admin::{Changed, Job, Jobs, MoveBody, Plan, SettingBody, Sett
 use super::dry_run::{self, Action};
 use super::kv::parse_json;
 use super::refusal::Refusal;
+use crate::base::audit::AuditEvent;
 use crate::base::failure::Failure;
-use crate::meta::{Member, NodeNumber};
+use crate::meta::{Member, NodeNumber, Rights};
 use crate::server::gateway::Gateway;
 
 /// Longest body of a change, in bytes.
@@ -96,8 +97,15 @@ pub(crate) async fn settings<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let state = state(gateway, call).await?;
-    Ok(answer::json(StatusCode::OK, &Settings::from_wire(&state)))
+    if !call.query.switch("local")? {
+        return Ok(answer::json(StatusCode::OK, &Settings::from_wire(&state(gateway, call).await?)));
+    }
+    let allowed = gateway.authorizer().authorize_everywhere(&call.caller, Rights::MONITOR);
+    gateway.auditor().record_if_denied(&call.caller, || AuditEvent::new("cluster settings", ""), allowed)?;
+    let cluster = gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving())?;
+    let mut response = answer::json(StatusCode::OK, &Settings::from_wire(&cluster.state.to_message()));
+    answer::mark_stale(response.headers_mut(), cluster.state.applied_index());
+    Ok(response)
 }
 
 /// `PUT /v1/cluster/settings/{setting}`.

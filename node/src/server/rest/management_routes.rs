@@ -209,6 +209,13 @@ const GET_SETTINGS: Operation = Operation {
     id: "getSettings",
     summary: "List cluster settings",
     description: "Returns the value, default, minimum (least), maximum (most) and description of each setting.",
+    parameters: &[Parameter {
+        name: "local",
+        location: Location::Query,
+        is_required: false,
+        kind: Kind::Switch,
+        description: "Read this node's copy, which needs no quorum but may be stale. Requires the monitor permission.",
+    }],
     answers: &[Answer {
         status: 200,
         description: "All settings.",

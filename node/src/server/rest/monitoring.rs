@@ -100,6 +100,17 @@ mod tests {
     }
 
     #[test]
+    fn local_settings_need_the_monitor_permission_but_no_quorum() {
+        run("", async |server| {
+            server.form_cluster(3);
+            let path = "/v1/cluster/settings?local=true";
+            assert_eq!(get(&server, path, MONITOR_TOKEN).await["settings"][0]["value"], 3);
+            assert!(server.http(&format!("GET {path}"), READER_TOKEN).await.starts_with("HTTP/1.1 403"));
+            assert_eq!(server.backend.executed(), []);
+        });
+    }
+
+    #[test]
     fn overview_describes_a_node_that_is_still_forming() {
         run("", async |server| {
             server
