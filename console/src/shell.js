@@ -73,7 +73,13 @@ function mount(session, signal, logOut) {
 /** @param {HTMLElement} main */
 const focusTitle = (main) => main.querySelector('h1')?.focus();
 
-/** Shows the page that the URL names, and returns its path. @param {Session} session @param {AbortSignal} signal @param {HTMLElement} main @param {HTMLElement} navigation */
+/**
+ * Shows the page that the URL names, and returns its path.
+ * @param {Session} session
+ * @param {AbortSignal} signal
+ * @param {HTMLElement} main
+ * @param {HTMLElement} navigation
+ */
 function showPage(session, signal, main, navigation) {
   const allowed = PAGES.filter((page) => page.isAllowed(session));
   const { path, parameters } = currentRoute();

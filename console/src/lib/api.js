@@ -26,7 +26,11 @@ export function setToken(token) {
   else sessionStorage.setItem(TOKEN_ITEM, token);
 }
 
-/** A template tag that encodes each inserted name as one path segment. @param {TemplateStringsArray} parts @param {...(string | number)} names */
+/**
+ * A template tag that encodes each inserted name as one path segment.
+ * @param {TemplateStringsArray} parts
+ * @param {...(string | number)} names
+ */
 export const path = (parts, ...names) => String.raw(parts, ...names.map(encodeURIComponent));
 
 /**

@@ -89,7 +89,10 @@ export const label = (name) => capitalize(name.replaceAll('_', ' '));
 /** @param {string} text */
 export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
-/** Turns a message of the server into a sentence. A leading name, such as `node1`, keeps its case. @param {string} text */
+/**
+ * Turns a message of the server into a sentence. A leading name, such as `node1`, keeps its case.
+ * @param {string} text
+ */
 export function sentence(text) {
   const opened = /^[a-z]+[ ,:]/.test(text) ? capitalize(text) : text;
   return /[.!?]$/.test(opened) ? opened : `${opened}.`;

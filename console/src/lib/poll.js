@@ -27,7 +27,12 @@ export class Poll {
   #repeat = false;
   #changes = new EventTarget();
 
-  /** Starts at once, and stops when `signal` aborts. @param {AbortSignal} signal @param {number} intervalMs @param {(signal: AbortSignal) => Promise<T>} load */
+  /**
+   * Starts at once, and stops when `signal` aborts.
+   * @param {AbortSignal} signal
+   * @param {number} intervalMs
+   * @param {(signal: AbortSignal) => Promise<T>} load
+   */
   constructor(signal, intervalMs, load) {
     this.#signal = signal;
     this.#intervalMs = intervalMs;

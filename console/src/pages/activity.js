@@ -74,7 +74,10 @@ function slowRequests(requests) {
   });
 }
 
-/** A bar of the stages in their order, in which the longest stands out, and their times. @param {SlowRequest} request */
+/**
+ * A bar of the stages in their order, in which the longest stands out, and their times.
+ * @param {SlowRequest} request
+ */
 function stages({ stages: measured, took_us: totalUs }) {
   if (measured.length === 0) return UNKNOWN;
   const otherUs = measured.reduce((rest, stage) => rest - stage.took_us, totalUs);

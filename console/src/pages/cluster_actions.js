@@ -27,7 +27,10 @@ export function withDryRun(method, target, message, options = {}) {
   };
 }
 
-/** @type {{verb: string, route: string, isDestructive: boolean, description: string, started: string, applies: (member: Member) => boolean}[]} */
+/**
+ * @type {{verb: string, route: string, isDestructive: boolean, description: string, started: string, applies: (member:
+ *   Member) => boolean}[]}
+ */
 const NODE_ACTIONS = [
   {
     verb: 'Drain',
@@ -63,7 +66,11 @@ const NODE_ACTIONS = [
   },
 ];
 
-/** The buttons for the actions that the node's state and the caller's permissions allow. @param {Session} session @param {Member} member */
+/**
+ * The buttons for the actions that the node's state and the caller's permissions allow.
+ * @param {Session} session
+ * @param {Member} member
+ */
 export function nodeButtons(session, member) {
   const node = member.node_id;
   const actions = session.identity.may_administer ? NODE_ACTIONS.filter((action) => action.applies(member)) : [];

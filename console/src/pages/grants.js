@@ -35,7 +35,10 @@ export const grantOptions = (grants) =>
     ),
   );
 
-/** A list of permissions with their prefixes. It starts empty, so that nothing is granted by default. @param {Session} session */
+/**
+ * A list of permissions with their prefixes. It starts empty, so that nothing is granted by default.
+ * @param {Session} session
+ */
 export function grantsEditor(session) {
   /** @type {Set<() => Grant>} */
   const rows = new Set();

@@ -22,7 +22,7 @@ export function healthPanel({ status: health, summary, findings }) {
       {},
       // The summary already states the first finding.
       h('p', {}, index > 0 && h('strong', {}, message, ' '), advice),
-      command && copyable(command, 'command'),
+      command && findings.findIndex((finding) => finding.command === command) === index && copyable(command, 'command'),
     ),
   );
   const more = findings.length - items.length;

@@ -57,7 +57,12 @@ export function keyPage(context) {
   return [pageHeader([back, muted(' / '), h('span', { class: 'mono' }, name)], null, buttons), content];
 }
 
-/** @param {PageContext} context @param {Bytes} key @param {Stored} stored @param {{buttons: HTMLElement, content: HTMLElement}} places */
+/**
+ * @param {PageContext} context
+ * @param {Bytes} key
+ * @param {Stored} stored
+ * @param {{buttons: HTMLElement, content: HTMLElement}} places
+ */
 function showStored(context, key, stored, { buttons, content }) {
   const { session, parameters, signal } = context;
   const name = showKey(key);

@@ -114,7 +114,11 @@ function expiryFields(stored) {
   return { element: h('div', { class: 'toolbar compact' }, mode.element, ttl.element), read };
 }
 
-/** @param {Stored | null} opened What the editor started with. @param {Stored | null} current @param {() => void} overwrite */
+/**
+ * @param {Stored | null} opened What the editor started with.
+ * @param {Stored | null} current
+ * @param {() => void} overwrite
+ */
 function conflict(opened, current, overwrite) {
   let reason = 'This key was deleted or has expired while you were editing it. Its TTL cannot be kept.';
   if (current) {

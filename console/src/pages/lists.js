@@ -1,13 +1,14 @@
-// What the pages for settings, roles, tokens, indexes and feeds share.
+// What the pages for roles, tokens, indexes and feeds share.
 
 import { call } from '../lib/api.js';
 import { Poll } from '../lib/poll.js';
 import { openAction } from '../widgets/action.js';
 import { button } from '../widgets/basics.js';
 
-/** @template T @param {AbortSignal} signal @param {string} target @param {number} [intervalMs] @returns {Poll<T>} */
-export const pollList = (signal, target, intervalMs = 5000) =>
-  new Poll(signal, intervalMs, () => call('GET', target, { signal }));
+const INTERVAL_MS = 5000;
+
+/** @template T @param {AbortSignal} signal @param {string} target @returns {Poll<T>} */
+export const pollList = (signal, target) => new Poll(signal, INTERVAL_MS, () => call('GET', target, { signal }));
 
 /**
  * The `perform` of an action that is one request.

@@ -123,7 +123,12 @@ async function search(query, cursor, signal) {
   return page;
 }
 
-/** Counts reply by reply, and shows the sum so far. @param {Query} query @param {AbortSignal} signal @returns {[Poll<Result>, (sum: Result) => import('../lib/dom.js').Child]} */
+/**
+ * Counts reply by reply, and shows the sum so far.
+ * @param {Query} query
+ * @param {AbortSignal} signal
+ * @returns {[Poll<Result>, (sum: Result) => import('../lib/dom.js').Child]}
+ */
 function counter(query, signal) {
   /** @type {Result | null} */
   let sum = null;

@@ -2,28 +2,31 @@
 
 /** @import { Setting } from '../../api.js' */
 
-import { path } from '../lib/api.js';
+import { call, path } from '../lib/api.js';
 import { command } from '../lib/command.js';
 import { h } from '../lib/dom.js';
-import { InputError } from '../lib/errors.js';
-import { bytes, count, exactDuration, parseDuration } from '../lib/format.js';
+import { ApiError, InputError, isTransient } from '../lib/errors.js';
+import { bytes, count, duration, exactDuration, parseDuration } from '../lib/format.js';
+import { Poll } from '../lib/poll.js';
 import { openAction } from '../widgets/action.js';
-import { button, code, detail, muted, pageHeader } from '../widgets/basics.js';
+import { button, code, detail, muted, notice, pageHeader } from '../widgets/basics.js';
 import { selectField, textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
 import { withDryRun } from './cluster_actions.js';
-import { pollList } from './lists.js';
+
+const INTERVAL_MS = 5000;
 
 /** @param {import('../lib/session.js').PageContext} context */
 export function settingsPage({ session, signal }) {
-  /** @type {import('../lib/poll.js').Poll<{settings: Setting[]}>} */
-  const poll = pollList(signal, '/v1/cluster/settings');
+  const poll = new Poll(signal, INTERVAL_MS, readSettings);
   const edit = (/** @type {Setting} */ setting) =>
     button('Edit', () => editSetting(setting, () => poll.refresh()), { kind: 'quiet', about: setting.name });
   return [
     pageHeader('Settings', 'A change takes effect on all nodes immediately.'),
-    live(signal, poll, ({ settings }) =>
+    live(signal, poll, ({ settings, isLocal }) => [
+      isLocal &&
+        notice('busy', `These are the settings as the node last knew them${age(session)}. Changes need a quorum.`),
       table({
         name: 'Settings',
         rows: settings,
@@ -35,8 +38,30 @@ export function settingsPage({ session, signal }) {
           session.identity.may_administer && { title: 'Actions', kind: 'actions', cell: edit },
         ],
       }),
-    ),
+    ]),
   ];
+}
+
+/**
+ * Without a quorum, returns the node's own copy.
+ * @param {AbortSignal} signal
+ * @returns {Promise<{settings: Setting[], isLocal?: true}>}
+ */
+async function readSettings(signal) {
+  try {
+    return await call('GET', '/v1/cluster/settings', { signal });
+  } catch (error) {
+    if (!(error instanceof ApiError && isTransient(error))) throw error;
+    /** @type {{settings: Setting[]}} */
+    const { settings } = await call('GET', '/v1/cluster/settings', { query: { local: true }, signal });
+    return { settings, isLocal: true };
+  }
+}
+
+/** @param {import('../lib/session.js').Session} session */
+function age({ overview }) {
+  const ageMs = overview.data?.metadata.age_ms;
+  return ageMs ? `, ${duration(ageMs)} ago` : '';
 }
 
 /** @param {Setting} setting */
@@ -47,7 +72,7 @@ const isDuration = (setting) => setting.name.endsWith('_ms');
 
 /** A setting's name gives its unit. @param {Setting} setting @param {number} value */
 function show(setting, value) {
-  if (isSwitch(setting)) return value ? 'On' : 'Off';
+  if (isSwitch(setting)) return value ? 'On (1)' : 'Off (0)';
   if (isDuration(setting)) return exactDuration(value);
   if (setting.name.includes('bytes_per_second')) return value ? `${bytes(value)}/s` : '0';
   return setting.name.endsWith('_percent') ? `${value}%` : count(value);
@@ -87,8 +112,8 @@ function editSetting(setting, done) {
     ? selectField(
         'Value',
         [
-          ['1', 'On'],
-          ['0', 'Off'],
+          ['1', show(setting, 1)],
+          ['0', show(setting, 0)],
         ],
         { value, hint },
       )

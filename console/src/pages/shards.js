@@ -26,7 +26,10 @@ import { rebalanceButton } from './cluster_actions.js';
 import { metadataAge } from './health.js';
 import { shardMap } from './shard_map.js';
 
-/** Changes the view's state, which is kept in the URL. @typedef {(changes: import('../lib/router.js').Parameters) => void} Change */
+/**
+ * Changes the view's state, which is kept in the URL.
+ * @typedef {(changes: import('../lib/router.js').Parameters) => void} Change
+ */
 
 const INTERVAL_MS = 5000;
 const PAGE_ROWS = 25;
@@ -86,7 +89,13 @@ export function shardsPage({ session, signal }) {
       ? h('div', { class: 'selection' }, describe(selected, names), clear)
       : h('div', { class: 'selection muted' }, 'Select a shard to find its replicas.');
     return [
-      h('div', { class: 'stack' }, overview && metadataAge(overview), leaderless(shards), missingNodes(missing)),
+      h(
+        'div',
+        { class: 'stack notices' },
+        overview && metadataAge(overview),
+        leaderless(shards),
+        missingNodes(missing),
+      ),
       section('Placement', measures, h('div', { class: 'panel' }, selection, map)),
       shardsTable(shards, names, parameters, change),
     ];
@@ -149,7 +158,12 @@ function describe(shard, nameOf) {
   ];
 }
 
-/** @param {Shard[]} shards @param {(node: number) => string} nameOf @param {URLSearchParams} parameters @param {Change} change */
+/**
+ * @param {Shard[]} shards
+ * @param {(node: number) => string} nameOf
+ * @param {URLSearchParams} parameters
+ * @param {Change} change
+ */
 function shardsTable(shards, nameOf, parameters, change) {
   const order = oneOf(ORDERS, parameters.get('sort'), 'shard');
   const filters = { all: 'All', problems: 'With problems' };

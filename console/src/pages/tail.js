@@ -79,7 +79,10 @@ function tailView(tail, prefix) {
   });
   const summary = `${plural(total, 'change')}${total > rows.length ? `, showing the latest ${count(rows.length)}` : ''}`;
   return [
-    tableFooter(h('span', { class: 'inline' }, h('span', { role: 'status' }, status(tone, text)), summary), toggle),
+    tableFooter(
+      h('span', { class: 'inline' }, h('span', { role: 'status' }, status(tone, text)), `· ${summary}`),
+      toggle,
+    ),
     error && errorNotice(error),
     hasGap && notice('warning', 'Some changes were missed, because the cluster no longer stores them.'),
     rows.length > 0 ? list : empty('No changes yet', 'Puts, deletes and expirations appear here, newest first.'),

@@ -5,7 +5,7 @@
 /** @import { Child } from '../lib/dom.js' */
 
 import { h, patch, replace } from '../lib/dom.js';
-import { expected } from '../lib/errors.js';
+import { expected, isTransient } from '../lib/errors.js';
 import { plural, sentence } from '../lib/format.js';
 import { button, code, commandLine, errorNotice, iconButton, muted, notice, toast } from './basics.js';
 import { form, submitButton, textField } from './forms.js';
@@ -123,7 +123,7 @@ class ActionDialog {
     const result = await prepared.dryRun().catch(expected);
     if (!isCurrent()) return;
     if (result instanceof Error) {
-      const retry = button('Try again', () => this.#prepare(0));
+      const retry = isTransient(result) && button('Try again', () => this.#prepare(0));
       return patch(this.#plan, h('div', { class: 'stack' }, errorNotice(result), h('div', {}, retry)));
     }
     patch(this.#plan, planBox(describePlan(result)));
@@ -136,7 +136,11 @@ class ActionDialog {
     patch(this.#problem);
     const result = await this.#prepared.perform().catch(expected);
     this.#enter('ready');
-    if (result instanceof Error) return patch(this.#problem, errorNotice(result));
+    if (result instanceof Error) {
+      // The form may have been edited meanwhile, and the dry run is out of date.
+      this.#prepare(0);
+      return patch(this.#problem, errorNotice(result));
+    }
     if (typeof result === 'string') {
       this.#close();
       toast(result);

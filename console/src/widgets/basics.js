@@ -114,7 +114,13 @@ export function segmented(name, labels, chosen, choose) {
   return h('div', { class: 'segmented', role: 'group', 'aria-label': name }, options);
 }
 
-/** Returns `wanted` if it is one of the options. @template {string} Option @param {Record<Option, unknown>} options @param {string | null} wanted @param {NoInfer<Option>} fallback */
+/**
+ * Returns `wanted` if it is one of the options.
+ * @template {string} Option
+ * @param {Record<Option, unknown>} options
+ * @param {string | null} wanted
+ * @param {NoInfer<Option>} fallback
+ */
 export const oneOf = (options, wanted, fallback) =>
   wanted !== null && Object.hasOwn(options, wanted) ? /** @type {Option} */ (wanted) : fallback;
 

@@ -164,7 +164,11 @@ function nearest(times, wantedMs) {
   return distances.indexOf(Math.min(...distances));
 }
 
-/** A round value that is at least `highest`, and whose half is round too. @param {number} highest @param {Scale} scale */
+/**
+ * A round value that is at least `highest`, and whose half is round too.
+ * @param {number} highest
+ * @param {Scale} scale
+ */
 function axisTop(highest, { least, base }) {
   const value = Math.max(highest, least);
   const unit = base ** Math.floor(Math.log(value) / Math.log(base));

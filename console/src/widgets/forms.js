@@ -5,7 +5,10 @@
 import { h } from '../lib/dom.js';
 import { InputError } from '../lib/errors.js';
 
-/** @typedef {{value?: string, hint?: Child, placeholder?: string, id?: string, type?: 'password' | 'search', list?: string}} FieldOptions */
+/**
+ * @typedef {{value?: string, hint?: Child, placeholder?: string, id?: string, type?: 'password' | 'search', list?:
+ *   string}} FieldOptions
+ */
 
 /** Browsers may store what is typed, or send it to a spelling service. */
 export const PRIVATE_INPUT = { autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' };
@@ -39,7 +42,12 @@ export function checkbox(name, { checked } = {}) {
   return { element: h('label', { class: 'checkbox' }, input, name), input };
 }
 
-/** A form that the browser never submits itself. @param {string} className @param {() => unknown} submit @param {...Child} content */
+/**
+ * A form that the browser never submits itself.
+ * @param {string} className
+ * @param {() => unknown} submit
+ * @param {...Child} content
+ */
 export function form(className, submit, ...content) {
   /** @param {Event} event */
   function submitted(event) {

@@ -35,5 +35,11 @@ export function liveView(signal, poll, render) {
   return { element, redraw };
 }
 
-/** `liveView` for a view without state of its own. @template T @param {AbortSignal} signal @param {Poll<T>} poll @param {(data: T) => Child} render */
+/**
+ * `liveView` for a view without state of its own.
+ * @template T
+ * @param {AbortSignal} signal
+ * @param {Poll<T>} poll
+ * @param {(data: T) => Child} render
+ */
 export const live = (signal, poll, render) => liveView(signal, poll, render).element;
