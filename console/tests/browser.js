@@ -38,7 +38,11 @@ export async function logIn(page, token) {
   await page.keyboard.press('Enter');
 }
 
-/** Opens a view without loading the console again. @param {import('playwright-core').Page} page @param {string} route */
+/**
+ * Opens a view without loading the console again.
+ * @param {import('playwright-core').Page} page
+ * @param {string} route
+ */
 export async function open(page, route) {
   await page.evaluate(async (hash) => {
     if (location.hash === hash) return;

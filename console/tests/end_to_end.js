@@ -58,10 +58,13 @@ async function cluster(order) {
   await once(process.stdin, 'data');
 }
 
-/** @param {number} limitMs @param {string} what @param {() => Promise<unknown>} wait */
-async function seenWithin(limitMs, what, wait) {
+/** @param {number} limitMs @param {string} what @param {{selector: string, text: string}} wanted */
+async function seenWithin(limitMs, what, wanted) {
   const startMs = performance.now();
-  await wait();
+  // Locators poll too rarely to measure with.
+  const isShown = (/** @type {typeof wanted} */ { selector, text }) =>
+    document.querySelector(selector)?.textContent.includes(text);
+  await page.waitForFunction(isShown, wanted, { polling: 20 });
   const tookMs = Math.round(performance.now() - startMs);
   console.log(`${what} was shown after ${tookMs} ms`);
   assert.ok(tookMs <= limitMs, `${what} must be shown within ${limitMs} ms`);
@@ -83,8 +86,12 @@ async function scenario(name, run, failures) {
   const startMs = performance.now();
   try {
     await run();
-    const isProvoked = (/** @type {string} */ line) => line.startsWith('Failed to load resource') && failures?.test(line);
-    assert.deepEqual(complaints.splice(0).filter((line) => !isProvoked(line)), []);
+    const isProvoked = (/** @type {string} */ line) =>
+      line.startsWith('Failed to load resource') && failures?.test(line);
+    assert.deepEqual(
+      complaints.splice(0).filter((line) => !isProvoked(line)),
+      [],
+    );
   } catch (error) {
     console.log(`${await page.locator('body').innerText()}\n${complaints.join('\n')}\nfailed: ${name}`);
     await browser.close();
@@ -123,7 +130,9 @@ await scenario('the first load is small', async () => {
   await cold.waitForFunction(() => performance.getEntriesByName('useful').length > 0);
   const { paintMs, bytes } = await cold.evaluate(() => ({
     paintMs: Math.round(performance.getEntriesByName('useful')[0]?.startTime ?? NaN),
-    bytes: performance.getEntries().reduce((sum, entry) => sum + Number('transferSize' in entry && entry.transferSize), 0),
+    bytes: performance
+      .getEntries()
+      .reduce((sum, entry) => sum + Number('transferSize' in entry && entry.transferSize), 0),
   }));
   await cold.close();
   // The time depends on the other tests that share the machine, so it is only reported.
@@ -318,7 +327,7 @@ await scenario('a node is drained after a dry run, and the job is cancelled', as
 await scenario('a dead node is shown in time', async () => {
   await open(page, '/overview');
   await cluster('kill 3');
-  await seenWithin(DEAD_NODE_MS_MAX, 'the dead node', () => see('node3', main.locator('.health')));
+  await seenWithin(DEAD_NODE_MS_MAX, 'the dead node', { selector: '.health', text: 'node3' });
   await open(page, '/nodes');
   await see(/Unreachable\s*last report/, main.getByRole('row', { name: 'node3' }));
 });
@@ -332,6 +341,8 @@ await scenario(
     await see('quorum', main.locator('.health'));
     await see(/as node1 knew them \d+ s ago/);
     await checkAccessibility();
+    await open(page, '/settings');
+    await see('as the node last knew them');
     await open(page, '/key?key=shop/cart');
     await see('may be out of date');
     await see(BIG);
@@ -342,17 +353,20 @@ await scenario(
 await scenario(
   'a lost connection is shown in time, and recovers',
   async () => {
-    const banner = page.locator('.banner');
+    const banner = { selector: '.banner', text: 'Connection lost' };
     await open(page, '/overview');
     await cluster('kill 1');
-    await seenWithin(LOST_CONNECTION_MS_MAX, 'the lost connection', () => see('Connection lost', banner));
+    await seenWithin(LOST_CONNECTION_MS_MAX, 'the lost connection', banner);
     await see(/Not current: last updated \d+ s ago/);
     await cluster('start 1');
-    await page.getByText(/Connection lost|Not current/).first().waitFor({ state: 'detached' });
+    await page
+      .getByText(/Connection lost|Not current/)
+      .first()
+      .waitFor({ state: 'detached' });
 
     // A network that drops packets gives no error.
     await page.route('**/v1/**', () => {});
-    await seenWithin(LOST_CONNECTION_MS_MAX, 'the silent connection', () => see('Connection lost', banner));
+    await seenWithin(LOST_CONNECTION_MS_MAX, 'the silent connection', banner);
   },
   /net::ERR_|503/,
 );

@@ -5,6 +5,7 @@
 //! compile.
 
 pub mod callgrind;
+pub mod console;
 pub mod data;
 pub mod expiry;
 pub mod history;

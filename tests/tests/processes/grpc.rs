@@ -92,8 +92,9 @@ fn names(cluster: &Cluster) -> [String; 3] {
     [ca, cluster.token().to_owned(), cluster.cluster_name().to_owned()]
 }
 
-/// Runs a client; in the end it says `done`. A line `kill` kills the last node.
-fn drive(cluster: &mut Cluster, mut command: Command) {
+/// Runs a client; in the end it says `done`. It can print `kill N` or `start N` to have a node killed or started, and
+/// then reads a line. `kill` alone kills the last node.
+pub(crate) fn drive(cluster: &mut Cluster, mut command: Command) {
     // Both of its voices in one: what went wrong belongs into this test's own words, which a summary repeats.
     let (reader, writer) = std::io::pipe().expect("a pipe");
     command.stdin(Stdio::piped()).stdout(writer.try_clone().expect("a second end")).stderr(writer);
@@ -105,8 +106,7 @@ fn drive(cluster: &mut Cluster, mut command: Command) {
     for line in BufReader::new(reader).lines() {
         let line = line.expect("clients speak UTF-8");
         println!("{line}");
-        if line == "kill" {
-            cluster.kill(3);
+        if obey(cluster, &line) {
             words.write_all(b"\n").expect("the client listens");
         }
         said.push(line);
@@ -116,7 +116,18 @@ fn drive(cluster: &mut Cluster, mut command: Command) {
     assert!(status.success() && said.iter().any(|line| line == "done"), "{status}: {end:#?}");
 }
 
-fn is_there(program: &str) -> bool {
+/// Carries out a line of a client, and returns whether it was a command.
+fn obey(cluster: &mut Cluster, line: &str) -> bool {
+    let (verb, node) = line.split_once(' ').unwrap_or((line, "3"));
+    match (verb, node.parse()) {
+        ("kill", Ok(node)) => cluster.kill(node),
+        ("start", Ok(node)) => cluster.start_node(node),
+        _ => return false,
+    }
+    true
+}
+
+pub(crate) fn is_there(program: &str) -> bool {
     run(Command::new(program).arg("--version")).is_ok()
 }
 

@@ -5,6 +5,7 @@
 mod audit;
 mod backups;
 mod bench;
+mod browser;
 mod by_hand;
 mod calls;
 mod certificates;
