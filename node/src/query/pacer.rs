@@ -87,3 +87,45 @@ impl<R: Runtime> Slice<'_, R> {
         self.charge_keys(bytes.div_ceil(UNIT_BYTES).max(1));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures_util::FutureExt as _;
+    use futures_util::future::join_all;
+    use krita_proto::frame::FrameKind;
+    use krita_runtime::Clock as _;
+
+    use super::*;
+    use crate::context::testing::run;
+    use crate::metrics::FrontEnd;
+
+    #[test]
+    fn only_the_first_slice_starts_at_once() {
+        run(async |context| {
+            let pacer = Pacer::new(context.runtime.clone(), context.metrics.clone());
+            let slice = pacer.slice();
+            slice.charge_keys(SLICE_UNITS - 1);
+            assert!(slice.proceed().now_or_never().is_some());
+            slice.charge_bytes(0);
+            assert!(slice.proceed().now_or_never().is_none());
+        });
+    }
+
+    #[test]
+    fn queries_rest_one_after_another_while_the_core_serves_other_requests() {
+        run(async |context| {
+            let (runtime, metrics) = (&context.runtime, &context.metrics);
+            let pacer = Pacer::new(runtime.clone(), metrics.clone());
+            let time_after = async |kind| {
+                metrics.begin(FrontEnd::Native, kind, &Bytes::new()).unwrap().end(kind, &Bytes::new());
+                let (began, slices) = (runtime.now(), [(); 50].map(|()| pacer.slice()));
+                slices.iter().for_each(|slice| slice.charge_keys(SLICE_UNITS));
+                join_all(slices.iter().map(Slice::proceed)).await;
+                runtime.now().since(began)
+            };
+            assert!(time_after(FrameKind::Query).await < 50 * REST);
+            assert!(time_after(FrameKind::Get).await >= 50 * REST);
+        });
+    }
+}

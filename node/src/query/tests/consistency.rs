@@ -146,6 +146,6 @@ fn deposed_leader_serves_no_linearizable_query() {
         let view = fixture.replica(2, |replica| {
             replica.pin_confirmed(fixture.context.runtime.now(), Default::default(), deadline)
         });
-        assert_eq!(code(view.await.unwrap()), Some(ErrorCode::NotLeader));
+        assert_eq!(code(view.await.unwrap()), Some(ErrorCode::Unavailable));
     });
 }

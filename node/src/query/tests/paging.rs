@@ -143,25 +143,6 @@ fn shard_omits_a_value_above_its_share() {
 }
 
 #[test]
-fn long_reads_rest_while_the_core_serves_other_requests() {
-    run(async |fixture| {
-        fixture.fill(2_000, |_| "{}".into()).await;
-        let (runtime, metrics) = (&fixture.context.runtime, &fixture.context.metrics);
-        let time = async |query| {
-            let began = runtime.now();
-            fixture.results(query).await;
-            runtime.now().since(began)
-        };
-        time(all()).await;
-        let alone = time(filtered("a = 1")).await;
-        let get = metrics.begin(crate::metrics::FrontEnd::Native, FrameKind::Get, &Bytes::new());
-        get.unwrap().end(FrameKind::GetReply, &Bytes::new());
-        assert!(time(v1::Query { items_max: 10, ..all() }).await < Duration::from_micros(200));
-        assert!(time(filtered("a = 1")).await > alone + Duration::from_millis(2));
-    });
-}
-
-#[test]
 fn token_above_its_share_of_pages_is_rejected() {
     run(async |fixture| {
         fixture.network.latency.set(Duration::from_millis(1));
