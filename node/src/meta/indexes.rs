@@ -16,7 +16,8 @@ use crate::meta::types::NAME_BYTES_MAX;
 /// The most indexes that cover one key. A put parses its value once for each.
 pub const INDEXES_PER_KEY_MAX: usize = 8;
 
-const NAME_TAKEN: &str = "cannot create the index: an index with another definition has this name; drop it, or choose another name";
+const NAME_TAKEN: &str = "cannot create the index: an index with another definition has this name; drop it, or \
+                          choose another name";
 const NO_SUCH_INDEX: &str = "there is no index with this name and prefix";
 
 /// One index of the cluster.
