@@ -25,8 +25,8 @@ pub const BATCH_OPERATIONS_MAX: usize = 10_000;
 /// Most bytes of keys and values in a transaction over several shards: until it is decided, they are kept in memory.
 pub const TRANSACTION_BYTES_MAX: usize = 1024 * 1024;
 
-/// The maximum size of a merge patch, and of the value before and after it, in bytes. The leader serves no other request
-/// on its core while it merges them.
+/// The maximum size of a merge patch, and of the value before and after it, in bytes. The leader serves no other
+/// request on its core while it merges them.
 pub const PATCH_BYTES_MAX: usize = 1024 * 1024;
 
 /// Most ranges that a transaction checks.

@@ -4,8 +4,8 @@ use super::{Comparison, Filter, Junction, Node, Predicate};
 use crate::{Path, Scalar, Term, TermRange};
 
 impl Filter {
-    /// Returns sorted, disjoint ranges such that every matching value has a term for `path` in one of them. Other values
-    /// may too, so the caller must still apply the filter. An empty list means that nothing can match.
+    /// Returns sorted, disjoint ranges such that every matching value has a term for `path` in one of them. Other
+    /// values may too, so the caller must still apply the filter. An empty list means that nothing can match.
     ///
     /// Returns `None` if the filter does not restrict the field to scalars, so that an index on it would miss matches.
     pub fn term_ranges(&self, path: &Path) -> Option<Vec<TermRange>> {

@@ -19,8 +19,8 @@ use crate::replica::source::Source;
 /// The bytes of keys, values and patches that are processed before other tasks get their turn.
 const SLICE_BYTES: usize = 32 << 10;
 
-/// Reads the patched keys as of `log_time_ms`, the log time that a command would get now. The conditions of `write` must
-/// all be on versions.
+/// Reads the patched keys as of `log_time_ms`, the log time that a command would get now. The conditions of `write`
+/// must all be on versions.
 pub(super) async fn resolve<R: Runtime>(
     source: &Rc<Source<R>>,
     write: &Write,

@@ -39,7 +39,10 @@ pub fn json(input: &[u8]) {
 /// Filters in both forms and a patch, each with a value.
 pub fn json_examples() -> Vec<Vec<u8>> {
     let value = r#"{"a": 1, "b": {"c": "\u00e9\ud800x", "d": [null, {"e": true}]}, "\u0061": -12.50e+1}"#;
-    let filter = r#"(a >= -125 and a < 1e3 or a in (null, "x", true)) and not exists b."c.d" and b.c starts_with "\u00e9""#;
+    let filter = concat!(
+        r#"(a >= -125 and a < 1e3 or a in (null, "x", true)) "#,
+        r#"and not exists b."c.d" and b.c starts_with "\u00e9""#
+    );
     let wire = Filter::parse("not a = 1 or b.c != true").expect("a valid filter").to_wire().encode_to_vec();
     let requests = [
         filter.as_bytes(),
