@@ -19,8 +19,8 @@ use krita_proto::v1::{self, QueryOutput};
 use crate::base::failure::Failure;
 use crate::query::position::Position;
 
-/// The keys that a shard examines in one round: at least enough to be worth the request, and so few that the shards stay
-/// close to the frontier.
+/// The keys that a shard examines in one round: at least enough to be worth the request, and so few that the shards
+/// stay close to the frontier.
 const EXAMINED_MIN: usize = 64;
 pub(super) const EXAMINED_MAX: usize = 4_096;
 
@@ -38,8 +38,8 @@ pub(super) struct Merge {
     direction: Direction,
     output: QueryOutput,
     items_max: usize,
-    /// By shard, starting at shard 1: every match up to here is in the page or in the buffer. None is before `position`,
-    /// except while a shard counts again.
+    /// By shard, starting at shard 1: every match up to here is in the page or in the buffer. None is before
+    /// `position`, except while a shard counts again.
     examined_to: Vec<Position>,
     /// By the position of the item or of the end of the count, and by shard.
     buffer: BTreeMap<(Position, u32), Buffered>,

@@ -182,7 +182,7 @@ impl Query {
         })
     }
 
-    /// The terms that the matches have in an index, ascending. `None`: the index may lack a match, or has another order.
+    /// The terms that the matches have in an index, ascending. `None`: the index cannot serve the query.
     pub(super) fn term_ranges(&self, index: &Definition) -> Option<Vec<TermRange>> {
         let is_covered =
             self.range.is_empty() || self.range.intersection(&index.keys()).as_ref() == Some(&self.range);
