@@ -28,8 +28,9 @@ pub(crate) use request::RangeDelete;
 /// The maximum number of keys in one log entry. A shard applies an entry without yielding.
 const BATCH_KEYS_MAX: usize = 256;
 
-/// The maximum number of batches that one request has in flight.
-const BATCHES_AT_ONCE: usize = 32;
+/// One request has about this many keys in flight, in at most this many batches. Other writes queue behind them.
+const KEYS_AT_ONCE: usize = 2_048;
+const BATCHES_AT_ONCE_MAX: usize = 128;
 
 /// The requests in progress on one core.
 const REQUESTS_MAX: QuotaLimits = QuotaLimits { per_token: 8, total: 32 };
@@ -83,10 +84,17 @@ impl<R: Runtime> RangeDeleter<R> {
         let now = self.runtime.now();
         // The listing must leave time for the deletes, and those for the reply to reach the client.
         let page = self.list(requests, request, now + timeout / 2).await?;
-        let deadline = now + timeout * 7 / 8;
+        let (listed_at, deadline) = (self.runtime.now(), now + timeout * 7 / 8);
+        // A batch that times out has an unknown outcome, and its keys are not counted. So none starts late.
+        let start_by = listed_at + deadline.since(listed_at) / 2;
+        let keys = page.items.len();
         let batches = into_batches(page.items, shard_count);
-        let deletes = batches.into_iter().map(|batch| self.delete_batch(requests, batch, deadline));
-        let mut results = stream::iter(deletes).buffer_unordered(BATCHES_AT_ONCE);
+        let at_once = (KEYS_AT_ONCE * batches.len() / keys.max(1)).clamp(1, BATCHES_AT_ONCE_MAX);
+        let deletes = batches.into_iter().map(async |batch| match self.runtime.now() <= start_by {
+            true => self.delete_batch(requests, batch, deadline).await,
+            false => Err(Failure::deadline()),
+        });
+        let mut results = stream::iter(deletes).buffer_unordered(at_once);
         let (mut deleted, mut failure) = (0, None);
         while let Some(result) = results.next().await {
             match result {
