@@ -198,3 +198,16 @@ impl Query {
         self.filter.is_some() || self.projection.is_some() || self.order_by.is_some()
     }
 }
+
+/// For fake backends, whose scripts write a cursor as the key that it follows.
+#[cfg(test)]
+impl ClientQuery {
+    pub(crate) fn to_scripted(&self) -> v1::Query {
+        let cursor = String::from_utf8_lossy(&self.start.to_wire()).into_owned();
+        v1::Query { cursor, items_max: self.items_max as u32, ..self.for_shards.clone() }
+    }
+
+    pub(crate) fn cursor_of_scripted(&self, key: String) -> String {
+        self.cursor.encode(&Position::from_wire(self.query.direction, key.into()).unwrap_or(Position::End))
+    }
+}

@@ -224,6 +224,7 @@ pub(super) struct FakeBackend {
     responses: RefCell<VecDeque<(FrameKind, Bytes)>>,
     requests: RefCell<Vec<ShardRequest>>,
     long_polls: RefCell<Vec<(FrameKind, Bytes)>>,
+    queries: RefCell<Vec<v1::Query>>,
     pending: RefCell<Vec<Responder>>,
 }
 
@@ -250,6 +251,11 @@ impl FakeBackend {
         let polls = self.long_polls.borrow();
         let of_kind = polls.iter().filter(|(kind, _)| *kind == M::KIND);
         of_kind.map(|(_, body)| M::decode(body.clone()).unwrap()).collect()
+    }
+
+    /// The queries so far. Here and in a scripted reply, a cursor is the key that it follows.
+    pub(super) fn queries(&self) -> Vec<v1::Query> {
+        self.queries.borrow().clone()
     }
 
     /// Takes the responders of the requests that had no scripted response.
@@ -288,7 +294,14 @@ impl Backend for Rc<FakeBackend> {
         self.reply(responder);
     }
 
-    fn execute_on_range(&self, _: RangeRequest, _: Duration, responder: Responder) {
+    fn execute_on_range(&self, request: RangeRequest, _: Duration, responder: Responder) {
+        if let RangeRequest::Query(query) = request {
+            self.queries.borrow_mut().push(query.to_scripted());
+            if let Some((FrameKind::QueryReply, body)) = self.responses.borrow_mut().front_mut() {
+                let reply = <v1::QueryReply as prost::Message>::decode(body.clone()).unwrap();
+                *body = encode(&v1::QueryReply { cursor: query.cursor_of_scripted(reply.cursor), ..reply });
+            }
+        }
         self.reply(responder);
     }
 

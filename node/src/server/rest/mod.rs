@@ -63,6 +63,8 @@ mod monitoring;
 mod monitoring_routes;
 mod openapi;
 mod query;
+#[cfg(test)]
+mod query_tests;
 mod range_routes;
 mod ranges;
 mod refusal;

@@ -74,8 +74,8 @@ const QUERY: Operation = Operation {
     method: "POST",
     id: "query",
     summary: "Query JSON values",
-    description: "Returns one page of the keys in a range whose JSON values match a filter, in the order of the keys or \
-                  of an indexed field. Repeat the request with the cursor until that is null. Requires read \
+    description: "Returns one page of the keys in a range whose JSON values match a filter, in the order of the keys \
+                  or of an indexed field. Repeat the request with the cursor until that is null. Requires read \
                   permission on the whole range.",
     access: Access::Token,
     parameters: &[CONSISTENCY, TIMEOUT],

@@ -215,7 +215,11 @@ negative_data_rejection.expected-statuses = [400, 401, 404, 405, 406, 409, 412, 
 # Headers whose schema is a pattern are drawn cut short (`"1` for `"1"`), against that pattern; and a cursor is
 # opaque: one that is drawn is none. Nor do keys and their encoding, or prefixes and rights, always go together.
 [[operations]]
-include-path-regex = "^/v1/(kv|json|query|count|indexes|add|touch|leases|wait|locks|batch|scan|settle|roles|tokens|feeds)"
+include-path-regex = "^/v1/(json|query|count|indexes)"
+checks.positive_data_acceptance.enabled = false
+
+[[operations]]
+include-path-regex = "^/v1/(kv|add|touch|leases|wait|locks|batch|scan|settle|roles|tokens|feeds)"
 checks.positive_data_acceptance.enabled = false
 
 # These say with 503 that a shard is just being led by another node, as it may be at any time.
