@@ -100,7 +100,11 @@ fn create(target: &Target, arguments: &CreateArguments, print: &mut Printer<'_>)
     let CreateArguments { name, prefix, field, no_wait } = arguments;
     let field = Path::parse(field).map_err(|error| Failure::syntax("--field", field, &error))?;
     let client = target.client()?;
-    client.create_index(name, prefix.clone(), &field)?;
+    match client.create_index(name, prefix.clone(), &field) {
+        // The name is taken. The usual advice for this code, to read the key again, does not apply.
+        Err(Error::ConditionFailed { detail, .. }) => return Err(Failure::Refused(detail.message)),
+        created => created?,
+    }
     let index = if *no_wait { existing(client, name)? } else { wait(client, name)? };
     Ok(print.result(|out| write_line(out, &index), || to_json(&index))?)
 }
