@@ -11,6 +11,9 @@ const whole = new Intl.NumberFormat('en-US', { maximumFractionDigits: 0 });
 const threeDigits = new Intl.NumberFormat('en-US', { maximumSignificantDigits: 3 });
 const compact = new Intl.NumberFormat('en-US', { notation: 'compact', maximumSignificantDigits: 3 });
 
+/** Orders names so that `node2` comes before `node10`. */
+export const byName = new Intl.Collator('en-US', { numeric: true }).compare;
+
 /** @param {number} number */
 export const count = (number) => whole.format(number);
 

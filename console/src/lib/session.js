@@ -5,6 +5,7 @@
 
 import { call } from './api.js';
 import { fromBase64, startsWith } from './bytes.js';
+import { byName } from './format.js';
 import { Poll } from './poll.js';
 
 /**
@@ -20,6 +21,14 @@ const TIMEOUT_MS = 5000;
 /** @param {AbortSignal} [signal] @returns {Promise<Identity>} */
 export const whoami = (signal) => call('GET', '/v1/whoami', { signal, timeoutMs: TIMEOUT_MS });
 
+/** @param {AbortSignal} signal */
+async function readOverview(signal) {
+  /** @type {Overview} */
+  const overview = await call('GET', '/v1/cluster/overview', { signal, timeoutMs: TIMEOUT_MS });
+  overview.members.sort((a, b) => byName(a.node_id, b.node_id));
+  return overview;
+}
+
 export class Session {
   #overview;
 
@@ -28,9 +37,7 @@ export class Session {
     this.identity = identity;
     /** Detects a lost connection, a revoked token and changed permissions. */
     this.heartbeat = new Poll(signal, INTERVAL_MS, whoami);
-    /** @type {() => Promise<Overview>} */
-    const load = () => call('GET', '/v1/cluster/overview', { signal, timeoutMs: TIMEOUT_MS });
-    this.#overview = identity.may_monitor ? new Poll(signal, INTERVAL_MS, load) : null;
+    this.#overview = identity.may_monitor ? new Poll(signal, INTERVAL_MS, readOverview) : null;
   }
 
   /** Requires the monitor permission. */

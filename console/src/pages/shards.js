@@ -5,7 +5,7 @@
 
 import { call } from '../lib/api.js';
 import { h, observeWidth, patch } from '../lib/dom.js';
-import { UNKNOWN, bytes, count, plural, rate } from '../lib/format.js';
+import { UNKNOWN, byName, bytes, count, plural, rate } from '../lib/format.js';
 import { Poll } from '../lib/poll.js';
 import { currentRoute, remember } from '../lib/router.js';
 import {
@@ -201,14 +201,7 @@ function shardsTable(shards, nameOf, parameters, change) {
       { title: 'Shard', sort: sort('shard'), cell: selectButton },
       { title: 'State', cell: shardStatus },
       { title: 'Leader', cell: (shard) => figure(shard.leader_node, nameOf) },
-      {
-        title: 'Replicas',
-        cell: (shard) =>
-          shard.nodes
-            .toSorted((a, b) => a - b)
-            .map(nameOf)
-            .join(', '),
-      },
+      { title: 'Replicas', cell: (shard) => shard.nodes.map(nameOf).sort(byName).join(', ') },
       { title: 'Keys', kind: 'number', sort: sort('keys'), cell: (shard) => figure(shard.keys, count) },
       { title: 'Size', kind: 'number', sort: sort('size'), cell: (shard) => figure(shard.bytes, bytes) },
       { title: 'Reads', kind: 'number', sort: sort('reads'), cell: (shard) => figure(shard.reads_per_second, rate) },
