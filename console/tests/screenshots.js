@@ -1,12 +1,16 @@
-// Regenerates the screenshots in docs/images: `npm run screenshots`. It fills an empty cluster, and keeps it under a
-// light load for two minutes, so that the charts have something to show.
+// Regenerates the screenshots in docs/images: `npm run screenshots`. The arguments are the command that runs kritad.
+// The script starts a demo, and keeps it under a light load for two minutes, so that the charts have something to show.
 
+import { spawn } from 'node:child_process';
+import { once } from 'node:events';
+import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
+import { tmpdir } from 'node:os';
+import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { fileURLToPath } from 'node:url';
 
-import { ADMIN_TOKEN, ORIGIN, launch, logIn, newTab, open, rest } from './browser.js';
-
-const LOAD_SECONDS = 125;
+const PORT = '18080';
+const WARM_UP_MS = 120_000;
 const ORDERS = 2000;
 
 const CUSTOMERS = ['ann', 'bob', 'chen', 'dara', 'emil', 'fay', 'gus'];
@@ -22,22 +26,44 @@ function order(number) {
   return { key: `order/${10_000 + number}`, value: JSON.stringify(value) };
 }
 
-async function load() {
-  for (let tick = 0; tick < LOAD_SECONDS * 10; tick++) {
+/** @param {string} directory */
+async function startDemo(directory) {
+  const [program = 'kritad', ...words] = process.argv.slice(2);
+  const options = ['demo', '--directory', directory, '--port', PORT];
+  const child = spawn(program, [...words, ...options], { stdio: ['ignore', 'pipe', 'inherit'] });
+  process.on('exit', () => child.kill('SIGINT'));
+  for await (const line of createInterface(child.stdout)) if (line === 'ready') return child;
+  throw new Error('the demo did not start');
+}
+
+/** @param {AbortSignal} signal */
+async function load(signal) {
+  for (let tick = 0; !signal.aborted; tick++) {
     const reads = Math.round(5 + 2 * Math.sin(tick / 130) + Math.sin(tick / 37));
-    const pick = () => order(Math.floor(ORDERS * Math.random() ** 4));
+    const pick = () => order(Math.floor(ORDERS * Math.random() ** 2));
     const { key, value } = pick();
     const requests = Array.from({ length: reads }, () => rest('GET', `/v1/kv/${pick().key}`));
     await Promise.all([...requests, rest('PUT', `/v1/kv/${key}`, value), sleep(100)]);
   }
 }
 
+const temporary = mkdtempSync(`${tmpdir()}/krita-screenshots-`);
+const demo = await startDemo(`${temporary}/demo`);
+Object.assign(process.env, {
+  KRITA_HOST: '127.0.0.1',
+  KRITA_PORT: PORT,
+  KRITA_TOKEN: readFileSync(`${temporary}/demo/admin.token`, 'utf8').trim(),
+  KRITA_TLS_CERT_PATH: `${temporary}/demo/certs`,
+});
+const { ADMIN_TOKEN, ORIGIN, launch, logIn, newTab, open, rest } = await import('./browser.js');
+
 await rest('POST', '/v1/indexes', { name: 'by_amount', prefix: 'order/', field: 'amount' });
 for (let first = 0; first < ORDERS; first += 500) {
   const operations = Array.from({ length: 500 }, (_, offset) => ({ put: order(first + offset) }));
   await rest('POST', '/v1/batch', { operations });
 }
-await load();
+const finished = new AbortController();
+const loading = load(finished.signal);
 
 const browser = await launch();
 const page = await newTab(browser, { viewport: { width: 1280, height: 840 } });
@@ -48,11 +74,11 @@ await logIn(page, ADMIN_TOKEN);
 const save = (name) =>
   page.screenshot({ path: fileURLToPath(new URL(`../../docs/images/console_${name}.png`, import.meta.url)) });
 
-await page.locator('.plot svg').first().waitFor();
+await sleep(WARM_UP_MS);
 await save('overview');
 
 await page.setViewportSize({ width: 1120, height: 620 });
-await open(page, '/shards?by=load');
+await open(page, '/shards?by=load&sort=reads');
 await page.locator('.shade-4').first().waitFor();
 await save('shards');
 
@@ -65,3 +91,9 @@ await page.emulateMedia({ colorScheme: 'dark' });
 await open(page, `/query?prefix=order/&where=${encodeURIComponent('status = "open" and amount >= 200')}&run=items`);
 await save('query');
 await browser.close();
+
+finished.abort();
+await loading;
+demo.kill('SIGINT');
+await once(demo, 'exit');
+rmSync(temporary, { recursive: true });
