@@ -61,8 +61,12 @@ impl Filter {
     /// Returns whether `value` is JSON and satisfies the filter.
     pub fn matches(&self, value: &[u8]) -> bool {
         let mut found = vec![None; self.paths.len()];
-        find_fields(value, &self.paths, &mut found).is_some()
-            && self.root.holds(&|path| found[self.paths.binary_search(path).ok()?])
+        if find_fields(value, &self.paths, &mut found).is_none() {
+            return false;
+        }
+        // Decoding takes time in proportion to a field's length, so it must not be repeated for each condition.
+        let fields: Vec<_> = found.into_iter().map(|text| text.map(FieldValue::new)).collect();
+        self.root.holds(&self.paths, &fields)
     }
 
     fn new(root: Node) -> Self {
@@ -134,13 +138,16 @@ impl Node {
         }
     }
 
-    /// `field` returns the text of a field, or `None` if it is missing.
-    fn holds<'a>(&self, field: &impl Fn(&Path) -> Option<&'a str>) -> bool {
+    /// `fields` has the field at each of the sorted `paths`, or `None` if it is missing.
+    fn holds(&self, paths: &[Path], fields: &[Option<FieldValue<'_>>]) -> bool {
         match self {
-            Self::Condition(path, predicate) => field(path).is_some_and(|text| predicate.holds(text)),
-            Self::List(Junction::And, nodes) => nodes.iter().all(|node| node.holds(field)),
-            Self::List(Junction::Or, nodes) => nodes.iter().any(|node| node.holds(field)),
-            Self::Not(node) => !node.holds(field),
+            Self::Condition(path, predicate) => {
+                let field = paths.binary_search(path).ok().and_then(|position| fields[position].as_ref());
+                field.is_some_and(|field| predicate.holds(field))
+            }
+            Self::List(Junction::And, nodes) => nodes.iter().all(|node| node.holds(paths, fields)),
+            Self::List(Junction::Or, nodes) => nodes.iter().any(|node| node.holds(paths, fields)),
+            Self::Not(node) => !node.holds(paths, fields),
         }
     }
 
@@ -150,6 +157,18 @@ impl Node {
             Self::List(_, nodes) => nodes.iter().for_each(|node| node.collect_paths(paths)),
             Self::Not(node) => node.collect_paths(paths),
         }
+    }
+}
+
+/// A field that exists.
+struct FieldValue<'a> {
+    /// `None` for an array or an object.
+    scalar: Option<Value<'a>>,
+}
+
+impl<'a> FieldValue<'a> {
+    fn new(text: &'a str) -> Self {
+        Self { scalar: Value::of_field(text) }
     }
 }
 
@@ -169,20 +188,21 @@ impl Predicate {
         Self::OneOf(constants)
     }
 
-    fn holds(&self, field: &str) -> bool {
+    fn holds(&self, field: &FieldValue<'_>) -> bool {
+        let scalar = field.scalar.as_ref();
         match self {
             Self::Compare(comparison, constant) => {
                 let constant = constant.value();
-                match Value::of_field(field).filter(|value| value.has_type_of(&constant)) {
+                match scalar.filter(|value| value.has_type_of(&constant)) {
                     Some(value) => comparison.accepts(value.cmp(&constant)),
                     None => *comparison == Comparison::NotEqual,
                 }
             }
-            Self::OneOf(constants) => Value::of_field(field).is_some_and(|value| {
-                constants.binary_search_by(|constant| constant.value().cmp(&value)).is_ok()
+            Self::OneOf(constants) => scalar.is_some_and(|value| {
+                constants.binary_search_by(|constant| constant.value().cmp(value)).is_ok()
             }),
             Self::StartsWith(prefix) => {
-                matches!(Value::of_field(field), Some(Value::String(text)) if text.starts_with(prefix.as_bytes()))
+                matches!(scalar, Some(Value::String(text)) if text.starts_with(prefix.as_bytes()))
             }
             Self::Exists => true,
         }

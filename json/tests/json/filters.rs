@@ -32,6 +32,15 @@ fn conditions_hold() {
     }
 }
 
+/// Decoding the field for each condition would read gigabytes.
+#[test]
+fn many_conditions_decode_a_long_field_once() {
+    let filter = Filter::any((0..FILTER_CONDITIONS_MAX).map(|number| Field::new("a").equals(number)));
+    for field in ["1".repeat(4 << 20), format!("\"{}\"", r"\n".repeat(2 << 20))] {
+        assert!(!filter.matches(format!(r#"{{"a": {field}}}"#).as_bytes()));
+    }
+}
+
 #[test]
 fn conditions_on_missing_fields_and_other_types_do_not_hold() {
     for text in [
