@@ -30,6 +30,9 @@ const ROUND_EXAMINED_MAX: usize = 256 * 1_024;
 /// A shard's share of a page is at least this many bytes.
 const SHARD_BYTES_MIN: usize = 4 << 10;
 
+/// A share is less than a whole page, so that larger values are omitted: the largest fits a frame only if it is alone.
+const SHARD_BYTES_MAX: usize = PAGE_BYTES_MAX - 1;
+
 /// How many counts of a shard may wait for the frontier.
 const COUNTS_MAX: usize = 2;
 
@@ -251,7 +254,7 @@ impl Merge {
     fn limits(&self) -> Limits {
         let shard_count = self.examined_to.len();
         let examined_max = (ROUND_EXAMINED_MAX / shard_count).clamp(EXAMINED_MIN, EXAMINED_MAX);
-        let bytes_max = (2 * PAGE_BYTES_MAX / shard_count).clamp(SHARD_BYTES_MIN, PAGE_BYTES_MAX);
+        let bytes_max = (2 * PAGE_BYTES_MAX / shard_count).clamp(SHARD_BYTES_MIN, SHARD_BYTES_MAX);
         if self.output == QueryOutput::Count {
             return Limits { items_max: COUNTS_MAX, bytes_max, examined_max };
         }

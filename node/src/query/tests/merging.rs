@@ -76,7 +76,11 @@ impl Case {
             }
             let Some(round) = merge.next_round() else { return merge.finish() };
             for (shard, after) in round.shards.iter().filter(|_| self.random.chance(0.9)) {
-                merge.receive(&round.until, self.part(*shard, after, &round)).unwrap();
+                let part = self.part(*shard, after, &round);
+                let has_large_value = part.items.iter().any(|item| item.value.len() > PAGE_BYTES_MAX);
+                let is_alone = round.shards.len() == 1 && part.items.len() == 1;
+                assert!(!has_large_value || is_alone, "the response could exceed a frame");
+                merge.receive(&round.until, part).unwrap();
             }
             assert!(merge.held_bytes() <= 8 * PAGE_BYTES_MAX, "{}", merge.held_bytes());
             merge.advance();
