@@ -17,7 +17,8 @@
 //! - [`missed_removal`]: who belongs to a group that changes; [`installing`]: a snapshot beside elections.
 //! - `money`: in [`run_with_money`], transfers between accounts on all shards, whose sum must never change.
 //! - [`contention`]: in [`run_with_contention`], transactions on hot keys, which must finish once the faults stop.
-//! - [`expiry_watch`]: keys with TTLs, locks and watchers, in short runs with wrong clocks and operator actions.
+//! - `scenario`: short runs with wrong clocks and operator actions: [`expiry_watch`], keys with TTLs, locks and
+//!   watchers.
 //! - [`operators`]: what people do to clusters, with an outside prober (`probes`) on machines of their own (`site`).
 //! - [`sightings`]: what gossip makes of a cluster; [`joining`]: nodes that come later; [`growth`]: three nodes become
 //!   five and three again; [`failover`]: how long calls wait when a node dies;
@@ -70,6 +71,7 @@ pub(crate) mod plan;
 mod probes;
 pub mod process;
 mod rot;
+mod scenario;
 pub mod shutdown;
 pub mod sightings;
 mod site;
@@ -101,8 +103,9 @@ use observer::Observed;
 use plan::Plan;
 use rot::Rot;
 use trace::Heard;
-use workload::{Counts, Scene, Worker};
+use workload::{Scene, Worker};
 
+pub use scenario::Counts;
 pub use totals::{Report, Totals};
 
 /// Within this time after everything has been mended every key can be read and written again.
@@ -220,7 +223,7 @@ impl Run {
             simulation: simulation.clone(),
             keys: Keys::new(plan.shards),
             history: Recorder::new(),
-            counts: Counts::default(),
+            counts: workload::Counts::default(),
             violations: RefCell::default(),
             is_over: Cell::new(false),
             is_closed: Cell::new(false),

@@ -13,9 +13,9 @@ use krita_tests::data::key_on;
 use krita_tests::expiry::keys::{self, Action, Condition, Item, Operation, Outcome, Reply, Tolerance, Value};
 use kritaclient::core::message::{Request, Response};
 
-use super::Phase;
-use super::client::{Client, Failure, filled, put, put_expiring};
 use crate::money;
+use crate::scenario::Phase;
+use crate::scenario::client::{Client, Failure, filled, put, put_expiring};
 
 pub(super) const CLIENTS: usize = 4;
 

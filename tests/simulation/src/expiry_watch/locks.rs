@@ -11,11 +11,11 @@ use krita_proto::v1::operation::Operation as Wire;
 use krita_tests::expiry::locks::{self, Grant};
 use kritaclient::core::message::{Request, Response};
 
-use super::Phase;
-use super::client::{Client, Failure, put};
 use super::keys::WOKEN_WITHIN;
 use crate::money;
 use crate::observer::Observed;
+use crate::scenario::Phase;
+use crate::scenario::client::{Client, Failure, put};
 
 pub(super) const CONTENDERS: usize = 5;
 

@@ -14,11 +14,11 @@ use kritaclient::ErrorCode;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
 
-use super::client::{Client, put};
-use super::clocks::Clocks;
 use super::writers::{self, Writers};
-use super::{LOAD, Phase, World};
 use crate::money;
+use crate::scenario::client::{Client, put};
+use crate::scenario::clocks::Clocks;
+use crate::scenario::{LOAD, Phase, World};
 
 /// What one watcher follows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

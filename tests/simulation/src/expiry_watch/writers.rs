@@ -11,9 +11,10 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_tests::watch::{Effect, Outcome, Write};
 
-use super::client::{Client, Failure, filled, put};
-use super::{Phase, Workloads};
+use super::Workloads;
 use crate::money;
+use crate::scenario::Phase;
+use crate::scenario::client::{Client, Failure, filled, put};
 
 pub(super) const CLIENTS: usize = 3;
 pub(super) const ITEMS: usize = 10;
@@ -21,8 +22,8 @@ pub(super) const ITEMS: usize = 10;
 const ACCOUNTS: usize = 5;
 
 /// The writes that may have been applied.
-#[derive(Default)]
 pub(super) struct Writers {
+    workloads: Workloads,
     writes: RefCell<Vec<Write>>,
     last_number: Cell<i64>,
 }
@@ -39,6 +40,10 @@ pub(super) fn item(number: usize) -> Bytes {
 }
 
 impl Writers {
+    pub(super) fn new(workloads: Workloads) -> Self {
+        Self { workloads, writes: RefCell::default(), last_number: Cell::new(0) }
+    }
+
     pub(super) async fn work(self: Rc<Self>, mut client: Client) {
         while client.phase() < Phase::Quiet {
             let key = item(client.random().index(ITEMS));
@@ -72,7 +77,7 @@ impl Writers {
     fn plan_put(&self, client: &Client, key: Bytes, filler_bytes: usize) -> (Wire, (Bytes, Effect)) {
         self.last_number.set(self.last_number.get() + 1);
         let value = filled(self.last_number.get(), filler_bytes);
-        let has_ttl = client.world.workloads == Workloads::Both && client.random().chance(0.25);
+        let has_ttl = self.workloads == Workloads::Both && client.random().chance(0.25);
         let ttl_ms = has_ttl.then(|| client.random().between(1, 1_000));
         let condition = money::condition(0).filter(|_| client.random().chance(0.1));
         let operation = put(&key, value.clone(), ttl_ms, condition);

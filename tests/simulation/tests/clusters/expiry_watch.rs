@@ -2,7 +2,8 @@
 //!
 //! `KRITA_WORKLOAD=expiry` or `watch` runs one of the two workloads alone.
 
-use krita_simulation::expiry_watch::{self, Counts, Workloads};
+use krita_simulation::Counts;
+use krita_simulation::expiry_watch::{self, Workloads};
 use krita_tests::seeds;
 
 #[test]

@@ -1,4 +1,4 @@
-//! What the clients of this scenario have in common: requests by key, true time, and the classification of errors.
+//! What the clients of a scenario have in common: requests by key, true time, and the classification of errors.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use super::{Phase, World};
 use crate::workload::Worker;
 
 /// One client, which sends one request at a time.
-pub(super) struct Client {
-    pub(super) worker: Worker,
-    pub(super) world: Rc<World>,
+pub(crate) struct Client {
+    pub(crate) worker: Worker,
+    pub(crate) world: Rc<World>,
 }
 
 /// Why a request did not succeed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// The condition of the operation at this position did not hold.
     Condition(usize),
     /// The add at this position failed.
@@ -34,64 +34,68 @@ pub(super) enum Failure {
 }
 
 impl Client {
-    pub(super) fn new(worker: Worker, world: Rc<World>) -> Self {
+    pub(crate) fn new(worker: Worker, world: Rc<World>) -> Self {
         Self { worker, world }
     }
 
     /// The true time.
-    pub(super) fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.worker.scene.simulation.now()
     }
 
-    pub(super) fn phase(&self) -> Phase {
+    pub(crate) fn phase(&self) -> Phase {
         self.world.phase.get()
     }
 
-    pub(super) fn random(&self) -> &Random {
+    pub(crate) fn random(&self) -> &Random {
         &self.worker.lane.random
     }
 
-    pub(super) fn pick<T: Clone>(&self, choices: &[T]) -> T {
+    pub(crate) fn pick<T: Clone>(&self, choices: &[T]) -> T {
         choices[self.random().index(choices.len())].clone()
     }
 
-    pub(super) async fn sleep(&self, duration: Duration) {
+    pub(crate) async fn sleep(&self, duration: Duration) {
         self.worker.lane.runtime.sleep(duration).await;
     }
 
-    pub(super) async fn pause(&self, low_ms: u64, high_ms: u64) {
+    pub(crate) async fn pause(&self, low_ms: u64, high_ms: u64) {
         self.sleep(Duration::from_millis(self.random().between(low_ms, high_ms))).await;
     }
 
-    pub(super) fn count(&self, event: &'static str) {
-        self.world.counts.borrow_mut().add(event, 1);
+    pub(crate) fn count(&self, event: &'static str) {
+        self.add(event, 1);
     }
 
-    pub(super) fn violation(&self, text: String) {
+    pub(crate) fn add(&self, event: &'static str, count: u64) {
+        self.world.counts.borrow_mut().add(event, count);
+    }
+
+    pub(crate) fn violation(&self, text: String) {
         self.worker.scene.violation(format!("at {:?}: {text}", self.now()));
     }
 
-    pub(super) fn shard_of(&self, key: &[u8]) -> u32 {
+    pub(crate) fn shard_of(&self, key: &[u8]) -> u32 {
         shard_of(key, self.world.shard_count)
     }
 
-    pub(super) async fn read(&mut self, shard: u32, request: Request) -> Result<Response, Failure> {
+    pub(crate) async fn read(&mut self, shard: u32, request: Request) -> Result<Response, Failure> {
         let outcome = self.worker.lane.run(CallKind::Read, shard, request).await;
         outcome.map_err(|error| self.classify(&error))
     }
 
-    pub(super) async fn write(&mut self, shard: u32, request: Request) -> Result<Response, Failure> {
+    pub(crate) async fn write(&mut self, shard: u32, request: Request) -> Result<Response, Failure> {
         let kind = CallKind::Write { condition_is_remembered: true };
         let outcome = self.worker.lane.run(kind, shard, request).await;
         outcome.map_err(|error| self.classify(&error))
     }
 
-    pub(super) async fn get(&mut self, key: &Bytes) -> Result<v1::GetReply, Failure> {
+    pub(crate) async fn get(&mut self, key: &Bytes) -> Result<v1::GetReply, Failure> {
         let request = Request::Get(v1::Get { key: key.clone(), ..Default::default() });
         self.read(self.shard_of(key), request).await.map(get_reply)
     }
 
-    pub(super) async fn wait(
+    pub(crate) async fn wait(
         &mut self,
         key: &Bytes,
         version: u64,
@@ -101,7 +105,7 @@ impl Client {
         self.read(self.shard_of(key), request).await.map(get_reply)
     }
 
-    pub(super) async fn delete(
+    pub(crate) async fn delete(
         &mut self,
         key: &Bytes,
         condition: Option<v1::Condition>,
@@ -114,7 +118,7 @@ impl Client {
     }
 
     /// Sends one write as a batch.
-    pub(super) async fn apply(
+    pub(crate) async fn apply(
         &mut self,
         key: &Bytes,
         operation: Wire,
@@ -127,7 +131,7 @@ impl Client {
         }
     }
 
-    pub(super) async fn transact(&mut self, operations: Vec<Wire>) -> Result<(), Failure> {
+    pub(crate) async fn transact(&mut self, operations: Vec<Wire>) -> Result<(), Failure> {
         let operations = wrap(operations);
         // Any participant may coordinate.
         let key = coordinator_key(&operations[self.random().index(operations.len())..]);
@@ -136,7 +140,8 @@ impl Client {
         self.write(shard, request).await.map(drop)
     }
 
-    fn classify(&self, error: &Error) -> Failure {
+    /// Reports a violation unless a fault explains the error.
+    pub(crate) fn classify(&self, error: &Error) -> Failure {
         match error {
             Error::ConditionFailed { operation, .. } => Failure::Condition(*operation),
             Error::AddFailed { operation, .. } => Failure::Add(*operation),
@@ -155,14 +160,14 @@ impl Client {
 }
 
 /// A put, with a TTL or without.
-pub(super) fn put(key: &Bytes, value: Bytes, ttl_ms: Option<u64>, condition: Option<v1::Condition>) -> Wire {
+pub(crate) fn put(key: &Bytes, value: Bytes, ttl_ms: Option<u64>, condition: Option<v1::Condition>) -> Wire {
     match ttl_ms {
         Some(ttl_ms) => put_expiring(key, value, v1::expiry::Expiry::TtlMs(ttl_ms), condition),
         None => Wire::Put(v1::OperationPut { key: key.clone(), value, condition }),
     }
 }
 
-pub(super) fn put_expiring(
+pub(crate) fn put_expiring(
     key: &Bytes,
     value: Bytes,
     expiry: v1::expiry::Expiry,
@@ -173,14 +178,14 @@ pub(super) fn put_expiring(
 }
 
 /// A number in decimal, followed by filler that depends on it and on the position, so that mixed chunks differ.
-pub(super) fn filled(number: i64, filler_bytes: usize) -> Bytes {
+pub(crate) fn filled(number: i64, filler_bytes: usize) -> Bytes {
     let mut value = number.to_string().into_bytes();
     let letters: Vec<u8> = (0..23).map(|place| b'a' + ((number.unsigned_abs() + place) % 23) as u8).collect();
     value.extend_from_slice(&letters.repeat(filler_bytes.div_ceil(letters.len()))[..filler_bytes]);
     value.into()
 }
 
-fn wrap(operations: impl IntoIterator<Item = Wire>) -> Vec<v1::Operation> {
+pub(crate) fn wrap(operations: impl IntoIterator<Item = Wire>) -> Vec<v1::Operation> {
     operations.into_iter().map(|operation| v1::Operation { operation: Some(operation) }).collect()
 }
 

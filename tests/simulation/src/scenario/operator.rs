@@ -11,7 +11,7 @@ use super::Phase;
 use super::client::Client;
 
 /// Sends random changes until the faults end, and then recommissions the drained node.
-pub(super) async fn work(mut client: Client, node_count: usize) {
+pub(crate) async fn work(mut client: Client, node_count: usize) {
     let nodes: Vec<u32> = (1..).take(node_count).collect();
     let mut drained = None;
     if let Some(value) = client.world.history_retain_ms {
@@ -44,7 +44,8 @@ pub(super) async fn work(mut client: Client, node_count: usize) {
     {}
 }
 
-async fn send(client: &mut Client, change: Change) -> Result<(), Error> {
+/// Sends one change of the cluster's metadata.
+pub(crate) async fn send(client: &mut Client, change: Change) -> Result<(), Error> {
     tracing::info!(?change, "operator");
     let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
     client.worker.lane.run(CallKind::Read, 1, request).await.map(drop)

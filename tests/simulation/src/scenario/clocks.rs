@@ -9,7 +9,7 @@ use super::Phase;
 use super::client::Client;
 
 /// The largest initial error of a clock that is right.
-pub(super) const ERROR_MAX: Duration = Duration::from_millis(2);
+pub(crate) const ERROR_MAX: Duration = Duration::from_millis(2);
 
 /// By how much two right clocks differ at most, with their drift during a run.
 const SKEW_MAX: Duration = Duration::from_millis(25);
@@ -18,7 +18,7 @@ const STEPS_MS: [i64; 6] = [300, 3_000, 8_000, 60_000, 3_600_000, 86_400_000];
 
 /// Which wall clocks are wrong during the faults.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Clocks {
+pub(crate) enum Clocks {
     Right,
     /// One node's clock jumps forward and back.
     MinorityWrong,
@@ -28,19 +28,19 @@ pub(super) enum Clocks {
 
 /// How wrong the clocks have been.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Errors {
+pub(crate) struct Errors {
     duration: Duration,
     was_behind: bool,
 }
 
 impl Clocks {
-    pub(super) fn draw(random: &Random) -> Self {
+    pub(crate) fn draw(random: &Random) -> Self {
         [Self::Right, Self::MinorityWrong, Self::MajorityWrong][random.index(3)]
     }
 
     /// A node that reaches no other follows its own clock by a tenth of the time that passes. A node that starts beside
     /// only one other takes the earlier of their clocks, whatever its error.
-    pub(super) fn tolerance(self, errors: Errors, restarts: u64) -> Tolerance {
+    pub(crate) fn tolerance(self, errors: Errors, restarts: u64) -> Tolerance {
         match self {
             Self::Right => Tolerance { early: SKEW_MAX, late: SKEW_MAX },
             Self::MinorityWrong if !errors.was_behind || restarts == 0 => {
@@ -53,13 +53,13 @@ impl Clocks {
     }
 
     /// How long a TTL can take after the faults. Log time runs at half speed while it is ahead of the clocks.
-    pub(super) fn longest(self, ttl: Duration) -> Duration {
+    pub(crate) fn longest(self, ttl: Duration) -> Duration {
         if self == Self::Right { ttl } else { 2 * ttl }
     }
 }
 
 /// Steps clocks until the faults end. Then all clocks are right again.
-pub(super) async fn disturb(client: Client, mut hosts: Vec<HostId>) {
+pub(crate) async fn disturb(client: Client, mut hosts: Vec<HostId>) {
     let wrong_count = match client.world.clocks {
         Clocks::Right => return,
         Clocks::MinorityWrong => 1,

@@ -1,0 +1,225 @@
+//! The harness of a short scenario: a small cluster under faults, wrong clocks and operator actions.
+//!
+//! A scenario starts the [`Harness`], spawns its clients, runs the faults, requires progress, and checks its histories.
+//!
+//! - `client`: requests and the classification of their errors.
+//! - `clocks`: wrong wall clocks. `operator`: replica moves, leader transfers and drains.
+
+pub(crate) mod client;
+pub(crate) mod clocks;
+pub(crate) mod operator;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::ControlFlow;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_runtime::sim::Random;
+use krita_tests::expiry::keys::Tolerance;
+
+use crate::client::Shared;
+use crate::cluster::State;
+use crate::plan::Plan;
+use crate::rot::Rot;
+use crate::trace::Heard;
+use crate::{Run, SERVES_WITHIN, checks};
+use client::Client;
+use clocks::Clocks;
+
+/// How long the faults last.
+pub(crate) const LOAD: Duration = Duration::from_secs(15);
+
+/// The limit of each step after the faults.
+const PROGRESS_WITHIN: Duration = Duration::from_secs(60);
+
+/// How often each event of interest has happened.
+#[derive(Clone, Default, Debug)]
+pub struct Counts(BTreeMap<&'static str, u64>);
+
+impl Counts {
+    /// The count of one event.
+    pub fn get(&self, event: &str) -> u64 {
+        self.0.get(event).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn add(&mut self, event: &'static str, count: u64) {
+        *self.0.entry(event).or_default() += count;
+    }
+}
+
+impl std::iter::Sum for Counts {
+    fn sum<I: Iterator<Item = Self>>(runs: I) -> Self {
+        let mut total = Self::default();
+        runs.flat_map(|counts| counts.0).for_each(|(event, count)| total.add(event, count));
+        total
+    }
+}
+
+impl fmt::Display for Counts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counts: Vec<String> = self.0.iter().map(|(event, count)| format!("{count} {event}")).collect();
+        f.write_str(&counts.join(", "))
+    }
+}
+
+/// The phases of a run, in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Phase {
+    Faults,
+    /// The faults and operator actions have stopped, and the clients continue.
+    Calm,
+    /// The writers stop.
+    Quiet,
+}
+
+/// What all clients of a run share.
+pub(crate) struct World {
+    pub(crate) shard_count: u32,
+    pub(crate) clocks: Clocks,
+    clock_errors: Cell<clocks::Errors>,
+    pub(crate) has_bad_disk: bool,
+    /// A retention so short that slow watchers fall behind it.
+    pub(crate) history_retain_ms: Option<u64>,
+    pub(crate) phase: Cell<Phase>,
+    pub(crate) counts: RefCell<Counts>,
+}
+
+/// The number of a group's clients that are still running.
+pub(crate) type Running = Rc<Cell<usize>>;
+
+/// One run's cluster, faults and operator.
+pub(crate) struct Harness {
+    pub(crate) run: Run,
+    pub(crate) world: Rc<World>,
+    disturbing: Running,
+    client_count: Cell<usize>,
+}
+
+impl Harness {
+    pub(crate) fn new(seed: u64, heard: Heard) -> Self {
+        let random = Random::new(seed ^ 0x7761_7463);
+        let joiners = usize::from(random.chance(0.5));
+        let plan = Plan {
+            nodes: 3 + joiners,
+            joiners,
+            shards: u32::try_from(random.between(2, 4)).expect("few"),
+            load: LOAD,
+            calm_mean: Duration::from_millis(random.between(1_500, 6_000)),
+            wall_clock_error_max: clocks::ERROR_MAX,
+            ..Plan::draw(&random)
+        };
+        // A replica that moves while another one is corrupt can leave a shard without a quorum.
+        let rot = Rot::draw(seed, plan.nodes).filter(|_| joiners == 0);
+        let world = Rc::new(World {
+            shard_count: plan.shards,
+            clocks: Clocks::draw(&random),
+            clock_errors: Cell::default(),
+            has_bad_disk: rot.is_some(),
+            history_retain_ms: random.chance(0.2).then(|| random.between(1_000, 2_000)),
+            phase: Cell::new(Phase::Faults),
+            counts: RefCell::default(),
+        });
+        tracing::info!(clocks = ?world.clocks, "plan");
+        let run = Run::with_plan(seed, heard, &plan, rot);
+        Self { run, world, disturbing: Running::default(), client_count: Cell::new(0) }
+    }
+
+    /// Forms the cluster, and starts the observer, the wrong clocks and the operator.
+    pub(crate) fn start(&mut self) {
+        for position in self.run.cluster.in_state(State::Down) {
+            self.run.cluster.boot(position);
+        }
+        self.run.demand(SERVES_WITHIN, "the cluster does not form", checks::every_key_serves);
+        let (addresses, observed, scene) =
+            (self.run.cluster.addresses(), self.run.observed.clone(), self.run.scene.clone());
+        self.run.simulation.spawn_on(self.run.clients[0], |runtime| {
+            crate::observer::observe(runtime, addresses, observed, scene)
+        });
+        let hosts = self.run.cluster.nodes.iter().map(|node| node.host).collect();
+        self.spawn(&self.disturbing, |client| clocks::disturb(client, hosts));
+        self.spawn(&self.disturbing, |client| operator::work(client, self.run.cluster.nodes.len()));
+    }
+
+    /// Injects faults for [`LOAD`]. Then enters [`Phase::Calm`], and waits until the cluster serves again.
+    pub(crate) fn run_faults(&mut self) -> ControlFlow<()> {
+        self.run.nemesis.run_with_some_faults();
+        self.world.phase.set(Phase::Calm);
+        let disturbing = self.disturbing.clone();
+        self.await_end(&disturbing, "the operator's changes are not undone")?;
+        self.run.demand(SERVES_WITHIN, "it does not serve again", checks::every_key_serves);
+        ControlFlow::Continue(())
+    }
+
+    pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
+        &self,
+        running: &Running,
+        script: impl FnOnce(Client) -> F,
+    ) {
+        let number = self.client_count.replace(self.client_count.get() + 1);
+        let host = self.run.clients[number % self.run.clients.len()];
+        let worker = self.run.worker(host, number as u64, Shared::new(&self.run.simulation.runtime(host)));
+        let (script, running) = (script(Client::new(worker, self.world.clone())), running.clone());
+        running.set(running.get() + 1);
+        self.run.simulation.spawn_on(host, |_| async move {
+            script.await;
+            running.set(running.get() - 1);
+        });
+    }
+
+    /// Runs one more client, which must end in time.
+    pub(crate) fn require<T, F: Future<Output = ()> + 'static>(
+        &mut self,
+        otherwise: &str,
+        script: impl FnOnce(T, Client) -> F,
+        workload: T,
+    ) -> ControlFlow<()> {
+        let running = Running::default();
+        self.spawn(&running, |client| script(workload, client));
+        self.await_end(&running, otherwise)
+    }
+
+    pub(crate) fn await_end(&mut self, running: &Running, otherwise: &str) -> ControlFlow<()> {
+        let until = self.run.simulation.now() + PROGRESS_WITHIN;
+        while running.get() > 0 {
+            if self.run.simulation.now() > until {
+                self.run.scene.violation(format!("{otherwise} within {PROGRESS_WITHIN:?}"));
+                return ControlFlow::Break(());
+            }
+            self.run.nemesis.settle(Duration::from_millis(100));
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Checks what every run must end with, such as equal replicas.
+    pub(crate) fn check_cluster(&mut self) {
+        let statuses = self.run.wait_for_equality();
+        checks::at_the_end(&self.run.scene, &self.run.heard, statuses, self.world.has_bad_disk);
+    }
+
+    /// By how much this run's clocks may have moved an expiry.
+    pub(crate) fn expiry_tolerance(&self) -> Tolerance {
+        let restarts = self.run.cluster.nodes.iter().map(|node| node.boots.get().saturating_sub(1)).sum();
+        self.world.clocks.tolerance(self.world.clock_errors.get(), restarts)
+    }
+
+    /// Returns the counts, or all violations as text.
+    pub(crate) fn verdict(&self) -> Result<Counts, String> {
+        let violations = self.run.scene.violations.take();
+        if !violations.is_empty() {
+            let World { clocks, has_bad_disk, .. } = *self.world;
+            let nodes = self.run.cluster.nodes.len();
+            return Err(format!(
+                "{}\nwith {nodes} nodes, {clocks:?} clocks, bad disk: {has_bad_disk}",
+                violations.join("\n")
+            ));
+        }
+        let (mut counts, report) = (self.world.counts.take(), self.run.report());
+        counts.add("faults", report.faults);
+        counts.add("elections", report.elections);
+        counts.add("Raft snapshots", report.snapshots);
+        counts.add("simulated seconds", self.run.simulation.now().as_secs());
+        Ok(counts)
+    }
+}
