@@ -18,7 +18,7 @@
 //! - `money`: in [`run_with_money`], transfers between accounts on all shards, whose sum must never change.
 //! - [`contention`]: in [`run_with_contention`], transactions on hot keys, which must finish once the faults stop.
 //! - `scenario`: short runs with wrong clocks and operator actions: [`expiry_watch`], keys with TTLs, locks and
-//!   watchers.
+//!   watchers; [`queries`], indexes, queries, patches and range deletes.
 //! - [`operators`]: what people do to clusters, with an outside prober (`probes`) on machines of their own (`site`).
 //! - [`sightings`]: what gossip makes of a cluster; [`joining`]: nodes that come later; [`growth`]: three nodes become
 //!   five and three again; [`failover`]: how long calls wait when a node dies;
@@ -70,6 +70,7 @@ pub mod patches;
 pub(crate) mod plan;
 mod probes;
 pub mod process;
+pub mod queries;
 mod rot;
 mod scenario;
 pub mod shutdown;

@@ -20,6 +20,7 @@ mod money;
 mod moves;
 mod operators;
 mod patches;
+mod queries;
 mod shutdown;
 mod slow_reads;
 mod versions;

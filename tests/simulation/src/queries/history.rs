@@ -1,0 +1,197 @@
+//! Records the writes and queries of a run, and checks each query against the states that its keys may have had.
+//!
+//! A write is *possible* during a query if it was sent before the query ended, and no later write was acknowledged
+//! before the query began. A key must be returned if all its possible states match, and may be if one does.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_tests::expiry::keys::Tolerance;
+
+use super::model::{self, Document, Selection};
+
+#[derive(Default)]
+pub(super) struct History {
+    last_id: Cell<u64>,
+    writes: RefCell<BTreeMap<Bytes, Vec<Write>>>,
+    reads: RefCell<Vec<Read>>,
+}
+
+/// A write to one key that may have been applied.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Write {
+    pub(super) effect: Effect,
+    pub(super) sent: Duration,
+    /// [`Duration::MAX`] if the outcome is unknown.
+    pub(super) acknowledged: Duration,
+    /// If the response had one.
+    pub(super) version: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Effect {
+    Put(Document),
+    PutExpiring(Document, Duration),
+    /// A patch of a key that may have a TTL, which the patch keeps.
+    PatchExpiring(Document),
+    Delete,
+}
+
+/// A query from its first page to its last, or the opening of the snapshot that it read.
+#[derive(Debug)]
+pub(super) struct Read {
+    pub(super) selection: Selection,
+    pub(super) began: Duration,
+    pub(super) ended: Duration,
+    pub(super) found: Found,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum Found {
+    Items(Vec<Item>),
+    Count(u64),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Item {
+    pub(super) key: Bytes,
+    pub(super) version: u64,
+    pub(super) document: Document,
+}
+
+impl History {
+    pub(super) fn next_id(&self) -> u64 {
+        self.last_id.update(|id| id + 1);
+        self.last_id.get()
+    }
+
+    pub(super) fn record_write(&self, key: Bytes, write: Write) {
+        tracing::debug!(?key, ?write, "history");
+        self.writes.borrow_mut().entry(key).or_default().push(write);
+    }
+
+    pub(super) fn record_read(&self, read: Read) {
+        tracing::debug!(?read, "history");
+        self.reads.borrow_mut().push(read);
+    }
+
+    /// Returns how many keys the queries had to return, which shows that the check was not vacuous.
+    pub(super) fn check(&self, tolerance: Tolerance) -> Result<u64, String> {
+        self.check_versions()?;
+        let check = |read: &Read| {
+            self.check_read(read, tolerance).map_err(|problem| format!("{problem}\nin {read:?}"))
+        };
+        self.reads.borrow().iter().map(check).sum()
+    }
+
+    /// A write that is applied twice has two versions.
+    fn check_versions(&self) -> Result<(), String> {
+        let (writes, reads) = (self.writes.borrow(), self.reads.borrow());
+        let acknowledged =
+            writes.values().flatten().filter_map(|write| Some((write.effect.document()?.id, write.version?)));
+        let seen = reads.iter().flat_map(Read::items).map(|item| (item.document.id, item.version));
+        let mut versions = BTreeMap::new();
+        for (id, version) in acknowledged.chain(seen) {
+            if let Some(other) = versions.insert(id, version).filter(|other| *other != version) {
+                return Err(format!("write {id} has the versions {other} and {version}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_read(&self, read: &Read, tolerance: Tolerance) -> Result<u64, String> {
+        let (selection, writes) = (&read.selection, self.writes.borrow());
+        read.check_order()?;
+        let (mut count_min, mut count_max) = (0, 0);
+        for key in model::keys().filter(|key| key.starts_with(selection.prefix.as_bytes())) {
+            let writes = writes.get(&key).map_or(&[][..], Vec::as_slice);
+            let states = read.possible_states(writes, tolerance);
+            let terms: Vec<Option<u64>> =
+                states.iter().map(|state| state.and_then(|document| selection.term(document))).collect();
+            // A key whose term changes can appear twice or not at all.
+            let is_required = terms.iter().all(|term| term.is_some() && *term == terms[0]);
+            let matching = terms.iter().flatten().count() as u64;
+            count_min += u64::from(is_required);
+            count_max += if selection.order_by.is_some() { matching } else { matching.min(1) };
+
+            let Found::Items(items) = &read.found else { continue };
+            let returned: Vec<&Item> = items.iter().filter(|item| item.key == key).collect();
+            if is_required && returned.is_empty()
+                || returned.iter().any(|item| !states.contains(&Some(item.document)))
+            {
+                return Err(format!("{key:?} was one of {states:?}, but the query returned {returned:?}"));
+            }
+        }
+        let count = match &read.found {
+            Found::Items(items) => items.len() as u64,
+            Found::Count(count) => *count,
+        };
+        if !(count_min..=count_max).contains(&count) {
+            return Err(format!("the query found {count} keys, but {count_min} to {count_max} matched"));
+        }
+        Ok(count_min)
+    }
+}
+
+impl Effect {
+    fn document(self) -> Option<Document> {
+        match self {
+            Self::Put(document) | Self::PutExpiring(document, _) | Self::PatchExpiring(document) => {
+                Some(document)
+            }
+            Self::Delete => None,
+        }
+    }
+}
+
+impl Read {
+    fn items(&self) -> &[Item] {
+        match &self.found {
+            Found::Items(items) => items,
+            Found::Count(_) => &[],
+        }
+    }
+
+    /// Every item is in the range, matches, and is in order.
+    fn check_order(&self) -> Result<(), String> {
+        let mut sort_keys = Vec::new();
+        for item in self.items() {
+            let is_in_range = item.key.starts_with(self.selection.prefix.as_bytes());
+            let term = self.selection.term(item.document).filter(|_| is_in_range);
+            sort_keys.push((term.ok_or_else(|| format!("{item:?} does not match"))?, &item.key));
+        }
+        if self.selection.is_sorted(&sort_keys) {
+            Ok(())
+        } else {
+            Err("the items are out of order".to_owned())
+        }
+    }
+
+    /// The states that a key with these writes may have had during the read. `None` is absent. Never empty.
+    fn possible_states(&self, writes: &[Write], tolerance: Tolerance) -> Vec<Option<Document>> {
+        let last_sent =
+            writes.iter().filter(|write| write.acknowledged < self.began).map(|write| write.sent).max();
+        let is_possible = |write: &&Write| {
+            write.sent <= self.ended && last_sent.is_none_or(|sent| write.acknowledged >= sent)
+        };
+        let mut states = if last_sent.is_none() { vec![None] } else { Vec::new() };
+        for write in writes.iter().filter(is_possible) {
+            match write.effect {
+                Effect::Put(document) => states.push(Some(document)),
+                Effect::PutExpiring(document, ttl) => {
+                    if self.began <= write.acknowledged.saturating_add(ttl).saturating_add(tolerance.late) {
+                        states.push(Some(document));
+                    }
+                    if self.ended >= (write.sent + ttl).saturating_sub(tolerance.early) {
+                        states.push(None);
+                    }
+                }
+                Effect::PatchExpiring(document) => states.extend([Some(document), None]),
+                Effect::Delete => states.push(None),
+            }
+        }
+        states
+    }
+}

@@ -1,0 +1,159 @@
+//! An administrator who creates and drops indexes during the faults, and the checks of those indexes at the end.
+
+use bytes::Bytes;
+use krita_proto::routing::shard_of;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use kritaclient::core::message::{Request, Response};
+use kritaclient::core::query::Pager;
+use kritaclient::{Error, Query};
+
+use super::model::{Document, Field, PREFIX, TEMPORARY_PREFIX};
+use super::readers::read_pages;
+use crate::scenario::client::{Client, put, wrap};
+use crate::scenario::{Phase, operator};
+
+const BULK_PREFIX: &str = "bulk/";
+
+/// More than the builder indexes in one batch.
+const BULK_KEYS: usize = 600;
+
+const INDEXES: [Index; 4] = [
+    Index { name: "by_rank", prefix: PREFIX, field: Field::Rank },
+    Index { name: "by_tag", prefix: PREFIX, field: Field::Tag },
+    Index { name: "temporary_by_rank", prefix: TEMPORARY_PREFIX, field: Field::Rank },
+    Index { name: "bulk_by_tag", prefix: BULK_PREFIX, field: Field::Tag },
+];
+
+#[derive(Clone, Copy)]
+struct Index {
+    name: &'static str,
+    prefix: &'static str,
+    field: Field,
+}
+
+/// Creates and drops indexes until the faults end.
+pub(super) async fn work(mut client: Client) {
+    if client.random().chance(0.25) {
+        put_bulk_keys(&mut client).await;
+    }
+    while client.phase() == Phase::Faults {
+        let index = client.pick(&INDEXES);
+        match find(&mut client, index).await {
+            Some(Some(info)) if client.random().chance(0.5) => {
+                client.add("index builds", u64::from(info.ready));
+                let is_dropped = change(&mut client, Change::DropIndex(index.to_wire())).await;
+                client.add("index drops", u64::from(is_dropped));
+                if client.random().chance(0.5) {
+                    change(&mut client, Change::CreateIndex(index.to_wire())).await;
+                }
+            }
+            Some(Some(info)) if info.ready => {
+                let stale = stale_entries(&mut client, index).await;
+                client.add("stale entries met", stale.unwrap_or(0));
+            }
+            Some(None) => {
+                change(&mut client, Change::CreateIndex(index.to_wire())).await;
+            }
+            Some(Some(_)) | None => {}
+        }
+        client.pause(0, 600).await;
+    }
+}
+
+/// Creates the missing indexes, waits until all are ready, and verifies them on every shard.
+pub(super) async fn build_and_verify(mut client: Client) {
+    for index in INDEXES {
+        // An index that is built only now has no stale entries, so it shows nothing about cleaning.
+        let mut is_old = index.prefix != BULK_PREFIX;
+        loop {
+            match find(&mut client, index).await {
+                Some(Some(info)) if info.ready => break,
+                Some(None) => {
+                    is_old = false;
+                    change(&mut client, Change::CreateIndex(index.to_wire())).await;
+                }
+                Some(Some(_)) | None => client.pause(100, 200).await,
+            }
+        }
+        client.add("old indexes found clean", u64::from(is_old));
+        for shard in 1..=client.world.shard_count {
+            verify(&mut client, index, shard).await;
+        }
+    }
+}
+
+/// Waits until no index has a stale entry.
+pub(super) async fn await_clean(mut client: Client) {
+    for index in INDEXES {
+        while stale_entries(&mut client, index).await != Some(0) {
+            client.pause(500, 600).await;
+        }
+    }
+}
+
+impl Index {
+    fn to_wire(self) -> v1::MetaIndex {
+        let field = vec![self.field.name().to_owned()];
+        v1::MetaIndex { id: 0, name: self.name.to_owned(), prefix: self.prefix.into(), field }
+    }
+}
+
+/// Writes keys to shard 1 that never change. If that fails, the run has none.
+async fn put_bulk_keys(client: &mut Client) {
+    let (random, shard_count) = (client.random(), client.world.shard_count);
+    let keys = (0_u32..).map(|number| Bytes::from(format!("{BULK_PREFIX}{number}")));
+    let keys = keys.filter(|key| shard_of(key, shard_count) == 1).take(BULK_KEYS);
+    let operations = wrap(keys.map(|key| put(&key, Document::draw(0, random).to_value(0), None, None)));
+    let _ = client.write(1, Request::Batch(v1::Batch { shard: 1, operations, ..Default::default() })).await;
+}
+
+/// Returns whether the change was acknowledged.
+async fn change(client: &mut Client, change: Change) -> bool {
+    let is_drop = matches!(change, Change::DropIndex(_));
+    match operator::send(client, change).await {
+        Ok(()) => return true,
+        // An earlier attempt has dropped the index.
+        Err(Error::InvalidRequest(_) | Error::ConditionFailed { .. }) if is_drop => {}
+        Err(error) => {
+            client.classify(&error);
+        }
+    }
+    false
+}
+
+/// The outer `None` means that the request failed.
+async fn find(client: &mut Client, index: Index) -> Option<Option<v1::IndexInfo>> {
+    let request = Request::ListIndexes(v1::ListIndexes { name: index.name.to_owned(), timeout_ms: 0 });
+    match client.read(1, request).await.ok()? {
+        Response::ListIndexes(mut reply) => Some(reply.indexes.pop()),
+        other => panic!("unexpected response to a listing of indexes: {other:?}"),
+    }
+}
+
+async fn verify(client: &mut Client, index: Index, shard: u32) {
+    let mut request = v1::VerifyIndex { shard, name: index.name.to_owned(), ..v1::VerifyIndex::default() };
+    loop {
+        match client.read(shard, Request::VerifyIndex(request.clone())).await {
+            Ok(Response::VerifyIndex(reply)) => {
+                client.add("keys verified", reply.keys);
+                if reply.building || reply.missing > 0 {
+                    client.violation(format!("{} is ready, but shard {shard} reports {reply:?}", index.name));
+                }
+                if reply.next.is_empty() {
+                    return;
+                }
+                request.start = reply.next;
+            }
+            Ok(other) => panic!("unexpected response to a verification: {other:?}"),
+            Err(_) => client.pause(100, 200).await,
+        }
+    }
+}
+
+/// A count in the order of an index examines all its entries, and counts those that are not stale.
+async fn stale_entries(client: &mut Client, index: Index) -> Option<u64> {
+    let mut pager = Pager::counting(Query::prefix(index.prefix).order_by(index.field.path()));
+    read_pages(client, &mut pager).await?;
+    Some(pager.explanation().examined - pager.count())
+}

@@ -1,0 +1,203 @@
+//! The documents and queries of the scenario, and which documents a query must match.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use krita_runtime::sim::Random;
+use kritaclient::{Direction, Filter, Path, Query};
+
+pub(super) const PREFIX: &str = "doc/";
+
+/// Only these keys are deleted by range, and only those get TTLs. The others are absent only after a delete.
+pub(super) const TEMPORARY_PREFIX: &str = "doc/temporary/";
+pub(super) const EXPIRING_PREFIX: &str = "doc/expiring/";
+
+pub(super) const KEYS_PER_PREFIX: usize = 12;
+
+const PREFIXES: [&str; 3] = [EXPIRING_PREFIX, "doc/lasting/", TEMPORARY_PREFIX];
+
+/// The values of a field are below this. Single digits sort alike as numbers and as strings.
+const VALUES: u64 = 6;
+
+/// An indexed field.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Field {
+    /// A number.
+    Rank,
+    /// A string.
+    Tag,
+}
+
+/// What a put or a patch writes. `id` is unique.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Document {
+    pub(super) id: u64,
+    rank: Option<u64>,
+    tag: Option<u64>,
+}
+
+/// A query, without its output and page size.
+#[derive(Clone, Debug)]
+pub(super) struct Selection {
+    pub(super) prefix: &'static str,
+    /// All must hold.
+    conditions: Vec<(Field, Condition)>,
+    pub(super) order_by: Option<Field>,
+    pub(super) direction: Direction,
+}
+
+#[derive(Clone, Debug)]
+enum Condition {
+    Equals(u64),
+    OneOf([u64; 2]),
+    Within(Range<u64>),
+}
+
+pub(super) fn key(prefix: &str, number: usize) -> Bytes {
+    format!("{prefix}{number:02}").into()
+}
+
+pub(super) fn keys() -> impl Iterator<Item = Bytes> {
+    PREFIXES.into_iter().flat_map(|prefix| (0..KEYS_PER_PREFIX).map(move |number| key(prefix, number)))
+}
+
+pub(super) fn draw_key(random: &Random) -> Bytes {
+    key(PREFIXES[random.index(PREFIXES.len())], random.index(KEYS_PER_PREFIX))
+}
+
+impl Field {
+    pub(super) const ALL: [Self; 2] = [Self::Rank, Self::Tag];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Rank => "rank",
+            Self::Tag => "tag",
+        }
+    }
+
+    pub(super) fn path(self) -> Path {
+        Path::new([self.name()]).expect("the name is valid")
+    }
+
+    /// A value in JSON syntax.
+    fn literal(self, value: u64) -> String {
+        match self {
+            Self::Rank => value.to_string(),
+            Self::Tag => format!("\"{value}\""),
+        }
+    }
+}
+
+impl Document {
+    pub(super) fn draw(id: u64, random: &Random) -> Self {
+        let value = || random.chance(0.85).then(|| random.below(VALUES));
+        Self { id, rank: value(), tag: value() }
+    }
+
+    /// Decodes what [`Self::to_value`] and [`Self::to_patch`] have written.
+    pub(super) fn parse(value: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(value).ok()?;
+        let member = |name: &str| {
+            let rest = text.split_once(&format!("\"{name}\":"))?.1;
+            rest.split([',', '}']).next()?.trim_matches('"').parse::<u64>().ok()
+        };
+        Some(Self { id: member("id")?, rank: member(Field::Rank.name()), tag: member(Field::Tag.name()) })
+    }
+
+    pub(super) fn to_value(self, filler_bytes: usize) -> Bytes {
+        let member =
+            |field: Field| Some(format!("\"{}\":{},", field.name(), field.literal(self.get(field)?)));
+        let members: String = Field::ALL.into_iter().filter_map(member).collect();
+        format!("{{{members}\"id\":{},\"filler\":\"{}\"}}", self.id, "x".repeat(filler_bytes)).into()
+    }
+
+    /// A merge patch that turns any document into this one, apart from the filler.
+    pub(super) fn to_patch(self) -> Bytes {
+        let [rank, tag] =
+            Field::ALL.map(|field| self.get(field).map_or_else(|| "null".to_owned(), |n| field.literal(n)));
+        format!("{{\"rank\":{rank},\"tag\":{tag},\"id\":{}}}", self.id).into()
+    }
+
+    fn get(self, field: Field) -> Option<u64> {
+        match field {
+            Field::Rank => self.rank,
+            Field::Tag => self.tag,
+        }
+    }
+}
+
+impl Selection {
+    /// All documents.
+    pub(super) fn all(order_by: Option<Field>) -> Self {
+        Self { prefix: PREFIX, conditions: Vec::new(), order_by, direction: Direction::Forward }
+    }
+
+    pub(super) fn draw(random: &Random) -> Self {
+        let field = || Field::ALL[random.index(Field::ALL.len())];
+        let condition_count = [0, 1, 1, 1, 2][random.index(5)];
+        Self {
+            prefix: if random.chance(0.6) { PREFIX } else { PREFIXES[random.index(PREFIXES.len())] },
+            conditions: (0..condition_count).map(|_| (field(), Condition::draw(random))).collect(),
+            order_by: random.chance(0.3).then(field),
+            direction: if random.chance(0.4) { Direction::Reverse } else { Direction::Forward },
+        }
+    }
+
+    pub(super) fn to_query(&self) -> Query {
+        let mut query = Query::prefix(self.prefix);
+        let texts: Vec<String> =
+            self.conditions.iter().map(|(field, condition)| condition.to_text(*field)).collect();
+        query.filter =
+            (!texts.is_empty()).then(|| Filter::parse(&texts.join(" and ")).expect("the filter is valid"));
+        query.order_by = self.order_by.map(Field::path);
+        query.direction = self.direction;
+        query
+    }
+
+    /// What a document sorts by, ahead of its key. `None` if it does not match.
+    pub(super) fn term(&self, document: Document) -> Option<u64> {
+        let matches = self
+            .conditions
+            .iter()
+            .all(|(field, condition)| document.get(*field).is_some_and(|value| condition.holds(value)));
+        self.order_by.map_or(Some(0), |field| document.get(field)).filter(|_| matches)
+    }
+
+    /// Whether items with these terms and keys are in the query's order, without duplicates.
+    pub(super) fn is_sorted(&self, sort_keys: &[(u64, &Bytes)]) -> bool {
+        sort_keys.is_sorted_by(|a, b| match self.direction {
+            Direction::Forward => a < b,
+            Direction::Reverse => a > b,
+        })
+    }
+}
+
+impl Condition {
+    fn draw(random: &Random) -> Self {
+        let value = random.below(VALUES);
+        match random.below(5) {
+            0 | 1 => Self::Equals(value),
+            2 => Self::OneOf([value, random.below(VALUES)]),
+            _ => Self::Within(value..random.between(value + 1, VALUES + 1)),
+        }
+    }
+
+    fn holds(&self, value: u64) -> bool {
+        match self {
+            Self::Equals(wanted) => value == *wanted,
+            Self::OneOf(wanted) => wanted.contains(&value),
+            Self::Within(range) => range.contains(&value),
+        }
+    }
+
+    fn to_text(&self, field: Field) -> String {
+        let (name, literal) = (field.name(), |value: &u64| field.literal(*value));
+        match self {
+            Self::Equals(value) => format!("{name} = {}", literal(value)),
+            Self::OneOf([a, b]) => format!("{name} in ({}, {})", literal(a), literal(b)),
+            Self::Within(Range { start, end }) => {
+                format!("{name} >= {} and {name} < {}", literal(start), literal(end))
+            }
+        }
+    }
+}

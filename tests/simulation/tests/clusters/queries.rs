@@ -1,0 +1,31 @@
+//! Indexes, queries, patches and range deletes under faults: see `krita_simulation::queries` for what is checked.
+
+use krita_simulation::{Counts, queries};
+use krita_tests::seeds;
+
+#[test]
+fn queries_match_the_writes_while_indexes_are_built_and_dropped() {
+    let seeds = seeds::chosen(0..3);
+    let runs =
+        seeds::all(&seeds, ("queries::", "KRITA_SEED"), |seed| queries::run(*seed, seeds::one().is_some()));
+    let total: Counts = runs.into_iter().sum();
+    println!("{} seeds: {total}", seeds.len());
+    if seeds.len() >= 3 {
+        for event in [
+            "index builds",
+            "index drops",
+            "stale entries met",
+            "old indexes found clean",
+            "queries by index",
+            "ordered queries",
+            "queries of several pages",
+            "snapshot comparisons by index",
+            "keys that a query had to return",
+            "transactions",
+            "concurrent patches",
+            "keys deleted by range",
+        ] {
+            assert!(total.get(event) > 0, "the seeds had no {event}");
+        }
+    }
+}
