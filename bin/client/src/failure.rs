@@ -65,7 +65,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// A syntax error in the `text` of a flag or argument. Two more lines show the text, with a caret under the mistake.
+    /// A syntax error in a flag or argument. Two more lines show its `text`, with a caret under the mistake.
     pub(crate) fn syntax(name: &str, text: &str, error: &kritaclient::json::Error) -> Self {
         Self::Usage(format!("invalid {name}: {}", error.annotate(text)))
     }

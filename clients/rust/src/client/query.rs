@@ -57,7 +57,7 @@ impl Client {
     /// write permission.
     ///
     /// It is not atomic. Every key that existed at the start and was not written meanwhile is deleted, and others may
-    /// be. The timeout applies to each of its requests.
+    /// be. The timeout applies to each of its requests. The number is too low if one of them had to be repeated.
     ///
     /// # Errors
     /// Unlike with other writes, some keys may have been deleted. It is safe to repeat the call.

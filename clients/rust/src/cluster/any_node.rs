@@ -19,6 +19,10 @@ impl Cluster {
     /// cores. It fails over like any other request.
     pub(crate) async fn run_anywhere(&self, request: Request, timeout: Option<Duration>) -> Result<Response> {
         let mut call = self.call(CallKind::Read, timeout);
+        if matches!(request, Request::DeleteRange(_)) {
+            // The keys that an attempt deletes after its timeout are missing from the count.
+            call = call.with_long_attempts();
+        }
         let random = self.state().random.next() as u32;
         let shard = self.with_topology(&mut call, |topology| 1 + random % topology.shard_count()).await?;
         match self.run(call, CallKind::Read, shard, request).await {

@@ -86,7 +86,8 @@ pub(super) fn restore(
         counts.filter(|it| it.roles + it.tokens + it.settings + it.feeds + it.indexes > 0)
     {
         note::say(format_args!(
-            "note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}, feeds: {feeds}, indexes: {indexes}"
+            "note: also {verb} roles: {roles}, tokens: {tokens}, settings: {settings}, feeds: {feeds}, \
+             indexes: {indexes}"
         ));
         if indexes > 0 && !wanted.dry_run {
             note::say("note: the indexes are being built; follow them with `kritactl index list`");
