@@ -131,6 +131,7 @@ def test_both_clients_have_the_same_documented_calls() -> None:
 def test_blocking_methods_are_typed_and_not_coroutines() -> None:
     assert inspect.signature(KritaClient.put) == inspect.signature(AsyncKritaClient.put)
     assert typing.get_type_hints(KritaClient.put)["return"] is int
+    assert typing.get_type_hints(KritaClient.count)["return"] is int
     assert inspect.iscoroutinefunction(AsyncKritaClient.put)
     assert not inspect.iscoroutinefunction(inspect.unwrap(KritaClient.put))
 

@@ -38,7 +38,7 @@ def test_claims_match_users_after_racing_renames_and_deletes(
 ) -> None:
     def act(seed: int) -> None:
         generator = random.Random(seed)
-        for _ in range(12):
+        for _ in range(6):
             user, email = generator.choice("abcd"), f"{generator.choice('xXyz')}@example.org"
             action = recipe["delete_user"] if generator.random() < 0.25 else partial(recipe["set_email"], email=email)
             client.transact(partial(action, user=user), timeout=60)

@@ -7,12 +7,6 @@ from typing import Any, NoReturn, Union
 
 from . import _calls, _json
 
-#: A field of a JSON object: a path such as ``'address.city'``, a list of member names, or an :class:`F`.
-Field = Union[str, Sequence[str], "F"]
-
-#: A filter: an expression built from :class:`F`, or the text form.
-Where = Union["Filter", str]
-
 _PARENTHESES = "put each comparison in parentheses, as in (F('a') == 1) & (F('b') > 2)"
 
 
@@ -106,6 +100,13 @@ class F:
         raise TypeError(f"{self!r} is a field, not a filter: compare it with a constant, and {_PARENTHESES}")
 
     __bool__ = __invert__ = __and__ = __rand__ = __or__ = __ror__ = _is_not_a_filter
+
+
+#: A field of a JSON object: a path such as ``'address.city'``, a list of member names, or an :class:`F`.
+Field = Union[str, Sequence[str], F]
+
+#: A filter: an expression built from :class:`F`, or the text form.
+Where = Union[Filter, str]
 
 
 def path_of(field: Field) -> str | list[str]:

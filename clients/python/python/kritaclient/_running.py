@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from types import FunctionType
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from . import _native
@@ -16,7 +17,7 @@ T = TypeVar("T")
 def blocking(definition: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
     """Returns the blocking version of a shared method, with the same signature and documentation."""
 
-    def method(self: object, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def run(self: object, /, *args: P.args, **kwargs: P.kwargs) -> T:
         try:
             definition(self, *args, **kwargs).send(None)
         except StopIteration as returned:
@@ -24,6 +25,8 @@ def blocking(definition: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) 
             return result
         raise AssertionError(f"{definition.__name__} must await only self._run")
 
+    # typing.get_type_hints resolves annotations in a function's globals, which must be those of the definition.
+    method = FunctionType(run.__code__, definition.__globals__, closure=run.__closure__)
     # functools.wraps would also set __wrapped__, and unittest.mock would then treat the method as a coroutine function.
     for name in ("__name__", "__qualname__", "__doc__", "__annotations__"):
         setattr(method, name, getattr(definition, name))
