@@ -3,6 +3,7 @@
 export interface ErrorDetail {
   name: string;
   message: string;
+  stale?: boolean;
 }
 
 export type Permission = 'read' | 'write' | 'admin' | 'monitor';
@@ -85,16 +86,14 @@ export interface Overview {
 }
 
 export type MetricName =
-  | `${'reads' | 'writes' | 'errors'}_per_second`
-  | `${'read' | 'write' | 'flush'}_${'p50' | 'p99'}_us`
-  | 'stored_bytes'
-  | 'free_bytes';
+  `${'reads' | 'writes' | 'errors'}_per_second` | `${'read' | 'write' | 'flush'}_${'p50' | 'p99'}_us` | 'stored_bytes';
 
 export interface Metrics extends Record<MetricName, (number | null)[]> {
   interval_ms: number;
   time_ms: number;
   missing_nodes: string[];
   at_ms: number[];
+  nodes: number[];
 }
 
 export interface Shard {

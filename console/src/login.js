@@ -2,7 +2,7 @@
 
 /** @import { Identity } from '../api.js' */
 
-import { hasToken, setToken } from './lib/api.js';
+import { setToken } from './lib/api.js';
 import { h, patch, replace } from './lib/dom.js';
 import { InputError, expected, hasCode } from './lib/errors.js';
 import { whoami } from './lib/session.js';
@@ -15,7 +15,8 @@ const RETRY_MS = 1000;
 export async function logIn(reason) {
   for (;;) {
     const result = await whoami().catch(expected);
-    if (hasCode(result, 'UNAUTHENTICATED') && hasToken()) {
+    // The rejected token is the tab's, or the one that `kritactl ui` adds.
+    if (hasCode(result, 'UNAUTHENTICATED')) {
       setToken(null);
       return askForToken('Your token has expired or was revoked.');
     }

@@ -188,6 +188,22 @@ await scenario(
   /412/,
 );
 
+await scenario(
+  'a conflict ends when the name changes, and a lock is shown as one',
+  async () => {
+    await rest('POST', '/v1/leases/nightly?ttl=1h');
+    await open(page, '/new');
+    await fill('Key', 'nightly');
+    await click('Create');
+    await see('This key is a lock');
+    await fill('Key', 'shop/cart');
+    assert.equal(await buttonIn('Overwrite this version').count(), 0);
+    await open(page, '/key?key=nightly');
+    await see('This key is a lock');
+  },
+  /412/,
+);
+
 await scenario('markup is text in a tail, a list and a value, and in a command', async () => {
   const key = `shop/${MARKUP}`;
   await open(page, '/tail?prefix=shop/&run=1');
@@ -346,8 +362,11 @@ await scenario(
     await open(page, '/key?key=shop/cart');
     await see('may be out of date');
     await see(BIG);
+    await open(page, '/key?key=absent');
+    await see('does not exist');
+    await see('may be out of date');
   },
-  /50[34]/,
+  /404|50[34]/,
 );
 
 await scenario(

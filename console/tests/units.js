@@ -9,6 +9,7 @@ import { command, keyCommand, putCommand, quote } from '../src/lib/command.js';
 import { InputError } from '../src/lib/errors.js';
 import * as format from '../src/lib/format.js';
 import { compactJson, indentJson } from '../src/lib/json.js';
+import { mergeMetrics } from '../src/lib/metrics.js';
 
 const AWKWARD = [
   ...['', 'plain', 'two words', ' edges ', "it's", '"quoted"', '$(echo x)', '`echo x`', '$HOME', '~', '*', '!!', '=x'],
@@ -67,4 +68,11 @@ test('durations are parsed strictly', () => {
   for (const invalid of ['', '5', '0s', '-1s', '1.5h', '1x', '9'.repeat(20) + 'd']) {
     assert.throws(() => format.parseDuration(invalid, ''), InputError);
   }
+});
+
+test('a restarted node does not erase its share of the known history', () => {
+  const metrics = (/** @type {number[]} */ at_ms, /** @type {number[]} */ nodes) =>
+    /** @type {import('../api.js').Metrics} */ ({ time_ms: 20, at_ms, nodes, stored_bytes: nodes.map((n) => 100 * n) });
+  const merged = mergeMetrics(metrics([5, 10], [3, 1]), metrics([5, 10, 15], [2, 2, 3]), ['stored_bytes']);
+  assert.deepEqual(merged, metrics([5, 10, 15], [3, 2, 3]));
 });

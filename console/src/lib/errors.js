@@ -17,6 +17,8 @@ export class ApiError extends Error {
     super(detail.message);
     /** The stable name, such as `CONDITION_FAILED`. */
     this.code = detail.name;
+    /** The error is the result of a read that no quorum confirmed. */
+    this.isStale = detail.stale ?? false;
   }
 }
 

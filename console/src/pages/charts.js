@@ -7,6 +7,7 @@
 import { call } from '../lib/api.js';
 import { h, patch } from '../lib/dom.js';
 import { bytes, latency, rate } from '../lib/format.js';
+import { mergeMetrics } from '../lib/metrics.js';
 import { Poll } from '../lib/poll.js';
 import { remember } from '../lib/router.js';
 import { missingNodes, oneOf, section, segmented } from '../widgets/basics.js';
@@ -15,7 +16,6 @@ import { liveView } from '../widgets/live.js';
 
 const INTERVAL_MS = 5000;
 const RANGES = { '5m': '5 min', '15m': '15 min', '60m': '1 hour' };
-const HISTORY_MS = 3_600_000;
 
 /** @type {Scale} */
 const RATE = { format: rate, least: 2, base: 1000 };
@@ -78,19 +78,9 @@ function historyLoader(node) {
       // A node has returned, and brings the history that the sums lacked.
       latest = await call('GET', '/v1/cluster/metrics', { query: { node }, signal });
     }
-    known = known ? merge(known, latest) : latest;
+    known = known ? mergeMetrics(known, latest, CHARTS.flatMap(columnsOf)) : latest;
     return known;
   };
-}
-
-/** @param {Metrics} known @param {Metrics} latest */
-function merge(known, latest) {
-  const keep = known.at_ms.map((ms) => ms > latest.time_ms - HISTORY_MS && ms < (latest.at_ms[0] ?? Infinity));
-  /** @type {<T>(old: T[], added: T[]) => T[]} */
-  const join = (old, added) => [...old.filter((_, index) => keep[index]), ...added];
-  const merged = { ...latest, at_ms: join(known.at_ms, latest.at_ms) };
-  for (const name of CHARTS.flatMap(columnsOf)) merged[name] = join(known[name], latest[name]);
-  return merged;
 }
 
 /** @param {Metrics} metrics @param {typeof CHARTS[0]} chart @param {number} rangeMs */

@@ -59,6 +59,8 @@ export function readablePrefixes(session, path) {
 export const staleReadNotice = () =>
   notice('warning', 'No quorum confirmed this read. It comes from a replica, and may be out of date.');
 
+export const LOCK_WARNING = 'This key is a lock. Saving or deleting it takes the lock from its holder.';
+
 /** The start of a value, on one line. @param {string} base64 */
 export function preview(base64) {
   const value = fromBase64(base64.slice(0, PREVIEW_BASE64_MAX));

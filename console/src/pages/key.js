@@ -12,8 +12,19 @@ import { bytes, clock, dateTime, duration } from '../lib/format.js';
 import { ONCE, Poll } from '../lib/poll.js';
 import { link, linkWith, navigate, remember } from '../lib/router.js';
 import { openAction } from '../widgets/action.js';
-import { button, detail, empty, errorNotice, facts, loading, muted, pageHeader, status } from '../widgets/basics.js';
-import { staleReadNotice, widestPrefix } from './data_parts.js';
+import {
+  button,
+  detail,
+  empty,
+  errorNotice,
+  facts,
+  loading,
+  muted,
+  notice,
+  pageHeader,
+  status,
+} from '../widgets/basics.js';
+import { LOCK_WARNING, staleReadNotice, widestPrefix } from './data_parts.js';
 import { keyEditor } from './key_editor.js';
 import { deleteKey, readKey } from './key_store.js';
 import { EDITED_BYTES_MAX, valueViewer } from './value.js';
@@ -44,17 +55,19 @@ export function keyPage(context) {
   if (key.length === 0) return [pageHeader(back), empty('This link names no key')];
 
   const [buttons, content] = [h('div', { class: 'actions' }), h('div', { class: 'stack' })];
+  const staleness = h('div', { hidden: true });
   const poll = new Poll(signal, ONCE, () => readKey(key, signal));
   poll.subscribe(signal, () => {
-    const { data: stored, error } = poll;
-    if (stored === undefined) {
+    const { data: read, error } = poll;
+    if (read === undefined) {
       return patch(content, error ? errorNotice(error, isTransient(error) && ' Retrying…') : loading());
     }
-    if (stored === null)
-      return replace(content, empty('This key does not exist', 'It may have been deleted, or have expired.'));
-    showStored(context, key, stored, { buttons, content });
+    patch(staleness, read.isStale && staleReadNotice());
+    staleness.hidden = !read.isStale;
+    if (read.stored) showStored(context, key, read.stored, { buttons, content });
+    else replace(content, empty('This key does not exist', 'It may have been deleted, or have expired.'));
   });
-  return [pageHeader([back, muted(' / '), h('span', { class: 'mono' }, name)], null, buttons), content];
+  return [pageHeader([back, muted(' / '), h('span', { class: 'mono' }, name)], null, buttons), staleness, content];
 }
 
 /**
@@ -67,7 +80,7 @@ function showStored(context, key, stored, { buttons, content }) {
   const { session, parameters, signal } = context;
   const name = showKey(key);
   const reload = () => navigate(linkWith({}));
-  const summary = [stored.isStale && staleReadNotice(), keyFacts(stored, signal)];
+  const summary = [stored.isLock && notice('info', LOCK_WARNING), keyFacts(stored, signal)];
   function edit() {
     replace(buttons);
     replace(content, summary, keyEditor({ session, name, stored, saved: reload, cancelled: reload }));
@@ -90,7 +103,9 @@ function keyFacts({ version, value, ttlMs, readMs }, signal) {
   function ttl() {
     if (ttlMs === null) return 'None';
     const leftMs = readMs + ttlMs - Date.now();
-    return [leftMs > 0 ? duration(leftMs) : status('warning', 'Expired'), detail(dateTime(readMs + ttlMs))];
+    // The deadline may have been extended since the key was read.
+    const left = leftMs > 0 ? duration(leftMs) : status('warning', 'Expired, unless renewed');
+    return [left, detail(dateTime(readMs + ttlMs))];
   }
   function draw() {
     const read = [`${duration(Date.now() - readMs)} ago`, detail(clock(readMs))];
@@ -111,7 +126,7 @@ function keyFacts({ version, value, ttlMs, readMs }, signal) {
 }
 
 /** @param {Bytes} key @param {Stored} stored @param {() => void} done */
-function confirmDeletion(key, { version }, done) {
+function confirmDeletion(key, { version, isLock }, done) {
   async function perform() {
     await deleteKey(key, version).catch((error) => {
       const conflict = 'Not deleted: the key has changed since you opened it. Reload it to see its current value.';
@@ -121,7 +136,7 @@ function confirmDeletion(key, { version }, done) {
   }
   openAction({
     title: 'Delete the key',
-    description: 'This cannot be undone.',
+    description: isLock ? LOCK_WARNING : 'This cannot be undone.',
     verb: 'Delete',
     confirmName: showKey(key),
     prepare: () => ({ command: keyCommand('delete', key, [['if-version', version]]), perform }),

@@ -4,14 +4,14 @@
 /** @import { Session } from '../lib/session.js' */
 /** @import { Stored, Ttl } from './key_store.js' */
 
-import { parseKey } from '../lib/bytes.js';
+import { parseKey, showKey } from '../lib/bytes.js';
 import { putCommand } from '../lib/command.js';
 import { h, patch, replace } from '../lib/dom.js';
 import { InputError, expected, hasCode } from '../lib/errors.js';
 import { exactDuration, parseDuration } from '../lib/format.js';
-import { button, commandLine, errorNotice, notice, toast } from '../widgets/basics.js';
+import { button, changeErrorNotice, commandLine, notice, toast } from '../widgets/basics.js';
 import { form, selectField, submitButton, textField } from '../widgets/forms.js';
-import { KEY_HINT } from './data_parts.js';
+import { KEY_HINT, LOCK_WARNING } from './data_parts.js';
 import { ABSENT, readKey, writeKey } from './key_store.js';
 import { valueEditor, valueViewer } from './value.js';
 
@@ -33,9 +33,11 @@ export function keyEditor({ session, name, stored, saved, cancelled }) {
   const save = submitButton(stored ? 'Save' : 'Create', 'primary');
   const version = stored?.version ?? ABSENT;
 
+  const draftKey = () => parseKey(nameField?.input.value ?? name);
+
   /** @param {number} expectedVersion */
   function draft(expectedVersion) {
-    const key = parseKey(nameField?.input.value ?? name);
+    const key = draftKey();
     if (key.length === 0) throw new InputError('Enter a key.');
     return { key, value: editor.read(), options: { version: expectedVersion, ttl: expiry.read() } };
   }
@@ -59,7 +61,9 @@ export function keyEditor({ session, name, stored, saved, cancelled }) {
     } catch (error) {
       if (!hasCode(error, 'CONDITION_FAILED')) throw error;
       if (!session.may('read', key)) throw new InputError('This key already exists.');
-      const current = await readKey(key);
+      const { stored: current } = await readKey(key);
+      // The version belongs to this key, so it must not be used with a name that was typed meanwhile.
+      if (showKey(key) !== showKey(draftKey())) throw new InputError(`The key ${showKey(key)} already exists.`);
       return replace(
         outcome,
         conflict(stored, current, () => submit(current?.version ?? ABSENT)),
@@ -73,7 +77,7 @@ export function keyEditor({ session, name, stored, saved, cancelled }) {
   async function submit(expectedVersion) {
     save.disabled = true;
     replace(outcome);
-    await write(expectedVersion).catch((error) => replace(outcome, errorNotice(expected(error))));
+    await write(expectedVersion).catch((error) => replace(outcome, changeErrorNotice(expected(error))));
     save.disabled = false;
     outcome.scrollIntoView({ block: 'nearest' });
   }
@@ -82,6 +86,8 @@ export function keyEditor({ session, name, stored, saved, cancelled }) {
   const parts = [nameField?.element, editor.element, expiry.element, buttons, outcome, line];
   const element = form('stack', () => submit(version), parts);
   element.addEventListener('input', showCommand);
+  // A conflict offers to overwrite a version of the old name, which another key may share.
+  nameField?.input.addEventListener('input', () => replace(outcome));
   showCommand();
   requestAnimationFrame(() => (nameField?.input ?? editor.area).focus());
   return element;
@@ -120,7 +126,8 @@ function expiryFields(stored) {
  * @param {() => void} overwrite
  */
 function conflict(opened, current, overwrite) {
-  let reason = 'This key was deleted or has expired while you were editing it. Its TTL cannot be kept.';
+  let reason = 'This key was deleted or has expired while you were editing it.';
+  if (opened && opened.ttlMs !== null) reason += ' If you create it again without a new TTL, it never expires.';
   if (current) {
     const what = opened ? 'This key was changed while you were editing it.' : 'This key already exists.';
     reason = `${what} Its current value, version ${current.version}, is shown below.`;
@@ -129,6 +136,7 @@ function conflict(opened, current, overwrite) {
   alert.setAttribute('role', 'alert');
   return [
     alert,
+    current?.isLock && notice('info', LOCK_WARNING),
     current && valueViewer(current.value, { name: 'Current value' }),
     h('div', {}, button(current ? 'Overwrite this version' : 'Create it again', overwrite, { kind: 'danger' })),
   ];

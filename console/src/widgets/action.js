@@ -7,7 +7,17 @@
 import { h, patch, replace } from '../lib/dom.js';
 import { expected, isTransient } from '../lib/errors.js';
 import { plural, sentence } from '../lib/format.js';
-import { button, code, commandLine, errorNotice, iconButton, muted, notice, toast } from './basics.js';
+import {
+  button,
+  changeErrorNotice,
+  code,
+  commandLine,
+  errorNotice,
+  iconButton,
+  muted,
+  notice,
+  toast,
+} from './basics.js';
 import { form, submitButton, textField } from './forms.js';
 
 /**
@@ -139,7 +149,7 @@ class ActionDialog {
     if (result instanceof Error) {
       // The form may have been edited meanwhile, and the dry run is out of date.
       this.#prepare(0);
-      return patch(this.#problem, errorNotice(result));
+      return patch(this.#problem, changeErrorNotice(result));
     }
     if (typeof result === 'string') {
       this.#close();

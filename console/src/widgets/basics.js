@@ -3,13 +3,15 @@
 /** @import { Child } from '../lib/dom.js' */
 
 import { h, replace, svg } from '../lib/dom.js';
-import { ApiError, hasCode, isTransient } from '../lib/errors.js';
+import { ApiError, ConnectionError, hasCode, isTransient } from '../lib/errors.js';
 import { percent, sentence } from '../lib/format.js';
 import { icon } from './icons.js';
 
 /** @typedef {'good' | 'warning' | 'bad' | 'busy' | 'neutral' | 'info'} Tone */
 
 const TOAST_MS = 6000;
+
+const MAYBE_APPLIED = ' The change may have been applied: check before you repeat it.';
 
 /** Announces the results of actions. The shell places it. */
 export const toasts = h('div', { class: 'toasts', role: 'status' });
@@ -74,16 +76,19 @@ export const loading = () => h('div', { class: 'empty muted', 'aria-busy': 'true
 /** @param {Error} error @param {...Child} more */
 export function errorNotice(error, ...more) {
   const advice = hasCode(error, 'UNKNOWN_OUTCOME')
-    ? ' The change may have been applied: check before you repeat it.'
+    ? MAYBE_APPLIED
     : error instanceof ApiError && isTransient(error) && ' The cluster may have lost its quorum, or be busy.';
   const element = notice('bad', sentence(error.message), advice, ...more);
   element.setAttribute('role', 'alert');
   return element;
 }
 
-/** Names the nodes whose figures are absent. @param {string[]} nodes */
+/** The error of a request that changes something. @param {Error} error */
+export const changeErrorNotice = (error) => errorNotice(error, error instanceof ConnectionError && MAYBE_APPLIED);
+
+/** Names the nodes whose numbers are absent. @param {string[]} nodes */
 export const missingNodes = (nodes) =>
-  nodes.length > 0 && notice('warning', `No response from ${nodes.join(', ')}. These figures are incomplete.`);
+  nodes.length > 0 && notice('warning', `No response from ${nodes.join(', ')}. These numbers are incomplete.`);
 
 /** A horizontal bar. Show the figure next to it. @param {number} fraction */
 export function meter(fraction) {
