@@ -8,6 +8,7 @@ use std::time::Duration;
 use krita_runtime::Runtime;
 
 use crate::base::failure::Failure;
+use crate::indexing::cleaner;
 use crate::indexing::view::PAGE_ITEMS_MAX;
 use crate::indexing::worker::Worker;
 use crate::machine::command::index::{BuildBatch, IndexStep, STEP_ENTRIES_MAX};
@@ -22,6 +23,10 @@ const _: () = assert!(PAGE_ITEMS_MAX <= STEP_ENTRIES_MAX);
 
 /// Reads and commits the next batch.
 pub(super) async fn build<R: Runtime>(worker: &Worker<R>, id: IndexId) -> Result<(), Failure> {
+    // A window from before the index knows neither the entries that a batch inserts for the window's earlier writes,
+    // nor their values. If it also took the next write to such a key, the entry would stay stale.
+    worker.with_cleaning(|_, cleaning| cleaning.end_window_older_than(id))?;
+    cleaner::clean(worker).await?;
     let Some((view, index)) = worker.view()?.only(id) else { return Ok(()) };
     let Phase::Building { next: from } = index.phase else { return Ok(()) };
     let page = view.page_of_keys(&KeyRange { start: from.clone(), end: index.definition.keys().end }).await?;

@@ -13,7 +13,7 @@ use krita_runtime::{Instant, Runtime};
 use prost::Message as _;
 
 use crate::machine::Machine;
-use crate::machine::indexes::{Indexes, written};
+use crate::machine::indexes::{IndexId, Indexes, written};
 use crate::machine::spaces::INDEXES;
 use crate::replica::Replica;
 use crate::replica::request::{Checked, Decoded, ShardOperation, check_range, check_shard, malformed};
@@ -42,6 +42,8 @@ pub(crate) struct Window<R: Runtime> {
     pub(crate) before: PinnedView<R>,
     /// In the order in which they were applied.
     pub(crate) events: Vec<Event>,
+    /// The newest index when the window was opened. Its events may lack the entries of any later one.
+    newest_index: Option<IndexId>,
     due_at: Instant,
     bytes: usize,
 }
@@ -103,6 +105,13 @@ impl<R: Runtime> Cleaning<R> {
         self.window.take_if(|window| window.due_at <= now)
     }
 
+    /// Makes the window due if it was opened before this index was added.
+    pub(crate) fn end_window_older_than(&mut self, id: IndexId) {
+        if let Some(window) = self.window.as_mut().filter(|window| window.newest_index < Some(id)) {
+            window.due_at = self.active_at;
+        }
+    }
+
     pub(crate) fn is_window_due(&self, now: Instant) -> bool {
         self.window.as_ref().is_some_and(|window| window.due_at <= now)
     }
@@ -126,7 +135,9 @@ impl<R: Runtime> Cleaning<R> {
         if self.window.is_none() {
             self.active_at = source.runtime.now();
             let (before, due_at) = (source.store.pinned(source.shard).ok(), self.active_at + WINDOW);
-            self.window = before.map(|before| Window { before, events: Vec::new(), due_at, bytes: 0 });
+            let newest_index = indexes.live().last().map(|index| index.definition.id);
+            self.window =
+                before.map(|before| Window { before, events: Vec::new(), newest_index, due_at, bytes: 0 });
         }
         let Some(window) = &mut self.window else { return self.miss(indexes) };
         for event in events {

@@ -32,6 +32,18 @@ fn overwrites_and_deletes_are_cleaned_without_a_sweep_even_on_a_full_disk() {
 }
 
 #[test]
+fn a_key_that_is_written_just_before_and_after_a_build_is_cleaned() {
+    run(async |fixture| {
+        let put = |value: &'static str| [Operation::put(key(1), value.into(), Condition::None)];
+        fixture.create_and_build("f").await;
+        fixture.write(put(r#"{"g":1}"#)).await;
+        fixture.create_and_build("g").await;
+        fixture.write(put(r#"{"g":2}"#)).await;
+        fixture.assert_exact_after(2 * SECOND).await;
+    });
+}
+
+#[test]
 fn large_values_are_cleaned_in_several_reads() {
     run(async |fixture| {
         fixture.create_and_build("f").await;

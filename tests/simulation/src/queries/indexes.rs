@@ -155,5 +155,7 @@ async fn verify(client: &mut Client, index: Index, shard: u32) {
 async fn stale_entries(client: &mut Client, index: Index) -> Option<u64> {
     let mut pager = Pager::counting(Query::prefix(index.prefix).order_by(index.field.path()));
     read_pages(client, &mut pager).await?;
-    Some(pager.explanation().examined - pager.count())
+    let stale = pager.explanation().examined - pager.count();
+    tracing::info!(index = index.name, stale, "stale entries");
+    Some(stale)
 }
