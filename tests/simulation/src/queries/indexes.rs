@@ -65,7 +65,7 @@ pub(super) async fn work(mut client: Client) {
 pub(super) async fn build_and_verify(mut client: Client) {
     for index in INDEXES {
         // An index that is built only now has no stale entries, so it shows nothing about cleaning.
-        let mut is_old = index.prefix != BULK_PREFIX;
+        let mut is_old = index.prefix != BULK_PREFIX && !client.world.has_bad_disk;
         loop {
             match find(&mut client, index).await {
                 Some(Some(info)) if info.ready => break,
@@ -85,6 +85,10 @@ pub(super) async fn build_and_verify(mut client: Client) {
 
 /// Waits until no index has a stale entry.
 pub(super) async fn await_clean(mut client: Client) {
+    // A sweep skips a page whose values it cannot read, so that page's stale entries may stay.
+    if client.world.has_bad_disk {
+        return;
+    }
     for index in INDEXES {
         while stale_entries(&mut client, index).await != Some(0) {
             client.pause(500, 600).await;
