@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::simulate::Seeds;
 use crate::steps::{Steps, cargo, now};
-use crate::{minimum_rust, package, planted};
+use crate::{minimum_rust, nextest, package, planted};
 
 /// Worlds that are drawn from a seed: a name, the test program with what it is to run, and seeds that take about a
 /// minute on two cores.
@@ -26,11 +26,13 @@ const WORLDS: [(&str, &[&str], u64); 7] = [
 const LONG_FORMS: [&str; 3] = ["kills::", "python::increments", "storage_soak::"];
 const LONG_FORMS_TAKE: Duration = Duration::from_secs(20 * 60);
 
-/// Builds with the minimum Rust version and checks the Debian package. Then runs everything that fits into so many
-/// minutes: worlds for half of them, then the long forms, then planted bugs.
+/// Runs the tests that `.config/nextest.toml` leaves out, builds with the minimum Rust version and checks the Debian
+/// package. Then runs everything that fits into so many minutes: worlds for half of them, then the long forms,
+/// then planted bugs.
 pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     let (began, all) = (now(), Duration::from_secs(60 * minutes));
     let left = || all.saturating_sub(began.elapsed());
+    nextest::run(root, steps, &["--workspace", "--ignore-default-filter", "-E", "not default()"]);
     minimum_rust::run(root, steps);
     package::lint(root, steps);
     let mut first = fresh_seed();
