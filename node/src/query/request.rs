@@ -46,6 +46,8 @@ pub(super) struct Query {
     /// May be empty.
     pub(super) range: KeyRange,
     pub(super) filter: Option<Filter>,
+    /// The encoded size of the filter, as a measure of the work to evaluate it.
+    pub(super) filter_bytes: usize,
     pub(super) projection: Option<Projection>,
     pub(super) order_by: Option<Path>,
     pub(super) direction: Direction,
@@ -150,8 +152,10 @@ impl ClientQuery {
         let ranked = usable.filter_map(|index| {
             let ranges = self.query.term_ranges(&index.definition)?;
             let has_range = !ranges.iter().all(TermRange::is_single_term);
-            // Equality before ranges, then fewer seeks, then fewer keys.
-            Some(((has_range, ranges.len(), Reverse(index.definition.prefix.len())), index))
+            // An order needs a ready index, and shards build the oldest first.
+            let age = self.query.order_by.as_ref().map(|_| index.definition.id);
+            // Otherwise equality before ranges, then fewer seeks, then fewer keys.
+            Some(((age, has_range, ranges.len(), Reverse(index.definition.prefix.len())), index))
         });
         match (ranked.min_by_key(|(rank, _)| *rank), &self.query.order_by) {
             (Some((_, index)), _) => Ok(Some(index)),
@@ -174,6 +178,7 @@ impl Query {
         Ok(Self {
             range: key_range(&wire.start, &wire.end, &wire.prefix)?,
             filter: wire.filter.as_ref().map(Filter::from_wire).transpose().map_err(invalid)?,
+            filter_bytes: wire.filter.as_ref().map_or(0, v1::Filter::encoded_len),
             projection: select.map(Projection::from_wire).transpose().map_err(invalid)?,
             order_by: wire.order_by.as_ref().map(Path::from_wire).transpose().map_err(invalid)?,
             direction: if wire.reverse { Direction::Backward } else { Direction::Forward },

@@ -283,7 +283,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
             return Ok(());
         }
         self.slice.proceed().await;
-        self.slice.charge_bytes(stored_bytes);
+        self.slice.charge_bytes(stored_bytes + query.filter_bytes);
         let loaded;
         let value = match slot.inline_value(key) {
             Some(value) => value,
