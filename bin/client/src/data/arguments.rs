@@ -143,6 +143,7 @@ A put or an add may have a TTL, in seconds or with units. A touch changes only t
   {\"op\":\"put\",\"key\":\"g\",\"value\":\"1\",\"keep_ttl\":true}
   {\"op\":\"touch\",\"key\":\"h\",\"ttl\":60}
   {\"op\":\"touch\",\"key\":\"i\",\"persist\":true}
+  {\"op\":\"patch\",\"key\":\"j\",\"value\":\"{\\\"paid\\\":true}\"}
 
 With --atomic, the batch is one transaction. It cannot contain gets, but it can check that a key is unchanged, or a \
 range that a REST scan returned:

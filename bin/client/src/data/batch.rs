@@ -6,9 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kritaclient::json::validate_patch;
 use kritaclient::{
     Add, Added, BatchOperation, BatchOutcome, Condition, Error, ExpiringPut, Expiry, Operation,
-    OperationOutcome, Record, ScannedRange, Touch, Written,
+    OperationOutcome, Patch, Record, ScannedRange, Touch, Written,
 };
 use serde_json::{Map, Value, json};
 
@@ -227,7 +228,7 @@ enum Line {
 
 /// `{"put": {...}}`, as REST has it, in the form of this command.
 fn flat(mut object: Map<String, Value>) -> Map<String, Value> {
-    const NAMES: [&str; 7] = ["put", "add", "touch", "delete", "get", "check", "check_range"];
+    const NAMES: [&str; 8] = ["put", "patch", "add", "touch", "delete", "get", "check", "check_range"];
     let op = object.keys().find(|key| NAMES.contains(&key.as_str())).cloned();
     let Some(op) = op.filter(|op| object.len() == 1 && object[op].is_object()) else { return object };
     let Some(Value::Object(mut fields)) = object.remove(&op) else { return object };
@@ -268,7 +269,11 @@ fn parse(line: &[u8]) -> Result<Line, String> {
             Some(expiry) => ExpiringPut::new(key, value, expiry).condition(condition).into(),
             None => Operation::Put { key, value, condition }.into(),
         })),
-        (Some("put"), None) => Err("a put needs \"value\" or \"value_base64\"".to_owned()),
+        (Some("patch"), Some(patch)) => {
+            validate_patch(&patch).map_err(|error| format!("invalid patch: {error}"))?;
+            Ok(Line::Operation(BatchOperation::Patch(Patch::new(key, patch).condition(condition))))
+        }
+        (Some(op @ ("put" | "patch")), None) => Err(format!("a {op} needs \"value\" or \"value_base64\"")),
         (Some("touch"), None) => match expiry {
             Some(Expiry::After(ttl)) => Ok(Line::Operation(Touch::new(key, ttl).condition(condition).into())),
             Some(_) => Ok(Line::Operation(Touch::persist(key).condition(condition).into())),
@@ -287,7 +292,7 @@ fn parse(line: &[u8]) -> Result<Line, String> {
         (Some("get"), None) => Err("a get takes no condition".to_owned()),
         (Some(op @ ("touch" | "delete" | "get" | "check")), Some(_)) => Err(format!("a {op} takes no value")),
         (Some(_) | None, _) => {
-            Err("\"op\" must be put, add, touch, delete, get, check or check_range".to_owned())
+            Err("\"op\" must be put, patch, add, touch, delete, get, check or check_range".to_owned())
         }
     }
 }
@@ -395,6 +400,7 @@ fn name(operation: &BatchOperation) -> &'static str {
         BatchOperation::GetRecord(_) => "get",
         BatchOperation::Touch(_) => "touch",
         BatchOperation::Add(_) => "add",
+        BatchOperation::Patch(_) => "patch",
         other => unreachable!("this command does not create {other:?}"),
     }
 }
@@ -493,6 +499,12 @@ mod tests {
     }
 
     #[test]
+    fn patch_is_parsed() {
+        let line = parse(br#"{"op":"patch","key":"a","value":"{}"}"#);
+        assert_eq!(line, Ok(Line::Operation(BatchOperation::Patch(Patch::new("a", "{}")))));
+    }
+
+    #[test]
     fn ttls_are_parsed() {
         let minute = Duration::from_secs(60);
         let lines: [(_, BatchOperation); 5] = [
@@ -545,6 +557,7 @@ mod tests {
             (r#"{"op":"put","key":"a","value":"1","ttl":0}"#, "at least 1 ms"),
             (r#"{"op":"put","key":"a","value":"1","ttl":true}"#, "a duration such as"),
             (r#"{"op":"put","key":"a","value":"1","ttl":5,"keep_ttl":true}"#, "either"),
+            (r#"{"op":"patch","key":"a","value":"{"}"#, "invalid patch"),
             (r#"{"op":"touch","key":"a"}"#, "needs"),
             (r#"{"op":"touch","key":"a","keep_ttl":true}"#, "either"),
             (r#"{"op":"delete","key":"a","ttl":5}"#, "takes a TTL"),
@@ -553,7 +566,7 @@ mod tests {
             (r#"{"op":"add","key":"a","delta":1,"if_version":1}"#, "unknown"),
             (r#"{"op":"add","key":"a","delta":1,"at_least":2,"at_most":1}"#, "not be greater"),
             (r#"{"op":"put","key":"a","value":"1","at_most":1}"#, "unknown"),
-            (r#"{"op":"move","key":"a"}"#, "put, add, touch, delete, get, check or check_range"),
+            (r#"{"op":"move","key":"a"}"#, "put, patch, add, touch, delete, get, check or check_range"),
             (r#"{"op":"get","key":"a","if_version":1}"#, "no condition"),
             (r#"{"op":"delete","key":"a","value":""}"#, "no value"),
             (r#"{"op":"delete","key":"a","if_version":-1}"#, "a number"),
