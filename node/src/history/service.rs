@@ -39,6 +39,11 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a quorum has to confirm the leader.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Every recorded change wakes every long poll on its shard. A poll that has been woken this often without a change in
+/// its own ranges pauses after each inspection, so that a busy range does not pay for the readers of quiet ones.
+const IDLE_ROUNDS_MAX: u32 = 8;
+const IDLE_PAUSE: Duration = Duration::from_millis(20);
+
 /// The most requests in progress on one core.
 const READS_MAX: usize = 16 * 1_024;
 
@@ -133,7 +138,7 @@ impl<R: Runtime> HistoryService<R> {
             self.confirm_all(shards.iter_mut()).await;
         }
         let is_ready = |shard: &ShardRead| shard.is_ready(request);
-        loop {
+        for round in 0_u32.. {
             for shard in
                 shards.iter_mut().filter(|shard| !is_ready(shard) || shard.recording == Recording::Unknown)
             {
@@ -147,6 +152,9 @@ impl<R: Runtime> HistoryService<R> {
             };
             if is_complete {
                 break;
+            }
+            if request.mode == Mode::Wait && round > IDLE_ROUNDS_MAX {
+                self.runtime.sleep(IDLE_PAUSE).await;
             }
             let left = deadline.since(self.runtime.now());
             if left.is_zero() || timeout(&self.runtime, left, request.notify.notified()).await.is_err() {

@@ -76,6 +76,21 @@ fn changes_of_all_shards_arrive_once_in_version_order() {
 }
 
 #[test]
+fn long_poll_beside_a_busy_range_still_delivers_promptly() {
+    run(async |fixture| {
+        fixture.start("b/").await;
+        let mut reader = fixture.reader("a/", fixture.start("a/").await);
+        assert_eq!(fixture.shown(&mut reader).await.unwrap(), "");
+        for _ in 0..30 {
+            fixture.write(1, put("b/1", "busy")).await;
+        }
+        fixture.write(1, put("a/1", "x")).await;
+        let page = fixture.read(&mut reader, SECOND / 10).await.unwrap();
+        assert_eq!(shown(&page.changes), "a/1=x.");
+    });
+}
+
+#[test]
 fn no_reader_passes_a_transaction_that_finishes_late() {
     run(async |fixture| {
         let mut reader = fixture.reader("a/", fixture.start("a/").await);
