@@ -20,7 +20,7 @@ const UNIT_BYTES: usize = 256;
 const SEEK_UNITS: usize = 4;
 
 /// The pause between slices while the core serves other requests, and for how long after the last of them.
-const REST: Duration = Duration::from_micros(200);
+const REST: Duration = Duration::from_micros(500);
 const CONTENDED_FOR: Duration = Duration::from_millis(100);
 
 /// The turn of one core.

@@ -141,6 +141,8 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
             let fewest = if self.query.inspects_values() { FILTERED_CHUNK_MIN } else { 1 };
             let wanted = self.chunk_size(fewest);
             self.slice.proceed().await;
+            // In advance: otherwise all shards of the request would start their reads in one slice, and end together.
+            self.slice.charge_keys(wanted);
             let chunk = self.view.keys.page(self.scan_range(&keys), wanted).await;
             let chunk = chunk.map_err(|error| index_failure(&error))?;
             let skipped = self.charge_chunk(&chunk, wanted);
@@ -361,16 +363,17 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         self.slice.proceed().await;
         let chunk = self.view.keys.space_keys(INDEXES, self.scan_range(entries), wanted).await;
         let chunk = chunk.map_err(|error| index_failure(&error))?;
+        self.slice.charge_keys(chunk.items.len());
         let skipped = self.charge_chunk(&chunk, wanted);
         Ok((chunk, skipped))
     }
 
-    /// Charges a read of the view to the slice. Returns the work that tombstones took, in keys.
+    /// Charges the seek and the tombstones of a read to the slice. Returns the work for the tombstones, in keys.
     fn charge_chunk<T>(&self, chunk: &ScanPage<T>, wanted: usize) -> usize {
         let skipped =
             if chunk.examined_to.is_some() && chunk.items.len() < wanted { TOMBSTONE_RUN_KEYS } else { 0 };
         self.slice.charge_seeks(1);
-        self.slice.charge_keys(chunk.items.len() + skipped);
+        self.slice.charge_keys(skipped);
         skipped
     }
 
