@@ -2,7 +2,7 @@
 
 import { InputError } from './errors.js';
 
-/** Stands for a figure that is not known. */
+/** Stands for a number that is not known. */
 export const UNKNOWN = '–';
 
 const UNITS_MS = /** @type {const} */ ({ d: 86_400_000, h: 3_600_000, m: 60_000, s: 1000, ms: 1 });

@@ -1,4 +1,4 @@
-// The start page: the cluster's health, its key figures and its charts.
+// The start page: the cluster's health, its key metrics and its charts.
 
 /** @import { Overview } from '../../api.js' */
 
@@ -24,13 +24,13 @@ export function overviewPage(context) {
   ];
 }
 
-/** @param {string} path @param {string} title @param {string} figure @param {import('../lib/dom.js').Child} note */
-const tile = (path, title, figure, note) =>
+/** @param {string} path @param {string} title @param {string} metric @param {import('../lib/dom.js').Child} note */
+const tile = (path, title, metric, note) =>
   h(
     'a',
     { class: 'tile', href: link(path) },
     h('span', { class: 'caption' }, title),
-    h('span', { class: 'figure' }, figure),
+    h('span', { class: 'metric' }, metric),
     h('span', { class: 'muted' }, note),
   );
 

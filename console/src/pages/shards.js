@@ -183,7 +183,7 @@ function shardsTable(shards, nameOf, parameters, change) {
     choose: () => change({ sort: name, page: null }),
   });
   /** @type {(value: number | null, format: (value: number) => string) => string} */
-  const figure = (value, format) => (value === null ? UNKNOWN : format(value));
+  const known = (value, format) => (value === null ? UNKNOWN : format(value));
   /** @param {Shard} shard */
   function selectButton({ shard }) {
     const attributes = { type: 'button', class: 'link', 'aria-label': `Select shard ${shard}` };
@@ -200,12 +200,12 @@ function shardsTable(shards, nameOf, parameters, change) {
     columns: [
       { title: 'Shard', sort: sort('shard'), cell: selectButton },
       { title: 'State', cell: shardStatus },
-      { title: 'Leader', cell: (shard) => figure(shard.leader_node, nameOf) },
+      { title: 'Leader', cell: (shard) => known(shard.leader_node, nameOf) },
       { title: 'Replicas', cell: (shard) => shard.nodes.map(nameOf).sort(byName).join(', ') },
-      { title: 'Keys', kind: 'number', sort: sort('keys'), cell: (shard) => figure(shard.keys, count) },
-      { title: 'Size', kind: 'number', sort: sort('size'), cell: (shard) => figure(shard.bytes, bytes) },
-      { title: 'Reads', kind: 'number', sort: sort('reads'), cell: (shard) => figure(shard.reads_per_second, rate) },
-      { title: 'Writes', kind: 'number', sort: sort('writes'), cell: (shard) => figure(shard.writes_per_second, rate) },
+      { title: 'Keys', kind: 'number', sort: sort('keys'), cell: (shard) => known(shard.keys, count) },
+      { title: 'Size', kind: 'number', sort: sort('size'), cell: (shard) => known(shard.bytes, bytes) },
+      { title: 'Reads', kind: 'number', sort: sort('reads'), cell: (shard) => known(shard.reads_per_second, rate) },
+      { title: 'Writes', kind: 'number', sort: sort('writes'), cell: (shard) => known(shard.writes_per_second, rate) },
     ],
   });
   const footer = tableFooter(

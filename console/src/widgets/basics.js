@@ -90,7 +90,7 @@ export const changeErrorNotice = (error) => errorNotice(error, error instanceof 
 export const missingNodes = (nodes) =>
   nodes.length > 0 && notice('warning', `No response from ${nodes.join(', ')}. These numbers are incomplete.`);
 
-/** A horizontal bar. Show the figure next to it. @param {number} fraction */
+/** A horizontal bar. Show the number next to it. @param {number} fraction */
 export function meter(fraction) {
   const width = `${Math.min(100, Math.max(0, fraction * 100))}%`;
   return svg('svg', { class: 'meter', 'aria-hidden': 'true' }, svg('rect', { width, height: '100%' }));
@@ -99,7 +99,7 @@ export function meter(fraction) {
 /** @param {number} fraction @param {string} [text] */
 export const progress = (fraction, text = percent(fraction)) => h('span', { class: 'progress' }, meter(fraction), text);
 
-/** Labelled figures in a row. @param {([string, Child] | false)[]} pairs */
+/** Labelled values in a row. @param {([string, Child] | false)[]} pairs */
 export function facts(pairs) {
   const items = pairs.map((pair) => pair && h('div', {}, h('dt', {}, pair[0]), h('dd', {}, pair[1])));
   return h('dl', { class: 'facts' }, items);

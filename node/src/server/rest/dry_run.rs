@@ -82,15 +82,15 @@ fn member_steps(state: &MetaState, node: NodeNumber, target: MemberState) -> Vec
     let others = state.members().filter(|it| it.number != node && it.state == MemberState::Active).count();
     let has_capacity = others as u64 >= state.settings().get(Setting::ReplicationFactor);
     let transfer = format!("Transfer the leaderships of {name} to other nodes.");
-    let evacuate = match has_capacity {
+    let relocate = match has_capacity {
         true => format!("Move its {replicas} to other nodes."),
         false => format!("Leave its {replicas} in place until there are enough other nodes to take them."),
     };
     match target {
-        MemberState::Draining => vec![transfer, evacuate, format!("Keep {name} as a member.")],
+        MemberState::Draining => vec![transfer, relocate, format!("Keep {name} as a member.")],
         MemberState::Decommissioning => {
             let remove = format!("Remove {name} from the cluster; its data directory cannot be used again.");
-            vec![transfer, evacuate, remove]
+            vec![transfer, relocate, remove]
         }
         MemberState::Retired => vec![
             format!("Reject {name} permanently; its data directory cannot be used again."),
