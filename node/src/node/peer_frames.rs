@@ -134,6 +134,10 @@ impl<R: Runtime> PeerHandler for Rc<Core<R>> {
                     self.query_service.on_request(query, responder)
                 });
             }
+            // A node that is starting knows no members yet, and the query must go on to another replica.
+            (FrameKind::QueryShards, None) => {
+                responder.fail(&Failure::not_ready("this node does not know the sender as a member yet"));
+            }
             (FrameKind::CompareHashes, Some(_)) => {
                 decode_then(frame, responder, |hashes, responder| {
                     self.repair.divergence.on_compare_hashes(hashes, responder)
