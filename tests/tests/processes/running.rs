@@ -18,7 +18,8 @@ const NEW_TOKEN: &str = "krita_another_token_of_the_administrator";
 const CONNECTIONS_MAX: usize = 8;
 
 /// Each key with a value that neither the file has nor the default is.
-const CHANGED: [(&str, &str); 22] = [
+const CHANGED: [(&str, &str); 23] = [
+    ("console", "false"),
     ("tls_cert_path", "other-certs"),
     ("token", NEW_TOKEN),
     ("memtable_bytes", "1MiB"),
@@ -153,6 +154,7 @@ fn each_key_that_is_marked_counts_at_once() {
         let name = if key == "token" { OTHER_FORM } else { key };
         assert!(told.contains(name), "{name}: {told}");
     }
+    assert_eq!(rest.get("/ui").status, 404, "the console is off");
     memory_is_given_back(&rest);
     let mut get = world.cluster.client_command(1, world.cluster.cluster_name(), NEW_TOKEN, &["get", "s/1/1"]);
     run(&mut get, &[]).expect(0);
