@@ -152,10 +152,8 @@ impl ClientQuery {
         let ranked = usable.filter_map(|index| {
             let ranges = self.query.term_ranges(&index.definition)?;
             let has_range = !ranges.iter().all(TermRange::is_single_term);
-            // An order needs a ready index, and shards build the oldest first.
-            let age = self.query.order_by.as_ref().map(|_| index.definition.id);
-            // Otherwise equality before ranges, then fewer seeks, then fewer keys.
-            Some(((age, has_range, ranges.len(), Reverse(index.definition.prefix.len())), index))
+            // Equality before ranges, then fewer seeks, then fewer keys.
+            Some(((has_range, ranges.len(), Reverse(index.definition.prefix.len())), index))
         });
         match (ranked.min_by_key(|(rank, _)| *rank), &self.query.order_by) {
             (Some((_, index)), _) => Ok(Some(index)),

@@ -199,13 +199,3 @@ fn token_uses_no_index_whose_prefix_it_cannot_read() {
         );
     });
 }
-
-#[test]
-fn order_keeps_its_index_while_a_narrower_one_is_built() {
-    run(async |fixture| {
-        fixture.create_index("d", "a").await;
-        fixture.fill(2, |number| format!(r#"{{"a": -{number}}}"#)).await;
-        fixture.declare_index("d/", "a");
-        assert_eq!(fixture.keys(ordered("a", all())).await, "00001 00000");
-    });
-}

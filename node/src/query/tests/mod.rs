@@ -184,11 +184,9 @@ impl Fixture {
     fn declare_index(&self, prefix: &'static str, field: &str) -> Definition {
         let definition =
             Definition { id: IndexId(1), prefix: prefix.into(), field: Path::parse(field).unwrap() };
-        let earlier = self.network.indexes.borrow().iter().any(|index| index.name == field);
-        let name = if earlier { format!("{field}2") } else { field.to_owned() };
-        let index = NamedIndex { name: name.clone(), definition };
+        let index = NamedIndex { name: field.to_owned(), definition };
         self.change_metadata(|state| assert!(state.indexes.create(&index).is_ok()));
-        let index = self.context.meta.state().as_ref().unwrap().indexes().named(&name).unwrap().clone();
+        let index = self.context.meta.state().as_ref().unwrap().indexes().named(field).unwrap().clone();
         self.network.indexes.borrow_mut().push(index.clone());
         index.definition
     }
