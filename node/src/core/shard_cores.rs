@@ -17,7 +17,7 @@ use crate::context::{Handles, MetaView, ReplicaSet};
 use crate::core::Core;
 use crate::peers::Peers;
 
-/// How often a request checks that its node is still heard. A long poll would otherwise outlast an election.
+/// How often a request checks that its node is not silent. A long poll would otherwise outlast an election.
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const SILENCE_RECENT: Duration = Duration::from_secs(30);
 

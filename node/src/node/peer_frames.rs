@@ -134,7 +134,7 @@ impl<R: Runtime> PeerHandler for Rc<Core<R>> {
                     self.query_service.on_request(query, responder)
                 });
             }
-            // A node that is starting knows no members yet, and the query must go on to another replica.
+            // A node that is starting knows no members yet, and the query must try another replica.
             (FrameKind::QueryShards, None) => {
                 responder.fail(&Failure::not_ready("this node does not know the sender as a member yet"));
             }

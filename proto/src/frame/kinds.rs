@@ -9,7 +9,7 @@ const FIRST_KIND_BETWEEN_NODES: u8 = 64;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $number:literal, $role:ident;)*) => {
-        /// What a frame carries. The numbers are stable for ever; `docs/internals/wire_protocol.md` holds the same
+        /// What a frame carries. The numbers never change; `docs/internals/wire_protocol.md` holds the same
         /// table.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[repr(u8)]
@@ -120,7 +120,7 @@ kinds! {
     ClusterChange = 32, Request;
     /// Answers a cluster change.
     ClusterChangeReply = 33, Reply;
-    /// Tells one node to form or join a cluster, or to leave it for ever.
+    /// Tells one node to form or join a cluster, or to leave it permanently.
     NodeOrder = 34, Request;
     /// Answers a node order.
     NodeOrderReply = 35, Reply;
@@ -132,9 +132,9 @@ kinds! {
     Settle = 38, Request;
     /// Answers a settle.
     SettleReply = 39, Reply;
-    /// Fixes the state of all shards at one moment.
+    /// Opens a snapshot of all shards.
     Moment = 40, Request;
-    /// Answers a moment.
+    /// Answers a snapshot request.
     MomentReply = 41, Reply;
     /// Lists the locks of all shards.
     ListLocks = 42, Request;

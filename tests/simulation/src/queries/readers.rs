@@ -54,7 +54,7 @@ pub(super) async fn read_pages(client: &mut Client, pager: &mut Pager) -> Option
         {
             Ok(Response::Query(reply)) => pager.received(reply),
             Ok(other) => panic!("unexpected response to a query: {other:?}"),
-            // The index does not exist at the moment.
+            // The index does not exist now.
             Err(Error::InvalidRequest(_)) if is_ordered => return None,
             Err(error) => Err(error),
         };
