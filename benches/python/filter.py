@@ -11,7 +11,7 @@ import statistics
 import sys
 import time
 
-from kritaclient import Client, F
+from kritaclient import F, KritaClient
 
 PREFIX = "bench/filter/"
 BATCH = 5_000
@@ -37,7 +37,7 @@ def document(number: int) -> str:
 def main() -> None:
     """Loads the documents, prints the median times, and deletes the documents."""
     count = int(sys.argv[1]) if len(sys.argv) > 1 else 1_000_000
-    with Client() as client:
+    with KritaClient() as client:
         for first in range(0, count, BATCH):
             numbers = range(first, min(first + BATCH, count))
             client.put_many({f"{PREFIX}{number:08}": document(number) for number in numbers})
