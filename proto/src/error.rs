@@ -47,6 +47,8 @@ pub enum ErrorCode {
     HistoryGone = 19,
     /// The value to which a patch applies is not JSON. Nothing was applied.
     NotJson = 20,
+    /// No single shard owns the hash range or the keys that the request names. Nothing was applied.
+    RangeMoved = 21,
 }
 
 /// One row of the error table.
@@ -72,7 +74,7 @@ use ErrorCode as E;
 
 /// All error codes, in numeric order.
 #[rustfmt::skip]
-pub const ERRORS: [ErrorRow; 20] = [
+pub const ERRORS: [ErrorRow; 21] = [
     row(E::InvalidArgument,   "INVALID_ARGUMENT",    3, 400, 1, false, "correct the request; docs/reference/limits.md lists the limits"),
     row(E::WrongCluster,      "WRONG_CLUSTER",       9, 421, 1, false, "check --cluster-name and the address"),
     row(E::Unauthenticated,   "UNAUTHENTICATED",    16, 401, 4, false, "pass a valid token with --token or KRITA_TOKEN"),
@@ -93,6 +95,7 @@ pub const ERRORS: [ErrorRow; 20] = [
     row(E::NotAnInteger,      "NOT_AN_INTEGER",      9, 409, 1, false, "store a signed 64-bit integer as decimal text, or delete the key"),
     row(E::HistoryGone,       "HISTORY_GONE",       11, 410, 1, false, "start a new watch with the initial state"),
     row(E::NotJson,           "NOT_JSON",            9, 409, 1, false, "replace the value with a put, or delete the key"),
+    row(E::RangeMoved,        "RANGE_MOVED",        14, 503, 5, true,  "reload the shard map, and divide the request by its hash ranges"),
 ];
 
 const fn row(

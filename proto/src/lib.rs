@@ -17,6 +17,7 @@ pub mod expiry;
 pub mod frame;
 pub mod keys;
 pub mod merge;
+pub mod ring;
 pub mod routing;
 pub mod stages;
 pub mod text;

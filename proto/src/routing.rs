@@ -69,14 +69,9 @@ pub fn ring_position(key: &[u8]) -> u64 {
     XxHash3_64::oneshot(key)
 }
 
-/// The shard of `key`, from 1 to `shard_count` (shard 0 is the meta group and holds no keys).
-///
-/// The ring is divided into `shard_count` equal arcs; `shard_count` must not be zero.
+/// The released name of [`crate::ring::slice_of`]. The result is the key's shard only while the ring is plain.
 pub fn shard_of(key: &[u8], shard_count: u32) -> u32 {
-    assert!(shard_count > 0, "a cluster has at least one data shard");
-    let scaled = u128::from(ring_position(key)) * u128::from(shard_count);
-    // The quotient is below `shard_count`, so it fits.
-    1 + (scaled >> 64) as u32
+    crate::ring::slice_of(key, shard_count)
 }
 
 /// The key whose shard should coordinate a transaction: that of the preferred add, else the start of the first

@@ -153,7 +153,7 @@ fn the_golden_frames_are_what_they_say() {
         ..Default::default()
     };
     check(&frames[1], 2, &put);
-    let served_by = v1::ServedBy { shard: 17, node_number: 2, core: 1, epoch: 1 };
+    let served_by = v1::ServedBy { shard: 17, node_number: 2, core: 1, epoch: 1, shard_number: 0 };
     check(
         &frames[2],
         2,

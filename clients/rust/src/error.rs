@@ -137,6 +137,7 @@ impl Error {
             | ErrorCode::Overloaded
             | ErrorCode::ResourceExhausted
             | ErrorCode::DeadlineExceeded
+            | ErrorCode::RangeMoved
             | ErrorCode::NotReady => Self::Unavailable(detail),
             ErrorCode::UnknownOutcome => Self::UnknownOutcome(detail),
             ErrorCode::SnapshotEnded => Self::SnapshotEnded(detail),

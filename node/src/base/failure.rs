@@ -97,6 +97,7 @@ impl Failure {
             | ErrorCode::NotAnInteger
             | ErrorCode::HistoryGone
             | ErrorCode::NotJson
+            | ErrorCode::RangeMoved
             | ErrorCode::Internal => false,
         }
     }

@@ -93,6 +93,7 @@ impl<R: Runtime> StatusReporter<R> {
             shards: shards.collect(),
             log_time_ms: self.clock.now_ms(),
             sightings: self.sightings(&cluster),
+            ranges: Vec::new(),
         })
     }
 

@@ -3,6 +3,9 @@
 //! A shard's own Raft configuration rules; the map follows it, by the index that the configuration has in the shard's
 //! log. What the map adds is the epoch, which grows with every change, and the replica that should lead.
 
+use std::sync::Arc;
+
+use krita_proto::ring::Ring;
 use krita_raft::ReplicaId;
 
 use crate::meta::types::{
@@ -161,8 +164,7 @@ pub struct ShardMap {
     pub(crate) epoch: u64,
     /// By shard number; the first is the meta group.
     pub(crate) shards: Vec<Shard>,
-    /// (where the arc begins, data shard), sorted; the first begins at 0.
-    ring: Vec<(u64, ShardNumber)>,
+    ring: Arc<Ring>,
 }
 
 impl ShardMap {
@@ -171,16 +173,10 @@ impl ShardMap {
         if shards.len() < 2 || shards.len() > crate::meta::types::MAP_SHARDS_MAX {
             return Err("number of shards out of range");
         }
-        let mut ring: Vec<(u64, ShardNumber)> = (0..)
-            .map(ShardNumber)
-            .zip(&shards)
-            .skip(1)
-            .map(|(number, shard)| (shard.arc_start, number))
-            .collect();
-        ring.sort_unstable();
-        if ring[0].0 != 0 || ring.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-            return Err("the shards' hash ranges do not partition the ring");
-        }
+        let starts: Vec<_> =
+            (0..).zip(&shards).skip(1).map(|(number, shard)| (shard.arc_start, number)).collect();
+        let ring = Ring::new(starts.len() as u32, starts);
+        let ring = Arc::new(ring.ok_or("the shards' hash ranges do not partition the ring")?);
         for (number, shard) in (0..).map(ShardNumber).zip(&shards) {
             check_shard(number, shard)?;
         }
@@ -210,8 +206,12 @@ impl ShardMap {
 
     /// The data shard whose arc holds a position of the ring.
     pub fn shard_at(&self, position: u64) -> ShardNumber {
-        let after = self.ring.partition_point(|(start, _)| *start <= position);
-        self.ring[after - 1].1
+        ShardNumber(self.ring.shard_at(position))
+    }
+
+    /// Which shard owns which hash range.
+    pub fn ring(&self) -> &Arc<Ring> {
+        &self.ring
     }
 
     /// How many replicas of any shard a node holds, and how many of these are of the meta group.
@@ -226,7 +226,7 @@ impl ShardMap {
         let replicas: usize = self.shards.iter().map(|shard| shard.replicas.capacity()).sum();
         self.shards.capacity() * size_of::<Shard>()
             + replicas * size_of::<Replica>()
-            + self.ring.capacity() * size_of::<(u64, ShardNumber)>()
+            + self.ring.shard_count() * size_of::<(u64, ShardNumber)>()
     }
 }
 

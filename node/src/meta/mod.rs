@@ -70,7 +70,8 @@ pub use settings::{Setting, Settings};
 pub use snapshot::{META_BYTES_MAX, SnapshotError};
 pub use state::MetaState;
 pub use types::{
-    EXPIRY_SINCE, FEATURE_MAX, FEATURE_MIN, JobNumber, META_SHARD, NodeNumber, QUERY_SINCE, ShardNumber,
-    VALUES_BESIDE_KEYS_SINCE, Version, WATCH_SINCE, generation_of, node_of, replica_id, shard_of,
+    EXPIRY_SINCE, FEATURE_MAX, FEATURE_MIN, JobNumber, META_SHARD, NodeNumber, QUERY_SINCE, SHARDING_SINCE,
+    ShardNumber, VALUES_BESIDE_KEYS_SINCE, Version, WATCH_SINCE, generation_of, node_of, replica_id,
+    shard_of,
 };
 pub use wire::CommandError;

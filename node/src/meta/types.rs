@@ -36,8 +36,8 @@ pub(crate) const FAILURE_BYTES_MAX: usize = 256;
 /// ranges. 8: so is what a transaction asked for. 9: several earlier secrets of a token may be good. 10: versions
 /// come from a clock; the time of the last backup is recorded. 11: atomic adds; reads for update; lock listing.
 /// 12: deadlines, leases and key spaces (disk format 5); waiting for a key. 13: change history, watches and feeds.
-/// 14: queries, range deletes, patches and secondary indexes.
-pub const FEATURE_MAX: u32 = 14;
+/// 14: queries, range deletes, patches and secondary indexes. 15: shards split and merge; idempotency keys.
+pub const FEATURE_MAX: u32 = 15;
 
 /// The feature version at which all members support deadlines, leases, key spaces and waiting for a key.
 pub const EXPIRY_SINCE: u32 = 12;
@@ -47,6 +47,9 @@ pub const WATCH_SINCE: u32 = 13;
 
 /// The feature version at which all members support queries, range deletes, patches and secondary indexes.
 pub const QUERY_SINCE: u32 = 14;
+
+/// The feature version at which all members support splitting and merging shards.
+pub const SHARDING_SINCE: u32 = 15;
 
 /// The feature version from which on no member is replaced by a release that cannot read runs with values.
 pub const VALUES_BESIDE_KEYS_SINCE: u32 = 7;

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_raft::{Configuration, ReplicaId};
 use krita_runtime::CoreId;
@@ -47,6 +48,16 @@ impl Cluster {
     /// How many data shards there are.
     pub(crate) fn shard_count(&self) -> u32 {
         self.record.shard_count
+    }
+
+    /// The number of slices, which never changes.
+    pub(crate) fn slice_count(&self) -> u32 {
+        self.record.shard_count
+    }
+
+    /// Which shard owns which hash range, as far as this node knows.
+    pub(crate) fn ring(&self) -> &Arc<Ring> {
+        self.state.map().ring()
     }
 
     /// The core of this node that owns the shard, whether or not there is a replica; `None`: there is no such shard.

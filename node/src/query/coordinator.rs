@@ -330,7 +330,7 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
     fn position(&self, shard: u32, after: &Position) -> v1::QueryPosition {
         let snapshot = self.request.snapshot.as_ref();
         let applied_index = snapshot.map_or(0, |snapshot| snapshot.applied_index[shard as usize - 1]);
-        v1::QueryPosition { shard, after: after.to_wire(), applied_index }
+        v1::QueryPosition { shard, after: after.to_wire(), applied_index, hash_range: None }
     }
 }
 

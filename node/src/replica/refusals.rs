@@ -135,6 +135,7 @@ impl<R: Runtime> Replica<R> {
                         node_number: node,
                         core: 0,
                         epoch: self.served_by.epoch,
+                        shard_number: 0,
                     }))
             }
             None => Failure::unavailable(format!("shard {} has no known leader", self.shard)),

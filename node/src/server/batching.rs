@@ -126,7 +126,8 @@ async fn transact<R: Runtime>(
     let of_key = |operation: &v1::Operation| operation.key().map_or(0, |key| shard_of(key, shard_count));
     let shards: Vec<u32> = operations.iter().map(of_key).collect();
     let shard = coordinator(&operations, &coordinator_key, request_id.as_ref(), shard_count);
-    let request = v1::Transact { shard, operations, request_id, timeout_ms, lock_owner, trace: false };
+    let request =
+        v1::Transact { shard, operations, request_id, timeout_ms, lock_owner, trace: false, position: None };
     let results = gateway.execute_within(caller, &request, limit).await?.results;
     // Only a transaction of gets has results.
     let mut results = results.into_iter().chain(std::iter::repeat_with(v1::OperationResult::default));

@@ -288,6 +288,7 @@ impl<R: Runtime> ReplicaOpener<R> {
                 node_number: cluster.node_number,
                 core: u32::from(self.runtime.core().0),
                 epoch: cluster.epoch(),
+                shard_number: 0,
             },
             applied,
             applied_term,

@@ -149,6 +149,7 @@ impl<H: Host> SnapshotCoordinator<H> {
             held_by: pages.iter().map(|page| page.served_by.map_or(0, |node| node.node_number)).collect(),
             life_ms: timeout_ms(self.host.snapshot_ttl()),
             served_by: Some(served_by),
+            parts: Vec::new(),
         })
     }
 

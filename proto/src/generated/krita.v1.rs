@@ -23,6 +23,17 @@ pub struct Hello {
     /// Only between nodes: the positions of the receiver's logs that the sender last saw.
     #[prost(message, optional, tag = "7")]
     pub remembered: ::core::option::Option<RememberedLogs>,
+    /// 2 = the client follows hash ranges; 0 or 1 = it knows only slices. The setting `client_level_min` can require 2.
+    #[prost(uint32, tag = "8")]
+    pub client_level: u32,
+}
+/// Consecutive positions of the hash ring. Both ends are inclusive.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashRange {
+    #[prost(fixed64, tag = "1")]
+    pub first: u64,
+    #[prost(fixed64, tag = "2")]
+    pub last: u64,
 }
 /// The durable position of one of a node's logs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -288,6 +299,9 @@ pub struct Batch {
     /// time of its locks.
     #[prost(fixed64, tag = "7")]
     pub transaction: u64,
+    /// With `lock`: the part of the ring to lock or release, instead of the slice `shard`. One shard must own all of it.
+    #[prost(message, optional, tag = "8")]
+    pub hash_range: ::core::option::Option<HashRange>,
     #[prost(bool, tag = "15")]
     pub trace: bool,
 }
@@ -687,6 +701,9 @@ pub struct Transact {
     /// The owner of the for-update locks that this transaction uses and releases.
     #[prost(message, optional, tag = "5")]
     pub lock_owner: ::core::option::Option<LockOwner>,
+    /// A position in the slice `shard`, whose owner coordinates. The default is the slice's first position.
+    #[prost(fixed64, optional, tag = "6")]
+    pub position: ::core::option::Option<u64>,
     #[prost(bool, tag = "15")]
     pub trace: bool,
 }
@@ -720,6 +737,10 @@ pub struct Settle {
     pub age_ms: u64,
     #[prost(uint32, tag = "5")]
     pub timeout_ms: u32,
+    /// The ring position of the write's first key, or the transaction's `position`. It is needed only if the slice is
+    /// divided and `key` is not that key.
+    #[prost(fixed64, optional, tag = "6")]
+    pub position: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SettleReply {
@@ -813,6 +834,9 @@ pub struct Scan {
     /// With `of_moment`: the number of the node that holds the view, which may no longer be the shard's leader.
     #[prost(uint32, tag = "14")]
     pub held_by: u32,
+    /// The part of the ring to read, instead of the slice `shard`. One shard must own all of it.
+    #[prost(message, optional, tag = "16")]
+    pub hash_range: ::core::option::Option<HashRange>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanReply {
@@ -1135,7 +1159,7 @@ pub struct Moment {
     #[prost(uint32, tag = "4")]
     pub timeout_ms: u32,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MomentReply {
     #[prost(fixed64, tag = "1")]
     pub scan_id: u64,
@@ -1151,6 +1175,21 @@ pub struct MomentReply {
     pub life_ms: u32,
     #[prost(message, optional, tag = "4")]
     pub served_by: ::core::option::Option<ServedBy>,
+    /// The views, in the order of the ring. Empty if shard n owned slice n, for every n.
+    #[prost(message, repeated, tag = "6")]
+    pub parts: ::prost::alloc::vec::Vec<SnapshotPart>,
+}
+/// One shard's view in a snapshot. It stays with that shard if the hash range moves.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotPart {
+    #[prost(message, optional, tag = "1")]
+    pub hash_range: ::core::option::Option<HashRange>,
+    #[prost(uint32, tag = "2")]
+    pub shard_number: u32,
+    #[prost(uint64, tag = "3")]
+    pub applied_index: u64,
+    #[prost(uint32, tag = "4")]
+    pub held_by: u32,
 }
 /// The node and core that served a request, so that the client can send the next one there directly.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1163,6 +1202,9 @@ pub struct ServedBy {
     pub core: u32,
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
+    /// The shard that owns the request's part of the slice `shard`; 0 = the node is of an earlier release.
+    #[prost(uint32, tag = "5")]
+    pub shard_number: u32,
 }
 /// The reply to any failed request. In the native protocol, an error with correlation id 0 applies to the whole
 /// connection, which is then closed.
@@ -1494,7 +1536,7 @@ pub struct ClusterStatusReply {
     pub epoch: u64,
     #[prost(message, repeated, tag = "4")]
     pub members: ::prost::alloc::vec::Vec<Member>,
-    /// Indexed by shard number - 1: data shards are numbered from 1, and shard 0 holds the cluster metadata.
+    /// One row for each slice, from slice 1: the place of the shard that owns the slice's first position.
     #[prost(message, repeated, tag = "5")]
     pub shards: ::prost::alloc::vec::Vec<ShardPlace>,
     /// This node's log time, in milliseconds since the Unix epoch.
@@ -1504,6 +1546,9 @@ pub struct ClusterStatusReply {
     /// depends on it.
     #[prost(message, repeated, tag = "7")]
     pub sightings: ::prost::alloc::vec::Vec<NodeSighting>,
+    /// The shards, in the order of the ring. Empty while shard n owns slice n, for every n.
+    #[prost(message, repeated, tag = "8")]
+    pub ranges: ::prost::alloc::vec::Vec<ShardRange>,
 }
 /// The gossip state of one node, as seen by the responding node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1565,6 +1610,14 @@ pub struct Member {
     pub node_uuid: ::prost::bytes::Bytes,
     #[prost(string, tag = "4")]
     pub address: ::prost::alloc::string::String,
+}
+/// A shard's hash range. `place.shard` is the shard's number.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardRange {
+    #[prost(message, optional, tag = "1")]
+    pub hash_range: ::core::option::Option<HashRange>,
+    #[prost(message, optional, tag = "2")]
+    pub place: ::core::option::Option<ShardPlace>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardPlace {
@@ -3678,6 +3731,9 @@ pub struct TransactionStep {
     /// The id of the owner of the for-update locks that the transaction uses and releases; 0 = none.
     #[prost(fixed64, tag = "11")]
     pub lock_owner: u64,
+    /// With `freeze`, and `prepare` with ranges: the part of the ring that the shard must own. Unset = its slice.
+    #[prost(message, optional, tag = "12")]
+    pub hash_range: ::core::option::Option<HashRange>,
     #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7, 8, 10")]
     pub step: ::core::option::Option<transaction_step::Step>,
 }
@@ -3792,6 +3848,9 @@ pub struct HistoryPosition {
     /// Counts the recorded changes of the transaction on this shard, in key order, from 0.
     #[prost(uint32, tag = "4")]
     pub ordinal: u32,
+    /// The part of the ring to read, which the shard must own. Unset = its slice.
+    #[prost(message, optional, tag = "5")]
+    pub hash_range: ::core::option::Option<HashRange>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadHistoryReply {
@@ -3856,6 +3915,9 @@ pub struct QueryPosition {
     /// With a snapshot: the log index of the shard's view.
     #[prost(uint64, tag = "3")]
     pub applied_index: u64,
+    /// The part of the ring to read, which the shard or its view must own. Unset = its slice.
+    #[prost(message, optional, tag = "4")]
+    pub hash_range: ::core::option::Option<HashRange>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueryShardsReply {

@@ -493,6 +493,7 @@ pub(super) fn problem(error: &ServerError) -> Problem {
         | ErrorCode::NotAnInteger
         | ErrorCode::HistoryGone
         | ErrorCode::NotJson
+        | ErrorCode::RangeMoved
         | ErrorCode::NotReady => false,
     };
     Problem { name: error.code.name().to_owned(), is_unknown }

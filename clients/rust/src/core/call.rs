@@ -305,6 +305,7 @@ impl Call {
             | ErrorCode::PermissionDenied
             | ErrorCode::SnapshotEnded
             | ErrorCode::HistoryGone
+            | ErrorCode::RangeMoved
             | ErrorCode::Corruption => self.end(error.to_error()),
             // The session records these errors, so they are the outcome of every attempt.
             ErrorCode::OutOfBounds

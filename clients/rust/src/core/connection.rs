@@ -104,6 +104,7 @@ impl Connection {
             node: None,
             client: greeting.client_name.clone(),
             remembered: None,
+            client_level: 0,
         };
         let mut outgoing = BytesMut::new();
         frame::encode(&mut outgoing, Flags::NONE, HELLO_CORRELATION, &hello)

@@ -360,7 +360,8 @@ mod tests {
     #[test]
     fn hints_correct_the_map_and_ask_for_a_refresh_once() {
         let mut topology = Topology::new(&status(5, &[2])).unwrap();
-        let hint = |node_number, epoch| v1::ServedBy { shard: 1, node_number, core: 0, epoch };
+        let hint =
+            |node_number, epoch| v1::ServedBy { shard: 1, node_number, core: 0, epoch, shard_number: 0 };
         assert!(!topology.hint(&hint(3, 5)));
         assert_eq!(node(&topology, None, 0), 3);
         assert!(topology.hint(&hint(3, 6)), "a newer map exists");

@@ -441,7 +441,7 @@ impl World {
     }
 
     fn served_by(&self, shard: u32) -> v1::ServedBy {
-        v1::ServedBy { shard, node_number: self.leader, core: 0, epoch: 1 }
+        v1::ServedBy { shard, node_number: self.leader, core: 0, epoch: 1, shard_number: 0 }
     }
 }
 

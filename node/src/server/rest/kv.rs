@@ -150,7 +150,14 @@ pub(crate) async fn settle<R: Runtime>(
         Refusal::invalid("the Krita-Request-Id header is required: pass the id of the write")
     })?);
     let atomic = call.query.text("atomic")?.is_some().then(|| call.query.switch("atomic")).transpose()?;
-    let request = v1::Settle { shard: 0, key, request_id, age_ms: 0, timeout_ms: call.query.timeout_ms()? };
+    let request = v1::Settle {
+        shard: 0,
+        key,
+        request_id,
+        age_ms: 0,
+        timeout_ms: call.query.timeout_ms()?,
+        position: None,
+    };
     let settled = settling::settle(gateway, &call.caller, request, atomic, None).await?;
     // The keys of an atomic batch may have several.
     let version = (settled.version > 0).then_some(settled.version);
