@@ -216,6 +216,10 @@ kinds! {
     IndexProgress = 88, Request;
     /// Answers an index progress.
     IndexProgressReply = 89, Reply;
+    /// Executes a step of a split or a merge on a shard, or reads its state.
+    Transfer = 90, Request;
+    /// Answers a transfer.
+    TransferReply = 91, Reply;
 }
 
 impl std::fmt::Display for FrameKind {
@@ -292,4 +296,5 @@ requests! {
     VerifyIndex => VerifyIndexReply,
     QueryShards => QueryShardsReply,
     IndexProgress => IndexProgressReply,
+    Transfer => TransferReply,
 }

@@ -1923,6 +1923,26 @@ pub struct ShardStatus {
     pub reads_per_second: u64,
     #[prost(uint64, tag = "26")]
     pub writes_per_second: u64,
+    /// Set by the leader of a shard that is the source of a split or a merge.
+    #[prost(message, optional, tag = "40")]
+    pub transfer: ::core::option::Option<TransferProgress>,
+}
+/// How far a split or a merge has come.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferProgress {
+    #[prost(uint64, tag = "1")]
+    pub job: u64,
+    /// copying, catching up, waiting for indexes, waiting for locks, handing over or purging.
+    #[prost(string, tag = "2")]
+    pub phase: ::prost::alloc::string::String,
+    /// The keys and the bytes that the target has imported. A key that changes meanwhile counts again.
+    #[prost(uint64, tag = "3")]
+    pub keys_copied: u64,
+    #[prost(uint64, tag = "4")]
+    pub bytes_copied: u64,
+    /// An estimate; at least `bytes_copied`.
+    #[prost(uint64, tag = "5")]
+    pub bytes_total: u64,
 }
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -3972,6 +3992,56 @@ pub struct ShardIndex {
     pub keys_built: u64,
     #[prost(uint32, tag = "4")]
     pub progress_per_mille: u32,
+}
+/// A request to the leader of a shard that is the source or the target of a split or a merge.
+/// docs/internals/sharding.md describes the protocol. Without an action, the leader only reports its state.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Transfer {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+    #[prost(oneof = "transfer::Action", tags = "3, 4, 5")]
+    pub action: ::core::option::Option<transfer::Action>,
+}
+/// Nested message and enum types in `Transfer`.
+pub mod transfer {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        /// Propose this transfer step, which is encoded as a command of the shard's log.
+        #[prost(bytes, tag = "3")]
+        Command(::prost::bytes::Bytes),
+        /// To the target: delay the reply until it has taken over in the transfer with this id, or half of the timeout has
+        /// passed.
+        #[prost(uint64, tag = "4")]
+        AwaitTakeOver(u64),
+        /// To the target of the transfer with this id: briefly reject new range locks and freezes, and reply once it has
+        /// none.
+        #[prost(uint64, tag = "5")]
+        Drain(u64),
+    }
+}
+/// The shard's state after the action, confirmed by a quorum.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferReply {
+    /// What the shard owns and its transfer in progress, encoded as in its state machine.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub ownership: ::prost::bytes::Bytes,
+    /// The ids of the indexes that are ready.
+    #[prost(uint64, repeated, tag = "2")]
+    pub ready_indexes: ::prost::alloc::vec::Vec<u64>,
+    /// The approximate size of the shard's keys, values, history and indexes, in bytes.
+    #[prost(uint64, tag = "3")]
+    pub stored_bytes: u64,
+    /// The free space beyond the reserve on the fullest disk that has a replica, in bytes.
+    #[prost(uint64, tag = "4")]
+    pub free_bytes: u64,
+    /// The shard still has commit decisions, or its leader has snapshot views.
+    #[prost(bool, tag = "5")]
+    pub in_use: bool,
+    /// Set by a source.
+    #[prost(message, optional, tag = "6")]
+    pub progress: ::core::option::Option<TransferProgress>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
