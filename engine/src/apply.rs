@@ -37,13 +37,23 @@ impl<R: Runtime> Store<R> {
         version: Index,
         changes: impl IntoIterator<Item = Change>,
     ) {
+        self.apply_versioned(shard, index, changes.into_iter().map(|change| (version, change)));
+    }
+
+    /// Like [`Store::apply_at`], but each change has its own version.
+    pub fn apply_versioned(
+        &self,
+        shard: ShardId,
+        index: Index,
+        changes: impl IntoIterator<Item = (Index, Change)>,
+    ) {
         let mut shards = self.inner.shards.borrow_mut();
         let shard = shards.get_mut(&shard).expect("entries are applied to shards of this log");
         assert_eq!(index, shard.applied.next(), "entries are applied one by one, in order");
         let payload =
             shard.entry(index).expect("an entry is durable here before it is applied").payload.clone();
         shard.apply(index);
-        for change in changes {
+        for (version, change) in changes {
             self.inner.apply_change(shard, &payload, version, change);
         }
     }
