@@ -136,7 +136,14 @@ pub(super) fn size_of_change(change: &v1::Change) -> usize {
 
 pub(super) fn position_to_wire(shard: u32, position: Position) -> v1::HistoryPosition {
     let Position { version, transaction, ordinal } = position;
-    v1::HistoryPosition { shard, version, transaction, ordinal: ordinal.into(), hash_range: None }
+    v1::HistoryPosition {
+        shard,
+        version,
+        transaction,
+        ordinal: ordinal.into(),
+        hash_range: None,
+        imported: None,
+    }
 }
 
 /// `None` if no history has such a position.

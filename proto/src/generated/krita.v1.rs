@@ -3871,6 +3871,9 @@ pub struct HistoryPosition {
     /// The part of the ring to read, which the shard must own. Unset = its slice.
     #[prost(message, optional, tag = "5")]
     pub hash_range: ::core::option::Option<HashRange>,
+    /// Set among the changes that came from another shard, which follow the others: the ring position of the key.
+    #[prost(fixed64, optional, tag = "6")]
+    pub imported: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadHistoryReply {
