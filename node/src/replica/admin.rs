@@ -305,6 +305,7 @@ impl<R: Runtime> Replica<R> {
             outcome: outcome.into(),
             reason,
             served_by: Some(self.served_by),
+            statistics: None,
         }
     }
 }

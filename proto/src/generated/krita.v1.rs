@@ -1503,6 +1503,22 @@ pub struct ShardView {
     pub reason: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "10")]
     pub served_by: ::core::option::Option<ServedBy>,
+    /// Not set by nodes of earlier releases.
+    #[prost(message, optional, tag = "11")]
+    pub statistics: ::core::option::Option<ShardStatistics>,
+}
+/// What the leader of a shard measures. The leader of shard 0 splits, merges and balances shards by it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardStatistics {
+    /// The approximate size of the shard's keys, values, history and indexes, in bytes.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// Reads and writes per second, smoothed over about 20 seconds.
+    #[prost(uint64, tag = "2")]
+    pub load: u64,
+    /// The ring positions of a sample of recently requested keys; at most 64.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub sampled_positions: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardMember {
@@ -1704,6 +1720,10 @@ pub struct NodeStatusReply {
     /// Oldest first, for up to an hour; only if `metrics_since_ms` was set.
     #[prost(message, repeated, tag = "22")]
     pub metrics: ::prost::alloc::vec::Vec<MetricsInterval>,
+    /// Shards that should be split or resized, but cannot be until the setting `client_level_min` is 2. Only the leader
+    /// of shard 0 sets this; at most 16.
+    #[prost(uint32, repeated, tag = "30")]
+    pub splits_waiting: ::prost::alloc::vec::Vec<u32>,
 }
 /// What a node measured in a few seconds. The intervals of all nodes end at the same log times, so they can be added.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
