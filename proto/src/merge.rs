@@ -5,12 +5,16 @@
 //! buffers a page per shard, and prefetches the next page when half of it is consumed. If large values make the pages
 //! exceed the memory limit, it evicts the pages that are needed last. An evicted page leaves its first key behind,
 //! which determines when it is fetched again.
+//!
+//! What this module calls a shard is one *part* of the scan: a hash range that is read as one stream. Parts are numbered
+//! from 1. When a part's hash range has moved, [`Merge::replan`] replaces it by new parts with new numbers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
 use crate::keys::successor;
+use crate::ring::{HashRange, Ring};
 use crate::v1;
 
 /// The largest page that [`Merge::page_items`] suggests.
@@ -23,7 +27,7 @@ const ITEM_BYTES_GUESS: usize = 1024;
 /// A request for a shard's next page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
-    /// The shard.
+    /// The number of the part; see [`Merge::hash_range`]. After [`Merge::new`], it is the slice.
     pub shard: u32,
     /// First key, inclusive.
     pub start: Bytes,
@@ -89,7 +93,8 @@ pub struct Merge {
     bytes_guess: usize,
     /// Keeps pages small if the caller wants few items.
     page_items_max: usize,
-    is_resumed: bool,
+    /// The hash range of every part, from part 1, including those that have been replaced.
+    parts: Vec<HashRange>,
     /// Shard versions that the caller has not taken yet.
     new_versions: Vec<v1::ShardVersion>,
 }
@@ -106,6 +111,8 @@ struct Cursor {
     is_fetching: bool,
     /// The shard version that was last reported to the caller.
     version: Option<Reported>,
+    /// Another request or another part has read earlier keys of the hash range.
+    is_resumed: bool,
 }
 
 #[derive(Debug)]
@@ -115,6 +122,18 @@ struct Reported {
 }
 
 impl Cursor {
+    fn new(start: &Bytes, is_resumed: bool) -> Self {
+        Self {
+            items: VecDeque::new(),
+            page_items: 0,
+            head: None,
+            next_start: Some(start.clone()),
+            is_fetching: false,
+            version: None,
+            is_resumed,
+        }
+    }
+
     fn needs_page(&self) -> bool {
         self.next_start.is_some() && self.items.len() <= self.page_items / 2
     }
@@ -128,30 +147,32 @@ impl Cursor {
 }
 
 impl Merge {
-    /// Starts a merge of shards 1 to `shard_count`.
-    pub fn new(shard_count: u32, options: &MergeOptions) -> Self {
-        let cursor = || Cursor {
-            items: VecDeque::new(),
-            page_items: 0,
-            head: None,
-            next_start: Some(options.start.clone()),
-            is_fetching: false,
-            version: None,
-        };
-        Self {
-            cursors: (1..=shard_count).map(|shard| (shard, cursor())).collect(),
+    /// Starts a merge in which part n is slice n.
+    pub fn new(slice_count: u32, options: &MergeOptions) -> Self {
+        Self::of_parts((1..=slice_count).map(|slice| HashRange::of_slice(slice, slice_count)), options)
+    }
+
+    /// Starts a merge of these hash ranges, which must not overlap. They are numbered from 1.
+    pub fn of_parts(parts: impl IntoIterator<Item = HashRange>, options: &MergeOptions) -> Self {
+        let parts: Vec<HashRange> = parts.into_iter().collect();
+        let mut merge = Self {
+            cursors: BTreeMap::new(),
             heads: BTreeSet::new(),
-            missing: (1..=shard_count).collect(),
+            missing: BTreeSet::new(),
             wanted: BTreeSet::new(),
             bytes: 0,
             bytes_max: options.bytes_max,
             items_seen: 0,
             bytes_seen: 0,
-            page_items_max: page_items_max(options.limit, shard_count),
-            is_resumed: options.is_resumed,
+            page_items_max: page_items_max(options.limit, parts.len()),
+            parts: Vec::new(),
             new_versions: Vec::new(),
             bytes_guess: if options.keys_only { KEY_BYTES_GUESS } else { ITEM_BYTES_GUESS },
+        };
+        for range in parts {
+            merge.add_part(range, Cursor::new(&options.start, options.is_resumed));
         }
+        merge
     }
 
     /// Returns the next item in key order, if it is known.
@@ -241,7 +262,7 @@ impl Merge {
                 shard,
                 applied_index: reply.applied_index,
                 start: start.clone(),
-                newer: !reply.held && (cursor.version.is_some() || self.is_resumed),
+                newer: !reply.held && (cursor.version.is_some() || cursor.is_resumed),
                 stale: reply.stale,
             });
             cursor.version = Some(Reported { applied_index: reply.applied_index, start: start.clone() });
@@ -281,6 +302,57 @@ impl Merge {
         std::mem::take(&mut self.new_versions)
     }
 
+    /// Like [`Merge::take_versions`], but with one version for each slice that a part touches.
+    pub fn take_slice_versions(&mut self, slice_count: u32) -> Vec<v1::ShardVersion> {
+        let of_slices = |version: v1::ShardVersion, range: HashRange| {
+            range.slices(slice_count).map(move |shard| v1::ShardVersion { shard, ..version.clone() })
+        };
+        let versions =
+            self.take_versions().into_iter().map(|version| (self.hash_range(version.shard), version));
+        versions.flat_map(|(range, version)| of_slices(version, range)).collect()
+    }
+
+    /// Returns the hash range of a part.
+    ///
+    /// # Panics
+    /// The merge never had such a part.
+    pub fn hash_range(&self, part: u32) -> HashRange {
+        self.parts[part as usize - 1]
+    }
+
+    /// Handles a fetch that failed with `RANGE_MOVED`: replaces its part by one for each shard that has some of its hash
+    /// range in `ring`. They continue at the part's first key that has not been returned. If one shard has all of the
+    /// range, the part stays, and its page is requested again.
+    pub fn replan(&mut self, part: u32, ring: &Ring) {
+        let range = self.hash_range(part);
+        let Some(cursor) = self.cursors.get_mut(&part).filter(|cursor| cursor.is_fetching) else { return };
+        cursor.is_fetching = false;
+        if ring.owner_of(range).is_some() {
+            if !cursor.items.is_empty() {
+                self.wanted.insert(part);
+            }
+            return;
+        }
+        let replaced = self.cursors.remove(&part).expect("it was just found");
+        self.bytes -= replaced.items.iter().map(size).sum::<usize>();
+        self.missing.remove(&part);
+        self.wanted.remove(&part);
+        if let Some(head) = &replaced.head {
+            self.heads.remove(&(head.clone(), part));
+        }
+        let start = replaced.head.or(replaced.next_start).expect("a cursor that fetches has a next page");
+        for (_, range) in ring.parts(range) {
+            self.add_part(range, Cursor::new(&start, replaced.is_resumed || replaced.version.is_some()));
+        }
+    }
+
+    fn add_part(&mut self, range: HashRange, cursor: Cursor) {
+        self.parts.push(range);
+        let part = u32::try_from(self.parts.len()).expect("parts are far fewer");
+        self.cursors.insert(part, cursor);
+        self.missing.insert(part);
+    }
+
     /// Returns the shards that have more pages.
     pub fn open_shards(&self) -> Vec<u32> {
         let open = self.cursors.iter().filter(|(_, cursor)| cursor.next_start.is_some());
@@ -315,10 +387,10 @@ impl Merge {
 }
 
 /// Keys are spread evenly over the shards: twice a shard's share is nearly always enough.
-fn page_items_max(limit: usize, shard_count: u32) -> usize {
+fn page_items_max(limit: usize, part_count: usize) -> usize {
     match limit {
         0 => ITEMS_MAX,
-        limit => (limit.saturating_mul(2) / shard_count.max(1) as usize + 2).min(ITEMS_MAX),
+        limit => (limit.saturating_mul(2) / part_count.max(1) + 2).min(ITEMS_MAX),
     }
 }
 
@@ -400,6 +472,43 @@ mod tests {
             let expected: Vec<Bytes> = keys.keys().map(|key| Bytes::from(key.clone())).collect();
             prop_assert_eq!(found, expected);
         }
+    }
+
+    #[test]
+    fn replaced_part_continues_at_its_first_unreturned_key() {
+        let keys: BTreeMap<Bytes, usize> = (0u8..40).map(|key| (Bytes::from(vec![key]), 1)).collect();
+        let (mut merge, ring) = (merge(1, usize::MAX), Ring::plain(3));
+        let (mut found, mut pages) = (Vec::new(), 0);
+        loop {
+            match merge.next_item() {
+                Merged::Item(item) => found.push(item.key),
+                Merged::End => break,
+                Merged::Waiting => {}
+            }
+            while let Some(fetch) = merge.next_fetch() {
+                pages += 1;
+                if pages == 2 {
+                    assert!(merge.buffered() > 0);
+                    merge.replan(fetch.shard, &ring);
+                    continue;
+                }
+                let mut part = keys.clone();
+                part.retain(|key, _| merge.hash_range(fetch.shard).contains_key(key));
+                merge.page(fetch.shard, answer(&part, &fetch, 8)).unwrap();
+            }
+        }
+        assert_eq!(found, keys.into_keys().collect::<Vec<_>>());
+        let versions = merge.take_slice_versions(3).into_iter().map(|version| (version.shard, version.newer));
+        let expected = [(1, false), (2, false), (3, false), (1, true), (2, true), (3, true)];
+        assert_eq!(versions.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn part_that_moved_as_a_whole_is_requested_again() {
+        let mut merge = merge(2, 1000);
+        let fetch = merge.next_fetch().unwrap();
+        merge.replan(fetch.shard, &Ring::plain(1));
+        assert_eq!(merge.next_fetch(), Some(fetch));
     }
 
     #[test]

@@ -139,6 +139,13 @@ impl HashRange {
     }
 }
 
+impl Default for HashRange {
+    /// The whole ring.
+    fn default() -> Self {
+        Self::ALL
+    }
+}
+
 impl fmt::Display for HashRange {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{:016x}-{:016x}", self.first, self.last)
