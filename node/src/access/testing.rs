@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::frame::FrameMessage;
+use krita_proto::ring::Ring;
 
 use crate::base::audit::{AuditLog, AuditRecord, AuditSink};
 use crate::base::auth::TokenDigest;
@@ -36,7 +37,9 @@ pub(crate) fn encode(message: &impl FrameMessage) -> Bytes {
 
 /// Decodes a message as a request to a cluster with one shard.
 pub(crate) fn shard_request<M: FrameMessage>(message: &M) -> ShardRequest {
-    ShardRequest::decode(M::KIND, &encode(message), false, 1, Duration::from_secs(1)).unwrap().unwrap()
+    ShardRequest::decode(M::KIND, &encode(message), false, &Ring::plain(1), Duration::from_secs(1))
+        .unwrap()
+        .unwrap()
 }
 
 /// An audit log, and the records that are written to it.

@@ -1,6 +1,7 @@
 //! The failure of a request: a code for callers and a text for people. It leaves the node as an `Error` frame.
 
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 
 /// A request's bad end. Converted to [`v1::Error`] where it leaves the node.
@@ -70,6 +71,19 @@ impl Failure {
             "{features} are not available until every node supports them: the cluster is being upgraded or has just \
              started"
         ))
+    }
+
+    /// The shard does not own a key or a slice of the request, or not yet; nothing was applied.
+    pub(crate) fn not_owner() -> Self {
+        let message = "the hash range is moving to another shard; nothing was applied: retry";
+        Self { retry_after_ms: 10, ..Self::new(ErrorCode::NotLeader, message) }
+    }
+
+    /// No single shard owns a hash range that the request names; nothing was applied.
+    pub(crate) fn range_moved(range: HashRange) -> Self {
+        let message =
+            format!("hash range {range} is moving, or belongs to several shards: reload the shard map");
+        Self { retry_after_ms: 10, ..Self::new(ErrorCode::RangeMoved, message) }
     }
 
     /// The deadline passed before anything was proposed or read.

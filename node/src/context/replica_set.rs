@@ -6,7 +6,10 @@
 use std::cell::{Ref, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
+use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::{Notify, Runtime};
 
@@ -17,6 +20,7 @@ use crate::identity::NodeUuid;
 use crate::peers::cluster::Cluster;
 use crate::peers::replica_notes::ReplicaNotes;
 use crate::replica::Replica;
+use crate::replica::request::ShardRequest;
 
 /// Gives access to a core's replicas once it serves, and reports why it does not serve otherwise.
 pub(crate) struct ReplicaSet<R: Runtime> {
@@ -164,5 +168,22 @@ impl<R: Runtime> ReplicaSet<R> {
     /// The error for a request that arrives while the core does not serve.
     pub(crate) fn not_serving(&self) -> Failure {
         Failure::not_ready(format!("this node is not ready: {}", self.status().state))
+    }
+
+    /// [`ShardRequest::decode`] with this core's ring. Fails if the core does not serve.
+    #[inline]
+    pub(crate) fn decode(
+        &self,
+        kind: FrameKind,
+        body: &Bytes,
+        forwarded: bool,
+        timeout_default: Duration,
+    ) -> Option<Result<ShardRequest, Failure>> {
+        match self.serving().as_ref() {
+            Some(serving) => {
+                ShardRequest::decode(kind, body, forwarded, serving.cluster.ring(), timeout_default)
+            }
+            None => ShardRequest::has_kind(kind).then(|| Err(self.not_serving())),
+        }
     }
 }

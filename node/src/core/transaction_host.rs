@@ -25,7 +25,7 @@ use crate::replica::expiry::Basis;
 use crate::replica::pages::content_of;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::{AsOf, PendingRead, Read};
-use crate::replica::request::{ClientRequest, KeyOperation, ShardRequest, Write};
+use crate::replica::request::{ClientRequest, KeyOperation, Write};
 use crate::replica::transaction::ScannedRange;
 use crate::requests::ask::decode_failure;
 use crate::transaction::{Host, Proposal, Shard};
@@ -164,9 +164,7 @@ impl<R: Runtime> Host for TransactionHost<R> {
     }
 
     async fn send(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure> {
-        let shard_count = self.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
-        let shard_count = shard_count.ok_or_else(|| self.replicas.not_serving())?;
-        let request = ShardRequest::decode(kind, &body, false, shard_count, TIMEOUT_DEFAULT);
+        let request = self.replicas.decode(kind, &body, false, TIMEOUT_DEFAULT);
         let mut request = request.expect("transactions send only requests for shards")?;
         request.set_tenant(tenant);
         match self.core()?.answer_to(request).await? {

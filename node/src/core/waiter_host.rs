@@ -1,8 +1,10 @@
 //! Connects the waiters to this core's replicas and its request router.
 
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::{Notify, Runtime};
 
@@ -46,9 +48,9 @@ impl<R: Runtime> Host for WaiterHost<R> {
         self.clock.now_ms()
     }
 
-    fn shard_count(&self) -> Result<u32, Failure> {
-        let shard_count = self.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count());
-        shard_count.ok_or_else(|| self.replicas.not_serving())
+    fn decode(&self, kind: FrameKind, body: &Bytes) -> Result<ShardRequest, Failure> {
+        // The message has a timeout, so the default is not used.
+        self.replicas.decode(kind, body, false, Duration::ZERO).expect("a round is a request to a shard")
     }
 
     fn is_on_other_core(&self, shard: u32) -> bool {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use krita_proto::v1;
 use prost::Message as _;
 
-use crate::replica::request::{Checked, Decoded, ShardOperation, check_shard, malformed};
+use crate::replica::request::{Checked, Decoded, Route, ShardOperation, malformed};
 
 /// Hashes are kept for the last `RECENT` indexes, and for `MARKS` multiples of `MARK_EVERY` before them.
 const RECENT: usize = 128;
@@ -65,10 +65,9 @@ fn push(list: &mut VecDeque<(u64, u64)>, length_max: usize, item: (u64, u64)) {
 }
 
 /// Decodes the request to compare a shard's replicas.
-pub(super) fn decode_verify(body: &Bytes, shard_count: u32) -> Decoded {
+pub(super) fn decode_verify(body: &Bytes) -> Decoded {
     let verify = v1::Verify::decode(body.clone()).map_err(malformed)?;
-    check_shard(verify.shard, shard_count)?;
-    Ok(Checked::new(verify.shard, ShardOperation::Verify, verify.timeout_ms))
+    Ok(Checked::new(Route::to_shard(verify.shard)?, ShardOperation::Verify, verify.timeout_ms))
 }
 
 #[cfg(test)]

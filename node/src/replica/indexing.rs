@@ -16,7 +16,7 @@ use crate::machine::Machine;
 use crate::machine::indexes::{IndexId, Indexes, written};
 use crate::machine::spaces::INDEXES;
 use crate::replica::Replica;
-use crate::replica::request::{Checked, Decoded, ShardOperation, check_range, check_shard, malformed};
+use crate::replica::request::{Checked, Decoded, Route, ShardOperation, check_range, malformed};
 use crate::replica::source::Source;
 
 /// Writes are cleaned after this time, or once they take this much memory. Waiting lets them share one log entry.
@@ -174,7 +174,7 @@ impl<R: Runtime> Replica<R> {
 }
 
 /// Decodes an `IndexProgress` or a `VerifyIndex`.
-pub(super) fn decode(kind: FrameKind, body: &Bytes, shard_count: u32) -> Decoded {
+pub(super) fn decode(kind: FrameKind, body: &Bytes) -> Decoded {
     let (shard, request, timeout_ms) = if kind == FrameKind::IndexProgress {
         let v1::IndexProgress { shard, timeout_ms } =
             v1::IndexProgress::decode(body.clone()).map_err(malformed)?;
@@ -185,6 +185,5 @@ pub(super) fn decode(kind: FrameKind, body: &Bytes, shard_count: u32) -> Decoded
         check_range(&start, &Bytes::new())?;
         (shard, IndexRequest::Verify { name, start }, timeout_ms)
     };
-    check_shard(shard, shard_count)?;
-    Ok(Checked::new(shard, ShardOperation::Index(Box::new(request)), timeout_ms))
+    Ok(Checked::new(Route::to_shard(shard)?, ShardOperation::Index(Box::new(request)), timeout_ms))
 }

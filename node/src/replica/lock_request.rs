@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::routing::{BATCH_OPERATIONS_MAX, TRANSACTION_RANGES_MAX, shard_of};
+use krita_proto::ring::{HashRange, Ring};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, TRANSACTION_RANGES_MAX, ring_position};
 use krita_proto::v1;
 
 use crate::base::failure::Failure;
 use crate::machine::command::step::KeyRange;
-use crate::replica::request::{Checked, Decoded, ShardOperation, check_key, check_range};
+use crate::replica::request::{Checked, Decoded, Route, ShardOperation, check_key, check_range};
 
 /// The lease of a request that names none, and the longest lease.
 const LEASE_DEFAULT: Duration = Duration::from_secs(1);
@@ -20,6 +21,8 @@ const LEASE_MAX: Duration = Duration::from_secs(6);
 pub(crate) struct LockRequest {
     /// The leader chooses the fields that are 0.
     pub(crate) owner: v1::LockOwner,
+    /// The part of the ring that the shard must own. It contains the keys.
+    pub(crate) part: HashRange,
     /// Distinct.
     pub(crate) keys: Vec<(Bytes, KeyLockMode)>,
     pub(crate) ranges: Vec<KeyRange>,
@@ -45,7 +48,7 @@ impl LockRequest {
     }
 }
 
-pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, shard_count: u32) -> Decoded {
+pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, ring: &Ring) -> Decoded {
     if batch.consistency != v1::Consistency::Linearizable as i32 {
         return Err(Failure::invalid("a read for update must use linearizable consistency"));
     }
@@ -53,18 +56,26 @@ pub(super) fn decode(batch: v1::Batch, lock: v1::LockRequest, shard_count: u32) 
         0 => LEASE_DEFAULT,
         ms => Duration::from_millis(ms.into()).min(LEASE_MAX),
     };
+    let part = Route::part(ring, batch.shard, batch.hash_range.as_ref())?;
     let owner = lock.owner.unwrap_or_default();
     let mut request =
-        LockRequest { owner, keys: Vec::new(), ranges: Vec::new(), lease, is_release: lock.release };
+        LockRequest { owner, part, keys: Vec::new(), ranges: Vec::new(), lease, is_release: lock.release };
     if !lock.release {
-        request.keys = keys_of(batch.operations, |key| shard_of(key, shard_count) == batch.shard)?;
+        request.keys = keys_of(batch.operations, |key| part.contains_key(key))?;
         request.ranges = ranges_of(lock.ranges)?;
         if request.keys.is_empty() && request.ranges.is_empty() {
             return Err(Failure::invalid("a read for update must have at least one key or range"));
         }
     }
+    if request.ranges.is_empty() {
+        // The keys may all be on one side of a divided slice.
+        let positions = request.keys.iter().map(|(key, _)| ring_position(key));
+        let ends = positions.clone().min().zip(positions.max());
+        request.part = ends.and_then(|(first, last)| HashRange::new(first, last)).unwrap_or(part);
+    }
+    let route = Route::of_part(ring, request.part)?;
     let operation = ShardOperation::Lock(Box::new(request));
-    Ok(Checked::new(batch.shard, operation, batch.timeout_ms).traced(batch.trace))
+    Ok(Checked::new(route, operation, batch.timeout_ms).traced(batch.trace))
 }
 
 fn keys_of(

@@ -6,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::expiry::{LEASE_VALUE_BYTES_MAX, check_lease_ttl};
 use krita_proto::frame::FrameKind;
-use krita_proto::routing::{TIMEOUT_MS_MAX, WAIT_MS_MAX, shard_of};
+use krita_proto::ring::{HashRange, Ring};
+use krita_proto::routing::{TIMEOUT_MS_MAX, WAIT_MS_MAX};
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -16,8 +17,8 @@ use crate::machine::command::Expiry;
 use crate::metrics::{CoreMetrics, Limit};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::replica::request::{
-    Action, Checked, Condition, Decoded, KeyOperation, Scan, ShardOperation, ShardRequest, Write, check_key,
-    check_range, malformed,
+    Action, Checked, Condition, Decoded, KeyOperation, Route, Scan, ShardOperation, ShardRequest, Write,
+    check_key, check_range, malformed,
 };
 
 /// How many long polls one core accepts from its clients.
@@ -140,22 +141,16 @@ pub(crate) enum Round {
     Grant(v1::Acquire),
 }
 
-pub(super) fn decode_round(
-    kind: FrameKind,
-    body: &[u8],
-    shard_count: u32,
-    timeout_default: Duration,
-) -> Decoded {
+pub(super) fn decode_round(kind: FrameKind, body: &[u8], ring: &Ring, timeout_default: Duration) -> Decoded {
     let poll = LongPoll::decode(kind, body, timeout_default)?;
-    let (shard, timeout_ms) =
-        (shard_of(poll.access().key, shard_count), to_milliseconds(poll.duration_max()));
+    let (route, timeout_ms) = (Route::of_key(ring, poll.access().key), to_milliseconds(poll.duration_max()));
     let round = match poll {
         LongPoll::Wait(wait) => Round::Wait(wait),
         LongPoll::Acquire(acquire) if acquire.wait_ms == 0 => Round::Grant(acquire),
         LongPoll::Acquire(acquire) => Round::Queue(acquire),
         LongPoll::Watch(_) => unreachable!("a watch is not a request to one shard"),
     };
-    Ok(Checked::new(shard, ShardOperation::Round(Box::new(round)), timeout_ms))
+    Ok(Checked::new(route, ShardOperation::Round(Box::new(round)), timeout_ms))
 }
 
 impl ShardRequest {
@@ -194,6 +189,7 @@ impl Scan {
     /// The page that has one key without its value, or nothing.
     pub(crate) fn of_key(key: &Bytes) -> Self {
         Self {
+            part: HashRange::of_key(key),
             start: key.clone(),
             end: [key, &[0][..]].concat().into(),
             items_max: 1,

@@ -1,9 +1,10 @@
 //! Decodes and validates the requests of cross-shard transactions: a client's commit, and the steps between shards.
 
 use bytes::Bytes;
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, RangeDigest, TRANSACTION_BYTES_MAX, TRANSACTION_RANGE_KEYS_MAX,
-    TRANSACTION_RANGES_MAX, shard_of,
+    TRANSACTION_RANGES_MAX,
 };
 use krita_proto::v1;
 use prost::Message as _;
@@ -11,8 +12,8 @@ use prost::Message as _;
 use crate::base::failure::Failure;
 use crate::machine::command::step::{Decision, KeyRange, TransactionId};
 use crate::replica::request::{
-    Action, Checked, ClientRequest, Decoded, KeyOperation, ShardOperation, batch_operation, check_distinct,
-    check_range, check_shard, malformed,
+    Action, Checked, ClientRequest, Decoded, KeyOperation, Route, ShardOperation, batch_operation,
+    check_distinct, check_range, malformed,
 };
 
 /// Changes to keys of any shards, all or none.
@@ -24,6 +25,8 @@ pub(crate) struct Transaction {
     /// What it has scanned; not beside gets.
     pub(crate) ranges: Vec<(usize, ScannedRange)>,
     pub(crate) request: ClientRequest,
+    /// Its anchor: the owner of this position coordinates, and has its session.
+    pub(crate) position: u64,
     /// The owner of the advisory locks that the transaction uses and releases.
     pub(crate) lock_owner: Option<v1::LockOwner>,
 }
@@ -66,6 +69,8 @@ impl Transaction {
 pub(crate) struct StepRequest {
     pub(crate) transaction: TransactionId,
     pub(crate) action: StepAction,
+    /// The part of the ring that the shard must own, if the step names one.
+    pub(crate) hash_range: Option<HashRange>,
     /// The id in [`Transaction::lock_owner`]; 0 = none.
     pub(crate) lock_owner: u64,
 }
@@ -94,9 +99,9 @@ pub(crate) enum IfUndecided {
     Abort,
 }
 
-pub(super) fn decode(body: &Bytes, shard_count: u32) -> Decoded {
+pub(super) fn decode(body: &Bytes, ring: &Ring) -> Decoded {
     let message = v1::Transact::decode(body.clone()).map_err(malformed)?;
-    check_shard(message.shard, shard_count)?;
+    let (route, position) = Route::in_slice(ring, message.shard, message.position)?;
     let count = message.operations.len();
     if count == 0 || count > BATCH_OPERATIONS_MAX {
         let message = format!("a transaction must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
@@ -129,7 +134,7 @@ pub(super) fn decode(body: &Bytes, shard_count: u32) -> Decoded {
     if operations.iter().any(|operation| matches!(operation.action, Action::Add { return_value: true, .. })) {
         return Err(Failure::invalid("an add in a transaction cannot return its sum: unset return_value"));
     }
-    let is_on = |operation: &KeyOperation| shard_of(&operation.key, shard_count) == message.shard;
+    let is_on = |operation: &KeyOperation| Route::of_key(ring, &operation.key) == route;
     let bytes: usize = operations.iter().map(KeyOperation::entry_bytes).sum();
     if bytes > TRANSACTION_BYTES_MAX && !(ranges.is_empty() && operations.iter().all(is_on)) {
         return Err(Failure::invalid(format!(
@@ -140,15 +145,15 @@ pub(super) fn decode(body: &Bytes, shard_count: u32) -> Decoded {
     let request = ClientRequest::new(&message.request_id.unwrap_or_default(), operations.iter());
     let operations = places.into_iter().zip(operations).collect();
     let lock_owner = message.lock_owner.filter(|owner| owner.began_ms != 0 && owner.id != 0);
-    let transaction = Transaction { operations, ranges, request, lock_owner };
+    let transaction = Transaction { operations, ranges, request, position, lock_owner };
     let operation = ShardOperation::Transact(Box::new(transaction));
-    Ok(Checked::new(message.shard, operation, message.timeout_ms).traced(message.trace))
+    Ok(Checked::new(route, operation, message.timeout_ms).traced(message.trace))
 }
 
-pub(super) fn decode_step(body: &Bytes, shard_count: u32) -> Decoded {
+pub(super) fn decode_step(body: &Bytes) -> Decoded {
     use v1::transaction_step::Step;
     let message = v1::TransactionStep::decode(body.clone()).map_err(malformed)?;
-    check_shard(message.shard, shard_count)?;
+    let route = Route::to_shard(message.shard)?;
     let unknown = || Failure::invalid("the transaction step is not supported by this node");
     let step = message.step.ok_or_else(unknown)?;
     let id = message.transaction.or(matches!(step, Step::ListLocks(_)).then(v1::TransactionId::default));
@@ -173,9 +178,14 @@ pub(super) fn decode_step(body: &Bytes, shard_count: u32) -> Decoded {
         Step::Freeze(_) => StepAction::Freeze,
         Step::ListLocks(limit) => StepAction::ListLocks(limit as usize),
     };
-    let operation =
-        ShardOperation::Step(Box::new(StepRequest { transaction, action, lock_owner: message.lock_owner }));
-    Ok(Checked::new(message.shard, operation, message.timeout_ms))
+    let hash_range = message.hash_range.as_ref().map(Route::hash_range).transpose()?;
+    let operation = ShardOperation::Step(Box::new(StepRequest {
+        transaction,
+        action,
+        hash_range,
+        lock_owner: message.lock_owner,
+    }));
+    Ok(Checked::new(route, operation, message.timeout_ms))
 }
 
 fn scanned(wire: v1::OperationCheckRange) -> Result<ScannedRange, Failure> {

@@ -1,10 +1,12 @@
 //! Connects the front ends to this core's router, and lets the node send requests of its own along the same path.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::frame::{FrameKind, RequestMessage};
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
 use krita_runtime::{Runtime, TaskClass};
@@ -44,9 +46,19 @@ impl<R: Runtime> Core<R> {
 }
 
 impl<R: Runtime> Backend for Rc<Core<R>> {
+    fn ring(&self) -> Option<Arc<Ring>> {
+        self.replicas.serving().as_ref().map(|serving| serving.cluster.ring().clone())
+    }
+
     #[inline]
-    fn shard_count(&self) -> Option<u32> {
-        self.replicas.serving().as_ref().map(|serving| serving.cluster.shard_count())
+    fn decode(
+        &self,
+        kind: FrameKind,
+        body: &Bytes,
+        forwarded: bool,
+        timeout_default: Duration,
+    ) -> Option<Result<ShardRequest, Failure>> {
+        self.replicas.decode(kind, body, forwarded, timeout_default)
     }
 
     fn not_serving(&self) -> Failure {
@@ -98,8 +110,10 @@ impl<R: Runtime> Backend for Rc<Core<R>> {
         Some(Place { node_number, core: self.runtime.core().0 })
     }
 
-    fn release_scan(&self, scan_id: u64, shard_count: u32) {
-        crate::transaction::release_scan(&self.transactions.host, scan_id, shard_count);
+    fn release_scan(&self, scan_id: u64) {
+        if let Some(ring) = self.ring() {
+            crate::transaction::release_scan(&self.transactions.host, scan_id, ring.slice_count());
+        }
     }
 
     fn reads_fall_back(&self) -> bool {

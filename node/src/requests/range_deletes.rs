@@ -21,7 +21,9 @@ pub(super) fn serve<R: Runtime>(
     timeout: Duration,
     responder: Responder,
 ) {
-    let Some(shard_count) = core.shard_count() else { return responder.fail(&core.not_serving()) };
+    let Some(shard_count) = core.ring().map(|ring| ring.slice_count()) else {
+        return responder.fail(&core.not_serving());
+    };
     if core.meta.feature() < QUERY_SINCE {
         return responder.fail(&Failure::needs_upgrade("range deletes"));
     }

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use krita_proto::frame::{Frame, FrameKind};
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 
 use crate::base::failure::Failure;
@@ -21,8 +23,17 @@ use crate::server::range_request::RangeRequest;
 /// Executes requests that have been authorized. No method blocks: the response goes to the [`Responder`], at once or
 /// later.
 pub(crate) trait Backend {
-    /// The number of data shards. `None`: the core does not serve yet.
-    fn shard_count(&self) -> Option<u32>;
+    /// Which shard owns which hash range, as far as this core knows. `None`: the core does not serve yet.
+    fn ring(&self) -> Option<Arc<Ring>>;
+
+    /// [`ShardRequest::decode`] with that ring. Fails if the core does not serve yet.
+    fn decode(
+        &self,
+        kind: FrameKind,
+        body: &Bytes,
+        forwarded: bool,
+        timeout_default: Duration,
+    ) -> Option<Result<ShardRequest, Failure>>;
 
     /// The error for a request that arrives while the core does not serve.
     fn not_serving(&self) -> Failure;
@@ -46,7 +57,7 @@ pub(crate) trait Backend {
     fn trace_place(&self) -> Option<Place>;
 
     /// Unpins the views of a finished scan on all shards, in the background.
-    fn release_scan(&self, scan_id: u64, shard_count: u32);
+    fn release_scan(&self, scan_id: u64);
 
     /// The cluster setting `read_fallback`: any replica may serve a read that no leader confirms.
     fn reads_fall_back(&self) -> bool;

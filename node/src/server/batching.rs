@@ -39,7 +39,7 @@ pub(super) async fn batch<R: Runtime>(
     mut request: v1::KeyBatch,
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
-    let shard_count = gateway.shard_count()?;
+    let shard_count = gateway.slice_count()?;
     validate(&request)?;
     // The keys of a release only name shards. Each shard checks the further permissions that a lock requires.
     if !request.lock.as_ref().is_some_and(|lock| lock.release) {
@@ -92,7 +92,7 @@ async fn execute_one<R: Runtime>(
     limit: Option<Duration>,
 ) -> Result<(v1::OperationResult, Option<v1::ServedBy>), Failure> {
     let operation = v1::Operation { operation: Some(operation) };
-    let shard = shard_of(operation.key().expect("the operation has a key"), gateway.shard_count()?);
+    let shard = shard_of(operation.key().expect("the operation has a key"), gateway.slice_count()?);
     let batch =
         v1::Batch { shard, operations: vec![operation], request_id, timeout_ms, ..Default::default() };
     let mut reply = gateway.execute_within(caller, &batch, limit).await?;

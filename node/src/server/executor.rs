@@ -117,9 +117,7 @@ impl<R: Runtime> Executor<R> {
         body: Bytes,
         limit: Option<Duration>,
     ) -> Result<Authorized, Failure> {
-        let shard_count = backend.shard_count();
-        match ShardRequest::decode(kind, &body, false, shard_count.unwrap_or(1), self.default_timeout()) {
-            Some(_) if shard_count.is_none() => Err(backend.not_serving()),
+        match backend.decode(kind, &body, false, self.default_timeout()) {
             Some(Ok(mut request)) => {
                 self.authorizer.authorize(caller, &mut request)?;
                 request.set_tenant(caller.tenant());

@@ -2,12 +2,14 @@
 //! it as the message that a native client would send. Each core has one gateway.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::http::{HeaderMap, header};
 use krita_net::{Lane, MemoryBudget};
 use krita_proto::frame::{FrameKind, RequestMessage};
+use krita_proto::ring::Ring;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_runtime::Runtime;
 use prost::Message as _;
@@ -146,9 +148,14 @@ impl<R: Runtime> Gateway<R> {
         self.executor.execute(self.backend(), &Caller::Node, request).await
     }
 
-    /// The number of data shards, or an error if the core does not serve yet.
-    pub(super) fn shard_count(&self) -> Result<u32, Failure> {
-        self.backend.shard_count().ok_or_else(|| self.backend.not_serving())
+    /// Which shard owns which hash range, or an error if the core does not serve yet.
+    pub(super) fn ring(&self) -> Result<Arc<Ring>, Failure> {
+        self.backend.ring().ok_or_else(|| self.backend.not_serving())
+    }
+
+    /// The number of slices, or an error if the core does not serve yet.
+    pub(super) fn slice_count(&self) -> Result<u32, Failure> {
+        self.ring().map(|ring| ring.slice_count())
     }
 
     /// The deadline of a request that starts now. `timeout_ms` is the request's own timeout (0 for the default), and

@@ -31,7 +31,7 @@ pub(super) async fn read_for_update<R: Runtime>(
     let v1::KeyBatch { operations, timeout_ms, .. } = request;
     let (deadline, get_count) = (gateway.deadline(timeout_ms, limit), operations.len());
     let mut outcomes = Outcomes::new(get_count);
-    let mut parts = split(operations, &lock, gateway.shard_count()?).into_iter();
+    let mut parts = split(operations, &lock, gateway.slice_count()?).into_iter();
     let mut lock_owner = None;
     while let Some((shard, Part { positions, operations })) = parts.next() {
         let batch =
@@ -80,7 +80,7 @@ pub(super) async fn release<R: Runtime>(
     let deadline = gateway.deadline(timeout_ms, limit);
     let mut outcomes = Outcomes::new(operations.len());
     let release = v1::LockRequest { owner: lock.owner, release: true, ..Default::default() };
-    let releases = split(operations, &lock, gateway.shard_count()?).into_iter().map(async |(shard, part)| {
+    let releases = split(operations, &lock, gateway.slice_count()?).into_iter().map(async |(shard, part)| {
         let batch = v1::Batch { shard, timeout_ms, lock: Some(release.clone()), ..Default::default() };
         let result =
             async { gateway.execute_within(caller, &batch, Some(deadline.left(gateway.runtime())?)).await };

@@ -142,7 +142,7 @@ impl<R: Runtime> LongPolls<R> {
         backend: &dyn Backend,
         received: &Received<'_>,
     ) -> Result<(LongPoll, QuotaSlot), Failure> {
-        if backend.shard_count().is_none() {
+        if backend.ring().is_none() {
             return Err(backend.not_serving());
         }
         let mut poll = LongPoll::decode(received.kind, received.body, self.running.request_timeout())?;

@@ -138,7 +138,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             Ok(seat) => seat,
             Err(failure) => return connection.refuse(&failure.to_wire()).await,
         };
-        let is_early = self.backend.shard_count().is_none();
+        let is_early = self.backend.ring().is_none();
         // Nodes do not count against the connection limit.
         let _place = peer.is_none().then_some(place);
         if let (Some(peer), Some(remembered)) = (peer, &hello.remembered) {
@@ -225,12 +225,10 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         if LongPoll::has_kind(frame.kind) && session.peer.is_none() {
             return self.on_long_poll(session, &frame);
         }
-        let shard_count = self.backend.shard_count();
-        let decoded = ShardRequest::decode(
+        let decoded = self.backend.decode(
             frame.kind,
             &frame.body,
             frame.flags.is_forwarded(),
-            shard_count.unwrap_or(1),
             self.running.request_timeout(),
         );
         let measured_responder = |changes_data| {
@@ -239,8 +237,6 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         };
         let is_peer = session.peer.is_some();
         match decoded {
-            // Without the number of shards, the request cannot be validated.
-            Some(_) if shard_count.is_none() => measured_responder(false).fail(&self.backend.not_serving()),
             Some(Ok(request)) if !is_peer && request.is_between_nodes() => {
                 let failure = Failure::new(ErrorCode::PermissionDenied, "only nodes may send this request");
                 self.audit_denial(session, frame.kind, &frame.body, &failure);
@@ -565,7 +561,7 @@ mod tests {
     #[test]
     fn request_is_not_ready_until_the_core_serves() {
         run("", async |server| {
-            server.backend.set_shard_count(None);
+            server.backend.set_ring(None);
             let mut connection = server.connect(client(ADMIN_TOKEN)).await.unwrap();
             assert_eq!(request(&mut connection, Flags::NONE, &put()).await, Err(ErrorCode::NotReady));
         });

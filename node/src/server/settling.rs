@@ -44,7 +44,7 @@ pub(super) async fn settle<R: Runtime>(
     atomic: Option<bool>,
     limit: Option<Duration>,
 ) -> Result<v1::SettleReply, Failure> {
-    let shard_count = gateway.shard_count()?;
+    let shard_count = gateway.slice_count()?;
     let id = request.request_id.unwrap_or_default();
     if request.shard != 0 || id.session == 0 || atomic == Some(false) {
         return gateway.execute_within(caller, &request, limit).await;

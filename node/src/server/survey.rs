@@ -69,7 +69,7 @@ impl<R: Runtime> Surveyor<R> {
 
     /// Starts a survey for a request with this timeout, whose client waits no longer than `limit`.
     pub(super) fn begin(&self, timeout_ms: u32, limit: Option<Duration>) -> Result<Survey<'_, R>, Failure> {
-        let shard_count = self.backend.shard_count().ok_or_else(|| self.backend.not_serving())?;
+        let shard_count = self.backend.ring().ok_or_else(|| self.backend.not_serving())?.slice_count();
         if Rc::strong_count(&self.in_progress) > self.in_progress_max {
             return Err(Failure::overloaded(
                 "cannot start the listing: too many are in progress; retry later",

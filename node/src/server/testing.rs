@@ -1,6 +1,6 @@
 //! Runs the front ends on the simulated runtime against a fake backend, for unit tests.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::{AsyncReadExt as _, AsyncWriteExt as _, FutureExt as _};
 use krita_net::{ConnectError, ConnectOptions, Connection, ConnectionOptions, MemoryBudget, connect};
 use krita_proto::frame::{Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
-use krita_proto::routing::shard_of;
+use krita_proto::ring::{Ring, slice_of};
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Network as _, Spawn as _, TaskClass, WallTime};
@@ -110,7 +110,7 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
         let socket = runtime.listen(config.bind_address).await.unwrap();
         let server = TestServer {
             backend: Rc::new(FakeBackend {
-                shard_count: Cell::new(Some(SHARD_COUNT)),
+                ring: RefCell::new(Some(Arc::new(Ring::plain(SHARD_COUNT)))),
                 ..FakeBackend::default()
             }),
             peers: Rc::new(Peers::new(&runtime, context.node.input(), None, memory.clone())),
@@ -130,10 +130,10 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
     });
 }
 
-/// A key on this shard.
+/// A key in this slice.
 pub(super) fn key_on(shard: u32) -> Bytes {
     let mut keys = (0..1000).map(|number| Bytes::from(format!("shop/{number}")));
-    keys.find(|key| shard_of(key, SHARD_COUNT) == shard).unwrap()
+    keys.find(|key| slice_of(key, SHARD_COUNT) == shard).unwrap()
 }
 
 impl TestServer {
@@ -219,7 +219,7 @@ impl TestServer {
 /// Records requests, and replies with scripted responses. Without one, it never replies.
 #[derive(Default)]
 pub(super) struct FakeBackend {
-    shard_count: Cell<Option<u32>>,
+    ring: RefCell<Option<Arc<Ring>>>,
     cluster: RefCell<Option<Arc<Cluster>>>,
     responses: RefCell<VecDeque<(FrameKind, Bytes)>>,
     requests: RefCell<Vec<ShardRequest>>,
@@ -263,8 +263,8 @@ impl FakeBackend {
         self.pending.take()
     }
 
-    pub(super) fn set_shard_count(&self, count: Option<u32>) {
-        self.shard_count.set(count);
+    pub(super) fn set_ring(&self, ring: Option<Ring>) {
+        self.ring.replace(ring.map(Arc::new));
     }
 
     fn reply(&self, responder: Responder) {
@@ -276,8 +276,21 @@ impl FakeBackend {
 }
 
 impl Backend for Rc<FakeBackend> {
-    fn shard_count(&self) -> Option<u32> {
-        self.shard_count.get()
+    fn ring(&self) -> Option<Arc<Ring>> {
+        self.ring.borrow().clone()
+    }
+
+    fn decode(
+        &self,
+        kind: FrameKind,
+        body: &Bytes,
+        forwarded: bool,
+        timeout_default: Duration,
+    ) -> Option<Result<ShardRequest, Failure>> {
+        match self.ring() {
+            Some(ring) => ShardRequest::decode(kind, body, forwarded, &ring, timeout_default),
+            None => ShardRequest::has_kind(kind).then(|| Err(self.not_serving())),
+        }
     }
 
     fn not_serving(&self) -> Failure {
@@ -317,7 +330,7 @@ impl Backend for Rc<FakeBackend> {
         None
     }
 
-    fn release_scan(&self, _: u64, _: u32) {}
+    fn release_scan(&self, _: u64) {}
 
     fn reads_fall_back(&self) -> bool {
         false

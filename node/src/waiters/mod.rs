@@ -77,8 +77,8 @@ pub(crate) trait Host: Clone + 'static {
     /// The log clock, in milliseconds.
     fn clock_ms(&self) -> u64;
 
-    /// The number of data shards, or an error if the core does not serve.
-    fn shard_count(&self) -> Result<u32, Failure>;
+    /// Decodes a round, and routes it by the core's current map.
+    fn decode(&self, kind: FrameKind, body: &Bytes) -> Result<ShardRequest, Failure>;
 
     /// Whether another core of this node receives the requests for the shard.
     fn is_on_other_core(&self, shard: u32) -> bool;

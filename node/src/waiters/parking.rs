@@ -248,6 +248,8 @@ impl<H: Host> Parking<H> {
 fn local_request(shard: u32, operation: ShardOperation, kind: FrameKind, timeout: Duration) -> ShardRequest {
     ShardRequest {
         shard,
+        slice: 0,
+        spans_shards: false,
         operation,
         kind,
         body: Bytes::new(),

@@ -159,10 +159,7 @@ impl<H: Host> Relay<H> {
             return Err(Failure::needs_upgrade("leases and waits"));
         }
         let body = message.encode_to_vec().into();
-        // The message has a timeout, so the default is not used.
-        let request = ShardRequest::decode(M::KIND, &body, false, self.host.shard_count()?, Duration::ZERO);
-        let request =
-            ShardRequest { tenant: poll.tenant, ..request.expect("a round is a request to a shard")? };
+        let request = ShardRequest { tenant: poll.tenant, ..self.host.decode(M::KIND, &body)? };
         let slot = (request.may_park() && self.host.is_on_other_core(request.shard))
             .then(|| self.on_other_cores.take(poll.tenant))
             .transpose()

@@ -107,8 +107,8 @@ impl Host for FakeHost {
         1
     }
 
-    fn shard_count(&self) -> Result<u32, Failure> {
-        Ok(1)
+    fn decode(&self, kind: FrameKind, body: &Bytes) -> Result<ShardRequest, Failure> {
+        ShardRequest::decode(kind, body, false, &krita_proto::ring::Ring::plain(1), Duration::ZERO).unwrap()
     }
 
     fn is_on_other_core(&self, _: u32) -> bool {

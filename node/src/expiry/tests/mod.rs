@@ -11,6 +11,7 @@ use krita_engine::ShardId;
 use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Spawn as _, TaskClass, timeout};
@@ -121,7 +122,8 @@ pub(crate) fn at_version(version: u64, operation: KeyOperation) -> KeyOperation 
 }
 
 pub(crate) fn decode<M: FrameMessage>(request: &M) -> Result<ShardOperation, Failure> {
-    let request = ShardRequest::decode(M::KIND, &request.encode_to_vec().into(), false, SHARD, TIMEOUT);
+    let request =
+        ShardRequest::decode(M::KIND, &request.encode_to_vec().into(), false, &Ring::plain(SHARD), TIMEOUT);
     request.expect("it is a request for a shard").map(|request| request.operation)
 }
 

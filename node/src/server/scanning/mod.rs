@@ -108,7 +108,6 @@ pub(crate) struct Scanner<R: Runtime> {
     gateway: Rc<Gateway<R>>,
     caller: Caller,
     range: ScanRange,
-    shard_count: u32,
     merge: Merge,
     fetching: FuturesUnordered<Fetching>,
     /// Looked at, but for the next page.
@@ -134,7 +133,7 @@ impl<R: Runtime> Scanner<R> {
         let allowed = gateway.authorizer().authorize_access(&caller, access);
         let scan = || events::of_key(access.kind, access.key);
         gateway.auditor().record_if_denied(&caller, scan, allowed)?;
-        let shard_count = gateway.shard_count()?;
+        let shard_count = gateway.slice_count()?;
         let memory = gateway.scan_memory();
         let slot = gateway.admit_scan(&caller, memory)?;
         let is_empty = !range.end.is_empty() && range.start >= range.end;
@@ -150,7 +149,6 @@ impl<R: Runtime> Scanner<R> {
             gateway: gateway.clone(),
             caller,
             range,
-            shard_count,
             merge,
             fetching: FuturesUnordered::new(),
             next: None,
@@ -186,11 +184,11 @@ impl<R: Runtime> Scanner<R> {
 
     /// Ends the scan for good: nobody will resume it, and the shards need hold nothing.
     pub(crate) fn release(self) {
-        let Self { gateway, range, shard_count, .. } = self;
+        let Self { gateway, range, .. } = self;
         if range.scan.id == 0 {
             return;
         }
-        gateway.backend().release_scan(range.scan.id, shard_count);
+        gateway.backend().release_scan(range.scan.id);
     }
 
     async fn next_item(&mut self) -> Result<Option<v1::ScanItem>, Failure> {

@@ -352,8 +352,14 @@ impl Host for FakeHost {
 
     async fn send(&self, kind: FrameKind, body: Bytes, _: Tenant) -> Result<Bytes, Failure> {
         let cluster = self.cluster();
-        let request =
-            ShardRequest::decode(kind, &body, false, SHARD_COUNT, Duration::from_secs(10)).unwrap()?;
+        let request = ShardRequest::decode(
+            kind,
+            &body,
+            false,
+            &krita_proto::ring::Ring::plain(SHARD_COUNT),
+            Duration::from_secs(10),
+        )
+        .unwrap()?;
         let (from, to) = (self.number, request.shard);
         let check_link = || match from != 0
             && from != to

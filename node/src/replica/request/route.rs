@@ -1,0 +1,114 @@
+//! Finds the shard for a request that names a key, a slice, a hash range or a shard number.
+//!
+//! The ring is only a hint: the shard itself checks that it owns what is requested.
+
+use krita_proto::ring::{HashRange, Ring, slice_at};
+use krita_proto::routing::ring_position;
+use krita_proto::v1;
+
+use crate::base::failure::Failure;
+use crate::meta::META_SHARD;
+
+/// Where a request goes. The fields are those of [`super::ShardRequest`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::replica) struct Route {
+    pub(in crate::replica) shard: u32,
+    pub(super) slice: u32,
+    pub(super) spans_shards: bool,
+}
+
+impl Route {
+    pub(super) const META: Self = Self::to_group(META_SHARD.0);
+
+    /// To a data shard or the meta group, by number. The router checks that it exists.
+    pub(super) const fn to_group(shard: u32) -> Self {
+        Self { shard, slice: 0, spans_shards: false }
+    }
+
+    /// To a data shard, by number.
+    pub(in crate::replica) fn to_shard(shard: u32) -> Result<Self, Failure> {
+        match shard == META_SHARD.0 {
+            true => Err(Failure::invalid("there is no shard 0 for data: shards are numbered from 1")),
+            false => Ok(Self::to_group(shard)),
+        }
+    }
+
+    /// To the owner of a position.
+    #[inline]
+    pub(in crate::replica) fn at(ring: &Ring, position: u64) -> Self {
+        let slice = slice_at(position, ring.slice_count());
+        let shard = if ring.is_plain() { slice } else { ring.shard_at(position) };
+        Self { shard, slice, spans_shards: false }
+    }
+
+    /// To the owner of a key.
+    #[inline]
+    pub(in crate::replica) fn of_key(ring: &Ring, key: &[u8]) -> Self {
+        Self::at(ring, ring_position(key))
+    }
+
+    /// To the owner of a position in a slice, by default its first. Also returns that position.
+    pub(in crate::replica) fn in_slice(
+        ring: &Ring,
+        slice: u32,
+        position: Option<u64>,
+    ) -> Result<(Self, u64), Failure> {
+        let range = Self::part(ring, slice, None)?;
+        let position = position.unwrap_or(range.first());
+        match range.contains(position) {
+            true => Ok((Self::at(ring, position), position)),
+            false => Err(Failure::invalid(format!("the position must be in slice {slice}"))),
+        }
+    }
+
+    /// To the shard that owns all of a hash range.
+    pub(in crate::replica) fn of_part(ring: &Ring, part: HashRange) -> Result<Self, Failure> {
+        ring.owner_of(part).map(|_| Self::at(ring, part.first())).ok_or_else(|| Failure::range_moved(part))
+    }
+
+    /// To the owner of the first key. There must be one, and all must be in the slice.
+    pub(super) fn of_batch<'a>(
+        ring: &Ring,
+        slice: u32,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<Self, Failure> {
+        check_slice(ring, slice)?;
+        let mut first: Option<Self> = None;
+        for route in keys.map(|key| Self::of_key(ring, key)) {
+            if route.slice != slice {
+                return Err(Failure::invalid(format!("a key in the batch does not belong to shard {slice}")));
+            }
+            let first = first.get_or_insert(route);
+            first.spans_shards |= route.shard != first.shard;
+        }
+        Ok(first.expect("a validated batch has an operation"))
+    }
+
+    /// The part of the ring that a request names: its hash range, or else its slice.
+    pub(in crate::replica) fn part(
+        ring: &Ring,
+        slice: u32,
+        hash_range: Option<&v1::HashRange>,
+    ) -> Result<HashRange, Failure> {
+        match hash_range {
+            Some(range) => Self::hash_range(range),
+            None => check_slice(ring, slice).map(|()| HashRange::of_slice(slice, ring.slice_count())),
+        }
+    }
+
+    /// Validates a hash range.
+    pub(in crate::replica) fn hash_range(range: &v1::HashRange) -> Result<HashRange, Failure> {
+        HashRange::from_wire(range)
+            .ok_or_else(|| Failure::invalid("a hash range must not end before it starts"))
+    }
+}
+
+fn check_slice(ring: &Ring, slice: u32) -> Result<(), Failure> {
+    let count = ring.slice_count();
+    match (1..=count).contains(&slice) {
+        true => Ok(()),
+        false => {
+            Err(Failure::invalid(format!("there is no shard {slice}: shards are numbered 1 to {count}")))
+        }
+    }
+}
