@@ -26,7 +26,7 @@ use crate::machine::evaluate::Evaluation;
 use crate::machine::history::{HISTORY_BYTES_MAX, History};
 use crate::machine::indexes::{INDEXES_BYTES_MAX, Indexes};
 use crate::machine::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
-use crate::machine::sessions::{Admission, Asked, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
+use crate::machine::sessions::{Admission, Asked, SESSIONS_BYTES_MAX, Sessions, UNSLICED, take, take_u64};
 use crate::machine::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
 use crate::machine::versions::VersionClock;
 
@@ -59,7 +59,7 @@ const FORMAT_WITH_SECTIONS: u8 = 4;
 const HEADER_BYTES: usize = 1 + 3 * 8;
 const CLOCK_BYTES: usize = 8;
 
-/// Most bytes that an encoded machine takes: it travels in one frame at the head of a snapshot.
+/// Most bytes that an encoded machine takes. Snapshots and checkpoints carry it in parts.
 pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + CLOCK_BYTES
     + SECTIONS_OVERHEAD_BYTES_MAX
@@ -67,8 +67,6 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + INDEXES_BYTES_MAX
     + SESSIONS_BYTES_MAX
     + TRANSACTIONS_BYTES_MAX;
-
-const _: () = assert!(MACHINE_BYTES_MAX <= krita_proto::routing::VALUE_BYTES_MAX, "a frame has room for it");
 
 /// What the machine reads from the storage index, in the order of a command's operations, and only for operations
 /// for which [`needs_version`] is true. All others are blind writes. A sweep reads each of its keys.
@@ -254,7 +252,7 @@ impl Machine {
         judged_ms: u64,
         versions: &impl KeyVersions,
     ) -> Applied {
-        let (asked, operations) = (Asked::of(command), command.operations());
+        let (asked, operations) = (Asked::of(command, UNSLICED), command.operations());
         match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
             Admission::Apply => {}
             Admission::Answer(outcome) => return outcome.alone(),
@@ -319,7 +317,7 @@ impl Machine {
     /// The outcome that a request had when it was applied, if that is still remembered: for a leader that would
     /// otherwise judge a retry by what its own first attempt changed. `digest`: what is asked for now; 0 = not told.
     pub fn remembered(&self, request: RequestId, digest: u32) -> Option<Outcome> {
-        self.sessions.remembered(request, digest)
+        self.sessions.remembered(UNSLICED, request, digest)
     }
 
     /// The shard's sessions.

@@ -22,6 +22,21 @@
 //! of the copy that got it, and is not remembered: a client that has sent several copies knows that a write was not
 //! applied only if every copy was refused for want of room.
 //!
+//! # Slices and transfers
+//!
+//! A shard has one table for each slice, and a command uses the table of its anchor's slice. All copies of a write have
+//! the same anchor, and only the anchor's owner admits them. The proof therefore needs one property to survive a
+//! transfer: *an open session remembers every outcome, from its watermark on, whose anchor the shard owns*.
+//!
+//! The source exports its tables after the seal, when no such outcome can be added. Each chunk raises the target's log
+//! time to the source's, so a session that the source has forgotten cannot register on the target either. The target
+//! has no table for a slice that is new to it, and takes the source's. If it owns another part of the slice:
+//!
+//! - A session that both shards know gets the outcomes of both, the later use and the higher watermark. A watermark is
+//!   the client's promise about the whole session, wherever it was received.
+//! - A session that only one shard knows may have been forgotten by the other, with outcomes. It is **closed**: it
+//!   answers what it remembers, and "unknown" to everything else. Its client opens another session.
+//!
 //! # Two writes under one id
 //!
 //! Beside an outcome stands a digest of what the write asked for. A copy that asks for something else is none: its
@@ -30,21 +45,33 @@
 //!
 //! # Bounds
 //!
-//! Sessions, outcomes per session and the bytes of all outcomes are bounded. Where they leave no room for a command,
-//! sessions that were idle for longer than [`IDLE_MS`] go, the longest idle first, though they have not expired. The
-//! proof above holds for them too: `IDLE_MS > REGISTER_WINDOW_MAX_MS`. Their clients are told that the session is
-//! unknown and open another one. No session in use ever goes.
+//! Each table bounds its sessions and the bytes of its outcomes, and the shard bounds the bytes of all tables. An
+//! import ignores these limits, up to [`SESSIONS_BYTES_MAX`]. Where they leave no room for a command, sessions that
+//! were idle for longer than [`IDLE_MS`] are evicted, though they have not expired. The proof above holds for them too:
+//! `IDLE_MS > REGISTER_WINDOW_MAX_MS`. Their clients get "unknown" and open another session. A session in use is never
+//! evicted.
 //!
 //! Commands of the first format do not ask for that: replicas that ran an older version would not follow.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use bytes::{BufMut, BytesMut};
-use krita_proto::counter::AddError;
 
-use crate::machine::command::patch::PatchError;
-use crate::machine::command::{OPERATIONS_MAX, RequestId, WriteCommand, decode_add_error, encode_add_error};
-use crate::machine::{MachineError, OperationOutcome, Outcome};
+use crate::machine::command::{RequestId, WriteCommand};
+use crate::machine::sessions::remembered::Remembered;
+use crate::machine::sessions::table::{SESSION_BYTES, Table};
+use crate::machine::{MachineError, Outcome};
+
+mod remembered;
+mod table;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+pub use transfer::{NoRoomForSessions, SESSION_CHUNK_BYTES_MAX, SessionChunk, SessionCursor};
+
+/// Stands for the slice on a shard that does not know what it owns. Such a shard has only this table.
+pub const UNSLICED: u32 = 0;
 
 /// A session may be registered only up to this long after the log time that its client was told.
 pub const REGISTER_WINDOW_MAX_MS: u64 = 30_000;
@@ -58,105 +85,69 @@ pub const IDLE_MS: u64 = 60_000;
 /// How far above its watermark a session's sequences may reach.
 pub const SEQUENCE_WINDOW: u64 = 1024;
 
-/// Most sessions of one shard.
+/// Most sessions of one slice.
 pub const SESSIONS_MAX: usize = 16_384;
 
-/// Most bytes that the remembered outcomes of one shard take in their encoding.
+/// Most bytes that the remembered outcomes of one slice take in their encoding.
 pub const RESULT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Most bytes that the encoding of all sessions takes.
-pub const SESSIONS_BYTES_MAX: usize = 4 + SESSIONS_MAX * SESSION_BYTES + RESULT_BYTES_MAX;
+/// A shard admits no write that would take the encoding of all its tables above this. It is enough for 64 slices with
+/// [`SESSIONS_MAX`] sessions and one outstanding put each.
+pub const ADMITTED_BYTES_MAX: usize = 64 << 20;
+
+/// Most bytes that the encoding of all sessions takes. Only imports exceed [`ADMITTED_BYTES_MAX`].
+pub const SESSIONS_BYTES_MAX: usize = 2 * ADMITTED_BYTES_MAX + 2 * SESSION_CHUNK_BYTES_MAX;
 
 /// Forgetting is paid in small pieces, so that one command after a long silence does not pay for all. Two or more,
 /// so that the table shrinks faster than it grows.
 const EXPIRED_PER_COMMAND: usize = 16;
 
-const SESSION_BYTES: usize = 8 + 8 + 8 + 4;
-const RESULT_BYTES: usize = 8 + 1 + 8 + 2;
-const DIGEST_BYTES: usize = 4;
-const SUM_BYTES: usize = 8;
-const FAILED_BYTES: usize = 8 + 1 + 2 + 1;
-const RESULT_APPLIED: u8 = 1;
-const RESULT_CONDITION_FAILED: u8 = 2;
-const RESULT_ADD_FAILED: u8 = 5;
-const RESULT_PATCH_FAILED: u8 = 6;
-/// Added to the kind of an outcome that has a digest.
-const HAS_DIGEST: u8 = 2;
-const FLAG_EXISTED: u8 = 1;
-const FLAG_CHANGED: u8 = 2;
-const FLAG_SUM: u8 = 4;
+/// Starts the encoding of tables by slice. A single table starts with its number of sessions, which is far lower.
+const BY_SLICE: u32 = u32::MAX;
+const BY_SLICE_HEADER_BYTES: usize = 4 + 8 + 4;
+
+/// A table's slice and its number of sessions.
+const TABLE_HEADER_BYTES: usize = 4 + 4;
 
 const _: () = {
     assert!(IDLE_MS > REGISTER_WINDOW_MAX_MS, "the proof above stands on this");
     assert!(SESSION_TTL_MS > IDLE_MS);
     assert!(EXPIRED_PER_COMMAND >= 2);
-    let largest = RESULT_BYTES + DIGEST_BYTES + OPERATIONS_MAX * (1 + SUM_BYTES);
-    assert!(largest <= RESULT_BYTES_MAX, "the largest outcome fits");
-    assert!(FAILED_BYTES <= RESULT_BYTES, "admission reserves enough for a failed add or patch");
+    assert!(
+        SESSIONS_MAX * SESSION_BYTES + RESULT_BYTES_MAX < ADMITTED_BYTES_MAX / 2,
+        "one table never meets it"
+    );
 };
 
 /// The sessions of one shard. Deterministic: equal commands in equal order make equal tables.
-#[derive(Clone, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Sessions {
-    by_id: BTreeMap<u64, Session>,
-    /// (use, id) of every session, by a use that was its last one once: where it stands is put right only when it comes
-    /// first and seems to have expired, not at each use.
-    by_use: BTreeSet<(u64, u64)>,
-    /// Sum of the encoded bytes of all remembered outcomes, <= RESULT_BYTES_MAX.
-    result_bytes: usize,
-}
-
-#[derive(Clone, Debug)]
-struct Session {
-    /// Log time of the last command that named the session.
-    last_used_ms: u64,
-    /// By which use it stands in [`Sessions::by_use`]: the last one or an earlier one.
-    listed_ms: u64,
-    /// >= 1; every remembered sequence is in watermark .. watermark + SEQUENCE_WINDOW.
-    watermark: u64,
-    results: BTreeMap<u64, Remembered>,
+    /// Sorted by slice, and none is empty. [`UNSLICED`] occurs only alone.
+    tables: Vec<(u32, Table)>,
+    /// The sum of [`Table::bytes`].
+    table_bytes: usize,
+    /// The log time at which sessions or a hash range last arrived from another shard; 0 = never.
+    transferred_ms: u64,
 }
 
 /// A command, as far as sessions are concerned.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asked {
     request: RequestId,
-    /// The bytes that the results of its operations take if it is applied.
-    operation_bytes: usize,
+    slice: u32,
+    /// The most bytes that its outcome takes.
+    result_bytes: usize,
     /// See [`WriteCommand::digest`].
     digest: u32,
 }
 
 impl Asked {
-    pub(crate) fn of(command: &WriteCommand) -> Self {
-        let operations = command.operations();
-        let adds = operations.iter().filter(|operation| operation.action.is_add()).count();
-        let operation_bytes = operations.len() + adds * SUM_BYTES;
-        Self { request: command.request(), operation_bytes, digest: command.digest() }
+    /// `slice` is that of the command's anchor, or [`UNSLICED`].
+    pub(crate) fn of(command: &WriteCommand, slice: u32) -> Self {
+        let digest = command.digest();
+        let result_bytes = Remembered::bytes_max(digest, command.operations());
+        Self { request: command.request(), slice, result_bytes, digest }
     }
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-struct Remembered {
-    /// 0 = not told.
-    digest: u32,
-    ended: Ended,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-enum Ended {
-    Applied { version: u64, results: Results },
-    ConditionFailed { operation: u16, current_version: u64 },
-    AddFailed { operation: u16, error: AddError },
-    PatchFailed { operation: u16, error: PatchError },
-}
-
-/// The results of a write's operations as they are encoded: a flag byte for each, and after it the sum if it is an add.
-/// Nearly every write is one put, which needs no allocation.
-#[derive(Clone, PartialEq, Eq, Debug)]
-enum Results {
-    One([u8; 1]),
-    Many(Box<[u8]>),
 }
 
 /// What to do with a command.
@@ -169,461 +160,172 @@ pub(crate) enum Admission {
 }
 
 impl Sessions {
-    /// How many sessions the shard remembers.
+    /// How many sessions the shard remembers, in all slices.
     pub fn len(&self) -> usize {
-        self.by_id.len()
+        self.tables.iter().map(|(_, table)| table.len()).sum()
     }
 
-    /// Whether the shard remembers this session.
-    pub fn knows(&self, session: u64) -> bool {
-        self.by_id.contains_key(&session)
+    /// Whether the shard remembers this session in this slice.
+    pub fn knows(&self, slice: u32, session: u64) -> bool {
+        self.table(slice).is_some_and(|table| table.knows(session))
     }
 
     /// Whether the shard remembers no session.
     pub fn is_empty(&self) -> bool {
-        self.by_id.is_empty()
+        self.tables.is_empty()
     }
 
-    /// Bytes that [`Sessions::encode`] appends.
-    pub(crate) fn encoded_bytes(&self) -> usize {
-        4 + self.by_id.len() * SESSION_BYTES + self.result_bytes
+    /// The log time at which sessions or a hash range last arrived from another shard; 0 = never.
+    pub fn transferred_ms(&self) -> u64 {
+        self.transferred_ms
+    }
+
+    /// Records that the shard has taken over a hash range at this log time.
+    pub fn record_transfer(&mut self, now_ms: u64) {
+        self.transferred_ms = now_ms;
+    }
+
+    /// Makes the [`UNSLICED`] table that of `slice`, when the shard learns what it owns.
+    pub fn assign_to(&mut self, slice: u32) {
+        if let [(only @ UNSLICED, _)] = &mut self.tables[..] {
+            *only = slice;
+        }
+    }
+
+    /// Drops the tables of all slices but those of which the shard still owns a part.
+    pub fn retain(&mut self, owned: Option<RangeInclusive<u32>>) {
+        self.tables.retain(|(slice, _)| owned.as_ref().is_some_and(|owned| owned.contains(slice)));
+        self.table_bytes = self.tables.iter().map(|(_, table)| table.bytes()).sum();
     }
 
     /// Decides about a command at log time `now_ms`, registering its session if that is due. `makes_room`: idle
     /// sessions go if there is no room for it.
     pub(crate) fn admit(&mut self, asked: Asked, now_ms: u64, makes_room: bool) -> Admission {
-        let request = asked.request;
-        self.expire(request.session, now_ms);
-        if request.session == 0 {
-            return Admission::Apply;
+        if !self.is_unsliced() {
+            self.clean_up(asked, now_ms);
         }
-        let mut admission = self.judge(asked, now_ms);
-        for _ in 0..EXPIRED_PER_COMMAND {
-            if !makes_room || admission != Admission::Answer(Outcome::SessionsFull) {
-                break;
-            }
-            let Some(idle) = self.longest_unused(IDLE_MS, now_ms) else { break };
-            self.forget(idle);
-            admission = self.judge(asked, now_ms);
-        }
-        match admission {
-            Admission::Apply => {
-                let session = Session {
-                    last_used_ms: now_ms,
-                    listed_ms: now_ms,
-                    watermark: request.lowest_unacknowledged.max(1),
-                    results: BTreeMap::new(),
-                };
-                if let std::collections::btree_map::Entry::Vacant(entry) = self.by_id.entry(request.session) {
-                    entry.insert(session);
-                    self.by_use.insert((now_ms, request.session));
-                }
-                Admission::Apply
-            }
-            Admission::Answer(outcome) => Admission::Answer(outcome),
-        }
+        let room = ADMITTED_BYTES_MAX.saturating_sub(self.encoded_bytes() + TABLE_HEADER_BYTES);
+        self.update(asked.slice, |table| {
+            let bytes_max = table.bytes() + room;
+            table.admit(asked, now_ms, makes_room, bytes_max)
+        })
     }
 
     /// The outcome that a request had when it was applied, if that is still remembered. Changes nothing.
-    pub(crate) fn remembered(&self, request: RequestId, digest: u32) -> Option<Outcome> {
-        let remembered = self.by_id.get(&request.session)?.results.get(&request.sequence)?;
-        Some(remembered.outcome_for(digest))
+    pub(crate) fn remembered(&self, slice: u32, request: RequestId, digest: u32) -> Option<Outcome> {
+        self.table(slice)?.remembered(request, digest)
     }
 
     /// Remembers the outcome of a command that [`Sessions::admit`] let through. `version` is that of its changes.
     pub(crate) fn remember(&mut self, asked: Asked, version: u64, outcome: &Outcome) {
-        let Asked { request, digest, .. } = asked;
-        if request.session == 0 {
-            return;
-        }
-        let ended = match outcome {
-            Outcome::Applied(operations) => Ended::Applied { version, results: Results::of(operations) },
-            Outcome::AddFailed { operation, error } => {
-                Ended::AddFailed { operation: *operation, error: *error }
-            }
-            &Outcome::PatchFailed { operation, error } => Ended::PatchFailed { operation, error },
-            Outcome::ConditionFailed { operation, current_version } => {
-                Ended::ConditionFailed { operation: *operation, current_version: *current_version }
-            }
-            Outcome::SessionUnknown
-            | Outcome::SessionsFull
-            | Outcome::OtherRequest
-            | Outcome::SequenceOutOfWindow
-            | Outcome::Locked(_)
-            | Outcome::LostRace
-            | Outcome::Prepared { .. }
-            | Outcome::Finished
-            | Outcome::Settled(_)
-            | Outcome::Over
-            | Outcome::NoRoom => {
-                unreachable!("a refusal is never the outcome of an admitted command")
-            }
-        };
-        let remembered = Remembered { digest, ended };
-        let session = self.by_id.get_mut(&request.session).expect("an admitted command has a session");
-        self.result_bytes += remembered.encoded_bytes();
-        assert!(self.result_bytes <= RESULT_BYTES_MAX, "admission has checked the room");
-        let earlier = session.results.insert(request.sequence, remembered);
-        assert!(earlier.is_none(), "a remembered sequence is never applied again");
-    }
-
-    /// What to do with a command, as the table is now.
-    fn judge(&mut self, asked: Asked, now_ms: u64) -> Admission {
-        let admission = match self.by_id.contains_key(&asked.request.session) {
-            true => self.admit_known(asked, now_ms),
-            false => self.admit_unknown(asked.request, now_ms),
-        };
-        let result_bytes = RESULT_BYTES + digest_bytes(asked.digest) + asked.operation_bytes;
-        match admission {
-            Admission::Apply if self.result_bytes + result_bytes > RESULT_BYTES_MAX => {
-                Admission::Answer(Outcome::SessionsFull)
-            }
-            admission => admission,
+        if asked.request.session != 0 {
+            let remembered = Remembered::new(asked.digest, version, outcome);
+            self.update(asked.slice, |table| table.remember(asked.request, remembered));
         }
     }
 
-    fn admit_known(&mut self, asked: Asked, now_ms: u64) -> Admission {
-        let request = asked.request;
-        let session = self.by_id.get_mut(&request.session).expect("the caller has looked");
-        session.last_used_ms = now_ms;
-        if request.lowest_unacknowledged > session.watermark {
-            session.watermark = request.lowest_unacknowledged;
-            while let Some(oldest) = session.results.first_entry()
-                && *oldest.key() < session.watermark
-            {
-                self.result_bytes -= oldest.remove().encoded_bytes();
-            }
-        }
-        if request.sequence < session.watermark {
-            return Admission::Answer(Outcome::SessionUnknown);
-        }
-        if let Some(remembered) = session.results.get(&request.sequence) {
-            return Admission::Answer(remembered.outcome_for(asked.digest));
-        }
-        if request.sequence - session.watermark >= SEQUENCE_WINDOW {
-            return Admission::Answer(Outcome::SequenceOutOfWindow);
-        }
-        Admission::Apply
-    }
-
-    fn admit_unknown(&self, request: RequestId, now_ms: u64) -> Admission {
-        let until = request.register_until_ms;
-        let may_register = until != 0 && now_ms <= until && until - now_ms <= REGISTER_WINDOW_MAX_MS;
-        let watermark = request.lowest_unacknowledged.max(1);
-        if !may_register || request.sequence < watermark {
-            return Admission::Answer(Outcome::SessionUnknown);
-        }
-        if request.sequence - watermark >= SEQUENCE_WINDOW {
-            return Admission::Answer(Outcome::SequenceOutOfWindow);
-        }
-        if self.by_id.len() >= SESSIONS_MAX {
-            return Admission::Answer(Outcome::SessionsFull);
-        }
-        Admission::Apply
-    }
-
-    /// Forgets some of the expired sessions, and in any case `asked`, if that one has expired.
-    fn expire(&mut self, asked: u64, now_ms: u64) {
-        for _ in 0..EXPIRED_PER_COMMAND {
-            match self.longest_unused(SESSION_TTL_MS, now_ms) {
-                Some(id) => self.forget(id),
-                None => break,
-            }
-        }
-        if self.by_id.get(&asked).is_some_and(|session| now_ms - session.last_used_ms > SESSION_TTL_MS) {
-            self.forget(asked);
+    /// Bytes that [`Sessions::encode`] appends.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        match self.is_unsliced() {
+            true => 4 + self.table_bytes,
+            false => BY_SLICE_HEADER_BYTES + self.tables.len() * TABLE_HEADER_BYTES + self.table_bytes,
         }
     }
 
-    /// The session that was not used for the longest time, if that is more than `limit_ms`. The same on every replica,
-    /// however their sessions are listed: none stands behind its last use.
-    fn longest_unused(&mut self, limit_ms: u64, now_ms: u64) -> Option<u64> {
-        loop {
-            let (listed_ms, id) = *self.by_use.first()?;
-            if now_ms - listed_ms <= limit_ms {
-                return None;
-            }
-            let session = self.by_id.get_mut(&id).expect("only known sessions are listed");
-            if session.last_used_ms == listed_ms {
-                return Some(id);
-            }
-            session.listed_ms = session.last_used_ms;
-            self.by_use.pop_first();
-            self.by_use.insert((session.listed_ms, id));
-        }
-    }
-
-    fn forget(&mut self, id: u64) {
-        let session = self.by_id.remove(&id).expect("only known sessions are forgotten");
-        self.by_use.remove(&(session.listed_ms, id));
-        self.result_bytes -= session.results.values().map(Remembered::encoded_bytes).sum::<usize>();
-    }
-
-    /// Appends the table: a count (u32), then each session by rising id:
-    /// `id u64, last used u64, watermark u64, outcomes u32`, then each outcome by rising sequence:
-    /// `sequence u64, kind u8`, and for kind 1 (applied) `version u64, operations u16`, one flag byte for each
-    /// operation (bit 0: the key existed, bit 1: it was changed, bit 2: its `sum i64` follows); for kind 2 (condition
-    /// failed) `operation u16, current version u64`; for kind 5 (add failed) `operation u16, error code u8`. Kinds 3, 4
-    /// and 7 are the same with the write's digest (u32) after the kind. Only adds produce bit 2 and kinds 5 and 7.
+    /// Appends the [`UNSLICED`] table alone, as [`Table::encode`] describes; or `0xffffffff`, the time of the last
+    /// transfer (u64), the number of tables (u32), and each table after its slice (u32), by rising slice.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
-        out.put_u32_le(self.by_id.len() as u32);
-        for (id, session) in &self.by_id {
-            out.put_u64_le(*id);
-            out.put_u64_le(session.last_used_ms);
-            out.put_u64_le(session.watermark);
-            out.put_u32_le(session.results.len() as u32);
-            for (sequence, remembered) in &session.results {
-                out.put_u64_le(*sequence);
-                remembered.encode(out);
-            }
+        if self.is_unsliced() {
+            return self.table(UNSLICED).unwrap_or(&Table::default()).encode(out);
+        }
+        out.put_u32_le(BY_SLICE);
+        out.put_u64_le(self.transferred_ms);
+        out.put_u32_le(self.tables.len() as u32);
+        for (slice, table) in &self.tables {
+            out.put_u32_le(*slice);
+            table.encode(out);
         }
     }
 
     /// Reads what [`Sessions::encode`] wrote, from the front of `bytes`.
     pub(crate) fn decode(bytes: &mut &[u8], now_ms: u64) -> Result<Self, MachineError> {
-        let count = take_u32(bytes)? as usize;
-        if count > SESSIONS_MAX {
-            return Err(MachineError("too many sessions"));
-        }
         let mut sessions = Self::default();
-        let mut id_before = 0;
-        for _ in 0..count {
-            let id = take_u64(bytes)?;
-            if id <= id_before {
-                return Err(MachineError("session ids are not positive and increasing"));
+        let Some(rest) = bytes.strip_prefix(&BY_SLICE.to_le_bytes()) else {
+            let decoded = Table::decode(bytes, now_ms)?;
+            if !decoded.needs_no_import() {
+                return Err(MachineError("too many sessions or stored session results"));
             }
-            id_before = id;
-            let session = Session::decode(bytes)?;
-            if session.last_used_ms > now_ms {
-                return Err(MachineError("a session was used after the machine's log time"));
-            }
-            let bytes_of_results = session.results.values().map(Remembered::encoded_bytes);
-            sessions.result_bytes += bytes_of_results.sum::<usize>();
-            if sessions.result_bytes > RESULT_BYTES_MAX {
-                return Err(MachineError("too many stored session results"));
-            }
-            sessions.by_use.insert((session.last_used_ms, id));
-            sessions.by_id.insert(id, session);
-        }
-        Ok(sessions)
-    }
-}
-
-/// How sessions are listed is no part of the replicated state.
-impl PartialEq for Sessions {
-    fn eq(&self, other: &Self) -> bool {
-        self.by_id == other.by_id
-    }
-}
-
-impl Eq for Sessions {}
-
-impl PartialEq for Session {
-    fn eq(&self, other: &Self) -> bool {
-        (self.last_used_ms, self.watermark, &self.results)
-            == (other.last_used_ms, other.watermark, &other.results)
-    }
-}
-
-impl Eq for Session {}
-
-impl Session {
-    fn decode(bytes: &mut &[u8]) -> Result<Self, MachineError> {
-        let last_used_ms = take_u64(bytes)?;
-        let watermark = take_u64(bytes)?;
-        if watermark == 0 {
-            return Err(MachineError("a watermark is zero"));
-        }
-        let mut results = BTreeMap::new();
-        let mut lowest = watermark;
-        for _ in 0..take_u32(bytes)? {
-            let sequence = take_u64(bytes)?;
-            if sequence < lowest || sequence - watermark >= SEQUENCE_WINDOW {
-                return Err(MachineError("stored sequence numbers are not increasing within the window"));
-            }
-            lowest = sequence.saturating_add(1);
-            if results.insert(sequence, Remembered::decode(bytes)?).is_some() {
-                return Err(MachineError("a sequence number is stored twice"));
-            }
-        }
-        Ok(Self { last_used_ms, listed_ms: last_used_ms, watermark, results })
-    }
-}
-
-impl Results {
-    fn of(operations: &[OperationOutcome]) -> Self {
-        let flags = |operation: &OperationOutcome| {
-            let existed = if operation.existed { FLAG_EXISTED } else { 0 };
-            let changed = if operation.version != 0 { FLAG_CHANGED } else { 0 };
-            existed | changed
+            sessions.update(UNSLICED, |table| *table = decoded);
+            return Ok(sessions);
         };
-        if let [operation @ OperationOutcome { sum: None, .. }] = operations {
-            return Self::One([flags(operation)]);
-        }
-        let mut bytes = Vec::with_capacity(operations.len());
-        for operation in operations {
-            match operation.sum {
-                None => bytes.push(flags(operation)),
-                Some(sum) => {
-                    bytes.push(flags(operation) | FLAG_SUM);
-                    bytes.put_i64_le(sum);
-                }
+        *bytes = rest;
+        sessions.transferred_ms = take_u64(bytes)?;
+        for _ in 0..take_u32(bytes)? {
+            let (slice, decoded) = (take_u32(bytes)?, Table::decode(bytes, now_ms)?);
+            if decoded.is_empty() || slice <= sessions.tables.last().map_or(UNSLICED, |(last, _)| *last) {
+                return Err(MachineError("session tables are empty or not in order"));
             }
+            sessions.update(slice, |table| *table = decoded);
         }
-        Self::Many(bytes.into())
-    }
-
-    fn as_slice(&self) -> &[u8] {
-        match self {
-            Self::One(bytes) => bytes,
-            Self::Many(bytes) => bytes,
+        if sessions.is_unsliced() || sessions.transferred_ms > now_ms {
+            return Err(MachineError("the header of the session tables is invalid"));
         }
-    }
-
-    /// The operations' outcomes, if the write had this version.
-    fn outcomes(&self, version: u64) -> impl Iterator<Item = OperationOutcome> {
-        let mut rest = self.as_slice();
-        std::iter::from_fn(move || {
-            (!rest.is_empty()).then(|| take_result(&mut rest, version).expect("encoded by `Results::of`"))
-        })
-    }
-}
-
-/// Takes one operation's result off `bytes`.
-fn take_result(bytes: &mut &[u8], version: u64) -> Result<OperationOutcome, MachineError> {
-    let [flags] = take(bytes)?;
-    if flags & !(FLAG_EXISTED | FLAG_CHANGED | FLAG_SUM) != 0 {
-        return Err(MachineError("a stored session result has an unknown flag"));
-    }
-    Ok(OperationOutcome {
-        version: if flags & FLAG_CHANGED == 0 { 0 } else { version },
-        existed: flags & FLAG_EXISTED != 0,
-        sum: if flags & FLAG_SUM == 0 { None } else { Some(i64::from_le_bytes(take(bytes)?)) },
-    })
-}
-
-fn digest_bytes(digest: u32) -> usize {
-    if digest == 0 { 0 } else { DIGEST_BYTES }
-}
-
-impl Remembered {
-    fn encoded_bytes(&self) -> usize {
-        digest_bytes(self.digest)
-            + match &self.ended {
-                Ended::Applied { results, .. } => RESULT_BYTES + results.as_slice().len(),
-                Ended::ConditionFailed { .. } => RESULT_BYTES,
-                Ended::AddFailed { .. } | Ended::PatchFailed { .. } => FAILED_BYTES,
-            }
-    }
-
-    /// The answer to a copy with this digest, or to what is no copy.
-    fn outcome_for(&self, digest: u32) -> Outcome {
-        if digest != self.digest && digest != 0 && self.digest != 0 {
-            return Outcome::OtherRequest;
-        }
-        self.ended.outcome()
-    }
-
-    fn encode(&self, out: &mut BytesMut) {
-        let (kind, has_digest) = (self.ended.kind(), self.digest != 0);
-        out.put_u8(if has_digest { kind + HAS_DIGEST } else { kind });
-        if has_digest {
-            out.put_u32_le(self.digest);
-        }
-        self.ended.encode(out);
-    }
-
-    fn decode(bytes: &mut &[u8]) -> Result<Self, MachineError> {
-        let [kind] = take::<1>(bytes)?;
-        if kind <= HAS_DIGEST || kind == RESULT_ADD_FAILED || kind == RESULT_PATCH_FAILED {
-            return Ok(Self { digest: 0, ended: Ended::decode(kind, bytes)? });
-        }
-        let digest = take_u32(bytes)?;
-        if digest == 0 {
-            return Err(MachineError("a stored session result has an empty digest"));
-        }
-        Ok(Self { digest, ended: Ended::decode(kind - HAS_DIGEST, bytes)? })
-    }
-}
-
-impl Ended {
-    fn kind(&self) -> u8 {
-        match self {
-            Self::Applied { .. } => RESULT_APPLIED,
-            Self::ConditionFailed { .. } => RESULT_CONDITION_FAILED,
-            Self::AddFailed { .. } => RESULT_ADD_FAILED,
-            Self::PatchFailed { .. } => RESULT_PATCH_FAILED,
+        match sessions.encoded_bytes() <= SESSIONS_BYTES_MAX {
+            true => Ok(sessions),
+            false => Err(MachineError("too many sessions or stored session results")),
         }
     }
 
-    fn outcome(&self) -> Outcome {
-        match self {
-            Self::Applied { version, results } => Outcome::Applied(results.outcomes(*version).collect()),
-            Self::AddFailed { operation, error } => {
-                Outcome::AddFailed { operation: *operation, error: *error }
-            }
-            &Self::PatchFailed { operation, error } => Outcome::PatchFailed { operation, error },
-            Self::ConditionFailed { operation, current_version } => {
-                Outcome::ConditionFailed { operation: *operation, current_version: *current_version }
+    fn is_unsliced(&self) -> bool {
+        self.transferred_ms == 0 && self.tables.last().is_none_or(|(slice, _)| *slice == UNSLICED)
+    }
+
+    fn position(&self, slice: u32) -> Result<usize, usize> {
+        self.tables.binary_search_by_key(&slice, |(slice, _)| *slice)
+    }
+
+    fn table(&self, slice: u32) -> Option<&Table> {
+        self.position(slice).ok().map(|position| &self.tables[position].1)
+    }
+
+    /// Changes a slice's table, which exists only while it has sessions.
+    fn update<T>(&mut self, slice: u32, change: impl FnOnce(&mut Table) -> T) -> T {
+        let position = self.position(slice).unwrap_or_else(|position| {
+            self.tables.insert(position, (slice, Table::default()));
+            position
+        });
+        self.update_at(position, change)
+    }
+
+    fn update_at<T>(&mut self, position: usize, change: impl FnOnce(&mut Table) -> T) -> T {
+        let table = &mut self.tables[position].1;
+        self.table_bytes -= table.bytes();
+        let result = change(table);
+        self.table_bytes += table.bytes();
+        if table.is_empty() {
+            self.tables.remove(position);
+        }
+        result
+    }
+
+    /// Forgets sessions of any slice, since an idle slice gets no commands that would do it.
+    fn clean_up(&mut self, asked: Asked, now_ms: u64) {
+        if self.tables.len() > 1 {
+            // The choice must be the same on every replica, also after a restart.
+            let turn = now_ms.wrapping_add(asked.request.sequence) % self.tables.len() as u64;
+            self.update_at(turn as usize, |table| table.expire(0, now_ms));
+        }
+        let needed = TABLE_HEADER_BYTES + SESSION_BYTES + asked.result_bytes;
+        for _ in 0..EXPIRED_PER_COMMAND {
+            if self.encoded_bytes() + needed <= ADMITTED_BYTES_MAX || !self.forget_idle(now_ms) {
+                break;
             }
         }
     }
 
-    fn encode(&self, out: &mut BytesMut) {
-        match self {
-            Self::Applied { version, results } => {
-                out.put_u64_le(*version);
-                out.put_u16_le(results.outcomes(*version).count() as u16);
-                out.put_slice(results.as_slice());
-            }
-            Self::AddFailed { operation, error } => {
-                out.put_u16_le(*operation);
-                out.put_u8(encode_add_error(*error));
-            }
-            Self::PatchFailed { operation, error } => {
-                out.put_u16_le(*operation);
-                out.put_u8(*error as u8);
-            }
-            Self::ConditionFailed { operation, current_version } => {
-                out.put_u16_le(*operation);
-                out.put_u64_le(*current_version);
-            }
-        }
-    }
-
-    fn decode(kind: u8, bytes: &mut &[u8]) -> Result<Self, MachineError> {
-        match kind {
-            RESULT_APPLIED => {
-                let version = take_u64(bytes)?;
-                let count = usize::from(u16::from_le_bytes(take(bytes)?));
-                // None: a transaction was decided here that changed other shards alone.
-                if count > OPERATIONS_MAX {
-                    return Err(MachineError("a stored session result has too many operations"));
-                }
-                let start = *bytes;
-                (0..count).try_for_each(|_| take_result(bytes, version).map(drop))?;
-                let results = match &start[..start.len() - bytes.len()] {
-                    [flags] => Results::One([*flags]),
-                    encoded => Results::Many(encoded.into()),
-                };
-                Ok(Self::Applied { version, results })
-            }
-            RESULT_ADD_FAILED | RESULT_PATCH_FAILED => {
-                let (operation, [code]) = (u16::from_le_bytes(take(bytes)?), take(bytes)?);
-                let failed = match kind {
-                    RESULT_ADD_FAILED => {
-                        decode_add_error(code).map(|error| Self::AddFailed { operation, error })
-                    }
-                    _ => PatchError::decode(code).map(|error| Self::PatchFailed { operation, error }),
-                };
-                failed.ok_or(MachineError("a stored session result has an unknown error"))
-            }
-            RESULT_CONDITION_FAILED => Ok(Self::ConditionFailed {
-                operation: u16::from_le_bytes(take(bytes)?),
-                current_version: take_u64(bytes)?,
-            }),
-            _ => Err(MachineError("a stored session result has an unknown kind")),
-        }
+    /// Forgets an idle session of any slice. Returns false if there is none.
+    fn forget_idle(&mut self, now_ms: u64) -> bool {
+        (0..self.tables.len()).any(|position| self.update_at(position, |table| table.forget_idle(now_ms)))
     }
 }
 

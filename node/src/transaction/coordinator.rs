@@ -16,6 +16,7 @@ use crate::base::shares::LockShares;
 use crate::base::tenant::Tenant;
 use crate::machine::command::step::{Step, TransactionId};
 use crate::machine::command::{CONTENTION_SINCE, RANGES_SINCE, RequestId, TRANSACTIONS_SINCE};
+use crate::machine::sessions::UNSLICED;
 use crate::machine::transactions::ATTEMPT_TTL_MS;
 use crate::meta::EXPIRY_SINCE;
 use crate::metrics::transactions::AbortCause;
@@ -91,7 +92,7 @@ impl<H: Host> Coordinator<H> {
 
     /// Whether the shard knows the session, or will still register it when an attempt is decided.
     fn accepts_session(&self, shard: u32, id: RequestId) -> bool {
-        self.host.inspect(shard, |shard| shard.machine().sessions().knows(id.session)) == Some(true)
+        self.host.inspect(shard, |shard| shard.machine().sessions().knows(UNSLICED, id.session)) == Some(true)
             || id.register_until_ms > self.host.log_time_ms(shard) + ATTEMPT_TTL_MS
     }
 

@@ -20,7 +20,7 @@ use crate::base::failure::Failure;
 use crate::machine::Outcome;
 use crate::machine::command::TRANSACTIONS_SINCE;
 use crate::machine::command::step::Step;
-use crate::machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS};
+use crate::machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS, UNSLICED};
 use crate::replica::refusals::SETTLED;
 use crate::replica::request::{ClientRequest, Settle, request_id};
 use crate::replica::responder::Responder;
@@ -84,7 +84,7 @@ async fn outcome(
 /// Whether the session has certainly never registered on the shard, and no longer can.
 fn never_registered(shard: &dyn Shard, id: &v1::RequestId, sent_at: Option<Instant>) -> bool {
     let (until_ms, log_time_ms) = (id.register_until_ms, shard.machine().log_time_ms());
-    if until_ms >= log_time_ms || shard.machine().sessions().knows(id.session) {
+    if until_ms >= log_time_ms || shard.machine().sessions().knows(UNSLICED, id.session) {
         return false;
     }
     let ended_recently = until_ms != 0 && log_time_ms - until_ms <= IDLE_MS - REGISTER_WINDOW_MAX_MS;
