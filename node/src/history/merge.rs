@@ -161,7 +161,11 @@ mod tests {
     #[test]
     fn the_end_of_a_page_is_not_the_end_of_a_transaction() {
         let mut merge = Merge::new(2, 10);
-        merge.push(0, changes(20, 7, "ab"), Position { version: 20, transaction: 7, ordinal: 2 });
+        merge.push(
+            0,
+            changes(20, 7, "ab"),
+            Position { version: 20, transaction: 7, imported: None, ordinal: 2 },
+        );
         merge.push(1, changes(20, 7, "d"), Position::after(20));
         assert_eq!((drain(&mut merge), merge.resolved()), ("a".to_owned(), 19));
         merge.push(0, changes(20, 7, "c"), Position::after(20));

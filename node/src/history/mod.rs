@@ -12,10 +12,12 @@
 //! | `router` | Finds the leaders, and batches requests by their cores |
 //! | `service` | Answers those requests for the shards that this core leads |
 //! | `page` | Reads changes from a shard's store |
+//! | `export` | Reads the records of a hash range that moves to another shard |
 //! | `upkeep` | Drops old changes, stops idle recordings and records feeds |
 
 pub(crate) mod api;
 mod client;
+pub(crate) mod export;
 mod merge;
 mod page;
 mod reader;

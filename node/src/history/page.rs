@@ -89,7 +89,8 @@ impl ShardPage {
         let (mut start, end) = (self.next.key().to_vec(), Position::after(resolved).key());
         let mut assembler = Assembler::default();
         for _ in 0..SLICES_MAX {
-            let slice = view.scan_space(HISTORY, &start, Some(&end), SLICE_ITEMS_MAX, SLICE_BYTES_MAX).await;
+            let slice =
+                view.scan_space(HISTORY, &start, Some(&end[..]), SLICE_ITEMS_MAX, SLICE_BYTES_MAX).await;
             let items = slice.map_err(|error| index_failure(&error))?;
             let bytes: usize = items.iter().map(|(key, chunk)| key.len() + chunk.len()).sum();
             let is_last = items.len() < SLICE_ITEMS_MAX && bytes < SLICE_BYTES_MAX;
@@ -135,23 +136,21 @@ pub(super) fn size_of_change(change: &v1::Change) -> usize {
 }
 
 pub(super) fn position_to_wire(shard: u32, position: Position) -> v1::HistoryPosition {
-    let Position { version, transaction, ordinal } = position;
-    v1::HistoryPosition {
-        shard,
-        version,
-        transaction,
-        ordinal: ordinal.into(),
-        hash_range: None,
-        imported: None,
-    }
+    let Position { version, transaction, imported, ordinal } = position;
+    v1::HistoryPosition { shard, version, transaction, ordinal: ordinal.into(), hash_range: None, imported }
 }
 
 /// `None` if no history has such a position.
 pub(super) fn position_from_wire(wire: &v1::HistoryPosition) -> Option<Position> {
     let ordinal = wire.ordinal.try_into().ok()?;
-    (wire.version != 0).then_some(Position { version: wire.version, transaction: wire.transaction, ordinal })
+    (wire.version != 0).then_some(Position {
+        version: wire.version,
+        transaction: wire.transaction,
+        imported: wire.imported,
+        ordinal,
+    })
 }
 
-fn corruption(error: &impl ToString) -> Failure {
+pub(super) fn corruption(error: &impl ToString) -> Failure {
     Failure::new(ErrorCode::Corruption, error.to_string())
 }

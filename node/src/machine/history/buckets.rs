@@ -6,6 +6,7 @@
 use bytes::{BufMut, BytesMut};
 
 use crate::machine::command::{CommandError, Reader};
+use crate::machine::versions::VERSIONS_PER_MS;
 
 /// A new bucket starts in each interval of this length, and after so many bytes.
 const BUCKET_MS: u64 = 10_000;
@@ -87,6 +88,26 @@ impl Buckets {
         }
     }
 
+    /// Counts a record of another shard. Its age follows from its version.
+    pub(super) fn add_imported(&mut self, version: u64, bytes: u64, now_ms: u64) {
+        if self.0.len() == BUCKETS_MAX {
+            self.merge_lightest_pair();
+        }
+        let written_ms = (version / VERSIONS_PER_MS).min(now_ms);
+        let at = self.0.partition_point(|bucket| bucket.through < version);
+        let has_space = |bucket: &&mut Bucket| {
+            bucket.bytes < BUCKET_BYTES && bucket.written_ms / BUCKET_MS == written_ms / BUCKET_MS
+        };
+        match self.0.iter_mut().take(at + 1).skip(at.saturating_sub(1)).find(has_space) {
+            Some(neighbor) => {
+                neighbor.through = neighbor.through.max(version);
+                neighbor.written_ms = neighbor.written_ms.max(written_ms);
+                neighbor.bytes += bytes;
+            }
+            None => self.0.insert(at, Bucket { through: version, written_ms, bytes, weight: 1 }),
+        }
+    }
+
     pub(super) fn trim(&mut self, through: u64) {
         self.0.retain(|bucket| bucket.through > through);
     }
@@ -155,6 +176,19 @@ mod tests {
             }
             assert!(buckets.is_valid() && now_ms - floor_ms < HOUR_MS + HOUR_MS / 20);
         }
+    }
+
+    #[test]
+    fn imported_changes_keep_their_age() {
+        let mut buckets = Buckets::default();
+        buckets.add(HOUR_MS * VERSIONS_PER_MS, 1, HOUR_MS);
+        for written_ms in (1_000..HOUR_MS).step_by(1_000) {
+            buckets.add_imported(written_ms * VERSIONS_PER_MS, 1, HOUR_MS);
+            assert!(buckets.is_valid());
+        }
+        let dropped_ms = buckets.excess(BY_TIME, HOUR_MS + HOUR_MS / 2).unwrap() / VERSIONS_PER_MS;
+        assert!((HOUR_MS / 2 - HOUR_MS / 20..=HOUR_MS / 2).contains(&dropped_ms), "{dropped_ms}");
+        assert_eq!(buckets.bytes(), 3_600);
     }
 
     #[test]

@@ -3,33 +3,40 @@
 //! While a key is in a **recording**, every command that changes it also inserts a record into the shard's history key
 //! space, atomically with the change. The history is complete for a range above the start of its recording and above
 //! the **floor**, up to which records have been dropped. The **ceiling** bounds the versions that a leader may promise
-//! to readers; see `replica::history`.
+//! to readers; see `replica::history`. When a hash range moves, its history moves with it; see `transfer` and `periods`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
+use krita_proto::ring::HashRange;
 use smallvec::SmallVec;
 
 use crate::machine::command::history::HistoryStep;
-use crate::machine::command::step::Step;
+use crate::machine::command::step::{KeyRange, Step};
 use crate::machine::command::{CommandError, Reader, WriteCommand};
 use crate::machine::spaces::HISTORY;
 use crate::machine::versions::version_at;
 use crate::machine::{Applied, Cause, KeyVersions, Machine, MachineError, Outcome};
 
 mod buckets;
+mod periods;
 mod record;
 mod recordings;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 pub use buckets::{Buckets, Retention};
+use periods::Periods;
 use record::Event;
-pub use record::{Assembler, COPIED_VALUE_BYTES_MAX, Position};
+pub use record::{
+    Assembler, COPIED_VALUE_BYTES_MAX, HistoryRecord, Position, STORED_RECORD_BYTES_MAX, records_in,
+};
 pub use recordings::{Coverage, RECORDING_TTL_MS, Recordings};
+pub use transfer::{HANDOVER_BYTES_MAX, Handover};
 
 /// The most bytes of the encoded state.
 pub(super) const HISTORY_BYTES_MAX: usize =
-    4 * 8 + recordings::ENCODED_BYTES_MAX + buckets::ENCODED_BYTES_MAX;
+    4 * 8 + recordings::ENCODED_BYTES_MAX + buckets::ENCODED_BYTES_MAX + periods::ENCODED_BYTES_MAX;
 
 /// A forced recovery advances the clock by this much. A cursor from before it may hold a version that only the lost
 /// replicas knew, and the next recording must start above that even if versions are ahead of time.
@@ -40,6 +47,7 @@ const RECOVERY_SKIP_MS: u64 = 60_000;
 pub struct History {
     recordings: Recordings,
     buckets: Buckets,
+    periods: Periods,
     floor: u64,
     ceiling: u64,
     latest: u64,
@@ -62,6 +70,13 @@ impl History {
         self.floor
     }
 
+    /// The version after which the history has every change to these keys in a part of the shard's hash range. `None`
+    /// if some of the keys are not being recorded.
+    pub fn complete_after(&self, keys: &KeyRange, part: HashRange) -> Option<u64> {
+        let since = self.recordings.coverage(keys)?.since.max(self.floor);
+        Some(self.periods.extend_back(keys, part, since, self.floor))
+    }
+
     /// The first entry of the next term advances the clock to this version.
     pub fn ceiling(&self) -> u64 {
         self.ceiling
@@ -79,7 +94,7 @@ impl History {
     }
 
     /// The machine's section: floor, ceiling, latest version and number of changes (u64 each, little-endian), then the
-    /// recordings and the buckets. `None` if the shard has never been watched.
+    /// recordings, the buckets, and the periods if there are any. `None` if the shard has never been watched.
     pub(super) fn encode(&self) -> Option<Bytes> {
         if *self == Self::default() {
             return None;
@@ -90,6 +105,9 @@ impl History {
         }
         self.recordings.encode(&mut out);
         self.buckets.encode(&mut out);
+        if !self.periods.is_empty() {
+            self.periods.encode(&mut out);
+        }
         Some(out.freeze())
     }
 
@@ -100,7 +118,13 @@ impl History {
         let is_valid = |history: &Self| {
             history.recordings.is_valid() && history.buckets.is_valid() && *history != Self::default()
         };
-        let history = Self::read(&mut reader).ok().filter(|history| reader.is_at_end() && is_valid(history));
+        let history = Self::read(&mut reader).ok().and_then(|history| match reader.is_at_end() {
+            true => Some(history),
+            false => {
+                Some(Self { periods: Periods::decode(&mut reader).filter(|it| !it.is_empty())?, ..history })
+            }
+        });
+        let history = history.filter(|history| reader.is_at_end() && is_valid(history));
         history.ok_or(MachineError("its history section is corrupt"))
     }
 
@@ -112,6 +136,7 @@ impl History {
             changes_total: reader.u64("number of changes")?,
             recordings: Recordings::decode(reader)?,
             buckets: Buckets::decode(reader)?,
+            periods: Periods::default(),
         })
     }
 }
@@ -138,6 +163,7 @@ impl Machine {
     /// Makes every existing cursor fail.
     pub(super) fn end_recordings(&mut self) {
         self.history.recordings = Recordings::default();
+        self.history.periods = Periods::default();
     }
 
     pub(super) fn apply_history_step(&mut self, step: &HistoryStep) -> Applied {
@@ -147,12 +173,18 @@ impl Machine {
             HistoryStep::Record(ref ranges) => {
                 ranges.iter().for_each(|range| history.recordings.record(range, version, now_ms));
             }
-            HistoryStep::StopIdle => history.recordings.stop_idle(now_ms),
+            HistoryStep::StopIdle => {
+                history.recordings.stop_idle(now_ms);
+                if history.recordings.is_empty() {
+                    history.periods = Periods::default();
+                }
+            }
             HistoryStep::Reserve(ceiling) => history.ceiling = history.ceiling.max(ceiling),
             HistoryStep::Advance(promised) => self.clock.advance_to(promised),
             HistoryStep::Trim(through) => {
                 history.floor = history.floor.max(through.min(history.buckets.newest()));
                 history.buckets.trim(history.floor);
+                history.periods.trim(history.floor);
                 let below = Bytes::copy_from_slice(&Position::after(history.floor).key());
                 applied.changes.push(Change::Trim { space: HISTORY, below });
             }
@@ -185,12 +217,18 @@ impl Machine {
         };
         let mut bytes = 0;
         for (ordinal, (key, event)) in (0..).zip(&events) {
-            let position = Position { version: applied.version, transaction: transaction.max(1), ordinal };
+            let position = Position {
+                version: applied.version,
+                transaction: transaction.max(1),
+                imported: None,
+                ordinal,
+            };
             let (inserts, size) = record::inserts(position, key, event);
             applied.changes.extend(inserts);
             bytes += size;
         }
         self.history.buckets.add(applied.version, bytes, self.log_time_ms);
+        self.history.periods.on_recorded(applied.version);
         self.history.changes_total += events.len() as u64;
         // The size is left out: a replica records a touch without its value if its own copy is corrupt.
         self.mix(self.history.changes_total, 30 << 32, &[]);

@@ -8,6 +8,13 @@
 //!     16     2  ordinal: counts the transaction's recorded changes on this shard, in key order
 //!     18     1  chunk, from 0
 //!
+//! key of a record that was imported from another shard, since feature version 15:
+//!      0    16  version and transaction id
+//!     16     2  0xffff
+//!     18     8  the ring position of the changed key
+//!     26     2  its ordinal on the shard that recorded it
+//!     28     1  chunk, from 0
+//!
 //! record, little-endian:
 //!      0     1  kind: 1 = put, 2 = put without its value, 3 = delete, 4 = expire; plus 128 if a deadline follows
 //!      1     2  key length
@@ -15,20 +22,31 @@
 //!      7    12  if announced: the deadline in log time (8), and the TTL of a lease or 0 (4)
 //!      -     -  key, then value
 //! ```
+//!
+//! Keys with the same ring position are always on the same shard, so no two imported changes have the same key.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::{BESIDE_BYTES_MAX, Change, Deadline};
-use krita_proto::routing::KEY_BYTES_MAX;
+use krita_proto::ring::HashRange;
+use krita_proto::routing::{KEY_BYTES_MAX, ring_position};
 use krita_proto::v1::{self, ChangeKind};
+use smallvec::SmallVec;
 
 use crate::machine::MachineError;
 use crate::machine::command::{CommandError, OPERATIONS_MAX, Reader};
 use crate::machine::spaces::HISTORY;
+use crate::machine::versions::VERSION_MAX;
 
 /// The history holds its own copy of values up to this size.
 pub const COPIED_VALUE_BYTES_MAX: usize = 64 << 10;
 
+/// The most bytes of keys and values in the items of one record.
+pub const STORED_RECORD_BYTES_MAX: usize =
+    RECORD_BYTES_MAX + RECORD_BYTES_MAX.div_ceil(CHUNK_BYTES) * IMPORTED_KEY_BYTES;
+
 const KEY_BYTES: usize = 8 + 8 + 2 + 1;
+const IMPORTED_KEY_BYTES: usize = KEY_BYTES + 2 + 8;
+const IMPORTED: [u8; 2] = [0xff; 2];
 const HEADER_BYTES: usize = 1 + 2 + 4;
 const DEADLINE_BYTES: usize = 8 + 4;
 const RECORD_BYTES_MAX: usize = HEADER_BYTES + DEADLINE_BYTES + KEY_BYTES_MAX + COPIED_VALUE_BYTES_MAX;
@@ -52,32 +70,109 @@ pub struct Position {
     pub version: u64,
     /// Its transaction id; 0 is before every change of the version.
     pub transaction: u64,
-    /// Its rank among the transaction's changes.
+    /// The ring position of its key, if it was imported.
+    pub imported: Option<u64>,
+    /// Its rank among the transaction's changes on the shard that recorded it.
     pub ordinal: u16,
 }
 
 impl Position {
     /// The position that follows all changes up to this version.
     pub fn after(version: u64) -> Self {
-        Self { version: version.saturating_add(1), transaction: 0, ordinal: 0 }
+        Self { version: version.saturating_add(1), transaction: 0, imported: None, ordinal: 0 }
+    }
+
+    /// The position before all changes of this one's transaction. It means the same on every shard.
+    pub fn transaction_start(self) -> Self {
+        Self { imported: None, ordinal: 0, ..self }
     }
 
     /// The lowest key of the history space at or after this position.
-    pub fn key(self) -> [u8; KEY_BYTES] {
-        let mut key = [0; KEY_BYTES];
-        key[..8].copy_from_slice(&self.version.to_be_bytes());
-        key[8..16].copy_from_slice(&self.transaction.to_be_bytes());
-        key[16..18].copy_from_slice(&self.ordinal.to_be_bytes());
+    pub fn key(self) -> SmallVec<[u8; 32]> {
+        let mut key = SmallVec::new();
+        key.extend_from_slice(&self.version.to_be_bytes());
+        key.extend_from_slice(&self.transaction.to_be_bytes());
+        if let Some(position) = self.imported {
+            key.extend_from_slice(&IMPORTED);
+            key.extend_from_slice(&position.to_be_bytes());
+        }
+        key.extend_from_slice(&self.ordinal.to_be_bytes());
+        key.push(0);
         key
     }
 
     /// The position and the chunk number of a key.
     fn of_key(key: &[u8]) -> Option<(Self, u8)> {
         let (version, rest) = key.split_first_chunk()?;
-        let (transaction, &[high, low, chunk]) = rest.split_first_chunk()? else { return None };
+        let (transaction, rest) = rest.split_first_chunk()?;
+        let (imported, rest) = match rest.strip_prefix(&IMPORTED[..]) {
+            None => (None, rest),
+            Some(rest) => rest.split_first_chunk().map(|(at, rest)| (Some(u64::from_be_bytes(*at)), rest))?,
+        };
+        let &[high, low, chunk] = rest else { return None };
         let (version, transaction) = (u64::from_be_bytes(*version), u64::from_be_bytes(*transaction));
-        Some((Self { version, transaction, ordinal: u16::from_be_bytes([high, low]) }, chunk))
+        Some((Self { version, transaction, imported, ordinal: u16::from_be_bytes([high, low]) }, chunk))
     }
+}
+
+/// A whole record on its way to another shard.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HistoryRecord {
+    /// Where the target stores it: `imported` is set.
+    position: Position,
+    value: Bytes,
+}
+
+impl HistoryRecord {
+    /// Validates what [`Self::key`] and [`Self::value`] returned.
+    pub fn decode(key: &[u8], value: Bytes) -> Option<Self> {
+        let (position, _) = Position::of_key(&[key, &[0]].concat())?;
+        Self::new(position, value).filter(|record| record.position == position)
+    }
+
+    /// The key of its items on the target, without the chunk number.
+    pub fn key(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.position.key()[..IMPORTED_KEY_BYTES - 1])
+    }
+
+    /// The values of its items, concatenated.
+    pub fn value(&self) -> &Bytes {
+        &self.value
+    }
+
+    /// Whether the changed key is in a hash range.
+    pub fn is_in(&self, range: HashRange) -> bool {
+        self.position.imported.is_some_and(|position| range.contains(position))
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.position.version
+    }
+
+    /// Returns the inserts that store it, and their size.
+    pub(super) fn inserts(&self) -> (impl Iterator<Item = Change> + use<>, u64) {
+        chunked(self.position, self.value.len(), |out| out.put_slice(&self.value))
+    }
+
+    fn new(position: Position, value: Bytes) -> Option<Self> {
+        let is_valid = value.len() <= RECORD_BYTES_MAX
+            && position.version <= VERSION_MAX
+            && position.transaction != 0
+            && position.ordinal < u16::MAX;
+        let change = decode(position, &value).ok()?.filter(|_| is_valid)?;
+        Some(Self { position: Position { imported: Some(ring_position(&change.key)), ..position }, value })
+    }
+}
+
+/// The key of the first item of each record among a command's changes whose changed key is in the hash range.
+pub fn records_in(range: HashRange, changes: &[Change]) -> Vec<Bytes> {
+    let mut assembler = Assembler::default();
+    let first_keys = changes.iter().filter_map(|change| {
+        let Change::Insert { space: HISTORY, key, value } = change else { return None };
+        let (position, record) = assembler.assemble(key, value.clone()).expect("the command wrote it")?;
+        HistoryRecord::new(position, record)?.is_in(range).then(|| Bytes::copy_from_slice(&position.key()))
+    });
+    first_keys.collect()
 }
 
 /// What happened to a key.
@@ -106,31 +201,51 @@ pub(super) fn inserts(
     };
     assert!(value.len() <= COPIED_VALUE_BYTES_MAX, "a larger value is omitted");
     let length = HEADER_BYTES + if deadline.is_none() { 0 } else { DEADLINE_BYTES } + key.len() + value.len();
-    let chunks = length.div_ceil(CHUNK_BYTES);
+    chunked(position, length, |out| {
+        out.put_u8(if deadline.is_none() { kind } else { kind | HAS_DEADLINE });
+        out.put_u16_le(key.len() as u16);
+        out.put_u32_le(value.len() as u32);
+        if !deadline.is_none() {
+            out.put_u64_le(deadline.at_ms);
+            out.put_u32_le(deadline.lease_ms);
+        }
+        out.put_slice(key);
+        out.put_slice(value);
+    })
+}
+
+/// Returns the inserts that store a record of this length, and their size.
+fn chunked(position: Position, length: usize, write: impl FnOnce(&mut Vec<u8>)) -> (Chunks, u64) {
+    let (key, chunks) = (position.key(), length.div_ceil(CHUNK_BYTES));
     // One allocation holds the keys of all chunks, and then the record.
-    let mut out = Vec::with_capacity(chunks * KEY_BYTES + length);
+    let mut out = Vec::with_capacity(chunks * key.len() + length);
     for chunk in 0..chunks {
-        out.put_slice(&position.key()[..KEY_BYTES - 1]);
+        out.put_slice(&key[..key.len() - 1]);
         out.put_u8(chunk as u8);
     }
-    out.put_u8(if deadline.is_none() { kind } else { kind | HAS_DEADLINE });
-    out.put_u16_le(key.len() as u16);
-    out.put_u32_le(value.len() as u32);
-    if !deadline.is_none() {
-        out.put_u64_le(deadline.at_ms);
-        out.put_u32_le(deadline.lease_ms);
-    }
-    out.put_slice(key);
-    out.put_slice(value);
+    write(&mut out);
     let bytes = out.len() as u64;
     let mut record = Bytes::from(out);
-    let mut keys = record.split_to(chunks * KEY_BYTES);
-    let inserts = (0..chunks).map(move |_| Change::Insert {
-        space: HISTORY,
-        key: keys.split_to(KEY_BYTES),
-        value: record.split_to(record.len().min(CHUNK_BYTES)),
-    });
-    (inserts, bytes)
+    (Chunks { keys: record.split_to(chunks * key.len()), key_bytes: key.len(), record }, bytes)
+}
+
+/// The inserts of one record.
+struct Chunks {
+    keys: Bytes,
+    key_bytes: usize,
+    record: Bytes,
+}
+
+impl Iterator for Chunks {
+    type Item = Change;
+
+    fn next(&mut self) -> Option<Change> {
+        (!self.keys.is_empty()).then(|| Change::Insert {
+            space: HISTORY,
+            key: self.keys.split_to(self.key_bytes),
+            value: self.record.split_to(self.record.len().min(CHUNK_BYTES)),
+        })
+    }
 }
 
 /// Turns consecutive items of the history space back into changes.
@@ -148,6 +263,25 @@ impl Assembler {
     /// # Errors
     /// The items are not what the state machine wrote.
     pub fn push(&mut self, key: &[u8], chunk: Bytes) -> Result<Option<(v1::Change, Position)>, MachineError> {
+        let Some((position, record)) = self.assemble(key, chunk)? else { return Ok(None) };
+        let change = decode(position, &record).ok().flatten().ok_or(CORRUPT)?;
+        Ok(Some((change, Position { ordinal: position.ordinal.checked_add(1).ok_or(CORRUPT)?, ..position })))
+    }
+
+    /// Takes the next item. If it completes a record, returns that record.
+    ///
+    /// # Errors
+    /// The items are not what the state machine wrote.
+    pub fn push_for_export(
+        &mut self,
+        key: &[u8],
+        chunk: Bytes,
+    ) -> Result<Option<HistoryRecord>, MachineError> {
+        let Some((position, record)) = self.assemble(key, chunk)? else { return Ok(None) };
+        HistoryRecord::new(position, record).ok_or(CORRUPT).map(Some)
+    }
+
+    fn assemble(&mut self, key: &[u8], chunk: Bytes) -> Result<Option<(Position, Bytes)>, MachineError> {
         let (position, number) = Position::of_key(key).ok_or(CORRUPT)?;
         let is_next = usize::from(number) * CHUNK_BYTES == self.partial.len();
         if !is_next || self.position.replace(position).is_some_and(|expected| expected != position) {
@@ -166,8 +300,7 @@ impl Assembler {
             }
         };
         self.position = None;
-        let change = decode(position, &record).ok().flatten().ok_or(CORRUPT)?;
-        Ok(Some((change, Position { ordinal: position.ordinal.checked_add(1).ok_or(CORRUPT)?, ..position })))
+        Ok(Some((position, record)))
     }
 
     /// Ends the input.
@@ -224,7 +357,7 @@ fn decode(position: Position, record: &Bytes) -> Result<Option<v1::Change>, Comm
 mod tests {
     use super::*;
 
-    const POSITION: Position = Position { version: 7, transaction: 9, ordinal: 3 };
+    const POSITION: Position = Position { version: 7, transaction: 9, imported: None, ordinal: 3 };
 
     fn items(key: &[u8], event: &Event) -> Vec<(Bytes, Bytes)> {
         let item = |change| match change {

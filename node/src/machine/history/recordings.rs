@@ -103,6 +103,15 @@ impl Recordings {
         self.0.retain(|recording| recording.coverage.until_ms >= now_ms);
     }
 
+    pub(super) fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
+        self.0.iter().map(|recording| &recording.range)
+    }
+
+    /// Makes all recordings start after `version`.
+    pub(super) fn restart(&mut self, version: u64) {
+        self.0.iter_mut().for_each(|recording| recording.coverage.since = version);
+    }
+
     /// Extends the recordings within the range, and starts recording the rest of it after `version`.
     pub(super) fn record(&mut self, range: &KeyRange, version: u64, now_ms: u64) {
         if range.is_empty() {
