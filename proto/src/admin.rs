@@ -22,7 +22,7 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// Every setting of the cluster, by number. All are whole numbers; `docs/reference/cluster_settings.md` says what they
 /// do.
-pub const SETTINGS: [SettingRow; 11] = [
+pub const SETTINGS: [SettingRow; 16] = [
     SettingRow { number: 1, name: "replication_factor", least: 1, default: 3, most: 7 },
     SettingRow { number: 2, name: "replace_after_ms", least: 1_000, default: 300_000, most: 30 * DAY_MS },
     SettingRow { number: 3, name: "meta_replace_after_ms", least: 1_000, default: 30_000, most: 30 * DAY_MS },
@@ -34,6 +34,11 @@ pub const SETTINGS: [SettingRow; 11] = [
     SettingRow { number: 9, name: "balance", least: 0, default: 1, most: 1 },
     SettingRow { number: 10, name: "history_retain_ms", least: 1_000, default: 3_600_000, most: 30 * DAY_MS },
     SettingRow { number: 11, name: "history_disk_percent", least: 1, default: 10, most: 90 },
+    SettingRow { number: 12, name: "auto_shard", least: 0, default: 0, most: 1 },
+    SettingRow { number: 13, name: "client_level_min", least: 1, default: 1, most: 2 },
+    SettingRow { number: 14, name: "shard_bytes_max", least: 1 << 10, default: 4 << 30, most: 1 << 40 },
+    SettingRow { number: 15, name: "shard_load_max", least: 1, default: 20_000, most: 1_000_000_000 },
+    SettingRow { number: 16, name: "replication_factor_min", least: 0, default: 0, most: 7 },
 ];
 
 impl SettingRow {
@@ -117,7 +122,7 @@ impl JobAim {
             }
             Some(Kind::Drain(number)) => Self::Drain(member_name(state, *number)),
             Some(Kind::Decommission(number)) => Self::Decommission(member_name(state, *number)),
-            None => Self::Unknown,
+            Some(Kind::Transfer(_)) | None => Self::Unknown,
         }
     }
 }

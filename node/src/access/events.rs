@@ -114,6 +114,14 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         Some(Change::Lead(lead)) => {
             changing("shard transfer-leader", format!("{} to {}", lead.shard, node(lead.node)))
         }
+        Some(Change::Split(split)) => {
+            let at = split.position.map(|position| format!(" at {position:016x}"));
+            changing("shard split", format!("{}{}", split.shard, at.unwrap_or_default()))
+        }
+        Some(Change::Merge(merge)) => {
+            let into = (merge.neighbour != 0).then(|| format!(" into {}", merge.neighbour));
+            changing("shard merge", format!("{}{}", merge.shard, into.unwrap_or_default()))
+        }
         Some(Change::Rebalance(rebalance)) => {
             Described { changes: !rebalance.dry_run, ..changing("cluster rebalance", "") }
         }

@@ -24,7 +24,8 @@ use crate::meta::change::MetaChange;
 use crate::meta::change_access::AccessChange;
 use crate::meta::permissions::Permissions;
 use crate::meta::{
-    Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights,
+    Command, Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights,
+    resharding,
 };
 use crate::peers::view::View;
 
@@ -136,7 +137,12 @@ impl<R: Runtime> MetaService<R> {
             if matches!(change, MetaChange::Trial(..)) {
                 let apply = |()| MetaState::clone(&state).apply(state.applied_index() + 1, &command);
                 let tried = state.check_proposal(&command).and_then(apply);
-                return tried.map(|_| v1::ClusterChangeReply::default()).map_err(|refusal| refused(&refusal));
+                tried.map_err(|refusal| refused(&refusal))?;
+                let mut reply = v1::ClusterChangeReply::default();
+                if let Command::StartTransfer(start) = &command {
+                    reply.steps = resharding::steps(&state, start);
+                }
+                return Ok(reply);
             }
             match group.propose_command(&command).await? {
                 Ok(effect) => return Ok(reply_of(effect)),

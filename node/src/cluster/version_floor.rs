@@ -19,7 +19,7 @@ pub(super) async fn advance(host: &(impl MetaGroup + ShardRequests), floor: u64)
         host.leader_state().ok_or_else(|| Failure::unavailable("shard 0 has a new leader; retry"))?;
     check_feature(&state)?;
     let steps =
-        (1..=state.map().data_shards()).map(|shard| host.advance_versions(shard, floor, STEP_TIMEOUT));
+        state.map().ring().shards().map(|(shard, _)| host.advance_versions(shard, floor, STEP_TIMEOUT));
     let advanced = stream::iter(steps).buffer_unordered(SHARDS_AT_ONCE).try_for_each(|()| async { Ok(()) });
     advanced.await.map_err(|failure| {
         Failure::unavailable(format!("cannot advance the versions of every shard: {}", failure.message))

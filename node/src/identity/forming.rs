@@ -265,6 +265,7 @@ impl Forming {
             initial_peers: self.peers.clone(),
             record: self.stored.as_ref().map(|state| (&state.record).into()),
             formed: self.formed().is_some(),
+            auto_shard_cores: 0,
         }
     }
 

@@ -219,6 +219,7 @@ impl From<&ClusterRecord> for v1::ClusterRecord {
             members: record.members.iter().map(v1::Member::from).collect(),
             shard_count: record.shard_count,
             replication_factor: record.replication_factor,
+            auto_shards: 0,
         }
     }
 }

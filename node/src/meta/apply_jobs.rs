@@ -5,7 +5,8 @@ use crate::meta::map::{Role, Shard};
 use crate::meta::member::MemberState;
 use crate::meta::refusal::{Effect, Outcome, Refusal};
 use crate::meta::state::{MetaState, check_version};
-use crate::meta::types::{FAILURE_BYTES_MAX, JobNumber, META_SHARD, NodeNumber, Version, node_of};
+use crate::meta::transfer::{Transfer, TransferPhase};
+use crate::meta::types::{FAILURE_BYTES_MAX, JobNumber, NodeNumber, Version, node_of};
 
 impl MetaState {
     pub(crate) fn report_progress(
@@ -26,11 +27,14 @@ impl MetaState {
         Ok(Effect::Changed)
     }
 
-    /// A change is undone by its driver; a node that is being emptied is called back at once.
+    /// A change or transfer is undone by its driver; a node that is being emptied is called back at once.
     pub(crate) fn cancel_job(&mut self, at: Version, number: JobNumber, expected: Version) -> Outcome {
         let job = self.expect_running(number, expected)?;
         match job.kind {
-            JobKind::Change(_) => {
+            JobKind::Transfer(Transfer { phase: TransferPhase::Switched, .. }) => {
+                return Err(Refusal::Job { job: number, why: "the hash range has already moved" });
+            }
+            JobKind::Change(_) | JobKind::Transfer(_) => {
                 if job.state == JobState::Cancelling {
                     return Ok(Effect::Unchanged);
                 }
@@ -44,7 +48,7 @@ impl MetaState {
     }
 
     fn call_back(&mut self, at: Version, job: JobNumber, node: NodeNumber) -> Result<(), Refusal> {
-        let follows = self.map.shards[META_SHARD.0 as usize].replica_on(node).is_some();
+        let follows = self.map.meta_group().replica_on(node).is_some();
         let member = self.members.get_mut(&node).ok_or(Refusal::UnknownMember(node))?;
         if member.state == MemberState::Retired {
             return Err(Refusal::Job { job, why: "the node has been retired" });
@@ -53,7 +57,7 @@ impl MetaState {
         member.version = at;
         self.end_node_jobs(at, node, |kind| match kind {
             JobKind::Drain(_) | JobKind::Decommission(_) => Some((JobState::Cancelled, "")),
-            JobKind::Change(_) => None,
+            JobKind::Change(_) | JobKind::Transfer(_) => None,
         });
         Ok(())
     }
@@ -74,10 +78,20 @@ impl MetaState {
         if let Some(why) = self.cannot_end(job, state) {
             return Err(Refusal::Job { job: number, why });
         }
-        if let JobKind::Change(change) = job.kind {
-            let shard = &mut self.map.shards[change.shard.0 as usize];
-            shard.job = None;
-            shard.version = at;
+        self.end_job(at, number, state, failure);
+        Ok(Effect::Changed)
+    }
+
+    /// Ends a running job, and frees its shards.
+    pub(super) fn end_job(&mut self, at: Version, number: JobNumber, state: JobState, failure: &str) {
+        match self.jobs[&number].kind {
+            JobKind::Change(change) => {
+                let shard = self.map.shard_mut(change.shard);
+                shard.job = None;
+                shard.version = at;
+            }
+            JobKind::Transfer(transfer) => self.set_transfer_slots(at, &transfer, None),
+            JobKind::Drain(_) | JobKind::Decommission(_) => {}
         }
         let job = self.jobs.get_mut(&number).expect("it was found above");
         job.state = state;
@@ -87,7 +101,6 @@ impl MetaState {
             job.done = job.total;
         }
         self.forget_old_jobs();
-        Ok(Effect::Changed)
     }
 
     /// Why a job cannot end so; `None`: it can.
@@ -95,7 +108,7 @@ impl MetaState {
         match (job.kind, state) {
             (_, JobState::Running | JobState::Cancelling) => Some("the requested state is not a final state"),
             (JobKind::Change(change), JobState::Done) => {
-                let shard = &self.map.shards[change.shard.0 as usize];
+                let shard = self.map.shard(change.shard).expect("a job's shard is in the map");
                 (!change.is_reached(&shard.replicas))
                     .then_some("the shard has not reached the target configuration")
             }
@@ -103,11 +116,18 @@ impl MetaState {
                 if job.state != JobState::Cancelling {
                     return Some("it was not cancelled");
                 }
-                let shard = &self.map.shards[change.shard.0 as usize];
+                let shard = self.map.shard(change.shard).expect("a job's shard is in the map");
                 match self.will_never_enter(&change, shard) {
                     true => None,
                     false => not_undone(&change, shard),
                 }
+            }
+            (JobKind::Transfer(transfer), JobState::Done) => {
+                (transfer.phase != TransferPhase::Switched).then_some("the hash range has not moved yet")
+            }
+            // A switched transfer is never being cancelled.
+            (JobKind::Transfer(_), JobState::Cancelled | JobState::Failed) => {
+                (job.state != JobState::Cancelling).then_some("it was not cancelled")
             }
             (JobKind::Drain(node), JobState::Done) => {
                 let (held, of_meta) = self.map.held_by(node);
@@ -139,7 +159,7 @@ impl MetaState {
             && change.enters.is_some_and(|id| is_gone(id) && shard.replica(id).is_none())
     }
 
-    fn expect_running(&self, number: JobNumber, expected: Version) -> Result<&Job, Refusal> {
+    pub(super) fn expect_running(&self, number: JobNumber, expected: Version) -> Result<&Job, Refusal> {
         let job = self.jobs.get(&number).ok_or(Refusal::UnknownJob(number))?;
         if job.state.has_ended() {
             return Err(Refusal::UnknownJob(number));

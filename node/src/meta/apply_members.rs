@@ -105,7 +105,7 @@ impl MetaState {
         self.end_node_jobs(at, number, |kind| match kind {
             // The reason is replicated state: every release must write the same text.
             JobKind::Drain(_) => Some((JobState::Failed, "its data directory is gone")),
-            JobKind::Decommission(_) | JobKind::Change(_) => None,
+            JobKind::Decommission(_) | JobKind::Change(_) | JobKind::Transfer(_) => None,
         });
     }
 
@@ -174,7 +174,7 @@ impl MetaState {
                 return Ok(Effect::Changed);
             }
             MemberState::Active => {
-                if self.map.shards[META_SHARD.0 as usize].replica_on(number).is_none() {
+                if self.map.meta_group().replica_on(number).is_none() {
                     return Err(Refusal::Configuration {
                         shard: META_SHARD,
                         what: "an active member must have a replica of shard 0",
@@ -199,7 +199,7 @@ impl MetaState {
         }
         self.end_node_jobs(at, number, |kind| match kind {
             JobKind::Drain(_) | JobKind::Decommission(_) => Some((JobState::Cancelled, "")),
-            JobKind::Change(_) => None,
+            JobKind::Change(_) | JobKind::Transfer(_) => None,
         });
         let member = self.members.get_mut(&number).expect("it was found above");
         member.state = to;
@@ -237,7 +237,7 @@ impl MetaState {
         }
         let takes_one = |kind: &JobKind| match kind {
             JobKind::Change(change) => change.enters.is_some_and(|id| node_of(id) == number),
-            JobKind::Drain(_) | JobKind::Decommission(_) => false,
+            JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => false,
         };
         let mut running = self.jobs.values().filter(|job| !job.state.has_ended());
         if let Some(job) = running.find(|job| takes_one(&job.kind)) {
@@ -246,7 +246,7 @@ impl MetaState {
         self.end_node_jobs(at, number, |kind| match kind {
             JobKind::Decommission(_) => Some((JobState::Done, "")),
             JobKind::Drain(_) => Some((JobState::Cancelled, "")),
-            JobKind::Change(_) => None,
+            JobKind::Change(_) | JobKind::Transfer(_) => None,
         });
         let member = self.members.remove(&number).expect("it was found above");
         let NodeDescription { node_id, node_uuid, .. } = member.node;
@@ -265,7 +265,7 @@ impl MetaState {
         for job in self.jobs.values_mut().filter(|job| !job.state.has_ended()) {
             let empties = match job.kind {
                 JobKind::Drain(node) | JobKind::Decommission(node) => node == number,
-                JobKind::Change(_) => false,
+                JobKind::Change(_) | JobKind::Transfer(_) => false,
             };
             if let Some((state, failure)) = how(&job.kind).filter(|_| empties) {
                 job.state = state;

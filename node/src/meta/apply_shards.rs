@@ -27,7 +27,7 @@ impl MetaState {
         self.jobs_numbered += 1;
         let job = JobNumber(self.jobs_numbered);
         self.jobs.insert(job, new_job(job, at, JobKind::Change(change), 0));
-        let shard = &mut self.map.shards[start.shard.0 as usize];
+        let shard = self.map.shard_mut(start.shard);
         shard.job = Some(job);
         shard.version = at;
         if change.enters_new {
@@ -107,7 +107,7 @@ impl MetaState {
     }
 
     /// Whether a member may be given a replica, or a vote.
-    fn check_receiver(&self, shard: ShardNumber, node: NodeNumber) -> Result<(), Refusal> {
+    pub(super) fn check_receiver(&self, shard: ShardNumber, node: NodeNumber) -> Result<(), Refusal> {
         let member = self.member(node).ok_or(Refusal::UnknownMember(node))?;
         let may = match member.state {
             MemberState::Active => true,
@@ -175,7 +175,7 @@ impl MetaState {
             seen = seen.max(generation);
         }
         let preferred_leader = self.preferred_after(shard, replicas);
-        let shard = &mut self.map.shards[number.0 as usize];
+        let shard = self.map.shard_mut(number);
         let is_seen = shard.replicas != replicas;
         shard.generation_seen = seen;
         shard.configuration_index = configuration_index;
@@ -199,7 +199,7 @@ impl MetaState {
         }
         let successor = shard.job.and_then(|job| self.job(job)).and_then(|job| match job.kind {
             JobKind::Change(change) if change.leaves == Some(before) => change.enters,
-            JobKind::Change(_) | JobKind::Drain(_) | JobKind::Decommission(_) => None,
+            JobKind::Change(_) | JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => None,
         });
         let first = || replicas.iter().find(|replica| replica.role.votes_next()).map(|replica| replica.id);
         successor.filter(votes).or_else(first).expect("a configuration without fault has voters")
@@ -219,14 +219,14 @@ impl MetaState {
         if shard.preferred_leader == replica {
             return Ok(Effect::Unchanged);
         }
-        let shard = &mut self.map.shards[number.0 as usize];
+        let shard = self.map.shard_mut(number);
         shard.preferred_leader = replica;
         shard.version = at;
         self.map.epoch += 1;
         Ok(Effect::Changed)
     }
 
-    fn expect_shard(&self, number: ShardNumber, expected: Version) -> Result<&Shard, Refusal> {
+    pub(super) fn expect_shard(&self, number: ShardNumber, expected: Version) -> Result<&Shard, Refusal> {
         let shard = self.map.shard(number).ok_or(Refusal::UnknownShard(number))?;
         check_version(expected, shard.version)?;
         Ok(shard)

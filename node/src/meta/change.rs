@@ -13,6 +13,7 @@ use crate::meta::change_access::AccessChange;
 use crate::meta::command::BACKUP_TIME_SINCE;
 use crate::meta::feeds::{Feed, FeedChange};
 use crate::meta::indexes::IndexChange;
+use crate::meta::resharding::Resharding;
 use crate::meta::wire::{join_from_wire, node_from_wire, terms_from_wire};
 use crate::meta::{
     Command, Enters, JobNumber, Join, META_SHARD, MemberState, MetaState, NodeDescription, NodeNumber,
@@ -62,6 +63,8 @@ pub(crate) enum MetaChange {
     Feed(FeedChange),
     /// Creates or drops a secondary index.
     Index(IndexChange),
+    /// Splits or merges a shard.
+    Reshard(Resharding),
 }
 
 impl MetaChange {
@@ -123,6 +126,8 @@ impl MetaChange {
             Wire::DeleteFeed(prefix) => Ok(Self::Feed(FeedChange::Delete(prefix))),
             Wire::CreateIndex(index) => IndexChange::create(index).map(Self::Index),
             Wire::DropIndex(index) => Ok(Self::Index(IndexChange::drop(index))),
+            Wire::Split(split) => Ok(Self::Reshard(split.into())),
+            Wire::Merge(merge) => Ok(Self::Reshard(merge.into())),
         }
     }
 
@@ -142,6 +147,7 @@ impl MetaChange {
             | Self::RecordBackup
             | Self::Feed(_)
             | Self::Index(_)
+            | Self::Reshard(_)
             | Self::Rebalance { .. } => false,
         }
     }
@@ -215,6 +221,7 @@ impl MetaChange {
             Self::Access(change) => change.command(state, now_ms),
             Self::Feed(change) => change.command(&state.feeds),
             Self::Index(change) => change.command(&state.indexes, now_ms),
+            Self::Reshard(request) => Ok(Some(Command::StartTransfer(request.plan(state)?))),
         }
     }
 }
@@ -232,6 +239,8 @@ pub(crate) fn real_change(trial: Trial) -> Wire {
         Trial::Lead(lead) => Wire::Lead(lead),
         Trial::CreateIndex(index) => Wire::CreateIndex(index),
         Trial::DropIndex(index) => Wire::DropIndex(index),
+        Trial::Split(split) => Wire::Split(split),
+        Trial::Merge(merge) => Wire::Merge(merge),
     }
 }
 

@@ -16,7 +16,10 @@ use crate::meta::job::{JobState, Reason};
 use crate::meta::map::Replica;
 use crate::meta::member::{MemberState, NodeDescription};
 use crate::meta::settings::Setting;
-use crate::meta::types::{JobNumber, NodeNumber, QUERY_SINCE, ShardNumber, Version, WATCH_SINCE};
+use crate::meta::transfer::StartTransfer;
+use crate::meta::types::{
+    JobNumber, NodeNumber, QUERY_SINCE, SHARDING_SINCE, ShardNumber, Version, WATCH_SINCE,
+};
 
 /// One command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -177,6 +180,24 @@ pub enum Command {
     CreateIndex(NamedIndex),
     /// Drops a secondary index.
     DropIndex(IndexId),
+    /// Starts a split or a merge.
+    StartTransfer(StartTransfer),
+    /// Records that the target of a transfer has taken over the range. It overrides a cancellation, which came too late.
+    SwitchRing {
+        /// The transfer.
+        job: JobNumber,
+        /// Its version.
+        expected: Version,
+        /// When, in log time.
+        at_ms: u64,
+    },
+    /// Removes a shard that owns nothing and is in no transfer, and cancels the change of its replicas, if any.
+    RemoveShard {
+        /// Which shard.
+        shard: ShardNumber,
+        /// Its version.
+        expected: Version,
+    },
 }
 
 /// The feature version at which all members know [`Command::RecordBackup`].
@@ -228,15 +249,12 @@ impl Command {
     /// ever meets a kind that it does not know.
     pub fn feature(&self) -> u32 {
         match self {
-            Self::SetSetting { setting: Setting::HistoryRetainMs | Setting::HistoryDiskPercent, .. } => {
-                WATCH_SINCE
-            }
+            Self::SetSetting { setting, .. } => setting.feature(),
             Self::Join(_)
             | Self::UpdateMember { .. }
             | Self::SetMemberState { .. }
             | Self::ReportDown { .. }
             | Self::RemoveMember { .. }
-            | Self::SetSetting { .. }
             | Self::RaiseFeature { .. }
             | Self::StartChange(_)
             | Self::RecordConfiguration { .. }
@@ -255,6 +273,7 @@ impl Command {
             Self::RecordBackup { .. } => BACKUP_TIME_SINCE,
             Self::PutFeed(_) | Self::DeleteFeed { .. } => WATCH_SINCE,
             Self::CreateIndex(_) | Self::DropIndex(_) => QUERY_SINCE,
+            Self::StartTransfer(_) | Self::SwitchRing { .. } | Self::RemoveShard { .. } => SHARDING_SINCE,
         }
     }
 }

@@ -135,6 +135,8 @@ pub fn next(
             let (held, of_meta) = state.map().held_by(node);
             node_job_next(job, held - of_meta, false)
         }
+        // Transfers have their own driver.
+        JobKind::Transfer(_) => Next::Wait(Waiting::ForOthers),
     }
 }
 

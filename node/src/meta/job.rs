@@ -6,6 +6,7 @@
 use krita_raft::ReplicaId;
 
 use crate::meta::map::{Replica, Role};
+use crate::meta::transfer::Transfer;
 use crate::meta::types::{JobNumber, NodeNumber, ShardNumber, Version};
 
 /// Why a shard is changed. Stable numbers.
@@ -128,6 +129,8 @@ pub enum JobKind {
     Drain(NodeNumber),
     /// Empties a node and removes it.
     Decommission(NodeNumber),
+    /// Moves a hash range to another shard.
+    Transfer(Transfer),
 }
 
 /// Where a job stands.
@@ -182,7 +185,7 @@ pub struct Job {
     pub kind: JobKind,
     /// Where it stands.
     pub state: JobState,
-    /// Progress: bytes of a change, replicas of a drain. `done <= total`.
+    /// Progress: bytes of a change or transfer, replicas of a drain. `done <= total`.
     pub done: u64,
     /// What `done` counts towards; 0 = not known.
     pub total: u64,

@@ -1,16 +1,18 @@
-//! The shard map: which arc of the ring is which shard, and which replicas a shard has.
+//! The shard map: which shard owns which hash range, and which replicas a shard has.
 //!
 //! A shard's own Raft configuration rules; the map follows it, by the index that the configuration has in the shard's
 //! log. What the map adds is the epoch, which grows with every change, and the replica that should lead.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use krita_proto::ring::Ring;
+use krita_proto::ring::{HashRange, Ring};
 use krita_raft::ReplicaId;
 
+use crate::meta::placement::NODE_NUMBER_MAX;
 use crate::meta::types::{
-    GENERATION_MAX, JobNumber, MEMBERS_MAX, META_SHARD, NodeNumber, ShardNumber, Version, generation_of,
-    node_of, shard_of,
+    GENERATION_MAX, JobNumber, MAP_SHARDS_MAX, MEMBERS_MAX, META_SHARD, NodeNumber, ShardNumber, Version,
+    generation_of, node_of, replica_id, shard_of,
 };
 
 /// Most replicas of a data shard: seven voters, all of them being replaced at once.
@@ -96,8 +98,8 @@ pub struct Shard {
     pub version: Version,
     /// Where, in the shard's own log, the configuration stands that `replicas` follows.
     pub configuration_index: u64,
-    /// Where its arc of the ring begins; it ends where another begins. Of no meaning for the meta group.
-    pub arc_start: u64,
+    /// Where its hash range begins; it ends where another begins. `None`: it owns nothing, like the meta group.
+    pub arc_start: Option<u64>,
     /// The last generation given to a replica. `generation_seen <= generation_given`.
     pub generation_given: u32,
     /// The highest generation that the configuration ever had: none at or below it can come back.
@@ -106,11 +108,31 @@ pub struct Shard {
     pub replicas: Vec<Replica>,
     /// A replica that votes, or will once a joint configuration is left.
     pub preferred_leader: ReplicaId,
-    /// The job that changes it now.
+    /// The job that changes its replicas now.
     pub job: Option<JobNumber>,
+    /// The job that transfers a hash range to or from it now.
+    pub transfer: Option<JobNumber>,
+    /// For a shard that a split created: the node of its first replica, which may have moved since.
+    pub first_node: Option<NodeNumber>,
 }
 
 impl Shard {
+    /// A group that has never changed. `replicas` must be sorted.
+    pub(crate) fn new(arc_start: Option<u64>, replicas: Vec<Replica>, preferred_leader: ReplicaId) -> Self {
+        Self {
+            version: Version(0),
+            configuration_index: 0,
+            arc_start,
+            generation_given: 0,
+            generation_seen: 0,
+            replicas,
+            preferred_leader,
+            job: None,
+            transfer: None,
+            first_node: None,
+        }
+    }
+
     /// The replica on a node.
     pub fn replica_on(&self, node: NodeNumber) -> Option<Replica> {
         self.replicas.iter().copied().find(|replica| replica.node() == node)
@@ -162,25 +184,41 @@ pub(crate) fn configuration_fault(shard: ShardNumber, replicas: &[Replica]) -> O
 pub struct ShardMap {
     /// Grows with every change of what clients see: replicas, roles, preferred leaders.
     pub(crate) epoch: u64,
-    /// By shard number; the first is the meta group.
-    pub(crate) shards: Vec<Shard>,
+    /// Includes the meta group. All numbers are below `next_number`.
+    shards: BTreeMap<ShardNumber, Shard>,
+    /// The number of the next shard that a split creates. Numbers are never reused.
+    next_number: ShardNumber,
+    /// Derived from `shards`.
     ring: Arc<Ring>,
 }
 
 impl ShardMap {
-    /// Puts a map together, by shard number. `Err` says why it is none.
-    pub(crate) fn new(epoch: u64, shards: Vec<Shard>) -> Result<Self, &'static str> {
-        if shards.len() < 2 || shards.len() > crate::meta::types::MAP_SHARDS_MAX {
+    /// Builds a map from one entry per shard number, which is `None` for a removed shard. `Err` says what is invalid.
+    pub(crate) fn new(
+        epoch: u64,
+        slice_count: u32,
+        entries: Vec<Option<Shard>>,
+    ) -> Result<Self, &'static str> {
+        if entries.len() < 2 || entries.len() > MAP_SHARDS_MAX {
             return Err("number of shards out of range");
         }
-        let starts: Vec<_> =
-            (0..).zip(&shards).skip(1).map(|(number, shard)| (shard.arc_start, number)).collect();
-        let ring = Ring::new(starts.len() as u32, starts);
-        let ring = Arc::new(ring.ok_or("the shards' hash ranges do not partition the ring")?);
-        for (number, shard) in (0..).map(ShardNumber).zip(&shards) {
-            check_shard(number, shard)?;
+        let next_number = ShardNumber(entries.len() as u32);
+        let numbered = (0..).map(ShardNumber).zip(entries);
+        let shards = numbered.filter_map(|(number, shard)| Some((number, shard?))).collect();
+        let ring = Arc::new(ring_of(slice_count, &shards).ok_or(NOT_A_PARTITION)?);
+        let map = Self { epoch, shards, next_number, ring };
+        map.fault().map_or(Ok(map), Err)
+    }
+
+    /// The invariant that the map breaks, if any.
+    pub(crate) fn fault(&self) -> Option<&'static str> {
+        if self.shard(META_SHARD).is_none() {
+            return Some("shard 0 is missing");
         }
-        Ok(Self { epoch, shards, ring })
+        if ring_of(self.ring.slice_count(), &self.shards).as_ref() != Some(&*self.ring) {
+            return Some(NOT_A_PARTITION);
+        }
+        self.shards().find_map(|(number, shard)| check_shard(number, shard).err())
     }
 
     /// Grows with every change of what clients see.
@@ -188,20 +226,88 @@ impl ShardMap {
         self.epoch
     }
 
-    /// How many data shards there are; they count from 1.
+    /// The number of data shards, including those that own nothing. It is not the highest shard number.
     pub fn data_shards(&self) -> u32 {
         // At most MAP_SHARDS_MAX.
         (self.shards.len() - 1) as u32
     }
 
-    /// One shard.
-    pub fn shard(&self, number: ShardNumber) -> Option<&Shard> {
-        self.shards.get(number.0 as usize)
+    /// The numbers of all data shards, ascending, including those that own nothing.
+    pub fn data_shard_numbers(&self) -> impl Iterator<Item = ShardNumber> + '_ {
+        self.shards.keys().copied().skip(1)
     }
 
-    /// All shards with their numbers, the meta group first.
+    /// The number that the next split assigns. This map knows nothing about it, or about higher numbers.
+    pub fn next_number(&self) -> ShardNumber {
+        self.next_number
+    }
+
+    /// Whether the shard existed and was removed. That is permanent, so even a stale map is right if it says so.
+    pub fn is_removed(&self, number: ShardNumber) -> bool {
+        number < self.next_number && !self.shards.contains_key(&number)
+    }
+
+    /// One shard; `None` if it is removed or not yet known.
+    pub fn shard(&self, number: ShardNumber) -> Option<&Shard> {
+        self.shards.get(&number)
+    }
+
+    /// The meta group.
+    pub(crate) fn meta_group(&self) -> &Shard {
+        &self.shards[&META_SHARD]
+    }
+
+    /// A shard that the caller has found in the map. The caller must not change its `arc_start`.
+    pub(crate) fn shard_mut(&mut self, number: ShardNumber) -> &mut Shard {
+        self.shards.get_mut(&number).expect("the shard is in the map")
+    }
+
+    /// All shards with their numbers, ascending, so the meta group is first.
     pub fn shards(&self) -> impl Iterator<Item = (ShardNumber, &Shard)> {
-        (0..).map(ShardNumber).zip(&self.shards)
+        self.shards.iter().map(|(number, shard)| (*number, shard))
+    }
+
+    /// A shard's hash range; `None` if it owns nothing.
+    pub fn range_of(&self, number: ShardNumber) -> Option<HashRange> {
+        let rest = HashRange::new(self.shard(number)?.arc_start?, u64::MAX)?;
+        self.ring.parts(rest).next().map(|(_, range)| range)
+    }
+
+    /// The shards whose ranges are adjacent to this shard's, in the order of the ring. The ring does not wrap around.
+    pub fn neighbours(&self, number: ShardNumber) -> impl Iterator<Item = ShardNumber> + '_ {
+        let outside =
+            self.range_of(number).map(|range| [range.first().checked_sub(1), range.last().checked_add(1)]);
+        outside.into_iter().flatten().flatten().map(|position| self.shard_at(position))
+    }
+
+    /// Adds a shard that owns nothing, with one voter on `node`.
+    pub(crate) fn add_shard(&mut self, node: NodeNumber) -> ShardNumber {
+        let number = self.next_number;
+        let id = replica_id(number, node, 0);
+        let shard = Shard::new(None, vec![Replica { id, role: Role::Voter }], id);
+        self.shards.insert(number, Shard { first_node: Some(node), ..shard });
+        self.next_number = ShardNumber(number.0 + 1);
+        self.epoch += 1;
+        number
+    }
+
+    /// Reassigns `range`, which must be all or the upper part of the source's, and adjacent to the target's, if any.
+    pub(crate) fn move_range(&mut self, range: HashRange, source: ShardNumber, target: ShardNumber) {
+        let source = self.shard_mut(source);
+        source.arc_start = source.arc_start.filter(|start| *start != range.first());
+        let shard = self.shard_mut(target);
+        shard.arc_start = Some(shard.arc_start.map_or(range.first(), |start| start.min(range.first())));
+        self.ring =
+            Arc::new(ring_of(self.ring.slice_count(), &self.shards).expect("the ranges cover the ring"));
+        assert_eq!(self.ring.owner_of(range), Some(target.0), "the target owns the range");
+        self.epoch += 1;
+    }
+
+    /// Removes a data shard that owns nothing.
+    pub(crate) fn remove_shard(&mut self, number: ShardNumber) {
+        let removed = self.shards.remove(&number);
+        assert!(number != META_SHARD && removed.is_some_and(|shard| shard.arc_start.is_none()));
+        self.epoch += 1;
     }
 
     /// The data shard whose arc holds a position of the ring.
@@ -217,17 +323,24 @@ impl ShardMap {
     /// How many replicas of any shard a node holds, and how many of these are of the meta group.
     pub fn held_by(&self, node: NodeNumber) -> (u64, u64) {
         let holds = |shard: &&Shard| shard.replica_on(node).is_some();
-        let meta = u64::from(self.shards[0].replica_on(node).is_some());
-        (self.shards.iter().filter(holds).count() as u64, meta)
+        let meta = u64::from(self.meta_group().replica_on(node).is_some());
+        (self.shards.values().filter(holds).count() as u64, meta)
     }
 
     /// About how many bytes of memory the map takes.
     pub fn memory_bytes(&self) -> usize {
-        let replicas: usize = self.shards.iter().map(|shard| shard.replicas.capacity()).sum();
-        self.shards.capacity() * size_of::<Shard>()
+        let replicas: usize = self.shards.values().map(|shard| shard.replicas.capacity()).sum();
+        self.shards.len() * size_of::<Shard>()
             + replicas * size_of::<Replica>()
             + self.ring.shard_count() * size_of::<(u64, ShardNumber)>()
     }
+}
+
+const NOT_A_PARTITION: &str = "the shards' hash ranges do not partition the ring";
+
+fn ring_of(slice_count: u32, shards: &BTreeMap<ShardNumber, Shard>) -> Option<Ring> {
+    let starts = shards.iter().filter_map(|(number, shard)| Some((shard.arc_start?, number.0)));
+    Ring::new(slice_count, starts.collect())
 }
 
 fn check_shard(number: ShardNumber, shard: &Shard) -> Result<(), &'static str> {
@@ -239,6 +352,9 @@ fn check_shard(number: ShardNumber, shard: &Shard) -> Result<(), &'static str> {
     }
     if shard.replicas.iter().any(|replica| generation_of(replica.id) > shard.generation_seen) {
         return Err("a replica's generation is higher than any recorded");
+    }
+    if shard.first_node.is_some_and(|node| !(1..=NODE_NUMBER_MAX).contains(&node.0)) {
+        return Err("the node of a shard's first replica is out of range");
     }
     let leads = shard.replica(shard.preferred_leader);
     if !leads.is_some_and(|replica| replica.role.votes_next()) {
@@ -259,23 +375,14 @@ pub fn equal_arc_start(shard: ShardNumber, data_shards: u32) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::types::replica_id;
 
     fn equal_map(data_shards: u32) -> ShardMap {
         let shard = |number: u32| {
             let id = replica_id(ShardNumber(number), NodeNumber(1), 0);
-            Shard {
-                version: Version(0),
-                configuration_index: 1,
-                arc_start: if number == 0 { 0 } else { equal_arc_start(ShardNumber(number), data_shards) },
-                generation_given: 0,
-                generation_seen: 0,
-                replicas: vec![Replica { id, role: Role::Voter }],
-                preferred_leader: id,
-                job: None,
-            }
+            let start = (number != 0).then(|| equal_arc_start(ShardNumber(number), data_shards));
+            Some(Shard::new(start, vec![Replica { id, role: Role::Voter }], id))
         };
-        ShardMap::new(1, (0..=data_shards).map(shard).collect()).expect("a map")
+        ShardMap::new(1, data_shards, (0..=data_shards).map(shard).collect()).expect("a map")
     }
 
     #[test]

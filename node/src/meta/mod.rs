@@ -33,6 +33,7 @@ mod apply_access;
 mod apply_jobs;
 mod apply_members;
 mod apply_shards;
+mod apply_transfers;
 pub(crate) mod change;
 pub(crate) mod change_access;
 mod command;
@@ -49,9 +50,11 @@ pub mod placement;
 pub(crate) mod recovery;
 mod refusal;
 pub(crate) mod replicated;
+pub(crate) mod resharding;
 mod settings;
 mod snapshot;
 mod state;
+mod transfer;
 mod types;
 pub mod wire;
 
@@ -69,6 +72,10 @@ pub use refusal::{Effect, Outcome, Refusal};
 pub use settings::{Setting, Settings};
 pub use snapshot::{META_BYTES_MAX, SnapshotError};
 pub use state::MetaState;
+pub use transfer::{
+    PastTransfer, RECENT_TRANSFERS_MAX, StartTransfer, Transfer, TransferCause, TransferKind, TransferPhase,
+    TransferPlan, TransferReason,
+};
 pub use types::{
     EXPIRY_SINCE, FEATURE_MAX, FEATURE_MIN, JobNumber, META_SHARD, NodeNumber, QUERY_SINCE, SHARDING_SINCE,
     ShardNumber, VALUES_BESIDE_KEYS_SINCE, Version, WATCH_SINCE, generation_of, node_of, replica_id,

@@ -166,6 +166,17 @@ pub enum Refusal {
     /// One change at a time.
     #[error("job {0} is already changing this shard")]
     ShardBusy(JobNumber),
+    /// A shard takes part in one transfer at a time.
+    #[error("job {job} is already splitting or merging shard {shard}: wait for it, or cancel it")]
+    Transferring {
+        /// Which shard.
+        shard: ShardNumber,
+        /// The transfer.
+        job: JobNumber,
+    },
+    /// Clients of level 1 could not follow the split.
+    #[error("cannot split shard {0} inside a slice: upgrade all clients, then set client_level_min to 2")]
+    InsideSlice(ShardNumber),
     /// The change does not fit the shard's configuration.
     #[error("shard {shard}: {what}")]
     Configuration {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use krita_proto::admin::{SETTINGS, SettingRow};
 
-use crate::meta::types::Version;
+use crate::meta::types::{SHARDING_SINCE, Version, WATCH_SINCE};
 
 /// Every setting of the cluster. All are whole numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -31,11 +31,21 @@ pub enum Setting {
     HistoryRetainMs,
     /// The size limit of a node's change history, as a percentage of its free disk space.
     HistoryDiskPercent,
+    /// 0: shards split and merge only on request; 1: also automatically.
+    AutoShard,
+    /// The lowest level of a client that may connect. At 2, a shard may end inside a slice.
+    ClientLevelMin,
+    /// The size at which a shard is split, in bytes.
+    ShardBytesMax,
+    /// The load at which a shard is split, in requests per second.
+    ShardLoadMax,
+    /// The lower bound of a floating replication factor; 0 = the factor does not float.
+    ReplicationFactorMin,
 }
 
 impl Setting {
     /// All of them, by number.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 16] = [
         Self::ReplicationFactor,
         Self::ReplaceAfterMs,
         Self::MetaReplaceAfterMs,
@@ -47,6 +57,11 @@ impl Setting {
         Self::Balance,
         Self::HistoryRetainMs,
         Self::HistoryDiskPercent,
+        Self::AutoShard,
+        Self::ClientLevelMin,
+        Self::ShardBytesMax,
+        Self::ShardLoadMax,
+        Self::ReplicationFactorMin,
     ];
 
     /// Stable for ever.
@@ -63,12 +78,38 @@ impl Setting {
             Self::Balance => 9,
             Self::HistoryRetainMs => 10,
             Self::HistoryDiskPercent => 11,
+            Self::AutoShard => 12,
+            Self::ClientLevelMin => 13,
+            Self::ShardBytesMax => 14,
+            Self::ShardLoadMax => 15,
+            Self::ReplicationFactorMin => 16,
         }
     }
 
     /// The setting with this number.
     pub fn from_number(number: u32) -> Option<Self> {
         Self::ALL.into_iter().find(|setting| setting.number() == number)
+    }
+
+    /// The feature version at which all members know the setting.
+    pub(crate) fn feature(self) -> u32 {
+        match self {
+            Self::ReplicationFactor
+            | Self::ReplaceAfterMs
+            | Self::MetaReplaceAfterMs
+            | Self::MetaVoters
+            | Self::MovesMax
+            | Self::MovesPerNodeMax
+            | Self::MoveBytesPerSecondMax
+            | Self::ReadFallback
+            | Self::Balance => 1,
+            Self::HistoryRetainMs | Self::HistoryDiskPercent => WATCH_SINCE,
+            Self::AutoShard
+            | Self::ClientLevelMin
+            | Self::ShardBytesMax
+            | Self::ShardLoadMax
+            | Self::ReplicationFactorMin => SHARDING_SINCE,
+        }
     }
 
     fn row(self) -> &'static SettingRow {
@@ -102,6 +143,17 @@ impl Setting {
             }
             Self::HistoryDiskPercent => {
                 "The size limit of the change history on each node, as a percentage of its free disk space"
+            }
+            Self::AutoShard => {
+                "1 splits and merges shards automatically; a cluster that is formed without `shards` starts with 1"
+            }
+            Self::ClientLevelMin => {
+                "2 allows shards to split inside a slice, and rejects clients that do not support this"
+            }
+            Self::ShardBytesMax => "The size at which a shard is split automatically",
+            Self::ShardLoadMax => "The requests per second at which a shard is split automatically",
+            Self::ReplicationFactorMin => {
+                "The fewest replicas that a shard is reduced to when nodes are lost; 0 never reduces them"
             }
         }
     }

@@ -20,7 +20,8 @@ use crate::meta::map::{Replica, Role, Shard, ShardMap};
 use crate::meta::member::{Member, MemberState, Tombstone};
 use crate::meta::settings::{Setting, Settings};
 use crate::meta::state::MetaState;
-use crate::meta::types::{FEATURE_MAX, JobNumber, NodeNumber, ShardNumber, Version};
+use crate::meta::transfer::{PastTransfer, Transfer};
+use crate::meta::types::{FEATURE_MAX, JobNumber, META_SHARD, NodeNumber, ShardNumber, Version};
 use crate::meta::wire::{
     CommandError, grant_from_wire, grant_to_wire, node_from_wire, node_to_wire, replica_or_none_from_wire,
     replica_or_none_to_wire, terms_from_wire, terms_to_wire,
@@ -31,6 +32,8 @@ use crate::meta::wire::{
 pub const META_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 const FORMAT: u32 = 1;
+
+const INVALID_TRANSFER: SnapshotError = SnapshotError("a transfer is invalid");
 
 /// Why bytes are no state.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -96,6 +99,9 @@ impl MetaState {
 }
 
 fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
+    let (numbers, slice_count) = (state.map.next_number().0, state.map.ring().slice_count());
+    let entry =
+        |number| state.map.shard(number).map(|shard| shard_to_wire(number, shard)).unwrap_or_default();
     v1::MetaSnapshot {
         format: FORMAT,
         cluster_name: state.cluster_name.clone(),
@@ -112,7 +118,10 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         epoch: state.map.epoch,
         members: state.members.values().map(member_to_wire).collect(),
         tombstones: state.tombstones.values().map(tombstone_to_wire).collect(),
-        shards: state.map.shards.iter().map(shard_to_wire).collect(),
+        shards: (0..numbers).map(ShardNumber).map(entry).collect(),
+        // Omitted where it is implied, as in every snapshot from before feature version 15.
+        slice_count: if slice_count == numbers - 1 { 0 } else { slice_count },
+        recent_transfers: state.recent_transfers.iter().copied().map(PastTransfer::to_wire).collect(),
         settings: state
             .settings
             .set
@@ -147,9 +156,15 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
 }
 
 fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
+    let slice_count = match m.slice_count {
+        0 => m.shards.len().saturating_sub(1) as u32,
+        count => count,
+    };
+    let recent_transfers: Option<_> = m.recent_transfers.iter().map(PastTransfer::from_wire).collect();
     let shards = m.shards.into_iter().zip(0..);
     let shards = shards.map(|(shard, number)| shard_from_wire(ShardNumber(number), shard));
-    let map = ShardMap::new(m.epoch, shards.collect::<Result<_, _>>()?).map_err(SnapshotError)?;
+    let map =
+        ShardMap::new(m.epoch, slice_count, shards.collect::<Result<_, _>>()?).map_err(SnapshotError)?;
     let members = m.members.into_iter().map(member_from_wire).collect::<Result<BTreeMap<_, _>, _>>()?;
     let tombstones =
         m.tombstones.into_iter().map(tombstone_from_wire).collect::<Result<BTreeMap<_, _>, _>>()?;
@@ -198,6 +213,7 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
         tokens,
         last_backup_ms: m.last_backup_ms,
         feeds,
+        recent_transfers: recent_transfers.ok_or(INVALID_TRANSFER)?,
         indexes: IndexCatalog::from_wire(m.indexes, m.last_index_id)
             .ok_or(SnapshotError("an index is invalid"))?,
     })
@@ -240,12 +256,15 @@ fn tombstone_from_wire(m: v1::MetaTombstone) -> Result<(NodeNumber, Tombstone), 
     Ok((number, Tombstone { number, node_id: m.node_id, node_uuid, removed_at: Version(m.removed_at) }))
 }
 
-fn shard_to_wire(shard: &Shard) -> v1::MetaShard {
+fn shard_to_wire(number: ShardNumber, shard: &Shard) -> v1::MetaShard {
     let position = shard.replicas.iter().position(|replica| replica.id == shard.preferred_leader);
     v1::MetaShard {
         version: shard.version.0,
         configuration_index: shard.configuration_index,
-        arc_start: shard.arc_start,
+        arc_start: shard.arc_start.unwrap_or(0),
+        owns_nothing: number != META_SHARD && shard.arc_start.is_none(),
+        transfer: shard.transfer.map_or(0, |job| job.0),
+        first_node: shard.first_node.map_or(0, |node| node.0),
         generation_given: shard.generation_given,
         generation_seen: shard.generation_seen,
         replica_ids: shard.replicas.iter().map(|replica| replica.id.0).collect(),
@@ -256,7 +275,11 @@ fn shard_to_wire(shard: &Shard) -> v1::MetaShard {
     }
 }
 
-fn shard_from_wire(number: ShardNumber, m: v1::MetaShard) -> Result<Shard, SnapshotError> {
+/// `None` for a removed shard.
+fn shard_from_wire(number: ShardNumber, m: v1::MetaShard) -> Result<Option<Shard>, SnapshotError> {
+    if m == v1::MetaShard::default() {
+        return Ok(None);
+    }
     if m.replica_ids.len() != m.roles.len() {
         return Err(SnapshotError("a shard has different numbers of replicas and roles"));
     }
@@ -269,10 +292,10 @@ fn shard_from_wire(number: ShardNumber, m: v1::MetaShard) -> Result<Shard, Snaps
     if number.0 == 0 && m.arc_start != 0 {
         return Err(SnapshotError("shard 0 must not have a hash range"));
     }
-    Ok(Shard {
+    Ok(Some(Shard {
         version: Version(m.version),
         configuration_index: m.configuration_index,
-        arc_start: m.arc_start,
+        arc_start: (number != META_SHARD && !m.owns_nothing).then_some(m.arc_start),
         generation_given: m.generation_given,
         generation_seen: m.generation_seen,
         preferred_leader: ReplicaId(
@@ -280,7 +303,9 @@ fn shard_from_wire(number: ShardNumber, m: v1::MetaShard) -> Result<Shard, Snaps
         ),
         replicas,
         job: (m.job != 0).then_some(JobNumber(m.job)),
-    })
+        transfer: (m.transfer != 0).then_some(JobNumber(m.transfer)),
+        first_node: (m.first_node != 0).then_some(NodeNumber(m.first_node)),
+    }))
 }
 
 fn job_to_wire(job: &Job) -> v1::MetaJob {
@@ -304,6 +329,7 @@ fn job_to_wire(job: &Job) -> v1::MetaJob {
             }),
             JobKind::Drain(node) => WireKind::Drain(node.0),
             JobKind::Decommission(node) => WireKind::Decommission(node.0),
+            JobKind::Transfer(transfer) => WireKind::Transfer(transfer.to_wire()),
         }),
     }
 }
@@ -322,6 +348,9 @@ fn job_from_wire(m: v1::MetaJob) -> Result<(JobNumber, Job), SnapshotError> {
         }),
         WireKind::Drain(node) => JobKind::Drain(NodeNumber(node)),
         WireKind::Decommission(node) => JobKind::Decommission(NodeNumber(node)),
+        WireKind::Transfer(transfer) => {
+            JobKind::Transfer(Transfer::from_wire(&transfer).ok_or(INVALID_TRANSFER)?)
+        }
     };
     let number = JobNumber(m.job);
     let job = Job {

@@ -15,6 +15,7 @@ use crate::meta::member::{Member, MemberState, NodeDescription, Tombstone, WEIGH
 use crate::meta::placement::ShardPlacement;
 use crate::meta::refusal::{Effect, Outcome, Refusal};
 use crate::meta::settings::{Setting, Settings};
+use crate::meta::transfer::PastTransfer;
 use crate::meta::types::{
     FEATURE_MIN, JOBS_ENDED_MAX, JobNumber, META_SHARD, NodeNumber, ShardNumber, Version, replica_id,
 };
@@ -51,6 +52,8 @@ pub struct MetaState {
     pub(crate) last_backup_ms: u64,
     pub(crate) feeds: Feeds,
     pub(crate) indexes: IndexCatalog,
+    /// Oldest first; at most RECENT_TRANSFERS_MAX.
+    pub(crate) recent_transfers: Vec<PastTransfer>,
 }
 
 impl MetaState {
@@ -66,7 +69,8 @@ impl MetaState {
         let data_shards = record.shard_count;
         assert_eq!(placements.len(), data_shards as usize, "every shard of the record has a placement");
         shards.extend(placements.iter().map(|placement| first_shard(placement, data_shards)));
-        let map = ShardMap::new(1, shards).expect("equal arcs and a static placement are a map");
+        let map = ShardMap::new(1, record.shard_count, shards.into_iter().map(Some).collect())
+            .expect("equal arcs and a static placement are a map");
         let mut settings = Settings::default();
         // A small cluster's record holds no more replicas than it has members; the wish may have been for more.
         let factor = u64::from(record.replication_factor);
@@ -93,6 +97,7 @@ impl MetaState {
             last_backup_ms: 0,
             feeds: Feeds::default(),
             indexes: IndexCatalog::default(),
+            recent_transfers: Vec::new(),
         }
     }
 
@@ -159,6 +164,9 @@ impl MetaState {
             Command::DeleteFeed { prefix } => self.feeds.delete(prefix),
             Command::CreateIndex(index) => self.indexes.create(index),
             Command::DropIndex(id) => self.indexes.drop_index(*id),
+            Command::StartTransfer(start) => self.start_transfer(at, start),
+            Command::SwitchRing { job, expected, at_ms } => self.switch_ring(at, *job, *expected, *at_ms),
+            Command::RemoveShard { shard, expected } => self.remove_shard(at, *shard, *expected),
             Command::RecordBackup { at_ms } => {
                 self.last_backup_ms = *at_ms;
                 Ok(Effect::Changed)
@@ -179,6 +187,9 @@ impl MetaState {
         check_version(expected, self.settings.version(setting))?;
         if !setting.allows(value) {
             return Err(Refusal::SettingValue { setting, value });
+        }
+        if setting == Setting::ClientLevelMin {
+            self.check_client_level(value)?;
         }
         self.settings.set.insert(setting, (value, at));
         Ok(Effect::Changed)
@@ -271,6 +282,11 @@ impl MetaState {
         self.jobs.values()
     }
 
+    /// The last transfers that changed the ring, oldest first. Their shards may have been removed since.
+    pub fn recent_transfers(&self) -> &[PastTransfer] {
+        &self.recent_transfers
+    }
+
     /// One job.
     pub fn job(&self, number: JobNumber) -> Option<&Job> {
         self.jobs.get(&number)
@@ -321,7 +337,7 @@ impl MetaState {
 
     /// What breaks an invariant, if anything does. A state that came from commands alone breaks none.
     pub fn fault(&self) -> Option<&'static str> {
-        if let Err(fault) = ShardMap::new(self.map.epoch, self.map.shards.clone()) {
+        if let Some(fault) = self.map.fault().or_else(|| self.transfers_fault()) {
             return Some(fault);
         }
         let numbers: BTreeSet<NodeNumber> =
@@ -348,9 +364,8 @@ impl MetaState {
         }
         if self
             .map
-            .shards
-            .iter()
-            .flat_map(|shard| &shard.replicas)
+            .shards()
+            .flat_map(|(_, shard)| &shard.replicas)
             .any(|replica| self.member(replica.node()).is_none())
         {
             return Some("the shard map refers to a node that is not a member");
@@ -376,6 +391,7 @@ impl MetaState {
                         return Some("a job changes a shard that does not refer to the job");
                     }
                 }
+                JobKind::Transfer(_) => {}
                 JobKind::Drain(node) | JobKind::Decommission(node) => {
                     if self.member(node).is_none() {
                         return Some("a drain job refers to a node that is not a member");
@@ -383,7 +399,7 @@ impl MetaState {
                 }
             }
         }
-        if self.map.shards.iter().filter(|shard| shard.job.is_some()).count() != changed {
+        if self.map.shards().filter(|(_, shard)| shard.job.is_some()).count() != changed {
             return Some("a shard refers to a job that is not running");
         }
         let numbered = |number: &JobNumber| number.0 <= self.jobs_numbered;
@@ -431,7 +447,7 @@ fn first_meta_shard(members: impl Iterator<Item = NodeNumber> + Clone) -> Shard 
         })
         .collect();
     let preferred_leader = replicas[0].id;
-    first_replicas(0, replicas, preferred_leader)
+    Shard::new(None, replicas, preferred_leader)
 }
 
 fn first_shard(placement: &ShardPlacement, data_shards: u32) -> Shard {
@@ -443,18 +459,5 @@ fn first_shard(placement: &ShardPlacement, data_shards: u32) -> Shard {
         .collect();
     let preferred_leader = replicas[0].id;
     replicas.sort_unstable();
-    first_replicas(equal_arc_start(ShardNumber(placement.shard), data_shards), replicas, preferred_leader)
-}
-
-fn first_replicas(arc_start: u64, replicas: Vec<Replica>, preferred_leader: ReplicaId) -> Shard {
-    Shard {
-        version: Version(0),
-        configuration_index: 0,
-        arc_start,
-        generation_given: 0,
-        generation_seen: 0,
-        replicas,
-        preferred_leader,
-        job: None,
-    }
+    Shard::new(Some(equal_arc_start(ShardNumber(placement.shard), data_shards)), replicas, preferred_leader)
 }

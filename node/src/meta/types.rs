@@ -9,8 +9,7 @@ use crate::meta::placement::NODE_NUMBER_MAX;
 /// Most members at one time; the cluster record has the same bound.
 pub(crate) const MEMBERS_MAX: usize = crate::identity::MEMBERS_MAX;
 
-/// Most shards of a map, shard 0 included. More than the protocol allows a cluster to begin with, so that shards may
-/// be split one day.
+/// Most shard numbers that a cluster ever assigns, including shard 0 and removed shards.
 pub(crate) const MAP_SHARDS_MAX: usize = 1 << 17;
 
 /// Most jobs under way at one time.

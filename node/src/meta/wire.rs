@@ -21,6 +21,7 @@ use crate::meta::job::{JobState, Reason};
 use crate::meta::map::{META_REPLICAS_MAX, Replica, Role};
 use crate::meta::member::{MemberState, NodeDescription};
 use crate::meta::settings::Setting;
+use crate::meta::transfer::StartTransfer;
 use crate::meta::types::{FEATURE_MAX, JobNumber, NodeNumber, ShardNumber, Version};
 
 /// Longest encoding of a command: a configuration of the meta group with all replicas that it may have.
@@ -170,6 +171,13 @@ fn to_wire(command: &Command) -> Wire {
         Command::DeleteFeed { prefix } => Wire::DeleteFeed(prefix),
         Command::CreateIndex(index) => Wire::CreateIndex(index.to_wire()),
         Command::DropIndex(id) => Wire::DropIndex(id.0),
+        Command::StartTransfer(start) => Wire::StartTransfer(start.to_wire()),
+        Command::SwitchRing { job, expected, at_ms } => {
+            Wire::SwitchRing(v1::MetaSwitchRing { job: job.0, expected: expected.0, at_ms })
+        }
+        Command::RemoveShard { shard, expected } => {
+            Wire::RemoveShard(v1::MetaRemoveShard { shard: shard.0, expected: expected.0 })
+        }
         Command::RecordBackup { at_ms } => Wire::RecordBackup(v1::MetaRecordBackup { at_ms }),
         Command::UseToken { name, expected, at_ms } => {
             Wire::UseToken(v1::MetaUseToken { name, expected: expected.0, at_ms })
@@ -258,6 +266,15 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
             Command::CreateIndex(NamedIndex::from_wire(index).map_err(|_| Unknown("invalid index field"))?)
         }
         Wire::DropIndex(id) => Command::DropIndex(IndexId(id)),
+        Wire::StartTransfer(m) => {
+            Command::StartTransfer(StartTransfer::from_wire(&m).ok_or(Unknown("invalid transfer"))?)
+        }
+        Wire::SwitchRing(m) => {
+            Command::SwitchRing { job: job(m.job), expected: version(m.expected), at_ms: m.at_ms }
+        }
+        Wire::RemoveShard(m) => {
+            Command::RemoveShard { shard: ShardNumber(m.shard), expected: version(m.expected) }
+        }
         Wire::RecordBackup(m) => Command::RecordBackup { at_ms: m.at_ms },
         Wire::UseToken(m) => {
             Command::UseToken { name: m.name, expected: version(m.expected), at_ms: m.at_ms }

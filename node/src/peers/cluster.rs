@@ -116,7 +116,7 @@ impl Cluster {
         let of = self.state.map().shard(ShardNumber(shard))?;
         let leaves = of.job.and_then(|job| self.state.job(job)).and_then(|job| match job.kind {
             JobKind::Change(change) => change.leaves,
-            JobKind::Drain(_) | JobKind::Decommission(_) => None,
+            JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => None,
         });
         (leaves != Some(of.preferred_leader)).then_some(of.preferred_leader)
     }

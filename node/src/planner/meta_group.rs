@@ -34,7 +34,7 @@ impl<'a> Group<'a> {
         }
         let is_given = |kind: &JobKind| match kind {
             JobKind::Change(change) => change.enters.is_some_and(|id| node_of(id) == number),
-            JobKind::Drain(_) | JobKind::Decommission(_) => false,
+            JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => false,
         };
         let mut running = self.input.state.jobs().filter(|job| !job.state.has_ended());
         let mut holds_nothing =

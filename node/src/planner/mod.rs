@@ -177,7 +177,7 @@ pub fn plan(input: &Input<'_>) -> Plan {
 fn changes_running(state: &MetaState) -> usize {
     let is_change = |kind: &JobKind| match kind {
         JobKind::Change(change) => change.shard != crate::meta::META_SHARD,
-        JobKind::Drain(_) | JobKind::Decommission(_) => false,
+        JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => false,
     };
     state.jobs().filter(|job| !job.state.has_ended() && is_change(&job.kind)).count()
 }

@@ -135,7 +135,7 @@ impl<'a> Table<'a> {
         for (number, shard) in self.state.map().shards().skip(1) {
             let change = shard.job.and_then(|job| self.state.job(job)).and_then(|job| match job.kind {
                 JobKind::Change(change) => Some(change),
-                JobKind::Drain(_) | JobKind::Decommission(_) => None,
+                JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => None,
             });
             let target = change.map(|change| change.target(&shard.replicas));
             let replicas = target.as_ref().unwrap_or(&shard.replicas);

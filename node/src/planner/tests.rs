@@ -158,6 +158,7 @@ impl Cluster {
                         *settled.entered.entry(crate::meta::node_of(enters)).or_default() += 1;
                     }
                 }
+                JobKind::Transfer(_) => continue,
                 JobKind::Drain(node) | JobKind::Decommission(node) => {
                     let (held, of_meta) = self.state.map().held_by(node);
                     if held > of_meta || matches!(job.kind, JobKind::Decommission(_)) {
@@ -485,7 +486,7 @@ fn leftover_learners_are_removed() {
     cluster.settle();
     let shard = cluster.state.map().shards[1].clone();
     let free = (1..=4).find(|node| shard.replica_on(NodeNumber(*node)).is_none()).expect("four nodes");
-    cluster.state.map.shards[1].generation_given += 1;
+    cluster.state.map.shard_mut(ShardNumber(1)).generation_given += 1;
     let generation = shard.generation_given + 1;
     let mut replicas = shard.replicas.clone();
     let id = replica_id(ShardNumber(1), NodeNumber(free), generation);

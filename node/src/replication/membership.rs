@@ -352,6 +352,6 @@ fn is_being_added(cluster: &Cluster, question: &v1::MembershipQuestion) -> bool 
     let job = state.map().shard(ShardNumber(question.shard)).and_then(|shard| state.job(shard.job?));
     job.is_some_and(|job| match job.kind {
         JobKind::Change(change) => change.enters == Some(ReplicaId(question.replica_id)),
-        JobKind::Drain(_) | JobKind::Decommission(_) => false,
+        JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => false,
     })
 }

@@ -2301,7 +2301,7 @@ pub struct MetaCommand {
     pub feature: u32,
     #[prost(
         oneof = "meta_command::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -2357,6 +2357,12 @@ pub mod meta_command {
         /// The index's id.
         #[prost(uint64, tag = "24")]
         DropIndex(u64),
+        #[prost(message, tag = "25")]
+        StartTransfer(super::MetaStartTransfer),
+        #[prost(message, tag = "26")]
+        SwitchRing(super::MetaSwitchRing),
+        #[prost(message, tag = "27")]
+        RemoveShard(super::MetaRemoveShard),
     }
 }
 /// A key prefix whose changes are recorded whether or not it is watched.
@@ -2500,6 +2506,73 @@ pub mod meta_start_change {
         #[prost(fixed64, tag = "4")]
         Existing(u64),
     }
+}
+/// Starts a split or a merge.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaStartTransfer {
+    #[prost(uint32, tag = "1")]
+    pub source: u32,
+    #[prost(uint64, tag = "2")]
+    pub expected: u64,
+    #[prost(message, optional, tag = "5")]
+    pub reason: ::core::option::Option<MetaTransferReason>,
+    #[prost(oneof = "meta_start_transfer::Plan", tags = "3, 4")]
+    pub plan: ::core::option::Option<meta_start_transfer::Plan>,
+}
+/// Nested message and enum types in `MetaStartTransfer`.
+pub mod meta_start_transfer {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Plan {
+        #[prost(message, tag = "3")]
+        Split(super::MetaSplit),
+        #[prost(message, tag = "4")]
+        Merge(super::MetaMerge),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaSplit {
+    /// The first ring position of the new shard.
+    #[prost(fixed64, tag = "1")]
+    pub position: u64,
+    /// The node of the new shard's first replica.
+    #[prost(uint32, tag = "2")]
+    pub node: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaMerge {
+    #[prost(uint32, tag = "1")]
+    pub target: u32,
+    #[prost(uint64, tag = "2")]
+    pub expected: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaTransferReason {
+    /// 1 requested by an operator, 2 size, 3 load, 4 fewer shards than cores, 5 small and idle.
+    #[prost(uint32, tag = "1")]
+    pub cause: u32,
+    /// The source's size, and its requests per second, when the transfer started; 0 = not known.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub load: u64,
+}
+/// Records that the target of a transfer has taken over the hash range.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaSwitchRing {
+    #[prost(uint64, tag = "1")]
+    pub job: u64,
+    #[prost(uint64, tag = "2")]
+    pub expected: u64,
+    /// Log time in milliseconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub at_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaRemoveShard {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint64, tag = "2")]
+    pub expected: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaReplica {
@@ -2665,7 +2738,7 @@ pub struct MetaSnapshot {
     pub members: ::prost::alloc::vec::Vec<MetaMember>,
     #[prost(message, repeated, tag = "11")]
     pub tombstones: ::prost::alloc::vec::Vec<MetaTombstone>,
-    /// Indexed by shard number.
+    /// Indexed by shard number. The entry of a removed shard is empty: it has no replicas.
     #[prost(message, repeated, tag = "12")]
     pub shards: ::prost::alloc::vec::Vec<MetaShard>,
     #[prost(message, repeated, tag = "13")]
@@ -2688,6 +2761,12 @@ pub struct MetaSnapshot {
     /// The highest id that an index has ever had.
     #[prost(uint64, tag = "20")]
     pub last_index_id: u64,
+    /// The number of slices; 0 = the highest shard number that was ever assigned.
+    #[prost(uint32, tag = "21")]
+    pub slice_count: u32,
+    /// The last transfers that changed the ring, oldest first.
+    #[prost(message, repeated, tag = "22")]
+    pub recent_transfers: ::prost::alloc::vec::Vec<MetaPastTransfer>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaMember {
@@ -2737,6 +2816,44 @@ pub struct MetaShard {
     /// The job that is changing the shard; 0 = none.
     #[prost(uint64, tag = "9")]
     pub job: u64,
+    /// The shard has no hash range: it is the target of a split that has not completed, or it was merged into another.
+    #[prost(bool, tag = "10")]
+    pub owns_nothing: bool,
+    /// The job that transfers a hash range to or from the shard; 0 = none.
+    #[prost(uint64, tag = "11")]
+    pub transfer: u64,
+    /// For a shard that a split created: the node of its first replica.
+    #[prost(uint32, tag = "12")]
+    pub first_node: u32,
+}
+/// A job that moves a hash range from one shard to another.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaTransfer {
+    /// 1 split, 2 merge.
+    #[prost(uint32, tag = "1")]
+    pub kind: u32,
+    #[prost(uint32, tag = "2")]
+    pub source: u32,
+    #[prost(uint32, tag = "3")]
+    pub target: u32,
+    /// The hash range; both ends are inclusive.
+    #[prost(fixed64, tag = "4")]
+    pub first: u64,
+    #[prost(fixed64, tag = "5")]
+    pub last: u64,
+    #[prost(message, optional, tag = "6")]
+    pub reason: ::core::option::Option<MetaTransferReason>,
+    /// 1 copying, 2 switched: the map assigns the range to the target.
+    #[prost(uint32, tag = "7")]
+    pub phase: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaPastTransfer {
+    #[prost(message, optional, tag = "1")]
+    pub transfer: ::core::option::Option<MetaTransfer>,
+    /// When the map changed, in log time.
+    #[prost(uint64, tag = "2")]
+    pub at_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaSettingValue {
@@ -2762,7 +2879,7 @@ pub struct MetaJob {
     pub total: u64,
     #[prost(string, tag = "6")]
     pub failure: ::prost::alloc::string::String,
-    #[prost(oneof = "meta_job::Kind", tags = "7, 8, 9")]
+    #[prost(oneof = "meta_job::Kind", tags = "7, 8, 9, 10")]
     pub kind: ::core::option::Option<meta_job::Kind>,
 }
 /// Nested message and enum types in `MetaJob`.
@@ -2776,6 +2893,8 @@ pub mod meta_job {
         Drain(u32),
         #[prost(uint32, tag = "9")]
         Decommission(u32),
+        #[prost(message, tag = "10")]
+        Transfer(super::MetaTransfer),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2875,7 +2994,7 @@ pub struct ClusterChange {
     pub timeout_ms: u32,
     #[prost(
         oneof = "cluster_change::Change",
-        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29"
+        tags = "1, 2, 3, 4, 5, 11, 6, 7, 8, 9, 10, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31"
     )]
     pub change: ::core::option::Option<cluster_change::Change>,
 }
@@ -2962,6 +3081,10 @@ pub mod cluster_change {
         /// Drops the index with this name and prefix. Fails if there is none.
         #[prost(message, tag = "29")]
         DropIndex(super::MetaIndex),
+        #[prost(message, tag = "30")]
+        Split(super::ClusterSplit),
+        #[prost(message, tag = "31")]
+        Merge(super::ClusterMerge),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3013,7 +3136,10 @@ pub struct ClusterRotation {
 /// A dry run of a change; the fields are those of ClusterChange.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterTrial {
-    #[prost(oneof = "cluster_trial::Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(
+        oneof = "cluster_trial::Change",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+    )]
     pub change: ::core::option::Option<cluster_trial::Change>,
 }
 /// Nested message and enum types in `ClusterTrial`.
@@ -3040,7 +3166,30 @@ pub mod cluster_trial {
         CreateIndex(super::MetaIndex),
         #[prost(message, tag = "10")]
         DropIndex(super::MetaIndex),
+        #[prost(message, tag = "11")]
+        Split(super::ClusterSplit),
+        #[prost(message, tag = "12")]
+        Merge(super::ClusterMerge),
     }
+}
+/// Starts a job that moves the upper part of a shard's hash range to a new shard.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterSplit {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// The first ring position of the new shard. The default is the slice boundary nearest to the middle of the range,
+    /// or the middle itself if the range is within one slice.
+    #[prost(fixed64, optional, tag = "2")]
+    pub position: ::core::option::Option<u64>,
+}
+/// Starts a job that moves a shard's hash range to an adjacent shard. The emptied shard is then removed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterMerge {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// The shard that takes the range; 0 = the adjacent shard with the smaller range.
+    #[prost(uint32, tag = "2")]
+    pub neighbour: u32,
 }
 /// Starts a job that moves a replica of a shard from one node to another.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3080,7 +3229,7 @@ pub struct ClusterChangeReply {
     /// Join: the new member's node number.
     #[prost(uint32, tag = "3")]
     pub node_number: u32,
-    /// Rebalance: the planned steps, as human-readable text.
+    /// Rebalance, and the dry run of a split or merge: the planned steps, as human-readable text.
     #[prost(string, repeated, tag = "4")]
     pub steps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Rebalance: problems that the plan cannot solve, as human-readable text.
@@ -3681,6 +3830,9 @@ pub struct IdentifyReply {
     /// The record is final, because every member has accepted it.
     #[prost(bool, tag = "4")]
     pub formed: bool,
+    /// The node's cores, if it can form a cluster that shards automatically; otherwise 0.
+    #[prost(uint32, tag = "5")]
+    pub auto_shard_cores: u32,
 }
 /// Written once, when the cluster is formed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3691,10 +3843,14 @@ pub struct ClusterRecord {
     pub cluster_id: ::prost::bytes::Bytes,
     #[prost(message, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<Member>,
+    /// The number of slices.
     #[prost(uint32, tag = "4")]
     pub shard_count: u32,
     #[prost(uint32, tag = "5")]
     pub replication_factor: u32,
+    /// The initial number of shards of a cluster that shards automatically; 0 = one shard per slice, and it does not.
+    #[prost(uint32, tag = "6")]
+    pub auto_shards: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Form {

@@ -87,6 +87,7 @@ impl Phase {
                 initial_peers: Vec::new(),
                 record: Some((&joined.record).into()),
                 formed: true,
+                auto_shard_cores: 0,
             }),
         }
     }

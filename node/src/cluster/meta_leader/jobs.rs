@@ -99,7 +99,7 @@ impl JobDriver {
         for _ in 0..STEPS_MAX {
             let shard = host.leader_state().and_then(|(_, state)| match state.job(number)?.kind {
                 JobKind::Change(change) => Some(change.shard),
-                JobKind::Drain(_) | JobKind::Decommission(_) => None,
+                JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => None,
             });
             let view = match shard {
                 Some(shard) => inspect(host, shard).await,
@@ -132,16 +132,11 @@ impl JobDriver {
 impl JobCursor {
     /// The next few shards, without those that have a job.
     fn next_shards(&mut self, state: &MetaState) -> Vec<ShardNumber> {
-        let count = state.map().data_shards() + 1;
-        let mut shards = Vec::new();
-        for _ in 0..count.min(RECONCILED_MAX as u32) {
-            let shard = ShardNumber(self.next_shard % count);
-            self.next_shard = (shard.0 + 1) % count;
-            if state.map().shard(shard).is_some_and(|shard| shard.job.is_none()) {
-                shards.push(shard);
-            }
-        }
-        shards
+        let shards = || state.map().shards();
+        let first = shards().take_while(|(number, _)| number.0 < self.next_shard).count();
+        let visited: Vec<_> = shards().skip(first).chain(shards().take(first)).take(RECONCILED_MAX).collect();
+        self.next_shard = visited.last().map_or(0, |(last, _)| last.0 + 1);
+        visited.into_iter().filter(|(_, shard)| shard.job.is_none()).map(|(number, _)| number).collect()
     }
 
     /// The next few running jobs.

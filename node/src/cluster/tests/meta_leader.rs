@@ -82,7 +82,7 @@ fn a_node_that_joins_is_added_to_shard_0() {
             JobKind::Change(change) => {
                 change.shard == META_SHARD && change.enters.map(node_of) == Some(NodeNumber(2))
             }
-            JobKind::Drain(_) | JobKind::Decommission(_) => false,
+            JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => false,
         };
         assert!(state.jobs().any(|job| adds_node(job.kind)));
     });

@@ -24,8 +24,8 @@ impl Story {
         let id = |node| replica_id(SHARD, NodeNumber(node), 0);
         let replicas: Vec<Replica> =
             (1..=voters).map(|node| Replica { id: id(node), role: Role::Voter }).collect();
-        state.map.shards[1].replicas = replicas.clone();
-        state.map.shards[1].preferred_leader = id(1);
+        state.map.shard_mut(ShardNumber(1)).replicas = replicas.clone();
+        state.map.shard_mut(ShardNumber(1)).preferred_leader = id(1);
         let start = StartChange {
             shard: SHARD,
             expected: Version(0),

@@ -113,7 +113,7 @@ impl Chaos {
         let known = state.map().shard(shard).expect("drawn from the map");
         let change = known.job.and_then(|job| state.job(job)).and_then(|job| match job.kind {
             JobKind::Change(change) => Some(change),
-            JobKind::Drain(_) | JobKind::Decommission(_) => None,
+            JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => None,
         });
         let mut replicas = known.replicas.clone();
         match (change, self.dice.below(8)) {

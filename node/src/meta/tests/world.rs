@@ -316,7 +316,7 @@ impl World {
             let job = self.state.job(number).expect("it runs").clone();
             let view = match job.kind {
                 JobKind::Change(change) => self.view(change.shard),
-                JobKind::Drain(_) | JobKind::Decommission(_) => None,
+                JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => None,
             };
             match next(&self.state, &job, view.as_ref(), |node| self.live(node)) {
                 Next::Wait(_) => {}

@@ -17,6 +17,7 @@ use super::refusal::Refusal;
 use super::routes::{Kind, Location, Parameter};
 use super::{Call, answer};
 use crate::meta::change::real_change;
+use crate::meta::resharding::{self, Resharding};
 use crate::meta::{JobKind, JobNumber, MemberState, MetaState, NodeNumber, Setting};
 use crate::server::gateway::Gateway;
 
@@ -56,6 +57,8 @@ fn steps(state: &MetaState, action: Action) -> Vec<String> {
         }
         Action::CreateIndex(index) => vec![format!("Build the index {} on every shard.", index.name)],
         Action::DropIndex(index) => vec![format!("Drop the index {}, and delete its entries.", index.name)],
+        Action::Split(split) => resharding_steps(state, split.into()),
+        Action::Merge(merge) => resharding_steps(state, merge.into()),
         Action::CancelJob(number) => cancel_steps(state, JobNumber(number)),
         Action::Move(v1::ClusterMove { shard, from_node, to_node }) => {
             let named = |number| (number != 0).then(|| name(state, NodeNumber(number)));
@@ -68,6 +71,10 @@ fn steps(state: &MetaState, action: Action) -> Vec<String> {
             vec![format!("Make {} the preferred leader of shard {shard}.", name(state, NodeNumber(node)))]
         }
     }
+}
+
+fn resharding_steps(state: &MetaState, request: Resharding) -> Vec<String> {
+    request.plan(state).map(|start| resharding::steps(state, &start)).unwrap_or_default()
 }
 
 fn member_steps(state: &MetaState, node: NodeNumber, target: MemberState) -> Vec<String> {
@@ -110,6 +117,9 @@ fn cancel_steps(state: &MetaState, number: JobNumber) -> Vec<String> {
         }
         Some(JobKind::Change(change)) => {
             vec![format!("Roll back the move of shard {}, or complete it if it is too late.", change.shard.0)]
+        }
+        Some(JobKind::Transfer(transfer)) => {
+            vec![format!("Roll back the {transfer}, or complete it if it is too late.")]
         }
         // This node has not applied the job's start yet.
         None => vec![format!("Stop job {}.", number.0)],

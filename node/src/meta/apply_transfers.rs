@@ -1,0 +1,208 @@
+//! Applies the commands that split and merge shards: starting a transfer, switching the ring, and removing an emptied
+//! shard. Transfers are cancelled and finished like other jobs, in `apply_jobs`.
+
+use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+
+use crate::meta::job::{JobKind, JobState};
+use crate::meta::refusal::{Effect, Outcome, Refusal};
+use crate::meta::settings::Setting;
+use crate::meta::state::{MetaState, new_job};
+use crate::meta::transfer::{
+    PastTransfer, RECENT_TRANSFERS_MAX, StartTransfer, Transfer, TransferKind, TransferPhase, TransferPlan,
+};
+use crate::meta::types::{JOBS_RUNNING_MAX, JobNumber, MAP_SHARDS_MAX, META_SHARD, ShardNumber, Version};
+
+impl MetaState {
+    /// The transfers that have not ended, by job number.
+    pub fn transfers(&self) -> impl Iterator<Item = (JobNumber, Transfer)> + '_ {
+        self.jobs.values().filter(|job| !job.state.has_ended()).filter_map(|job| match job.kind {
+            JobKind::Transfer(transfer) => Some((job.number, transfer)),
+            JobKind::Change(_) | JobKind::Drain(_) | JobKind::Decommission(_) => None,
+        })
+    }
+
+    /// Whether a shard may end inside a slice, because clients that know only slices are rejected.
+    pub fn may_divide_slices(&self) -> bool {
+        self.settings.get(Setting::ClientLevelMin) >= u64::from(CLIENT_LEVEL_HASH_RANGES)
+    }
+
+    /// The transfer that a command would start now.
+    ///
+    /// # Errors
+    /// The command would be refused.
+    pub fn planned_transfer(&self, start: &StartTransfer) -> Result<Transfer, Refusal> {
+        let StartTransfer { source, expected, plan, reason } = *start;
+        let owned = self.transferable_range(source, expected)?;
+        let unfit = |what| Refusal::Configuration { shard: source, what };
+        let (kind, target, range) = match plan {
+            TransferPlan::Split { position, node } => {
+                let (_, upper) = owned
+                    .split_at(position)
+                    .ok_or(unfit("the position must be within its hash range, after the first position"))?;
+                if self.starts_inside_a_slice(upper) && !self.may_divide_slices() {
+                    return Err(Refusal::InsideSlice(source));
+                }
+                self.check_receiver(source, node)?;
+                if self.map.next_number().0 as usize >= MAP_SHARDS_MAX {
+                    return Err(Refusal::Full("shard numbers, which are never reused"));
+                }
+                (TransferKind::Split, self.map.next_number(), upper)
+            }
+            TransferPlan::Merge { target, expected } => {
+                if self.transferable_range(target, expected)?.join(owned).is_none() {
+                    return Err(unfit("it can be merged only into a shard with an adjacent hash range"));
+                }
+                (TransferKind::Merge, target, owned)
+            }
+        };
+        if self.jobs_running() >= JOBS_RUNNING_MAX {
+            return Err(Refusal::Full("jobs"));
+        }
+        Ok(Transfer { kind, source, target, range, reason, phase: TransferPhase::Copying })
+    }
+
+    pub(super) fn start_transfer(&mut self, at: Version, start: &StartTransfer) -> Outcome {
+        let transfer = self.planned_transfer(start)?;
+        if let TransferPlan::Split { node, .. } = start.plan {
+            self.map.add_shard(node);
+        }
+        let owned = self.map.range_of(transfer.source).expect("the source owns the range");
+        // Keys are spread evenly. The product is below 2^128, and the quotient is at most the source's size.
+        let bytes = (u128::from(transfer.reason.bytes) * transfer.range.width() / owned.width()) as u64;
+        self.jobs_numbered += 1;
+        let job = JobNumber(self.jobs_numbered);
+        self.jobs.insert(job, new_job(job, at, JobKind::Transfer(transfer), bytes));
+        self.set_transfer_slots(at, &transfer, Some(job));
+        Ok(Effect::JobStarted { job, enters: None })
+    }
+
+    pub(super) fn switch_ring(
+        &mut self,
+        at: Version,
+        number: JobNumber,
+        expected: Version,
+        at_ms: u64,
+    ) -> Outcome {
+        let JobKind::Transfer(mut transfer) = self.expect_running(number, expected)?.kind else {
+            return Err(Refusal::Job { job: number, why: "it is not a split or a merge" });
+        };
+        if transfer.phase == TransferPhase::Switched {
+            return Ok(Effect::Unchanged);
+        }
+        transfer.phase = TransferPhase::Switched;
+        self.map.move_range(transfer.range, transfer.source, transfer.target);
+        self.set_transfer_slots(at, &transfer, Some(number));
+        let job = self.jobs.get_mut(&number).expect("it was found above");
+        job.kind = JobKind::Transfer(transfer);
+        // The source sealed the range before a cancellation reached it.
+        job.state = JobState::Running;
+        job.version = at;
+        if self.recent_transfers.len() == RECENT_TRANSFERS_MAX {
+            self.recent_transfers.remove(0);
+        }
+        self.recent_transfers.push(PastTransfer { transfer, at_ms });
+        Ok(Effect::Changed)
+    }
+
+    pub(super) fn remove_shard(&mut self, at: Version, number: ShardNumber, expected: Version) -> Outcome {
+        let shard = self.expect_shard(number, expected)?;
+        if number == META_SHARD || shard.arc_start.is_some() {
+            return Err(Refusal::Configuration {
+                shard: number,
+                what: "only an emptied shard can be removed",
+            });
+        }
+        if let Some(job) = shard.transfer {
+            return Err(Refusal::Transferring { shard: number, job });
+        }
+        // A replica that the change still creates deletes itself, like all replicas of a removed shard.
+        if let Some(change) = shard.job {
+            self.end_job(at, change, JobState::Cancelled, "");
+        }
+        self.map.remove_shard(number);
+        Ok(Effect::Changed)
+    }
+
+    pub(super) fn set_transfer_slots(&mut self, at: Version, transfer: &Transfer, job: Option<JobNumber>) {
+        for number in [transfer.source, transfer.target] {
+            let shard = self.map.shard_mut(number);
+            shard.transfer = job;
+            shard.version = at;
+        }
+    }
+
+    /// Refuses a value of `client_level_min` that would admit clients which cannot follow the ring.
+    pub(super) fn check_client_level(&self, level: u64) -> Result<(), Refusal> {
+        if level >= u64::from(CLIENT_LEVEL_HASH_RANGES) {
+            return Ok(());
+        }
+        if self.map.ring().divides_a_slice() {
+            return Err(Refusal::Invalid(
+                "cannot lower client_level_min: a shard ends inside a slice; merge such shards first",
+            ));
+        }
+        // The source of a merge inside a slice still stores keys of that slice until the job ends.
+        let slice_count = self.map.ring().slice_count();
+        match self.transfers().find(|(_, transfer)| !transfer.range.is_whole_slices(slice_count)) {
+            Some((job, _)) => {
+                Err(Refusal::Job { job, why: "it moves part of a slice, so client_level_min must stay 2" })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The invariant of transfers that the state breaks, if any.
+    pub(super) fn transfers_fault(&self) -> Option<&'static str> {
+        for (job, transfer) in self.transfers() {
+            let slot = |number| self.map.shard(number).and_then(|shard| shard.transfer);
+            if [transfer.source, transfer.target].map(slot) != [Some(job); 2] {
+                return Some("a transfer names a shard that does not refer to it");
+            }
+            if !self.fits_the_ring(&transfer) {
+                return Some("a transfer's hash range does not fit the ring");
+            }
+        }
+        if self.map.shards().filter(|(_, shard)| shard.transfer.is_some()).count()
+            != 2 * self.transfers().count()
+        {
+            return Some("a shard refers to a transfer that is not running");
+        }
+        if self.recent_transfers.len() > RECENT_TRANSFERS_MAX {
+            return Some("too many past transfers are recorded");
+        }
+        let level = self.settings.get(Setting::ClientLevelMin);
+        self.check_client_level(level).err().map(|_| "a slice is divided, but client_level_min is 1")
+    }
+
+    fn fits_the_ring(&self, transfer: &Transfer) -> bool {
+        let (source, target) = (self.map.range_of(transfer.source), self.map.range_of(transfer.target));
+        let range = transfer.range;
+        match (transfer.phase, transfer.kind) {
+            (TransferPhase::Copying, TransferKind::Split) => {
+                let upper = source.and_then(|owned| owned.split_at(range.first())).map(|(_, upper)| upper);
+                upper == Some(range) && target.is_none() && transfer.target != META_SHARD
+            }
+            (TransferPhase::Copying, TransferKind::Merge) => {
+                source == Some(range) && target.is_some_and(|owned| owned.join(range).is_some())
+            }
+            (TransferPhase::Switched, TransferKind::Split | TransferKind::Merge) => {
+                target.is_some_and(|owned| owned.covers(range))
+            }
+        }
+    }
+
+    /// The range of a shard that is free to take part in a transfer.
+    fn transferable_range(&self, number: ShardNumber, expected: Version) -> Result<HashRange, Refusal> {
+        if let Some(job) = self.expect_shard(number, expected)?.transfer {
+            return Err(Refusal::Transferring { shard: number, job });
+        }
+        self.map
+            .range_of(number)
+            .ok_or(Refusal::Configuration { shard: number, what: "it has no hash range" })
+    }
+
+    fn starts_inside_a_slice(&self, range: HashRange) -> bool {
+        let slice_count = self.map.ring().slice_count();
+        HashRange::of_slice(*range.slices(slice_count).start(), slice_count).first() != range.first()
+    }
+}
