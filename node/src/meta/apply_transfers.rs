@@ -1,7 +1,7 @@
 //! Applies the commands that split and merge shards: starting a transfer, switching the ring, and removing an emptied
 //! shard. Transfers are cancelled and finished like other jobs, in `apply_jobs`.
 
-use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange, slice_at};
 
 use crate::meta::job::{JobKind, JobState};
 use crate::meta::refusal::{Effect, Outcome, Refusal};
@@ -33,15 +33,13 @@ impl MetaState {
     pub fn planned_transfer(&self, start: &StartTransfer) -> Result<Transfer, Refusal> {
         let StartTransfer { source, expected, plan, reason } = *start;
         let owned = self.transferable_range(source, expected)?;
-        let unfit = |what| Refusal::Configuration { shard: source, what };
+        let not_adjacent = Refusal::Configuration {
+            shard: source,
+            what: "the other shard must have an adjacent hash range",
+        };
         let (kind, target, range) = match plan {
             TransferPlan::Split { position, node } => {
-                let (_, upper) = owned
-                    .split_at(position)
-                    .ok_or(unfit("the position must be within its hash range, after the first position"))?;
-                if self.starts_inside_a_slice(upper) && !self.may_divide_slices() {
-                    return Err(Refusal::InsideSlice(source));
-                }
+                let (_, upper) = self.divide(source, owned, position)?;
                 self.check_receiver(source, node)?;
                 if self.map.next_number().0 as usize >= MAP_SHARDS_MAX {
                     return Err(Refusal::Full("shard numbers, which are never reused"));
@@ -49,10 +47,14 @@ impl MetaState {
                 (TransferKind::Split, self.map.next_number(), upper)
             }
             TransferPlan::Merge { target, expected } => {
-                if self.transferable_range(target, expected)?.join(owned).is_none() {
-                    return Err(unfit("it can be merged only into a shard with an adjacent hash range"));
-                }
+                self.transferable_range(target, expected)?.join(owned).ok_or(not_adjacent)?;
                 (TransferKind::Merge, target, owned)
+            }
+            TransferPlan::Shift { position, target, expected } => {
+                let neighbour = self.transferable_range(target, expected)?;
+                let (lower, upper) = self.divide(source, owned, position)?;
+                let moved = [lower, upper].into_iter().find(|part| neighbour.join(*part).is_some());
+                (TransferKind::Shift, target, moved.ok_or(not_adjacent)?)
             }
         };
         if self.jobs_running() >= JOBS_RUNNING_MAX {
@@ -84,7 +86,7 @@ impl MetaState {
         at_ms: u64,
     ) -> Outcome {
         let JobKind::Transfer(mut transfer) = self.expect_running(number, expected)?.kind else {
-            return Err(Refusal::Job { job: number, why: "it is not a split or a merge" });
+            return Err(Refusal::Job { job: number, why: "it does not move a hash range" });
         };
         if transfer.phase == TransferPhase::Switched {
             return Ok(Effect::Unchanged);
@@ -185,7 +187,11 @@ impl MetaState {
             (TransferPhase::Copying, TransferKind::Merge) => {
                 source == Some(range) && target.is_some_and(|owned| owned.join(range).is_some())
             }
-            (TransferPhase::Switched, TransferKind::Split | TransferKind::Merge) => {
+            (TransferPhase::Copying, TransferKind::Shift) => {
+                source.is_some_and(|owned| owned != range && owned.covers(range))
+                    && target.is_some_and(|owned| owned.join(range).is_some())
+            }
+            (TransferPhase::Switched, TransferKind::Split | TransferKind::Merge | TransferKind::Shift) => {
                 target.is_some_and(|owned| owned.covers(range))
             }
         }
@@ -201,8 +207,21 @@ impl MetaState {
             .ok_or(Refusal::Configuration { shard: number, what: "it has no hash range" })
     }
 
-    fn starts_inside_a_slice(&self, range: HashRange) -> bool {
+    /// The parts of a shard's range before a position and from it on, if a boundary may be there.
+    fn divide(
+        &self,
+        shard: ShardNumber,
+        owned: HashRange,
+        position: u64,
+    ) -> Result<(HashRange, HashRange), Refusal> {
+        let what = "the position must be within its hash range, after the first position";
+        let parts = owned.split_at(position).ok_or(Refusal::Configuration { shard, what })?;
         let slice_count = self.map.ring().slice_count();
-        HashRange::of_slice(*range.slices(slice_count).start(), slice_count).first() != range.first()
+        let is_slice_boundary =
+            HashRange::of_slice(slice_at(position, slice_count), slice_count).first() == position;
+        match is_slice_boundary || self.may_divide_slices() {
+            true => Ok(parts),
+            false => Err(Refusal::InsideSlice(shard)),
+        }
     }
 }

@@ -291,10 +291,12 @@ impl ShardMap {
         number
     }
 
-    /// Reassigns `range`, which must be all or the upper part of the source's, and adjacent to the target's, if any.
+    /// Reassigns `range`, which must be all or one end of the source's, and adjacent to the target's, if any.
     pub(crate) fn move_range(&mut self, range: HashRange, source: ShardNumber, target: ShardNumber) {
-        let source = self.shard_mut(source);
-        source.arc_start = source.arc_start.filter(|start| *start != range.first());
+        let owned = self.range_of(source).expect("the source owns the range");
+        if owned.first() == range.first() {
+            self.shard_mut(source).arc_start = (owned != range).then(|| range.last() + 1);
+        }
         let shard = self.shard_mut(target);
         shard.arc_start = Some(shard.arc_start.map_or(range.first(), |start| start.min(range.first())));
         self.ring =

@@ -73,6 +73,7 @@ pub(crate) fn steps(state: &MetaState, start: &StartTransfer) -> Vec<String> {
     match start.plan {
         TransferPlan::Split { .. } => vec![format!("Create shard {target}."), transfer],
         TransferPlan::Merge { .. } => vec![transfer, format!("Remove shard {source}.")],
+        TransferPlan::Shift { .. } => vec![transfer],
     }
 }
 

@@ -153,7 +153,7 @@ impl Setting {
             Self::ShardBytesMax => "The size at which a shard is split automatically",
             Self::ShardLoadMax => "The requests per second at which a shard is split automatically",
             Self::ReplicationFactorMin => {
-                "The fewest replicas that a shard is reduced to when nodes are lost; 0 never reduces them"
+                "The fewest replicas that a shard is reduced to when nodes are lost: 3, 5 or 7; 0 never reduces them"
             }
         }
     }
@@ -166,6 +166,9 @@ impl Setting {
 
     /// What [`Self::allows`] accepts, for an error message.
     pub(crate) fn allowed_values(self) -> String {
+        if self == Self::ReplicationFactorMin {
+            return "0, 3, 5 or 7".to_owned();
+        }
         let (lowest, _, highest) = self.bounds();
         let parity = if self == Self::MetaVoters { " and odd" } else { "" };
         format!("{lowest} to {highest}{parity}")
@@ -175,7 +178,8 @@ impl Setting {
     pub fn allows(self, value: u64) -> bool {
         let (lowest, _, highest) = self.bounds();
         let odd_enough = self != Self::MetaVoters || value % 2 == 1;
-        (lowest..=highest).contains(&value) && odd_enough
+        let survives_a_failure = self != Self::ReplicationFactorMin || matches!(value, 0 | 3 | 5 | 7);
+        (lowest..=highest).contains(&value) && odd_enough && survives_a_failure
     }
 }
 

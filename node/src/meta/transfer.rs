@@ -14,10 +14,10 @@ use crate::meta::types::{NodeNumber, ShardNumber, Version};
 /// How many completed transfers the metadata retains.
 pub const RECENT_TRANSFERS_MAX: usize = 256;
 
-/// A split or a merge.
+/// A split, a merge or a shift.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Transfer {
-    /// Which of the two.
+    /// Which of the three.
     pub kind: TransferKind,
     /// The shard that gives up the range.
     pub source: ShardNumber,
@@ -38,6 +38,8 @@ pub enum TransferKind {
     Split = 1,
     /// All of the source's range moves to an adjacent shard.
     Merge = 2,
+    /// One end of the source's range moves to the adjacent shard.
+    Shift = 3,
 }
 
 /// The phase of a transfer. The numbers are stable.
@@ -73,6 +75,8 @@ pub enum TransferCause {
     Cores = 4,
     /// Both shards are small and idle.
     Idle = 5,
+    /// Some nodes store more, or have more load, than others.
+    Balance = 6,
 }
 
 /// A transfer that has changed the ring.
@@ -114,6 +118,15 @@ pub enum TransferPlan {
         /// Its version.
         expected: Version,
     },
+    /// To an adjacent shard, but only the part on that side of `position`.
+    Shift {
+        /// The new boundary: the first position of the upper of the two shards.
+        position: u64,
+        /// The adjacent shard.
+        target: ShardNumber,
+        /// Its version.
+        expected: Version,
+    },
 }
 
 impl Transfer {
@@ -130,7 +143,7 @@ impl Transfer {
     }
 
     pub(crate) fn from_wire(wire: &v1::MetaTransfer) -> Option<Self> {
-        let kinds = [TransferKind::Split, TransferKind::Merge];
+        let kinds = [TransferKind::Split, TransferKind::Merge, TransferKind::Shift];
         let phases = [TransferPhase::Copying, TransferPhase::Switched];
         Some(Self {
             kind: kinds.into_iter().find(|kind| *kind as u32 == wire.kind)?,
@@ -149,6 +162,7 @@ impl fmt::Display for Transfer {
         match self.kind {
             TransferKind::Split => write!(out, "split of shard {target} from shard {source}"),
             TransferKind::Merge => write!(out, "merge of shard {source} into shard {target}"),
+            TransferKind::Shift => write!(out, "shift of a hash range from shard {source} to shard {target}"),
         }
     }
 }
@@ -162,9 +176,10 @@ impl TransferReason {
     }
 
     fn from_wire(wire: &v1::MetaTransferReason) -> Option<Self> {
-        use TransferCause::{Cores, Idle, Load, Operator, Size};
-        let cause =
-            [Operator, Size, Load, Cores, Idle].into_iter().find(|cause| *cause as u32 == wire.cause)?;
+        use TransferCause::{Balance, Cores, Idle, Load, Operator, Size};
+        let cause = [Operator, Size, Load, Cores, Idle, Balance]
+            .into_iter()
+            .find(|cause| *cause as u32 == wire.cause)?;
         Some(Self { cause, bytes: wire.bytes, load: wire.load })
     }
 }
@@ -188,6 +203,9 @@ impl StartTransfer {
             TransferPlan::Merge { target, expected } => {
                 WirePlan::Merge(v1::MetaMerge { target: target.0, expected: expected.0 })
             }
+            TransferPlan::Shift { position, target, expected } => {
+                WirePlan::Shift(v1::MetaShift { position, target: target.0, expected: expected.0 })
+            }
         };
         v1::MetaStartTransfer {
             source: self.source.0,
@@ -205,6 +223,11 @@ impl StartTransfer {
             WirePlan::Merge(merge) => {
                 TransferPlan::Merge { target: ShardNumber(merge.target), expected: Version(merge.expected) }
             }
+            WirePlan::Shift(shift) => TransferPlan::Shift {
+                position: shift.position,
+                target: ShardNumber(shift.target),
+                expected: Version(shift.expected),
+            },
         };
         let reason = TransferReason::from_wire(wire.reason.as_ref()?)?;
         Some(Self { source: ShardNumber(wire.source), expected: Version(wire.expected), plan, reason })

@@ -60,6 +60,7 @@ impl<R: Runtime> PeerHandler for Rc<Core<R>> {
                 .filter(|_| peer.is_some())
                 .map(|cluster| cluster.shard_cores())
                 .unwrap_or_default(),
+            logs: cluster.filter(|_| peer.is_some()).map_or(0, |cluster| cluster.logs_total.into()),
             frame_bytes_max: u32::try_from(BODY_BYTES_MAX).unwrap_or(u32::MAX),
             removed: cluster.zip(uuid).is_some_and(|(cluster, uuid)| cluster.state.has_left(uuid)),
         }

@@ -83,6 +83,10 @@ pub struct HelloReply {
     /// member, the reply contains the cluster metadata.
     #[prost(bool, tag = "8")]
     pub removed: bool,
+    /// Only between nodes: the node's number of logs. Shard n, if `shard_cores` omits it, is on core
+    /// (n - 1) % logs % cores.
+    #[prost(uint32, tag = "9")]
+    pub logs: u32,
 }
 /// Identifies a node. The UUID is created with the data directory, so a wiped node is a new node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2507,7 +2511,7 @@ pub mod meta_start_change {
         Existing(u64),
     }
 }
-/// Starts a split or a merge.
+/// Starts a job that moves a hash range.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaStartTransfer {
     #[prost(uint32, tag = "1")]
@@ -2516,7 +2520,7 @@ pub struct MetaStartTransfer {
     pub expected: u64,
     #[prost(message, optional, tag = "5")]
     pub reason: ::core::option::Option<MetaTransferReason>,
-    #[prost(oneof = "meta_start_transfer::Plan", tags = "3, 4")]
+    #[prost(oneof = "meta_start_transfer::Plan", tags = "3, 4, 6")]
     pub plan: ::core::option::Option<meta_start_transfer::Plan>,
 }
 /// Nested message and enum types in `MetaStartTransfer`.
@@ -2527,6 +2531,8 @@ pub mod meta_start_transfer {
         Split(super::MetaSplit),
         #[prost(message, tag = "4")]
         Merge(super::MetaMerge),
+        #[prost(message, tag = "6")]
+        Shift(super::MetaShift),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2545,9 +2551,19 @@ pub struct MetaMerge {
     #[prost(uint64, tag = "2")]
     pub expected: u64,
 }
+/// Moves the boundary between the source and an adjacent shard to a position within the source's range.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetaShift {
+    #[prost(fixed64, tag = "1")]
+    pub position: u64,
+    #[prost(uint32, tag = "2")]
+    pub target: u32,
+    #[prost(uint64, tag = "3")]
+    pub expected: u64,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaTransferReason {
-    /// 1 requested by an operator, 2 size, 3 load, 4 fewer shards than cores, 5 small and idle.
+    /// 1 requested by an operator, 2 size, 3 load, 4 fewer shards than cores, 5 small and idle, 6 balance.
     #[prost(uint32, tag = "1")]
     pub cause: u32,
     /// The source's size, and its requests per second, when the transfer started; 0 = not known.
@@ -2829,7 +2845,7 @@ pub struct MetaShard {
 /// A job that moves a hash range from one shard to another.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaTransfer {
-    /// 1 split, 2 merge.
+    /// 1 split, 2 merge, 3 shift: one end of the source's range moves to the adjacent shard.
     #[prost(uint32, tag = "1")]
     pub kind: u32,
     #[prost(uint32, tag = "2")]
