@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::frame::FrameKind;
+use krita_proto::routing::ring_position;
 use krita_proto::v1;
 use krita_runtime::{Notify, Runtime};
 
@@ -69,8 +70,10 @@ impl<R: Runtime> Host for WaiterHost<R> {
         self.replicas.inspect(shard, |replica| replica.subscriptions().subscribe(key.clone(), wake.clone()))
     }
 
-    fn has_outcome(&self, shard: u32, id: &v1::RequestId) -> bool {
+    fn has_outcome(&self, shard: u32, key: &[u8], id: &v1::RequestId) -> bool {
         let request = ClientRequest { id: request_id(id), digest: 0 };
-        self.replicas.inspect(shard, |replica| replica.remembered(request).is_some()).unwrap_or(false)
+        self.replicas
+            .inspect(shard, |replica| replica.remembered(ring_position(key), request).is_some())
+            .unwrap_or(false)
     }
 }

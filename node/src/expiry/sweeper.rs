@@ -151,8 +151,8 @@ impl<R: Runtime> Sweeper<R> {
             replica.end_reading_queue(queue, front.first_ms);
             let lag_ms = lag_of(replica, replica.due_since_ms(queue, stamp.now)?, stamp.now);
             let keys = front.keys.into_iter().map(|(key, deadline)| DueKey {
+                remaining_ms: replica.lease_remaining_ms(&key, deadline, stamp.now),
                 key,
-                remaining_ms: replica.lease_remaining_ms(deadline, stamp.now),
             });
             let sweep = Sweep { queue, checked_ms, below: front.below, keys: keys.collect() };
             Some((replica.propose_sweep(stamp, sweep), lag_ms))

@@ -12,7 +12,7 @@
 //!      0     1  format version: 1, or 2 since feature version 3: in a full table idle sessions make room; or 3 since
 //!               feature version 7: beside its outcome its digest is remembered; or 4 since feature version 8, of
 //!               steps alone; or 5 since feature version 10: like 3 for writes and 4 for steps, and it starts the
-//!               shard's version clock
+//!               shard's version clock; or 6 since feature version 15: like 5, with a scope
 //!      1     1  kind: 1 = write; 2 = step of a transaction, since feature version 5; others are reserved
 //!      2     8  log time of the leader, milliseconds since 1970
 //!     10     8  request id: session; 0 = the write is not deduplicated
@@ -22,6 +22,7 @@
 //!     42     2  number of operations, 1 to 10,000; a step may have none
 //!     44     -  operations, one behind the other
 //!      -     -  of a step: what it is (see `step`); from format 4 on then 4 bytes, the digest of the whole request
+//!      -    16  in format 6: the scope, as its first and last position
 //!
 //! operation:
 //!      0     1  kind: 1 = put, 2 = delete, 3 = check: nothing but the condition (in steps alone);
@@ -49,8 +50,9 @@
 //! diverge (see [`CommandError::from_newer_version`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_proto::ring::HashRange;
 use krita_proto::routing::{
-    BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, value_checksum,
+    BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, ring_position, value_checksum,
 };
 
 pub(crate) mod digest;
@@ -62,6 +64,7 @@ mod reader;
 mod regions;
 pub mod step;
 mod sweep;
+pub mod transfer;
 
 pub use operation::{Action, Condition, Expiry, Operation, PutValue};
 pub(super) use operation::{decode_add_error, encode_add_error};
@@ -69,6 +72,7 @@ pub(super) use reader::Reader;
 pub use regions::{is_sound_put, log_time_of, regions_of, stores_values};
 use step::Step;
 pub use sweep::{DueKey, SWEEP_KEYS_MAX, Sweep};
+use transfer::{RANGE_BYTES, put_range, take_range};
 
 /// The format of every command until the cluster is at [`MAKES_ROOM_SINCE`].
 pub const FORMAT_VERSION: u8 = 1;
@@ -84,6 +88,9 @@ const FORMAT_STEP_HAS_DIGEST: u8 = 4;
 
 /// The bytes of the two previous formats, but the command's version comes from the shard's clock.
 const FORMAT_CLOCKED: u8 = 5;
+
+/// The same, followed by a scope.
+const FORMAT_SCOPED: u8 = 6;
 
 /// The feature version at which all members know [`FORMAT_MAKES_ROOM`].
 pub const MAKES_ROOM_SINCE: u32 = 3;
@@ -168,7 +175,7 @@ pub struct RequestId {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// A newer version of Krita wrote this.
-    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_CLOCKED}")]
+    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_SCOPED}")]
     UnknownFormat(u8),
     /// A newer version of Krita wrote this.
     #[error("command kind {0} is unknown to this version")]
@@ -213,6 +220,12 @@ pub enum CommandError {
     /// A patch step has positions that are out of range or unsorted, or an unknown reason.
     #[error("the description of a batch's patches is invalid")]
     InvalidPatchStep,
+    /// A transfer step exceeds a limit, or does not match its command's operations.
+    #[error("the transfer step is invalid")]
+    InvalidTransferStep,
+    /// A hash range ends before it starts.
+    #[error("a hash range is invalid")]
+    InvalidHashRange,
     /// The bytes end within a field.
     #[error("the command is truncated in its {0}")]
     Truncated(&'static str),
@@ -277,6 +290,8 @@ impl CommandError {
             | Self::InvalidSweep
             | Self::InvalidIndexStep
             | Self::InvalidPatchStep
+            | Self::InvalidTransferStep
+            | Self::InvalidHashRange
             | Self::Truncated(_)
             | Self::TrailingBytes(_)
             | Self::StrayVersion(_)
@@ -293,7 +308,7 @@ impl CommandError {
 /// One write as the log carries it: valid within all limits, with no key twice.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteCommand {
-    /// From [`FORMAT_VERSION`] to [`FORMAT_CLOCKED`].
+    /// From [`FORMAT_VERSION`] to [`FORMAT_SCOPED`], which it is exactly if there is a scope.
     format: u8,
     log_time_ms: u64,
     request: RequestId,
@@ -302,6 +317,7 @@ pub struct WriteCommand {
     step: Option<Box<Step>>,
     /// Of a step: the digest of the client's whole request; 0 = not told.
     request_digest: u32,
+    scope: Option<HashRange>,
 }
 
 impl WriteCommand {
@@ -335,7 +351,23 @@ impl WriteCommand {
     #[must_use]
     pub fn with_request_digest(self, request_digest: u32) -> Self {
         assert!(self.step.is_some(), "a write's digest is made of itself");
-        Self { format: FORMAT_STEP_HAS_DIGEST, request_digest, ..self }
+        Self { format: self.format.max(FORMAT_STEP_HAS_DIGEST), request_digest, ..self }
+    }
+
+    /// The same command, which a shard applies only if it owns all of `scope`. Requires feature version 15.
+    #[must_use]
+    pub fn with_scope(self, scope: HashRange) -> Self {
+        Self { format: FORMAT_SCOPED, scope: Some(scope), ..self }
+    }
+
+    /// The hash range that the shard must own in addition to the keys.
+    pub fn scope(&self) -> Option<HashRange> {
+        self.scope
+    }
+
+    /// The position whose slice has the command's session: the first of its scope, or else that of its first key.
+    pub fn anchor(&self) -> Option<u64> {
+        self.scope.map(HashRange::first).or_else(|| Some(ring_position(&self.operations.first()?.key)))
     }
 
     /// The command, if one entry holds it with all that was added since it was built. Whoever proposes a step asks; an
@@ -365,13 +397,22 @@ impl WriteCommand {
                 put.payload_offset = region as u32; // Within ENTRY_BYTES_MAX, as checked.
             }
         }
-        Ok(Self { format: FORMAT_VERSION, log_time_ms, request, operations, step, request_digest: 0 })
+        Ok(Self {
+            format: FORMAT_VERSION,
+            log_time_ms,
+            request,
+            operations,
+            step,
+            request_digest: 0,
+            scope: None,
+        })
     }
 
     /// The same command for a cluster at this feature version.
     #[must_use]
     pub fn at_feature(self, version: u32) -> Self {
         let format = match version {
+            _ if self.scope.is_some() => FORMAT_SCOPED,
             CLOCK_VERSIONS_SINCE.. => FORMAT_CLOCKED,
             _ if self.step.is_some() => self.format,
             DIGESTS_SINCE.. => FORMAT_HAS_DIGEST,
@@ -383,7 +424,7 @@ impl WriteCommand {
 
     /// Whether the command starts the shard's version clock, if that has not started yet.
     pub fn starts_clock(&self) -> bool {
-        self.format == FORMAT_CLOCKED || self.step().is_some_and(|step| step.version() != 0)
+        self.format >= FORMAT_CLOCKED || self.step().is_some_and(|step| step.version() != 0)
     }
 
     fn has_request_digest(&self) -> bool {
@@ -426,6 +467,7 @@ impl WriteCommand {
             + self.operations.iter().map(Operation::encoded_bytes).sum::<usize>()
             + self.step.as_ref().map_or(0, |step| step.encoded_bytes())
             + if self.has_request_digest() { DIGEST_BYTES } else { 0 }
+            + self.scope.map_or(0, |_| RANGE_BYTES)
     }
 
     /// The command's bytes, in one allocation of exactly their length.
@@ -449,6 +491,9 @@ impl WriteCommand {
         if self.has_request_digest() {
             out.put_u32_le(self.request_digest);
         }
+        if let Some(scope) = self.scope {
+            put_range(&mut out, scope);
+        }
         assert_eq!(out.len(), length, "the sizes were computed first");
         out.freeze()
     }
@@ -463,7 +508,7 @@ impl WriteCommand {
         let format = reader.u8("format version")?;
         let kind = reader.u8("kind")?;
         let newest = if kind == KIND_STEP { FORMAT_STEP_HAS_DIGEST } else { FORMAT_HAS_DIGEST };
-        if !(FORMAT_VERSION..=newest).contains(&format) && format != FORMAT_CLOCKED {
+        if !(FORMAT_VERSION..=newest).contains(&format) && !matches!(format, FORMAT_CLOCKED | FORMAT_SCOPED) {
             return Err(CommandError::UnknownFormat(format));
         }
         if kind != KIND_WRITE && kind != KIND_STEP {
@@ -486,12 +531,13 @@ impl WriteCommand {
         let step = if kind == KIND_STEP { Some(Box::new(Step::decode(&mut reader)?)) } else { None };
         let has_digest = step.is_some() && format >= FORMAT_STEP_HAS_DIGEST;
         let request_digest = if has_digest { reader.u32("digest of the request")? } else { 0 };
+        let scope = if format == FORMAT_SCOPED { Some(take_range(&mut reader)?) } else { None };
         let rest = payload.len() - reader.position();
         if rest != 0 {
             return Err(CommandError::TrailingBytes(rest));
         }
         check_limits(&operations, step.as_deref())?;
-        Ok(Self { format, log_time_ms, request, operations, step, request_digest })
+        Ok(Self { format, log_time_ms, request, operations, step, request_digest, scope })
     }
 
     /// Checks every value against the checksum that was made where it entered the cluster. A replica calls this
@@ -514,7 +560,7 @@ fn check_limits(operations: &[Operation], step: Option<&Step>) -> Result<(), Com
     if operations.is_empty() && step.is_none() || operations.len() > OPERATIONS_MAX {
         return Err(CommandError::OperationCount(operations.len()));
     }
-    step.map_or(Ok(()), Step::check)?;
+    step.map_or(Ok(()), |step| step.check(operations))?;
     let mut length_sum = HEADER_BYTES + step.map_or(0, Step::encoded_bytes);
     for (operation, entry) in operations.iter().enumerate() {
         let length = entry.key.len();

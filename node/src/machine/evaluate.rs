@@ -159,7 +159,7 @@ fn holds(operation: &Operation, found: Found) -> bool {
     is_version_right && (found.deadline.is_lease() || !operation.action.is_renewal())
 }
 
-fn put(key: &Bytes, value: &PutValue, deadline: Deadline) -> Change {
+pub(super) fn put(key: &Bytes, value: &PutValue, deadline: Deadline) -> Change {
     Change::Put {
         key: key.clone(),
         payload_offset: value.payload_offset(),

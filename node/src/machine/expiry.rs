@@ -6,6 +6,9 @@
 //! Each key with a deadline also has an item in a [`Queue`], from which the leader builds [`Sweep`]s. A blind put
 //! leaves the key's earlier item behind, so an item proves nothing, and a sweep checks the slot.
 //!
+//! A sweep deletes only keys that the shard owns. It postpones those of a range that is moving, and drops the items of
+//! leftovers.
+//!
 //! Invariant: an item is inserted above the current log time, and a sweep removes only items at or below a log time
 //! that was already applied when the leader read them. A sweep therefore never removes an item that it has not seen.
 
@@ -15,6 +18,9 @@ use krita_engine::{Change, Deadline, Space};
 use crate::machine::command::{DueKey, Expiry, Sweep};
 use crate::machine::spaces::{DEADLINES, LEASES};
 use crate::machine::{Applied, Cause, Changes, KeyVersions, Machine, OperationOutcome, Outcome};
+
+/// How long a sweep postpones a key that the shard stores for a transfer, but does not own.
+const MOVING_RETRY_MS: u32 = 1_000;
 
 /// A key space that lists keys by deadline. An item's key is a log time (u64, big-endian) followed by the key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -114,12 +120,19 @@ impl Machine {
         if let Some(freezer) = locks.freezers().next() {
             return Outcome::Locked(freezer).alone();
         }
+        let moving = self.ownership.stage().moving_range();
         let mut changes = Changes::with_capacity(sweep.keys.len() + 1);
         let mut results = Vec::with_capacity(sweep.keys.len());
         for DueKey { key, remaining_ms } in &sweep.keys {
-            let is_due = keys.version(key).is_some() && queue.is_due(keys.deadline(key), sweep.checked_ms);
+            let is_owned = self.ownership.owns_key(key);
+            let is_moving = !is_owned && moving.is_some_and(|range| range.contains_key(key));
+            let is_due = keys.version(key).is_some()
+                && queue.is_due(keys.deadline(key), sweep.checked_ms)
+                && (is_owned || is_moving);
             let is_locked = is_due && self.is_sweep_blocked(key, keys.deadline(key));
-            let delay_ms = (*remaining_ms).max(if is_locked { queue.locked_retry_ms() } else { 0 });
+            let delay_ms = (*remaining_ms)
+                .max(if is_locked { queue.locked_retry_ms() } else { 0 })
+                .max(if is_moving { MOVING_RETRY_MS } else { 0 });
             let existed = is_due && delay_ms == 0;
             if existed {
                 changes.push(Change::Delete { key: key.clone() });

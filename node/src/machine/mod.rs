@@ -8,7 +8,7 @@
 //! checkpoint and of a snapshot.
 //!
 //! A transaction over several shards takes several commands; see [`crate::machine::transactions`]. For keys that
-//! expire, see [`expiry`].
+//! expire, see [`expiry`]. For splits and merges, see [`ownership`].
 //!
 //! One command is atomic: all conditions are checked against the state before it, then all of its operations apply
 //! or none. No key occurs twice in a command, so operations cannot see one another.
@@ -21,12 +21,13 @@ use twox_hash::XxHash3_64;
 
 use crate::machine::command::patch::PatchError;
 use crate::machine::command::step::{Decision, Step, TransactionId};
-use crate::machine::command::{Operation, RequestId, WriteCommand};
+use crate::machine::command::{Operation, WriteCommand};
 use crate::machine::evaluate::Evaluation;
 use crate::machine::history::{HISTORY_BYTES_MAX, History};
 use crate::machine::indexes::{INDEXES_BYTES_MAX, Indexes};
+use crate::machine::ownership::{OWNERSHIP_BYTES_MAX, Ownership, Stage, journal};
 use crate::machine::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
-use crate::machine::sessions::{Admission, Asked, SESSIONS_BYTES_MAX, Sessions, UNSLICED, take, take_u64};
+use crate::machine::sessions::{Admission, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
 use crate::machine::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
 use crate::machine::versions::VersionClock;
 
@@ -35,6 +36,7 @@ mod evaluate;
 pub mod expiry;
 pub mod history;
 pub mod indexes;
+pub mod ownership;
 mod patches;
 mod sections;
 pub mod sessions;
@@ -65,6 +67,7 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + SECTIONS_OVERHEAD_BYTES_MAX
     + HISTORY_BYTES_MAX
     + INDEXES_BYTES_MAX
+    + OWNERSHIP_BYTES_MAX
     + SESSIONS_BYTES_MAX
     + TRANSACTIONS_BYTES_MAX;
 
@@ -105,6 +108,7 @@ pub struct Machine {
     transactions: Transactions,
     history: History,
     indexes: Indexes,
+    ownership: Ownership,
     /// Whether any key of the shard has ever had a deadline.
     has_deadlines: bool,
 }
@@ -116,7 +120,7 @@ pub struct Applied {
     pub outcome: Outcome,
     /// What the index must take up; empty unless something was applied.
     pub changes: Changes,
-    /// The version of all of `changes`.
+    /// The version of `changes`, except for those of [`WriteCommand::imported_versions`], which come first.
     pub version: u64,
     /// Why the keys changed.
     pub cause: Cause,
@@ -182,6 +186,8 @@ pub enum Outcome {
     Over,
     /// The shard takes part in too much at a time; nothing was applied.
     NoRoom,
+    /// The shard does not own a key or the scope of the command. Nothing was applied, and nothing is remembered.
+    NotOwner,
 }
 
 impl Outcome {
@@ -223,16 +229,24 @@ impl Machine {
             self.clock.advance_to(command.step().map_or(0, Step::version));
             self.clock.tick(index, self.log_time_ms);
         }
+        if !self.ownership.is_plain()
+            && let Some(outcome) = self.check_ownership(command)
+        {
+            return outcome.alone();
+        }
 
         let mut applied = match command.step() {
             None => self.write(command, versions),
             Some(step) => self.apply_step(index, step, command, versions),
         };
-        if !self.history.recordings().is_empty() {
+        if !self.history.recordings().is_empty() && command.transfer().is_none() {
             self.add_to_history(command, versions, &mut applied);
         }
         if !self.indexes.live().is_empty() {
             self.add_to_indexes(&mut applied.changes);
+        }
+        if let Stage::Offered(outgoing) = self.ownership.stage() {
+            journal::append(&mut applied.changes, index, outgoing.range);
         }
         applied
     }
@@ -252,7 +266,7 @@ impl Machine {
         judged_ms: u64,
         versions: &impl KeyVersions,
     ) -> Applied {
-        let (asked, operations) = (Asked::of(command, UNSLICED), command.operations());
+        let (asked, operations) = (self.asked(command), command.operations());
         match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
             Admission::Apply => {}
             Admission::Answer(outcome) => return outcome.alone(),
@@ -314,12 +328,6 @@ impl Machine {
         self.applied_index
     }
 
-    /// The outcome that a request had when it was applied, if that is still remembered: for a leader that would
-    /// otherwise judge a retry by what its own first attempt changed. `digest`: what is asked for now; 0 = not told.
-    pub fn remembered(&self, request: RequestId, digest: u32) -> Option<Outcome> {
-        self.sessions.remembered(UNSLICED, request, digest)
-    }
-
     /// The shard's sessions.
     pub fn sessions(&self) -> &Sessions {
         &self.sessions
@@ -339,6 +347,7 @@ impl Machine {
             expiry: self.has_deadlines.then(Bytes::new),
             history: self.history.encode(),
             indexes: self.indexes.encode(),
+            ownership: self.ownership.encode(),
         };
         let (format, clock_bytes, transactions) =
             match (self.clock.has_started(), self.transactions.is_empty()) {
@@ -415,6 +424,7 @@ impl Machine {
             transactions,
             history,
             indexes: Indexes::decode(sections.indexes.as_ref())?,
+            ownership: Ownership::decode(sections.ownership.as_ref())?,
             has_deadlines,
         })
     }

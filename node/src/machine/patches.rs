@@ -6,7 +6,7 @@
 
 use crate::machine::command::patch::{PatchStep, Rejection};
 use crate::machine::command::{Condition, Operation, WriteCommand};
-use crate::machine::sessions::{Admission, Asked, UNSLICED};
+use crate::machine::sessions::Admission;
 use crate::machine::{Applied, KeyVersions, Machine, Outcome};
 
 impl Machine {
@@ -16,7 +16,7 @@ impl Machine {
         command: &WriteCommand,
         versions: &impl KeyVersions,
     ) -> Applied {
-        let (asked, operations) = (Asked::of(command, UNSLICED), command.operations());
+        let (asked, operations) = (self.asked(command), command.operations());
         if let Some(holder) = self.transactions.locks().conflict(operations) {
             return Outcome::Locked(holder).alone();
         }

@@ -4,7 +4,7 @@
 //! ```text
 //! size  field, little-endian
 //!    1  number of sections, at least 1; then for each, by rising tag:
-//!    1  tag: 1 = expiry, 2 = history, 3 = indexes
+//!    1  tag: 1 = expiry, 2 = history, 3 = indexes, 4 = ownership
 //!    4  length
 //!    -  the section
 //! ```
@@ -17,10 +17,11 @@ use crate::machine::sessions::take;
 const TAG_EXPIRY: u8 = 1;
 const TAG_HISTORY: u8 = 2;
 const TAG_INDEXES: u8 = 3;
+const TAG_OWNERSHIP: u8 = 4;
 const SECTION_HEADER_BYTES: usize = 1 + 4;
 
 /// The most bytes that the encoding takes in addition to the sections' contents.
-pub(super) const SECTIONS_OVERHEAD_BYTES_MAX: usize = 1 + 3 * SECTION_HEADER_BYTES;
+pub(super) const SECTIONS_OVERHEAD_BYTES_MAX: usize = 1 + 4 * SECTION_HEADER_BYTES;
 
 /// The encoded state of each feature that the shard has used.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -28,6 +29,7 @@ pub(super) struct Sections {
     pub(super) expiry: Option<Bytes>,
     pub(super) history: Option<Bytes>,
     pub(super) indexes: Option<Bytes>,
+    pub(super) ownership: Option<Bytes>,
 }
 
 impl Sections {
@@ -65,6 +67,7 @@ impl Sections {
                 TAG_EXPIRY => &mut sections.expiry,
                 TAG_HISTORY => &mut sections.history,
                 TAG_INDEXES => &mut sections.indexes,
+                TAG_OWNERSHIP => &mut sections.ownership,
                 _ => return Err(MachineError("it has a section that is unknown to this version")),
             };
             (*field, previous_tag) = (Some(Bytes::copy_from_slice(section)), tag);
@@ -73,7 +76,12 @@ impl Sections {
     }
 
     fn present(&self) -> impl Iterator<Item = (u8, &Bytes)> {
-        let all = [(TAG_EXPIRY, &self.expiry), (TAG_HISTORY, &self.history), (TAG_INDEXES, &self.indexes)];
+        let all = [
+            (TAG_EXPIRY, &self.expiry),
+            (TAG_HISTORY, &self.history),
+            (TAG_INDEXES, &self.indexes),
+            (TAG_OWNERSHIP, &self.ownership),
+        ];
         all.into_iter().filter_map(|(tag, section)| Some((tag, section.as_ref()?)))
     }
 }
@@ -84,7 +92,8 @@ mod tests {
 
     #[test]
     fn sections_round_trip_and_leave_the_rest() {
-        let sections = Sections { expiry: Some(Bytes::new()), history: Some("ab".into()), indexes: None };
+        let sections =
+            Sections { expiry: Some(Bytes::new()), history: Some("ab".into()), ..Sections::default() };
         let mut out = BytesMut::new();
         sections.encode(&mut out);
         assert_eq!(out.len(), sections.encoded_bytes());
@@ -97,7 +106,7 @@ mod tests {
     #[test]
     fn empty_unknown_repeated_and_truncated_sections_are_rejected() {
         let malformed: [&[u8]; 4] =
-            [b"\0", b"\x01\x04\0\0\0\0", b"\x02\x01\0\0\0\0\x01\0\0\0\0", b"\x01\x01\x01\0\0\0"];
+            [b"\0", b"\x01\x09\0\0\0\0", b"\x02\x01\0\0\0\0\x01\0\0\0\0", b"\x01\x01\x01\0\0\0"];
         for mut bytes in malformed {
             assert!(Sections::decode(&mut bytes).is_err());
         }

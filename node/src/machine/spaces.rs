@@ -10,3 +10,5 @@ pub const HISTORY: Space = Space(2);
 pub const LEASES: Space = Space(3);
 /// The entries of the secondary indexes, ordered by index, term and key.
 pub const INDEXES: Space = Space(4);
+/// The changes to a range that is being transferred, in log order.
+pub const JOURNAL: Space = Space(5);

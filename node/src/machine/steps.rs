@@ -7,7 +7,7 @@ use krita_engine::Change;
 
 use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::machine::command::{Action, Expiry, Operation, PutValue, WriteCommand};
-use crate::machine::sessions::{Admission, Asked, UNSLICED};
+use crate::machine::sessions::Admission;
 use crate::machine::transactions::LockTime;
 use crate::machine::{Applied, Changes, KeyVersions, Machine, Outcome};
 
@@ -54,6 +54,7 @@ impl Machine {
             }
             Step::History(step) => self.apply_history_step(step),
             Step::Index(step) => self.apply_index_step(step),
+            Step::Transfer(step) => self.apply_transfer_step(step, operations),
             Step::Expire(sweep) => self.sweep(sweep, versions),
             Step::Patch(step) => self.apply_patch_step(step, command, versions),
             &Step::Refuse { operation, current_version } => {
@@ -87,7 +88,7 @@ impl Machine {
 
     /// Records the failure in the session, unless the request already has an outcome.
     fn refuse(&mut self, command: &WriteCommand, failure: Outcome) -> Outcome {
-        let asked = Asked::of(command, UNSLICED);
+        let asked = self.asked(command);
         match self.sessions.admit(asked, self.log_time_ms, command.makes_room()) {
             Admission::Apply => {
                 self.sessions.remember(asked, 0, &failure);
@@ -111,7 +112,7 @@ impl Machine {
         if !self.transactions.can_decide(others) {
             return Outcome::NoRoom.alone();
         }
-        let remembered = self.sessions.remembered(UNSLICED, command.request(), 0);
+        let remembered = self.sessions.remembered(self.session_slice(command), command.request(), 0);
         if let (None, Some(commit)) = (&remembered, self.transactions.commit_of(&transaction)) {
             // No leader proposes a decision twice, but a duplicate must not be applied either.
             return Outcome::Settled(commit).alone();

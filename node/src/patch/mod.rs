@@ -136,7 +136,7 @@ impl<R: Runtime> Patcher<R> {
 
     /// The outcome of an earlier copy of the request.
     fn remembered(&self, shard: u32, write: &Write) -> Option<Outcome> {
-        self.replicas.inspect(shard, |replica| replica.remembered(write.request())).flatten()
+        self.replicas.inspect(shard, |replica| replica.remembered(write.anchor(), write.request())).flatten()
     }
 
     fn repeat(&self, shard: u32, write: &Write, responder: Responder, outcome: &Outcome) {

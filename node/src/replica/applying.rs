@@ -150,7 +150,11 @@ impl<R: Runtime> Replica<R> {
                 let applied = machine.apply(entry.index.0, &command, &versions);
                 self.has_freed_keys |= frees;
                 if machine.has_deadlines() {
-                    self.deadlines.observe(&applied.changes, || self.source.runtime.now());
+                    let now = || self.source.runtime.now();
+                    match command.transfer() {
+                        None => self.deadlines.observe(&applied.changes, now),
+                        Some(_) => self.deadlines.observe_transfer(&applied.changes, machine, now()),
+                    }
                 }
                 self.subscriptions.notify(&applied.changes);
                 // Only leaders are asked for values, so only they cache them.
@@ -164,7 +168,9 @@ impl<R: Runtime> Replica<R> {
                     }
                     change
                 });
-                self.store.apply_at(shard, index, krita_engine::Index(applied.version), changes);
+                let mut imported = command.imported_versions();
+                let mut next_version = || krita_engine::Index(imported.next().unwrap_or(applied.version));
+                self.store.apply_versioned(shard, index, changes.map(|change| (next_version(), change)));
                 self.source.machine_version.set(machine.version());
                 Some(Answer::Write(applied.outcome))
             }

@@ -564,8 +564,8 @@ impl<R: Runtime> Replica<R> {
     }
 
     /// The remembered outcome of a request that was applied before, or of another under its id.
-    pub(crate) fn remembered(&self, request: ClientRequest) -> Option<Outcome> {
-        self.machine.remembered(request.id, request.digest)
+    pub(crate) fn remembered(&self, anchor: u64, request: ClientRequest) -> Option<Outcome> {
+        self.machine.remembered(anchor, request.id, request.digest)
     }
 
     /// Answers a batch of gets whose read is confirmed.

@@ -103,6 +103,7 @@ pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
         Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom => {
             Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")
         }
+        Outcome::NotOwner => Failure::not_owner(),
         Outcome::Prepared { .. } | Outcome::Finished | Outcome::Settled(_) => {
             Failure::new(ErrorCode::Internal, "unexpected outcome for this kind of request")
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
-use krita_proto::routing::value_checksum;
+use krita_proto::routing::{ring_position, value_checksum};
 use krita_proto::v1;
 
 pub(super) use self::decode::{Checked, Decoded, batch_operation, check_distinct};
@@ -104,6 +104,11 @@ impl Write {
         self.operations
             .iter()
             .any(|operation| operation.action.value().is_some_and(|value| value.len() >= LARGE_BYTES))
+    }
+
+    /// The position of the first key, whose slice has the session.
+    pub(crate) fn anchor(&self) -> u64 {
+        ring_position(&self.operations.first().expect("a validated write has an operation").key)
     }
 
     pub(crate) fn request(&self) -> ClientRequest {

@@ -28,12 +28,17 @@ pub(crate) enum ShardMachine {
 pub(crate) struct ShardMachineError(String);
 
 impl ShardMachine {
-    /// The machine that a shard's replicas begin with when the cluster is formed.
+    /// The machine that a shard's replicas begin with. It depends only on how the cluster was formed: a shard that was
+    /// created later owns nothing.
     pub(crate) fn first(cluster: &Cluster, shard: u32) -> Self {
-        match shard == META_SHARD.0 {
-            true => Self::Meta(MetaMachine::new(cluster.genesis.clone())),
-            false => Self::Keys(Machine::new()),
+        if shard == META_SHARD.0 {
+            return Self::Meta(MetaMachine::new(cluster.genesis.clone()));
         }
+        let ring = cluster.genesis.map().ring();
+        Self::Keys(match ring.range_of(shard) {
+            Some(_) if ring.is_plain() => Machine::new(),
+            range => Machine::owning(ring.slice_count(), range),
+        })
     }
 
     /// Reads what [`ShardMachine::encode`] wrote for this shard.
@@ -81,9 +86,9 @@ impl ShardMachine {
     }
 
     /// The outcome that a write had when it was applied, if that is still remembered.
-    pub(crate) fn remembered(&self, request: RequestId, digest: u32) -> Option<Outcome> {
+    pub(crate) fn remembered(&self, anchor: u64, request: RequestId, digest: u32) -> Option<Outcome> {
         match self {
-            Self::Keys(machine) => machine.remembered(request, digest),
+            Self::Keys(machine) => machine.remembered(anchor, request, digest),
             Self::Meta(_) => None,
         }
     }

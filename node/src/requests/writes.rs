@@ -45,7 +45,7 @@ impl<R: Runtime> Core<R> {
         }
         if let Some(failure) = self.replication.disk_space.rejection(replica, write.operations.iter()) {
             // An earlier attempt may have been applied: then that is the answer.
-            return match replica.remembered(write.request()) {
+            return match replica.remembered(write.anchor(), write.request()) {
                 Some(outcome) => replica.answer_remembered(&write, responder, &outcome),
                 None => responder.fail(&failure),
             };
@@ -53,7 +53,7 @@ impl<R: Runtime> Core<R> {
         // One that was applied, and whose answer was lost, need not be replicated again.
         if write.is_large()
             && !replica.lifecycle().is_stopped()
-            && let Some(outcome) = replica.remembered(write.request())
+            && let Some(outcome) = replica.remembered(write.anchor(), write.request())
         {
             return replica.answer_remembered(&write, responder, &outcome);
         }
@@ -107,7 +107,9 @@ impl<R: Runtime> Core<R> {
         }
         // An earlier copy of the request may have been applied. Its outcome stands, whatever has happened to the keys.
         let remembered = |write: &Write| {
-            self.replicas.inspect(shard, |replica| replica.remembered(write.request())).flatten()
+            self.replicas
+                .inspect(shard, |replica| replica.remembered(write.anchor(), write.request()))
+                .flatten()
         };
         let guard = match remembered(&write) {
             Some(_) => None,

@@ -61,8 +61,9 @@ impl<H: Host> Attempt<'_, H> {
     pub(super) async fn run(self) -> AttemptResult {
         let Request { shard, ref transaction, shard_count, .. } = *self.request;
         let session = self.session();
-        let remembered =
-            self.host.with_shard(shard, |shard| shard.machine().remembered(session.id, session.digest))?;
+        let remembered = self.host.with_shard(shard, |shard| {
+            shard.machine().remembered(transaction.position, session.id, session.digest)
+        })?;
         let operations =
             transaction.operations.iter().cloned().map(|(position, operation)| match operation.action {
                 Action::Get => (position, KeyOperation { action: Action::Check, ..operation }),

@@ -90,7 +90,7 @@ pub(crate) trait Host: Clone + 'static {
     fn subscribe(&self, shard: u32, key: &Bytes, wake: &Notify) -> Option<Subscription>;
 
     /// Whether this core's replica has recorded the outcome of a request with this id.
-    fn has_outcome(&self, shard: u32, request_id: &v1::RequestId) -> bool;
+    fn has_outcome(&self, shard: u32, key: &[u8], request_id: &v1::RequestId) -> bool;
 }
 
 /// A request that a waiter has dispatched. Dropping it abandons the request.

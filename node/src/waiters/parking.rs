@@ -183,7 +183,8 @@ impl<H: Host> Parking<H> {
         if !place.has_turn() {
             let KeyState { version, served_by, .. } = self.read(waiter).await?;
             // The read has waited for the entries of earlier leaders. The session returns the outcome of a retry.
-            let is_retry = acquire.request_id.is_some_and(|id| self.host.has_outcome(waiter.shard, &id));
+            let is_retry =
+                acquire.request_id.is_some_and(|id| self.host.has_outcome(waiter.shard, &waiter.key, &id));
             if !(is_retry || (version == 0 && place.is_first())) {
                 return Ok(v1::AcquireReply {
                     acquired: false,

@@ -123,7 +123,7 @@ impl Host for FakeHost {
         Some(self.shard.upgrade()?.subscriptions.subscribe(key.clone(), wake.clone()))
     }
 
-    fn has_outcome(&self, _: u32, id: &v1::RequestId) -> bool {
+    fn has_outcome(&self, _: u32, _: &[u8], id: &v1::RequestId) -> bool {
         self.shard.upgrade().unwrap().sessions.borrow().contains_key(&id.sequence)
     }
 }

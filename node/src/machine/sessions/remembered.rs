@@ -131,6 +131,7 @@ impl Remembered {
             | Outcome::Finished
             | Outcome::Settled(_)
             | Outcome::Over
+            | Outcome::NotOwner
             | Outcome::NoRoom => {
                 unreachable!("a refusal is never the outcome of an admitted command")
             }

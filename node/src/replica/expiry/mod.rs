@@ -8,15 +8,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_engine::{Change, Deadline};
+use krita_engine::{Change, Deadline, Space};
 use krita_runtime::{Instant, Notify, Runtime};
 
 use crate::base::failure::Failure;
-use crate::machine::Outcome;
 use crate::machine::command::Sweep;
 use crate::machine::command::step::{KeyRange, Step};
+use crate::machine::command::transfer::TransferId;
 use crate::machine::expiry::{Queue, parse_queue_item};
+use crate::machine::ownership::Stage;
 use crate::machine::transactions::Transactions;
+use crate::machine::{Machine, Outcome};
 use crate::replica::Replica;
 use crate::replica::blocked::Blocked;
 use crate::replica::proposals::Stamp;
@@ -41,6 +43,8 @@ pub(super) struct Deadlines {
     /// By [`Queue`].
     earliest: [Earliest; Queue::ALL.len()],
     leases: LeaseTimers,
+    /// The last transfer that restarted `leases`.
+    timed_for: TransferId,
     ending: EndingLeases,
     /// A sweep with at least this log time is in the log of the current leadership.
     proposed_ms: u64,
@@ -84,6 +88,7 @@ impl Deadlines {
         Self {
             earliest: Default::default(),
             leases: LeaseTimers::new(log_time_ms, now),
+            timed_for: TransferId::default(),
             ending: EndingLeases::default(),
             proposed_ms: 0,
             inserts: Cell::new(0),
@@ -101,16 +106,7 @@ impl Deadlines {
                     self.ending.remove(key);
                 }
                 Change::Delete { key } => self.ending.remove(key),
-                Change::Insert { space, key, .. } => {
-                    let queue = Queue::ALL.into_iter().find(|queue| queue.space() == *space);
-                    if let Some((queue, (at_ms, _))) =
-                        queue.and_then(|queue| Some((queue, parse_queue_item(key)?)))
-                    {
-                        let earliest = &mut self.earliest[queue as usize];
-                        earliest.inserted_ms = earliest.inserted_ms.min(at_ms);
-                        *self.inserts.get_mut() += 1;
-                    }
-                }
+                Change::Insert { space, key, .. } => self.observe_insert(*space, key),
                 Change::Put { .. }
                 | Change::Renew { .. }
                 | Change::Computed { .. }
@@ -118,6 +114,32 @@ impl Deadlines {
                 | Change::Remove { .. }
                 | Change::Trim { .. } => {}
             }
+        }
+    }
+
+    /// Like [`Self::observe`], for a transfer step that `machine` has applied. An imported lease may have been renewed
+    /// just before its source sealed it, so the timers start again at the take-over.
+    pub(super) fn observe_transfer(&mut self, changes: &[Change], machine: &Machine, now: Instant) {
+        for change in changes {
+            if let Change::Insert { space, key, .. } = change {
+                self.observe_insert(*space, key);
+            }
+        }
+        let ownership = machine.ownership();
+        if self.timed_for != ownership.last_transfer()
+            && matches!(ownership.stage(), Stage::TakenOver | Stage::Reset)
+        {
+            self.timed_for = ownership.last_transfer();
+            self.leases = LeaseTimers::new(machine.log_time_ms(), now);
+        }
+    }
+
+    fn observe_insert(&mut self, space: Space, key: &Bytes) {
+        let queue = Queue::ALL.into_iter().find(|queue| queue.space() == space);
+        if let Some((queue, (at_ms, _))) = queue.and_then(|queue| Some((queue, parse_queue_item(key)?))) {
+            let earliest = &mut self.earliest[queue as usize];
+            earliest.inserted_ms = earliest.inserted_ms.min(at_ms);
+            *self.inserts.get_mut() += 1;
         }
     }
 
@@ -160,9 +182,14 @@ impl<R: Runtime> Replica<R> {
         self.deadlines.earliest[queue as usize].read_ms = first_ms.unwrap_or(u64::MAX);
     }
 
-    /// What is left of a lease on the monotonic clock, in milliseconds; 0 for any other key.
-    pub(crate) fn lease_remaining_ms(&self, deadline: Deadline, now: Instant) -> u32 {
-        if deadline.is_lease() { self.deadlines.leases.remaining_ms(deadline, now) } else { 0 }
+    /// What is left of a lease on the monotonic clock, in milliseconds; 0 for any other key. The timer of an incoming
+    /// lease has not started, although the shard may own it by the time that a sweep is applied.
+    pub(crate) fn lease_remaining_ms(&self, key: &[u8], deadline: Deadline, now: Instant) -> u32 {
+        let is_timed = || self.machine.data().is_some_and(|machine| machine.ownership().owns_key(key));
+        match deadline.is_lease() && is_timed() {
+            true => self.deadlines.leases.remaining_ms(deadline, now),
+            false => deadline.lease_ms,
+        }
     }
 
     /// Whether locking these keys and ranges would postpone the end of an overdue lease.
