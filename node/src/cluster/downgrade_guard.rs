@@ -7,7 +7,7 @@ use krita_runtime::Disk;
 
 use crate::identity::{self, FormatMark, Identity};
 use crate::machine::command::CLOCK_VERSIONS_SINCE;
-use crate::meta::EXPIRY_SINCE;
+use crate::meta::{EXPIRY_SINCE, SHARDING_SINCE};
 
 /// Owned by the task on core 0 that follows the cluster's state.
 #[derive(Default)]
@@ -19,6 +19,7 @@ impl DowngradeGuard {
     /// Marks the directory if the cluster's feature version requires it. After an error, the next call tries again.
     pub(crate) async fn follow(&mut self, disk: &impl Disk, directory: &Path, node: &Identity, feature: u32) {
         let mark = match feature {
+            SHARDING_SINCE.. => FormatMark::HashRanges,
             EXPIRY_SINCE.. => FormatMark::KeySpaces,
             CLOCK_VERSIONS_SINCE.. => FormatMark::ClockVersions,
             _ => return,
@@ -46,7 +47,7 @@ mod tests {
         simulation.block_on(simulation.add_host("node1"), async |runtime| {
             let directory = Path::new("/data");
             runtime.create_directory(directory).await.unwrap();
-            for (feature, format) in [(9, 1), (11, 2), (12, 3), (10, 3)] {
+            for (feature, format) in [(9, 1), (11, 2), (12, 3), (10, 3), (15, 4)] {
                 let node =
                     identity::load_or_create_identity(&runtime, directory, &[], "node1").await.unwrap();
                 DowngradeGuard::default().follow(&runtime, directory, &node, feature).await;

@@ -204,6 +204,7 @@ mod tests {
             cluster_id: ClusterId([id; 16]),
             members: Vec::new(),
             shard_count: 1,
+            auto_shards: None,
             replication_factor: 1,
         };
         let own = record("bank", 1);

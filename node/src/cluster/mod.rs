@@ -14,6 +14,7 @@
 //! | [`recovery`] | every core | forces a shard that has lost its quorum to continue |
 //! | [`status`], [`status_log`], [`readiness`], [`scrape`] | every core | report on the node |
 //! | [`recent_metrics`] | every core | keeps the last hour of metrics, on core 0 |
+//! | [`groups`] | every core | creates the groups of new shards, and deletes those of removed ones |
 //! | [`compaction`] | every core | runs a manual compaction |
 //!
 //! A component takes what it needs from `context::Handles` when it is built. It reaches the rest of the node through
@@ -25,6 +26,7 @@ pub(crate) mod compaction;
 mod downgrade_guard;
 pub(crate) mod duplicates;
 pub(crate) mod gossip;
+pub(crate) mod groups;
 pub(crate) mod host;
 mod joining;
 mod links;

@@ -162,7 +162,8 @@ impl<R: Runtime> ReadinessCheck<R> {
         };
         let (cluster, now, reachable) = (&serving.cluster, self.runtime.now(), self.reachable_nodes(serving));
         let here = Some(self.runtime.core());
-        for shard in (1..=cluster.shard_count()).filter(|shard| cluster.core_of(*shard) == here) {
+        let owners = cluster.ring().shards().map(|(shard, _)| shard);
+        for shard in owners.filter(|shard| cluster.core_of(*shard) == here) {
             let has_quorum = || {
                 let voters = cluster.voting_nodes(shard);
                 2 * voters.iter().filter(|node| reachable.contains(node)).count() > voters.len()

@@ -18,12 +18,18 @@ pub(super) async fn advance(host: &(impl MetaGroup + ShardRequests), floor: u64)
     let (_, state) =
         host.leader_state().ok_or_else(|| Failure::unavailable("shard 0 has a new leader; retry"))?;
     check_feature(&state)?;
-    let steps =
-        state.map().ring().shards().map(|(shard, _)| host.advance_versions(shard, floor, STEP_TIMEOUT));
+    // The target of a transfer may have taken over its range before the map says so.
+    let serving =
+        state.map().shards().filter(|(_, shard)| shard.arc_start.is_some() || shard.transfer.is_some());
+    let steps = serving.map(|(shard, _)| host.advance_versions(shard.0, floor, STEP_TIMEOUT));
     let advanced = stream::iter(steps).buffer_unordered(SHARDS_AT_ONCE).try_for_each(|()| async { Ok(()) });
     advanced.await.map_err(|failure| {
         Failure::unavailable(format!("cannot advance the versions of every shard: {}", failure.message))
-    })
+    })?;
+    match host.leader_state() {
+        Some((_, now)) if now.map().next_number() == state.map().next_number() => Ok(()),
+        Some(_) | None => Err(Failure::unavailable("a shard was split, or shard 0 has a new leader; retry")),
+    }
 }
 
 /// A retryable error while the feature version is about to rise, and a permanent one if a node holds it back.

@@ -141,9 +141,9 @@ pub const KEYS: [Key; 45] = [
         "Serve the admin console at /ui. The REST API that it uses stays available either way."),
     key("cores", Kind::IntegerOrAuto { min: 1, max: 1024, unit: "cores" }, Some("auto"),
         "Number of CPU cores to use. auto: all cores available to the process."),
-    key("shards", integer(1, 4096, "shards"), Some("64"),
-        "Number of shards in a new cluster. It must be the same on every node. Changes have no effect after the \
-         cluster is formed."),
+    key("shards", Kind::IntegerOrAuto { min: 1, max: 4096, unit: "shards" }, Some("auto"),
+        "Number of shards in a new cluster. auto: one per core of the cluster, at most 64, which then split and merge \
+         automatically. It must be the same on all initial peers, and has no effect after the cluster is formed."),
     key("replication_factor", integer(1, 7, "replicas"), Some("3"),
         "Number of replicas per shard in a new cluster, at most one per node. It must be the same on every node. \
          Changes have no effect after the cluster is formed."),

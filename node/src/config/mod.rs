@@ -68,8 +68,8 @@ pub struct Config {
     pub console: bool,
     /// Cores to use; `None` = as many as the machine gives.
     pub cores: Option<u16>,
-    /// Data shards of a cluster that is formed anew.
-    pub shards: u32,
+    /// Data shards of a new cluster; `None` = it shards automatically.
+    pub shards: Option<u32>,
     /// Wished replicas of a cluster that is formed anew.
     pub replication_factor: u32,
     /// A follower that hears no leader for this long, up to twice as long, seeks election.
@@ -347,7 +347,7 @@ fn assemble(values: &Values<'_>, wrong: &mut Wrong<'_>, warnings: &mut Vec<Strin
         token_digest,
         insecure,
         cores: values.optional("cores").map(|cores| cores.parse().expect("the table has checked it")),
-        shards: values.number_u32("shards"),
+        shards: values.optional("shards").map(|_| values.number_u32("shards")),
         replication_factor: values.number_u32("replication_factor"),
         election_timeout: values.milliseconds("election_timeout_ms"),
         heartbeat_interval: values.milliseconds("heartbeat_interval_ms"),

@@ -64,7 +64,7 @@ fn the_documented_example_works_unchanged() {
     assert_eq!(config.bind_address, "127.0.0.1:8080".parse().expect("an address"));
     assert_eq!(config.tls_cert_path.as_deref(), Some(Path::new("/etc/krita/certs")));
     assert_eq!(config.token_digest, Some(TokenDigest::of("krita_x")));
-    assert_eq!((config.shards, config.replication_factor, config.cores), (64, 3, None));
+    assert_eq!((config.shards, config.replication_factor, config.cores), (None, 3, None));
     assert_eq!(config.lease(), Some(Duration::from_millis(600)));
     assert_eq!((config.segment_bytes, config.log_file), (64 << 20, None));
 }
@@ -188,7 +188,7 @@ fn mistakes_are_named_with_their_place_and_a_remedy() {
     refused("prot: 1", &["/etc/krita/krita.yaml:9:1", "unknown key prot", "did you mean port?"]);
     refused("replication-factor: 1", &["did you mean replication_factor?"]);
     refused("entirely_strange: 1", &["docs/reference/configuration.md"]);
-    refused("shards: 0", &["krita.yaml:9:1: shards is \"0\": expected 1 to 4096 (shards)"]);
+    refused("shards: 0", &["krita.yaml:9:1: shards is \"0\": expected auto, or 1 to 4096 (shards)"]);
     refused("replication_factor: 8", &["expected 1 to 7 (replicas)"]);
     refused("cores: -1", &["auto, or 1 to 1024 (cores)"]);
     refused("segment_bytes: 3 MiB", &["4 MiB to 1 GiB, in bytes or with the unit KiB"]);

@@ -107,6 +107,7 @@ impl TestContext {
             cluster_id: ClusterId([7; 16]),
             members: (1..=nodes).map(member).collect(),
             shard_count: 2,
+            auto_shards: None,
             replication_factor: nodes.into(),
         };
         let genesis = Arc::new(MetaState::formed(&record, &cluster::placements(&record)));

@@ -23,6 +23,7 @@
 //! can neither become final nor be replaced. The text says so; the directories hold nothing yet.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
 
 use krita_proto::v1;
 
@@ -37,8 +38,10 @@ pub struct FormingOptions {
     pub advertised_address: String,
     /// All nodes of the cluster to be, this one included; empty = this node alone.
     pub initial_peers: Vec<String>,
-    /// Data shards.
+    /// The number of slices.
     pub shard_count: u32,
+    /// This node's cores, if it is willing and able to form a cluster that shards automatically. All nodes must be.
+    pub auto_shard_cores: Option<NonZeroU32>,
     /// Wished replicas; a smaller cluster gets fewer.
     pub replication_factor: u32,
 }
@@ -128,6 +131,7 @@ struct SeenNode {
     initial_peers: Vec<String>,
     record: Option<ClusterRecord>,
     formed: bool,
+    auto_shard_cores: Option<NonZeroU32>,
 }
 
 impl Forming {
@@ -265,7 +269,7 @@ impl Forming {
             initial_peers: self.peers.clone(),
             record: self.stored.as_ref().map(|state| (&state.record).into()),
             formed: self.formed().is_some(),
-            auto_shard_cores: 0,
+            auto_shard_cores: self.options.auto_shard_cores.map_or(0, NonZeroU32::get),
         }
     }
 
@@ -351,10 +355,22 @@ impl Forming {
             cluster_id,
             members,
             shard_count: self.options.shard_count,
+            auto_shards: self.auto_shards(),
             replication_factor,
         };
         // Alone there is nobody to wait for.
         Some(ClusterState { record, formed: self.peers.len() == 1 })
+    }
+
+    /// One shard per core of the cluster, if every node can shard automatically.
+    fn auto_shards(&self) -> Option<u32> {
+        let others = self.others().map(|address| match self.seen.get(address)? {
+            Seen::Node(node) => node.auto_shard_cores,
+            Seen::Silent(_) => None,
+        });
+        let mut nodes = others.chain([self.options.auto_shard_cores]);
+        let cores = nodes.try_fold(0, |sum: u32, cores| Some(sum.saturating_add(cores?.get())))?;
+        Some(cores.min(self.options.shard_count))
     }
 
     fn member(&self, number: u32, address: &str) -> Member {
@@ -415,6 +431,11 @@ impl Forming {
                 options.shard_count, options.replication_factor
             ));
         }
+        if record.auto_shards.is_some() && self.options.auto_shard_cores.is_none() {
+            return Err(
+                "cannot shard automatically: it sets shards, or a lower feature_version_max".to_owned()
+            );
+        }
         for member in &record.members {
             let (node_id, node_uuid) = if member.address == options.advertised_address {
                 (&self.identity.node_id, self.identity.node_uuid)
@@ -467,6 +488,7 @@ impl Forming {
             node_uuid,
             initial_peers: reply.initial_peers.clone(),
             formed: reply.formed && record.is_some(),
+            auto_shard_cores: NonZeroU32::new(reply.auto_shard_cores),
             record,
         })
     }

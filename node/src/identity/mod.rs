@@ -46,7 +46,7 @@ pub const MEMBERS_MAX: usize = 1024;
 const FORMAT_VERSION: u32 = 1;
 
 /// The newest format that this version reads.
-const FORMAT_MAX: u32 = FormatMark::KeySpaces as u32;
+const FORMAT_MAX: u32 = FormatMark::HashRanges as u32;
 
 /// A format version of the identity file that older releases refuse. It names what they could not read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -55,6 +55,8 @@ pub enum FormatMark {
     ClockVersions = 2,
     /// Deadlines and key spaces.
     KeySpaces = 3,
+    /// Shards that split and merge.
+    HashRanges = 4,
 }
 
 /// How the body of the cluster file of a node that joined begins.
@@ -183,13 +185,21 @@ pub struct ClusterRecord {
     pub cluster_id: ClusterId,
     /// Sorted by address, numbered from 1 in this order; uuids and addresses are distinct.
     pub members: Vec<Member>,
-    /// Data shards, numbered from 1.
+    /// The number of slices.
     pub shard_count: u32,
+    /// The initial number of shards, at most one per slice, of a cluster that was formed to shard automatically. `None`:
+    /// it started with one shard per slice.
+    pub auto_shards: Option<u32>,
     /// Replicas of each shard; at most the number of members.
     pub replication_factor: u32,
 }
 
 impl ClusterRecord {
+    /// The number of data shards with which the cluster started. They are numbered from 1.
+    pub fn founding_shards(&self) -> u32 {
+        self.auto_shards.unwrap_or(self.shard_count)
+    }
+
     /// The member whose data directory this is.
     pub fn member_by_uuid(&self, node_uuid: NodeUuid) -> Option<&Member> {
         self.members.iter().find(|member| member.node_uuid == node_uuid)
@@ -219,7 +229,7 @@ impl From<&ClusterRecord> for v1::ClusterRecord {
             members: record.members.iter().map(v1::Member::from).collect(),
             shard_count: record.shard_count,
             replication_factor: record.replication_factor,
-            auto_shards: 0,
+            auto_shards: record.auto_shards.unwrap_or(0),
         }
     }
 }
@@ -268,6 +278,9 @@ impl TryFrom<&v1::ClusterRecord> for ClusterRecord {
         if message.shard_count == 0 || message.shard_count > krita_proto::routing::SHARDS_MAX {
             return Err(InvalidRecord("number of shards out of range"));
         }
+        if message.auto_shards > message.shard_count {
+            return Err(InvalidRecord("more shards than slices"));
+        }
         let factor = message.replication_factor;
         if factor == 0 || factor as usize > members.len() {
             return Err(InvalidRecord("replication factor out of range"));
@@ -277,6 +290,7 @@ impl TryFrom<&v1::ClusterRecord> for ClusterRecord {
             cluster_id,
             members,
             shard_count: message.shard_count,
+            auto_shards: (message.auto_shards != 0).then_some(message.auto_shards),
             replication_factor: factor,
         })
     }

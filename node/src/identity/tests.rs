@@ -127,6 +127,7 @@ fn state() -> ClusterState {
         cluster_id: ClusterId([9; 16]),
         members: (1..=3).map(member).collect(),
         shard_count: 64,
+        auto_shards: None,
         replication_factor: 3,
     };
     ClusterState { record, formed: false }
@@ -233,8 +234,8 @@ fn newer_and_foreign_files_are_told_apart_and_not_touched() {
     load(&disk, "node1").expect("fresh");
     let good = disk.files.borrow()[&directory().join(IDENTITY_FILE)].clone();
     let mut newer = good.clone();
-    newer[8] = 4;
-    assert!(matches!(read(&newer), IdentityError::Newer { format: 4, .. }));
+    newer[8] = 5;
+    assert!(matches!(read(&newer), IdentityError::Newer { format: 5, .. }));
     assert!(matches!(read(b"some other program's file"), IdentityError::Foreign(_)));
     assert!(matches!(read(&seal(&CLUSTER_MAGIC, b"x")), IdentityError::Foreign(_)));
     assert!(matches!(read(&vec![0; FILE_BYTES_MAX + 1]), IdentityError::Foreign(_)));

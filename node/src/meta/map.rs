@@ -365,54 +365,9 @@ fn check_shard(number: ShardNumber, shard: &Shard) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Where the arc of a shard begins when the ring is cut into equal ones: the same cut as
-/// `krita_proto::routing::shard_of`.
-pub fn equal_arc_start(shard: ShardNumber, data_shards: u32) -> u64 {
-    assert!((1..=data_shards).contains(&shard.0), "data shards count from 1");
-    // The first position whose product with `data_shards` reaches `shard - 1` times 2^64.
-    let start = (u128::from(shard.0 - 1) << 64).div_ceil(u128::from(data_shards));
-    u64::try_from(start).expect("shard - 1 is below the number of shards")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn equal_map(data_shards: u32) -> ShardMap {
-        let shard = |number: u32| {
-            let id = replica_id(ShardNumber(number), NodeNumber(1), 0);
-            let start = (number != 0).then(|| equal_arc_start(ShardNumber(number), data_shards));
-            Some(Shard::new(start, vec![Replica { id, role: Role::Voter }], id))
-        };
-        ShardMap::new(1, data_shards, (0..=data_shards).map(shard).collect()).expect("a map")
-    }
-
-    #[test]
-    fn equal_arcs_are_those_of_the_protocol() {
-        for data_shards in [1, 2, 3, 7, 64, 1000, 65_536] {
-            let map = equal_map(data_shards);
-            for number in 0..5_000u32 {
-                let key = number.to_le_bytes();
-                let position = krita_proto::routing::ring_position(&key);
-                let expected = krita_proto::routing::shard_of(&key, data_shards);
-                assert_eq!(map.shard_at(position).0, expected);
-            }
-        }
-    }
-
-    #[test]
-    fn the_edges_of_arcs_belong_to_the_shard_that_the_protocol_says() {
-        for data_shards in [1, 2, 3, 7, 10, 65_535] {
-            let map = equal_map(data_shards);
-            let of = |position: u64| 1 + ((u128::from(position) * u128::from(data_shards)) >> 64) as u32;
-            for shard in 1..=data_shards {
-                let start = equal_arc_start(ShardNumber(shard), data_shards);
-                for position in [start.saturating_sub(1), start, start.saturating_add(1), u64::MAX] {
-                    assert_eq!(map.shard_at(position).0, of(position));
-                }
-            }
-        }
-    }
 
     #[test]
     fn a_configuration_has_voters_on_distinct_nodes() {

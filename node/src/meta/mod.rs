@@ -66,7 +66,7 @@ pub use command::{Command, Enters, Join, StartChange};
 pub use feeds::{FEEDS_MAX, Feed};
 pub use indexes::{INDEXES_PER_KEY_MAX, IndexCatalog, NamedIndex};
 pub use job::{Change, Job, JobKind, JobState, Reason};
-pub use map::{Replica, Role, Shard, ShardMap, equal_arc_start};
+pub use map::{Replica, Role, Shard, ShardMap};
 pub use member::{Member, MemberState, NodeDescription, Tombstone};
 pub use refusal::{Effect, Outcome, Refusal};
 pub use settings::{Setting, Settings};
@@ -82,3 +82,5 @@ pub use types::{
     shard_of,
 };
 pub use wire::CommandError;
+
+pub(crate) use types::MAP_SHARDS_MAX;

@@ -1,7 +1,7 @@
 //! Which nodes hold which shard: the static placement of a cluster, as a pure function.
 //!
-//! The 64-bit ring of xxh3 hashes is cut into `shard_count` equal arcs, numbered from 1 (see
-//! `krita_proto::routing::shard_of`; shard 0 is the meta group and is not placed here). Each shard's replicas
+//! A cluster starts with `shard_count` data shards, numbered from 1; shard 0 is the meta group and is not
+//! placed here. Each shard's replicas
 //! go to the members that score highest for it in rendezvous hashing (Thaler and Ravishankar, "Using
 //! name-based mappings to increase hit rates", 1998), so that a new node takes only its fair share. Chance
 //! alone would leave some nodes a quarter fuller than others; a second pass moves the few replicas that bring

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use krita_proto::ring::HashRange;
 use krita_raft::ReplicaId;
 
 use crate::identity::{ClusterId, ClusterRecord, NodeUuid};
@@ -10,14 +11,14 @@ use crate::meta::command::Command;
 use crate::meta::feeds::{Feed, Feeds};
 use crate::meta::indexes::IndexCatalog;
 use crate::meta::job::{Job, JobKind, JobState};
-use crate::meta::map::{Replica, Role, Shard, ShardMap, equal_arc_start};
+use crate::meta::map::{Replica, Role, Shard, ShardMap};
 use crate::meta::member::{Member, MemberState, NodeDescription, Tombstone, WEIGHT_DEFAULT};
 use crate::meta::placement::ShardPlacement;
 use crate::meta::refusal::{Effect, Outcome, Refusal};
 use crate::meta::settings::{Setting, Settings};
 use crate::meta::transfer::PastTransfer;
 use crate::meta::types::{
-    FEATURE_MIN, JOBS_ENDED_MAX, JobNumber, META_SHARD, NodeNumber, ShardNumber, Version, replica_id,
+    FEATURE_MIN, JOBS_ENDED_MAX, JobNumber, META_SHARD, NodeNumber, SHARDING_SINCE, Version, replica_id,
 };
 
 /// What shard 0 replicates.
@@ -63,12 +64,17 @@ impl MetaState {
     /// # Panics
     /// If the placements are not those of the record.
     pub fn formed(record: &ClusterRecord, placements: &[ShardPlacement]) -> Self {
-        let members: BTreeMap<NodeNumber, Member> =
-            record.members.iter().map(|member| (NodeNumber(member.number), first_member(member))).collect();
+        // The founders of a cluster that shards automatically have declared that they support it.
+        let feature = if record.auto_shards.is_some() { SHARDING_SINCE } else { FEATURE_MIN };
+        let members: BTreeMap<NodeNumber, Member> = record
+            .members
+            .iter()
+            .map(|member| (NodeNumber(member.number), first_member(member, feature)))
+            .collect();
         let mut shards = vec![first_meta_shard(members.keys().copied())];
-        let data_shards = record.shard_count;
+        let data_shards = record.founding_shards();
         assert_eq!(placements.len(), data_shards as usize, "every shard of the record has a placement");
-        shards.extend(placements.iter().map(|placement| first_shard(placement, data_shards)));
+        shards.extend(placements.iter().map(|placement| first_shard(placement, record)));
         let map = ShardMap::new(1, record.shard_count, shards.into_iter().map(Some).collect())
             .expect("equal arcs and a static placement are a map");
         let mut settings = Settings::default();
@@ -78,11 +84,14 @@ impl MetaState {
         if record.replication_factor < members.len() as u32 || factor > default {
             settings.set.insert(Setting::ReplicationFactor, (factor, Version(0)));
         }
+        if record.auto_shards.is_some() {
+            settings.set.insert(Setting::AutoShard, (1, Version(0)));
+        }
         Self {
             cluster_name: record.cluster_name.clone(),
             cluster_id: record.cluster_id,
             applied_index: 0,
-            feature: FEATURE_MIN,
+            feature,
             feature_version: Version(0),
             nodes_numbered: members.keys().last().map_or(0, |number| number.0),
             jobs_numbered: 0,
@@ -417,7 +426,7 @@ pub(crate) fn new_job(number: JobNumber, version: Version, kind: JobKind, total:
     Job { number, version, kind, state: JobState::Running, done: 0, total, failure: String::new() }
 }
 
-fn first_member(member: &crate::identity::Member) -> Member {
+fn first_member(member: &crate::identity::Member, feature: u32) -> Member {
     Member {
         number: NodeNumber(member.number),
         version: Version(0),
@@ -431,7 +440,7 @@ fn first_member(member: &crate::identity::Member) -> Member {
             weight: WEIGHT_DEFAULT,
             cores: 1,
             feature_min: FEATURE_MIN,
-            feature_max: FEATURE_MIN,
+            feature_max: feature,
         },
     }
 }
@@ -450,7 +459,7 @@ fn first_meta_shard(members: impl Iterator<Item = NodeNumber> + Clone) -> Shard 
     Shard::new(None, replicas, preferred_leader)
 }
 
-fn first_shard(placement: &ShardPlacement, data_shards: u32) -> Shard {
+fn first_shard(placement: &ShardPlacement, record: &ClusterRecord) -> Shard {
     let id = |replica_id: u64| ReplicaId(replica_id);
     let mut replicas: Vec<Replica> = placement
         .replicas
@@ -459,5 +468,11 @@ fn first_shard(placement: &ShardPlacement, data_shards: u32) -> Shard {
         .collect();
     let preferred_leader = replicas[0].id;
     replicas.sort_unstable();
-    Shard::new(Some(equal_arc_start(ShardNumber(placement.shard), data_shards)), replicas, preferred_leader)
+    // Both factors are at most SHARDS_MAX, and the first is below it.
+    let slices_before = (placement.shard - 1) * record.shard_count / record.founding_shards();
+    Shard::new(
+        Some(HashRange::of_slice(slices_before + 1, record.shard_count).first()),
+        replicas,
+        preferred_leader,
+    )
 }

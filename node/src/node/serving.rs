@@ -7,6 +7,7 @@ use krita_proto::condition;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::failure::NodeFailure;
+use crate::cluster::groups::ShardGroups;
 use crate::cluster::host::Startup;
 use crate::cluster::meta_leader::MetaLeader;
 use crate::cluster::refresh::MembershipRefresher;
@@ -86,6 +87,8 @@ impl<R: Runtime> Core<R> {
             "ask-membership",
             self.replication.membership.clone().query_removals(),
         );
+        let groups = ShardGroups::new(&self.handles(), self.replication.membership.clone(), self.clone());
+        self.runtime.spawn(TaskClass::Foreground, "shard-groups", groups.run());
         let core = self.clone();
         let reporter = Reporter::new(&self.handles(), self.clone());
         let report = reporter.report_token_uses(move || core.authorizer.take_used());

@@ -34,7 +34,8 @@ pub(crate) struct Cluster {
     pub(crate) state: Arc<MetaState>,
     /// Which replicas this node holds, and held, when it started.
     pub(crate) noted: Arc<ReplicaNotes>,
-    /// By shard number: the log of this node that owns the shard, or would if the node had a replica of it.
+    /// By shard number: the log of this node that owns the shard, or would if the node had a replica of it. It covers
+    /// every number in `state` and in `noted`, including those of removed shards.
     pub(crate) shard_logs: Vec<Option<u16>>,
     /// Logs in the data directory; at least as many as cores.
     pub(crate) logs_total: u16,
@@ -84,7 +85,15 @@ impl Cluster {
     /// The same with a newer state of the meta group; `None` if it is not newer.
     pub(crate) fn with_state(&self, state: &Arc<MetaState>) -> Option<Self> {
         let is_newer = state.applied_index() > self.state.applied_index();
-        is_newer.then(|| Self { state: state.clone(), ..self.clone() })
+        let mut cluster = is_newer.then(|| Self { state: state.clone(), ..self.clone() })?;
+        cluster.assign_new_shards();
+        Some(cluster)
+    }
+
+    /// Assigns a log to each shard of `state` that has none yet.
+    pub(crate) fn assign_new_shards(&mut self) {
+        let (new, logs) = (self.shard_logs.len() as u32..self.state.map().next_number().0, self.logs_total);
+        self.shard_logs.extend(new.map(|shard| Some(default_log(shard, logs))));
     }
 
     /// Grows with every change of the shard map.
@@ -121,7 +130,7 @@ impl Cluster {
         (leaves != Some(of.preferred_leader)).then_some(of.preferred_leader)
     }
 
-    /// The members of a shard's group when it was made.
+    /// The members of a shard's group when the cluster was formed; `None` for a shard that was created later.
     pub(crate) fn first_configuration(&self, shard: u32) -> Option<Configuration> {
         if shard == META_SHARD.0 {
             return Some(first_meta_configuration(&self.genesis));
@@ -131,8 +140,12 @@ impl Cluster {
     }
 
     /// Whether this node's replica was the only voter of the shard's group when that was made: nobody else can lead it
-    /// with what it has.
+    /// with what it has. A shard that a split created is assumed to have as many replicas as the cluster began with.
     pub(crate) fn began_alone(&self, shard: u32) -> bool {
+        if shard > self.record.founding_shards() {
+            let is_first = self.noted.held(shard).is_some_and(|replica| meta::generation_of(replica) == 0);
+            return is_first && self.record.replication_factor == 1;
+        }
         let own = self.first_placement(shard).and_then(|placement| {
             placement.replicas.into_iter().find(|replica| replica.node_number == self.node_number)
         });
@@ -168,7 +181,11 @@ impl Cluster {
 
     /// For each shard the core of this node that owns it, in the form of `HelloReply.shard_cores`.
     pub(crate) fn shard_cores(&self) -> Vec<u32> {
-        (1..=self.shard_count())
+        let is_default = |shard: u32| self.log_of(shard) == Some(default_log(shard, self.logs_total));
+        // Peers compute the cores of the later shards. Earlier releases cannot, but they know only founding shards.
+        let founding = self.record.founding_shards();
+        let last = (founding + 1..self.shard_logs.len() as u32).rfind(|shard| !is_default(*shard));
+        (1..=last.unwrap_or(founding))
             .map(|shard| self.core_of(shard).map_or(u32::MAX, |core| u32::from(core.0)))
             .collect()
     }
@@ -188,6 +205,13 @@ impl Cluster {
     }
 }
 
+/// The log of a data shard that the node's ownership file does not list. Every core and every peer computes the same
+/// answer, so a new shard needs no coordination.
+pub(crate) fn default_log(shard: u32, logs_total: u16) -> u16 {
+    // The remainder is below `logs_total`.
+    ((shard - 1) % u32::from(logs_total)) as u16
+}
+
 /// Where every data shard of a cluster lives when it is formed: the same answer on every node.
 pub(crate) fn placements(record: &ClusterRecord) -> Vec<ShardPlacement> {
     let candidates: Vec<Candidate> = record
@@ -195,7 +219,7 @@ pub(crate) fn placements(record: &ClusterRecord) -> Vec<ShardPlacement> {
         .iter()
         .map(|member| Candidate { node_number: member.number, node_uuid: member.node_uuid.0 })
         .collect();
-    place(&candidates, record.shard_count, record.replication_factor)
+    place(&candidates, record.founding_shards(), record.replication_factor)
 }
 
 fn placement_of(shard: u32, of: &meta::Shard) -> ShardPlacement {

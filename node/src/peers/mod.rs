@@ -26,6 +26,7 @@ use crate::config::input::NodeInput;
 use crate::identity::Member;
 use crate::meta::META_SHARD;
 use crate::peers::cluster::Cluster;
+use crate::peers::directory::Directory;
 use crate::peers::express::{ExpressLinks, LONG_BYTES, short_first};
 use crate::peers::handshake::{check_reply, hello};
 use crate::peers::log_memory::LogMemory;
@@ -33,6 +34,7 @@ use crate::peers::room::Room;
 use crate::peers::view::View;
 
 pub(crate) mod cluster;
+mod directory;
 mod express;
 mod handshake;
 pub(crate) mod log_memory;
@@ -119,13 +121,6 @@ struct State<R: Runtime> {
     /// Cores of nodes that ceased to be members since then, and were not silent yet.
     departed: Vec<PeerCore>,
     memory: LogMemory,
-}
-
-/// What a node said of its cores in its last hello.
-struct Directory {
-    cores: u16,
-    /// By shard number less one; `u32::MAX`: no replica there.
-    shard_cores: Vec<u32>,
 }
 
 #[derive(Clone, Copy)]
@@ -537,7 +532,7 @@ impl<R: Runtime> Peers<R> {
 
     /// How many cores another node has, if it has ever been reached.
     pub(crate) fn cores_of(&self, node_number: u32) -> Option<u16> {
-        self.state.borrow().directory.get(&node_number).map(|directory| directory.cores)
+        self.state.borrow().directory.get(&node_number).map(Directory::cores)
     }
 
     /// How the link to a node does: that of its first core speaks for it.
@@ -666,9 +661,7 @@ impl<R: Runtime> State<R> {
             // It lives in the first log of every node.
             return Some(0);
         }
-        let directory = self.directory.get(&node_number)?;
-        let core = u16::try_from(*directory.shard_cores.get((shard as usize).checked_sub(1)?)?).ok()?;
-        (core < directory.cores).then_some(core)
+        self.directory.get(&node_number)?.core_of(shard)
     }
 
     fn on_event(&mut self, peer: PeerCore, event: LinkEvent) {
@@ -676,12 +669,11 @@ impl<R: Runtime> State<R> {
             LinkEvent::Connected(reply) => {
                 tracing::debug!(node = peer.node_number, core = peer.core, "connected");
                 self.is_told_removed |= reply.removed;
-                let cores = u16::try_from(reply.cores).unwrap_or(u16::MAX);
                 // One that does not serve yet has no logs to hold it against.
                 if let Some(node) = reply.node.as_ref().filter(|_| !reply.shard_cores.is_empty()) {
                     self.memory.was_told(peer.node_number, node.boot_id);
                 }
-                self.directory.insert(peer.node_number, Directory { cores, shard_cores: reply.shard_cores });
+                self.directory.insert(peer.node_number, Directory::new(&reply));
             }
             LinkEvent::Lost { problem } => {
                 tracing::info!(node = peer.node_number, core = peer.core, problem, "connection lost");

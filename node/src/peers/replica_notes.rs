@@ -34,7 +34,7 @@ use krita_runtime::Runtime;
 use crate::base::failure::NodeFailure;
 use crate::base::twin_files;
 use crate::config::Config;
-use crate::meta::{generation_of, shard_of};
+use crate::meta::{MAP_SHARDS_MAX, generation_of, shard_of};
 
 const MAGIC: [u8; 8] = *b"KRITAREP";
 const FORMAT_VERSION: u32 = 1;
@@ -44,7 +44,7 @@ const HELD: u8 = 1;
 const REMOVED: u8 = 2;
 
 /// As many notes as there may be shards.
-const FILE_BYTES_MAX: usize = HEADER_BYTES + NOTE_BYTES * (krita_proto::routing::SHARDS_MAX as usize + 1);
+const FILE_BYTES_MAX: usize = HEADER_BYTES + NOTE_BYTES * MAP_SHARDS_MAX;
 
 /// How the file's name ends.
 const FILE_SUFFIX: &str = ".replicas";
@@ -85,6 +85,11 @@ impl ReplicaNotes {
     /// The replica of the shard that this node is to hold.
     pub(crate) fn held(&self, shard: u32) -> Option<ReplicaId> {
         self.by_shard.get(&shard).filter(|note| !note.is_removed).map(|note| note.replica)
+    }
+
+    /// The highest number of a shard of which this node has had a replica; 0 if there is none.
+    pub(crate) fn last_shard(&self) -> u32 {
+        self.by_shard.keys().next_back().copied().unwrap_or(0)
     }
 
     /// Whether a replica that a leader speaks to may be opened: it is newer than all that this node has had.

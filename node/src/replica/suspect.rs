@@ -6,6 +6,7 @@
 //!
 //! The mark is stored with the shard, so that it survives a restart. `replication::suspects` writes it.
 
+use krita_proto::ring::HashRange;
 use krita_proto::v1::RepairSource;
 use krita_raft::{Suspicion, Time};
 use krita_runtime::Runtime;
@@ -220,14 +221,17 @@ impl<R: Runtime> Replica<R> {
     }
 }
 
-/// Describes the keys of a shard, for reports of lost data.
-pub(crate) fn key_range(shard: u32, shard_count: u32) -> String {
-    if shard == META_SHARD.0 {
-        return "the cluster's members, shard map, settings and jobs".to_owned();
+/// Describes the keys of a shard, for reports of lost data. The range may be outdated: the current one may be lost too.
+pub(crate) fn key_range(shard: u32, range: Option<HashRange>) -> String {
+    match range {
+        _ if shard == META_SHARD.0 => "the cluster's members, shard map, settings and jobs".to_owned(),
+        Some(range) => format!(
+            "keys with an XXH3-64 hash from {:016x} to {:016x}, unless the shard has split or merged",
+            range.first(),
+            range.last()
+        ),
+        None => "the keys of its hash range".to_owned(),
     }
-    let bound = |shard: u32| (u128::from(shard) << 64).div_ceil(u128::from(shard_count.max(1)));
-    let (first, end) = (bound(shard.saturating_sub(1)), bound(shard));
-    format!("keys with an XXH3-64 hash from {first:016x} to {:016x}", end.saturating_sub(1))
 }
 
 #[cfg(test)]
@@ -270,8 +274,7 @@ mod tests {
 
     #[test]
     fn key_range_covers_the_hashes_of_the_shard() {
-        assert_eq!(key_range(1, 1), "keys with an XXH3-64 hash from 0000000000000000 to ffffffffffffffff");
-        assert_eq!(key_range(2, 4), "keys with an XXH3-64 hash from 4000000000000000 to 7fffffffffffffff");
-        assert_eq!(key_range(3, 3), "keys with an XXH3-64 hash from aaaaaaaaaaaaaaab to ffffffffffffffff");
+        let described = key_range(2, Some(HashRange::of_slice(2, 4)));
+        assert!(described.starts_with("keys with an XXH3-64 hash from 4000000000000000 to 7fffffffffffffff"));
     }
 }

@@ -2,13 +2,16 @@
 //!
 //! **Creation.** A replica is created when its group's leader first sends it a message. A replica ID names its node,
 //! and an ID that is newer than all that this node has had for the shard (`replica_notes`) is opened empty. It knows no
-//! members, so it does not campaign until its leader has sent it the log or a snapshot.
+//! members, so it does not campaign until its leader has sent it the log or a snapshot. The first replica of a
+//! shard that a split creates has no leader; `cluster::groups` requests it.
 //!
 //! **Removal.** A replica is removed once a configuration without it is committed. It learns that in one of three ways:
 //!
 //! - It applies that configuration.
 //! - It missed it, because it was down, partitioned or quiescent, and another replica confirms the removal on request.
 //! - A message arrives for a newer replica on the same node. A leader adds that only after the older one's removal.
+//!
+//! All replicas of a shard are removed once the shard map says that the shard is.
 //!
 //! **Safety.** A confirmation cannot remove a member by mistake. The responder has applied the log at least up to the
 //! entry that made the replica a member, and its committed configuration excludes the replica. So that entry was either
@@ -25,7 +28,7 @@ use std::time::Duration;
 
 use krita_engine::LogError;
 use krita_proto::v1;
-use krita_raft::{Body, ReplicaId};
+use krita_raft::{Body, Configuration, Membership, ReplicaId};
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::events;
@@ -117,7 +120,9 @@ impl<R: Runtime> ReplicaMembership<R> {
         let is_of_shard = shard_of(to).0 == message.shard && shard_of(from).0 == message.shard;
         let is_from_leader = matches!(message.message.body, Body::Append { .. } | Body::Heartbeat { .. });
         let is_ours = node_of(to).0 == serving.cluster.node_number && node_of(from).0 == node_number;
+        let is_in_map = serving.cluster.state.map().shard(ShardNumber(message.shard)).is_some();
         if !is_of_shard
+            || !is_in_map
             || !is_from_leader
             || !is_ours
             || !serving.notes.may_open(to)
@@ -128,26 +133,34 @@ impl<R: Runtime> ReplicaMembership<R> {
         if let Some(older) = serving.replicas.get_mut(message.shard) {
             return self.remove(older, "this node has a newer replica of the shard");
         }
+        self.spawn_creation(to, Membership::default());
+    }
+
+    /// Creates the first replica of a new shard, as the only voter of its group, unless this node has had it before.
+    pub(crate) fn create_first(self: &Rc<Self>, serving: &Serving<R>, id: ReplicaId) {
+        if serving.notes.may_open(id) {
+            self.spawn_creation(id, Membership::first(Configuration::new([id], [])));
+        }
+    }
+
+    /// Does nothing while too many replicas are changing; the caller retries.
+    fn spawn_creation(self: &Rc<Self>, id: ReplicaId, members: Membership) {
+        let shard = shard_of(id).0;
         let mut changing = self.changing.borrow_mut();
-        if changing.len() < CHANGING_MAX && changing.insert(message.shard) {
+        if changing.len() < CHANGING_MAX && changing.insert(shard) {
             let membership = self.clone();
             self.runtime.spawn(TaskClass::Foreground, "open-replica", async move {
-                if let Err(reason) = membership.create(to).await {
-                    tracing::warn!(
-                        shard = shard_of(to).0,
-                        replica = to.0,
-                        reason,
-                        "cannot open a new replica"
-                    );
+                if let Err(reason) = membership.create(id, &members).await {
+                    tracing::warn!(shard, replica = id.0, reason, "cannot open a new replica");
                     membership.runtime.sleep(RETRY).await;
                 }
-                membership.changing.borrow_mut().remove(&shard_of(to).0);
+                membership.changing.borrow_mut().remove(&shard);
             });
         }
     }
 
-    /// Creates an empty replica with an empty configuration.
-    async fn create(&self, id: ReplicaId) -> Result<(), String> {
+    /// Creates an empty replica.
+    async fn create(&self, id: ReplicaId, members: &Membership) -> Result<(), String> {
         let shard = shard_of(id).0;
         let place = || {
             let guard = self.replicas.serving();
@@ -157,7 +170,7 @@ impl<R: Runtime> ReplicaMembership<R> {
             Some((serving.cluster.clone(), position, serving.logs[position].store.clone()))
         };
         let (cluster, position, store) = place().ok_or("its log is not open on this core")?;
-        let new = new_shard(&cluster, id).ok_or("there is no such shard")?;
+        let new = new_shard(&cluster, id, members).ok_or("there is no such shard")?;
         let engine_shard = krita_engine::ShardId(shard);
         if !store.shards().contains(&engine_shard) {
             store.create_shards(vec![new.clone()]).await.map_err(|error| error.to_string())?;
@@ -209,6 +222,15 @@ impl<R: Runtime> ReplicaMembership<R> {
     pub(crate) fn remove_if_excluded(self: &Rc<Self>, replica: &mut Replica<R>) {
         if replica.has_been_removed() {
             self.remove(replica, "it was removed from its Raft group");
+        }
+    }
+
+    /// Removes the replicas of the shards that the map says were removed.
+    pub(crate) fn drop_removed_shards(self: &Rc<Self>, serving: &mut Serving<R>) {
+        let map = serving.cluster.state.map();
+        serving.departed.retain(|shard, _| !map.is_removed(ShardNumber(*shard)));
+        for replica in serving.replicas.values_mut().filter(|it| map.is_removed(ShardNumber(it.shard()))) {
+            self.remove(replica, "its shard was removed");
         }
     }
 

@@ -116,7 +116,7 @@ pub(crate) async fn open<R: Runtime>(
                 };
                 if let Some(state) = found.iter().find(|state| is_alone(state)) {
                     let reason = text_of(&state.corruption);
-                    return Err(irreplaceable(log, &reason, state.shard.0, cluster.shard_count()));
+                    return Err(irreplaceable(log, &reason, state.shard.0, cluster));
                 }
                 // Their leaders fill them anew.
                 options.refuses_damaged_state = false;
@@ -174,7 +174,7 @@ pub(crate) fn refuse_if_alone(cluster: &Cluster, log: u16, reason: &str) -> Resu
     let alone: Vec<String> = cluster
         .shards_of(log)
         .filter(|shard| cluster.began_alone(*shard))
-        .map(|shard| format!("shard {shard} ({})", key_range(shard, cluster.shard_count())))
+        .map(|shard| format!("shard {shard} ({})", key_range(shard, cluster.ring().range_of(shard))))
         .collect();
     match alone.is_empty() {
         true => Ok(()),
@@ -189,13 +189,13 @@ pub(crate) fn refuse_if_alone(cluster: &Cluster, log: u16, reason: &str) -> Resu
 
 /// A damaged file of a single shard may still be saved, and keeps nothing else: it is left to somebody to decide when
 /// that shard counts as lost.
-fn irreplaceable(log: u16, reason: &str, shard: u32, shard_count: u32) -> NodeFailure {
+fn irreplaceable(log: u16, reason: &str, shard: u32, cluster: &Cluster) -> NodeFailure {
     NodeFailure(format!(
         "cannot open log {log}: {reason}. Nothing was changed. Only shard {shard} needs that file ({}), but as far as \
          this node knows, no other node has a replica of it. Replace the file with a fresh copy of itself, so that it \
          avoids bad sectors, or restore it from a backup. To continue without that shard's data, move the file away: \
          the node then starts with all other shards, and rebuilds this one if another node has a replica",
-        key_range(shard, shard_count)
+        key_range(shard, cluster.ring().range_of(shard))
     ))
 }
 

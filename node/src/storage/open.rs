@@ -202,7 +202,9 @@ impl<R: Runtime> ReplicaOpener<R> {
         owned: &mut BTreeMap<u32, Opened>,
     ) -> Result<(), NodeFailure> {
         let held = missing.iter().filter_map(|shard| cluster.noted.held(*shard));
-        let fresh: Vec<NewShard> = held.filter_map(|replica| new_shard(cluster, replica)).collect();
+        let fresh: Vec<NewShard> = held
+            .filter_map(|replica| new_shard(cluster, replica, &first_membership(cluster, replica)))
+            .collect();
         for shard in &fresh {
             owned.insert(shard.shard.0, Opened { shard: recovered_fresh(shard), is_new: true });
         }
@@ -334,14 +336,14 @@ fn failure(log: u16, error: &krita_engine::LogError) -> NodeFailure {
 }
 
 /// The initial state of a replica; `None` if there is no such shard.
-pub(crate) fn new_shard(cluster: &Cluster, replica: ReplicaId) -> Option<NewShard> {
+pub(crate) fn new_shard(cluster: &Cluster, replica: ReplicaId, members: &Membership) -> Option<NewShard> {
     let shard = shard_of(replica).0;
     cluster.log_of(shard)?;
     Some(NewShard {
         shard: ShardId(shard),
         replica: krita_engine::ReplicaId(replica.0),
         meta: CheckpointMeta {
-            configuration: first_membership(cluster, replica).encode().into(),
+            configuration: members.encode().into(),
             machine: ShardMachine::first(cluster, shard).encode(),
             generation: 1,
             ..CheckpointMeta::default()
@@ -350,7 +352,8 @@ pub(crate) fn new_shard(cluster: &Cluster, replica: ReplicaId) -> Option<NewShar
     })
 }
 
-/// The initial membership: complete for a founding replica of the group, and empty for one that was added later.
+/// The initial membership: complete for a replica with which the cluster was formed, and empty for any other. That
+/// includes the first replica of a split's target: if it was lost, it must not become the only voter again.
 fn first_membership(cluster: &Cluster, replica: ReplicaId) -> Membership {
     let founders = cluster.first_configuration(shard_of(replica).0);
     match founders.filter(|founders| founders.is_member(replica)) {

@@ -10,7 +10,8 @@
 //!    handoff;
 //! 3. the old log drops the shard.
 //!
-//! Shard 0, the meta group, is not in the file: every node has it in log 0, and it never moves.
+//! Shard 0, the meta group, is not in the file: every node has it in log 0, and it never moves. A shard that a split
+//! created is in its [`default_log`] until the next handoff, which adds it to the file.
 //!
 //! A crash before 2 leaves a copy that nobody owns, after it an original that nobody owns; either is dropped at the
 //! next start, because a shard lives only where the ownership file says. So nothing stale revives.
@@ -44,6 +45,7 @@ use crate::base::events;
 use crate::base::failure::NodeFailure;
 use crate::base::twin_files;
 use crate::config::Config;
+use crate::peers::cluster::default_log;
 use crate::replica::suspect::forgetful_text;
 use crate::storage::lost_logs;
 use crate::storage::open::{log_directory, log_options};
@@ -196,10 +198,11 @@ pub(crate) async fn mark_created<R: Runtime>(runtime: &R, marker: &Path) -> Resu
 }
 
 /// Reads or makes the ownership of this node, and moves shards so that every core has its share. Runs on core 0,
-/// alone, before any log is open.
+/// alone, before any log is open. `has_replica` covers the founding shards and every later one that the node has had.
 pub(crate) async fn prepare<R: Runtime>(
     runtime: &R,
     config: &Config,
+    founding_shards: u32,
     has_replica: &[bool],
     cores: u16,
 ) -> Result<Ownership, NodeFailure> {
@@ -219,9 +222,14 @@ pub(crate) async fn prepare<R: Runtime>(
         }
     };
     let mut held = ownership.shard_logs.iter().zip(has_replica).filter(|(_, is_held)| **is_held);
-    if ownership.shard_logs.len() != has_replica.len() || held.any(|(log, _)| log.is_none()) {
+    let listed = ownership.shard_logs.len();
+    if !(founding_shards as usize..=has_replica.len()).contains(&listed) || held.any(|(log, _)| log.is_none())
+    {
         return Err(bad(&"the file does not match this node's shards"));
     }
+    // The default depends on the number of logs, so it must be fixed before a handoff changes that.
+    let (later, logs_total) = (listed as u32 + 1..=has_replica.len() as u32, ownership.logs_total);
+    ownership.shard_logs.extend(later.map(|shard| Some(default_log(shard, logs_total))));
     if ownership.fill(has_replica) {
         save(runtime, &path, &ownership).await?;
     }
@@ -643,7 +651,7 @@ mod tests {
                 disk.files().into_iter().filter(|path| path.starts_with("/data/log-001")).collect()
             };
             runtime.create_directory(&config.data_directory).await.expect("a folder");
-            prepare(&runtime, &config, &held, 1).await.expect("a new node");
+            prepare(&runtime, &config, 2, &held, 1).await.expect("a new node");
             fill(&runtime, &config, 0, &[1, 2]).await;
             let older = disk.read("/data/ownership").expect("it was written");
 
@@ -652,12 +660,13 @@ mod tests {
             runtime.remove_file(&marker(&config, 1)).await.expect("it is there");
             disk.set_capacity(Some(disk.used_bytes() + (64 << 10)));
             for cores in [1, 2, 2] {
-                let ownership = prepare(&runtime, &config, &held, cores).await.expect("it goes on as it is");
+                let ownership =
+                    prepare(&runtime, &config, 2, &held, cores).await.expect("it goes on as it is");
                 assert_eq!((ownership.logs_total, second()), (1, Vec::new()), "on {cores} cores");
             }
 
             disk.set_capacity(None);
-            let ownership = prepare(&runtime, &config, &held, 2).await.expect("there is room");
+            let ownership = prepare(&runtime, &config, 2, &held, 2).await.expect("there is room");
             assert_eq!((ownership.logs_total, &ownership.shard_logs[..]), (2, &[Some(0), Some(1)][..]));
             let opened = krita_engine::open(runtime.clone(), log_options(&config, 1, 2)).await;
             let (store, shards) = opened.expect("it was filled");
@@ -670,8 +679,23 @@ mod tests {
             // An older file in its place does not make what the log holds a copy.
             let files = second();
             twin_files::replace(&runtime, Path::new("/data/ownership"), &older).await.expect("there is room");
-            prepare(&runtime, &config, &held, 1).await.expect("it goes on");
+            prepare(&runtime, &config, 2, &held, 1).await.expect("it goes on");
             assert_eq!(second(), files);
+        });
+    }
+
+    #[test]
+    fn later_shard_is_found_after_logs_are_added() {
+        let simulation = Simulation::new(1, SimulationOptions::default());
+        simulation.block_on(simulation.add_host("a"), async move |runtime| {
+            let (config, held) = (config(), [true, true]);
+            runtime.create_directory(&config.data_directory).await.expect("a folder");
+            prepare(&runtime, &config, 1, &held[..1], 1).await.expect("a new node");
+            fill(&runtime, &config, 0, &[1, 2]).await;
+            for cores in [1, 3, 3] {
+                let ownership = prepare(&runtime, &config, 1, &held, cores).await.expect("it starts");
+                assert_eq!((ownership.logs_total, ownership.shard_logs[1]), (cores, Some(0)));
+            }
         });
     }
 }

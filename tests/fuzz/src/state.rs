@@ -200,6 +200,7 @@ fn formed() -> MetaState {
         cluster_id: ClusterId([9; 16]),
         members: (1..=3).map(member).collect(),
         shard_count: 4,
+        auto_shards: None,
         replication_factor: 3,
     };
     let candidate = |member: &Member| Candidate { node_number: member.number, node_uuid: member.node_uuid.0 };

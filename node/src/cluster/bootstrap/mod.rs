@@ -6,6 +6,7 @@
 //! for an operator's command.
 
 use std::cell::RefCell;
+use std::num::NonZeroU32;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use crate::context::messages::{CoreMessage, Serve};
 use crate::context::{CoreMesh, Handles, Lifecycle, LocalNode, ReplicaSet};
 use crate::identity::forming::{Forming, FormingOptions};
 use crate::identity::{self, ClusterRecord, ClusterState, Joined, Origin};
-use crate::meta::MetaState;
+use crate::meta::{MetaState, SHARDING_SINCE};
 use crate::peers::cluster::{self, Cluster, META_LOG};
 use crate::peers::{Peers, replica_notes};
 use crate::storage::ownership;
@@ -34,6 +35,10 @@ use crate::storage::ownership;
 mod commands;
 mod forming;
 mod phase;
+
+/// The slices of a cluster that is formed without `shards`. Earlier releases have as many shards by default, so they can
+/// form a cluster with this one.
+const SLICES_DEFAULT: u32 = 64;
 
 /// The pause between two rounds of join requests.
 const JOIN_INTERVAL: Duration = Duration::from_millis(500);
@@ -159,11 +164,13 @@ impl<R: Runtime> Bootstrap<R> {
 
     fn prepare_forming(&self, peers: Vec<String>, stored: Option<ClusterState>) -> Result<Plan, NodeFailure> {
         let config = self.node.config();
+        let shards_automatically = config.shards.is_none() && config.feature_version_max >= SHARDING_SINCE;
         let options = FormingOptions {
             cluster_name: config.cluster_name.clone(),
             advertised_address: config.advertised_address.clone(),
             initial_peers: peers,
-            shard_count: config.shards,
+            shard_count: config.shards.unwrap_or(SLICES_DEFAULT),
+            auto_shard_cores: NonZeroU32::new(self.mesh.cores().into()).filter(|_| shards_automatically),
             replication_factor: config.replication_factor,
         };
         if stored.is_none() {
@@ -274,15 +281,17 @@ impl<R: Runtime> Bootstrap<R> {
         let files = replica_notes::load(&self.runtime, config).await?;
         let mut noted = founding.clone();
         files.values().for_each(|notes| noted.merge(notes));
-        let has_replica: Vec<bool> =
-            (1..=record.shard_count).map(|shard| noted.held(shard).is_some()).collect();
+        // The node may have replicas of shards that were created later, which `genesis` does not know.
+        let last_shard = record.founding_shards().max(noted.last_shard());
+        let has_replica: Vec<bool> = (1..=last_shard).map(|shard| noted.held(shard).is_some()).collect();
         let cores = self.mesh.cores();
-        let ownership = ownership::prepare(&self.runtime, config, &has_replica, cores).await?;
+        let ownership =
+            ownership::prepare(&self.runtime, config, record.founding_shards(), &has_replica, cores).await?;
         let shard_logs: Vec<Option<u16>> =
             std::iter::once(Some(META_LOG)).chain(ownership.shard_logs).collect();
         let log_of = |shard: u32| shard_logs.get(shard as usize).copied().flatten();
         replica_notes::carry_over(&self.runtime, config, &files, (&noted, &founding), log_of).await?;
-        Ok(Cluster {
+        let mut cluster = Cluster {
             record,
             identity: self.node.identity().clone(),
             node_number,
@@ -294,7 +303,9 @@ impl<R: Runtime> Bootstrap<R> {
             cores,
             boot_id: self.node.input().boot_id,
             own_address: config.advertised_address.clone(),
-        })
+        };
+        cluster.assign_new_shards();
+        Ok(cluster)
     }
 }
 

@@ -106,6 +106,7 @@ mod tests {
             advertised_address: "n4:8080".to_owned(),
             initial_peers: Vec::new(),
             shard_count: 8,
+            auto_shard_cores: None,
             replication_factor: 3,
         };
         let identity = Identity { node_id: "n4".to_owned(), node_uuid: uuid(4) };

@@ -27,6 +27,7 @@ use crate::peers::cluster::Cluster;
 use crate::peers::view::{Sighting, Standing, View};
 
 mod bootstrap;
+mod groups;
 mod membership;
 mod meta_leader;
 mod meta_service;

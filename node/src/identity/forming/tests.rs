@@ -14,6 +14,7 @@ fn options(node: usize, nodes: usize) -> FormingOptions {
         advertised_address: address(node),
         initial_peers: (0..nodes).rev().map(address).collect(),
         shard_count: 64,
+        auto_shard_cores: None,
         replication_factor: 3,
     }
 }
@@ -313,6 +314,7 @@ fn a_half_formed_cluster_keeps_to_its_shards() {
         cluster_id: ClusterId([1; 16]),
         members: (0..3).map(member).collect(),
         shard_count: 6,
+        auto_shards: None,
         replication_factor: 3,
     };
     let start = |node, formed| {
@@ -393,6 +395,7 @@ fn only_the_expected_proposer_and_only_what_was_seen_is_accepted() {
     for (record, reason) in [
         (altered(&|record| record.cluster_name = "other".into()), "cluster \"test\""),
         (altered(&|record| record.shard_count = 65), "64 shards"),
+        (altered(&|record| record.auto_shards = Some(3)), "cannot shard automatically"),
         (altered(&|record| record.replication_factor = 1), "replication factor"),
         (altered(&|record| record.members[2].node_uuid = NodeUuid([7; 16])), "identifies 10.0.0.3:8080"),
         (altered(&|record| record.members[1].node_uuid = NodeUuid([7; 16])), "identifies 10.0.0.2:8080"),
@@ -429,4 +432,28 @@ fn doubt_about_oneself_is_an_error() {
     let other_name = FormingOptions { cluster_name: "other".into(), ..options(0, 2) };
     assert!(Forming::new(other_name, identity(0, 0), stored.clone()).is_err());
     assert!(Forming::new(options(0, 2), identity(0, 1), stored).is_err(), "identity of another life");
+}
+
+/// Forms a cluster of three nodes that offer these cores for automatic sharding; 0 = the node does not.
+fn auto_shards_with(cores: [u32; 3]) -> Option<u32> {
+    let mut world = World::new(3);
+    for (at, cores) in cores.into_iter().enumerate() {
+        let options = FormingOptions { auto_shard_cores: NonZeroU32::new(cores), ..options(at, 3) };
+        world.nodes[at].process = Some(Forming::new(options, identity(at, 0), None).expect("valid options"));
+    }
+    world.settle();
+    assert!(world.all_formed());
+    world.finals[0].auto_shards
+}
+
+#[test]
+fn automatic_cluster_has_one_shard_per_core_and_at_most_one_per_slice() {
+    assert_eq!(auto_shards_with([1, 2, 8]), Some(11));
+    assert_eq!(auto_shards_with([32, 32, u32::MAX]), Some(64));
+}
+
+#[test]
+fn any_founder_prevents_automatic_sharding() {
+    assert_eq!(auto_shards_with([0, 2, 2]), None);
+    assert_eq!(auto_shards_with([2, 2, 0]), None);
 }

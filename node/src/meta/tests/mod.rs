@@ -4,6 +4,7 @@ mod jobs;
 mod members;
 mod properties;
 mod released_strings;
+pub(crate) mod transfers;
 mod world;
 
 use crate::identity::{ClusterId, ClusterRecord, Member as RecordMember, NodeUuid};
@@ -63,6 +64,7 @@ pub(crate) fn record(nodes: u32, shards: u32, replication_factor: u32) -> Cluste
         cluster_id: CLUSTER,
         members: (1..=nodes).map(member).collect(),
         shard_count: shards,
+        auto_shards: None,
         replication_factor: replication_factor.min(nodes),
     }
 }

@@ -1,0 +1,58 @@
+//! Which core of another node owns which shard, according to that node's last hello.
+
+use krita_proto::v1;
+
+use crate::peers::cluster::default_log;
+
+/// It stays valid until the node restarts, also for shards that are created meanwhile.
+pub(super) struct Directory {
+    cores: u16,
+    /// 0: the node does not serve yet, or is of a release whose shards do not split.
+    logs: u16,
+    /// By shard number less one; `u32::MAX`: no replica there.
+    shard_cores: Vec<u32>,
+}
+
+impl Directory {
+    pub(super) fn new(reply: &v1::HelloReply) -> Self {
+        Self {
+            cores: u16::try_from(reply.cores).unwrap_or(u16::MAX),
+            logs: u16::try_from(reply.logs).unwrap_or(0),
+            shard_cores: reply.shard_cores.clone(),
+        }
+    }
+
+    pub(super) fn cores(&self) -> u16 {
+        self.cores
+    }
+
+    /// The core that owns a data shard, if it is known.
+    pub(super) fn core_of(&self, shard: u32) -> Option<u16> {
+        match self.shard_cores.get((shard as usize).checked_sub(1)?) {
+            Some(core) => u16::try_from(*core).ok().filter(|core| *core < self.cores),
+            None if self.logs == 0 => None,
+            None => default_log(shard, self.logs).checked_rem(self.cores),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cores_of_shards(cores: u32, logs: u32) -> Vec<Option<u16>> {
+        let reply = v1::HelloReply { cores, logs, shard_cores: vec![1, 0], ..Default::default() };
+        (1..=6).map(|shard| Directory::new(&reply).core_of(shard)).collect()
+    }
+
+    #[test]
+    fn cores_of_later_shards_follow_from_the_number_of_logs() {
+        assert_eq!(cores_of_shards(2, 3), [1, 0, 0, 0, 1, 0].map(Some));
+    }
+
+    #[test]
+    fn cores_are_unknown_without_logs_or_cores() {
+        assert_eq!(cores_of_shards(2, 0), [Some(1), Some(0), None, None, None, None]);
+        assert_eq!(cores_of_shards(0, 3), [None; 6]);
+    }
+}
