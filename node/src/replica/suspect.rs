@@ -209,11 +209,15 @@ impl<R: Runtime> Replica<R> {
     fn data_loss(&self) -> Option<String> {
         let mark = self.lifecycle.suspect_mark().filter(|_| self.is_alone())?;
         let status = self.raft.status();
+        let range = self.machine.data().and_then(|machine| match machine.ownership().is_plain() {
+            true => Some(HashRange::of_slice(self.shard, self.shard_count)),
+            false => machine.ownership().range(),
+        });
         Some(format!(
             "shard {} has no other replica to repair from, so data is lost: {}, log entries {} to {} ({}); restore the \
              data directory from a backup, or delete it to start empty",
             self.shard,
-            key_range(self.shard, self.shard_count),
+            key_range(self.shard, range),
             status.first,
             status.last,
             mark.reason

@@ -296,7 +296,7 @@ impl<R: Runtime> ReplicaOpener<R> {
             applied_term,
             generation: recovered.checkpoint.generation,
             suspect_mark: mark,
-            shard_count: cluster.shard_count(),
+            shard_count: cluster.slice_count(),
         }))
     }
 }
