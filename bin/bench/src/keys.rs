@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use clap::ValueEnum;
-use krita_proto::routing::shard_of;
+use krita_proto::ring::slice_of;
 
 use crate::values::{Random, Shape, mixed};
 
@@ -17,7 +17,7 @@ const THETA: f64 = 0.99;
 /// Of a hundred operations of the hot-shard distribution, how many are on the hot shard.
 const HOT_PERCENT: u64 = 90;
 
-/// The hot shard.
+/// The hot slice. Its shard is the hot shard.
 const HOT_SHARD: u32 = 1;
 
 /// How keys are chosen.
@@ -79,7 +79,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// The share of `thread`, of `threads`, of `keys` keys. `shards` says how many shards the cluster has.
+    /// The share of `thread`, of `threads`, of `keys` keys. `shards` says how many slices the cluster has.
     pub fn new(
         distribution: Distribution,
         keys: u64,
@@ -92,7 +92,7 @@ impl Keys {
         let own = |position: u64| position * threads + thread;
         let hot: Rc<[u64]> = match distribution {
             Distribution::HotShard => {
-                let is_hot = |position: &u64| shard_of(&shape.key(own(*position)), shards) == HOT_SHARD;
+                let is_hot = |position: &u64| slice_of(&shape.key(own(*position)), shards) == HOT_SHARD;
                 (0..count).filter(is_hot).collect()
             }
             Distribution::Uniform | Distribution::Zipfian | Distribution::Latest => Rc::new([]),
@@ -170,7 +170,7 @@ mod tests {
         assert!(latest[999] > 10_000 && latest[..500].iter().sum::<u64>() < 15_000);
         let hot = picks(Distribution::HotShard, 10_000);
         let on_hot: u64 = (0..10_000)
-            .filter(|number| shard_of(&shape().key(*number), 64) == HOT_SHARD)
+            .filter(|number| slice_of(&shape().key(*number), 64) == HOT_SHARD)
             .map(|number| hot[usize::try_from(number).unwrap()])
             .sum();
         assert!((88_000..93_000).contains(&on_hot), "{on_hot}");

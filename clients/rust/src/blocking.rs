@@ -63,6 +63,11 @@ pub struct Scan {
 }
 
 impl Scan {
+    /// See [`crate::Scan::stale_shard_count`].
+    pub fn stale_shard_count(&self) -> usize {
+        self.scan.stale_shard_count()
+    }
+
     /// See [`crate::Scan::versions`].
     pub fn versions(&self) -> &BTreeMap<u32, ShardVersion> {
         self.scan.versions()
@@ -108,6 +113,16 @@ impl Snapshot {
     /// See [`crate::Snapshot::shard_count`].
     pub fn shard_count(&self) -> u32 {
         self.snapshot.shard_count()
+    }
+
+    /// See [`crate::Snapshot::parts`].
+    pub fn parts(&self) -> &[crate::SnapshotPart] {
+        self.snapshot.parts()
+    }
+
+    /// See [`crate::Snapshot::page_in`].
+    pub fn page_in(&self, range: crate::HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage> {
+        self.runtime.block_on(self.snapshot.page_in(range, start, values_since))
     }
 
     /// See [`crate::Snapshot::applied_index`].
@@ -377,6 +392,11 @@ impl Client {
     /// See [`crate::Client::cluster_status`].
     pub fn cluster_status(&self) -> Result<v1::ClusterStatusReply> {
         self.runtime.block_on(self.client.cluster_status())
+    }
+
+    /// See [`crate::Client::shards`].
+    pub fn shards(&self) -> Result<Vec<crate::Shard>> {
+        self.runtime.block_on(self.client.shards())
     }
 
     /// See [`crate::Client::cluster_id`].

@@ -1,9 +1,11 @@
 //! The async client on tokio.
 
+mod batches;
 mod expiry;
 pub(crate) mod indexes;
 mod patch;
 pub(crate) mod query;
+mod shards;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use krita_proto::error::ErrorCode;
 
 use crate::cluster::map::keep_map;
 use crate::cluster::{Cluster, in_parallel, unexpected};
-use crate::core::batch::{Group, Plan, Plannable, added, at_once, basic_outcome, batch_outcome, plan_atomic};
+use crate::core::batch::{Plannable, added, basic_outcome, batch_outcome, plan_atomic};
 use crate::core::call::{Call, CallKind};
 use crate::core::message::{Request, Response, check_key, check_value, condition_to_wire};
 use crate::core::retry::milliseconds;
@@ -154,14 +156,14 @@ impl Client {
         let key = key.into();
         check_key(&key)?;
         let mut call = self.call(CallKind::Read, options.timeout);
-        let shard = self.cluster.with_topology(&mut call, |topology| topology.shard_of(&key)).await?;
+        let slice = self.cluster.with_topology(&mut call, |topology| topology.slice_of(&key)).await?;
         let request = Request::Get(v1::Get {
             key,
             timeout_ms: 0,
             consistency: options.consistency.to_wire(),
             trace: false,
         });
-        match self.cluster.run(call, CallKind::Read, shard, request).await? {
+        match self.cluster.run(call, CallKind::Read, slice, request).await? {
             Response::Get(reply) => Ok(RecordRead {
                 stale_at: reply.stale.then_some(reply.applied_index),
                 record: Record::of_get(reply),
@@ -212,18 +214,17 @@ impl Client {
         let operations = [v1::Operation { operation: Some(operation.to_wire()?) }];
         let kind = CallKind::Write { condition_is_remembered: true };
         let mut call = self.call(kind, timeout);
-        let shard =
-            self.cluster.with_topology(&mut call, |topology| topology.shard_of(operation.key())).await?;
-        let mut results =
-            send_batch(&self.cluster, (call, kind), shard, &operations, Consistency::default()).await?;
+        let slice =
+            self.cluster.with_topology(&mut call, |topology| topology.slice_of(operation.key())).await?;
+        let mut results = self.send_batch((call, kind), slice, &operations, Consistency::default()).await?;
         results.pop().map(|(result, _)| result).ok_or_else(mixed_up)
     }
 
     async fn write(&self, key: &[u8], request: Request, options: &WriteOptions) -> Result<v1::WriteReply> {
         let kind = CallKind::Write { condition_is_remembered: true };
         let mut call = self.call(kind, options.timeout);
-        let shard = self.cluster.with_topology(&mut call, |topology| topology.shard_of(key)).await?;
-        match self.cluster.run(call, kind, shard, request).await? {
+        let slice = self.cluster.with_topology(&mut call, |topology| topology.slice_of(key)).await?;
+        match self.cluster.run(call, kind, slice, request).await? {
             Response::Write(reply) => Ok(reply),
             other => Err(unexpected(&other)),
         }
@@ -269,9 +270,9 @@ impl Client {
         unknown(format!("{write}; cannot settle it yet: {reason}"))
     }
 
-    /// Runs several operations, grouped by shard and sent in parallel. The operations on each shard are applied
-    /// atomically, but the batch as a whole is not: use [`Client::transact`] for that. Returns one result per
-    /// operation, in order. If a shard's group fails, each of its operations gets the error. Keys must be unique.
+    /// Runs several operations, grouped by slice and shard and sent in parallel. Each group is applied atomically, but
+    /// the batch as a whole is not: use [`Client::transact`] for that. Returns one result per operation, in order. If a
+    /// group fails, each of its operations gets the error. Keys must be unique.
     pub async fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
         let results = self.grouped(&operations, plan_atomic, ReadOptions::default()).await;
         operations
@@ -282,7 +283,7 @@ impl Client {
     }
 
     /// Like [`Client::batch`], and also accepts adds, patches and deadlines. A failed add or patch fails all operations
-    /// on its shard.
+    /// of its group.
     pub async fn run_batch(&self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome>> {
         let results = self.grouped(&operations, plan_atomic, ReadOptions::default()).await;
         operations
@@ -317,32 +318,8 @@ impl Client {
         reads.into_iter().map(|read| read.map(Read::from)).collect()
     }
 
-    async fn grouped<O>(
-        &self,
-        operations: &[O],
-        plan: fn(&[O], u32) -> Plan,
-        options: ReadOptions,
-    ) -> Vec<Result<Outcome>> {
-        let mut call = self.call(CallKind::Read, options.timeout);
-        let planned =
-            self.cluster.with_topology(&mut call, |topology| plan(operations, topology.shard_count())).await;
-        let plan = match planned {
-            Ok(plan) => plan,
-            Err(error) => return operations.iter().map(|_| Err(error.clone())).collect(),
-        };
-        let options = ReadOptions { timeout: options.timeout.or(self.timeout), ..options };
-        let send = move |cluster, group| send_group(cluster, group, options);
-        let at_once = at_once(&plan.groups).min(BATCHES_AT_ONCE);
-        let sent = in_parallel(plan.groups, at_once, send, &self.cluster).await;
-        let mut results: BTreeMap<usize, Result<Outcome>> =
-            plan.refused.into_iter().map(|(position, error)| (position, Err(error))).collect();
-        results.extend(sent.into_iter().flatten());
-        assert_eq!(results.len(), operations.len(), "each operation has one result");
-        results.into_values().collect()
-    }
-
     /// Scans a range or prefix across all shards in key order, fetching pages as they are consumed. Each shard is read
-    /// from its own snapshot. If a shard drops that snapshot because of its time or memory limit, the scan continues
+    /// from its own snapshot. If a shard splits, or drops that snapshot because of a limit, the scan continues
     /// from a newer one, and [`Scan::versions`] reports it. For one consistent view of all shards, use
     /// [`Client::snapshot`].
     ///
@@ -526,80 +503,6 @@ async fn ask_health(cluster: Arc<Cluster>, member: v1::Member, cluster_id: Bytes
     let status = cluster.member_status(&member, &cluster_id, HEALTH_TIMEOUT).await;
     let v1::Member { node_number, node_id, address, .. } = member;
     MemberHealth { node_number, node_id, address, status }
-}
-
-/// What an operation did. For a get: if no quorum confirmed it, the last log entry that it takes into account.
-type Outcome = (v1::OperationResult, Option<u64>);
-
-/// Sends one group; one result per operation, with its position in the caller's list. Gets whose values do not fit one
-/// answer are sent in parts.
-async fn send_group(
-    cluster: Arc<Cluster>,
-    group: Group,
-    options: ReadOptions,
-) -> Vec<(usize, Result<Outcome>)> {
-    let mut results = Vec::with_capacity(group.positions.len());
-    let mut waiting = vec![group];
-    while let Some(group) = waiting.pop() {
-        let error = match send_whole(&cluster, &group, options).await {
-            Ok(outcomes) => {
-                results.extend(group.positions.into_iter().zip(outcomes.into_iter().map(Ok)));
-                continue;
-            }
-            Err(error) => in_callers_terms(error, &group.positions),
-        };
-        match group.halves() {
-            Some(halves) if matches!(error, Error::InvalidRequest(_)) => waiting.extend(halves),
-            Some(_) | None => {
-                results.extend(group.positions.into_iter().map(|position| (position, Err(error.clone()))));
-            }
-        }
-    }
-    results
-}
-
-async fn send_whole(cluster: &Cluster, group: &Group, options: ReadOptions) -> Result<Vec<Outcome>> {
-    let Group { shard, operations, has_writes, .. } = group;
-    let kind = if *has_writes { CallKind::Write { condition_is_remembered: true } } else { CallKind::Read };
-    let call = cluster.call(kind, options.timeout);
-    send_batch(cluster, (call, kind), *shard, operations, options.consistency).await
-}
-
-async fn send_batch(
-    cluster: &Cluster,
-    (call, kind): (Call, CallKind),
-    shard: u32,
-    operations: &[v1::Operation],
-    consistency: Consistency,
-) -> Result<Vec<Outcome>> {
-    let consistency = consistency.to_wire();
-    let request = v1::Batch { shard, operations: operations.to_vec(), consistency, ..v1::Batch::default() };
-    let response = match cluster.run(call, kind, shard, Request::Batch(request)).await {
-        Err(error) if operations.iter().any(is_patch) => Err(cluster.explain_rejection(shard, error).await),
-        response => response,
-    };
-    match response.map_err(|error| error.with_failed_key(|position| operations.get(position)?.key()))? {
-        Response::Batch(reply) if reply.results.len() == operations.len() => {
-            let stale_at = reply.stale.then_some(reply.applied_index);
-            Ok(reply.results.into_iter().map(|result| (result, stale_at)).collect())
-        }
-        other => Err(unexpected(&other)),
-    }
-}
-
-fn is_patch(operation: &v1::Operation) -> bool {
-    matches!(operation.operation, Some(v1::operation::Operation::Patch(_)))
-}
-
-/// The server counts operations within the group, the caller over the whole batch.
-fn in_callers_terms(mut error: Error, positions: &[usize]) -> Error {
-    if let Error::ConditionFailed { operation, .. }
-    | Error::AddFailed { operation, .. }
-    | Error::PatchFailed { operation, .. } = &mut error
-    {
-        *operation = positions.get(*operation).copied().unwrap_or(*operation);
-    }
-    error
 }
 
 fn mixed_up() -> Error {

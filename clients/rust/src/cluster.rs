@@ -19,7 +19,8 @@ use crate::core::Moment;
 use crate::core::call::{Attempt, Call, CallKind, Next, Retry};
 use crate::core::message::{Request, Response};
 use crate::core::retry::{RetryBudget, milliseconds};
-use crate::core::session::{Sessions, Ticket};
+use crate::core::routing::{is_divided, position_of, session_for, shard_for};
+use crate::core::session::{SessionScope, Sessions, Ticket};
 use crate::core::topology::{Target, Topology};
 use crate::core::transaction::{Context, Exchange, HotKeys};
 use crate::error::{Error, Result};
@@ -34,6 +35,7 @@ use crate::transport::{Connector, Patience};
 use crate::unsettled::{Clocks, Unsettled, UnsettledWrites};
 use crate::v1;
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::Ring;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 
 /// A read that any replica may answer leaves half of its time for a second one, but waits this long for the first.
@@ -162,8 +164,14 @@ impl Cluster {
         Call::new(kind, self.options.retry, self.now(), self.timeout_ms(timeout))
     }
 
-    fn has_second(&self, shard: u32, now: Moment) -> bool {
-        self.state().topology.as_ref().is_some_and(|topology| topology.has_second(shard, now))
+    /// The shards in the current map, if there is one.
+    pub(crate) fn ring(&self) -> Option<Arc<Ring>> {
+        self.state().topology.as_ref().map(|topology| topology.ring().clone())
+    }
+
+    fn has_second(&self, slice: u32, request: &Request, now: Moment) -> bool {
+        let has_second = |map: &Topology| map.has_second_replica(shard_for(map.ring(), slice, request), now);
+        self.state().topology.as_ref().is_some_and(has_second)
     }
 
     /// Says hello to the first named node that answers, unless this client has reached the cluster before.
@@ -228,28 +236,28 @@ impl Cluster {
     /// Runs one decision of a transaction. `decide` must not call back into the cluster.
     pub(crate) fn with_context<R>(&self, decide: impl FnOnce(&mut Context<'_>) -> R) -> R {
         let now = self.now();
-        let mut state = self.state();
-        let (random, shard_count) = (state.random.next(), state.topology.as_ref().map(Topology::shard_count));
-        decide(&mut Context { now, random, shard_count, hot_keys: &mut state.hot_keys })
+        let State { topology, random, hot_keys, .. } = &mut *self.state();
+        let ring = topology.as_ref().map(|topology| &**topology.ring());
+        decide(&mut Context { now, random: random.next(), ring, hot_keys })
     }
 
     /// Sends one request of a transaction, with retries.
     pub(crate) async fn exchange(&self, exchange: Exchange, timeout: Option<Duration>) -> Result<Response> {
         let kind = exchange.kind();
         let mut call = exchange.call(self.options.retry, self.now(), self.timeout_ms(timeout));
-        let shard_count = self.with_topology(&mut call, Topology::shard_count).await?;
-        let (shard, request) = exchange.into_request(shard_count);
-        self.run(call, kind, shard, request).await
+        let slice_count = self.with_topology(&mut call, Topology::slice_count).await?;
+        let (slice, request) = exchange.into_request(slice_count);
+        self.run(call, kind, slice, request).await
     }
 
     /// Takes a call on one shard from its first attempt to its end. A write whose outcome stays unknown can be settled.
-    /// A long poll has its wait in addition to the call's timeout.
+    /// A long poll has its wait in addition to the call's timeout. For an admin request, `slice` is its shard.
     pub(crate) async fn run(
         &self,
         call: Call,
         kind: CallKind,
-        shard: u32,
-        request: Request,
+        slice: u32,
+        mut request: Request,
     ) -> Result<Response> {
         let sent_at = self.clocks();
         self.wake_up(sent_at);
@@ -260,35 +268,37 @@ impl Cluster {
         };
         let mut ticket = match kind {
             CallKind::Read => None,
-            CallKind::Write { .. } => Some(self.begin_write(shard, &call).await?),
+            CallKind::Write { .. } => Some(self.begin_write(slice, &request, &call).await?),
         };
-        match (self.run_attempts(call, shard, request, &mut ticket).await, &ticket) {
+        match (self.run_attempts(call, slice, &mut request, &mut ticket).await, &ticket) {
             // Another cluster knows nothing of it.
             (Err(Error::UnknownOutcome(detail)), Some(open)) if self.id() == cluster_id => {
                 let mut state = self.state();
                 let id = state.sessions.request_id(&open.ticket);
                 state.sessions.leave(&open.ticket);
-                Err(Error::UnknownOutcome(state.unsettled.add(detail, Unsettled { shard, id, sent_at })))
+                let write = Unsettled { slice, position: position_of(&request), id, sent_at };
+                Err(Error::UnknownOutcome(state.unsettled.add(detail, write)))
             }
             (ended, _) => ended,
         }
     }
 
-    /// What its first error said of a write whose outcome is unknown, and what to ask about it: its shard, its id, and
+    /// What its first error said of a write whose outcome is unknown, and what to ask about it: its anchor, its id, and
     /// how long ago it was sent.
     pub(crate) fn unsettled(&self, id: crate::WriteId) -> Option<(String, v1::Settle)> {
         let state = self.state();
-        let (message, Unsettled { shard, id, sent_at }) = state.unsettled.find(id)?;
+        let (message, Unsettled { slice, position, id, sent_at }) = state.unsettled.find(id)?;
         let age_ms = self.clocks().since(*sent_at).max(1);
-        let settle = v1::Settle { shard: *shard, request_id: Some(*id), age_ms, ..v1::Settle::default() };
+        let (shard, position) = (*slice, *position);
+        let settle = v1::Settle { shard, position, request_id: Some(*id), age_ms, ..v1::Settle::default() };
         Some((message.clone(), settle))
     }
 
     async fn run_attempts<'a>(
         &'a self,
         mut call: Call,
-        shard: u32,
-        mut request: Request,
+        slice: u32,
+        request: &mut Request,
         ticket: &mut Option<OpenTicket<'a>>,
     ) -> Result<Response> {
         let tracer = self.options.tracer.as_ref().filter(|_| request.set_trace());
@@ -305,20 +315,15 @@ impl Cluster {
                 return Err(call.give_up(now));
             }
             let Some(mut attempt_ms) = call.attempt_ms_of(bytes, now) else { return Err(call.give_up(now)) };
-            if request.takes_any() && call.attempts() == 0 && self.has_second(shard, now) {
+            if request.takes_any() && call.attempts() == 0 && self.has_second(slice, request, now) {
                 let half = call.deadline().since(now) / 2;
                 attempt_ms = attempt_ms.min(half.max(FIRST_REPLICA_MS_MIN));
             }
-            let target = self.prepare(&call, shard, avoid, ticket.as_ref(), &mut request, now);
-            let Some(mut target) = target else {
-                return Err(Error::new(
-                    ErrorCode::Internal,
-                    format!("shard {shard} is not in the shard map"),
-                ));
-            };
+            let target = self.prepare(&call, slice, avoid, ticket.as_ref(), request, now);
+            let Some(mut target) = target else { return Err(call.give_up(now)) };
             request.set_timeout_ms(server_timeout_ms(attempt_ms));
             request.set_wait_ms(call.wait_ms(now));
-            if let Request::Settle(settle) = &mut request {
+            if let Request::Settle(settle) = &mut *request {
                 // The write gets older while its shard cannot be reached.
                 let asked = self.clocks();
                 settle.age_ms += asked.since(last_asked.replace(asked).unwrap_or(asked));
@@ -350,6 +355,7 @@ impl Cluster {
                 Err(attempt) => {
                     self.note_failure(&target, &attempt);
                     let retry = self.after_failure(&mut call, attempt).await?;
+                    call.check_route(|| self.ring().is_some_and(|ring| is_divided(&ring, slice, request)))?;
                     avoid = retry.avoid.then_some(preferred);
                     if let Some(log_time_ms) = retry.new_session_at_ms
                         && let Some(refused) = ticket.take()
@@ -357,7 +363,7 @@ impl Cluster {
                         let now = self.now();
                         self.state().sessions.refused(&refused.ticket, log_time_ms, now);
                         drop(refused);
-                        *ticket = Some(self.begin_write(shard, &call).await?);
+                        *ticket = Some(self.begin_write(slice, request, &call).await?);
                     }
                 }
             }
@@ -378,7 +384,7 @@ impl Cluster {
     fn prepare(
         &self,
         call: &Call,
-        shard: u32,
+        slice: u32,
         avoid: Option<u32>,
         ticket: Option<&OpenTicket<'_>>,
         request: &mut Request,
@@ -389,13 +395,14 @@ impl Cluster {
             request.set_request_id(state.sessions.request_id(&open.ticket));
         }
         let topology = state.topology.as_ref()?;
+        let shard = shard_for(topology.ring(), slice, request);
         match request.takes_any() {
             true => {
                 // The same replica for the same client and shard, so that a scan stays where it is held.
                 let rotation = call.attempts().wrapping_add(self.preference).wrapping_add(shard);
-                topology.target_of_any(shard, avoid, rotation, now)
+                topology.replica_target(shard, avoid, rotation, now)
             }
-            false => topology.target(shard, avoid, call.attempts(), now),
+            false => topology.shard_target(shard, avoid, call.attempts(), now),
         }
     }
 
@@ -434,16 +441,25 @@ impl Cluster {
         }
     }
 
-    /// A place in the shard's session; waits while its window is full.
-    async fn begin_write(&self, shard: u32, call: &Call) -> Result<OpenTicket<'_>> {
+    /// A place in the write's session; waits while its window is full.
+    async fn begin_write(&self, slice: u32, request: &Request, call: &Call) -> Result<OpenTicket<'_>> {
         let random = unpredictable()?;
         loop {
             let mut ended = std::pin::pin!(self.write_ended.notified());
             // Registered before the look, so that no end is missed between the two.
             ended.as_mut().enable();
             let now = self.now();
-            let begin = if call.wait_ms(now) == 0 { Sessions::begin } else { Sessions::begin_long_poll };
-            if let Some(ticket) = begin(&mut self.state().sessions, shard, now, random) {
+            let ticket = {
+                let State { topology, sessions, .. } = &mut *self.state();
+                let scope = topology.as_ref().map(|topology| session_for(topology.ring(), slice, request));
+                sessions.begin_write(
+                    scope.unwrap_or(SessionScope::of_slice(slice)),
+                    call.wait_ms(now),
+                    now,
+                    random,
+                )
+            };
+            if let Some(ticket) = ticket {
                 return Ok(OpenTicket { cluster: self, ticket });
             }
             let deadline = self.instant(call.deadline());
@@ -479,8 +495,10 @@ impl Cluster {
                 if error.message.log_time_ms != 0 {
                     state.sessions.learn_log_time(error.message.log_time_ms, now);
                 }
-                if let (Some(topology), Some(hint)) = (&mut state.topology, &error.message.hint) {
-                    topology.hint(hint);
+                if let (Some(topology), Some(hint)) = (&mut state.topology, &error.message.hint)
+                    && topology.hint(hint)
+                {
+                    self.map_wanted.notify_one();
                 }
             }
             // The node may be back at once; the next attempt avoids it, no more.

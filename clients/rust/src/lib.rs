@@ -72,8 +72,10 @@ pub use client::indexes::{Index, IndexCheck};
 pub use client::query::QueryResults;
 pub use codec::{Codec, CodecError, Json, Protobuf, encode_json};
 pub use core::lock::LockOptions;
+pub use core::parts::SnapshotPart;
 pub use core::query::RangeDelete;
 pub use core::retry::RetryPolicy;
+pub use core::topology::Shard;
 pub use error::{Detail, Error, Result};
 pub use expiry::{Deadline, ExpiringPut, Expiry, Record, RecordRead, Touch};
 /// Filters, paths and merge patches, as the nodes evaluate them.
@@ -86,7 +88,8 @@ pub use krita_proto::condition;
 pub use krita_proto::error::ErrorCode;
 /// Bounds of key ranges.
 pub use krita_proto::keys;
-/// Returns the shard of a key, given the number of shards.
+pub use krita_proto::ring::{HashRange, slice_of};
+/// The released name of [`slice_of`].
 pub use krita_proto::routing::shard_of;
 /// The checksum of a key and its value, as a page of a [`Snapshot`] reports it for omitted values.
 pub use krita_proto::routing::value_checksum;

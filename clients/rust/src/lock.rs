@@ -240,9 +240,9 @@ async fn renew(client: &Client, fence: &Fence) -> std::convert::Infallible {
 async fn send(client: &Client, request: LockRequest) -> Result<Response> {
     let (cluster, kind) = (client.cluster(), request.kind);
     let mut call = cluster.call(kind, Some(Duration::from_millis(request.timeout_ms)));
-    let shard_count = cluster.with_topology(&mut call, Topology::shard_count).await?;
-    let (shard, request) = request.into_request(shard_count);
-    cluster.run(call, kind, shard, request).await
+    let slice_count = cluster.with_topology(&mut call, Topology::slice_count).await?;
+    let (slice, request) = request.into_request(slice_count);
+    cluster.run(call, kind, slice, request).await
 }
 
 fn shutting_down() -> Error {

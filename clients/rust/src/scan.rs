@@ -1,10 +1,15 @@
 //! A scan over all shards, ordered by key, fetched page by page as it is read.
+//!
+//! The scan has one part for each shard's hash range. If a shard splits during the scan, its part continues with the
+//! joined pages of the new owners.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -13,6 +18,7 @@ use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::call::CallKind;
 use crate::core::merge::{Fetch, Merge, Merged};
 use crate::core::message::{Request, Response};
+use crate::core::parts::{join_pages, page_in, versions_by_slice};
 use crate::core::topology::Topology;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
@@ -35,10 +41,15 @@ const RELEASES_AT_ONCE: usize = 32;
 pub struct Scan {
     cluster: Arc<Cluster>,
     options: ScanOptions,
-    /// By which name the shards hold what it sees; 0 = none needs to: one page of each is enough.
+    /// By which name the shards hold what it sees; 0 = one page of each is enough, or it reads a snapshot.
     scan_id: u64,
-    /// What was known of the shards' versions when it ended.
-    versions: BTreeMap<u32, ShardVersion>,
+    /// The hash range of each part of the merge, from part 1.
+    parts: Vec<HashRange>,
+    slice_count: u32,
+    /// The parts' versions when the scan ended.
+    last_versions: BTreeMap<u32, ShardVersion>,
+    /// The versions by slice; reset by each page.
+    versions: OnceLock<BTreeMap<u32, ShardVersion>>,
     /// Where it runs, for what is left to do when it is dropped.
     runtime: Option<Handle>,
     /// Made by the first `next`: only then the number of shards must be known.
@@ -59,7 +70,10 @@ impl Scan {
             cluster,
             options,
             scan_id: 0,
-            versions: BTreeMap::new(),
+            parts: Vec::new(),
+            slice_count: 0,
+            last_versions: BTreeMap::new(),
+            versions: OnceLock::new(),
             runtime: None,
             merge: None,
             fetching: JoinSet::new(),
@@ -73,7 +87,7 @@ impl Scan {
 
     pub(crate) fn of_snapshot(cluster: Arc<Cluster>, options: ScanOptions, held: Arc<Held>) -> Self {
         let mut scan = Self::new(cluster, options);
-        (scan.scan_id, scan.snapshot) = (held.scan_id, Some(held));
+        scan.snapshot = Some(held);
         scan
     }
 
@@ -105,28 +119,43 @@ impl Scan {
         }
     }
 
-    /// Returns the log position at which each shard is being read, for the shards that have responded. Pages are
+    /// Returns the log position at which each slice is being read, if its shard has responded. Pages are
     /// prefetched, so an entry may describe items that [`Scan::next`] has not returned yet: it applies from the key
     /// [`ShardVersion::start`].
     ///
     /// If no entry has [`is_newer`](ShardVersion::is_newer) set, each shard's items come from one consistent snapshot
     /// of that shard.
     pub fn versions(&self) -> &BTreeMap<u32, ShardVersion> {
-        self.merge.as_ref().map_or(&self.versions, Merge::versions)
+        self.versions.get_or_init(|| versions_by_slice(&self.parts, self.slice_count, self.part_versions()))
+    }
+
+    /// Returns the number of shards whose items may be stale, because no quorum confirmed the read.
+    pub fn stale_shard_count(&self) -> usize {
+        self.part_versions().values().filter(|version| version.is_stale).count()
+    }
+
+    fn part_versions(&self) -> &BTreeMap<u32, ShardVersion> {
+        self.merge.as_ref().map_or(&self.last_versions, Merge::versions)
     }
 
     fn stop(&mut self) {
         self.has_ended = true;
-        self.fetching.abort_all();
+        self.end_merge();
+    }
+
+    /// Cancels the requests in flight, and releases the shards' views.
+    fn end_merge(&mut self) {
+        self.fetching = JoinSet::new();
         self.waiting.clear();
         let Some(merge) = self.merge.take() else { return };
-        self.versions = merge.versions().clone();
-        let open = merge.open_shards();
-        if self.scan_id == 0 || open.is_empty() || self.snapshot.is_some() {
-            return;
-        }
-        if let Some(runtime) = &self.runtime {
-            runtime.spawn(release(self.cluster.clone(), self.scan_id, self.options.clone(), open));
+        self.last_versions = merge.versions().clone();
+        let Some(runtime) = self.runtime.as_ref().filter(|_| self.scan_id != 0) else { return };
+        let consistency = self.options.consistency.to_wire();
+        let request = v1::Scan { scan_id: self.scan_id, release: true, consistency, ..v1::Scan::default() };
+        let open = merge.open_shards().into_iter().map(|part| self.parts[part as usize - 1]);
+        let requests: Vec<v1::Scan> = open.map(|range| page_in(range, self.slice_count, &request)).collect();
+        if !requests.is_empty() {
+            runtime.spawn(release(self.cluster.clone(), requests, self.options.timeout));
         }
     }
 
@@ -142,29 +171,37 @@ impl Scan {
     /// `is_held`: the shards hold what it sees until it has ended.
     async fn begin(&mut self, is_held: bool) -> Result<()> {
         let mut call = self.cluster.call(CallKind::Read, self.options.timeout);
-        let known = |topology: &Topology| (topology.shard_count(), topology.cluster_id().clone());
-        let (shards, cluster_id) = self.cluster.with_topology(&mut call, known).await?;
-        self.cluster_id = Some(cluster_id);
+        let known = |topology: &Topology| (topology.ring().clone(), topology.cluster_id().clone());
+        let (ring, cluster_id) = self.cluster.with_topology(&mut call, known).await?;
+        (self.cluster_id, self.versions) = (Some(cluster_id), OnceLock::new());
         let start = &self.options.start;
-        let merge = Merge::new(shards, start);
         if let Some(held) = &self.snapshot {
-            self.merge = Some(merge.as_of(&held.applied, start));
+            let versions: Vec<u64>;
+            (self.parts, versions) =
+                held.views.parts().iter().map(|part| (part.hash_range, part.version)).unzip();
+            self.slice_count = held.views.slice_count();
+            self.merge = Some(Merge::new(self.parts.len() as u32, start).as_of(&versions, start));
             return Ok(());
         }
         self.scan_id = if is_held { unpredictable()? } else { 0 };
-        self.merge = Some(merge);
+        (self.parts, self.slice_count) =
+            (ring.shards().map(|(_, range)| range).collect(), ring.slice_count());
+        self.merge = Some(Merge::new(self.parts.len() as u32, start));
         self.runtime = Handle::try_current().ok();
         Ok(())
     }
 
     async fn go_on(&mut self) -> Result<Option<v1::ScanItem>> {
         loop {
+            let is_one_page = self.is_one_page();
             let Some(merge) = &mut self.merge else { return Ok(None) };
             let merged = merge.next_item();
             if merged == Merged::End {
                 return Ok(None);
             }
-            self.waiting.extend(merge.fetches());
+            if !is_one_page || merged == Merged::Waiting {
+                self.waiting.extend(merge.fetches());
+            }
             self.start_fetches();
             match merged {
                 Merged::Item(item) => return Ok(Some(item)),
@@ -173,13 +210,36 @@ impl Scan {
         }
     }
 
+    /// Whether the first page of each shard is enough, so that nothing is pinned or prefetched.
+    fn is_one_page(&self) -> bool {
+        self.scan_id == 0 && self.snapshot.is_none()
+    }
+
     fn start_fetches(&mut self) {
         while self.fetching.len() < FETCHES_AT_ONCE
-            && let Some(fetch) = self.waiting.pop()
+            && let Some(Fetch { shard: part, start, applied_index }) = self.waiting.pop()
         {
-            let (cluster, options, scan_id) = (self.cluster.clone(), self.options.clone(), self.scan_id);
-            let held_by = self.snapshot.as_ref().map(|held| held.held_by(fetch.shard));
-            self.fetching.spawn(fetch_page(cluster, options, scan_id, held_by, fetch));
+            let page = v1::Scan {
+                start,
+                items_max: items_max(&self.options),
+                end: self.options.end.clone(),
+                keys_only: self.options.keys_only,
+                scan_id: self.scan_id,
+                applied_index,
+                keep: self.snapshot.is_some(),
+                consistency: self.options.consistency.to_wire(),
+                ..v1::Scan::default()
+            };
+            let (cluster, timeout) = (self.cluster.clone(), self.options.timeout);
+            let range = self.parts[part as usize - 1];
+            match self.snapshot.as_ref().map(|held| held.views.requests(range, &page)) {
+                Some(pages) => {
+                    self.fetching.spawn(async move { (part, read_pages(&cluster, pages, timeout).await) })
+                }
+                None => self
+                    .fetching
+                    .spawn(async move { (part, read_live(&cluster, range, page, timeout).await) }),
+            };
         }
     }
 
@@ -190,23 +250,28 @@ impl Scan {
                 "the scan is waiting for a page that was never requested",
             ));
         };
-        let (shard, reply) =
-            fetched.unwrap_or_else(|failure| std::panic::resume_unwind(failure.into_panic()));
+        let (part, reply) = fetched.unwrap_or_else(|failure| std::panic::resume_unwind(failure.into_panic()));
         let reply = reply?;
         if self.cluster.id() != self.cluster_id {
             let message = "the cluster was re-created during the scan: restart the scan";
             return Err(Error::new(ErrorCode::Unavailable, message));
         }
-        let is_short =
-            reply.more && self.options.limit.is_none_or(|limit| (reply.items.len() as u64) < limit);
-        if self.scan_id == 0 && self.returned == 0 && is_short {
-            // Large values end a page early, and the next one must be as of the same moment.
-            (self.merge, self.fetching) = (None, JoinSet::new());
-            self.waiting.clear();
-            return self.begin(true).await;
+        if self.returned == 0 && self.snapshot.is_none() {
+            // Large values end a page early, and the next one must be from the same view.
+            let is_short =
+                reply.more && self.options.limit.is_none_or(|limit| (reply.items.len() as u64) < limit);
+            // The map was stale. With the new one, each shard can pin a view.
+            let is_divided =
+                self.cluster.ring().is_some_and(|ring| is_shared(&ring, self.parts[part as usize - 1]));
+            let must_restart = if self.is_one_page() { is_short } else { is_divided };
+            if must_restart {
+                self.end_merge();
+                return self.begin(true).await;
+            }
         }
+        self.versions = OnceLock::new();
         let merge = self.merge.as_mut().expect("a running scan merges");
-        merge.page(shard, reply).map_err(|error| Error::new(ErrorCode::Internal, error.to_string()))
+        merge.page(part, reply).map_err(|error| Error::new(ErrorCode::Internal, error.to_string()))
     }
 }
 
@@ -218,51 +283,68 @@ impl Drop for Scan {
 
 /// Items of one page of a shard.
 fn items_max(options: &ScanOptions) -> u32 {
-    match options.page_items {
+    let items = match options.page_items {
         0 if options.keys_only => PAGE_KEYS,
         0 => PAGE_VALUES,
         asked => asked.min(SCAN_ITEMS_MAX as u32),
+    };
+    options.limit.map_or(items, |limit| limit.clamp(1, items.into()) as u32)
+}
+
+fn is_shared(ring: &Ring, range: HashRange) -> bool {
+    ring.owner_of(range).is_none()
+}
+
+/// Reads one page of a hash range from its current owners. If there are several, they pin no view.
+async fn read_live(
+    cluster: &Arc<Cluster>,
+    range: HashRange,
+    mut page: v1::Scan,
+    timeout: Option<Duration>,
+) -> Result<v1::ScanReply> {
+    let mut ring = cluster.ring().expect("a running scan has a map");
+    loop {
+        if is_shared(&ring, range) {
+            (page.scan_id, page.applied_index) = (0, 0);
+        }
+        let requests = ring.parts(range).map(|(_, part)| page_in(part, ring.slice_count(), &page)).collect();
+        match (read_pages(cluster, requests, timeout).await, cluster.ring()) {
+            // Each round needs another split of the range.
+            (Err(error), Some(newer))
+                if error.code() == ErrorCode::RangeMoved
+                    && ring.parts(range).any(|(_, part)| is_shared(&newer, part)) =>
+            {
+                ring = newer;
+            }
+            (result, _) => return result,
+        }
     }
 }
 
-async fn fetch_page(
-    cluster: Arc<Cluster>,
-    options: ScanOptions,
-    scan_id: u64,
-    held_by: Option<u32>,
-    fetch: Fetch,
-) -> (u32, Result<v1::ScanReply>) {
-    let Fetch { shard, start, applied_index } = fetch;
-    let request = Request::Scan(v1::Scan {
-        shard,
-        start,
-        items_max: items_max(&options),
-        end: options.end,
-        keys_only: options.keys_only,
-        scan_id,
-        applied_index,
-        keep: held_by.is_some(),
-        of_moment: held_by.is_some(),
-        held_by: held_by.unwrap_or(0),
-        consistency: options.consistency.to_wire(),
-        ..v1::Scan::default()
-    });
-    let call = cluster.call(CallKind::Read, options.timeout);
-    let reply = match cluster.run(call, CallKind::Read, shard, request).await {
-        Ok(Response::Scan(reply)) => Ok(reply),
-        Ok(other) => Err(unexpected(&other)),
-        Err(error) => Err(error),
-    };
-    (shard, reply)
+/// Reads pages of disjoint hash ranges that have the same start key, and joins them.
+pub(crate) async fn read_pages(
+    cluster: &Arc<Cluster>,
+    mut requests: Vec<v1::Scan>,
+    timeout: Option<Duration>,
+) -> Result<v1::ScanReply> {
+    if requests.len() == 1 {
+        return send(cluster.clone(), requests.remove(0), timeout).await;
+    }
+    let send_one = move |cluster, request| send(cluster, request, timeout);
+    let pages = in_parallel(requests, FETCHES_AT_ONCE, send_one, cluster).await;
+    pages.into_iter().collect::<Result<Vec<_>>>().map(join_pages)
 }
 
-/// Lets the shards go of what they hold. What is not told goes by itself, later.
-pub(crate) async fn release(cluster: Arc<Cluster>, scan_id: u64, options: ScanOptions, shards: Vec<u32>) {
-    let (consistency, timeout) = (options.consistency.to_wire(), options.timeout);
-    let release = move |cluster: Arc<Cluster>, shard: u32| async move {
-        let request = v1::Scan { shard, scan_id, release: true, consistency, ..v1::Scan::default() };
-        let call = cluster.call(CallKind::Read, timeout);
-        drop(cluster.run(call, CallKind::Read, shard, Request::Scan(request)).await);
-    };
-    in_parallel(shards, RELEASES_AT_ONCE, release, &cluster).await;
+/// Releases pinned views. A view whose request fails expires later.
+pub(crate) async fn release(cluster: Arc<Cluster>, requests: Vec<v1::Scan>, timeout: Option<Duration>) {
+    let send_one = move |cluster, request| send(cluster, request, timeout);
+    in_parallel(requests, RELEASES_AT_ONCE, send_one, &cluster).await;
+}
+
+async fn send(cluster: Arc<Cluster>, request: v1::Scan, timeout: Option<Duration>) -> Result<v1::ScanReply> {
+    let call = cluster.call(CallKind::Read, timeout);
+    match cluster.run(call, CallKind::Read, request.shard, Request::Scan(request)).await? {
+        Response::Scan(reply) => Ok(reply),
+        other => Err(unexpected(&other)),
+    }
 }

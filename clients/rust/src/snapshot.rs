@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use tokio::runtime::Handle;
 
@@ -13,9 +14,10 @@ use crate::client::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::call::CallKind;
 use crate::core::message::{Request, Response, check_key};
+use crate::core::parts::{SnapshotPart, SnapshotViews};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
-use crate::scan::{Scan, release};
+use crate::scan::{Scan, read_pages, release};
 use crate::types::{Consistency, Entry, ScanOptions};
 
 /// Keys that are read at the same time.
@@ -32,31 +34,29 @@ pub struct Snapshot {
 /// What the shards hold for it.
 pub(crate) struct Held {
     cluster: Arc<Cluster>,
-    pub(crate) scan_id: u64,
-    /// Of each shard, from shard 1 on.
-    pub(crate) applied: Vec<u64>,
-    /// The node that holds it.
-    held_by: Vec<u32>,
+    pub(crate) views: SnapshotViews,
+    /// Identifies the snapshot in a query.
+    reply: v1::MomentReply,
     range: ScanOptions,
-    life: Duration,
     /// Where it is ended when it is dropped.
     runtime: Handle,
 }
 
 impl std::fmt::Debug for Held {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Held").field("applied", &self.applied).finish_non_exhaustive()
+        f.debug_struct("Held").field("parts", &self.views.parts()).finish_non_exhaustive()
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        let shards = (1..).zip(&self.applied).map(|(shard, _)| shard).collect();
-        self.runtime.spawn(release(self.cluster.clone(), self.scan_id, ScanOptions::default(), shards));
+        let requests =
+            self.views.requests(HashRange::ALL, &v1::Scan { release: true, ..v1::Scan::default() });
+        self.runtime.spawn(release(self.cluster.clone(), requests, None));
     }
 }
 
-/// One page of one shard, for copying a whole snapshot.
+/// One page of a slice or a hash range, for copying a whole snapshot.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SnapshotPage {
     /// The items in key order. Values that were not requested are marked `omitted`.
@@ -70,7 +70,7 @@ impl Client {
     /// of a transaction. Taking it blocks writes for a few milliseconds.
     ///
     /// The nodes retain overwritten values for the snapshot for up to five minutes. It expires earlier if memory or
-    /// disk space runs low, a node stops, or a shard moves. Reads then fail with [`Error::SnapshotEnded`].
+    /// disk space runs low, a node stops, or a replica moves. Reads then fail with [`Error::SnapshotEnded`].
     ///
     /// ```no_run
     /// # async fn report(client: &kritaclient::Client) -> kritaclient::Result<()> {
@@ -97,22 +97,18 @@ impl Client {
         let cluster = self.cluster();
         // Any shard can decide; not always the same.
         let drawn = getrandom::u32().unwrap_or(0);
-        let shard = cluster.with_topology(&mut call, |topology| 1 + drawn % topology.shard_count()).await?;
+        let shard = cluster.with_topology(&mut call, |topology| 1 + drawn % topology.slice_count()).await?;
         let (start, end) = (range.start.clone(), range.end.clone());
         let request = Request::Moment(v1::Moment { shard, start, end, timeout_ms: 0 });
         let reply = match cluster.run(call, CallKind::Read, shard, request).await? {
             Response::Moment(reply) => reply,
             other => return Err(unexpected(&other)),
         };
-        let held = Held {
-            cluster: cluster.clone(),
-            scan_id: reply.scan_id,
-            applied: reply.applied_index,
-            held_by: reply.held_by,
-            range,
-            life: Duration::from_millis(u64::from(reply.life_ms)),
-            runtime: Handle::current(),
-        };
+        let views = SnapshotViews::new(&reply).ok_or_else(|| {
+            Error::new(ErrorCode::Internal, "the snapshot's views do not cover the hash ring")
+        })?;
+        let reply = v1::MomentReply { served_by: None, ..reply };
+        let held = Held { cluster: cluster.clone(), views, reply, range, runtime: Handle::current() };
         Ok(Snapshot { held: Arc::new(held), timeout: self.timeout() })
     }
 }
@@ -126,7 +122,7 @@ impl Snapshot {
 
     /// The snapshot's maximum lifetime, counted from when it was taken.
     pub fn life(&self) -> Duration {
-        self.held.life
+        Duration::from_millis(self.held.reply.life_ms.into())
     }
 
     /// Reads a key from the snapshot. Returns `None` if it did not exist.
@@ -142,8 +138,10 @@ impl Snapshot {
         let key = key.into();
         check_key(&key)?;
         self.check_range(&key, &successor(&key))?;
-        let call = self.held.cluster.call(CallKind::Read, self.timeout);
-        read_key(self.held.clone(), call, key).await
+        let (position, end) = (HashRange::of_key(&key), successor(&key));
+        let page = v1::Scan { start: key, end, items_max: 1, ..v1::Scan::default() };
+        let found = self.held.read(position, page, self.timeout).await?.items.pop();
+        Ok(found.map(|item| Record::of_item(item).1))
     }
 
     /// Reads many keys from the snapshot. Returns one result per key, in order.
@@ -173,33 +171,45 @@ impl Snapshot {
         )
     }
 
-    /// The number of shards.
+    /// The number of slices.
     pub fn shard_count(&self) -> u32 {
-        self.held.applied.len() as u32
+        self.held.views.slice_count()
     }
 
-    /// Returns the index of the shard's last log entry that the snapshot includes, or 0 if the shard does not exist.
-    pub fn applied_index(&self, shard: u32) -> u64 {
-        let place = (shard as usize).wrapping_sub(1);
-        self.held.applied.get(place).copied().unwrap_or(0)
+    /// Returns the shards' views, in the order of the ring.
+    pub fn parts(&self) -> &[SnapshotPart] {
+        self.held.views.parts()
     }
 
-    /// Reads one page of one shard, starting at `start`. Omits values whose version is at most `values_since`, for
-    /// incremental copies.
+    /// Returns a version up to which the snapshot includes every write to a slice, or 0 if the slice does not exist.
+    /// If shards share the slice, this is the lowest of their versions.
+    pub fn applied_index(&self, slice: u32) -> u64 {
+        let parts = self.range_of_slice(slice).into_iter().flat_map(|range| self.held.views.parts_in(range));
+        parts.map(|part| part.version).min().unwrap_or(0)
+    }
+
+    /// Like [`Snapshot::page_in`], for one slice.
+    pub async fn page(&self, slice: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage> {
+        let range =
+            self.range_of_slice(slice).ok_or_else(|| Error::invalid(format!("there is no slice {slice}")))?;
+        self.page_in(range, start, values_since).await
+    }
+
+    /// Reads one page of a hash range, starting at the key `start`. Omits values whose version is at most
+    /// `values_since`, for incremental copies. To read each shard once, pass the ranges of [`Snapshot::parts`].
     ///
     /// # Errors
-    /// [`Error::SnapshotEnded`], or [`Error::Unavailable`] if the shard is unreachable.
-    pub async fn page(&self, shard: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage> {
+    /// [`Error::SnapshotEnded`], or [`Error::Unavailable`] if a shard is unreachable.
+    pub async fn page_in(&self, range: HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage> {
         let held = &self.held;
-        let request = v1::Scan {
+        let page = v1::Scan {
             start: start.clone().max(held.range.start.clone()),
             end: held.range.end.clone(),
             values_since,
             items_max: krita_proto::routing::SCAN_ITEMS_MAX as u32,
-            ..held.page_of(shard)
+            ..v1::Scan::default()
         };
-        let call = held.cluster.call(CallKind::Read, self.timeout);
-        let reply = held.ask(call, request).await?;
+        let reply = held.read(range, page, self.timeout).await?;
         let next = match reply.items.last() {
             Some(last) if reply.more => Some(successor(&last.key)),
             None if reply.more => Some(start),
@@ -229,13 +239,12 @@ impl Snapshot {
 
     /// Identifies the snapshot in a query.
     pub(crate) fn to_wire(&self) -> v1::MomentReply {
-        let Held { scan_id, applied, held_by, .. } = &*self.held;
-        v1::MomentReply {
-            scan_id: *scan_id,
-            applied_index: applied.clone(),
-            held_by: held_by.clone(),
-            ..Default::default()
-        }
+        self.held.reply.clone()
+    }
+
+    fn range_of_slice(&self, slice: u32) -> Option<HashRange> {
+        let count = self.held.views.slice_count();
+        (1..=count).contains(&slice).then(|| HashRange::of_slice(slice, count))
     }
 
     fn check_range(&self, start: &Bytes, end: &Bytes) -> Result<()> {
@@ -248,41 +257,20 @@ impl Snapshot {
 }
 
 impl Held {
-    /// What every page of a shard has in common.
-    fn page_of(&self, shard: u32) -> v1::Scan {
-        let applied_index = self.applied.get((shard as usize).wrapping_sub(1)).copied().unwrap_or(0);
-        v1::Scan {
-            shard,
-            scan_id: self.scan_id,
-            applied_index,
-            keep: true,
-            of_moment: true,
-            held_by: self.held_by(shard),
-            ..v1::Scan::default()
-        }
-    }
-
-    /// The node that holds a shard.
-    pub(crate) fn held_by(&self, shard: u32) -> u32 {
-        self.held_by.get((shard as usize).wrapping_sub(1)).copied().unwrap_or(0)
-    }
-
-    async fn ask(&self, call: crate::core::call::Call, request: v1::Scan) -> Result<v1::ScanReply> {
-        let shard = request.shard;
-        match self.cluster.run(call, CallKind::Read, shard, Request::Scan(request)).await? {
-            Response::Scan(reply) if reply.held => Ok(reply),
-            Response::Scan(_) => {
+    /// Reads one page of a hash range from the views.
+    async fn read(
+        &self,
+        range: HashRange,
+        page: v1::Scan,
+        timeout: Option<Duration>,
+    ) -> Result<v1::ScanReply> {
+        let requests = self.views.requests(range, &v1::Scan { keep: true, ..page });
+        let reply = read_pages(&self.cluster, requests, timeout).await?;
+        match reply.held {
+            true => Ok(reply),
+            false => {
                 Err(Error::new(ErrorCode::SnapshotEnded, "the snapshot has expired on one of the shards"))
             }
-            other => Err(unexpected(&other)),
         }
     }
-}
-
-async fn read_key(held: Arc<Held>, mut call: crate::core::call::Call, key: Bytes) -> Result<Option<Record>> {
-    let shard = held.cluster.with_topology(&mut call, |topology| topology.shard_of(&key)).await?;
-    let end = successor(&key);
-    let request = v1::Scan { start: key, end, items_max: 1, ..held.page_of(shard) };
-    let found = held.ask(call, request).await?.items.pop();
-    Ok(found.map(|item| Record::of_item(item).1))
 }

@@ -32,7 +32,9 @@ impl Clocks {
 /// A write with an unknown outcome.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Unsettled {
-    pub(crate) shard: u32,
+    pub(crate) slice: u32,
+    /// The write's anchor.
+    pub(crate) position: Option<u64>,
     pub(crate) id: v1::RequestId,
     /// When it was first sent, or earlier.
     pub(crate) sent_at: Clocks,
@@ -116,7 +118,8 @@ mod tests {
     fn each_error_finds_its_own_write_until_many_others_have_failed() {
         let mut writes = UnsettledWrites::default();
         let write = |sequence| Unsettled {
-            shard: 3,
+            slice: 3,
+            position: None,
             id: v1::RequestId { session: 0xfeed, sequence, lowest_unacknowledged: 1, ..Default::default() },
             sent_at: Clocks { steady: Moment(sequence), wall: Duration::ZERO },
         };

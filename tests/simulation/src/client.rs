@@ -1,11 +1,16 @@
 //! A client in the simulator: the client library's pure core (topology, sessions, retries), driven by simulated
 //! streams and clocks as `krita-client` drives it by tokio.
+//!
+//! Callers name slices, as released clients do. A lane routes each request by its anchor, and reads a page of a divided
+//! slice from all shards that share it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::v1;
 use krita_runtime::sim::{Random, SimRuntime};
 use krita_runtime::{Clock, Instant};
@@ -13,7 +18,9 @@ use kritaclient::core::Moment;
 use kritaclient::core::call::{Attempt, Call, CallKind, Next, Retry};
 use kritaclient::core::connection::Greeting;
 use kritaclient::core::message::{Request, Response};
+use kritaclient::core::parts::{SnapshotViews, join_pages, page_in};
 use kritaclient::core::retry::{RetryBudget, RetryPolicy};
+use kritaclient::core::routing::{is_divided, position_of, session_for, shard_for};
 use kritaclient::core::session::{Sessions, Ticket};
 use kritaclient::core::topology::{Target, Topology};
 use kritaclient::{Error, ErrorCode};
@@ -51,8 +58,10 @@ pub(crate) struct Lane {
     links: BTreeMap<(String, Option<u16>), Link>,
     /// The map may be out of date, though calls go well. The real client asks for it beside its calls.
     wants_map: bool,
-    /// The last write whose outcome stayed unknown: its shard, its id, and when it was first sent.
-    unsettled: Option<(u32, v1::RequestId, Moment)>,
+    /// The last write whose outcome stayed unknown: the request that settles it, and when it was first sent.
+    unsettled: Option<(v1::Settle, Moment)>,
+    /// The views of the last snapshot that the lane took, and its id.
+    snapshot: Option<(u64, SnapshotViews)>,
 }
 
 impl Shared {
@@ -74,11 +83,20 @@ impl Lane {
         shared: Rc<RefCell<Shared>>,
     ) -> Self {
         let links = BTreeMap::new();
-        Self { runtime, random, options, shared, links, wants_map: false, unsettled: None }
+        Self { runtime, random, options, shared, links, wants_map: false, unsettled: None, snapshot: None }
     }
 
     pub(crate) fn policy(&self) -> RetryPolicy {
         self.options.policy
+    }
+
+    /// The shards in the client's map, once it has one.
+    pub(crate) fn ring(&self) -> Option<Arc<Ring>> {
+        self.shared.borrow().topology.as_ref().map(|topology| topology.ring().clone())
+    }
+
+    fn known_ring(&self) -> Arc<Ring> {
+        self.ring().expect("the map has been fetched")
     }
 
     pub(crate) fn now(&self) -> Moment {
@@ -90,28 +108,28 @@ impl Lane {
         self.runtime.sleep(Duration::from_millis(milliseconds)).await;
     }
 
-    /// Takes a request on a shard from its first attempt to its end.
+    /// Takes a request from its first attempt to its end. For an admin request, `slice` is its shard.
     pub(crate) async fn run(
         &mut self,
         kind: CallKind,
-        shard: u32,
+        slice: u32,
         request: Request,
     ) -> Result<Response, Error> {
         let timeout_ms = u64::try_from(self.options.timeout.as_millis()).unwrap_or(u64::MAX);
-        self.run_within(kind, shard, request, timeout_ms).await
+        self.run_within(kind, slice, request, timeout_ms).await
     }
 
     /// Like [`Self::run`], with a timeout of its own.
     pub(crate) async fn run_within(
         &mut self,
         kind: CallKind,
-        shard: u32,
+        slice: u32,
         request: Request,
         timeout_ms: u64,
     ) -> Result<Response, Error> {
         let now = self.now();
         let call = Call::new(kind, self.options.policy, now, timeout_ms).with_wait(request.wait_ms(), now);
-        self.run_call(kind, call, shard, request).await
+        self.run_call(kind, call, slice, request).await
     }
 
     /// Like [`Self::run`], for a call that has been set up already.
@@ -119,24 +137,85 @@ impl Lane {
         &mut self,
         kind: CallKind,
         mut call: Call,
-        shard: u32,
-        mut request: Request,
+        slice: u32,
+        request: Request,
     ) -> Result<Response, Error> {
         if std::mem::take(&mut self.wants_map) {
             // Without news the call goes on with what it knows.
             let _ = self.refresh().await;
         }
         self.learn_topology(&mut call).await?;
+        if let Request::Scan(scan) = &request
+            && scan.hash_range.is_none()
+        {
+            return self.read_slice(call, scan).await.map(Response::Scan);
+        }
+        let response = self.send(kind, call, slice, request).await?;
+        if let Response::Moment(reply) = &response {
+            let views = SnapshotViews::new(reply).expect("a snapshot covers the ring");
+            self.snapshot = Some((reply.scan_id, views));
+        }
+        Ok(response)
+    }
+
+    /// Reads one page of a slice, and plans again whenever a shard turns out to have split inside it.
+    async fn read_slice(&mut self, call: Call, scan: &v1::Scan) -> Result<v1::ScanReply, Error> {
+        'plan: loop {
+            let requests = self.pages_of_slice(scan);
+            let mut pages = Vec::new();
+            for request in &requests {
+                let now = self.now();
+                let call = Call::new(CallKind::Read, self.options.policy, now, call.deadline().since(now));
+                match self.send(CallKind::Read, call, scan.shard, Request::Scan(request.clone())).await {
+                    Ok(Response::Scan(page)) => pages.push(page),
+                    Ok(other) => panic!("unexpected response to a scan: {other:?}"),
+                    Err(error)
+                        if error.code() == ErrorCode::RangeMoved && self.pages_of_slice(scan) != requests =>
+                    {
+                        continue 'plan;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            return Ok(join_pages(pages));
+        }
+    }
+
+    /// The request for a slice that is not divided stays as it is.
+    fn pages_of_slice(&self, scan: &v1::Scan) -> Vec<v1::Scan> {
+        let ring = self.known_ring();
+        let slice = HashRange::of_slice(scan.shard, ring.slice_count());
+        let pinned = self.snapshot.as_ref().filter(|(id, _)| *id == scan.scan_id).map(|(_, views)| views);
+        let is_divided = ring.owner_of(slice).is_none();
+        match pinned {
+            Some(views) if is_divided || views.parts_in(slice).count() > 1 => views.requests(slice, scan),
+            None if is_divided => {
+                ring.parts(slice).map(|(_, part)| page_in(part, ring.slice_count(), scan)).collect()
+            }
+            Some(_) | None => vec![scan.clone()],
+        }
+    }
+
+    async fn send(
+        &mut self,
+        kind: CallKind,
+        mut call: Call,
+        slice: u32,
+        mut request: Request,
+    ) -> Result<Response, Error> {
         let mut ticket = None;
         if kind != CallKind::Read {
-            ticket = Some(self.begin_write(shard, &call).await?);
+            ticket = Some(self.begin_write(slice, &request, &call).await?);
         }
         let sent_at = self.now();
-        let outcome = self.run_attempts(&mut call, shard, &mut request, &mut ticket).await;
+        let outcome = self.run_attempts(&mut call, slice, &mut request, &mut ticket).await;
         if let Some(ticket) = &ticket {
             if let Err(Error::UnknownOutcome(_)) = &outcome {
                 let mut shared = self.shared.borrow_mut();
-                self.unsettled = Some((shard, shared.sessions.request_id(ticket), sent_at));
+                let (position, request_id) =
+                    (position_of(&request), Some(shared.sessions.request_id(ticket)));
+                let settle = v1::Settle { shard: slice, position, request_id, ..v1::Settle::default() };
+                self.unsettled = Some((settle, sent_at));
                 shared.sessions.leave(ticket);
             }
             self.shared.borrow_mut().sessions.end(ticket);
@@ -156,10 +235,9 @@ impl Lane {
 
     /// Makes final how the last write ended whose outcome was unknown: whether it was applied.
     pub(crate) async fn settle(&mut self) -> Result<bool, Error> {
-        let (shard, id, sent_at) = self.unsettled.expect("a write has ended so");
-        let age_ms = self.now().since(sent_at).max(1);
-        let settle = v1::Settle { shard, request_id: Some(id), age_ms, ..v1::Settle::default() };
-        match self.run(CallKind::Read, shard, Request::Settle(settle)).await? {
+        let (mut settle, sent_at) = self.unsettled.clone().expect("a write has ended so");
+        settle.age_ms = self.now().since(sent_at).max(1);
+        match self.run(CallKind::Read, settle.shard, Request::Settle(settle)).await? {
             Response::Settle(reply) => Ok(reply.applied),
             other => panic!("an answer of another kind: {other:?}"),
         }
@@ -168,7 +246,7 @@ impl Lane {
     async fn run_attempts(
         &mut self,
         call: &mut Call,
-        shard: u32,
+        slice: u32,
         request: &mut Request,
         ticket: &mut Option<Ticket>,
     ) -> Result<Response, Error> {
@@ -182,7 +260,8 @@ impl Lane {
                     request.set_request_id(shared.sessions.request_id(ticket));
                 }
                 let topology = shared.topology.as_ref().expect("it was learnt");
-                topology.target(shard, avoid, call.attempts(), now).expect("the shard exists")
+                let owner = shard_for(topology.ring(), slice, request);
+                topology.shard_target(owner, avoid, call.attempts(), now).expect("the map has a member")
             };
             request.set_timeout_ms(u32::try_from(attempt_ms - (attempt_ms / 8).min(200)).unwrap_or(1).max(1));
             request.set_wait_ms(call.wait_ms(now));
@@ -195,6 +274,7 @@ impl Lane {
                 Err(attempt) => {
                     self.note_failure(&target, &attempt);
                     let retry = self.after_failure(call, attempt).await?;
+                    call.check_route(|| is_divided(&self.known_ring(), slice, request))?;
                     avoid = retry.avoid.then_some(target.node_number);
                     if let Some(log_time_ms) = retry.new_session_at_ms
                         && let Some(refused) = ticket.take()
@@ -202,18 +282,19 @@ impl Lane {
                         let now = self.now();
                         self.shared.borrow_mut().sessions.refused(&refused, log_time_ms, now);
                         self.shared.borrow_mut().sessions.end(&refused);
-                        *ticket = Some(self.begin_write(shard, call).await?);
+                        *ticket = Some(self.begin_write(slice, request, call).await?);
                     }
                 }
             }
         }
     }
 
-    async fn begin_write(&self, shard: u32, call: &Call) -> Result<Ticket, Error> {
+    async fn begin_write(&self, slice: u32, request: &Request, call: &Call) -> Result<Ticket, Error> {
         loop {
             let (now, random) = (self.now(), self.random.next());
-            let begin = if call.wait_ms(now) == 0 { Sessions::begin } else { Sessions::begin_long_poll };
-            if let Some(ticket) = begin(&mut self.shared.borrow_mut().sessions, shard, now, random) {
+            let scope = session_for(&self.known_ring(), slice, request);
+            let ticket = self.shared.borrow_mut().sessions.begin_write(scope, call.wait_ms(now), now, random);
+            if let Some(ticket) = ticket {
                 return Ok(ticket);
             }
             if now >= call.deadline() {
@@ -284,7 +365,7 @@ impl Lane {
         }
     }
 
-    fn note_failure(&self, target: &Target, attempt: &Attempt) {
+    fn note_failure(&mut self, target: &Target, attempt: &Attempt) {
         let now = self.now();
         let mut shared = self.shared.borrow_mut();
         match attempt {
@@ -293,7 +374,7 @@ impl Lane {
                     shared.sessions.learn_log_time(error.message.log_time_ms, now);
                 }
                 if let (Some(topology), Some(hint)) = (&mut shared.topology, &error.message.hint) {
-                    topology.hint(hint);
+                    self.wants_map |= topology.hint(hint);
                 }
             }
             Attempt::NotSent(_) | Attempt::Lost(_) | Attempt::TimedOut => {

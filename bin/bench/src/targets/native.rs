@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::v1;
 use krita_runtime::glommio::GlommioRuntime;
 use krita_runtime::{Clock, Instant, Rng, Spawn, TaskClass};
@@ -21,6 +22,8 @@ use kritaclient::core::call::{CallKind, Retry};
 use kritaclient::core::connection::Greeting;
 use kritaclient::core::merge::{Merge, Merged};
 use kritaclient::core::message::{Request as Wire, Response, ServerError};
+use kritaclient::core::parts::page_in;
+use kritaclient::core::routing::{is_divided, session_for, shard_for};
 use kritaclient::core::session::{LogClock, Sessions, Ticket};
 use kritaclient::core::topology::{Target as Place, Topology};
 use kritaclient::core::transaction::HotKeys;
@@ -62,8 +65,8 @@ pub struct Native {
     topology: RefCell<Topology>,
     per_core: usize,
     groups: RefCell<BTreeMap<Place, Rc<Group>>>,
-    /// Position = shard - 1; forgotten when the map changes.
-    by_shard: RefCell<Vec<Option<Rc<Group>>>>,
+    /// By shard number; forgotten when the map changes.
+    by_shard: RefCell<BTreeMap<u32, Rc<Group>>>,
     sessions: RefCell<Vec<Sessions>>,
     clock: RefCell<LogClock>,
     is_refreshing: Cell<bool>,
@@ -100,7 +103,6 @@ impl Native {
         let failed = |reason: String| Failure::new(format!("cannot fetch the shard map: {reason}"));
         let status = status(&link).await.map_err(|problem| failed(problem.name))?;
         let topology = Topology::new(&status).map_err(|error| failed(error.to_string()))?;
-        let shards = topology.shard_count();
         let started = runtime.now();
         let mut clock = LogClock::default();
         clock.learn(hello.log_time_ms, Moment(0));
@@ -112,7 +114,7 @@ impl Native {
             topology: RefCell::new(topology),
             per_core: 1,
             groups: RefCell::default(),
-            by_shard: RefCell::new(vec![None; shards as usize]),
+            by_shard: RefCell::default(),
             sessions: RefCell::default(),
             clock: RefCell::new(clock),
             is_refreshing: Cell::new(false),
@@ -122,9 +124,9 @@ impl Native {
     }
 
     async fn connect_all(mut self, connections: u32) -> Result<Self, Failure> {
-        let shards = 1..=self.topology.borrow().shard_count();
-        let places: std::collections::BTreeSet<Place> =
-            shards.filter_map(|shard| self.topology.borrow().target(shard, None, 0, Moment(0))).collect();
+        let ring = self.ring();
+        let place = |(shard, _)| self.topology.borrow().shard_target(shard, None, 0, Moment(0));
+        let places: std::collections::BTreeSet<Place> = ring.shards().filter_map(place).collect();
         self.per_core = (connections as usize).div_ceil(places.len().max(1)).max(1);
         for place in places {
             let group = self.group(place);
@@ -137,9 +139,8 @@ impl Native {
         Ok(self)
     }
 
-    /// How many data shards the cluster has.
-    pub fn shards(&self) -> u32 {
-        self.topology.borrow().shard_count()
+    fn ring(&self) -> Arc<Ring> {
+        self.topology.borrow().ring().clone()
     }
 
     fn moment(&self) -> Moment {
@@ -155,13 +156,12 @@ impl Native {
     }
 
     fn group_of(&self, shard: u32) -> Result<Rc<Group>, Problem> {
-        let position = shard as usize - 1;
-        if let Some(group) = &self.by_shard.borrow()[position] {
+        if let Some(group) = self.by_shard.borrow().get(&shard) {
             return Ok(group.clone());
         }
-        let place = self.topology.borrow().target(shard, None, 0, self.moment());
+        let place = self.topology.borrow().shard_target(shard, None, 0, self.moment());
         let group = self.group(place.ok_or_else(|| Problem::refused("NO_LEADER_KNOWN"))?);
-        self.by_shard.borrow_mut()[position] = Some(group.clone());
+        self.by_shard.borrow_mut().insert(shard, group.clone());
         Ok(group)
     }
 
@@ -188,14 +188,15 @@ impl Native {
                 *group.slots[slot].borrow_mut() = Slot::Empty;
                 // The retry goes to another node, which knows the new leader.
                 self.topology.borrow_mut().failed(group.place.node_number, self.moment());
-                self.by_shard.borrow_mut().fill(None);
+                self.by_shard.borrow_mut().clear();
                 Err(Problem::refused("NOT_CONNECTED"))
             }
         }
     }
 
     /// Sends a request once, to the leader of its shard, and updates the map from the response.
-    async fn attempt(&self, worker: u32, shard: u32, request: &Wire) -> Outcome {
+    async fn attempt(&self, worker: u32, slice: u32, request: &Wire) -> Outcome {
+        let shard = shard_for(self.topology.borrow().ring(), slice, request);
         let group = self.group_of(shard)?;
         let outcome = self.link(&group, worker as usize % group.slots.len()).await?.call(request).await;
         let served_by = match &outcome {
@@ -207,21 +208,25 @@ impl Native {
             && (served_by.node_number != group.place.node_number
                 || group.place.core.is_some_and(|core| u32::from(core) != served_by.core))
         {
-            self.topology.borrow_mut().hint(served_by);
-            self.by_shard.borrow_mut()[shard as usize - 1] = None;
+            let is_stale = self.topology.borrow_mut().hint(served_by);
+            self.by_shard.borrow_mut().remove(&shard);
+            if is_stale {
+                self.refresh().await;
+            }
         }
         outcome
     }
 
     /// A read, retried as the client library would.
-    async fn read(&self, worker: u32, shard: u32, mut request: Wire) -> Outcome {
+    async fn read(&self, worker: u32, slice: u32, mut request: Wire) -> Outcome {
         let mut retries = Retries::new(CallKind::Read, self.moment());
         loop {
-            let outcome = self.attempt(worker, shard, &request).await;
+            let outcome = self.attempt(worker, slice, &request).await;
             match retries.after(outcome, self.moment(), || self.runtime.random_u64()) {
                 Step::Done(outcome) => return outcome,
                 Step::Retry(retry) => self.prepare_retry(&retries, retry, &mut request).await,
             }
+            retries.check_route(|| is_divided(&self.ring(), slice, &request))?;
         }
     }
 
@@ -253,7 +258,7 @@ impl Native {
             if let Ok(status) = status(&link).await {
                 // A map of another cluster is not taken; its nodes then refuse what is asked.
                 let _kept = self.topology.borrow_mut().update(&status);
-                self.by_shard.borrow_mut().fill(None);
+                self.by_shard.borrow_mut().clear();
                 break;
             }
         }
@@ -261,13 +266,13 @@ impl Native {
     }
 
     /// A write, retried as the client library would. Its request id makes it apply at most once.
-    async fn write(&self, worker: u32, shard: u32, mut request: Wire) -> Outcome {
+    async fn write(&self, worker: u32, slice: u32, mut request: Wire) -> Outcome {
         let session = worker as usize / WORKERS_PER_SESSION;
         let mut retries = Retries::new(CallKind::Write { condition_is_remembered: true }, self.moment());
-        let mut ticket = self.begin_write(session, shard, &retries).await?;
+        let mut ticket = self.begin_write(session, slice, &request, &retries).await?;
         let outcome = loop {
             request.set_request_id(self.sessions.borrow()[session].request_id(&ticket));
-            let outcome = self.attempt(worker, shard, &request).await;
+            let outcome = self.attempt(worker, slice, &request).await;
             if let Ok(Err(error)) = &outcome
                 && error.session_refused()
             {
@@ -282,9 +287,12 @@ impl Native {
                 Step::Retry(retry) => retry,
             };
             if retry.new_session_at_ms.is_some() {
-                ticket = self.begin_write(session, shard, &retries).await?;
+                ticket = self.begin_write(session, slice, &request, &retries).await?;
             }
             self.prepare_retry(&retries, retry, &mut request).await;
+            if let Err(problem) = retries.check_route(|| is_divided(&self.ring(), slice, &request)) {
+                break Err(problem);
+            }
         };
         let sessions = &mut self.sessions.borrow_mut()[session];
         if let Ok(Ok(_)) = &outcome {
@@ -295,7 +303,13 @@ impl Native {
     }
 
     /// Takes the next request id of a session. Waits while a write that is being retried blocks the session's window.
-    async fn begin_write(&self, session: usize, shard: u32, retries: &Retries) -> Result<Ticket, Problem> {
+    async fn begin_write(
+        &self,
+        session: usize,
+        slice: u32,
+        request: &Wire,
+        retries: &Retries,
+    ) -> Result<Ticket, Problem> {
         loop {
             let now = self.moment();
             if self.sessions.borrow().len() <= session {
@@ -306,7 +320,9 @@ impl Native {
                     new
                 });
             }
-            let ticket = self.sessions.borrow_mut()[session].begin(shard, now, self.runtime.random_u64());
+            let scope = session_for(self.topology.borrow().ring(), slice, request);
+            let ticket =
+                self.sessions.borrow_mut()[session].begin_write(scope, 0, now, self.runtime.random_u64());
             match ticket {
                 Some(ticket) => return Ok(ticket),
                 None if retries.has_expired(now) => return Err(Problem::refused("SESSION_FULL")),
@@ -315,31 +331,50 @@ impl Native {
         }
     }
 
-    fn shard_of(&self, key: &[u8]) -> u32 {
-        self.topology.borrow().shard_of(key)
+    fn slice_of(&self, key: &[u8]) -> u32 {
+        self.topology.borrow().slice_of(key)
     }
 
-    /// Does something for each shard's part of a list at once, and all of it before it returns.
+    /// Does something for each slice's and shard's part of a list at once, and all of it before it returns.
     async fn by_shard<I: Clone, A, F: Future<Output = Result<A, Problem>>>(
         &self,
         items: &[I],
         key: impl Fn(&I) -> &[u8],
         ask: impl Fn(u32, Vec<I>) -> F,
     ) -> Result<Vec<(Vec<usize>, A)>, Problem> {
-        let mut parts: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
+        let ring = self.ring();
+        let mut parts: BTreeMap<(u32, u32), Vec<usize>> = BTreeMap::new();
         for (position, item) in items.iter().enumerate() {
-            parts.entry(self.shard_of(key(item))).or_default().push(position);
+            parts.entry((self.slice_of(key(item)), ring.shard_of(key(item)))).or_default().push(position);
         }
-        let asked = parts.iter().map(|(shard, positions)| {
-            ask(*shard, positions.iter().map(|position| items[*position].clone()).collect())
+        let asked = parts.iter().map(|((slice, _), positions)| {
+            ask(*slice, positions.iter().map(|position| items[*position].clone()).collect())
         });
         let answers = join_all(asked).await;
         parts.into_values().zip(answers).map(|(positions, answer)| Ok((positions, answer?))).collect()
     }
 
+    /// Scans all shards, and starts again if one of them has split meanwhile.
     async fn scan(&self, worker: u32, start: Bytes, items: u32) -> Result<Answer, Problem> {
-        let shards = self.shards();
-        let mut merge = Merge::new(shards, &start);
+        loop {
+            let ring = self.ring();
+            match self.scan_shards(worker, &ring, &start, items).await {
+                Err(_) if ring != self.ring() => {}
+                answer => return answer,
+            }
+        }
+    }
+
+    async fn scan_shards(
+        &self,
+        worker: u32,
+        ring: &Ring,
+        start: &Bytes,
+        items: u32,
+    ) -> Result<Answer, Problem> {
+        let parts: Vec<HashRange> = ring.shards().map(|(_, range)| range).collect();
+        let shards = parts.len() as u32;
+        let mut merge = Merge::new(shards, start);
         let mut found = Vec::new();
         // Each shard's fair part and some more: few pages are then too short, and little is read in vain.
         let items_max = items / shards * 2 + 4;
@@ -356,14 +391,13 @@ impl Native {
                     let fetches = merge.fetches();
                     let pages = join_all(fetches.iter().map(|fetch| {
                         let scan = v1::Scan {
-                            shard: fetch.shard,
                             start: fetch.start.clone(),
                             items_max,
                             timeout_ms: timeout_ms(),
                             ..v1::Scan::default()
                         };
-                        let shard = fetch.shard;
-                        async move { self.read(worker, shard, Wire::Scan(scan)).await }
+                        let scan = page_in(parts[fetch.shard as usize - 1], ring.slice_count(), &scan);
+                        async move { self.read(worker, scan.shard, Wire::Scan(scan)).await }
                     }));
                     for (fetch, page) in fetches.iter().zip(pages.await) {
                         let Response::Scan(page) = page?.map_err(|error| problem(&error))? else {
@@ -377,9 +411,9 @@ impl Native {
     }
 
     async fn get(&self, worker: u32, key: Bytes) -> Result<Option<Found>, Problem> {
-        let shard = self.shard_of(&key);
+        let slice = self.slice_of(&key);
         let get = v1::Get { key, timeout_ms: timeout_ms(), ..Default::default() };
-        match self.read(worker, shard, Wire::Get(get)).await? {
+        match self.read(worker, slice, Wire::Get(get)).await? {
             Ok(Response::Get(reply)) => {
                 Ok(reply.found.then_some(Found { value: reply.value, version: reply.version }))
             }
@@ -392,18 +426,18 @@ impl Native {
         let parts = self.by_shard(
             keys,
             |key| key,
-            |shard, keys| async move {
+            |slice, keys| async move {
                 let get =
                     |key| operation(v1::operation::Operation::Get(v1::OperationGet { key, shared: false }));
                 let operations = keys.into_iter().map(get).collect();
                 let batch = v1::Batch {
-                    shard,
+                    shard: slice,
                     operations,
                     request_id: None,
                     timeout_ms: timeout_ms(),
                     ..Default::default()
                 };
-                match self.read(worker, shard, Wire::Batch(batch)).await? {
+                match self.read(worker, slice, Wire::Batch(batch)).await? {
                     Ok(Response::Batch(reply)) => Ok(reply.results),
                     Ok(_) => Err(Problem::odd()),
                     Err(error) => Err(problem(&error)),
@@ -423,19 +457,19 @@ impl Native {
         let parts = self.by_shard(
             pairs,
             |(key, _)| key,
-            |shard, pairs| async move {
+            |slice, pairs| async move {
                 let put = |(key, value)| {
                     operation(v1::operation::Operation::Put(v1::OperationPut { key, value, condition: None }))
                 };
                 let operations = pairs.into_iter().map(put).collect();
                 let batch = v1::Batch {
-                    shard,
+                    shard: slice,
                     operations,
                     request_id: None,
                     timeout_ms: timeout_ms(),
                     ..Default::default()
                 };
-                match self.write(worker, shard, Wire::Batch(batch)).await? {
+                match self.write(worker, slice, Wire::Batch(batch)).await? {
                     Ok(_) => Ok(()),
                     Err(error) => Err(problem(&error)),
                 }
@@ -529,20 +563,21 @@ impl Target for Native {
     async fn perform(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
         match request {
             Request::Put { key, value } => {
-                let shard = self.shard_of(&key);
+                let slice = self.slice_of(&key);
                 let put = v1::Put { key, value, timeout_ms: timeout_ms(), ..v1::Put::default() };
-                match self.write(worker, shard, Wire::Put(put)).await? {
+                match self.write(worker, slice, Wire::Put(put)).await? {
                     Ok(_) => Ok(Answer::Done),
                     Err(error) => Err(problem(&error)),
                 }
             }
             Request::PutExpiring { key, value, ttl } => {
-                let shard = self.shard_of(&key);
+                let slice = self.slice_of(&key);
                 let expiry = v1::Expiry { expiry: Some(v1::expiry::Expiry::TtlMs(ttl.as_secs() * 1_000)) };
                 let put = v1::OperationPutExpiring { key, value, condition: None, expiry: Some(expiry) };
                 let operations = vec![operation(v1::operation::Operation::PutExpiring(put))];
-                let batch = v1::Batch { shard, operations, timeout_ms: timeout_ms(), ..Default::default() };
-                let written = self.write(worker, shard, Wire::Batch(batch)).await?;
+                let batch =
+                    v1::Batch { shard: slice, operations, timeout_ms: timeout_ms(), ..Default::default() };
+                let written = self.write(worker, slice, Wire::Batch(batch)).await?;
                 written.map(|_| Answer::Done).map_err(|error| problem(&error))
             }
             Request::Get { key } => self.get(worker, key).await.map(Answer::Value),
@@ -552,21 +587,25 @@ impl Target for Native {
             Request::PutMany(pairs) => self.put_many(worker, &pairs).await,
             Request::GetMany(keys) => self.get_many(worker, &keys).await,
             Request::Swap { key, found, value } => {
-                let shard = self.shard_of(&key);
+                let slice = self.slice_of(&key);
                 let condition = Some(unchanged(found.as_ref()));
                 let put = v1::Put { key, value, condition, timeout_ms: timeout_ms(), ..v1::Put::default() };
-                match self.write(worker, shard, Wire::Put(put)).await? {
+                match self.write(worker, slice, Wire::Put(put)).await? {
                     Ok(_) => Ok(Answer::Done),
                     Err(error) if error.code == ErrorCode::ConditionFailed => Ok(Answer::NotSwapped),
                     Err(error) => Err(problem(&error)),
                 }
             }
             Request::SwapTogether(changes) => {
-                let shard = changes.first().map_or(1, |change| self.shard_of(&change.key));
+                let slice = changes.first().map_or(1, |change| self.slice_of(&change.key));
                 let operations = changes.into_iter().map(put_if_unchanged).map(operation).collect();
-                let together =
-                    v1::Transact { shard, operations, timeout_ms: timeout_ms(), ..v1::Transact::default() };
-                match self.write(worker, shard, Wire::Transact(together)).await? {
+                let together = v1::Transact {
+                    shard: slice,
+                    operations,
+                    timeout_ms: timeout_ms(),
+                    ..v1::Transact::default()
+                };
+                match self.write(worker, slice, Wire::Transact(together)).await? {
                     Ok(_) => Ok(Answer::Done),
                     Err(error) if error.code == ErrorCode::ConditionFailed => Ok(Answer::NotSwapped),
                     Err(error) => Err(problem(&error)),

@@ -43,6 +43,14 @@ impl Retries {
         u32::try_from(self.call.deadline().since(now)).unwrap_or(u32::MAX).max(1)
     }
 
+    /// Fails a request that no single shard can serve any more; see [`Call::check_route`].
+    pub(super) fn check_route(&self, is_divided: impl FnOnce() -> bool) -> Result<(), Problem> {
+        self.call.check_route(is_divided).map_err(|error| match error {
+            Error::UnknownOutcome(detail) => Problem::unknown(detail.code.name()),
+            other => Problem::refused(other.code().name()),
+        })
+    }
+
     /// Decides what follows an attempt with this outcome. `random` supplies the jitter.
     pub(super) fn after(&mut self, outcome: Outcome, now: Moment, random: impl FnOnce() -> u64) -> Step {
         let attempt = match &outcome {

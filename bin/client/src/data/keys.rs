@@ -186,7 +186,7 @@ impl<'c> Patient<'c> {
     fn say_what_it_saw(&self) {
         let versions = self.scan.versions();
         let newer = versions.values().filter(|version| version.is_newer).count();
-        let stale = versions.values().filter(|version| version.is_stale).count();
+        let stale = self.scan.stale_shard_count();
         if newer > 0 || self.was_broken_off {
             note::say(
                 "note: the scan continued on newer data for some shards, so later keys may reflect more recent writes",

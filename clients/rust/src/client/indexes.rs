@@ -165,8 +165,10 @@ impl Client {
     /// Checks that an index has an entry for every key that needs one, on the leader of each shard. Returns the results
     /// sorted by shard. Requires admin permission on the index's prefix.
     pub async fn verify_index(&self, name: &str) -> Result<Vec<(u32, Result<IndexCheck>)>> {
-        let shards = self.existing_index(name).await?.shards_total;
-        Ok(self.verify_index_on(name, (1..=shards).collect()).await)
+        self.existing_index(name).await?;
+        let mut shards: Vec<u32> = self.shards().await?.iter().map(|shard| shard.number).collect();
+        shards.sort_unstable();
+        Ok(self.verify_index_on(name, shards).await)
     }
 
     /// Like [`Client::verify_index`], for some shards.

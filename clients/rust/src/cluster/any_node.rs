@@ -24,16 +24,16 @@ impl Cluster {
             call = call.with_long_attempts();
         }
         let random = self.state().random.next() as u32;
-        let shard = self.with_topology(&mut call, |topology| 1 + random % topology.shard_count()).await?;
-        match self.run(call, CallKind::Read, shard, request).await {
-            Err(error) => Err(self.explain_rejection(shard, error).await),
+        let slice = self.with_topology(&mut call, |topology| 1 + random % topology.slice_count()).await?;
+        match self.run(call, CallKind::Read, slice, request).await {
+            Err(error) => Err(self.explain_rejection(slice, error).await),
             response => response,
         }
     }
 
     /// Replaces the error of a node that is too old for queries, patches and indexes. Such a node calls them invalid,
     /// as a newer node does a malformed one. The two differ in their response to a request that is always valid.
-    pub(crate) async fn explain_rejection(&self, shard: u32, error: Error) -> Error {
+    pub(crate) async fn explain_rejection(&self, slice: u32, error: Error) -> Error {
         if !matches!(error, Error::InvalidRequest(_)) {
             return error;
         }
@@ -41,7 +41,7 @@ impl Cluster {
         let probe = Request::ListIndexes(v1::ListIndexes { name: "probe".to_owned(), timeout_ms: 0 });
         let call = self.call(CallKind::Read, Some(PROBE_TIMEOUT));
         // Boxed, so that the futures of successful calls stay small.
-        match Box::pin(self.run(call, CallKind::Read, shard, probe)).await {
+        match Box::pin(self.run(call, CallKind::Read, slice, probe)).await {
             Err(Error::InvalidRequest(_)) => Error::new(
                 ErrorCode::NotReady,
                 "the node's release has no queries, reverse scans, counts, range deletes, patches or indexes: \

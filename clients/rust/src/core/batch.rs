@@ -1,9 +1,10 @@
-//! Splits operations into one group per shard, preserving their order.
+//! Splits operations into one group per slice, preserving their order. If shards share a slice, each gets a group.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use krita_proto::batch::{Part, split_by_shard};
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
@@ -42,10 +43,10 @@ impl GroupLimit {
     pub const PIECE: Self = Self { operations: 512, bytes: 512 * 1024 };
 }
 
-/// Operations on one shard that are sent as one request.
+/// Operations on one slice that are sent as one request.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Group {
-    /// The shard.
+    /// The slice.
     pub shard: u32,
     /// The index of each operation in the caller's list.
     pub positions: Vec<usize>,
@@ -69,11 +70,11 @@ pub struct Plan {
     pub refused: Vec<(usize, Error)>,
 }
 
-/// Groups operations into one atomic batch per shard. If a shard's operations exceed the batch limit or one is invalid,
+/// Groups operations into one atomic batch per slice. If a slice's operations exceed the batch limit or one is invalid,
 /// all of them are rejected.
-pub fn plan_atomic<O: Plannable>(operations: &[O], shard_count: u32) -> Plan {
+pub fn plan_atomic<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
     let mut plan = Plan::default();
-    for (shard, part) in split_by_shard(operations, shard_count, |operation| operation.key()) {
+    for (shard, part) in split_by_shard(operations, slice_count, |operation| operation.key()) {
         match atomic_group(shard, &part) {
             Ok(group) => plan.groups.push(group),
             Err(error) => {
@@ -100,7 +101,7 @@ fn atomic_group(shard: u32, part: &Part<&impl Plannable>) -> Result<Group> {
     }
     if !group.fits(GroupLimit::ATOMIC) {
         return Err(Error::invalid(format!(
-            "the batch has {} operations and {} bytes on shard {shard}; the limit is {} operations and {} bytes",
+            "the batch has {} operations and {} bytes on slice {shard}; the limit is {} operations and {} bytes",
             group.operations.len(),
             group.bytes,
             GroupLimit::ATOMIC.operations,
@@ -111,9 +112,9 @@ fn atomic_group(shard: u32, part: &Part<&impl Plannable>) -> Result<Group> {
 }
 
 /// Groups operations into chunks that succeed or fail independently. Keys must be unique.
-pub fn plan_pieces<O: Plannable>(operations: &[O], shard_count: u32) -> Plan {
+pub fn plan_pieces<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
     let mut plan = Plan::default();
-    for (shard, part) in split_by_shard(operations, shard_count, |operation| operation.key()) {
+    for (shard, part) in split_by_shard(operations, slice_count, |operation| operation.key()) {
         let mut group = Group::piece(shard);
         let mut keys = BTreeSet::new();
         for (position, operation) in part.positions.into_iter().zip(part.operations) {
@@ -174,6 +175,21 @@ impl Group {
 
     fn piece(shard: u32) -> Self {
         Self { is_piece: true, ..Self::new(shard) }
+    }
+
+    /// Splits the group into one per shard. Returns `None` if one shard owns all of its keys.
+    pub fn divide(&self, ring: &Ring) -> Option<Vec<Self>> {
+        let slice_count = ring.slice_count();
+        if self.shard > slice_count || ring.owner_of(HashRange::of_slice(self.shard, slice_count)).is_some() {
+            return None;
+        }
+        let mut groups = BTreeMap::new();
+        for (position, operation) in self.positions.iter().zip(&self.operations) {
+            let group = groups.entry(ring.shard_of(operation.key()?));
+            let group = group.or_insert_with(|| Self { is_piece: self.is_piece, ..Self::new(self.shard) });
+            group.push(*position, operation.operation.clone()?);
+        }
+        (groups.len() > 1).then(|| groups.into_values().collect())
     }
 
     /// Splits a group of gets whose values do not fit in one response. Returns `None` if it cannot be split.
@@ -367,7 +383,7 @@ pub fn detached(value: Bytes) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use krita_proto::routing::shard_of;
+    use krita_proto::ring::slice_of;
     use proptest::prelude::*;
 
     fn puts(keys: &[u32], value_bytes: usize) -> Vec<Operation> {
@@ -375,13 +391,13 @@ mod tests {
     }
 
     /// Every position is in exactly one place, and groups are of their shard, in order, with as many operations.
-    fn check(plan: &Plan, operations: &[Operation], shard_count: u32) {
+    fn check(plan: &Plan, operations: &[Operation], slice_count: u32) {
         let mut seen: Vec<_> = plan.refused.iter().map(|(position, _)| *position).collect();
         for group in &plan.groups {
             assert_eq!(group.positions.len(), group.operations.len());
             assert!(!group.positions.is_empty() && group.positions.is_sorted());
             for position in &group.positions {
-                assert_eq!(shard_of(operations[*position].key(), shard_count), group.shard);
+                assert_eq!(slice_of(operations[*position].key(), slice_count), group.shard);
             }
             seen.extend(&group.positions);
         }
@@ -391,12 +407,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_operation_is_planned_once(keys in prop::collection::vec(0u32..3000, 0..2000), shard_count in 1u32..9) {
+        fn every_operation_is_planned_once(keys in prop::collection::vec(0u32..3000, 0..2000), slice_count in 1u32..9) {
             let operations = puts(&keys, 3);
-            let pieces = plan_pieces(&operations, shard_count);
-            check(&pieces, &operations, shard_count);
+            let pieces = plan_pieces(&operations, slice_count);
+            check(&pieces, &operations, slice_count);
             prop_assert!(pieces.groups.iter().all(|group| group.fits(GroupLimit::PIECE)));
-            check(&plan_atomic(&operations, shard_count), &operations, shard_count);
+            check(&plan_atomic(&operations, slice_count), &operations, slice_count);
         }
     }
 

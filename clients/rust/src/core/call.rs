@@ -16,6 +16,13 @@ use crate::error::{Detail, Error};
 /// Redirects in a row that are followed at once; after them the nodes disagree, and waiting helps more.
 const REDIRECTS_AT_ONCE: u32 = 3;
 
+/// A hash range has no owner for a few commits while it moves. So the first retries of a misrouted request have a
+/// short backoff, and are free of the retry budget.
+const BRIEF_PAUSES_MAX: u32 = 12;
+
+/// The backoff of those retries doubles this often.
+const BRIEF_DOUBLINGS_MAX: u32 = 2;
+
 /// Sessions that one call opens at most.
 const SESSIONS_MAX: u32 = 4;
 
@@ -106,12 +113,15 @@ pub struct Call {
     wait_until: Moment,
     attempts: u32,
     pauses: u32,
+    brief_pauses: u32,
     redirects: u32,
     sessions_opened: u32,
     /// Nodes that did not let the client in.
     refusals: u32,
     /// An attempt under the current request id may have been, or may yet be, applied.
     is_ambiguous: bool,
+    /// The last attempt may have reached a shard that does not own its keys.
+    is_misrouted: bool,
     last: Option<Error>,
     /// Appended to the error of a request that waited for a lock.
     contention_advice: Option<&'static str>,
@@ -128,10 +138,12 @@ impl Call {
             wait_until: now,
             attempts: 0,
             pauses: 0,
+            brief_pauses: 0,
             redirects: 0,
             sessions_opened: 1,
             refusals: 0,
             is_ambiguous: false,
+            is_misrouted: false,
             last: None,
             contention_advice: None,
         }
@@ -199,6 +211,7 @@ impl Call {
     /// Records a failed attempt and decides what to do next. `random` supplies the jitter.
     pub fn failed(&mut self, attempt: Attempt, now: Moment, random: u64) -> Next {
         self.attempts += 1;
+        self.is_misrouted = false;
         match attempt {
             Attempt::Refused(error) => self.refused(&error, now, random),
             Attempt::NotSent(error) => {
@@ -236,6 +249,20 @@ impl Call {
                 self.last = Some(Error::new(ErrorCode::DeadlineExceeded, message));
                 self.elsewhere(now, random)
             }
+        }
+    }
+
+    /// Checks before a retry that one shard can still serve the request. `is_divided` consults the refreshed map; see
+    /// [`crate::core::routing::is_divided`].
+    ///
+    /// # Errors
+    /// `RANGE_MOVED` if the caller should plan the request again, or an unknown outcome that it must settle first.
+    pub fn check_route(&self, is_divided: impl FnOnce() -> bool) -> Result<(), Error> {
+        match self.is_misrouted && is_divided() {
+            true => {
+                Err(self.final_error(Error::new(ErrorCode::RangeMoved, "the request spans several shards")))
+            }
+            false => Ok(()),
         }
     }
 
@@ -305,7 +332,6 @@ impl Call {
             | ErrorCode::PermissionDenied
             | ErrorCode::SnapshotEnded
             | ErrorCode::HistoryGone
-            | ErrorCode::RangeMoved
             | ErrorCode::Corruption => self.end(error.to_error()),
             // The session records these errors, so they are the outcome of every attempt.
             ErrorCode::OutOfBounds
@@ -328,6 +354,7 @@ impl Call {
                 self.pause(error, false, now, random)
             }
             ErrorCode::NotLeader => self.redirected(error, now, random),
+            ErrorCode::RangeMoved => self.misrouted(error, now, random),
             ErrorCode::ResourceExhausted if error.message.retry_after_ms == 0 && !self.is_ambiguous => {
                 Next::Fail(error.to_error())
             }
@@ -340,11 +367,15 @@ impl Call {
 
     /// Nothing can be learnt by another attempt: the error, or unknown.
     fn end(&self, error: Error) -> Next {
+        Next::Fail(self.final_error(error))
+    }
+
+    fn final_error(&self, error: Error) -> Error {
         if !self.is_ambiguous {
-            return Next::Fail(error);
+            return error;
         }
         let message = format!("an earlier attempt may have been applied; last error: {error}");
-        Next::Fail(Error::new(ErrorCode::UnknownOutcome, message))
+        Error::new(ErrorCode::UnknownOutcome, message)
     }
 
     fn session_refused(&mut self, error: &ServerError, now: Moment) -> Next {
@@ -382,7 +413,28 @@ impl Call {
             return self.retry(retry, now);
         }
         self.redirects = 0;
-        self.pause(error, !is_told, now, random)
+        if !is_told {
+            return self.misrouted(error, now, random);
+        }
+        // The hints may be for a shard that the map does not show as the owner.
+        let pause_ms = self.next_pause_ms(random).max(error.message.retry_after_ms.into());
+        self.retry(
+            Retry { pause_ms, new_session_at_ms: None, refresh: true, avoid: false, is_charged: true },
+            now,
+        )
+    }
+
+    /// The node knows no leader for the request's keys: they are moving, or their shard is electing one.
+    fn misrouted(&mut self, error: &ServerError, now: Moment, random: u64) -> Next {
+        self.is_misrouted = true;
+        if self.brief_pauses == BRIEF_PAUSES_MAX {
+            return self.pause(error, true, now, random);
+        }
+        let pause_ms = self.policy.pause_ms(self.brief_pauses.min(BRIEF_DOUBLINGS_MAX), random);
+        let pause_ms = pause_ms.max(error.message.retry_after_ms.into());
+        self.brief_pauses += 1;
+        let avoid = error.code == ErrorCode::NotLeader;
+        self.retry(Retry { pause_ms, new_session_at_ms: None, refresh: true, avoid, is_charged: false }, now)
     }
 
     /// The server says: not now.
@@ -413,7 +465,8 @@ impl Call {
     }
 
     fn retry(&self, retry: Retry, now: Moment) -> Next {
-        let is_over = now.after(retry.pause_ms) >= self.deadline || self.pauses > self.policy.retries_max;
+        let is_over = now.after(retry.pause_ms) >= self.deadline
+            || self.pauses + self.brief_pauses > self.policy.retries_max;
         if is_over { Next::Fail(self.give_up(now)) } else { Next::Retry(retry) }
     }
 }
@@ -522,6 +575,35 @@ mod tests {
         }
         let (at_once, later) = ((false, false), (true, true));
         assert_eq!(pauses, [at_once, at_once, at_once, later, at_once, at_once, at_once, later]);
+    }
+
+    #[test]
+    fn moving_range_is_retried_promptly_with_a_new_map() {
+        for code in [ErrorCode::NotLeader, ErrorCode::RangeMoved] {
+            let mut call = Call::new(WRITE, RetryPolicy::default(), Moment(0), 60_000);
+            for random in 0..u64::from(BRIEF_PAUSES_MAX) {
+                let Next::Retry(retry) = call.failed(refused(code), Moment(1), random) else {
+                    panic!("time is left")
+                };
+                assert!(retry.refresh && !retry.is_charged && retry.pause_ms <= 80, "{retry:?}");
+            }
+            assert!(matches!(
+                call.failed(refused(code), Moment(1), 0),
+                Next::Retry(Retry { is_charged: true, .. })
+            ));
+        }
+    }
+
+    #[test]
+    fn divided_write_is_unknown_if_an_attempt_was_lost() {
+        let end = |attempts: Vec<Attempt>| {
+            let mut call = Call::new(WRITE, RetryPolicy::default(), Moment(0), 60_000);
+            attempts.into_iter().for_each(|attempt| drop(call.failed(attempt, Moment(1), 0)));
+            call.check_route(|| true).err().map(|error| error.code())
+        };
+        assert_eq!(end(vec![refused(ErrorCode::RangeMoved)]), Some(ErrorCode::RangeMoved));
+        assert_eq!(end(vec![lost(), refused(ErrorCode::RangeMoved)]), Some(ErrorCode::UnknownOutcome));
+        assert_eq!(end(vec![lost()]), None, "the retry may get the recorded outcome");
     }
 
     #[test]

@@ -5,11 +5,13 @@
 //! | [`message`] | request and response types, and size limits |
 //! | [`connection`] | the handshake, framing and pipelining of one connection |
 //! | [`topology`] | the shard map, and the choice of node and core |
+//! | [`routing`] | the shard and the session of a request |
 //! | [`session`] | the request ids that make a retried write apply at most once |
 //! | [`call`] | the decision to retry or fail after each attempt |
 //! | [`retry`] | backoff and the retry budget |
 //! | [`batch`] | the grouping of operations by shard |
 //! | [`merge`] | the ordered merge of a scan across shards |
+//! | [`parts`] | the views of a snapshot, and pages by hash range |
 //! | [`query`] | the paging of queries, counts and range deletes |
 //! | [`transaction`] | a transaction's reads, writes, locks and retries |
 //! | [`lock`] | the acquisition, renewal and validity of a distributed lock |
@@ -23,8 +25,10 @@ pub mod connection;
 pub mod lock;
 pub mod merge;
 pub mod message;
+pub mod parts;
 pub mod query;
 pub mod retry;
+pub mod routing;
 pub mod session;
 pub mod topology;
 pub mod transaction;

@@ -1,7 +1,7 @@
 //! Request ids, which make a retried write apply at most once (Ongaro, "Consensus: Bridging Theory and Practice",
 //! §6.3).
 //!
-//! A client has one session per shard: a random id and an increasing sequence number. The shard records the outcome of
+//! A client has one session per slice: a random id and an increasing sequence number. The shard records the outcome of
 //! every sequence number from the lowest unacknowledged one. The first write registers the session, but only until a
 //! log time that is fixed when the session is opened. So a retry that arrives after the shard has expired the session
 //! cannot register it again and apply twice.
@@ -33,7 +33,7 @@ const HELD_UP_AFTER_MS: u64 = 1_000;
 /// A session this close to the end of its registration is not begun with: its writes would arrive too late.
 const REGISTRATION_MARGIN_MS: u64 = 10_000;
 
-/// The most sessions per shard for long polls.
+/// The most sessions per slice for long polls.
 const POLL_SESSIONS_MAX: u8 = 64;
 
 /// An estimate of the cluster's log time: the last reported value plus the local time elapsed since.
@@ -58,11 +58,28 @@ impl LogClock {
     }
 }
 
+/// The keys whose writes share a session: a slice, or one shard's part of a divided slice.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct SessionScope {
+    /// The slice.
+    pub slice: u32,
+    /// The distance from the slice's first position to the part's.
+    pub offset: u64,
+}
+
+impl SessionScope {
+    /// A slice that is not divided.
+    pub fn of_slice(slice: u32) -> Self {
+        Self { slice, offset: 0 }
+    }
+}
+
 /// One write's sequence number in a session. It is not `Clone`, because it must be ended exactly once.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Ticket {
-    /// The shard.
+    /// The slice.
     pub shard: u32,
+    scope: SessionScope,
     /// 0 for ordinary writes, and from 1 for long polls.
     lane: u8,
     session: u64,
@@ -98,14 +115,14 @@ impl Session {
     }
 }
 
-/// The sessions of one client, one per shard.
+/// The sessions of one client.
 #[derive(Debug, Default)]
 pub struct Sessions {
     clock: LogClock,
-    /// Of shards that have refused a session: their own log time, which may be far from the latest one heard.
+    /// By slice: the log time of a shard that has refused a session, which may be far from the latest one reported.
     shard_clocks: BTreeMap<u32, LogClock>,
-    /// By shard and lane.
-    by_shard: BTreeMap<(u32, u8), Session>,
+    /// By scope and lane.
+    by_scope: BTreeMap<(SessionScope, u8), Session>,
 }
 
 impl Sessions {
@@ -114,21 +131,28 @@ impl Sessions {
         self.clock.learn(log_time_ms, now);
     }
 
-    /// Allocates a sequence number for a write to `shard`. Returns `None` if the window is full; try again after a
+    /// Allocates a sequence number for a write to a slice. Returns `None` if the window is full; try again after a
     /// write has ended. `random` must be 64 unpredictable bits, and becomes the id if a session is opened.
-    pub fn begin(&mut self, shard: u32, now: Moment, random: u64) -> Option<Ticket> {
-        self.begin_in(shard, 0, now, random)
+    pub fn begin(&mut self, slice: u32, now: Moment, random: u64) -> Option<Ticket> {
+        self.begin_write(SessionScope::of_slice(slice), 0, now, random)
     }
 
-    /// Like [`Sessions::begin`], for a write that is a long poll.
-    pub fn begin_long_poll(&mut self, shard: u32, now: Moment, random: u64) -> Option<Ticket> {
-        (1..=POLL_SESSIONS_MAX).find_map(|lane| self.begin_in(shard, lane, now, random))
+    /// Like [`Sessions::begin`], for any scope. The write is a long poll unless `wait_ms` is 0.
+    pub fn begin_write(
+        &mut self,
+        scope: SessionScope,
+        wait_ms: u32,
+        now: Moment,
+        random: u64,
+    ) -> Option<Ticket> {
+        let mut lanes = if wait_ms == 0 { 0..=0 } else { 1..=POLL_SESSIONS_MAX };
+        lanes.find_map(|lane| self.begin_in(scope, lane, now, random))
     }
 
-    fn begin_in(&mut self, shard: u32, lane: u8, now: Moment, random: u64) -> Option<Ticket> {
-        let clock = self.shard_clocks.get(&shard).unwrap_or(&self.clock);
+    fn begin_in(&mut self, scope: SessionScope, lane: u8, now: Moment, random: u64) -> Option<Ticket> {
+        let clock = self.shard_clocks.get(&scope.slice).unwrap_or(&self.clock);
         let log_time_ms = clock.estimate(now);
-        let is_usable = self.by_shard.get(&(shard, lane)).is_some_and(|session| {
+        let is_usable = self.by_scope.get(&(scope, lane)).is_some_and(|session| {
             let is_fresh = log_time_ms + REGISTRATION_MARGIN_MS < session.register_until_ms;
             let is_known = is_fresh || (session.is_registered && log_time_ms < session.used_ms + IDLE_MS);
             is_known && !session.is_held_up(log_time_ms)
@@ -143,9 +167,14 @@ impl Sessions {
                 next_sequence: 1,
                 outstanding: BTreeSet::new(),
             };
-            self.by_shard.insert((shard, lane), session);
+            if scope.offset != 0 {
+                // Parts come and go with splits and merges.
+                self.by_scope
+                    .retain(|(other, _), old| other.offset == 0 || log_time_ms < old.used_ms + IDLE_MS);
+            }
+            self.by_scope.insert((scope, lane), session);
         }
-        let session = self.by_shard.get_mut(&(shard, lane))?;
+        let session = self.by_scope.get_mut(&(scope, lane))?;
         let lowest_unacknowledged = session.lowest_unacknowledged();
         if session.next_sequence - lowest_unacknowledged >= WINDOW {
             return None;
@@ -155,7 +184,15 @@ impl Sessions {
         session.used_ms = log_time_ms;
         session.outstanding.insert(sequence);
         let register_until_ms = session.register_until_ms;
-        Some(Ticket { shard, lane, session: session.id, sequence, lowest_unacknowledged, register_until_ms })
+        Some(Ticket {
+            shard: scope.slice,
+            scope,
+            lane,
+            session: session.id,
+            sequence,
+            lowest_unacknowledged,
+            register_until_ms,
+        })
     }
 
     /// Returns the request id for an attempt. The session and sequence number are the same for every attempt; the other
@@ -187,7 +224,7 @@ impl Sessions {
     pub fn refused(&mut self, ticket: &Ticket, log_time_ms: u64, now: Moment) {
         self.shard_clocks.insert(ticket.shard, LogClock { heard_ms: log_time_ms, at: now });
         if self.current(ticket).is_some() {
-            self.by_shard.remove(&(ticket.shard, ticket.lane));
+            self.by_scope.remove(&(ticket.scope, ticket.lane));
         }
     }
 
@@ -195,7 +232,7 @@ impl Sessions {
     /// record.
     pub fn leave(&mut self, ticket: &Ticket) {
         if self.current(ticket).is_some() {
-            self.by_shard.remove(&(ticket.shard, ticket.lane));
+            self.by_scope.remove(&(ticket.scope, ticket.lane));
         }
     }
 
@@ -207,11 +244,11 @@ impl Sessions {
     }
 
     fn current(&self, ticket: &Ticket) -> Option<&Session> {
-        self.by_shard.get(&(ticket.shard, ticket.lane)).filter(|session| session.id == ticket.session)
+        self.by_scope.get(&(ticket.scope, ticket.lane)).filter(|session| session.id == ticket.session)
     }
 
     fn current_mut(&mut self, ticket: &Ticket) -> Option<&mut Session> {
-        self.by_shard.get_mut(&(ticket.shard, ticket.lane)).filter(|session| session.id == ticket.session)
+        self.by_scope.get_mut(&(ticket.scope, ticket.lane)).filter(|session| session.id == ticket.session)
     }
 }
 
@@ -301,8 +338,9 @@ mod tests {
     #[test]
     fn long_polls_do_not_fill_the_window_of_other_writes() {
         let mut sessions = sessions();
-        let polls: Vec<_> =
-            (0..3 * WINDOW).map(|n| sessions.begin_long_poll(1, Moment(0), 100 + n).unwrap()).collect();
+        let polls: Vec<_> = (0..3 * WINDOW)
+            .map(|n| sessions.begin_write(SessionScope::of_slice(1), 9, Moment(0), 100 + n).unwrap())
+            .collect();
         assert_eq!(polls.iter().map(|poll| poll.session).collect::<BTreeSet<_>>().len(), 3);
         let write = sessions.begin(1, Moment(0), 77).unwrap();
         assert_eq!((write.session, write.sequence), (77, 1));

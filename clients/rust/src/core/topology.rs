@@ -3,14 +3,19 @@
 //!
 //! The map may be stale at any time. A request then reaches a node that forwards it once or rejects it with a hint, so
 //! a stale map affects only latency, not correctness.
+//!
+//! The map has fixed slices, which requests name, and shards, which own hash ranges; see [`krita_proto::ring`].
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use krita_proto::routing::{SHARDS_MAX, shard_of};
+use krita_proto::ring::{HashRange, Ring, slice_of};
+use krita_proto::routing::SHARDS_MAX;
 use krita_proto::v1;
 
 use crate::core::Moment;
+use crate::core::parts::covers_ring;
 
 /// The destination of a request.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -21,6 +26,54 @@ pub struct Target {
     pub address: String,
     /// The core that should serve the request, or `None` for any.
     pub core: Option<u16>,
+}
+
+/// A shard that owns keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Shard {
+    /// The shard's number, which is never reused.
+    pub number: u32,
+    /// The positions of the ring that it owns.
+    pub hash_range: HashRange,
+    /// The numbers of the nodes that hold a replica.
+    pub nodes: Vec<u32>,
+    /// The number of the leader's node, if it is known.
+    pub leader: Option<u32>,
+    /// The core on which the leader runs, if it is known.
+    pub leader_core: Option<u16>,
+}
+
+impl Shard {
+    /// Returns the shards of a cluster status, in the order of the ring.
+    ///
+    /// # Errors
+    /// The status has no shards, or they do not cover the ring exactly.
+    pub fn all_in(status: &v1::ClusterStatusReply) -> Result<Vec<Self>, TopologyError> {
+        let new = |number, hash_range, place: &v1::ShardPlace| Self {
+            number,
+            hash_range,
+            nodes: place.nodes.clone(),
+            leader: Some(place.leader_node).filter(|node| *node != 0),
+            leader_core: core_from_plus_one(place.leader_core_plus_one),
+        };
+        if status.shards.len() > SHARDS_MAX as usize {
+            return Err(unusable(status));
+        }
+        let slice_count = status.shards.len() as u32;
+        let of_slice = |(slice, place)| Some(new(slice, HashRange::of_slice(slice, slice_count), place));
+        let of_range = |range: &v1::ShardRange| {
+            let place = range.place.as_ref()?;
+            Some(new(place.shard, HashRange::from_wire(range.hash_range.as_ref()?)?, place))
+        };
+        let shards: Option<Vec<Self>> = match status.ranges.is_empty() {
+            true => (1..).zip(&status.shards).map(of_slice).collect(),
+            false => status.ranges.iter().map(of_range).collect(),
+        };
+        shards
+            .filter(|shards| covers_ring(shards.iter().map(|shard| shard.hash_range)))
+            .ok_or(unusable(status))
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -39,8 +92,9 @@ pub struct Topology {
     /// Epochs that hints have named; a greater one than `epoch` asks for a refresh, once.
     epoch_hinted: u64,
     members: BTreeMap<u32, String>,
-    /// Position = shard number - 1.
-    places: Vec<Place>,
+    ring: Arc<Ring>,
+    /// By shard number, for each shard of `ring`.
+    places: BTreeMap<u32, Place>,
     /// Nodes that failed lately, and until when they are asked last.
     suspects: BTreeMap<u32, Moment>,
     /// For how long each of them was last suspected; kept until it answers.
@@ -66,7 +120,7 @@ pub enum TopologyError {
         "the node belongs to a different cluster with the same name; the cluster may have been re-created"
     )]
     OtherCluster,
-    /// The status has no shards or members yet, or too many shards.
+    /// The status has no shards or members yet, too many shards, or hash ranges that do not cover the ring.
     #[error("the node's shard map is unusable: it has {shards} shards and {members} members")]
     Unusable {
         /// The number of shards in the status.
@@ -84,7 +138,8 @@ impl Topology {
             epoch: 0,
             epoch_hinted: 0,
             members: BTreeMap::new(),
-            places: Vec::new(),
+            ring: Arc::new(Ring::plain(1)),
+            places: BTreeMap::new(),
             suspects: BTreeMap::new(),
             suspicions_ms: BTreeMap::new(),
             old_at: None,
@@ -98,10 +153,10 @@ impl Topology {
         if status.cluster_id != self.cluster_id {
             return Err(TopologyError::OtherCluster);
         }
-        let (shards, members) = (status.shards.len(), status.members.len());
-        if shards == 0 || shards > SHARDS_MAX as usize || members == 0 {
-            return Err(TopologyError::Unusable { shards, members });
-        }
+        let shards = Shard::all_in(status)?;
+        let starts = shards.iter().map(|shard| (shard.hash_range.first(), shard.number)).collect();
+        let ring = Ring::new(status.shards.len() as u32, starts).filter(|_| !status.members.is_empty());
+        let ring = ring.ok_or(unusable(status))?;
         if status.epoch < self.epoch {
             return Ok(());
         }
@@ -109,13 +164,14 @@ impl Topology {
         self.epoch_hinted = self.epoch_hinted.max(status.epoch);
         self.members =
             status.members.iter().map(|member| (member.node_number, member.address.clone())).collect();
-        self.places.resize(shards, Place::default());
-        for (place, told) in self.places.iter_mut().zip(&status.shards) {
-            place.nodes.clone_from(&told.nodes);
-            if told.leader_node != 0 {
-                place.leader = told.leader_node;
-                place.core = core_from_plus_one(told.leader_core_plus_one);
-            }
+        self.ring = Arc::new(ring);
+        let mut known = std::mem::take(&mut self.places);
+        for Shard { number, nodes, leader, leader_core, .. } in shards {
+            let place = match leader {
+                Some(leader) => Place { nodes, leader, core: leader_core },
+                None => Place { nodes, ..known.remove(&number).unwrap_or_default() },
+            };
+            self.places.insert(number, place);
         }
         let members = &self.members;
         self.suspects.retain(|node, _| members.contains_key(node));
@@ -128,15 +184,29 @@ impl Topology {
         &self.cluster_id
     }
 
-    /// The number of data shards.
-    pub fn shard_count(&self) -> u32 {
-        // At most SHARDS_MAX, see `update`.
-        self.places.len() as u32
+    /// The slices, and the shards with their hash ranges.
+    pub fn ring(&self) -> &Arc<Ring> {
+        &self.ring
     }
 
-    /// The shard that holds a key.
+    /// The number of slices, which never changes.
+    pub fn slice_count(&self) -> u32 {
+        self.ring.slice_count()
+    }
+
+    /// The slice that holds a key.
+    pub fn slice_of(&self, key: &[u8]) -> u32 {
+        slice_of(key, self.slice_count())
+    }
+
+    /// The released name of [`Topology::slice_count`].
+    pub fn shard_count(&self) -> u32 {
+        self.slice_count()
+    }
+
+    /// The released name of [`Topology::slice_of`].
     pub fn shard_of(&self, key: &[u8]) -> u32 {
-        shard_of(key, self.shard_count())
+        self.slice_of(key)
     }
 
     /// The members' numbers and addresses.
@@ -144,12 +214,16 @@ impl Topology {
         self.members.iter().map(|(number, address)| (*number, address.as_str()))
     }
 
-    /// Applies a leader hint from a response. Returns whether to refresh the map, because the hint names a newer epoch
-    /// or an unknown node.
+    /// Applies a leader hint from a response. Returns whether to refresh the map, because the hint names a newer epoch,
+    /// an unknown shard or an unknown node.
     pub fn hint(&mut self, hint: &v1::ServedBy) -> bool {
         let is_newer = hint.epoch > self.epoch_hinted;
         self.epoch_hinted = self.epoch_hinted.max(hint.epoch);
-        let Some(place) = self.places.get_mut((hint.shard as usize).wrapping_sub(1)) else { return is_newer };
+        let shard =
+            if hint.shard_number == 0 { self.first_owner(hint.shard) } else { Some(hint.shard_number) };
+        let Some(place) = shard.and_then(|shard| self.places.get_mut(&shard)) else {
+            return is_newer || hint.shard_number != 0;
+        };
         if hint.node_number == 0 {
             return is_newer;
         }
@@ -197,11 +271,32 @@ impl Topology {
         self.suspicions_ms.remove(&node_number);
     }
 
+    /// Like [`Topology::shard_target`], for the shard that owns the first position of a slice.
+    pub fn target(&self, slice: u32, avoid: Option<u32>, rotation: u32, now: Moment) -> Option<Target> {
+        self.shard_target(self.first_owner(slice)?, avoid, rotation, now)
+    }
+
+    /// Like [`Topology::replica_target`], for the shard that owns the first position of a slice.
+    pub fn target_of_any(
+        &self,
+        slice: u32,
+        avoid: Option<u32>,
+        rotation: u32,
+        now: Moment,
+    ) -> Option<Target> {
+        self.replica_target(self.first_owner(slice)?, avoid, rotation, now)
+    }
+
+    /// Like [`Topology::has_second_replica`], for the shard that owns the first position of a slice.
+    pub fn has_second(&self, slice: u32, now: Moment) -> bool {
+        self.first_owner(slice).is_some_and(|shard| self.has_second_replica(shard, now))
+    }
+
     /// Chooses the node for the next attempt on `shard`. It skips `avoid` and recently failed nodes, and prefers the
     /// leader, then another replica (chosen by `rotation`), then any member, which forwards the request. If all were
-    /// skipped, it still returns one.
-    pub fn target(&self, shard: u32, avoid: Option<u32>, rotation: u32, now: Moment) -> Option<Target> {
-        let place = self.places.get((shard as usize).wrapping_sub(1))?;
+    /// skipped, it still returns one. The map lacks the shards that own no range, so any member serves for those.
+    pub fn shard_target(&self, shard: u32, avoid: Option<u32>, rotation: u32, now: Moment) -> Option<Target> {
+        let place = self.place(shard);
         let is_fit = |node: u32| Some(node) != avoid && self.is_fit(node, now);
         if is_fit(place.leader) {
             return self.target_at(place.leader, place.core);
@@ -217,27 +312,35 @@ impl Topology {
     }
 
     /// Chooses a replica by `rotation` for a read that any replica may serve, skipping `avoid` and recently failed
-    /// nodes. Falls back to [`Topology::target`].
-    pub fn target_of_any(
+    /// nodes. Falls back to [`Topology::shard_target`].
+    pub fn replica_target(
         &self,
         shard: u32,
         avoid: Option<u32>,
         rotation: u32,
         now: Moment,
     ) -> Option<Target> {
-        let place = self.places.get((shard as usize).wrapping_sub(1))?;
+        let place = self.place(shard);
         let fit = place.nodes.iter().copied().filter(|node| Some(*node) != avoid && self.is_fit(*node, now));
         match pick(fit, rotation) {
             Some(node) => self.target_at(node, if node == place.leader { place.core } else { None }),
-            None => self.target(shard, avoid, rotation, now),
+            None => self.shard_target(shard, avoid, rotation, now),
         }
     }
 
     /// Whether the shard has at least two replicas that have not failed recently.
-    pub fn has_second(&self, shard: u32, now: Moment) -> bool {
-        let place = self.places.get((shard as usize).wrapping_sub(1));
-        let replicas = place.into_iter().flat_map(|place| &place.nodes);
-        replicas.filter(|node| self.is_fit(**node, now)).count() > 1
+    pub fn has_second_replica(&self, shard: u32, now: Moment) -> bool {
+        self.place(shard).nodes.iter().filter(|node| self.is_fit(**node, now)).count() > 1
+    }
+
+    fn place(&self, shard: u32) -> &Place {
+        static UNKNOWN: Place = Place { nodes: Vec::new(), leader: 0, core: None };
+        self.places.get(&shard).unwrap_or(&UNKNOWN)
+    }
+
+    fn first_owner(&self, slice: u32) -> Option<u32> {
+        let count = self.slice_count();
+        (1..=count).contains(&slice).then(|| self.ring.shard_at(HashRange::of_slice(slice, count).first()))
     }
 
     /// Whether a node is a member that has not failed a moment ago.
@@ -263,6 +366,10 @@ impl Topology {
             .sort_by_key(|target| self.suspects.get(&target.node_number).is_some_and(|until| now < *until));
         targets
     }
+}
+
+fn unusable(status: &v1::ClusterStatusReply) -> TopologyError {
+    TopologyError::Unusable { shards: status.shards.len(), members: status.members.len() }
 }
 
 fn core_from_plus_one(core_plus_one: u32) -> Option<u16> {
@@ -372,6 +479,25 @@ mod tests {
         topology.hint(&hint(3, 6));
         assert_eq!(node(&topology, None, 0), 3, "who is named a leader is not suspect");
         assert!(!topology.hint(&v1::ServedBy { shard: 77, ..hint(1, 6) }));
+    }
+
+    #[test]
+    fn leaders_are_cached_by_shard() {
+        let range = |first, last, shard, leader_node| v1::ShardRange {
+            hash_range: Some(v1::HashRange { first, last }),
+            place: Some(v1::ShardPlace { shard, nodes: vec![1, 2, 3], leader_node, ..Default::default() }),
+        };
+        let mut status = status(5, &[1, 2, 2]);
+        status.ranges = vec![range(0, 9, 7, 1), range(10, u64::MAX, 2, 2)];
+        let mut topology = Topology::new(&status).unwrap();
+        let hint = |shard_number| v1::ServedBy { shard: 1, node_number: 3, core: 0, epoch: 5, shard_number };
+        assert!(!topology.hint(&hint(2)));
+        let leaders = [1, 2, 3].map(|slice| topology.target(slice, None, 0, NOW).unwrap().node_number);
+        assert_eq!(leaders, [1, 3, 3]);
+        assert!(topology.hint(&hint(8)), "an unknown shard");
+        assert!(topology.shard_target(8, None, 0, NOW).is_some(), "any member forwards");
+        status.ranges.pop();
+        assert!(topology.update(&status).is_err(), "the ranges leave a gap");
     }
 
     #[test]

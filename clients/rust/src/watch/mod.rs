@@ -85,10 +85,10 @@ impl Client {
         check_key(&key)?;
         loop {
             let mut call = self.call(CallKind::Read, None);
-            let shard = self.cluster().with_topology(&mut call, |topology| topology.shard_of(&key)).await?;
+            let slice = self.cluster().with_topology(&mut call, |topology| topology.slice_of(&key)).await?;
             let wait_ms = long_poll_ms(timeout.saturating_sub(began.elapsed()));
             let request = v1::Wait { key: key.clone(), version: after_version, wait_ms, timeout_ms: 0 };
-            let record = match self.cluster().run(call, CallKind::Read, shard, Request::Wait(request)).await?
+            let record = match self.cluster().run(call, CallKind::Read, slice, Request::Wait(request)).await?
             {
                 Response::Get(reply) => Record::of_get(reply),
                 other => return Err(unexpected(&other)),
@@ -257,11 +257,11 @@ impl Poller {
     async fn fetch(&self, from: WatchFrom, wait_ms: u32) -> Result<WatchPage> {
         let options = &self.options;
         let mut call = self.cluster.call(CallKind::Read, options.timeout);
-        let shard = self.cluster.with_topology(&mut call, |topology| {
-            let first = options.only_key().map_or(self.first_choice, |key| topology.shard_of(key) - 1);
-            first.wrapping_add(self.moves) % topology.shard_count() + 1
+        let slice = self.cluster.with_topology(&mut call, |topology| {
+            let first = options.only_key().map_or(self.first_choice, |key| topology.slice_of(key) - 1);
+            first.wrapping_add(self.moves) % topology.slice_count() + 1
         });
-        let shard = shard.await?;
+        let slice = slice.await?;
         let request = v1::Watch {
             start: options.start.clone(),
             end: options.end.clone(),
@@ -270,7 +270,7 @@ impl Poller {
             changes_max: options.page_changes,
             timeout_ms: 0,
         };
-        match self.cluster.run(call, CallKind::Read, shard, Request::Watch(request)).await? {
+        match self.cluster.run(call, CallKind::Read, slice, Request::Watch(request)).await? {
             Response::Watch(reply) => WatchPage::from_wire(reply),
             other => Err(unexpected(&other)),
         }

@@ -236,9 +236,9 @@ impl Driver<'_> {
     }
 
     fn decide<T>(&mut self, decide: impl FnOnce(&mut Transaction, &mut Context<'_>) -> T) -> T {
-        let Session { lane, shard_count, hot_keys } = self.session;
-        let (now, random, shard_count) = (lane.now(), lane.random.next(), Some(*shard_count));
-        decide(&mut self.transaction, &mut Context { now, random, shard_count, hot_keys })
+        let Session { lane, hot_keys, .. } = self.session;
+        let (now, random, ring) = (lane.now(), lane.random.next(), lane.ring());
+        decide(&mut self.transaction, &mut Context { now, random, ring: ring.as_deref(), hot_keys })
     }
 }
 

@@ -21,7 +21,7 @@ use crate::targets::retries::Outcome;
 impl Native {
     pub(super) async fn add(&self, worker: u32, postings: &[Posting]) -> Result<Answer, Problem> {
         let operations = add_operations(postings);
-        let shard = coordinator_key(&operations).map_or(1, |key| self.shard_of(key));
+        let shard = coordinator_key(&operations).map_or(1, |key| self.slice_of(key));
         let timeout_ms = timeout_ms();
         let request = match postings {
             [_] => Wire::Batch(v1::Batch { shard, operations, timeout_ms, ..Default::default() }),
@@ -111,7 +111,7 @@ impl Native {
 
     async fn exchange(&self, worker: u32, exchange: Exchange) -> kritaclient::Result<Response> {
         let kind = exchange.kind();
-        let (shard, mut request) = exchange.into_request(self.shards());
+        let (shard, mut request) = exchange.into_request(self.ring().slice_count());
         request.set_timeout_ms(timeout_ms());
         let outcome: Outcome = match kind {
             CallKind::Read => self.read(worker, shard, request).await,
@@ -125,7 +125,7 @@ impl Native {
         decide(&mut Context {
             now: self.moment(),
             random: self.runtime.random_u64(),
-            shard_count: Some(self.shards()),
+            ring: Some(&self.ring()),
             hot_keys: self.hot_keys.borrow_mut().entry(worker).or_default(),
         })
     }

@@ -22,7 +22,7 @@ mod tests;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::routing::shard_of;
+use krita_proto::ring::slice_of;
 use krita_proto::v1;
 
 pub use self::acquisition::{AcquireStep, Acquisition};
@@ -73,9 +73,9 @@ pub struct LockRequest {
 }
 
 impl LockRequest {
-    /// Returns the shard to send to, and the request.
-    pub fn into_request(self, shard_count: u32) -> (u32, Request) {
-        let shard = shard_of(&self.key, shard_count);
+    /// Returns the slice to send to, and the request.
+    pub fn into_request(self, slice_count: u32) -> (u32, Request) {
+        let shard = slice_of(&self.key, slice_count);
         match self.request {
             Request::Batch(batch) => (shard, Request::Batch(v1::Batch { shard, ..batch })),
             request => (shard, request),

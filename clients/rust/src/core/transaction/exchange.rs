@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::shard_of;
+use krita_proto::ring::{HashRange, slice_at};
+use krita_proto::routing::ring_position;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
@@ -13,8 +14,8 @@ use crate::core::retry::RetryPolicy;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 
-/// One request of a transaction. The driver sends it like any other: with retries, always to the same shard, and with a
-/// request id if its [kind](Exchange::kind) is a write.
+/// One request of a transaction. The driver sends it like any other: with retries, always with the same anchor, and with
+/// a request id if its [kind](Exchange::kind) is a write.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Exchange {
     message: Message,
@@ -25,12 +26,9 @@ pub struct Exchange {
 #[derive(Clone, PartialEq, Debug)]
 enum Message {
     /// A request to the shard of the key `coordinator`.
-    Transact {
-        coordinator: Bytes,
-        kind: CallKind,
-        request: v1::Transact,
-    },
-    Lock(v1::Batch),
+    Transact { coordinator: Bytes, kind: CallKind, request: v1::Transact },
+    /// A request to the shard that owns the hash range.
+    Lock(HashRange, v1::Batch),
 }
 
 impl Exchange {
@@ -50,8 +48,8 @@ impl Exchange {
         Self { message: Message::Transact { coordinator, kind, request }, advises_add: false }
     }
 
-    pub(super) fn lock(request: v1::Batch) -> Self {
-        Self { message: Message::Lock(request), advises_add: false }
+    pub(super) fn lock(range: HashRange, request: v1::Batch) -> Self {
+        Self { message: Message::Lock(range, request), advises_add: false }
     }
 
     pub(super) fn advising_add(self, advises_add: bool) -> Self {
@@ -62,7 +60,7 @@ impl Exchange {
     pub fn kind(&self) -> CallKind {
         match &self.message {
             Message::Transact { kind, .. } => *kind,
-            Message::Lock(_) => CallKind::Read,
+            Message::Lock(..) => CallKind::Read,
         }
     }
 
@@ -73,18 +71,22 @@ impl Exchange {
         match &self.message {
             Message::Transact { .. } => call,
             // A lock request that is sent again may lose its place in the queue.
-            Message::Lock(_) => call.with_long_attempts(),
+            Message::Lock(..) => call.with_long_attempts(),
         }
     }
 
-    /// Returns the shard to send to, and the request.
-    pub fn into_request(self, shard_count: u32) -> (u32, Request) {
+    /// Returns the slice to send to, and the request.
+    pub fn into_request(self, slice_count: u32) -> (u32, Request) {
         match self.message {
             Message::Transact { coordinator, request, .. } => {
-                let shard = shard_of(&coordinator, shard_count);
-                (shard, Request::Transact(v1::Transact { shard, ..request }))
+                let position = ring_position(&coordinator);
+                let shard = slice_at(position, slice_count);
+                (shard, Request::Transact(v1::Transact { shard, position: Some(position), ..request }))
             }
-            Message::Lock(request) => (request.shard, Request::Batch(request)),
+            Message::Lock(range, request) => {
+                let shard = slice_at(range.first(), slice_count);
+                (shard, Request::Batch(v1::Batch { shard, hash_range: Some(range.to_wire()), ..request }))
+            }
         }
     }
 }

@@ -1,13 +1,14 @@
 //! The advisory locks of one transaction: which to request, which it holds, and which to release.
 //!
 //! A lock request is a batch of gets on one shard, which the leader answers when the transaction's turn has come.
-//! Leaders prevent deadlocks by wound-wait, so any order is safe. Ascending shard order wastes the least work.
+//! Leaders prevent deadlocks by wound-wait, so any order is safe. The order of the ring wastes the least work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::shard_of;
+use krita_proto::ring::{HashRange, Ring};
+use krita_proto::routing::ring_position;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
@@ -43,8 +44,8 @@ enum Scope {
 /// The lock requests that one read or one attempt still needs.
 #[derive(Debug)]
 pub struct LockPlan {
-    /// The keys by shard. The first entry is the request in flight, or the next one.
-    shards: BTreeMap<u32, Vec<(Bytes, LockMode)>>,
+    /// The keys by their shard's range. The first entry is the request in flight, or the next one.
+    shards: BTreeMap<HashRange, Vec<(Bytes, LockMode)>>,
     /// The ranges to lock on every shard.
     ranges: Vec<KeyRange>,
     intent: Intent,
@@ -55,8 +56,8 @@ pub struct LockPlan {
 struct Held {
     /// The owner id, or 0 before the first request.
     id: u64,
-    /// The shards that may have granted a lock, including those whose response is outstanding.
-    shards: BTreeSet<u32>,
+    /// The ranges of the shards that may have granted a lock, including those whose response is outstanding.
+    shards: BTreeSet<HashRange>,
     keys: BTreeMap<Bytes, LockMode>,
     ranges: Vec<KeyRange>,
     /// The keys of the requests that had to wait.
@@ -69,8 +70,6 @@ pub(super) struct Locks {
     began_ms: Option<u64>,
     lease_ms: u64,
     scope: Scope,
-    /// The number of shards when the last lock was planned.
-    shard_count: u32,
     held: Held,
     releases: Vec<Exchange>,
 }
@@ -82,18 +81,18 @@ impl Locks {
         keys: BTreeMap<Bytes, LockMode>,
         mut ranges: Vec<KeyRange>,
         intent: Intent,
-        shard_count: Option<u32>,
+        ring: Option<&Ring>,
     ) -> LockPlan {
         ranges.retain(|range| !range.is_empty() && !self.covers(range));
         let mut plan = LockPlan { shards: BTreeMap::new(), ranges, intent };
-        let Some(shard_count) = shard_count else { return plan };
-        self.shard_count = shard_count;
+        let Some(ring) = ring else { return plan };
         if !plan.ranges.is_empty() {
-            plan.shards.extend((1..=shard_count).map(|shard| (shard, Vec::new())));
+            plan.shards.extend(ring.shards().map(|(_, owned)| (owned, Vec::new())));
         }
         for (key, mode) in keys {
             if self.held.keys.get(&key) < Some(&mode) {
-                plan.shards.entry(shard_of(&key, shard_count)).or_default().push((key, mode));
+                let owned = ring.range_of(ring.shard_of(&key)).expect("the key's shard owns a range");
+                plan.shards.entry(owned).or_default().push((key, mode));
             }
         }
         self.narrow(&mut plan);
@@ -118,9 +117,11 @@ impl Locks {
             ranges: ranges.collect(),
             release: false,
         };
-        let request =
-            v1::Batch { shard, operations: operations.collect(), lock: Some(lock), ..Default::default() };
-        Some(Exchange::lock(request).advising_add(keys.iter().any(|(_, mode)| *mode == LockMode::Exclusive)))
+        let request = v1::Batch { operations: operations.collect(), lock: Some(lock), ..Default::default() };
+        Some(
+            Exchange::lock(shard, request)
+                .advising_add(keys.iter().any(|(_, mode)| *mode == LockMode::Exclusive)),
+        )
     }
 
     /// Records the response to the plan's request in flight. Returns the keys that it read, and their entries.
@@ -143,8 +144,11 @@ impl Locks {
                 self.narrow(plan);
                 return Ok(Default::default());
             }
-            // The request or its values are too large, or an old node rejects a batch without gets. Plain reads follow.
-            Err(Error::InvalidRequest(_)) => {
+            // The request or its values are too large, an old node rejects a batch without gets, or the shard has
+            // split. Plain reads follow.
+            Err(error)
+                if matches!(error, Error::InvalidRequest(_)) || error.code() == ErrorCode::RangeMoved =>
+            {
                 plan.ranges.clear();
                 self.narrow(plan);
                 return Ok(Default::default());
@@ -207,7 +211,8 @@ impl Locks {
         for subject in commit.subjects() {
             match subject {
                 Subject::Read(key) | Subject::Write(key) => {
-                    self.held.shards.remove(&shard_of(key, self.shard_count));
+                    let position = ring_position(key);
+                    self.held.shards.retain(|owned| !owned.contains(position));
                 }
                 Subject::Range(_) => self.held.shards.clear(),
             }
@@ -219,7 +224,7 @@ impl Locks {
         let owner = self.current_owner();
         for shard in std::mem::take(&mut self.held).shards {
             let lock = v1::LockRequest { owner: Some(owner), release: true, ..Default::default() };
-            self.releases.push(Exchange::lock(v1::Batch { shard, lock: Some(lock), ..Default::default() }));
+            self.releases.push(Exchange::lock(shard, v1::Batch { lock: Some(lock), ..Default::default() }));
         }
     }
 

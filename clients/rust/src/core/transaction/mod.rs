@@ -44,6 +44,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::Ring;
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
 
 pub use self::attempt::{Attempt, Source};
@@ -78,8 +79,8 @@ pub struct Context<'a> {
     pub now: Moment,
     /// A fresh random number, for jitter and lock owner ids.
     pub random: u64,
-    /// The number of shards. `None` until the client has a shard map; no lock is requested without it.
-    pub shard_count: Option<u32>,
+    /// The shards. `None` until the client has a shard map; no lock is requested without it.
+    pub ring: Option<&'a Ring>,
     /// The contended keys, shared by all transactions of the client.
     pub hot_keys: &'a mut HotKeys,
 }
@@ -309,7 +310,7 @@ impl Transaction {
             };
             modes.insert(key.clone(), mode);
         }
-        Ok(self.locks.plan(modes, Vec::new(), intent, context.shard_count))
+        Ok(self.locks.plan(modes, Vec::new(), intent, context.ring))
     }
 
     /// Returns the locks that attempt `number` must request before it scans `range`.
@@ -319,7 +320,7 @@ impl Transaction {
     pub fn plan_scan(&mut self, number: u32, range: KeyRange, context: &Context<'_>) -> Result<LockPlan> {
         self.attempt(number)?;
         let ranges = if self.strategy == Some(Strategy::Lock) { vec![range] } else { Vec::new() };
-        Ok(self.locks.plan(BTreeMap::new(), ranges, Intent::Read, context.shard_count))
+        Ok(self.locks.plan(BTreeMap::new(), ranges, Intent::Read, context.ring))
     }
 
     /// Returns the next lock request of a plan. A transaction must have at most one lock request in flight.
@@ -581,7 +582,7 @@ impl Transaction {
                 let modes =
                     self.footprint.read.iter().map(|key| (key.clone(), self.lock_mode(key))).collect();
                 let ranges = self.footprint.ranges.clone();
-                let plan = self.locks.plan(modes, ranges, Intent::Read, context.shard_count);
+                let plan = self.locks.plan(modes, ranges, Intent::Read, context.ring);
                 self.lock(plan, context)
             }
             Strategy::Prefetch => self.prefetch(context.now),

@@ -4,7 +4,7 @@ mod expiry;
 mod json;
 mod timeouts;
 
-use krita_proto::routing::shard_of;
+use krita_proto::ring::slice_of;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use proptest::prelude::*;
@@ -23,7 +23,7 @@ const BEGAN_MS: u64 = 77;
 struct Driver {
     transaction: Transaction,
     hot_keys: HotKeys,
-    shard_count: u32,
+    ring: Ring,
     now: Moment,
     draws: u64,
     number: u32,
@@ -38,7 +38,7 @@ impl Driver {
         Self {
             transaction: Transaction::new(Moment(0), TIMEOUT_MS),
             hot_keys: HotKeys::default(),
-            shard_count: 1,
+            ring: Ring::plain(1),
             now: Moment(0),
             draws: 0,
             number: 0,
@@ -56,8 +56,8 @@ impl Driver {
 
     fn decide<T>(&mut self, decide: impl FnOnce(&mut Transaction, &mut Context<'_>) -> T) -> T {
         self.draws += 1;
-        let (now, random, shard_count) = (self.now, self.draws, Some(self.shard_count));
-        decide(&mut self.transaction, &mut Context { now, random, shard_count, hot_keys: &mut self.hot_keys })
+        let (now, random, ring) = (self.now, self.draws, Some(&self.ring));
+        decide(&mut self.transaction, &mut Context { now, random, ring, hot_keys: &mut self.hot_keys })
     }
 
     fn step(&mut self, decide: impl FnOnce(&mut Transaction, &mut Context<'_>) -> Step) {
@@ -93,14 +93,15 @@ impl Driver {
 
     fn sent(&mut self, exchange: Exchange) {
         self.last = Some(exchange.clone());
-        let (verb, operations, ranges) = match (exchange.kind(), exchange.into_request(self.shard_count).1) {
-            (CallKind::Read, Request::Transact(request)) => ("read", request.operations, Vec::new()),
-            (_, Request::Transact(request)) => ("commit", request.operations, Vec::new()),
-            (_, Request::Batch(v1::Batch { lock: Some(lock), operations, .. })) => {
-                (if lock.release { "release" } else { "lock" }, operations, lock.ranges)
-            }
-            other => panic!("unexpected request {other:?}"),
-        };
+        let (verb, operations, ranges) =
+            match (exchange.kind(), exchange.into_request(self.ring.slice_count()).1) {
+                (CallKind::Read, Request::Transact(request)) => ("read", request.operations, Vec::new()),
+                (_, Request::Transact(request)) => ("commit", request.operations, Vec::new()),
+                (_, Request::Batch(v1::Batch { lock: Some(lock), operations, .. })) => {
+                    (if lock.release { "release" } else { "lock" }, operations, lock.ranges)
+                }
+                other => panic!("unexpected request {other:?}"),
+            };
         let ranges = ranges.iter().map(|range| span(&range.start, &range.end));
         let words: Vec<_> =
             [verb.into()].into_iter().chain(operations.iter().map(word)).chain(ranges).collect();
@@ -108,7 +109,7 @@ impl Driver {
     }
 
     fn request(&self) -> (u32, Request) {
-        self.last.clone().unwrap().into_request(self.shard_count)
+        self.last.clone().unwrap().into_request(self.ring.slice_count())
     }
 
     fn lock_request(&self) -> v1::LockRequest {
@@ -422,7 +423,7 @@ fn later_attempt_keeps_its_priority_and_gets_a_longer_lease() {
 
 #[test]
 fn ranges_are_locked_on_every_shard_in_ascending_order() {
-    let mut driver = Driver { shard_count: 3, ..Driver::new() };
+    let mut driver = Driver { ring: Ring::plain(3), ..Driver::new() };
     driver.scan(ScanOptions::prefix("g"), &[], Source::Separate);
     driver.put("g1");
     driver.returns();
@@ -435,9 +436,24 @@ fn ranges_are_locked_on_every_shard_in_ascending_order() {
 }
 
 #[test]
+fn range_lock_asks_each_shard_once_and_survives_a_split() {
+    let ring = Ring::new(64, vec![(0, 7), (1 << 63, 3)]).unwrap();
+    let mut driver = Driver { ring, ..Driver::new() };
+    driver.scan(ScanOptions::prefix("g"), &[], Source::Separate);
+    driver.put("g1");
+    driver.returns();
+    driver.conflict(1);
+    driver.respond(Ok(granted(0)));
+    let (33, Request::Batch(second)) = driver.request() else { panic!("not a lock request for slice 33") };
+    assert_eq!(second.hash_range, Some(v1::HashRange { first: 1 << 63, last: u64::MAX }));
+    driver.respond(Err(Error::new(ErrorCode::RangeMoved, "the shard has split")));
+    driver.expect(&["commit g1=5 [g,h)#0", "lock [g,h)", "lock [g,h)", "run"]);
+}
+
+#[test]
 fn locks_on_shards_outside_the_commit_are_released() {
-    let mut driver = Driver { shard_count: 64, ..Driver::new() };
-    assert_ne!(shard_of(b"x", 64), shard_of(b"price", 64));
+    let mut driver = Driver { ring: Ring::plain(64), ..Driver::new() };
+    assert_ne!(slice_of(b"x", 64), slice_of(b"price", 64));
     driver.update_x();
     driver.conflict(0);
     driver.respond(Ok(granted(1)));
@@ -448,7 +464,7 @@ fn locks_on_shards_outside_the_commit_are_released() {
     driver.returns();
     driver.succeed();
     driver.expect(&["commit x=5@2", "release", "done"]);
-    assert_eq!(driver.request().0, shard_of(b"price", 64));
+    assert_eq!(driver.request().0, slice_of(b"price", 64));
 }
 
 #[test]
@@ -568,12 +584,12 @@ fn scan_merges_own_writes_and_validates_up_to_its_limit() {
 
 #[test]
 fn adds_are_sent_without_reading() {
-    let mut driver = Driver { shard_count: 64, ..Driver::new() };
+    let mut driver = Driver { ring: Ring::plain(64), ..Driver::new() };
     driver.attempt().add(&Add::new("ann", -5).at_least(0));
     driver.attempt().add(&Add::new("shop", 5));
     driver.attempt().put("receipt".into(), "5".into(), Condition::IfVersion(0));
     driver.returns();
-    assert_eq!(driver.request().0, shard_of(b"shop", 64));
+    assert_eq!(driver.request().0, slice_of(b"shop", 64));
     driver.reject(ErrorCode::OutOfBounds, 0);
     driver.expect(&["commit ann-5>=0 receipt=5@0 shop+5", "OUT_OF_BOUNDS"]);
     assert!(matches!(driver.error(), Error::AddFailed { key, .. } if key == "ann"));
@@ -581,13 +597,13 @@ fn adds_are_sent_without_reading() {
 
 #[test]
 fn key_reported_as_contended_becomes_the_coordinator() {
-    let mut driver = Driver { shard_count: 64, ..Driver::new() };
+    let mut driver = Driver { ring: Ring::plain(64), ..Driver::new() };
     for coordinator in [&b"fee"[..], b"shop"] {
         driver.restart();
         driver.attempt().add(&Add::new("fee", 1));
         driver.attempt().add(&Add::new("shop", 5));
         driver.returns();
-        assert_eq!(driver.request().0, shard_of(coordinator, 64));
+        assert_eq!(driver.request().0, slice_of(coordinator, 64));
         driver.respond(Ok(Response::Transact(v1::TransactReply {
             contended: vec![1, 9],
             ..Default::default()

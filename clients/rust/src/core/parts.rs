@@ -1,0 +1,214 @@
+//! Reads by hash range: the views of a snapshot, and the pages of a range that several shards share.
+
+use std::collections::BTreeMap;
+
+use krita_proto::ring::{HashRange, slice_at};
+use krita_proto::v1;
+
+use crate::types::ShardVersion;
+
+/// One shard's view in a snapshot. It keeps its hash range if shards split or merge later.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct SnapshotPart {
+    /// The shard's number.
+    pub shard: u32,
+    /// The range that the shard owned.
+    pub hash_range: HashRange,
+    /// A write to the range is in the snapshot exactly if its version is at most this.
+    pub version: u64,
+    /// The node that holds the view.
+    held_by: u32,
+}
+
+/// The views of one snapshot.
+#[derive(Clone, Debug)]
+pub struct SnapshotViews {
+    scan_id: u64,
+    slice_count: u32,
+    /// They cover the ring exactly, in its order.
+    parts: Vec<SnapshotPart>,
+}
+
+impl SnapshotViews {
+    /// Decodes the response to a snapshot request. Returns `None` unless its views cover the ring exactly.
+    pub fn new(reply: &v1::MomentReply) -> Option<Self> {
+        let slice_count = u32::try_from(reply.applied_index.len()).ok().filter(|count| *count > 0)?;
+        let of_slice = |(shard, version): (u32, &u64)| SnapshotPart {
+            shard,
+            hash_range: HashRange::of_slice(shard, slice_count),
+            version: *version,
+            held_by: reply.held_by.get(shard as usize - 1).copied().unwrap_or(0),
+        };
+        let of_wire = |part: &v1::SnapshotPart| {
+            let hash_range = HashRange::from_wire(part.hash_range.as_ref()?)?;
+            let (shard, version, held_by) = (part.shard_number, part.applied_index, part.held_by);
+            Some(SnapshotPart { shard, hash_range, version, held_by })
+        };
+        let parts: Vec<SnapshotPart> = match reply.parts.is_empty() {
+            true => (1..).zip(&reply.applied_index).map(of_slice).collect(),
+            false => reply.parts.iter().map(of_wire).collect::<Option<_>>()?,
+        };
+        let is_exact = covers_ring(parts.iter().map(|part| part.hash_range));
+        is_exact.then_some(Self { scan_id: reply.scan_id, slice_count, parts })
+    }
+
+    /// The number of slices.
+    pub fn slice_count(&self) -> u32 {
+        self.slice_count
+    }
+
+    /// The views, in the order of the ring.
+    pub fn parts(&self) -> &[SnapshotPart] {
+        &self.parts
+    }
+
+    /// The views that share a range, each cut to that range.
+    pub fn parts_in(&self, range: HashRange) -> impl Iterator<Item = SnapshotPart> + '_ {
+        let first = self.parts.partition_point(|part| part.hash_range.last() < range.first());
+        let cut = move |part: &SnapshotPart| {
+            Some(SnapshotPart { hash_range: part.hash_range.intersection(range)?, ..*part })
+        };
+        self.parts[first..].iter().map_while(cut)
+    }
+
+    /// Returns `page` for each view that has a part of `range`. Combine the responses with [`join_pages`].
+    pub fn requests(&self, range: HashRange, page: &v1::Scan) -> Vec<v1::Scan> {
+        let request = |part: SnapshotPart| v1::Scan {
+            scan_id: self.scan_id,
+            applied_index: part.version,
+            of_moment: true,
+            held_by: part.held_by,
+            ..page_in(part.hash_range, self.slice_count, page)
+        };
+        self.parts_in(range).map(request).collect()
+    }
+}
+
+/// Returns `page` for a hash range, which one shard must own.
+pub fn page_in(range: HashRange, slice_count: u32, page: &v1::Scan) -> v1::Scan {
+    v1::Scan {
+        shard: slice_at(range.first(), slice_count),
+        hash_range: Some(range.to_wire()),
+        ..page.clone()
+    }
+}
+
+/// Combines pages of disjoint hash ranges that have the same start key. The result ends with the first of them that
+/// has more keys, because that range may continue before the later keys of the others.
+pub fn join_pages(mut pages: Vec<v1::ScanReply>) -> v1::ScanReply {
+    if pages.len() == 1 {
+        return pages.remove(0);
+    }
+    let unfinished = pages.iter().filter(|page| page.more);
+    let limit = unfinished.map(|page| page.items.last().map(|last| last.key.clone())).min();
+    let mut joined = v1::ScanReply { more: limit.is_some(), held: true, ..v1::ScanReply::default() };
+    for page in pages {
+        joined.applied_index = joined.applied_index.max(page.applied_index);
+        joined.held &= page.held;
+        joined.stale |= page.stale;
+        joined.items.extend(page.items);
+    }
+    if let Some(limit) = limit {
+        joined.items.retain(|item| Some(&item.key) <= limit.as_ref());
+    }
+    joined.items.sort_by(|one, other| one.key.cmp(&other.key));
+    joined
+}
+
+/// Converts the versions of a scan's parts, which are numbered from 1, into versions by slice. A divided slice reports
+/// a part that has continued on newer data if there is one, and otherwise the part with the lowest version.
+pub fn versions_by_slice(
+    parts: &[HashRange],
+    slice_count: u32,
+    versions: &BTreeMap<u32, ShardVersion>,
+) -> BTreeMap<u32, ShardVersion> {
+    let rank = |version: &ShardVersion| (!version.is_newer, version.applied_index);
+    let mut by_slice = BTreeMap::new();
+    for (number, range) in (1..).zip(parts) {
+        let Some(version) = versions.get(&number) else { continue };
+        for slice in range.slices(slice_count) {
+            let known = by_slice.entry(slice).or_insert_with(|| version.clone());
+            let is_stale = known.is_stale || version.is_stale;
+            if rank(version) < rank(known) {
+                *known = version.clone();
+            }
+            known.is_stale = is_stale;
+        }
+    }
+    by_slice
+}
+
+/// Whether the ranges follow each other from the first position of the ring to the last.
+pub(crate) fn covers_ring(mut ranges: impl Iterator<Item = HashRange>) -> bool {
+    let append = |covered: HashRange, next: HashRange| covered.join(next).filter(|_| covered < next);
+    ranges.next().and_then(|first| ranges.try_fold(first, append)) == Some(HashRange::ALL)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    fn page(keys: &str, more: bool) -> v1::ScanReply {
+        let item = |key: u8| v1::ScanItem { key: vec![key].into(), ..Default::default() };
+        v1::ScanReply { items: keys.bytes().map(item).collect(), more, ..Default::default() }
+    }
+
+    fn snapshot(parts: &[(u64, u64, u64)]) -> Option<SnapshotViews> {
+        let part = |&(first, last, applied_index): &(u64, u64, u64)| v1::SnapshotPart {
+            hash_range: Some(v1::HashRange { first, last }),
+            applied_index,
+            ..Default::default()
+        };
+        let parts = parts.iter().map(part).collect();
+        SnapshotViews::new(&v1::MomentReply { applied_index: vec![1, 2], parts, ..Default::default() })
+    }
+
+    #[test]
+    fn joined_page_ends_with_the_first_unfinished_page() {
+        let keys = |pages: Vec<v1::ScanReply>| {
+            let joined = join_pages(pages);
+            (joined.items.iter().map(|item| char::from(item.key[0])).collect::<String>(), joined.more)
+        };
+        assert_eq!(
+            keys(vec![page("bdz", true), page("ace", true), page("b", false)]),
+            ("abbcde".into(), true)
+        );
+        assert_eq!(keys(vec![page("bz", false), page("a", false)]), ("abz".into(), false));
+        assert_eq!(keys(vec![page("b", false), page("", true)]), (String::new(), true));
+    }
+
+    #[test]
+    fn snapshot_must_cover_the_ring() {
+        assert!(snapshot(&[]).is_some() && snapshot(&[(0, 9, 1), (10, u64::MAX, 1)]).is_some());
+        assert!(snapshot(&[(0, 8, 1), (10, u64::MAX, 1)]).is_none());
+        assert!(snapshot(&[(10, u64::MAX, 1), (0, 9, 1)]).is_none());
+        assert!(snapshot(&[(0, 9, 1)]).is_none());
+    }
+
+    #[test]
+    fn divided_slice_is_read_from_each_view() {
+        let views = snapshot(&[(0, 9, 7), (10, u64::MAX, 8)]).unwrap();
+        let read = |slice| {
+            let requests = views.requests(HashRange::of_slice(slice, 2), &v1::Scan::default());
+            requests.iter().map(|scan| (scan.shard, scan.applied_index)).collect::<Vec<_>>()
+        };
+        assert_eq!((read(1), read(2)), (vec![(1, 7), (1, 8)], vec![(2, 8)]));
+    }
+
+    #[test]
+    fn divided_slice_reports_the_weakest_guarantee() {
+        let (low, high) = HashRange::ALL.split_at(10).unwrap();
+        let version = |applied_index, is_newer, is_stale| ShardVersion {
+            applied_index,
+            start: Bytes::new(),
+            is_newer,
+            is_stale,
+        };
+        let parts = BTreeMap::from([(1, version(5, false, true)), (2, version(9, true, false))]);
+        let expected = BTreeMap::from([(1, version(9, true, true)), (2, version(9, true, false))]);
+        assert_eq!(versions_by_slice(&[low, high], 2, &parts), expected);
+    }
+}
