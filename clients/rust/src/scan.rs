@@ -1,7 +1,7 @@
 //! A scan over all shards, ordered by key, fetched page by page as it is read.
 //!
-//! The scan has one part for each shard's hash range. If a shard splits during the scan, its part continues with the
-//! joined pages of the new owners.
+//! The scan has one part for each shard's hash range. If a shard splits during the scan, one part for each new owner
+//! continues at the first key that has not been returned.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -18,7 +17,7 @@ use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::call::CallKind;
 use crate::core::merge::{Fetch, Merge, Merged};
 use crate::core::message::{Request, Response};
-use crate::core::parts::{join_pages, page_in, versions_by_slice};
+use crate::core::parts::{join_pages, page_in};
 use crate::core::topology::Topology;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
@@ -43,11 +42,9 @@ pub struct Scan {
     options: ScanOptions,
     /// By which name the shards hold what it sees; 0 = one page of each is enough, or it reads a snapshot.
     scan_id: u64,
-    /// The hash range of each part of the merge, from part 1.
-    parts: Vec<HashRange>,
     slice_count: u32,
-    /// The parts' versions when the scan ended.
-    last_versions: BTreeMap<u32, ShardVersion>,
+    /// The number of stale parts when the scan ended.
+    stale_parts: usize,
     /// The versions by slice; reset by each page.
     versions: OnceLock<BTreeMap<u32, ShardVersion>>,
     /// Where it runs, for what is left to do when it is dropped.
@@ -70,9 +67,8 @@ impl Scan {
             cluster,
             options,
             scan_id: 0,
-            parts: Vec::new(),
             slice_count: 0,
-            last_versions: BTreeMap::new(),
+            stale_parts: 0,
             versions: OnceLock::new(),
             runtime: None,
             merge: None,
@@ -126,33 +122,27 @@ impl Scan {
     /// If no entry has [`is_newer`](ShardVersion::is_newer) set, each shard's items come from one consistent snapshot
     /// of that shard.
     pub fn versions(&self) -> &BTreeMap<u32, ShardVersion> {
-        self.versions.get_or_init(|| versions_by_slice(&self.parts, self.slice_count, self.part_versions()))
+        let of_merge = |merge: &Merge| merge.slice_versions(self.slice_count);
+        self.versions.get_or_init(|| self.merge.as_ref().map(of_merge).unwrap_or_default())
     }
 
     /// Returns the number of shards whose items may be stale, because no quorum confirmed the read.
     pub fn stale_shard_count(&self) -> usize {
-        self.part_versions().values().filter(|version| version.is_stale).count()
-    }
-
-    fn part_versions(&self) -> &BTreeMap<u32, ShardVersion> {
-        self.merge.as_ref().map_or(&self.last_versions, Merge::versions)
+        let of_merge = |merge: &Merge| merge.versions().values().filter(|version| version.is_stale).count();
+        self.merge.as_ref().map_or(self.stale_parts, of_merge)
     }
 
     fn stop(&mut self) {
         self.has_ended = true;
-        self.end_merge();
-    }
-
-    /// Cancels the requests in flight, and releases the shards' views.
-    fn end_merge(&mut self) {
+        self.stale_parts = self.stale_shard_count();
         self.fetching = JoinSet::new();
         self.waiting.clear();
         let Some(merge) = self.merge.take() else { return };
-        self.last_versions = merge.versions().clone();
+        self.versions = merge.slice_versions(self.slice_count).into();
         let Some(runtime) = self.runtime.as_ref().filter(|_| self.scan_id != 0) else { return };
         let consistency = self.options.consistency.to_wire();
         let request = v1::Scan { scan_id: self.scan_id, release: true, consistency, ..v1::Scan::default() };
-        let open = merge.open_shards().into_iter().map(|part| self.parts[part as usize - 1]);
+        let open = merge.open_shards().into_iter().map(|part| merge.hash_range(part));
         let requests: Vec<v1::Scan> = open.map(|range| page_in(range, self.slice_count, &request)).collect();
         if !requests.is_empty() {
             runtime.spawn(release(self.cluster.clone(), requests, self.options.timeout));
@@ -176,17 +166,15 @@ impl Scan {
         (self.cluster_id, self.versions) = (Some(cluster_id), OnceLock::new());
         let start = &self.options.start;
         if let Some(held) = &self.snapshot {
-            let versions: Vec<u64>;
-            (self.parts, versions) =
-                held.views.parts().iter().map(|part| (part.hash_range, part.version)).unzip();
-            self.slice_count = held.views.slice_count();
-            self.merge = Some(Merge::new(self.parts.len() as u32, start).as_of(&versions, start));
+            let parts = held.views.parts();
+            let versions: Vec<u64> = parts.iter().map(|part| part.version).collect();
+            let merge = Merge::of_parts(parts.iter().map(|part| part.hash_range), start);
+            (self.merge, self.slice_count) = (Some(merge.as_of(&versions, start)), held.views.slice_count());
             return Ok(());
         }
         self.scan_id = if is_held { unpredictable()? } else { 0 };
-        (self.parts, self.slice_count) =
-            (ring.shards().map(|(_, range)| range).collect(), ring.slice_count());
-        self.merge = Some(Merge::new(self.parts.len() as u32, start));
+        self.slice_count = ring.slice_count();
+        self.merge = Some(Merge::of_parts(ring.shards().map(|(_, range)| range), start));
         self.runtime = Handle::try_current().ok();
         Ok(())
     }
@@ -216,6 +204,7 @@ impl Scan {
     }
 
     fn start_fetches(&mut self) {
+        let Some(merge) = &self.merge else { return };
         while self.fetching.len() < FETCHES_AT_ONCE
             && let Some(Fetch { shard: part, start, applied_index }) = self.waiting.pop()
         {
@@ -231,15 +220,11 @@ impl Scan {
                 ..v1::Scan::default()
             };
             let (cluster, timeout) = (self.cluster.clone(), self.options.timeout);
-            let range = self.parts[part as usize - 1];
-            match self.snapshot.as_ref().map(|held| held.views.requests(range, &page)) {
-                Some(pages) => {
-                    self.fetching.spawn(async move { (part, read_pages(&cluster, pages, timeout).await) })
-                }
-                None => self
-                    .fetching
-                    .spawn(async move { (part, read_live(&cluster, range, page, timeout).await) }),
+            let requests = match &self.snapshot {
+                Some(held) => held.views.requests(merge.hash_range(part), &page),
+                None => vec![page_in(merge.hash_range(part), self.slice_count, &page)],
             };
+            self.fetching.spawn(async move { (part, read_pages(&cluster, requests, timeout).await) });
         }
     }
 
@@ -251,26 +236,28 @@ impl Scan {
             ));
         };
         let (part, reply) = fetched.unwrap_or_else(|failure| std::panic::resume_unwind(failure.into_panic()));
-        let reply = reply?;
         if self.cluster.id() != self.cluster_id {
             let message = "the cluster was re-created during the scan: restart the scan";
             return Err(Error::new(ErrorCode::Unavailable, message));
         }
-        if self.returned == 0 && self.snapshot.is_none() {
-            // Large values end a page early, and the next one must be from the same view.
-            let is_short =
-                reply.more && self.options.limit.is_none_or(|limit| (reply.items.len() as u64) < limit);
-            // The map was stale. With the new one, each shard can pin a view.
-            let is_divided =
-                self.cluster.ring().is_some_and(|ring| is_shared(&ring, self.parts[part as usize - 1]));
-            let must_restart = if self.is_one_page() { is_short } else { is_divided };
-            if must_restart {
-                self.end_merge();
-                return self.begin(true).await;
-            }
-        }
         self.versions = OnceLock::new();
+        let may_restart = self.is_one_page() && self.returned == 0;
         let merge = self.merge.as_mut().expect("a running scan merges");
+        let reply = match reply {
+            Err(error) if error.code() == ErrorCode::RangeMoved && self.snapshot.is_none() => {
+                let is_replanned = self.cluster.ring().is_some_and(|ring| merge.replan(part, &ring));
+                return if is_replanned { Ok(()) } else { Err(error) };
+            }
+            reply => reply?,
+        };
+        let is_short =
+            reply.more && self.options.limit.is_none_or(|limit| (reply.items.len() as u64) < limit);
+        if may_restart && is_short {
+            // Large values end a page early, and the next one must be from the same view.
+            (self.merge, self.fetching) = (None, JoinSet::new());
+            self.waiting.clear();
+            return self.begin(true).await;
+        }
         merge.page(part, reply).map_err(|error| Error::new(ErrorCode::Internal, error.to_string()))
     }
 }
@@ -289,36 +276,6 @@ fn items_max(options: &ScanOptions) -> u32 {
         asked => asked.min(SCAN_ITEMS_MAX as u32),
     };
     options.limit.map_or(items, |limit| limit.clamp(1, items.into()) as u32)
-}
-
-fn is_shared(ring: &Ring, range: HashRange) -> bool {
-    ring.owner_of(range).is_none()
-}
-
-/// Reads one page of a hash range from its current owners. If there are several, they pin no view.
-async fn read_live(
-    cluster: &Arc<Cluster>,
-    range: HashRange,
-    mut page: v1::Scan,
-    timeout: Option<Duration>,
-) -> Result<v1::ScanReply> {
-    let mut ring = cluster.ring().expect("a running scan has a map");
-    loop {
-        if is_shared(&ring, range) {
-            (page.scan_id, page.applied_index) = (0, 0);
-        }
-        let requests = ring.parts(range).map(|(_, part)| page_in(part, ring.slice_count(), &page)).collect();
-        match (read_pages(cluster, requests, timeout).await, cluster.ring()) {
-            // Each round needs another split of the range.
-            (Err(error), Some(newer))
-                if error.code() == ErrorCode::RangeMoved
-                    && ring.parts(range).any(|(_, part)| is_shared(&newer, part)) =>
-            {
-                ring = newer;
-            }
-            (result, _) => return result,
-        }
-    }
 }
 
 /// Reads pages of disjoint hash ranges that have the same start key, and joins them.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
-use krita_proto::ring::{HashRange, Ring};
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::glommio::GlommioRuntime;
 use krita_runtime::{Clock, Instant, Rng, Spawn, TaskClass};
@@ -354,27 +354,10 @@ impl Native {
         parts.into_values().zip(answers).map(|(positions, answer)| Ok((positions, answer?))).collect()
     }
 
-    /// Scans all shards, and starts again if one of them has split meanwhile.
     async fn scan(&self, worker: u32, start: Bytes, items: u32) -> Result<Answer, Problem> {
-        loop {
-            let ring = self.ring();
-            match self.scan_shards(worker, &ring, &start, items).await {
-                Err(_) if ring != self.ring() => {}
-                answer => return answer,
-            }
-        }
-    }
-
-    async fn scan_shards(
-        &self,
-        worker: u32,
-        ring: &Ring,
-        start: &Bytes,
-        items: u32,
-    ) -> Result<Answer, Problem> {
-        let parts: Vec<HashRange> = ring.shards().map(|(_, range)| range).collect();
-        let shards = parts.len() as u32;
-        let mut merge = Merge::new(shards, start);
+        let ring = self.ring();
+        let shards = ring.shard_count() as u32;
+        let mut merge = Merge::of_parts(ring.shards().map(|(_, range)| range), &start);
         let mut found = Vec::new();
         // Each shard's fair part and some more: few pages are then too short, and little is read in vain.
         let items_max = items / shards * 2 + 4;
@@ -396,10 +379,13 @@ impl Native {
                             timeout_ms: timeout_ms(),
                             ..v1::Scan::default()
                         };
-                        let scan = page_in(parts[fetch.shard as usize - 1], ring.slice_count(), &scan);
+                        let scan = page_in(merge.hash_range(fetch.shard), ring.slice_count(), &scan);
                         async move { self.read(worker, scan.shard, Wire::Scan(scan)).await }
                     }));
                     for (fetch, page) in fetches.iter().zip(pages.await) {
+                        if page.is_err() && merge.replan(fetch.shard, &self.ring()) {
+                            continue;
+                        }
                         let Response::Scan(page) = page?.map_err(|error| problem(&error))? else {
                             return Err(Problem::odd());
                         };

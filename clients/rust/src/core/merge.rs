@@ -2,12 +2,14 @@
 //! each shard is read.
 //!
 //! Each shard has at most one page buffered and one in flight, requested when half of the buffered page is consumed.
+//! As in that module, a shard here is one part of the scan, and parts are numbered from 1.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_proto::merge::MergeOptions;
 pub use krita_proto::merge::{BadPage, Fetch, Merged};
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::v1;
 
 use crate::types::ShardVersion;
@@ -20,10 +22,30 @@ pub struct Merge {
 }
 
 impl Merge {
-    /// Starts a merge of shards 1 to `shard_count` at the key `start`.
-    pub fn new(shard_count: u32, start: &Bytes) -> Self {
+    /// Starts a merge of slices 1 to `slice_count` at the key `start`.
+    pub fn new(slice_count: u32, start: &Bytes) -> Self {
+        Self::of_parts((1..=slice_count).map(|slice| HashRange::of_slice(slice, slice_count)), start)
+    }
+
+    /// Starts a merge of disjoint hash ranges at the key `start`.
+    pub fn of_parts(parts: impl IntoIterator<Item = HashRange>, start: &Bytes) -> Self {
         let options = MergeOptions { start: start.clone(), ..MergeOptions::default() };
-        Self { pages: krita_proto::merge::Merge::new(shard_count, &options), versions: BTreeMap::new() }
+        Self { pages: krita_proto::merge::Merge::of_parts(parts, &options), versions: BTreeMap::new() }
+    }
+
+    /// The hash range of a part that a [`Fetch`] names.
+    pub fn hash_range(&self, part: u32) -> HashRange {
+        self.pages.hash_range(part)
+    }
+
+    /// Replaces a part whose page failed with `RANGE_MOVED` by one for each of its owners. Returns `false`, and changes
+    /// nothing, if `ring` shows only one.
+    pub fn replan(&mut self, part: u32, ring: &Ring) -> bool {
+        let is_divided = ring.owner_of(self.hash_range(part)).is_none();
+        if is_divided {
+            self.pages.replan(part, ring);
+        }
+        is_divided
     }
 
     /// Reads each shard at the given log index. `applied` starts with shard 1.
@@ -51,11 +73,15 @@ impl Merge {
     /// Adds the page that a shard returned.
     pub fn page(&mut self, shard: u32, reply: v1::ScanReply) -> Result<(), BadPage> {
         self.pages.page(shard, reply)?;
-        for v1::ShardVersion { applied_index, start, stale, .. } in self.pages.take_versions() {
+        for v1::ShardVersion { applied_index, start, stale, newer, .. } in self.pages.take_versions() {
             let before = self.versions.get(&shard).map(|version| version.applied_index);
             if before != Some(applied_index) {
-                let version =
-                    ShardVersion { applied_index, start, is_newer: before.is_some(), is_stale: stale };
+                let version = ShardVersion {
+                    applied_index,
+                    start,
+                    is_newer: newer || before.is_some(),
+                    is_stale: stale,
+                };
                 self.versions.insert(shard, version);
             }
         }
@@ -70,6 +96,24 @@ impl Merge {
     /// The log position of each shard that has responded.
     pub fn versions(&self) -> &BTreeMap<u32, ShardVersion> {
         &self.versions
+    }
+
+    /// The log position of each slice. A slice with several parts reports one that has continued on newer data if there
+    /// is one, and otherwise the one with the lowest position.
+    pub fn slice_versions(&self, slice_count: u32) -> BTreeMap<u32, ShardVersion> {
+        let rank = |version: &ShardVersion| (!version.is_newer, version.applied_index);
+        let mut by_slice = BTreeMap::new();
+        for (part, version) in &self.versions {
+            for slice in self.hash_range(*part).slices(slice_count) {
+                let known = by_slice.entry(slice).or_insert_with(|| version.clone());
+                let is_stale = known.is_stale || version.is_stale;
+                if rank(version) < rank(known) {
+                    *known = version.clone();
+                }
+                known.is_stale = is_stale;
+            }
+        }
+        by_slice
     }
 
     /// The shards that are not exhausted.

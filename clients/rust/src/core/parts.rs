@@ -1,11 +1,7 @@
 //! Reads by hash range: the views of a snapshot, and the pages of a range that several shards share.
 
-use std::collections::BTreeMap;
-
 use krita_proto::ring::{HashRange, slice_at};
 use krita_proto::v1;
-
-use crate::types::ShardVersion;
 
 /// One shard's view in a snapshot. It keeps its hash range if shards split or merge later.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -116,29 +112,6 @@ pub fn join_pages(mut pages: Vec<v1::ScanReply>) -> v1::ScanReply {
     joined
 }
 
-/// Converts the versions of a scan's parts, which are numbered from 1, into versions by slice. A divided slice reports
-/// a part that has continued on newer data if there is one, and otherwise the part with the lowest version.
-pub fn versions_by_slice(
-    parts: &[HashRange],
-    slice_count: u32,
-    versions: &BTreeMap<u32, ShardVersion>,
-) -> BTreeMap<u32, ShardVersion> {
-    let rank = |version: &ShardVersion| (!version.is_newer, version.applied_index);
-    let mut by_slice = BTreeMap::new();
-    for (number, range) in (1..).zip(parts) {
-        let Some(version) = versions.get(&number) else { continue };
-        for slice in range.slices(slice_count) {
-            let known = by_slice.entry(slice).or_insert_with(|| version.clone());
-            let is_stale = known.is_stale || version.is_stale;
-            if rank(version) < rank(known) {
-                *known = version.clone();
-            }
-            known.is_stale = is_stale;
-        }
-    }
-    by_slice
-}
-
 /// Whether the ranges follow each other from the first position of the ring to the last.
 pub(crate) fn covers_ring(mut ranges: impl Iterator<Item = HashRange>) -> bool {
     let append = |covered: HashRange, next: HashRange| covered.join(next).filter(|_| covered < next);
@@ -147,8 +120,6 @@ pub(crate) fn covers_ring(mut ranges: impl Iterator<Item = HashRange>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
     fn page(keys: &str, more: bool) -> v1::ScanReply {
@@ -196,19 +167,5 @@ mod tests {
             requests.iter().map(|scan| (scan.shard, scan.applied_index)).collect::<Vec<_>>()
         };
         assert_eq!((read(1), read(2)), (vec![(1, 7), (1, 8)], vec![(2, 8)]));
-    }
-
-    #[test]
-    fn divided_slice_reports_the_weakest_guarantee() {
-        let (low, high) = HashRange::ALL.split_at(10).unwrap();
-        let version = |applied_index, is_newer, is_stale| ShardVersion {
-            applied_index,
-            start: Bytes::new(),
-            is_newer,
-            is_stale,
-        };
-        let parts = BTreeMap::from([(1, version(5, false, true)), (2, version(9, true, false))]);
-        let expected = BTreeMap::from([(1, version(9, true, true)), (2, version(9, true, false))]);
-        assert_eq!(versions_by_slice(&[low, high], 2, &parts), expected);
     }
 }
