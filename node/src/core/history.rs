@@ -1,9 +1,11 @@
 //! Builds the history components of a core, and connects its readers to the other cores and the request router.
 
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -41,8 +43,8 @@ impl<R: Runtime> Host for ShardCores<R> {
         &self.runtime
     }
 
-    fn shard_count(&self) -> u32 {
-        self.replicas.cluster().expect("watches are accepted only once the core serves").shard_count()
+    fn ring(&self) -> Arc<Ring> {
+        self.replicas.cluster().expect("watches are accepted only once the core serves").ring().clone()
     }
 
     async fn send(

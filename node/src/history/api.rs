@@ -1,5 +1,6 @@
 //! The interface through which watches start recordings and read the changes of many shards in order.
 
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
@@ -10,7 +11,8 @@ use crate::machine::command::step::KeyRange;
 /// The most ranges in one call. Every poll carries all of them, so a long-lived reader should have far fewer.
 pub(crate) const RANGES_MAX: usize = RECORD_RANGES_MAX;
 
-/// The change history of the cluster, as one core sees it.
+/// The change history of the cluster, as one core sees it. Each call concerns only the keys in `part` of the ring, and
+/// depends only on the shards that own it, wherever it moves.
 pub(crate) trait History {
     type Reader: ChangeReader;
 
@@ -19,13 +21,13 @@ pub(crate) trait History {
     /// greater one. All changes above it can be read.
     async fn start(
         &self,
-        shards: Shards,
+        part: HashRange,
         ranges: &[KeyRange],
         deadline: Instant,
     ) -> Result<u64, HistoryError>;
 
     /// A reader of 1 to [`RANGES_MAX`] ranges, which may overlap. It sends nothing until it is polled.
-    fn reader(&self, shards: Shards, ranges: Vec<RangeAfter>) -> Self::Reader;
+    fn reader(&self, part: HashRange, ranges: Vec<RangeAfter>) -> Self::Reader;
 }
 
 /// Reads changes in the order of (version, transaction, key), each once. Polling it keeps its ranges recorded.
@@ -44,13 +46,6 @@ pub(crate) trait ChangeReader {
     /// Makes the reader stop waiting for changes beyond the version of [`Self::advance_to`]. A short-lived reader would
     /// otherwise leave a long poll open on every leading core.
     fn stop_at_target(&mut self);
-}
-
-/// The shards that can hold the keys of the ranges.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Shards {
-    All,
-    One(u32),
 }
 
 /// The changes to a range whose versions are greater than `after`.

@@ -1,15 +1,17 @@
 //! Implements [`History`] for the watches of one core, on top of the router.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use futures_util::future::join_all;
+use krita_proto::ring::HashRange;
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Clock as _, Instant, timeout};
 
 use crate::base::failure::Failure;
 use crate::context::leaders::retry_delay;
-use crate::history::api::{History, HistoryError, RANGES_MAX, RangeAfter, Shards};
-use crate::history::page::position_to_wire;
+use crate::history::api::{History, HistoryError, RANGES_MAX, RangeAfter};
+use crate::history::page::{part_from_wire, position_to_wire};
 use crate::history::reader::Reader;
 use crate::history::router::{Host, Router};
 use crate::machine::command::step::KeyRange;
@@ -34,13 +36,14 @@ impl<H: Host> HistoryClient<H> {
         Self { router: Rc::new(Router::new(host)) }
     }
 
-    /// Repeats a request until each shard has answered it, and returns the shards with their clocks.
+    /// Repeats a request until the owners of all these hash ranges have answered it. Returns their parts with their
+    /// clocks.
     async fn send_to_all(
         &self,
-        mut missing: Vec<u32>,
+        mut missing: Vec<HashRange>,
         request: v1::ReadHistory,
         deadline: Instant,
-    ) -> Result<Vec<(u32, u64)>, HistoryError> {
+    ) -> Result<Vec<(HashRange, u64)>, HistoryError> {
         let runtime = self.router.host().runtime();
         let (mut clocks, mut failure, mut failures) = (Vec::new(), Failure::deadline(), 0);
         while !missing.is_empty() {
@@ -48,17 +51,23 @@ impl<H: Host> HistoryClient<H> {
                 runtime.sleep(retry_delay(failures).min(deadline.since(runtime.now()))).await;
             }
             let left = deadline.since(runtime.now());
+            let ring = self.router.host().ring();
+            let parts: Vec<_> = missing.iter().flat_map(|range| ring.parts(*range)).collect();
             if left.is_zero() {
-                return Err(HistoryError::Unavailable { shards: missing, failure });
+                let shards: BTreeSet<u32> = parts.iter().map(|(shard, _)| *shard).collect();
+                return Err(HistoryError::Unavailable { shards: shards.into_iter().collect(), failure });
             }
-            let positions = missing.iter().map(|shard| position_to_wire(*shard, Position::after(0)));
+            missing = parts.iter().map(|(_, part)| *part).collect();
+            let positions =
+                parts.iter().map(|(shard, part)| position_to_wire(*shard, *part, Position::after(0)));
             let batches = self.router.batches(positions.collect()).into_iter();
             let sent = batches.map(|batch| timeout(runtime, left, self.router.send(batch, request.clone())));
             for (position, result) in join_all(sent).await.into_iter().flatten().flatten() {
                 match result {
-                    Ok(part) => {
-                        clocks.push((position.shard, part.clock));
-                        missing.retain(|shard| *shard != position.shard);
+                    Ok(page) => {
+                        let part = part_from_wire(&position).expect("it was encoded above");
+                        clocks.push((part, page.clock));
+                        missing.retain(|other| *other != part);
                     }
                     Err(error) => failure = error,
                 }
@@ -74,7 +83,7 @@ impl<H: Host> History for HistoryClient<H> {
 
     async fn start(
         &self,
-        shards: Shards,
+        part: HashRange,
         ranges: &[KeyRange],
         deadline: Instant,
     ) -> Result<u64, HistoryError> {
@@ -87,17 +96,17 @@ impl<H: Host> History for HistoryClient<H> {
             ..Default::default()
         };
         let start = v1::ReadHistory { ranges: ranges.collect(), ..request(HistoryMode::Start) };
-        let clocks = self.send_to_all(self.router.numbers(shards).collect(), start, deadline).await?;
+        let clocks = self.send_to_all(vec![part], start, deadline).await?;
         let version = clocks.iter().map(|(_, clock)| *clock).max().unwrap_or(0);
         // Otherwise a shard with a slow clock could give a later write a version below the start.
-        let behind = clocks.iter().filter(|(_, clock)| *clock < version).map(|(shard, _)| *shard);
+        let behind = clocks.iter().filter(|(_, clock)| *clock < version).map(|(part, _)| *part);
         let resolve = v1::ReadHistory { resolve: version, ..request(HistoryMode::Resolve) };
         self.send_to_all(behind.collect(), resolve, deadline).await?;
         Ok(version)
     }
 
-    fn reader(&self, shards: Shards, ranges: Vec<RangeAfter>) -> Reader<H> {
+    fn reader(&self, part: HashRange, ranges: Vec<RangeAfter>) -> Reader<H> {
         assert!((1..=RANGES_MAX).contains(&ranges.len()), "the caller coalesces its ranges");
-        Reader::new(self.router.clone(), shards, ranges)
+        Reader::new(self.router.clone(), part, ranges)
     }
 }

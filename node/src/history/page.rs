@@ -2,6 +2,7 @@
 
 use krita_engine::PinnedView;
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -28,11 +29,13 @@ pub(super) struct ShardPage {
     changes: Vec<v1::Change>,
     bytes_left: usize,
     is_full: bool,
+    /// The part of the ring that is read, unless the shard has never stored the history of any other.
+    filter: Option<HashRange>,
 }
 
 impl ShardPage {
     pub(super) fn new(next: Position, bytes_max: usize) -> Self {
-        Self { next, changes: Vec::new(), bytes_left: bytes_max, is_full: false }
+        Self { next, changes: Vec::new(), bytes_left: bytes_max, is_full: false, filter: None }
     }
 
     pub(super) fn next(&self) -> Position {
@@ -52,17 +55,30 @@ impl ShardPage {
         self.changes
     }
 
-    /// Fails with HISTORY_GONE unless the history has every change to the ranges from the page's position on.
-    pub(super) fn check(&self, history: &History, ranges: &[RangeAfter]) -> Result<(), Failure> {
+    pub(super) fn set_filter(&mut self, filter: Option<HashRange>) {
+        self.filter = filter;
+    }
+
+    /// Fails with HISTORY_GONE unless the history has every change to the ranges in a part of the ring, from the page's
+    /// position on.
+    pub(super) fn check(
+        &self,
+        history: &History,
+        part: HashRange,
+        ranges: &[RangeAfter],
+    ) -> Result<(), Failure> {
         for RangeAfter { range, after } in ranges {
             let needed = self.next.version.max(after.saturating_add(1));
             let reason = match history.recordings().coverage(range) {
                 None => "the range is not being recorded",
-                Some(coverage) if needed <= coverage.since => "the recording of the range started later",
+                Some(coverage) if needed > coverage.since.max(history.floor()) => continue,
+                Some(_) if history.complete_after(range, part).is_some_and(|after| needed > after) => {
+                    continue;
+                }
                 Some(_) if needed <= history.floor() => {
                     "they have been dropped because of their age or for disk space"
                 }
-                Some(_) => continue,
+                Some(_) => "the recording of the range started later, or its oldest changes were dropped",
             };
             let message = format!(
                 "cannot read the changes after version {}: {reason}; start a new watch with the initial state",
@@ -122,6 +138,7 @@ impl ShardPage {
         if ranges
             .iter()
             .any(|RangeAfter { range, after }| change.version > *after && range.contains(&change.key))
+            && self.filter.is_none_or(|part| part.contains_key(&change.key))
         {
             self.bytes_left = self.bytes_left.saturating_sub(size_of_change(&change));
             self.is_full = self.bytes_left == 0;
@@ -135,9 +152,21 @@ pub(super) fn size_of_change(change: &v1::Change) -> usize {
     CHANGE_BYTES + change.key.len() + change.value.len()
 }
 
-pub(super) fn position_to_wire(shard: u32, position: Position) -> v1::HistoryPosition {
+pub(super) fn position_to_wire(shard: u32, part: HashRange, position: Position) -> v1::HistoryPosition {
     let Position { version, transaction, imported, ordinal } = position;
-    v1::HistoryPosition { shard, version, transaction, ordinal: ordinal.into(), hash_range: None, imported }
+    v1::HistoryPosition {
+        shard,
+        version,
+        transaction,
+        ordinal: ordinal.into(),
+        hash_range: Some(part.to_wire()),
+        imported,
+    }
+}
+
+/// `None` if the position names no part of the ring.
+pub(super) fn part_from_wire(wire: &v1::HistoryPosition) -> Option<HashRange> {
+    wire.hash_range.as_ref().and_then(HashRange::from_wire)
 }
 
 /// `None` if no history has such a position.

@@ -4,22 +4,27 @@
 //! Each shard that has been read to its end has a long poll open. A change from one shard raises the reader's *target*,
 //! and the other shards are then *fetched* up to that version. The long polls stay open meanwhile, so a change costs
 //! one round trip to each leading core.
+//!
+//! Each request names the part of the ring that its shard must own. While a request fails, the reader compares its plan
+//! with the core's current ring, and replaces the parts that have moved.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Clock as _, Instant, timeout};
 
 use crate::base::failure::Failure;
 use crate::context::leaders::retry_delay;
-use crate::history::api::{ChangeReader, HistoryError, Page, PageLimits, RangeAfter, Shards};
+use crate::history::api::{ChangeReader, HistoryError, Page, PageLimits, RangeAfter};
 use crate::history::merge::Merge;
-use crate::history::page::{position_from_wire, position_to_wire};
+use crate::history::page::{part_from_wire, position_from_wire, position_to_wire};
 use crate::history::router::{Host, Router, ShardResult};
 use crate::history::service::{REPLY_BYTES_MAX, WAIT_MAX};
 use crate::machine::versions::VERSION_MAX;
@@ -43,8 +48,12 @@ const SHARD_PAGE_BYTES_MIN: usize = 4 << 10;
 pub(crate) struct Reader<H> {
     router: Rc<Router<H>>,
     ranges: Vec<v1::HistoryRange>,
-    /// The number of `shards[0]`; the others follow.
-    first_shard: u32,
+    hash_range: HashRange,
+    /// The ring that divides `hash_range` into `shards`.
+    ring: Arc<Ring>,
+    /// Counts the changes of `ring`.
+    plan: u64,
+    /// In the order of the ring, like the parts of `merge`.
     shards: Vec<Shard>,
     merge: Merge,
     /// The change that follows the last page, if it has left the merge.
@@ -63,8 +72,13 @@ pub(crate) struct Reader<H> {
     reported: Page,
 }
 
-#[derive(Default)]
+/// A shard's part of the reader's hash range.
+#[derive(Clone)]
 struct Shard {
+    number: u32,
+    part: HashRange,
+    /// The plan that created it. A response to an earlier request may not continue where the part starts.
+    plan: u64,
     state: State,
     is_fetching: bool,
     is_waiting: bool,
@@ -78,10 +92,9 @@ struct Shard {
     has_answered: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     /// It may have further changes to return.
-    #[default]
     Behind,
     /// It has returned everything up to its resolved version.
     CaughtUp,
@@ -90,7 +103,7 @@ enum State {
 }
 
 struct Following {
-    shard: usize,
+    shard: u32,
     change: v1::Change,
     value: Value,
 }
@@ -104,21 +117,41 @@ enum Value {
 }
 
 enum Response {
-    History { mode: HistoryMode, target: u64, results: Vec<ShardResult> },
+    History { mode: HistoryMode, target: u64, plan: u64, results: Vec<ShardResult> },
     Value(v1::GetReply),
 }
 
+impl Shard {
+    fn new(number: u32, part: HashRange, plan: u64) -> Self {
+        Self {
+            number,
+            part,
+            plan,
+            state: State::Behind,
+            is_fetching: false,
+            is_waiting: false,
+            sent_at: Instant::default(),
+            stalled_since: None,
+            blocking_shard: None,
+            has_answered: false,
+        }
+    }
+}
+
 impl<H: Host> Reader<H> {
-    pub(super) fn new(router: Rc<Router<H>>, shards: Shards, ranges: Vec<RangeAfter>) -> Self {
+    pub(super) fn new(router: Rc<Router<H>>, hash_range: HashRange, ranges: Vec<RangeAfter>) -> Self {
         let wire =
             |RangeAfter { range, after }| v1::HistoryRange { start: range.start, end: range.end, after };
         let after = ranges.iter().map(|range| range.after).fold(VERSION_MAX, u64::min);
-        let numbers = router.numbers(shards);
-        let (first_shard, shards) = (*numbers.start(), numbers.map(|_| Shard::default()).collect::<Vec<_>>());
+        let ring = router.host().ring();
+        let shards: Vec<_> =
+            ring.parts(hash_range).map(|(number, part)| Shard::new(number, part, 0)).collect();
         Self {
             ranges: ranges.into_iter().map(wire).collect(),
-            first_shard,
-            merge: Merge::new(shards.len(), after),
+            hash_range,
+            ring,
+            plan: 0,
+            merge: Merge::new(shards.iter().map(|shard| shard.part), after),
             shards,
             following: None,
             requests: FuturesUnordered::new(),
@@ -137,8 +170,8 @@ impl<H: Host> Reader<H> {
         let (mut changes, mut bytes) = (Vec::new(), 0);
         while changes.is_empty() || (changes.len() < limits.changes_max && bytes < limits.bytes_max) {
             if self.following.is_none() {
-                self.following = self.merge.pop().map(|(shard, change)| Following {
-                    shard,
+                self.following = self.merge.pop().map(|(index, change)| Following {
+                    shard: self.shards[index].number,
                     value: if change.value_omitted { Value::Needed } else { Value::Final },
                     change,
                 });
@@ -152,6 +185,32 @@ impl<H: Host> Reader<H> {
             changes.push(change);
         }
         changes
+    }
+
+    /// Follows the core's ring if a request has failed. The shards that keep their parts are not disturbed.
+    fn replan(&mut self) {
+        if !self.shards.iter().any(|shard| matches!(shard.state, State::Failing { .. })) {
+            return;
+        }
+        let ring = self.router.host().ring();
+        if ring == self.ring {
+            return;
+        }
+        let (old, plan) = (std::mem::take(&mut self.shards), self.plan + 1);
+        let kept = |number, part| index_of(&old, number, part);
+        self.merge.replan(ring.parts(self.hash_range).map(|(number, part)| (part, kept(number, part))));
+        let shards = ring.parts(self.hash_range).map(|(number, part)| match kept(number, part) {
+            Some(index) => old[index].clone(),
+            None => {
+                let mut sources = old.iter().filter(|source| source.part.intersection(part).is_some());
+                Shard {
+                    has_answered: sources.all(|source| source.has_answered),
+                    ..Shard::new(number, part, plan)
+                }
+            }
+        });
+        self.shards = shards.collect();
+        (self.ring, self.plan) = (ring, plan);
     }
 
     /// Creates the requests that are due. They are sent when `requests` is next polled.
@@ -187,7 +246,7 @@ impl<H: Host> Reader<H> {
                 }
             };
             shard.sent_at = now;
-            list.push(position_to_wire(self.first_shard + index as u32, next));
+            list.push(position_to_wire(shard.number, shard.part, next));
         }
         self.send(HistoryMode::Fetch, fetch, page_bytes);
         self.send(HistoryMode::Wait, wait, page_bytes);
@@ -211,9 +270,10 @@ impl<H: Host> Reader<H> {
                 wait_ms: wait.as_millis() as u32,
                 page_bytes_max: page_bytes as u32,
             };
-            let router = self.router.clone();
-            let response =
-                async move { Response::History { mode, target, results: router.send(batch, request).await } };
+            let (router, plan) = (self.router.clone(), self.plan);
+            let response = async move {
+                Response::History { mode, target, plan, results: router.send(batch, request).await }
+            };
             self.requests.push(response.boxed_local());
         }
     }
@@ -240,9 +300,13 @@ impl<H: Host> Reader<H> {
             }
             // It only extended the recordings.
             Response::History { mode: HistoryMode::Resolve, .. } => {}
-            Response::History { mode, target, results } => {
+            Response::History { mode, target, plan, results } => {
                 for (requested, result) in results {
-                    let index = (requested.shard - self.first_shard) as usize;
+                    let index = part_from_wire(&requested)
+                        .and_then(|part| index_of(&self.shards, requested.shard, part));
+                    let Some(index) = index.filter(|index| self.shards[*index].plan <= plan) else {
+                        continue;
+                    };
                     let shard = &mut self.shards[index];
                     *(if mode == HistoryMode::Fetch {
                         &mut shard.is_fetching
@@ -300,12 +364,12 @@ impl<H: Host> Reader<H> {
 
     /// The shards that hold the reader up, each with the time at which it counts as unavailable.
     fn stalls(&self) -> impl Iterator<Item = (u32, Instant)> {
-        let shards = (self.first_shard..).zip(&self.shards);
-        let reads = shards.filter_map(|(number, shard)| {
-            Some((shard.blocking_shard.unwrap_or(number), shard.stalled_since?))
-        });
+        let reads = self
+            .shards
+            .iter()
+            .filter_map(|shard| Some((shard.blocking_shard.unwrap_or(shard.number), shard.stalled_since?)));
         let get = self.following.as_ref().and_then(|following| match following.value {
-            Value::Requested { since } => Some((self.first_shard + following.shard as u32, since)),
+            Value::Requested { since } => Some((following.shard, since)),
             Value::Final | Value::Needed => None,
         });
         reads.chain(get).map(|(shard, since)| (shard, since + STALL_MAX))
@@ -346,6 +410,7 @@ impl<H: Host> ChangeReader for Reader<H> {
                 return Err(HistoryError::Gone(failure.clone()));
             }
             let now = runtime.now();
+            self.replan();
             self.request(now, limits);
             let status = self.status(now);
             let has_received = self.receive_ready();
@@ -373,6 +438,10 @@ impl<H: Host> ChangeReader for Reader<H> {
     }
 }
 
+fn index_of(shards: &[Shard], number: u32, part: HashRange) -> Option<usize> {
+    shards.binary_search_by_key(&(part, number), |shard| (shard.part, shard.number)).ok()
+}
+
 /// Reads a key, and retries until that succeeds.
 async fn get<H: Host>(router: Rc<Router<H>>, key: bytes::Bytes) -> Response {
     let mut failures = 0_u32;
@@ -394,7 +463,7 @@ mod tests {
     fn history_is_gone_only_once_no_other_request_is_open() {
         run(async |fixture| {
             let mut reader = fixture.reader("a/", fixture.start("a/").await);
-            let requested = position_to_wire(1, reader.merge.next(0));
+            let requested = position_to_wire(1, reader.shards[0].part, reader.merge.next(0));
             for is_waiting in [true, false] {
                 reader.shards[0].is_waiting = is_waiting;
                 reader.receive_failure(0, &requested, Failure::new(ErrorCode::HistoryGone, "gone"));

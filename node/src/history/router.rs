@@ -1,16 +1,17 @@
 //! Sends `ReadHistory` to the leaders of its shards: one request for each core that leads some of them. It remembers
 //! the leaders for all readers of this core, and picks another node after a failure. The caller retries.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::base::failure::Failure;
 use crate::context::leaders::{self, Batch, Destination, LeaderCache, Topology};
-use crate::history::api::Shards;
 use crate::history::service::CONFIRM_TIMEOUT;
 
 /// How long a response may take beyond the request's wait and the leader's confirmation.
@@ -22,8 +23,8 @@ pub(crate) trait Host: Topology + 'static {
 
     fn runtime(&self) -> &Self::Runtime;
 
-    /// The number of data shards. Only called once the core serves.
-    fn shard_count(&self) -> u32;
+    /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
+    fn ring(&self) -> Arc<Ring>;
 
     /// Sends a request to the core of a node, which may be this one, that owns the request's first shard.
     async fn send(
@@ -54,14 +55,6 @@ impl<H: Host> Router<H> {
         &self.host
     }
 
-    /// The numbers of the shards, ascending.
-    pub(super) fn numbers(&self, shards: Shards) -> std::ops::RangeInclusive<u32> {
-        match shards {
-            Shards::All => 1..=self.host.shard_count(),
-            Shards::One(shard) => shard..=shard,
-        }
-    }
-
     /// Groups shards by the core that is believed to lead them.
     pub(super) fn batches(&self, positions: Vec<v1::HistoryPosition>) -> Vec<Batch<v1::HistoryPosition>> {
         let routed =
@@ -86,7 +79,7 @@ impl<H: Host> Router<H> {
                 Err(failure) => Err(failure.clone()),
             };
             if let Err(failure) = &result
-                && failure.code != ErrorCode::HistoryGone
+                && !matches!(failure.code, ErrorCode::HistoryGone | ErrorCode::RangeMoved)
             {
                 self.leaders.on_failure(&self.host, Destination { node, shard: position.shard }, failure);
             }

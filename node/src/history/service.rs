@@ -2,8 +2,8 @@
 //! again whenever one of them applies something relevant, until it has what its mode asks for or its time is up.
 //!
 //! What a leader returns from its applied state is true even if it has been replaced, so most reads need no quorum.
-//! Leadership is confirmed where a stale answer would mislead: for the start of a watch, before HISTORY_GONE, and when
-//! a long poll ends empty while another replica is silent.
+//! Leadership is confirmed where a stale answer would mislead: for the start of a watch, before HISTORY_GONE and
+//! RANGE_MOVED, and when a long poll ends empty while another replica is silent.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use krita_engine::PinnedView;
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::HashRange;
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
@@ -19,7 +20,7 @@ use crate::base::failure::Failure;
 use crate::context::leaders::BATCH_SHARDS_MAX;
 use crate::context::{Handles, LogClock, MetaView, ReplicaSet};
 use crate::history::api::{RANGES_MAX, RangeAfter};
-use crate::history::page::{ShardPage, position_from_wire, position_to_wire};
+use crate::history::page::{ShardPage, part_from_wire, position_from_wire, position_to_wire};
 use crate::machine::command::history::HistoryStep;
 use crate::machine::command::step::KeyRange;
 use crate::machine::versions::{CLOCK_MAX, VERSION_MAX};
@@ -63,6 +64,7 @@ pub(crate) struct HistoryService<R: Runtime> {
 /// A validated request, without its shards.
 struct Request {
     id: u64,
+    slice_count: u32,
     mode: Mode,
     ranges: Vec<RangeAfter>,
     target: u64,
@@ -81,6 +83,8 @@ enum Mode {
 /// The progress of a request on one shard.
 struct ShardRead {
     requested: v1::HistoryPosition,
+    /// The part of the ring that the shard must own.
+    part: HashRange,
     page: ShardPage,
     resolved: Resolved,
     latest: u64,
@@ -114,9 +118,12 @@ impl<R: Runtime> HistoryService<R> {
         if self.in_progress.get() >= READS_MAX {
             return responder.fail(&Failure::overloaded("too many reads of the history are in progress"));
         }
+        let Some(cluster) = self.replicas.cluster() else {
+            return responder.fail(&self.replicas.not_serving());
+        };
         let deadline = self.runtime.now() + WAIT_MAX.min(Duration::from_millis(wire.wait_ms.into()));
         self.last_id.set(self.last_id.get() + 1);
-        let Some((request, shards)) = decode(self.last_id.get(), wire) else {
+        let Some((request, shards)) = decode(self.last_id.get(), cluster.slice_count(), wire) else {
             return responder
                 .fail(&Failure::invalid("the request for the history exceeds a limit or has no mode"));
         };
@@ -193,8 +200,8 @@ impl<R: Runtime> HistoryService<R> {
     /// Inspects the shard, and adds its resolved changes to the page.
     async fn advance(&self, request: &Request, shard: &mut ShardRead) -> Result<(), Failure> {
         let view = match self.inspect(request, shard) {
-            Err(failure) if failure.code == ErrorCode::HistoryGone => {
-                // A later leader may have started the recording.
+            Err(failure) if matches!(failure.code, ErrorCode::HistoryGone | ErrorCode::RangeMoved) => {
+                // A later leader may have started the recording, or taken the range over.
                 self.confirm(shard.requested.shard).await?;
                 self.inspect(request, shard)?
             }
@@ -263,10 +270,12 @@ impl ShardRead {
         replica: &mut Replica<R>,
         stamp: Stamp,
     ) -> Result<Option<PinnedView<R>>, Failure> {
+        // On every inspection, because the promise below would not hold for a range that has been sealed.
+        self.page.set_filter(replica.history_filter(self.part, request.slice_count)?);
         match request.mode {
             Mode::Start => self.start_recording(request, replica, stamp)?,
             Mode::Resolve | Mode::Fetch | Mode::Wait => {
-                self.page.check(replica.led_history()?, &request.ranges)?;
+                self.page.check(replica.led_history()?, self.part, &request.ranges)?;
                 self.recording = Recording::Active;
                 extend_recordings(request, replica, stamp)?;
             }
@@ -327,7 +336,7 @@ impl ShardRead {
             };
         }
         v1::ShardHistory {
-            next: Some(position_to_wire(self.requested.shard, self.page.next())),
+            next: Some(position_to_wire(self.requested.shard, self.part, self.page.next())),
             more: self.page.is_full(),
             changes: self.page.into_changes(),
             clock: self.resolved.clock,
@@ -354,7 +363,7 @@ fn extend_recordings<R: Runtime>(
 }
 
 /// `None` if the request is not valid.
-fn decode(id: u64, wire: v1::ReadHistory) -> Option<(Request, Vec<ShardRead>)> {
+fn decode(id: u64, slice_count: u32, wire: v1::ReadHistory) -> Option<(Request, Vec<ShardRead>)> {
     let mode = match wire.mode() {
         HistoryMode::Unspecified => return None,
         HistoryMode::Start => Mode::Start,
@@ -370,8 +379,16 @@ fn decode(id: u64, wire: v1::ReadHistory) -> Option<(Request, Vec<ShardRead>)> {
     }
     let bytes_max = (wire.page_bytes_max as usize).min(REPLY_BYTES_MAX / wire.positions.len());
     let shards = wire.positions.into_iter().map(|requested| {
+        let part = match requested.hash_range {
+            Some(_) => part_from_wire(&requested)?,
+            None if (1..=slice_count).contains(&requested.shard) => {
+                HashRange::of_slice(requested.shard, slice_count)
+            }
+            None => return None,
+        };
         Some(ShardRead {
             requested,
+            part,
             page: ShardPage::new(position_from_wire(&requested)?, bytes_max),
             resolved: Resolved { version: 0, clock: 0, blocked_by: None },
             latest: 0,
@@ -382,7 +399,7 @@ fn decode(id: u64, wire: v1::ReadHistory) -> Option<(Request, Vec<ShardRead>)> {
     let range = |v1::HistoryRange { start, end, after }| RangeAfter { range: KeyRange { start, end }, after };
     let ranges = wire.ranges.into_iter().map(range).collect();
     Some((
-        Request { id, mode, ranges, target: wire.resolve, notify: Notify::new() },
+        Request { id, slice_count, mode, ranges, target: wire.resolve, notify: Notify::new() },
         shards.collect::<Option<_>>()?,
     ))
 }

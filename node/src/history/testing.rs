@@ -1,6 +1,6 @@
 //! A single node with two real data shards and the history components, on one simulated core.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::ShardId;
 use krita_proto::frame::FrameKind;
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
@@ -17,7 +18,7 @@ use prost::Message as _;
 use crate::base::failure::Failure;
 use crate::context::leaders::Topology;
 use crate::context::testing::{self, TestContext};
-use crate::history::api::{ChangeReader, History as _, HistoryError, Page, PageLimits, RangeAfter, Shards};
+use crate::history::api::{ChangeReader, History as _, HistoryError, Page, PageLimits, RangeAfter};
 use crate::history::reader::Reader;
 use crate::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
 use crate::machine::Outcome;
@@ -38,6 +39,8 @@ pub(super) const LIMITS: PageLimits = PageLimits { changes_max: 1_000, bytes_max
 pub(super) struct Node {
     pub(super) context: TestContext,
     service: Rc<HistoryService<SimRuntime>>,
+    /// What the readers believe.
+    pub(super) ring: RefCell<Arc<Ring>>,
     pub(super) unreachable: Cell<Option<u32>>,
     pub(super) requests: Cell<u32>,
     transactions: Cell<u64>,
@@ -56,7 +59,8 @@ pub(super) fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         runtime.spawn(TaskClass::Foreground, "upkeep", Rc::new(HistoryUpkeep::new(&handles)).run());
         let service = Rc::new(HistoryService::new(&handles));
         let (unreachable, requests, transactions) = Default::default();
-        let node = Rc::new(Node { context, service, unreachable, requests, transactions });
+        let ring = RefCell::new(Arc::new(Ring::plain(2)));
+        let node = Rc::new(Node { context, service, ring, unreachable, requests, transactions });
         node.context.drive_data_shards(replication);
         let fixture = Fixture { client: HistoryClient::new(node.clone()), node };
         fixture.change_metadata(|state| state.feature = WATCH_SINCE);
@@ -172,13 +176,13 @@ impl Fixture {
 
     pub(super) async fn start(&self, range: &'static str) -> u64 {
         self.client
-            .start(Shards::All, &[prefix(range)], self.now() + SECOND)
+            .start(HashRange::ALL, &[prefix(range)], self.now() + SECOND)
             .await
             .expect("all shards answer")
     }
 
     pub(super) fn reader(&self, range: &'static str, after: u64) -> Reader<Rc<Node>> {
-        self.client.reader(Shards::All, vec![RangeAfter { range: prefix(range), after }])
+        self.client.reader(HashRange::ALL, vec![RangeAfter { range: prefix(range), after }])
     }
 
     /// Everything that a reader returns within a time, as one page.
@@ -238,8 +242,8 @@ impl Host for Rc<Node> {
         &self.context.runtime
     }
 
-    fn shard_count(&self) -> u32 {
-        2
+    fn ring(&self) -> Arc<Ring> {
+        self.ring.borrow().clone()
     }
 
     async fn send(

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use krita_engine::Headroom;
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_raft::Index;
 
-use super::api::{ChangeReader as _, History as _, HistoryError, PageLimits, RangeAfter, Shards};
+use super::api::{ChangeReader as _, History as _, HistoryError, PageLimits, RangeAfter};
 use super::testing::{Fixture, LIMITS, SECOND, delete, prefix, put, run, shown};
 use crate::machine::Outcome;
 use crate::machine::command::step::{Decision, Step, TransactionId};
@@ -299,14 +300,15 @@ fn an_unreachable_shard_pauses_only_the_readers_that_need_it() {
     run(async |fixture| {
         let start = fixture.start("a/").await;
         fixture.node.unreachable.set(Some(2));
-        let refused = fixture.client.start(Shards::All, &[prefix("b/")], fixture.now() + SECOND).await;
+        let refused = fixture.client.start(HashRange::ALL, &[prefix("b/")], fixture.now() + SECOND).await;
         assert!(matches!(refused, Err(HistoryError::Unavailable { shards, .. }) if shards == [2]));
         fixture.write(1, put("a/1", "x")).await;
         let mut reader = fixture.reader("a/", start);
         let page = fixture.read(&mut reader, 3 * SECOND).await.unwrap();
         assert_eq!((page.changes, page.resolved, page.unavailable), (vec![], 0, vec![2]));
-        let mut single =
-            fixture.client.reader(Shards::One(1), vec![RangeAfter { range: prefix("a/1"), after: start }]);
+        let mut single = fixture
+            .client
+            .reader(HashRange::of_slice(1, 2), vec![RangeAfter { range: prefix("a/1"), after: start }]);
         assert_eq!(fixture.shown(&mut single).await.unwrap(), "a/1=x.");
         fixture.node.unreachable.set(None);
         let page = fixture.read(&mut reader, SECOND).await.unwrap();

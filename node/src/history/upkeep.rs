@@ -8,9 +8,10 @@ use krita_proto::keys::prefix_end;
 use krita_runtime::{Notify, Runtime, timeout};
 
 use crate::context::{Handles, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet};
+use crate::machine::Machine;
 use crate::machine::command::history::HistoryStep;
 use crate::machine::command::step::KeyRange;
-use crate::machine::history::{History, Retention};
+use crate::machine::history::Retention;
 use crate::meta::{MetaState, Setting, WATCH_SINCE};
 use crate::peers::Peers;
 use crate::peers::room::Room;
@@ -87,7 +88,9 @@ impl<R: Runtime> HistoryUpkeep<R> {
         let replicas: usize = state.map().shards().map(|(_, shard)| shard.replicas.len()).sum();
         let replicas_per_node = replicas.div_ceil(state.members().count().max(1)).max(1) as u64;
         for replica in serving.replicas.values_mut().filter(|replica| replica.is_leader()) {
-            let Ok(history) = replica.led_history() else { continue };
+            let (Ok(history), Some(machine)) = (replica.led_history(), replica.machine().data()) else {
+                continue;
+            };
             if replica.has_pending_history_step() {
                 continue;
             }
@@ -95,7 +98,7 @@ impl<R: Runtime> HistoryUpkeep<R> {
             let has_led =
                 |grace| stamp.now.since_origin() >= grace && replica.has_even_time_since(stamp.now - grace);
             let now_ms = replica.log_time_at(stamp.now, stamp.clock_ms);
-            let Some(step) = policy.next_step(history, has_led, bytes_max, now_ms) else { continue };
+            let Some(step) = policy.next_step(machine, has_led, bytes_max, now_ms) else { continue };
             let is_early = matches!(step, HistoryStep::Trim(_)) && history.buckets().bytes() > bytes_max;
             // After a failure, the next pass tries again.
             if replica.propose_history(stamp, step).is_ok() && is_early {
@@ -136,20 +139,24 @@ impl Policy {
     /// The entry that a shard needs most.
     fn next_step(
         &self,
-        history: &History,
+        machine: &Machine,
         has_led: impl Fn(Duration) -> bool,
         bytes_max: u64,
         now_ms: u64,
     ) -> Option<HistoryStep> {
+        let (history, ownership) = (machine.history(), machine.ownership());
+        // The take-over continues the source's recordings, and needs the records that the target has imported.
+        let is_transferring = ownership.stage().moving_range().is_some();
+        let has_keys = ownership.is_plain() || ownership.range().is_some() || is_transferring;
         let recordings = history.recordings();
-        let feeds = recordings.due(self.feeds.iter(), now_ms);
+        let feeds = recordings.due(self.feeds.iter().filter(|_| has_keys), now_ms);
         if !feeds.is_empty() {
             return Some(HistoryStep::Record(feeds));
         }
-        if has_led(STOP_GRACE) && recordings.has_idle(now_ms) {
+        if has_led(STOP_GRACE) && recordings.has_idle(now_ms) && !is_transferring {
             return Some(HistoryStep::StopIdle);
         }
-        let retain_ms = match (recordings.is_empty(), has_led(TRIM_GRACE)) {
+        let retain_ms = match (recordings.is_empty() && !is_transferring, has_led(TRIM_GRACE)) {
             // Without a recording, no reader can use the history.
             (true, _) => 0,
             (false, true) => self.retain_ms,

@@ -2,9 +2,11 @@
 
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use futures_util::future::{Either, select};
 use krita_proto::frame::FrameKind;
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -21,8 +23,8 @@ pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responde
     if core.meta.feature() < WATCH_SINCE {
         return responder.fail(&Failure::needs_upgrade("watches"));
     }
-    let (id, shard_count) = (cluster.record.cluster_id, cluster.shard_count());
-    let (cluster, owned) = (ClusterInfo { id, shard_count, log_time_ms: core.clock.now_ms() }, core.clone());
+    let cluster = ClusterInfo { id: cluster.record.cluster_id, log_time_ms: core.clock.now_ms() };
+    let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "watch", async move {
         let result =
             match select(pin!(owned.history.hub.poll(&owned, cluster, request)), pin!(responder.abandoned()))
@@ -39,6 +41,10 @@ pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responde
 }
 
 impl<R: Runtime> ShardScanner for Rc<Core<R>> {
+    fn ring(&self) -> Arc<Ring> {
+        self.replicas.cluster().expect("watches are accepted only once the core serves").ring().clone()
+    }
+
     async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure> {
         self.ask(&Caller::Node, &request).await
     }

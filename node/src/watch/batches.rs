@@ -5,8 +5,8 @@ use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
-use super::range::WatchRange;
-use crate::history::api::{ChangeReader, History, HistoryError, PageLimits, RangeAfter, Shards};
+use super::range::{Scope, WatchRange};
+use crate::history::api::{ChangeReader, History, HistoryError, PageLimits, RangeAfter};
 use crate::machine::history::COPIED_VALUE_BYTES_MAX;
 
 const PAGE_LIMITS: PageLimits = PageLimits { changes_max: 4_096, bytes_max: PAGE_BYTES_MAX };
@@ -33,11 +33,12 @@ pub(super) struct Batch {
 impl<C: ChangeReader> BatchReader<C> {
     pub(super) fn new(
         history: &impl History<Reader = C>,
-        shards: Shards,
+        scope: Scope,
         range: &WatchRange,
         after: u64,
     ) -> Self {
-        let reader = history.reader(shards, vec![RangeAfter { range: range.to_key_range(), after }]);
+        let reader =
+            history.reader(range.part(scope), vec![RangeAfter { range: range.to_key_range(), after }]);
         Self { reader, incomplete: Vec::new(), resolved: after }
     }
 

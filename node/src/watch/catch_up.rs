@@ -65,7 +65,7 @@ impl<H: History> CatchUp<H> {
         let target = tail.resolved().ok_or(Interrupt::Retired)?;
         let mut backlog = self.take(range, from).unwrap_or_else(|| Backlog {
             range: range.clone(),
-            reader: BatchReader::new(history, tail.shards(), range, from.after),
+            reader: BatchReader::new(history, tail.scope(), range, from.after),
             buffer: Buffer::new(from.after),
             last_used: clock.now(),
         });

@@ -34,13 +34,13 @@ use krita_runtime::{Runtime, TaskClass};
 use self::buffer::Page;
 use self::catch_up::{CatchUp, Wanted};
 pub(crate) use self::cursor::CURSOR_TEXT_MAX;
-use self::range::WatchRange;
+use self::range::{Scope, WatchRange};
 pub(crate) use self::scan::ShardScanner;
 use self::tail::Tail;
 use self::tails::Tails;
 use crate::base::budget::{Budget, Share};
 use crate::base::failure::Failure;
-use crate::history::api::{History, HistoryError, Shards};
+use crate::history::api::{History, HistoryError};
 use crate::identity::ClusterId;
 use crate::metrics::{self, CoreMetrics};
 
@@ -65,7 +65,6 @@ pub(crate) struct Hub<R: Runtime, H: History> {
 #[derive(Clone, Copy)]
 pub(crate) struct ClusterInfo {
     pub(crate) id: ClusterId,
-    pub(crate) shard_count: u32,
     pub(crate) log_time_ms: u64,
 }
 
@@ -101,21 +100,21 @@ impl<R: Runtime, H: History + 'static> Hub<R, H> {
     }
 
     /// The tail for a watch of this range. It is started if necessary.
-    fn tail(self: &Rc<Self>, shards: Shards, range: &WatchRange) -> Rc<Tail> {
+    fn tail(self: &Rc<Self>, scope: Scope, range: &WatchRange) -> Rc<Tail> {
         let (mut tails, now) = (self.tails.borrow_mut(), self.runtime.now());
-        if let Some(tail) = tails.find(shards, range) {
+        if let Some(tail) = tails.find(scope, range) {
             tail.mark_used(now);
             return tail;
         }
-        let tail = tails.add(shards, range, now);
+        let tail = tails.add(scope, range, now);
         drop(tails);
         self.runtime.spawn(TaskClass::Foreground, "watch-tail", self.clone().run_tail(tail.clone()));
         tail
     }
 
     /// Starts a tail that is not shared. The caller must retire it.
-    fn private_tail(self: &Rc<Self>, shards: Shards, range: &WatchRange) -> Rc<Tail> {
-        let tail = Rc::new(Tail::new(shards, range.clone(), self.runtime.now()));
+    fn private_tail(self: &Rc<Self>, scope: Scope, range: &WatchRange) -> Rc<Tail> {
+        let tail = Rc::new(Tail::new(scope, range.clone(), self.runtime.now()));
         let (hub, running) = (self.clone(), tail.clone());
         self.runtime.spawn(TaskClass::Foreground, "watch-tail", async move {
             running.run(&hub.runtime, &hub.history, || running.shrink_to(PRIVATE_BUFFER_BYTES_MAX)).await;

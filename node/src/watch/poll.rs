@@ -17,13 +17,13 @@ use krita_runtime::{Instant, Runtime, timeout};
 use super::buffer::{Item, Page, PageLimit};
 use super::catch_up::Wanted;
 use super::cursor::{CursorCodec, Phase, Position, invalid_cursor};
-use super::range::WatchRange;
+use super::range::{Scope, WatchRange};
 use super::reply::{EncodedChange, Reply};
 use super::scan::{self, ScanPage, ScanRequest, ShardScanner};
 use super::tail::Tail;
 use super::{ClusterInfo, Hub, Interrupt};
 use crate::base::failure::Failure;
-use crate::history::api::{History, HistoryError, Shards};
+use crate::history::api::{History, HistoryError};
 use crate::machine::versions::{VERSION_MAX, VERSIONS_PER_MS};
 
 /// The changes in a reply if the request has no limit, and the highest limit.
@@ -45,8 +45,9 @@ pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     hub: &'a Rc<Hub<R, H>>,
     scanner: &'a S,
     range: Rc<WatchRange>,
-    shards: Shards,
-    shard_count: u32,
+    scope: Scope,
+    /// For a watch of one key: its shard when the request began.
+    owner: Option<u32>,
     codec: CursorCodec,
     limit: PageLimit,
     began: Instant,
@@ -91,11 +92,12 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         0 => CHANGES_DEFAULT,
         changes_max => changes_max.min(CHANGES_MAX),
     };
+    let ring = scanner.ring();
     let poll = Poll {
         hub,
         scanner,
-        shards: range.shards(cluster.shard_count),
-        shard_count: cluster.shard_count,
+        scope: range.scope(ring.slice_count()),
+        owner: range.single_key().map(|key| ring.shard_of(key)),
         codec: CursorCodec::new(cluster.id, &range),
         range,
         limit: PageLimit { changes_max, bytes_max: REPLY_BYTES_MAX },
@@ -156,7 +158,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
                 Ok(reply) => return Ok(reply),
                 Err(Interrupt::Retired) => {}
                 Err(Interrupt::Failed(failure)) => return Err(*failure),
-                Err(Interrupt::Paused(_)) if tail.is_paused_by_other_keys(&self.range) => {}
+                Err(Interrupt::Paused(_)) if tail.is_paused_by_other_keys(&self.range, self.owner) => {}
                 Err(Interrupt::Paused(_)) if self.await_retry(&tail).await => {}
                 Err(Interrupt::Paused(shards)) => {
                     return Ok(Reply { unavailable_shards: shards, ..self.reply(Vec::new(), &phase) });
@@ -203,7 +205,7 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
                 Box::pin(tail.synchronize(runtime, &self.hub.history)).await?;
                 continue;
             }
-            if tail.is_paused_by_other_keys(&self.range) {
+            if tail.is_paused_by_other_keys(&self.range, self.owner) {
                 return Err(Interrupt::Paused(tail.unavailable()));
             }
             if runtime.now() >= wait_until || tail.unavailable() != unavailable {
@@ -225,8 +227,6 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             let request = ScanRequest {
                 range: &self.range,
                 next_key,
-                shards: self.shards,
-                shard_count: self.shard_count,
                 limit: self.limit,
                 timeout_ms: self.scan_timeout_ms(),
             };
@@ -302,8 +302,6 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         let request = ScanRequest {
             range: &range,
             next_key: &range.start,
-            shards: range.shards(self.shard_count),
-            shard_count: self.shard_count,
             limit: self.limit,
             timeout_ms: self.scan_timeout_ms(),
         };
@@ -340,11 +338,11 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         if let Some(PrivateTail(tail)) = private.as_ref().filter(|private| !private.0.is_retired()) {
             return tail.clone();
         }
-        let shared = self.hub.tail(self.shards, &self.range);
-        if !shared.is_paused_by_other_keys(&self.range) {
+        let shared = self.hub.tail(self.scope, &self.range);
+        if !shared.is_paused_by_other_keys(&self.range, self.owner) {
             return shared;
         }
-        private.insert(PrivateTail(self.hub.private_tail(self.shards, &self.range))).0.clone()
+        private.insert(PrivateTail(self.hub.private_tail(self.scope, &self.range))).0.clone()
     }
 
     fn change(&self, item: &Item, next: &Phase) -> v1::Change {

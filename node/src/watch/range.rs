@@ -1,12 +1,21 @@
-//! The keys that a watch or a tail covers, and the shards that it therefore depends on. Plain data.
+//! The keys that a watch or a tail covers, and the part of the ring that it therefore depends on. Plain data.
 
 use bytes::Bytes;
 use krita_proto::keys::prefix_end;
-use krita_proto::routing::{KEY_BYTES_MAX, shard_of};
+use krita_proto::ring::{HashRange, slice_of};
+use krita_proto::routing::KEY_BYTES_MAX;
 
 use crate::base::failure::Failure;
-use crate::history::api::Shards;
 use crate::machine::command::step::KeyRange;
+
+/// Which watches can share a tail. It does not depend on how the ring is divided into shards.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Scope {
+    /// Watches of ranges.
+    Ring,
+    /// Watches of single keys in this slice.
+    Slice(HashRange),
+}
 
 /// A range of keys that is not empty.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -52,8 +61,18 @@ impl WatchRange {
         (self.end.split_last() == Some((&0, &self.start[..]))).then_some(&self.start)
     }
 
-    pub(super) fn shards(&self, shard_count: u32) -> Shards {
-        self.single_key().map_or(Shards::All, |key| Shards::One(shard_of(key, shard_count)))
+    pub(super) fn scope(&self, slice_count: u32) -> Scope {
+        let slice = |key: &Bytes| HashRange::of_slice(slice_of(key, slice_count), slice_count);
+        self.single_key().map(slice).map_or(Scope::Ring, Scope::Slice)
+    }
+
+    /// The part of the ring that holds this range's keys within a scope.
+    pub(super) fn part(&self, scope: Scope) -> HashRange {
+        match (self.single_key(), scope) {
+            (Some(key), Scope::Ring | Scope::Slice(_)) => HashRange::of_key(key),
+            (None, Scope::Slice(slice)) => slice,
+            (None, Scope::Ring) => HashRange::ALL,
+        }
     }
 
     /// A prefix of every key in the range. For the range of a prefix, it is that prefix without trailing 0xff bytes.
@@ -109,10 +128,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn one_key_depends_on_one_shard() {
+    fn one_key_depends_on_one_position() {
         let range = WatchRange::new(b"a", &successor(b"a")).unwrap();
-        assert_eq!(range.shards(64), Shards::One(shard_of(b"a", 64)));
-        assert_eq!(prefix("a").shards(64), Shards::All);
+        assert_eq!(range.part(range.scope(64)), HashRange::of_key(b"a"));
+        assert_eq!(prefix("a").part(range.scope(64)), HashRange::of_slice(slice_of(b"a", 64), 64));
+        assert_eq!(prefix("a").part(prefix("a").scope(64)), HashRange::ALL);
     }
 
     #[test]

@@ -16,9 +16,9 @@ use super::buffer::{Buffer, Page, PageLimit};
 use super::cursor::Position;
 use super::index::{Handle, RangeIndex};
 use super::pacing::{Pacing, Published};
-use super::range::WatchRange;
+use super::range::{Scope, WatchRange};
 use crate::base::budget::Budget;
-use crate::history::api::{ChangeReader, History, HistoryError, Shards};
+use crate::history::api::{ChangeReader, History, HistoryError};
 
 /// How long shards may take to report the current version before they count as unavailable.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,7 +34,7 @@ const START_INTERVAL: Duration = Duration::from_millis(100);
 
 /// See the module.
 pub(super) struct Tail {
-    shards: Shards,
+    scope: Scope,
     range: WatchRange,
     state: RefCell<State>,
     /// The shards that hold the tail back.
@@ -74,9 +74,9 @@ struct Parked<'a> {
 }
 
 impl Tail {
-    pub(super) fn new(shards: Shards, range: WatchRange, now: Instant) -> Self {
+    pub(super) fn new(scope: Scope, range: WatchRange, now: Instant) -> Self {
         Self {
-            shards,
+            scope,
             range,
             state: RefCell::new(State::Starting),
             unavailable: RefCell::default(),
@@ -89,8 +89,8 @@ impl Tail {
         }
     }
 
-    pub(super) fn shards(&self) -> Shards {
-        self.shards
+    pub(super) fn scope(&self) -> Scope {
+        self.scope
     }
 
     pub(super) fn range(&self) -> &WatchRange {
@@ -105,14 +105,11 @@ impl Tail {
         !self.unavailable.borrow().is_empty()
     }
 
-    /// Whether a watch of one key may be paused only because of a prepared transaction on another key of this tail.
-    pub(super) fn is_paused_by_other_keys(&self, range: &WatchRange) -> bool {
-        match self.shards {
-            Shards::All => false,
-            Shards::One(own) => {
-                self.unavailable.borrow().iter().any(|shard| *shard != own) && self.range != *range
-            }
-        }
+    /// Whether a watch of one key may be paused only because of another key of this tail: one that a transaction has
+    /// prepared, or that is on another shard. `owner` is the shard of the key, and `None` for a watch of a range.
+    pub(super) fn is_paused_by_other_keys(&self, range: &WatchRange, owner: Option<u32>) -> bool {
+        owner.is_some_and(|owner| self.unavailable.borrow().iter().any(|shard| *shard != owner))
+            && self.range != *range
     }
 
     pub(super) fn is_retired(&self) -> bool {
@@ -206,8 +203,9 @@ impl Tail {
             return result.clone();
         }
         begun.set(begun.get() + 1);
-        let result =
-            history.start(self.shards, &[self.range.to_key_range()], clock.now() + VERSION_TIMEOUT).await;
+        let result = history
+            .start(self.range.part(self.scope), &[self.range.to_key_range()], clock.now() + VERSION_TIMEOUT)
+            .await;
         last.replace(Some((begun.get(), result.clone())));
         result
     }
@@ -244,7 +242,7 @@ impl Tail {
                 Ok(version) => {
                     self.state.replace(State::Running(Buffer::new(version)));
                     self.set_unavailable(Vec::new());
-                    let reader = BatchReader::new(history, self.shards, &self.range, version);
+                    let reader = BatchReader::new(history, self.scope, &self.range, version);
                     return self.follow(clock, reader, on_step).await;
                 }
                 Err(HistoryError::Unavailable { shards, .. }) => self.set_unavailable(shards),

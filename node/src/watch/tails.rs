@@ -6,13 +6,12 @@ use std::rc::Rc;
 
 use krita_runtime::Instant;
 
-use super::range::WatchRange;
+use super::range::{Scope, WatchRange};
 use super::tail::Tail;
-use crate::history::api::Shards;
 
-/// The most tails over all shards, and the most for the single keys of one shard. Beyond that, tails are widened.
+/// The most tails over all shards, and the most for the single keys of one slice. Beyond that, tails are widened.
 const TAILS_MAX: usize = 16;
-const TAILS_PER_SHARD_MAX: usize = 4;
+const TAILS_PER_SLICE_MAX: usize = 4;
 
 /// The memory of all buffers of a core.
 pub(super) const BUFFERED_BYTES_MAX: usize = 16 << 20;
@@ -21,7 +20,7 @@ pub(super) const BUFFERED_BYTES_MAX: usize = 16 << 20;
 #[derive(Default)]
 pub(super) struct Tails {
     /// No list is empty, and no tail covers another one in its list.
-    by_shards: BTreeMap<Shards, Vec<Entry>>,
+    by_scope: BTreeMap<Scope, Vec<Entry>>,
 }
 
 struct Entry {
@@ -32,13 +31,13 @@ struct Entry {
 
 impl Tails {
     pub(super) fn iter(&self) -> impl Iterator<Item = &Rc<Tail>> {
-        self.by_shards.values().flatten().map(|entry| &entry.tail)
+        self.by_scope.values().flatten().map(|entry| &entry.tail)
     }
 
-    /// A tail that covers the range. A watch of one key never shares a tail that depends on other shards.
-    pub(super) fn find(&self, shards: Shards, range: &WatchRange) -> Option<Rc<Tail>> {
-        self.by_shards
-            .get(&shards)?
+    /// A tail that covers the range. A watch of one key never shares a tail that depends on other slices.
+    pub(super) fn find(&self, scope: Scope, range: &WatchRange) -> Option<Rc<Tail>> {
+        self.by_scope
+            .get(&scope)?
             .iter()
             .map(|entry| &entry.tail)
             .find(|tail| tail.range().covers(range))
@@ -46,11 +45,11 @@ impl Tails {
     }
 
     /// Adds a tail that covers the range, and retires the tails that the new one covers.
-    pub(super) fn add(&mut self, shards: Shards, range: &WatchRange, now: Instant) -> Rc<Tail> {
-        let tails = self.by_shards.entry(shards).or_default();
-        let tails_max = match shards {
-            Shards::All => TAILS_MAX,
-            Shards::One(_) => TAILS_PER_SHARD_MAX,
+    pub(super) fn add(&mut self, scope: Scope, range: &WatchRange, now: Instant) -> Rc<Tail> {
+        let tails = self.by_scope.entry(scope).or_default();
+        let tails_max = match scope {
+            Scope::Ring => TAILS_MAX,
+            Scope::Slice(_) => TAILS_PER_SLICE_MAX,
         };
         let is_full = tails.iter().filter(|entry| !range.covers(entry.tail.range())).count() >= tails_max;
         // A widened tail also absorbs its siblings. Otherwise they would fill the list again, and their watchers would
@@ -64,7 +63,7 @@ impl Tails {
         let widened = candidates.min_by_key(width);
         let (is_widened, range) = (widened.is_some(), widened.unwrap_or_else(|| range.clone()));
         tails.extract_if(.., |entry| range.covers(entry.tail.range())).for_each(|entry| entry.tail.retire());
-        let tail = Rc::new(Tail::new(shards, range, now));
+        let tail = Rc::new(Tail::new(scope, range, now));
         tails.push(Entry { tail: tail.clone(), is_widened });
         tail
     }
@@ -72,10 +71,10 @@ impl Tails {
     /// Retires a tail.
     pub(super) fn remove(&mut self, tail: &Rc<Tail>) {
         tail.retire();
-        let Some(tails) = self.by_shards.get_mut(&tail.shards()) else { return };
+        let Some(tails) = self.by_scope.get_mut(&tail.scope()) else { return };
         tails.retain(|other| !Rc::ptr_eq(&other.tail, tail));
         if tails.is_empty() {
-            self.by_shards.remove(&tail.shards());
+            self.by_scope.remove(&tail.scope());
         }
     }
 
@@ -107,8 +106,8 @@ mod tests {
         let (mut tails, mut added) = (Tails::default(), 0);
         for number in 0..10_000 {
             let range = prefix(&format!("user/{number:04}/"));
-            if tails.find(Shards::All, &range).is_none() {
-                assert!(tails.add(Shards::All, &range, Instant::default()).range().covers(&range));
+            if tails.find(Scope::Ring, &range).is_none() {
+                assert!(tails.add(Scope::Ring, &range, Instant::default()).range().covers(&range));
                 added += 1;
             }
             assert!(tails.iter().count() <= TAILS_MAX);
@@ -121,8 +120,8 @@ mod tests {
     fn wider_tail_retires_the_tails_that_it_covers() {
         let mut tails = Tails::default();
         let [inner, other, _] =
-            ["ab", "b", "a"].map(|it| tails.add(Shards::All, &prefix(it), Instant::default()));
+            ["ab", "b", "a"].map(|it| tails.add(Scope::Ring, &prefix(it), Instant::default()));
         assert!(inner.is_retired() && !other.is_retired());
-        assert_eq!(tails.find(Shards::All, &prefix("ab")).unwrap().range(), &prefix("a"));
+        assert_eq!(tails.find(Scope::Ring, &prefix("ab")).unwrap().range(), &prefix("a"));
     }
 }

@@ -3,13 +3,14 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::{prefix_end, successor};
-use krita_proto::routing::shard_of;
+use krita_proto::ring::{HashRange, Ring, slice_of};
 use krita_proto::v1;
 use krita_proto::v1::watch::From;
 use krita_runtime::sim::SimRuntime;
@@ -23,14 +24,13 @@ use super::tails::BUFFERED_BYTES_MAX;
 use super::{ClusterInfo, Hub, ShardScanner};
 use crate::base::failure::Failure;
 use crate::context::testing::run_with_config;
-use crate::history::api::{ChangeReader, History, HistoryError, Page, PageLimits, RangeAfter, Shards};
+use crate::history::api::{ChangeReader, History, HistoryError, Page, PageLimits, RangeAfter};
 use crate::identity::ClusterId;
 use crate::machine::command::step::KeyRange;
 use crate::metrics::CoreMetrics;
 
 const SHARD_COUNT: u32 = 4;
-const CLUSTER: ClusterInfo =
-    ClusterInfo { id: ClusterId([1; 16]), shard_count: SHARD_COUNT, log_time_ms: 10 };
+const CLUSTER: ClusterInfo = ClusterInfo { id: ClusterId([1; 16]), log_time_ms: 10 };
 const LATENCY: Duration = Duration::from_millis(5);
 
 /// Pages are short, so that they often end inside a version.
@@ -45,6 +45,9 @@ struct FakeShards {
     clock: Cell<u64>,
     floor: Cell<u64>,
     log: RefCell<Vec<v1::Change>>,
+    ring: RefCell<Arc<Ring>>,
+    /// The next ring, which the hub learns after a scan has failed.
+    moved: RefCell<Option<Ring>>,
     down: RefCell<BTreeSet<u32>>,
     /// The key and the coordinator of a transaction that stays prepared.
     prepared: RefCell<Option<(Bytes, u32)>>,
@@ -54,7 +57,7 @@ struct FakeShards {
 
 struct FakeReader {
     fake: Fake,
-    shards: Shards,
+    part: HashRange,
     range: RangeAfter,
     /// The index of the next change in the log.
     next: usize,
@@ -83,8 +86,8 @@ impl Fake {
         self.commit(&[(key.to_owned().into(), Some("value".into()))].into())
     }
 
-    fn down(&self, shards: Shards) -> Vec<u32> {
-        let is_needed = |shard: &u32| shards == Shards::All || shards == Shards::One(*shard);
+    fn down(&self, part: HashRange) -> Vec<u32> {
+        let is_needed = |shard: &u32| self.ring().parts(part).any(|(owner, _)| owner == *shard);
         self.0.down.borrow().iter().copied().filter(is_needed).collect()
     }
 }
@@ -92,13 +95,13 @@ impl Fake {
 impl History for Fake {
     type Reader = FakeReader;
 
-    async fn start(&self, shards: Shards, _: &[KeyRange], deadline: Instant) -> Result<u64, HistoryError> {
+    async fn start(&self, part: HashRange, _: &[KeyRange], deadline: Instant) -> Result<u64, HistoryError> {
         self.0.starts.update(|starts| starts + 1);
         let version = self.0.clock.get();
-        while !self.down(shards).is_empty() && self.0.runtime.now() < deadline {
+        while !self.down(part).is_empty() && self.0.runtime.now() < deadline {
             self.0.runtime.sleep(LATENCY).await;
         }
-        let down = self.down(shards);
+        let down = self.down(part);
         if !down.is_empty() {
             return Err(HistoryError::Unavailable {
                 shards: down,
@@ -109,13 +112,13 @@ impl History for Fake {
         Ok(version)
     }
 
-    fn reader(&self, shards: Shards, mut ranges: Vec<RangeAfter>) -> FakeReader {
+    fn reader(&self, part: HashRange, mut ranges: Vec<RangeAfter>) -> FakeReader {
         self.0.readers.update(|readers| readers + 1);
         let range = ranges.remove(0);
         let next = self.0.log.borrow().partition_point(|change| change.version <= range.after);
         FakeReader {
             fake: self.clone(),
-            shards,
+            part,
             range,
             next,
             last: Page::default(),
@@ -127,7 +130,7 @@ impl History for Fake {
 
 impl FakeReader {
     fn read(&mut self) -> Result<Page, HistoryError> {
-        let mut unavailable = self.fake.down(self.shards);
+        let mut unavailable = self.fake.down(self.part);
         if let Some((key, coordinator)) = &*self.fake.0.prepared.borrow()
             && is_between(key, &self.range.range.start, &self.range.range.end)
         {
@@ -146,9 +149,7 @@ impl FakeReader {
         {
             self.next += 1;
             let KeyRange { start, end } = &self.range.range;
-            let is_on_shard =
-                [Shards::All, Shards::One(shard_of(&change.key, SHARD_COUNT))].contains(&self.shards);
-            if is_on_shard && is_between(&change.key, start, end) {
+            if self.part.contains_key(&change.key) && is_between(&change.key, start, end) {
                 page.changes.push(change.clone());
             }
         }
@@ -181,15 +182,24 @@ impl ChangeReader for FakeReader {
 }
 
 impl ShardScanner for Fake {
+    fn ring(&self) -> Arc<Ring> {
+        self.0.ring.borrow().clone()
+    }
+
     async fn scan(&self, scan: v1::Scan) -> Result<v1::ScanReply, Failure> {
         self.0.runtime.sleep(LATENCY).await;
-        if !self.down(Shards::One(scan.shard)).is_empty() {
+        let part = HashRange::from_wire(&scan.hash_range.unwrap()).unwrap();
+        if let Some(ring) = self.0.moved.take() {
+            self.0.ring.replace(Arc::new(ring));
+        }
+        if self.ring().owner_of(part).is_none() {
+            return Err(Failure::range_moved(part));
+        }
+        if !self.down(part).is_empty() {
             return Err(Failure::unavailable("no leader"));
         }
         let mut state = replay(&self.0.log.borrow());
-        state.retain(|key, _| {
-            shard_of(key, SHARD_COUNT) == scan.shard && is_between(key, &scan.start, &scan.end)
-        });
+        state.retain(|key, _| part.contains_key(key) && is_between(key, &scan.start, &scan.end));
         let more = state.len() > scan.items_max as usize;
         let items = state.into_iter().take(scan.items_max as usize);
         let items =
@@ -230,6 +240,8 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
             clock: Cell::new(100),
             floor: Cell::new(0),
             log: RefCell::default(),
+            ring: RefCell::new(Arc::new(Ring::plain(SHARD_COUNT))),
+            moved: RefCell::default(),
             down: RefCell::default(),
             prepared: RefCell::default(),
             starts: Cell::new(0),
@@ -406,7 +418,7 @@ fn since_counts_back_from_log_time() {
 #[test]
 fn unavailable_shard_pauses_only_the_watches_that_need_it() {
     run(async |world| {
-        let down = shard_of(b"a1", SHARD_COUNT) % SHARD_COUNT + 1;
+        let down = slice_of(b"a1", SHARD_COUNT) % SHARD_COUNT + 1;
         let range = world.start(watch("a")).await;
         let key = world.start(v1::Watch { end: successor(b"a1"), ..watch("a1") }).await;
         let notice =
@@ -491,10 +503,28 @@ fn large_values_of_one_version_are_delivered_without_being_buffered() {
 }
 
 #[test]
+fn initial_state_continues_across_a_split_and_a_merge() {
+    run(async |world| {
+        let names: Vec<_> = (10..40).map(|number| format!("a{number}")).collect();
+        names.iter().for_each(|key| _ = world.fake.put(key));
+        let mut request = v1::Watch { from: Some(From::Initial(true)), changes_max: 10, ..watch("a") };
+        let mut seen = Vec::new();
+        for starts in [vec![(0, 1), (77, 5)], vec![(0, 1), (77, 5), (1 << 63, 6)], vec![(0, 5)]] {
+            world.fake.0.moved.replace(Ring::new(SHARD_COUNT, starts));
+            let reply = world.poll(request.clone()).await;
+            assert!(reply.unavailable_shards.is_empty());
+            seen.extend(keys(&reply).into_iter().map(str::to_owned));
+            request = after(&request, &reply.cursor);
+        }
+        assert_eq!(seen, names);
+    });
+}
+
+#[test]
 fn transaction_prepared_on_another_key_does_not_pause_a_key_watch() {
     run(async |world| {
         let names = (100..).map(|number| format!("a{number}"));
-        let names: Vec<_> = names.filter(|key| shard_of(key.as_bytes(), SHARD_COUNT) == 1).take(5).collect();
+        let names: Vec<_> = names.filter(|key| slice_of(key.as_bytes(), SHARD_COUNT) == 1).take(5).collect();
         let mut requests = Vec::new();
         for key in &names {
             requests.push(world.start(v1::Watch { end: successor(key.as_bytes()), ..watch(key) }).await);

@@ -2,6 +2,7 @@
 //! and wakes waiting reads. `crate::history` drives it, on the replica's core.
 
 use futures_channel::oneshot;
+use krita_proto::ring::HashRange;
 use krita_raft::{EntryKind, Index, ProposeError, Term};
 use krita_runtime::{Instant, Notify, Runtime};
 
@@ -54,6 +55,26 @@ impl<R: Runtime> Replica<R> {
         }
     }
 
+    /// The hash range by which a read of `part` must filter the records. A shard keeps the records of ranges that it
+    /// has given away, so only a plain shard can do without.
+    ///
+    /// # Errors
+    /// Those of [`Self::led_history`], and RANGE_MOVED unless the shard owns all of the part.
+    pub(crate) fn history_filter(
+        &self,
+        part: HashRange,
+        slice_count: u32,
+    ) -> Result<Option<HashRange>, Failure> {
+        self.led_history()?;
+        let ownership = self.machine.data().expect("a shard with a history has keys").ownership();
+        let is_plain = ownership.is_plain() && self.shard <= slice_count;
+        let slice = is_plain.then(|| HashRange::of_slice(self.shard, slice_count));
+        match slice.or(ownership.range()).is_some_and(|owned| owned.covers(part)) {
+            true => Ok(Some(part).filter(|part| Some(*part) != slice)),
+            false => Err(Failure::range_moved(part)),
+        }
+    }
+
     /// Promises `target` as far as the ceiling allows, reserves a higher ceiling if necessary, and returns how far the
     /// history of the ranges is complete. The target advances the shard's clock, so it must not come from a client.
     pub(crate) fn resolve_history<'a>(
@@ -95,7 +116,7 @@ impl<R: Runtime> Replica<R> {
     /// Notifies a read once. The read must call [`Self::forget_history_read`] when it completes.
     pub(crate) fn wake_history_read(&mut self, read: u64, wake_on: WakeOn, notify: Notify) {
         if let Some(machine) = self.machine.data() {
-            self.history.wakeups.insert(read, wake_on, notify, machine.history());
+            self.history.wakeups.insert(read, wake_on, notify, machine);
         }
     }
 
@@ -135,7 +156,7 @@ impl<R: Runtime> Replica<R> {
         if !self.history.wakeups.is_empty()
             && let Some(machine) = self.machine.data()
         {
-            self.history.wakeups.on_applied(machine.history());
+            self.history.wakeups.on_applied(machine);
         }
     }
 

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use krita_proto::ring::HashRange;
 use krita_runtime::Notify;
 
-use crate::machine::history::History;
+use crate::machine::Machine;
 
 /// What a read waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WakeOn {
-    /// A change is recorded. Writes to keys that are not recorded do not wake the read.
+    /// A change is recorded, or the shard's hash range changes. Writes to keys that are not recorded do not wake the read.
     Change,
     /// Any entry is applied.
     Entry,
@@ -20,13 +21,25 @@ pub(crate) enum WakeOn {
 pub(crate) struct Wakeups {
     on_change: BTreeMap<u64, Notify>,
     on_entry: BTreeMap<u64, Notify>,
-    /// [`History::changes_total`] when `on_change` was last filled or woken.
+    /// As of when `on_change` was last filled or woken.
+    seen: Seen,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+struct Seen {
     changes_total: u64,
+    owned: Option<HashRange>,
+}
+
+impl Seen {
+    fn of(machine: &Machine) -> Self {
+        Self { changes_total: machine.history().changes_total(), owned: machine.ownership().range() }
+    }
 }
 
 impl Wakeups {
-    pub(super) fn insert(&mut self, read: u64, wake_on: WakeOn, notify: Notify, history: &History) {
-        self.changes_total = history.changes_total();
+    pub(super) fn insert(&mut self, read: u64, wake_on: WakeOn, notify: Notify, machine: &Machine) {
+        self.seen = Seen::of(machine);
         match wake_on {
             WakeOn::Change => self.on_change.insert(read, notify),
             WakeOn::Entry => self.on_entry.insert(read, notify),
@@ -44,8 +57,8 @@ impl Wakeups {
     }
 
     /// Called after entries were applied.
-    pub(super) fn on_applied(&mut self, history: &History) {
-        if std::mem::replace(&mut self.changes_total, history.changes_total()) != self.changes_total {
+    pub(super) fn on_applied(&mut self, machine: &Machine) {
+        if std::mem::replace(&mut self.seen, Seen::of(machine)) != self.seen {
             wake(&mut self.on_change);
         }
         wake(&mut self.on_entry);
