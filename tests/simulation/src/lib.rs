@@ -19,6 +19,7 @@
 //! - [`contention`]: in [`run_with_contention`], transactions on hot keys, which must finish once the faults stop.
 //! - `scenario`: short runs with wrong clocks and operator actions: [`expiry_watch`], keys with TTLs, locks and
 //!   watchers; [`queries`], indexes, queries, patches and range deletes.
+//! - [`sharding`]: those workloads while shards split and merge.
 //! - [`operators`]: what people do to clusters, with an outside prober (`probes`) on machines of their own (`site`).
 //! - [`sightings`]: what gossip makes of a cluster; [`joining`]: nodes that come later; [`growth`]: three nodes become
 //!   five and three again; [`failover`]: how long calls wait when a node dies;
@@ -73,6 +74,7 @@ pub mod process;
 pub mod queries;
 mod rot;
 mod scenario;
+pub mod sharding;
 pub mod shutdown;
 pub mod sightings;
 mod site;
@@ -103,6 +105,7 @@ use nemesis::Nemesis;
 use observer::Observed;
 use plan::Plan;
 use rot::Rot;
+use sharding::Resharder;
 use trace::Heard;
 use workload::{Scene, Worker};
 
@@ -120,6 +123,10 @@ const HEALED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Within this time after everything has been mended all moves of replicas are over.
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
+
+/// Within this time after the faults, all transfers end, and two more complete. An emptied shard can wait five
+/// minutes for a snapshot that no client has released.
+const RESHARDED_WITHIN: Duration = Duration::from_secs(700);
 
 /// By this time after the cluster serves again, elections are over and the last faulty requests have ended.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(4);
@@ -141,6 +148,8 @@ struct Run {
     bank: Option<Rc<Bank>>,
     /// In runs with hot keys.
     market: Option<Rc<Market>>,
+    /// In runs whose shards split and merge.
+    resharder: Option<Rc<Resharder>>,
     clients: Vec<HostId>,
     options: Rc<ClientOptions>,
     heard: Heard,
@@ -197,6 +206,7 @@ pub fn run_with_contention(seed: u64, shown: bool) -> Result<contention::Counts,
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Variant {
     Plain,
+    Short,
     Moves,
     Contention,
 }
@@ -206,6 +216,7 @@ impl Run {
         let mut plan = Plan::draw(&krita_runtime::sim::Random::new(seed ^ 0x706c_616e));
         match variant {
             Variant::Plain => {}
+            Variant::Short => (plan.clients, plan.lanes, plan.load) = (2, 1, Duration::from_secs(25)),
             Variant::Moves => plan.nodes = 4 + usize::try_from(seed % 3).expect("few"),
             Variant::Contention => (plan.clients, plan.lanes, plan.load) = (1, 1, Duration::from_secs(25)),
         }
@@ -253,12 +264,14 @@ impl Run {
             moves: None,
             bank: None,
             market: None,
+            resharder: None,
         }
     }
 
     fn finish(mut self) -> Result<Report, String> {
         self.start();
         self.nemesis.run();
+        self.stop_resharding();
         if let Some(moves) = self.moves.clone() {
             moves.is_over.set(true);
             let extent = (self.cluster.plan.shards, self.cluster.nodes.len());
@@ -275,6 +288,7 @@ impl Run {
         }
         self.scene.is_over.set(true);
         self.wait_for_lanes();
+        self.finish_resharding();
         if let Some(market) = self.market.clone() {
             self.demand(SERVES_WITHIN, "the hot keys cannot be read", |worker| market.check(worker));
         }
@@ -342,10 +356,29 @@ impl Run {
                 self.simulation.spawn_on(host, |_| mover.work());
             }
         }
+        self.start_resharding();
         let (addresses, observed, scene) =
             (self.cluster.addresses(), self.observed.clone(), self.scene.clone());
         self.simulation
             .spawn_on(self.clients[0], |runtime| observer::observe(runtime, addresses, observed, scene));
+    }
+
+    fn start_resharding(&self) {
+        let Some(resharder) = self.resharder.clone() else { return };
+        let host = self.clients[0];
+        let worker = self.worker(host, 700, Shared::new(&self.simulation.runtime(host)));
+        self.simulation.spawn_on(host, |_| resharder.work(worker));
+    }
+
+    fn stop_resharding(&self) {
+        self.resharder.iter().for_each(|resharder| resharder.stop());
+    }
+
+    fn finish_resharding(&mut self) {
+        let Some(resharder) = self.resharder.clone().filter(|resharder| !resharder.is_finished()) else {
+            return;
+        };
+        self.demand(RESHARDED_WITHIN, "the transfers do not end", |worker| resharder.finish(worker));
     }
 
     fn worker(&self, host: HostId, number: u64, shared: Rc<RefCell<Shared>>) -> Worker {
@@ -403,8 +436,10 @@ impl Run {
     }
 
     fn wait_for_equality(&mut self) -> checks::Statuses {
-        let takes_long =
-            self.nemesis.bad_disk().is_some() || self.moves.is_some() || self.cluster.plan.joiners > 0;
+        let takes_long = self.nemesis.bad_disk().is_some()
+            || self.moves.is_some()
+            || self.cluster.plan.joiners > 0
+            || self.resharder.is_some();
         let within = if takes_long { HEALED_WITHIN } else { EQUAL_WITHIN };
         let until = self.simulation.now() + within;
         loop {

@@ -51,6 +51,10 @@ pub(crate) struct Bank {
 }
 
 impl Bank {
+    pub(crate) fn transfers(&self) -> u64 {
+        self.transfers.get()
+    }
+
     pub(crate) fn new(shards: u32) -> Self {
         let zero = || Cell::new(0);
         Self {

@@ -44,7 +44,11 @@ pub enum Workloads {
 /// Everything that was wrong, as text.
 pub fn run(seed: u64, workloads: Workloads, shown: bool) -> Result<Counts, String> {
     let heard = Heard::default();
-    trace::listen(&heard, shown, || Scenario::new(seed, workloads, heard.clone()).finish())
+    trace::listen(&heard, shown, || run_on(Harness::new(seed, heard.clone()), workloads))
+}
+
+pub(crate) fn run_on(harness: Harness, workloads: Workloads) -> Result<Counts, String> {
+    Scenario::new(harness, workloads).finish()
 }
 
 struct Scenario {
@@ -57,8 +61,7 @@ struct Scenario {
 }
 
 impl Scenario {
-    fn new(seed: u64, workloads: Workloads, heard: Heard) -> Self {
-        let harness = Harness::new(seed, heard);
+    fn new(harness: Harness, workloads: Workloads) -> Self {
         Self {
             keys: Rc::new(Keys::new(harness.world.shard_count)),
             locks: Rc::default(),

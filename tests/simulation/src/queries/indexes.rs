@@ -12,6 +12,7 @@ use super::model::{Document, Field, PREFIX, TEMPORARY_PREFIX};
 use super::readers::read_pages;
 use crate::scenario::client::{Client, put, wrap};
 use crate::scenario::{Phase, operator};
+use crate::sharding::owning_shards;
 
 const BULK_PREFIX: &str = "bulk/";
 
@@ -77,7 +78,7 @@ pub(super) async fn build_and_verify(mut client: Client) {
             }
         }
         client.add("old indexes found clean", u64::from(is_old));
-        for shard in 1..=client.world.shard_count {
+        for shard in owning_shards(&mut client.worker.lane).await {
             verify(&mut client, index, shard).await;
         }
     }

@@ -28,21 +28,22 @@ use patchers::Patchers;
 /// Everything that was wrong, as text.
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let heard = Heard::default();
-    trace::listen(&heard, shown, || {
-        let mut harness = Harness::new(seed, heard.clone());
-        let (history, patchers) = (Rc::<History>::default(), Rc::<Patchers>::default());
-        if run_phases(&mut harness, &history, &patchers).is_continue() {
-            harness.check_cluster();
-        }
-        let checked = history.check(harness.expiry_tolerance()).and_then(|required| {
-            harness.world.counts.borrow_mut().add("keys that a query had to return", required);
-            patchers.check()
-        });
-        if let Err(problem) = checked {
-            harness.run.scene.violation(problem);
-        }
-        harness.verdict()
-    })
+    trace::listen(&heard, shown, || run_on(Harness::new(seed, heard.clone())))
+}
+
+pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {
+    let (history, patchers) = (Rc::<History>::default(), Rc::<Patchers>::default());
+    if run_phases(&mut harness, &history, &patchers).is_continue() {
+        harness.check_cluster();
+    }
+    let checked = history.check(harness.expiry_tolerance()).and_then(|required| {
+        harness.world.counts.borrow_mut().add("keys that a query had to return", required);
+        patchers.check()
+    });
+    if let Err(problem) = checked {
+        harness.run.scene.violation(problem);
+    }
+    harness.verdict()
 }
 
 /// Stops at the first step that does not end.
@@ -64,6 +65,8 @@ fn run_phases(harness: &mut Harness, history: &Rc<History>, patchers: &Rc<Patche
     harness.world.phase.set(Phase::Quiet);
     harness.await_end(&running, "a call of a client does not end")?;
     harness.run.nemesis.settle(RECOVERS_WITHIN);
+    // The indexes are verified by shard number, which must not change meanwhile.
+    harness.run.finish_resharding();
     harness.require("an index does not become ready", |(), client| indexes::build_and_verify(client), ())?;
     harness.require("stale index entries remain", |(), client| indexes::await_clean(client), ())?;
     harness.require("the documents cannot be queried", readers::read_final_state, history.clone())?;

@@ -23,6 +23,7 @@ use crate::client::Shared;
 use crate::cluster::State;
 use crate::plan::Plan;
 use crate::rot::Rot;
+use crate::sharding::Resharder;
 use crate::trace::Heard;
 use crate::{Run, SERVES_WITHIN, checks};
 use client::Client;
@@ -137,6 +138,7 @@ impl Harness {
         self.run.simulation.spawn_on(self.run.clients[0], |runtime| {
             crate::observer::observe(runtime, addresses, observed, scene)
         });
+        self.run.start_resharding();
         let hosts = self.run.cluster.nodes.iter().map(|node| node.host).collect();
         self.spawn(&self.disturbing, |client| clocks::disturb(client, hosts));
         self.spawn(&self.disturbing, |client| operator::work(client, self.run.cluster.nodes.len()));
@@ -145,11 +147,18 @@ impl Harness {
     /// Injects faults for [`LOAD`]. Then enters [`Phase::Calm`], and waits until the cluster serves again.
     pub(crate) fn run_faults(&mut self) -> ControlFlow<()> {
         self.run.nemesis.run_with_some_faults();
+        self.run.stop_resharding();
         self.world.phase.set(Phase::Calm);
         let disturbing = self.disturbing.clone();
         self.await_end(&disturbing, "the operator's changes are not undone")?;
         self.run.demand(SERVES_WITHIN, "it does not serve again", checks::every_key_serves);
         ControlFlow::Continue(())
+    }
+
+    /// Makes the shards split and merge during the faults.
+    pub(crate) fn resharded_by(mut self, resharder: Rc<Resharder>) -> Self {
+        self.run.resharder = Some(resharder);
+        self
     }
 
     pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
@@ -194,6 +203,7 @@ impl Harness {
 
     /// Checks what every run must end with, such as equal replicas.
     pub(crate) fn check_cluster(&mut self) {
+        self.run.finish_resharding();
         let statuses = self.run.wait_for_equality();
         checks::at_the_end(&self.run.scene, &self.run.heard, statuses, self.world.has_bad_disk);
     }

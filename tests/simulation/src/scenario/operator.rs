@@ -9,6 +9,7 @@ use kritaclient::core::message::Request;
 
 use super::Phase;
 use super::client::Client;
+use crate::sharding::owning_shards;
 
 /// Sends random changes until the faults end, and then recommissions the drained node.
 pub(crate) async fn work(mut client: Client, node_count: usize) {
@@ -21,7 +22,8 @@ pub(crate) async fn work(mut client: Client, node_count: usize) {
     }
     while client.phase() == Phase::Faults {
         client.pause(100, 1_500).await;
-        let shard = client.random().between(1, client.world.shard_count.into()) as u32;
+        let shards = owning_shards(&mut client.worker.lane).await;
+        let shard = client.pick(&shards);
         let (node, to_node) = (client.pick(&nodes), client.pick(&nodes));
         let (event, change) = match client.random().below(8) {
             0 => match drained {

@@ -1,0 +1,54 @@
+//! The other scenarios' workloads, faults and checkers, while shards split and merge all the time.
+//!
+//! The seed selects the workload, and whether shards may end inside a slice. The clients address slices, as released
+//! clients do; a lane adds the hash ranges that a divided slice needs.
+
+mod resharder;
+
+use std::rc::Rc;
+
+use crate::contention::Market;
+use crate::expiry_watch::{self, Workloads};
+use crate::money::Bank;
+use crate::scenario::Harness;
+use crate::trace::{self, Heard};
+use crate::{Counts, Run, Variant, queries};
+pub(crate) use resharder::{Resharder, owning_shards};
+
+/// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
+///
+/// # Errors
+/// Everything that was wrong, as text.
+pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
+    let (heard, resharder) = (Heard::default(), Rc::new(Resharder::draw(seed)));
+    let reshard = |mut run: Run| {
+        run.resharder = Some(resharder.clone());
+        run
+    };
+    let harness = || Harness::new(seed, heard.clone()).resharded_by(resharder.clone());
+    let outcome = trace::listen(&heard, shown, || match seed % 7 {
+        0 | 1 => with_bank(reshard(Run::new(seed, heard.clone(), Variant::Short))),
+        2..=4 => expiry_watch::run_on(harness(), Workloads::Both),
+        5 => queries::run_on(harness()),
+        _ => with_hot_keys(reshard(Run::new(seed, heard.clone(), Variant::Contention))),
+    });
+    let counts = outcome.map_err(|violations| format!("{violations}\nwith {resharder}"))?;
+    Ok([counts, resharder.counts()].into_iter().sum())
+}
+
+fn with_bank(mut run: Run) -> Result<Counts, String> {
+    let bank = Rc::new(Bank::new(run.cluster.plan.shards));
+    run.bank = Some(bank.clone());
+    let (report, mut counts) = (run.finish()?, Counts::default());
+    counts.add("faults", report.faults);
+    counts.add("bank transfers", bank.transfers());
+    Ok(counts)
+}
+
+fn with_hot_keys(mut run: Run) -> Result<Counts, String> {
+    run.market = Some(Rc::new(Market::new(run.cluster.plan.shards)));
+    let (report, mut counts) = (run.finish()?, Counts::default());
+    counts.add("faults", report.faults);
+    counts.add("runs with hot keys", 1);
+    Ok(counts)
+}
