@@ -2,16 +2,17 @@
 //!
 //! The log starts before the first page is copied, so each key is either unchanged since then or in the log. The copy
 //! followed by the log therefore equals the cluster at the log's end. One snapshot fixes that end: a change belongs to
-//! it exactly if its version is at most the snapshot's version of its shard.
+//! it exactly if its version is at most the snapshot's version of the shard that owned its key then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use bytes::Bytes;
-use kritaclient::{Error, shard_of};
+use kritaclient::{Error, slice_of};
 
-use super::manifest::{PART, ShardCopy, Span};
+use super::manifest::{PART, ShardCopy};
 use super::part::{Part, PartWriter, Record};
+use super::versions::Versions;
 use crate::failure::Failure;
 
 /// The buffered changes are written to parts once they take about this much memory.
@@ -48,7 +49,7 @@ pub(super) trait ChangeStream {
 
 /// The snapshot at which the log ends.
 pub(super) trait End {
-    fn version(&self, shard: u32) -> u64;
+    fn versions(&self) -> Versions;
 
     /// The key's state, or a removal.
     fn record(&self, key: Bytes) -> Result<Record, Error>;
@@ -61,15 +62,15 @@ pub(super) struct ChangeLog<'f, S> {
     /// Part of the file names, so that an earlier attempt's parts are never overwritten.
     start_version: u64,
     resolved_version: u64,
-    /// From shard 1 on.
-    shards: Vec<ShardLog>,
+    /// From slice 1 on.
+    slices: Vec<SliceLog>,
     buffered_bytes: usize,
     /// The keys whose last change lacks its value.
     omitted: BTreeSet<Bytes>,
 }
 
 #[derive(Clone, Default)]
-struct ShardLog {
+struct SliceLog {
     /// The last change to each key since the last part.
     buffer: BTreeMap<Bytes, Record>,
     parts: Vec<Part>,
@@ -77,14 +78,14 @@ struct ShardLog {
 
 impl<'f, S: ChangeStream> ChangeLog<'f, S> {
     /// Starts the log. Every page that is copied after this returns is covered by it.
-    pub(super) fn start(mut stream: S, folder: &'f Path, shard_count: usize) -> Result<Self, Failure> {
+    pub(super) fn start(mut stream: S, folder: &'f Path, slice_count: usize) -> Result<Self, Failure> {
         let (changes, resolved_version) = stream.next_page()?;
         let mut log = Self {
             stream,
             folder,
             start_version: resolved_version,
             resolved_version,
-            shards: vec![ShardLog::default(); shard_count],
+            slices: vec![SliceLog::default(); slice_count],
             buffered_bytes: 0,
             omitted: BTreeSet::new(),
         };
@@ -97,7 +98,7 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
         self.read_page()?.into_iter().try_for_each(|change| self.add(change))
     }
 
-    /// Ends the log at a snapshot that `take_snapshot` takes now, and appends it to the complete copies of the shards.
+    /// Ends the log at a snapshot that `take_snapshot` takes now, and appends it to the complete copies of the slices.
     pub(super) fn finish<E: End>(
         mut self,
         mut take_snapshot: impl FnMut() -> Result<E, Error>,
@@ -105,32 +106,33 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
     ) -> Result<(), Failure> {
         let mut later = Vec::new();
         let mut attempts = 1;
-        let end = loop {
+        let versions = loop {
             let end = take_snapshot()?;
-            later = self.advance_to(&end, later)?;
+            let versions = end.versions();
+            later = self.advance_to(&versions, later)?;
             match self.fetch_omitted(&end) {
-                Ok(()) => break end,
+                Ok(()) => break versions,
                 Err(Failure::Krita(Error::SnapshotEnded(_))) if attempts < END_ATTEMPTS_MAX => attempts += 1,
                 Err(failure) => return Err(failure),
             }
         };
         self.flush()?;
-        for ((shard, log), copy) in (1..).zip(self.shards).zip(copies) {
+        for ((slice, log), copy) in (1..).zip(self.slices).zip(copies) {
             copy.parts.extend(log.parts);
-            copy.spans = vec![Span { end: None, applied_index: end.version(shard), is_fresh: true }];
+            copy.spans = vec![versions.span_of(slice)];
         }
         Ok(())
     }
 
     /// Records exactly the changes that `end` contains, beginning with `unrecorded`. Returns the later ones that have
     /// been received.
-    fn advance_to(&mut self, end: &impl End, mut unrecorded: Vec<Change>) -> Result<Vec<Change>, Failure> {
-        let last_version = (1..).zip(&self.shards).map(|(shard, _)| end.version(shard)).max().unwrap_or(0);
+    fn advance_to(&mut self, end: &Versions, mut unrecorded: Vec<Change>) -> Result<Vec<Change>, Failure> {
+        let last_version = end.highest();
         let mut later = Vec::new();
         loop {
             for change in unrecorded {
                 let (key, version) = change.key_and_version();
-                match version <= end.version(self.shard_of(key)) {
+                match version <= end.of_key(key) {
                     true => self.add(change)?,
                     false => later.push(change),
                 }
@@ -161,19 +163,19 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
             Change::Complete(record) => {
                 self.omitted.remove(&record.key);
                 self.buffered_bytes += buffered_bytes(&record);
-                let position = self.shard_of(&record.key) as usize - 1;
-                let replaced = self.shards[position].buffer.insert(record.key.clone(), record);
+                let position = slice_of(&record.key, self.slices.len() as u32) as usize - 1;
+                let replaced = self.slices[position].buffer.insert(record.key.clone(), record);
                 self.buffered_bytes -= replaced.as_ref().map_or(0, buffered_bytes);
             }
         }
         if self.buffered_bytes >= BUFFER_BYTES_MAX { self.flush() } else { Ok(()) }
     }
 
-    /// Writes each shard's buffer as one part.
+    /// Writes each slice's buffer as one part.
     fn flush(&mut self) -> Result<(), Failure> {
-        for (shard, log) in (1u32..).zip(&mut self.shards) {
+        for (slice, log) in (1u32..).zip(&mut self.slices) {
             let Some(first_key) = log.buffer.keys().next() else { continue };
-            let file = format!("{PART}{shard:04}-after-{}-{:04}", self.start_version, log.parts.len() + 1);
+            let file = format!("{PART}{slice:04}-after-{}-{:04}", self.start_version, log.parts.len() + 1);
             let written = PartWriter::create(self.folder, file, first_key).and_then(|mut part| {
                 log.buffer.values().try_for_each(|record| part.write(record))?;
                 part.finish()
@@ -183,10 +185,6 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
         }
         self.buffered_bytes = 0;
         Ok(())
-    }
-
-    fn shard_of(&self, key: &[u8]) -> u32 {
-        shard_of(key, self.shards.len() as u32)
     }
 }
 
@@ -199,14 +197,16 @@ mod tests {
     use std::cell::Cell;
     use std::fs;
 
-    use kritaclient::ErrorCode;
+    use kritaclient::{ErrorCode, HashRange};
     use proptest::prelude::*;
 
     use super::super::manifest::path_of;
     use super::super::merged::Merged;
     use super::*;
 
+    /// Three shards share two slices, so that both are divided.
     const SHARDS: u32 = 3;
+    const SLICES: u32 = 2;
 
     /// A key, its new value or `None` for a delete, and whether a change omits the value. Its version is its position
     /// plus one.
@@ -240,14 +240,15 @@ mod tests {
     }
 
     impl End for Cut<'_> {
-        fn version(&self, shard: u32) -> u64 {
-            self.versions[shard as usize - 1]
+        fn versions(&self) -> Versions {
+            let ranges = (1..=SHARDS).map(|shard| HashRange::of_slice(shard, SHARDS));
+            Versions::new(SLICES, ranges.zip(self.versions.clone()).collect())
         }
 
         fn record(&self, key: Bytes) -> Result<Record, Error> {
             let left = self.reads_left.get().checked_sub(1);
             self.reads_left.set(left.ok_or(Error::new(ErrorCode::SnapshotEnded, "expired"))?);
-            let included = (1..=self.version(shard_of(&key, SHARDS))).zip(self.writes);
+            let included = (1..=self.versions[slice_of(&key, SHARDS) as usize - 1]).zip(self.writes);
             let last = included.filter(|(_, write)| write.0 == key[0]).last();
             Ok(last.map_or(Record::removed(key, 0), |(version, write)| record(version, *write)))
         }
@@ -265,19 +266,21 @@ mod tests {
         ) {
             let folder = std::env::temp_dir().join(format!("krita-change-log-{}-{seed:x}", std::process::id()));
             fs::create_dir_all(&folder).unwrap();
-            let mut log = ChangeLog::start(Writes(&writes, 0), &folder, SHARDS as usize).unwrap();
+            let mut log = ChangeLog::start(Writes(&writes, 0), &folder, SLICES as usize).unwrap();
             log.flush().unwrap();
             log.advance().unwrap();
             let mut cuts = [(first, first_reads), (second, u32::MAX)].into_iter();
+            let mut last = Vec::new();
             let take_snapshot = || {
                 let (versions, reads) = cuts.next().unwrap();
+                last.clone_from(&versions);
                 Ok(Cut { writes: &writes, versions, reads_left: Cell::new(reads) })
             };
-            let mut copies = vec![ShardCopy::default(); SHARDS as usize];
+            let mut copies = vec![ShardCopy::default(); SLICES as usize];
             log.finish(take_snapshot, &mut copies).unwrap();
 
-            let versions = copies.iter().map(|copy| copy.spans[0].applied_index).collect();
-            let cut = Cut { writes: &writes, versions, reads_left: Cell::new(u32::MAX) };
+            let cut = Cut { writes: &writes, versions: last, reads_left: Cell::new(u32::MAX) };
+            prop_assert_eq!(&copies[1].spans, &[cut.versions().span_of(2)]);
             let all_keys = (0..8).map(|key| cut.record(vec![key].into()).unwrap());
             let expected: Vec<Record> = all_keys.filter(|record| record.value.is_some()).collect();
             let parts = copies.iter().flat_map(|copy| &copy.parts).map(|part| (path_of(&folder, part), part));

@@ -1,8 +1,10 @@
-//! Copies a shard as of one moment, on top of what earlier moments gave: only what has changed travels.
+//! Copies a shard as of one moment, on top of what earlier moments gave: only what has changed travels. One stream
+//! of pages feeds the copies of all of the shard's slices.
 //!
 //! A key is unchanged only if both its version and its checksum match the earlier copy. The version alone proves
 //! nothing: after a data directory was rolled back, together with its clock, a version can name another value.
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -10,126 +12,203 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use kritaclient::blocking::Snapshot;
-use kritaclient::{Error, SnapshotPage, v1, value_checksum};
+use kritaclient::{Error, HashRange, SnapshotPage, slice_of, v1, value_checksum};
 
 use super::manifest::{PART, ShardCopy, Span, path_of};
 use super::merged::Merged;
 use super::part::{PartWriter, Record};
 use super::unwritable;
+use super::versions::Versions;
 use crate::failure::Failure;
 
-/// A part that has reached this length, or has taken this long, is closed. A copy that is broken off loses no more than
-/// that of each shard: a busy cluster may hold a moment for two seconds only.
+/// The parts of a stream are closed when one has reached this length, or after this time for each of them. A command
+/// that is killed loses no more than that.
 const PART_BYTES: u64 = 64 << 20;
 const PART_TIME: Duration = Duration::from_millis(500);
 
 /// The cluster at one moment.
 pub(super) trait Moment {
-    fn applied_index(&self, shard: u32) -> u64;
-    fn page(&self, shard: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error>;
+    fn page(&self, range: HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error>;
 }
 
 impl Moment for Snapshot {
-    fn applied_index(&self, shard: u32) -> u64 {
-        self.applied_index(shard)
-    }
-
-    fn page(&self, shard: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error> {
-        self.page(shard, start, values_since)
+    fn page(&self, range: HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error> {
+        self.page_in(range, start, values_since)
     }
 }
 
-/// A shard that is being copied.
+/// Records a step in a slice's copy that need not be repeated.
+type Save<'c> = dyn Fn(u32, &ShardCopy) -> Result<(), Failure> + Sync + 'c;
+
+/// Adjacent slices that are being copied.
 pub(super) struct Copying<'c, M> {
     pub(super) moment: &'c M,
-    pub(super) shard: u32,
+    /// No page of `moment` is older.
+    pub(super) versions: &'c Versions,
+    pub(super) slices: RangeInclusive<u32>,
     pub(super) folder: &'c Path,
     /// Hears how many keys more were gone over.
     pub(super) at: &'c (dyn Fn(u64) + Sync),
-    /// Hears of every step that need not be done again.
-    pub(super) save: &'c (dyn Fn(&ShardCopy) -> Result<(), Failure> + Sync),
+    pub(super) save: &'c Save<'c>,
 }
 
-/// The result of copying a shard.
+/// The result of copying slices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Copied {
     pub(super) keys: u64,
-    /// The shard has lost changes that the earlier copy has.
-    pub(super) was_rolled_back: bool,
+    /// The number of slices that have lost changes which the earlier copy has.
+    pub(super) rolled_back: usize,
 }
 
 impl<M: Moment> Copying<'_, M> {
-    /// Brings the copy up to date with the snapshot.
-    pub(super) fn run(&self, copy: &mut ShardCopy) -> Result<Copied, Failure> {
-        let earlier = copy.clone();
-        let paths = earlier.parts.iter().map(|part| (path_of(self.folder, part), part));
-        let mut before = Merged::new(paths.collect(), false).map_err(without_them)?;
-        let mut out = Output { folder: self.folder, shard: self.shard, part: None };
-        let version = self.moment.applied_index(self.shard);
-        let mut was_rolled_back = earlier.spans.iter().any(|span| span.applied_index > version);
-        let mut needs_all_values = was_rolled_back;
-        let mut keys = 0;
-        let mut start = Bytes::new();
-        let mut began = Instant::now();
+    /// Brings the copies, one for each slice, up to date with the snapshot.
+    pub(super) fn run(&self, copies: Vec<ShardCopy>) -> Result<Copied, Failure> {
+        let open = |(slice, copy)| SliceCopy::open(self.folder, slice, copy, self.versions.span_of(slice));
+        let mut slices: Vec<SliceCopy<'_>> =
+            self.slices.clone().zip(copies).map(open).collect::<Result<_, _>>()?;
+        let range = self.versions.range_of_all(&self.slices);
+        let mut needs_all_values = slices.iter().any(|slice| slice.was_rolled_back);
+        let (mut start, mut saved_to, mut saved_at) = (Bytes::new(), Bytes::new(), Instant::now());
         loop {
-            let (span, until) = earlier.span_at(&start)?;
-            let is_fresh = span.is_some_and(|span| span.is_fresh);
-            let since = span.filter(|_| !needs_all_values).map_or(0, |span| span.applied_index);
-            let page = self.moment.page(self.shard, start, since)?;
-            let (mut next, keys_before) = (page.next, keys);
+            let (since, until) = known_at(&mut slices, &start)?;
+            let since = if needs_all_values { 0 } else { since };
+            let page = match self.moment.page(range, start.clone(), since) {
+                Ok(page) => page,
+                // A busy cluster may hold a snapshot for only two seconds. The next one continues from here.
+                Err(error) if start > saved_to => {
+                    return self.save_all(&mut slices, Some(&start)).and(Err(error.into()));
+                }
+                Err(error) => return Err(error.into()),
+            };
+            let (mut next, keys_before) = (page.next, keys_in(&slices));
             for item in page.items {
                 if until.as_ref().is_some_and(|until| item.key >= *until) {
                     // From here on less is known.
                     next = until;
                     break;
                 }
-                while let Some(gone) = before.next_before(Some(&item.key)).map_err(without_them)? {
-                    out.write(copy, &Record::removed(gone.key, gone.version))?;
-                }
-                let deadline_ms = match item.deadline {
-                    // Its holder would not know of a restored lease.
-                    Some(deadline) if deadline.lease => continue,
-                    deadline => deadline.map_or(0, |deadline| deadline.at_ms),
-                };
-                let known = before.peek(&item.key);
-                let same = known.filter(|known| is_same(known, &item, is_fresh));
-                was_rolled_back |= same.is_none() && item.checksum.is_some();
-                // An older kritactl copies a key without its deadline.
-                let is_unchanged = same.is_some_and(|same| same.deadline_ms == deadline_ms);
-                if item.omitted && !is_unchanged {
+                let place =
+                    slice_of(&item.key, self.versions.slice_count()).checked_sub(*self.slices.start());
+                let slice = place.and_then(|place| slices.get_mut(place as usize));
+                let slice =
+                    slice.ok_or_else(|| cannot_copy(&item.key, "the node returned it for another slice"))?;
+                if let Taken::NeedsValue(key) = slice.take(item)? {
                     if since == 0 {
-                        return Err(inconsistent(&item.key));
+                        return Err(cannot_copy(&key, "the node omitted its value"));
                     }
                     // The value is needed after all, and probably those of the following keys too.
-                    (needs_all_values, next) = (true, Some(item.key));
+                    (needs_all_values, next) = (true, Some(key));
                     break;
                 }
-                if known.is_some() {
-                    before.next_before(None).map_err(without_them)?;
-                }
-                keys += 1;
-                if !is_unchanged {
-                    out.write(
-                        copy,
-                        &Record { deadline_ms, ..Record::new(item.key, item.version, item.value) },
-                    )?;
-                }
             }
-            while let Some(gone) = before.next_before(next.as_deref()).map_err(without_them)? {
-                out.write(copy, &Record::removed(gone.key, gone.version))?;
+            slices.iter_mut().try_for_each(|slice| slice.remove_before(next.as_deref()))?;
+            (self.at)(keys_in(&slices) - keys_before);
+            let Some(next) = next else { break };
+            let is_large = slices.iter().any(|slice| slice.out.bytes() >= PART_BYTES);
+            if is_large || saved_at.elapsed() >= PART_TIME * slices.len() as u32 {
+                self.save_all(&mut slices, Some(&next))?;
+                (saved_to, saved_at) = (next.clone(), Instant::now());
             }
-            (self.at)(keys - keys_before);
-            if next.is_none() || out.bytes() >= PART_BYTES || began.elapsed() >= PART_TIME {
-                began = Instant::now();
-                out.close(copy)?;
-                copy.spans = earlier.spans_behind(next.as_ref(), version)?;
-                (self.save)(copy)?;
-            }
-            match next {
-                Some(next) => start = next,
-                None => return Ok(Copied { keys, was_rolled_back }),
-            }
+            start = next;
         }
+        self.save_all(&mut slices, None)?;
+        let rolled_back = slices.iter().filter(|slice| slice.was_rolled_back).count();
+        Ok(Copied { keys: keys_in(&slices), rolled_back })
+    }
+
+    /// Closes the parts, and records that all keys before `end` have been copied.
+    fn save_all(&self, slices: &mut [SliceCopy<'_>], end: Option<&Bytes>) -> Result<(), Failure> {
+        for slice in slices {
+            slice.out.close(&mut slice.copy)?;
+            slice.copy.spans = slice.earlier.spans_behind(end, &slice.now)?;
+            (self.save)(slice.out.slice, &slice.copy)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the version up to which the earlier copies of all slices have the changes to the keys from `start` on, and
+/// the key at which that ends. Selects each slice's span for the next page.
+fn known_at(slices: &mut [SliceCopy<'_>], start: &Bytes) -> Result<(u64, Option<Bytes>), Failure> {
+    let (mut since, mut until) = (u64::MAX, None);
+    for slice in slices {
+        let (span, end) = slice.earlier.span_at(start)?;
+        slice.is_fresh = span.is_some_and(|span| span.is_fresh);
+        since = since.min(span.map_or(0, Span::lowest));
+        until = until.into_iter().chain(end).min();
+    }
+    Ok((since, until))
+}
+
+fn keys_in(slices: &[SliceCopy<'_>]) -> u64 {
+    slices.iter().map(|slice| slice.keys).sum()
+}
+
+/// The copy of one slice, while it is brought up to date.
+struct SliceCopy<'c> {
+    earlier: ShardCopy,
+    /// The keys of `earlier` that have not been compared yet.
+    before: Merged,
+    /// Whether the running command made the span of `earlier` that covers the current page.
+    is_fresh: bool,
+    copy: ShardCopy,
+    /// Describes the copy once it is complete.
+    now: Span,
+    out: Output<'c>,
+    keys: u64,
+    was_rolled_back: bool,
+}
+
+/// What became of an item.
+enum Taken {
+    Done,
+    /// The node omitted the value of this key, and the earlier copy lacks it.
+    NeedsValue(Bytes),
+}
+
+impl<'c> SliceCopy<'c> {
+    fn open(folder: &'c Path, slice: u32, copy: ShardCopy, now: Span) -> Result<Self, Failure> {
+        let paths = copy.parts.iter().map(|part| (path_of(folder, part), part));
+        let before = Merged::new(paths.collect(), false).map_err(without_them)?;
+        let has_fallen = |span: &Span| span.applied_index > now.applied_index || span.lowest() > now.lowest();
+        let was_rolled_back = copy.spans.iter().any(has_fallen);
+        let out = Output { folder, slice, part: None };
+        Ok(Self { earlier: copy.clone(), before, is_fresh: false, copy, now, out, keys: 0, was_rolled_back })
+    }
+
+    /// Copies the slice's next item, unless the earlier copy has it.
+    fn take(&mut self, item: v1::ScanItem) -> Result<Taken, Failure> {
+        self.remove_before(Some(&item.key))?;
+        let deadline_ms = match item.deadline {
+            // Its holder would not know of a restored lease.
+            Some(deadline) if deadline.lease => return Ok(Taken::Done),
+            deadline => deadline.map_or(0, |deadline| deadline.at_ms),
+        };
+        let known = self.before.peek(&item.key);
+        let same = known.filter(|known| is_same(known, &item, self.is_fresh));
+        self.was_rolled_back |= same.is_none() && item.checksum.is_some();
+        // An older kritactl copies a key without its deadline.
+        let is_unchanged = same.is_some_and(|same| same.deadline_ms == deadline_ms);
+        if item.omitted && !is_unchanged {
+            return Ok(Taken::NeedsValue(item.key));
+        }
+        if known.is_some() {
+            self.before.next_before(None).map_err(without_them)?;
+        }
+        self.keys += 1;
+        if !is_unchanged {
+            let record = Record { deadline_ms, ..Record::new(item.key, item.version, item.value) };
+            self.out.write(&self.copy, &record)?;
+        }
+        Ok(Taken::Done)
+    }
+
+    /// Records that the remaining keys of the earlier copy before `end` no longer exist.
+    fn remove_before(&mut self, end: Option<&[u8]>) -> Result<(), Failure> {
+        while let Some(gone) = self.before.next_before(end).map_err(without_them)? {
+            self.out.write(&self.copy, &Record::removed(gone.key, gone.version))?;
+        }
+        Ok(())
     }
 }
 
@@ -148,9 +227,9 @@ fn without_them(failure: Failure) -> Failure {
     ))
 }
 
-fn inconsistent(key: &[u8]) -> Failure {
+fn cannot_copy(key: &[u8], reason: &str) -> Failure {
     let key = crate::output::shown(key);
-    Failure::Refused(format!("cannot copy key {key}: the node omitted its value"))
+    Failure::Refused(format!("cannot copy key {key}: {reason}"))
 }
 
 impl ShardCopy {
@@ -166,9 +245,8 @@ impl ShardCopy {
     }
 
     /// The spans after all keys before `end` were copied anew.
-    fn spans_behind(&self, end: Option<&Bytes>, applied_index: u64) -> Result<Vec<Span>, Failure> {
-        let mut spans =
-            vec![Span { end: end.map(|end| BASE64_STANDARD.encode(end)), applied_index, is_fresh: true }];
+    fn spans_behind(&self, end: Option<&Bytes>, now: &Span) -> Result<Vec<Span>, Failure> {
+        let mut spans = vec![Span { end: end.map(|end| BASE64_STANDARD.encode(end)), ..now.clone() }];
         let Some(copied_to) = end else { return Ok(spans) };
         for span in &self.spans {
             let end = span.end.as_deref().map(from_base64).transpose()?;
@@ -188,7 +266,7 @@ fn from_base64(text: &str) -> Result<Bytes, Failure> {
 /// The part that is being written.
 struct Output<'c> {
     folder: &'c Path,
-    shard: u32,
+    slice: u32,
     part: Option<PartWriter>,
 }
 
@@ -198,7 +276,7 @@ impl Output<'_> {
         let writer = match &mut self.part {
             Some(writer) => writer,
             None => {
-                let file = format!("{PART}{:04}-{:04}", self.shard, copy.parts.len() + 1);
+                let file = format!("{PART}{:04}-{:04}", self.slice, copy.parts.len() + 1);
                 self.part.insert(PartWriter::create(self.folder, file, &record.key).map_err(named)?)
             }
         };

@@ -20,6 +20,7 @@ use super::look::{backups_in, is_named_by_moment};
 use super::manifest::{MANIFEST, Manifest, ShardCopy, UNFINISHED, has_all, path_of};
 use super::merged::Merged;
 use super::metadata::Metadata;
+use super::versions::Versions;
 use super::{PIECE_TIMEOUT, SHARDS_AT_ONCE, private_folder, sync_folder};
 use crate::connection::Target;
 use crate::failure::Failure;
@@ -242,16 +243,16 @@ impl Copy {
     fn copy_one_snapshot(&self, progress: &Progress, steps: &AtomicU64) -> Result<SystemTime, Failure> {
         let taken_at = SystemTime::now();
         let snapshot = self.client.snapshot()?;
-        self.copy_shards(&snapshot, snapshot.shard_count() as usize, progress, steps)?;
+        self.copy_shards(&snapshot, &Versions::of(&snapshot), progress, steps)?;
         Ok(taken_at)
     }
 
     fn copy_with_change_log(&self, progress: &Progress, steps: &AtomicU64) -> Result<SystemTime, Failure> {
-        let shard_count = self.client.cluster_status()?.shards.len();
-        let mut log = ChangeLog::start(AllChanges::start(&self.client)?, &self.draft.folder, shard_count)?;
-        let snapshots = SuccessiveSnapshots::start(&self.client)?;
+        let slice_count = self.client.cluster_status()?.shards.len();
+        let mut log = ChangeLog::start(AllChanges::start(&self.client)?, &self.draft.folder, slice_count)?;
+        let (snapshots, versions) = SuccessiveSnapshots::start(&self.client)?;
         thread::scope(|scope| {
-            let copying = scope.spawn(|| self.copy_shards(&snapshots, shard_count, progress, steps));
+            let copying = scope.spawn(|| self.copy_shards(&snapshots, &versions, progress, steps));
             // If the log fails, the copy still completes, and the next attempt builds on it.
             while !copying.is_finished() {
                 log.advance()?;
@@ -273,32 +274,30 @@ impl Copy {
     fn copy_shards(
         &self,
         moment: &(impl Moment + Sync),
-        shard_count: usize,
+        versions: &Versions,
         progress: &Progress,
         steps: &AtomicU64,
     ) -> Result<(), Failure> {
-        self.draft.manifest().shards.resize(shard_count, ShardCopy::default());
+        let (slice_count, streams) = (versions.slice_count() as usize, versions.streams());
+        self.draft.manifest().shards.resize(slice_count, ShardCopy::default());
         let (next, keys, seen) = (AtomicUsize::new(0), AtomicU64::new(0), AtomicU64::new(0));
         let (has_failed, rolled_back) = (AtomicBool::new(false), AtomicUsize::new(0));
         let work = || -> Result<(), Failure> {
             while !has_failed.load(Ordering::Relaxed) {
-                let place = next.fetch_add(1, Ordering::Relaxed);
-                if place >= shard_count {
-                    break;
-                }
-                let save = |copy: &ShardCopy| {
+                let Some(slices) = streams.get(next.fetch_add(1, Ordering::Relaxed)).cloned() else { break };
+                let save = |slice: u32, copy: &ShardCopy| {
                     steps.fetch_add(1, Ordering::Relaxed);
-                    self.draft.note(place, copy, Instant::now())
+                    self.draft.note(slice as usize - 1, copy, Instant::now())
                 };
                 let at = |more| progress.at(seen.fetch_add(more, Ordering::Relaxed) + more);
-                let mut copy = self.draft.manifest().shards[place].clone();
-                let shard = u32::try_from(place + 1).unwrap_or(u32::MAX);
-                let copying = Copying { moment, shard, folder: &self.draft.folder, at: &at, save: &save };
-                let copied =
-                    copying.run(&mut copy).inspect_err(|_| has_failed.store(true, Ordering::Relaxed));
+                let places = *slices.start() as usize - 1..*slices.end() as usize;
+                let copies = self.draft.manifest().shards[places].to_vec();
+                let copying =
+                    Copying { moment, versions, slices, folder: &self.draft.folder, at: &at, save: &save };
+                let copied = copying.run(copies).inspect_err(|_| has_failed.store(true, Ordering::Relaxed));
                 let copied = copied?;
                 keys.fetch_add(copied.keys, Ordering::Relaxed);
-                rolled_back.fetch_add(usize::from(copied.was_rolled_back), Ordering::Relaxed);
+                rolled_back.fetch_add(copied.rolled_back, Ordering::Relaxed);
             }
             Ok(())
         };
@@ -306,9 +305,10 @@ impl Copy {
             let workers: Vec<_> = (0..SHARDS_AT_ONCE).map(|_| scope.spawn(work)).collect();
             workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
         });
-        if let shards @ 1.. = rolled_back.into_inner() {
+        if let count @ 1.. = rolled_back.into_inner() {
+            let unit = if versions.has_shard_per_slice() { "shards" } else { "slices" };
             note::say(format_args!(
-                "warning: {shards} of {shard_count} shards have lost changes that the previous backup contains, \
+                "warning: {count} of {slice_count} {unit} have lost changes that the previous backup contains, \
                  as after a disk rollback or `shard recover`; this backup holds their current data"
             ));
         }

@@ -36,7 +36,7 @@ impl Draft {
         self.manifest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes how far the copy of a shard is; `place` = its number - 1.
+    /// Notes how far the copy of a slice is; `place` = its number - 1.
     pub(super) fn note(&self, place: usize, copy: &ShardCopy, now: Instant) -> Result<(), Failure> {
         self.manifest().shards[place] = copy.clone();
         match self.written_at.try_lock() {
@@ -101,7 +101,7 @@ mod tests {
         let manifest = Manifest::new("c".to_owned(), "1".to_owned(), SHARDS);
         let draft = Draft::begin(folder.clone(), manifest.clone(), began).unwrap();
         let copy = ShardCopy {
-            spans: vec![Span { end: None, applied_index: 7, is_fresh: false }],
+            spans: vec![Span { end: None, applied_index: 7, applied_index_min: None, is_fresh: false }],
             parts: Vec::new(),
         };
         let copied = || {

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::blocking::{Client, Snapshot, Watch};
-use kritaclient::{Deadline, Error, ErrorCode, SnapshotPage, WatchOptions};
+use kritaclient::{Deadline, Error, ErrorCode, HashRange, SnapshotPage, WatchOptions};
 
 use super::change_log::{Change, ChangeStream, End};
 use super::copying::Moment;
 use super::part::Record;
+use super::versions::Versions;
 
 /// How many snapshots in a row may expire, or fail to start, before one page is read.
 const ATTEMPTS_PER_PAGE_MAX: u32 = 10;
@@ -24,17 +25,16 @@ const PAUSE_MAX: Duration = Duration::from_secs(180);
 /// Reads each page from the current snapshot, and takes another when that has expired.
 pub(super) struct SuccessiveSnapshots<'c> {
     client: &'c Client,
-    /// Each shard's version in the first snapshot. No page is older.
-    versions: Vec<u64>,
     /// The snapshot, and how many preceded it.
     current: Mutex<(Snapshot, u64)>,
 }
 
 impl<'c> SuccessiveSnapshots<'c> {
-    pub(super) fn start(client: &'c Client) -> Result<Self, Error> {
+    /// Also returns the versions of the first snapshot. No page is older.
+    pub(super) fn start(client: &'c Client) -> Result<(Self, Versions), Error> {
         let first = client.snapshot()?;
-        let versions = (1..=first.shard_count()).map(|shard| first.applied_index(shard)).collect();
-        Ok(Self { client, versions, current: Mutex::new((first, 0)) })
+        let versions = Versions::of(&first);
+        Ok((Self { client, current: Mutex::new((first, 0)) }, versions))
     }
 
     /// Replaces the snapshot with this number, unless another thread already has.
@@ -48,15 +48,11 @@ impl<'c> SuccessiveSnapshots<'c> {
 }
 
 impl Moment for SuccessiveSnapshots<'_> {
-    fn applied_index(&self, shard: u32) -> u64 {
-        self.versions[shard as usize - 1]
-    }
-
-    fn page(&self, shard: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error> {
+    fn page(&self, range: HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error> {
         let mut attempts = 1;
         loop {
             let (snapshot, number) = self.current.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            match snapshot.page(shard, start.clone(), values_since) {
+            match snapshot.page_in(range, start.clone(), values_since) {
                 Err(Error::SnapshotEnded(_) | Error::Unavailable(_)) if attempts < ATTEMPTS_PER_PAGE_MAX => {
                     attempts += 1;
                     self.replace(number)?;
@@ -107,8 +103,8 @@ fn change(change: &kritaclient::Change) -> Change {
 }
 
 impl End for Snapshot {
-    fn version(&self, shard: u32) -> u64 {
-        self.applied_index(shard)
+    fn versions(&self) -> Versions {
+        Versions::of(self)
     }
 
     fn record(&self, key: Bytes) -> Result<Record, Error> {

@@ -38,11 +38,11 @@ pub(super) struct Manifest {
     /// Roles, tokens and settings; `None` if the backup has keys only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) metadata: Option<Metadata>,
-    /// From shard 1 on.
+    /// One for each slice, from slice 1.
     pub(super) shards: Vec<ShardCopy>,
 }
 
-/// What a backup has of one shard.
+/// What a backup has of one slice.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(super) struct ShardCopy {
     /// As of which version of the shard its keys are, from the first key on; keys behind the last span are missing.
@@ -56,15 +56,25 @@ pub(super) struct ShardCopy {
 pub(super) struct Span {
     /// Its end, exclusive, in base64; `None` = behind the last key.
     pub(super) end: Option<String>,
-    /// The shard's version when the range was copied.
+    /// The shard's version when the range was copied; the highest, if shards shared the slice.
     pub(super) applied_index: u64,
+    /// The lowest of those versions, if they differed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) applied_index_min: Option<u64>,
     /// The running command has copied the range, so the cluster has not been rolled back since.
     #[serde(skip)]
     pub(super) is_fresh: bool,
 }
 
+impl Span {
+    /// Every change after the copy has a higher version than this.
+    pub(super) fn lowest(&self) -> u64 {
+        self.applied_index_min.unwrap_or(self.applied_index)
+    }
+}
+
 impl Manifest {
-    pub(super) fn new(cluster_name: String, cluster_id: String, shard_count: usize) -> Self {
+    pub(super) fn new(cluster_name: String, cluster_id: String, slice_count: usize) -> Self {
         Self {
             krita_backup: FORMAT,
             cluster_name,
@@ -72,7 +82,7 @@ impl Manifest {
             taken_at: String::new(),
             keys: 0,
             metadata: None,
-            shards: vec![ShardCopy::default(); shard_count],
+            shards: vec![ShardCopy::default(); slice_count],
         }
     }
 

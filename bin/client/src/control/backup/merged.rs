@@ -1,4 +1,4 @@
-//! A shard's keys as several parts tell them together: of each key the latest part that has it.
+//! A slice's keys as several parts tell them together: of each key the latest part that has it.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -2,10 +2,11 @@
 //!
 //! | module | does |
 //! |---|---|
-//! | [`part`] | a file with some keys of a shard |
+//! | [`part`] | a file with some keys of a slice |
 //! | [`merged`] | reads several of them as one |
 //! | [`manifest`] | what a backup consists of |
 //! | [`draft`] | the manifest while a backup is being made |
+//! | [`versions`] | relates a snapshot's shards to the slices, by which a backup is organized |
 //! | [`copying`] | copies what has changed in a shard |
 //! | [`change_log`], [`live`] | complete a copy that takes longer than one snapshot lasts |
 //! | [`metadata`] | roles, tokens, settings, feeds and index definitions |
@@ -24,6 +25,7 @@ mod merged;
 mod metadata;
 mod part;
 mod restore;
+mod versions;
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

@@ -1,4 +1,4 @@
-//! A file of a backup: some keys of one shard, in order.
+//! A file of a backup: some keys of one slice, in order.
 //!
 //! ```text
 //! offset  size  field, little-endian

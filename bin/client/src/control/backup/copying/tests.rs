@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs;
+use std::sync::Mutex;
 
 use kritaclient::ErrorCode;
 use proptest::prelude::*;
@@ -12,12 +13,14 @@ use super::*;
 /// Keys of one page.
 const PAGE: usize = 3;
 
+const SLICES: u32 = 3;
+
 type Keys = BTreeMap<Bytes, (u64, Bytes)>;
 
-/// A shard as it is after the entry `applied_index`.
+/// A snapshot.
 struct Fixed {
     keys: Keys,
-    applied_index: u64,
+    versions: Versions,
     /// So many pages, and then it has ended.
     pages_left: Cell<usize>,
     /// False for a node of an older release.
@@ -28,11 +31,12 @@ struct Fixed {
 }
 
 impl Fixed {
+    /// One shard that owns all slices.
     fn new(keys: &Keys, applied_index: u64) -> Self {
         let (pages_left, values_sent) = (Cell::new(usize::MAX), Cell::new(0));
         Self {
             keys: keys.clone(),
-            applied_index,
+            versions: Versions::new(SLICES, vec![(HashRange::ALL, applied_index)]),
             pages_left,
             reports_checksums: true,
             values_sent,
@@ -42,29 +46,27 @@ impl Fixed {
 }
 
 impl Moment for Fixed {
-    fn applied_index(&self, _shard: u32) -> u64 {
-        self.applied_index
-    }
-
-    fn page(&self, _shard: u32, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error> {
+    fn page(&self, range: HashRange, start: Bytes, values_since: u64) -> Result<SnapshotPage, Error> {
         let Some(left) = self.pages_left.get().checked_sub(1) else {
             return Err(Error::new(ErrorCode::SnapshotEnded, "it has"));
         };
         self.pages_left.set(left);
-        let items = self.keys.range(start..).take(PAGE).map(|(key, (version, value))| {
-            let omitted = *version <= values_since;
-            let checksum = (omitted && self.reports_checksums).then(|| value_checksum(key, value));
-            self.values_sent.set(self.values_sent.get() + usize::from(!omitted));
-            let value = if omitted { Bytes::new() } else { value.clone() };
-            v1::ScanItem {
-                key: key.clone(),
-                value,
-                version: *version,
-                omitted,
-                checksum,
-                deadline: self.deadline,
-            }
-        });
+        let items = self.keys.range(start..).filter(|(key, _)| range.contains_key(key)).take(PAGE).map(
+            |(key, (version, value))| {
+                let omitted = *version <= values_since;
+                let checksum = (omitted && self.reports_checksums).then(|| value_checksum(key, value));
+                self.values_sent.set(self.values_sent.get() + usize::from(!omitted));
+                let value = if omitted { Bytes::new() } else { value.clone() };
+                v1::ScanItem {
+                    key: key.clone(),
+                    value,
+                    version: *version,
+                    omitted,
+                    checksum,
+                    deadline: self.deadline,
+                }
+            },
+        );
         let items: Vec<v1::ScanItem> = items.collect();
         let more = items.last().filter(|_| items.len() == PAGE);
         let next = more.map(|last| [&last.key[..], b"\0"].concat().into());
@@ -72,7 +74,46 @@ impl Moment for Fixed {
     }
 }
 
-fn what_is_there(folder: &Path, copy: &ShardCopy) -> Keys {
+/// Two shards that share slice 2.
+fn halves(low: u64, high: u64) -> Versions {
+    Versions::new(SLICES, vec![(HashRange::of_slice(1, 2), low), (HashRange::of_slice(2, 2), high)])
+}
+
+/// Copies all streams on top of `copies`. Also returns the manifest's slices before and after each step.
+fn copy_all(
+    folder: &Path,
+    moment: &Fixed,
+    copies: &[ShardCopy],
+) -> (Result<Copied, Failure>, Vec<Vec<ShardCopy>>) {
+    let saved = Mutex::new(vec![copies.to_vec()]);
+    let save = |slice: u32, copy: &ShardCopy| {
+        let mut saved = saved.lock().unwrap();
+        let mut next = saved.last().unwrap().clone();
+        next[slice as usize - 1] = copy.clone();
+        saved.push(next);
+        Ok(())
+    };
+    let versions = &moment.versions;
+    let copied =
+        versions.streams().into_iter().try_fold(Copied { keys: 0, rolled_back: 0 }, |sum, slices| {
+            let copies = slices.clone().map(|slice| copies[slice as usize - 1].clone()).collect();
+            let copied =
+                Copying { moment, versions, slices, folder, at: &|_| (), save: &save }.run(copies)?;
+            Ok(Copied { keys: sum.keys + copied.keys, rolled_back: sum.rolled_back + copied.rolled_back })
+        });
+    (copied, saved.into_inner().unwrap())
+}
+
+fn what_is_there(folder: &Path, copies: &[ShardCopy]) -> Keys {
+    let of_slice = |(slice, copy)| {
+        let keys = keys_of(folder, copy);
+        assert!(keys.keys().all(|key| slice_of(key, SLICES) == slice));
+        keys
+    };
+    (1..).zip(copies).flat_map(of_slice).collect()
+}
+
+fn keys_of(folder: &Path, copy: &ShardCopy) -> Keys {
     let parts = copy.parts.iter().map(|part| (path_of(folder, part), part)).collect();
     let mut merged = Merged::new(parts, true).expect("it can be read");
     let mut keys = Keys::new();
@@ -91,12 +132,13 @@ fn accounts(value: &'static str) -> Keys {
 fn incremental(name: &str, first: &Fixed, second: &Fixed) -> (Copied, Keys) {
     let folder = std::env::temp_dir().join(format!("krita-backup-{name}-{}", std::process::id()));
     fs::create_dir_all(&folder).unwrap();
-    let mut copy = ShardCopy::default();
+    let mut copies = vec![ShardCopy::default(); SLICES as usize];
     let [_, copied] = [first, second].map(|moment| {
-        copy = serde_json::from_str(&serde_json::to_string(&copy).unwrap()).unwrap();
-        Copying { moment, shard: 1, folder: &folder, at: &|_| (), save: &|_| Ok(()) }.run(&mut copy).unwrap()
+        let (copied, saved) = copy_all(&folder, moment, &copies);
+        copies = serde_json::from_str(&serde_json::to_string(saved.last().unwrap()).unwrap()).unwrap();
+        copied.unwrap()
     });
-    let restored = what_is_there(&folder, &copy);
+    let restored = what_is_there(&folder, &copies);
     fs::remove_dir_all(&folder).unwrap();
     (copied, restored)
 }
@@ -105,21 +147,21 @@ fn incremental(name: &str, first: &Fixed, second: &Fixed) -> (Copied, Keys) {
 fn unchanged_values_are_not_transferred_again() {
     let [first, second] = [10, 12].map(|version| Fixed::new(&accounts("monday"), version));
     let (copied, restored) = incremental("unchanged", &first, &second);
-    assert_eq!((copied.was_rolled_back, second.values_sent.get(), restored), (false, 0, second.keys));
+    assert_eq!((copied.rolled_back, second.values_sent.get(), restored), (0, 0, second.keys));
 }
 
 #[test]
 fn other_values_under_the_same_versions_are_copied() {
     let (first, second) = (Fixed::new(&accounts("mistake"), 10), Fixed::new(&accounts("tuesday"), 10));
     let (copied, restored) = incremental("same-versions", &first, &second);
-    assert_eq!((copied, restored), (Copied { keys: 10, was_rolled_back: true }, second.keys));
+    assert_eq!((copied.keys, copied.rolled_back > 0, restored), (10, true, second.keys));
 }
 
 #[test]
 fn a_shard_whose_version_fell_is_reported_as_rolled_back() {
     let (first, second) = (Fixed::new(&accounts("monday"), 20), Fixed::new(&accounts("monday"), 15));
     let (copied, restored) = incremental("fell", &first, &second);
-    assert_eq!((copied.was_rolled_back, restored), (true, second.keys));
+    assert_eq!((copied.rolled_back, restored), (3, second.keys));
 }
 
 #[test]
@@ -135,7 +177,24 @@ fn a_key_that_was_copied_without_its_deadline_is_copied_again() {
     let first = Fixed::new(&accounts("monday"), 10);
     let second = Fixed { deadline, ..Fixed::new(&accounts("monday"), 10) };
     let (copied, _) = incremental("deadline", &first, &second);
-    assert_eq!((copied.was_rolled_back, second.values_sent.get()), (false, 10));
+    assert_eq!((copied.rolled_back, second.values_sent.get()), (0, 10));
+}
+
+#[test]
+fn shard_is_read_once_for_all_of_its_slices() {
+    let second = Fixed { pages_left: Cell::new(10 / PAGE + 1), ..Fixed::new(&accounts("tuesday"), 20) };
+    assert_eq!(incremental("once", &Fixed::new(&Keys::new(), 0), &second).1, second.keys);
+}
+
+#[test]
+fn change_on_the_slower_shard_of_a_divided_slice_is_no_rollback() {
+    let mut names = (0..).map(|number| Bytes::from(format!("key{number}")));
+    let key = names.find(|key| slice_of(key, SLICES) == 2 && slice_of(key, 2) == 1).unwrap();
+    let keys = |version: u64| Keys::from([(key.clone(), (version, version.to_string().into()))]);
+    let first = Fixed { versions: halves(10, 90), ..Fixed::new(&keys(10), 0) };
+    let second = Fixed { versions: halves(11, 90), ..Fixed::new(&keys(11), 0) };
+    assert_eq!(incremental("divided", &first, &second), (Copied { keys: 1, rolled_back: 0 }, keys(11)));
+    assert_eq!(incremental("divided-fell", &second, &first).0.rolled_back, 2);
 }
 
 #[test]
@@ -143,7 +202,7 @@ fn leases_are_omitted() {
     let deadline = Some(v1::Deadline { at_ms: 99, lease: true, ..Default::default() });
     let second = Fixed { deadline, ..Fixed::new(&accounts("holder"), 10) };
     let (copied, restored) = incremental("leases", &Fixed::new(&accounts("monday"), 10), &second);
-    assert_eq!((copied, restored), (Copied { keys: 0, was_rolled_back: false }, Keys::new()));
+    assert_eq!((copied, restored), (Copied { keys: 0, rolled_back: 0 }, Keys::new()));
 }
 
 proptest! {
@@ -157,7 +216,7 @@ proptest! {
     ) {
         let folder = std::env::temp_dir().join(format!("krita-backup-test-{}-{seed:x}", std::process::id()));
         fs::create_dir_all(&folder).expect("a folder can be made");
-        let (mut keys, mut applied_index, mut copy) = (Keys::new(), 0, ShardCopy::default());
+        let (mut keys, mut applied_index, mut copies) = (Keys::new(), 0, vec![ShardCopy::default(); 3]);
         let last = rounds.len() - 1;
         for (round, (changes, pages, lost)) in rounds.into_iter().enumerate() {
             for (key, value) in changes {
@@ -169,24 +228,21 @@ proptest! {
                 }
             }
             let pages_left = Cell::new(if round == last { usize::MAX } else { pages });
-            let moment = Fixed { pages_left, reports_checksums, ..Fixed::new(&keys, applied_index) };
-            let saved = std::sync::Mutex::new(vec![copy.clone()]);
-            let save = |copy: &ShardCopy| {
-                saved.lock().expect("nobody panics").push(copy.clone());
-                Ok(())
-            };
-            let copying = Copying { moment: &moment, shard: 1, folder: &folder, at: &|_| (), save: &save };
-            let copied = copying.run(&mut copy);
-            let mut saved = saved.into_inner().expect("nobody panics");
+            let mut moment = Fixed { pages_left, reports_checksums, ..Fixed::new(&keys, applied_index) };
+            // The shard splits and merges between the rounds.
+            if (seed >> round) % 2 == 1 {
+                moment.versions = halves(applied_index, applied_index);
+            }
+            let (copied, mut saved) = copy_all(&folder, &moment, &copies);
             if copied.is_err() {
                 // The manifest may lack the last steps, whose parts are there all the same.
                 saved.truncate(saved.len().saturating_sub(lost).max(1));
             }
-            copy = saved.pop().expect("there is the first");
+            copies = saved.pop().expect("there is the first");
             match copied {
                 Ok(copied) => {
-                    prop_assert_eq!(copied, Copied { keys: keys.len() as u64, was_rolled_back: false });
-                    prop_assert_eq!(&what_is_there(&folder, &copy), &keys);
+                    prop_assert_eq!(copied, Copied { keys: keys.len() as u64, rolled_back: 0 });
+                    prop_assert_eq!(&what_is_there(&folder, &copies), &keys);
                 }
                 Err(Failure::Krita(Error::SnapshotEnded(_))) => {}
                 Err(other) => prop_assert!(false, "{:?}", other),

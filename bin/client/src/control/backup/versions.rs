@@ -1,0 +1,113 @@
+//! The shards' versions in one snapshot, and what they mean for the slices by which a backup is organized.
+//!
+//! A shard that takes over a hash range continues above its previous owner's version. So the version of a ring position
+//! never falls, and versions of snapshots before and after a split or merge are comparable.
+
+use std::ops::RangeInclusive;
+
+use kritaclient::HashRange;
+use kritaclient::blocking::Snapshot;
+
+use super::manifest::Span;
+
+/// The most slices that are copied from one stream of pages. Each has a file open.
+const STREAM_SLICES_MAX: u32 = 64;
+
+/// The version of every ring position.
+#[derive(Clone, Debug)]
+pub(super) struct Versions {
+    slice_count: u32,
+    /// Each shard's range and version. They cover the ring, in its order.
+    shards: Vec<(HashRange, u64)>,
+}
+
+impl Versions {
+    pub(super) fn new(slice_count: u32, shards: Vec<(HashRange, u64)>) -> Self {
+        Self { slice_count, shards }
+    }
+
+    pub(super) fn of(snapshot: &Snapshot) -> Self {
+        let shards = snapshot.parts().iter().map(|part| (part.hash_range, part.version));
+        Self::new(snapshot.shard_count(), shards.collect())
+    }
+
+    pub(super) fn slice_count(&self) -> u32 {
+        self.slice_count
+    }
+
+    /// Whether each slice is a shard.
+    pub(super) fn has_shard_per_slice(&self) -> bool {
+        self.shards
+            .iter()
+            .map(|(range, _)| *range)
+            .eq((1..=self.slice_count).map(|slice| self.range_of(slice)))
+    }
+
+    /// The snapshot contains a change to the key exactly if the change's version is at most this.
+    pub(super) fn of_key(&self, key: &[u8]) -> u64 {
+        self.shards[self.index_at(HashRange::of_key(key).first())].1
+    }
+
+    pub(super) fn highest(&self) -> u64 {
+        self.shards.iter().map(|(_, version)| *version).max().unwrap_or(0)
+    }
+
+    /// Describes a complete copy of a slice.
+    pub(super) fn span_of(&self, slice: u32) -> Span {
+        let versions = self.shards[self.owners_of(slice)].iter().map(|(_, version)| *version);
+        let (lowest, highest) = (versions.clone().min(), versions.max().unwrap_or(0));
+        let applied_index_min = lowest.filter(|lowest| *lowest < highest);
+        Span { end: None, applied_index: highest, applied_index_min, is_fresh: true }
+    }
+
+    /// Groups adjacent slices that have the same owners, so that a shard is read once and not once per slice.
+    pub(super) fn streams(&self) -> Vec<RangeInclusive<u32>> {
+        let mut streams: Vec<RangeInclusive<u32>> = Vec::new();
+        for slice in 1..=self.slice_count {
+            let continues = |first: u32| {
+                slice - first < STREAM_SLICES_MAX && self.owners_of(first) == self.owners_of(slice)
+            };
+            match streams.last_mut() {
+                Some(stream) if continues(*stream.start()) => *stream = *stream.start()..=slice,
+                Some(_) | None => streams.push(slice..=slice),
+            }
+        }
+        streams
+    }
+
+    /// The hash range of adjacent slices.
+    pub(super) fn range_of_all(&self, slices: &RangeInclusive<u32>) -> HashRange {
+        let (first, last) = (self.range_of(*slices.start()).first(), self.range_of(*slices.end()).last());
+        HashRange::new(first, last).expect("a stream has a slice")
+    }
+
+    fn range_of(&self, slice: u32) -> HashRange {
+        HashRange::of_slice(slice, self.slice_count)
+    }
+
+    /// The indexes of the shards that share a slice.
+    fn owners_of(&self, slice: u32) -> RangeInclusive<usize> {
+        let range = self.range_of(slice);
+        self.index_at(range.first())..=self.index_at(range.last())
+    }
+
+    fn index_at(&self, position: u64) -> usize {
+        self.shards.partition_point(|(range, _)| range.last() < position)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_shard_is_one_stream_apart_from_divided_slices() {
+        let (low, high) = HashRange::ALL.split_at(HashRange::of_slice(3, 8).first() + 1).unwrap();
+        let versions = Versions::new(8, vec![(low, 20), (high, 10)]);
+        assert_eq!(versions.streams(), [1..=2, 3..=3, 4..=8]);
+        let spans =
+            [2, 3, 4].map(|slice| versions.span_of(slice)).map(|span| (span.lowest(), span.applied_index));
+        assert_eq!(spans, [(20, 20), (10, 20), (10, 10)]);
+        assert_eq!(Versions::new(100, vec![(HashRange::ALL, 1)]).streams(), [1..=64, 65..=100]);
+    }
+}
