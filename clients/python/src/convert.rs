@@ -40,6 +40,9 @@ pub(crate) enum Reply {
     Health(Vec<MemberHealth>),
     Sum(Option<i64>),
     Locks(v1::ListLocksReply),
+    Shards(Vec<kritaclient::Shard>),
+    /// The number of a job.
+    Job(u64),
     Attempt(Attempt),
     Lock(Option<Lock>),
 }
@@ -290,6 +293,8 @@ impl Reply {
             Self::Indexes(indexes) => list(py, indexes, |index| index_fields(py, &index)),
             Self::Health(members) => list(py, members, |member| health(py, &member)),
             Self::Sum(sum) => Ok(sum.into_pyobject(py)?.unbind()),
+            Self::Shards(shards) => list(py, shards, |shard| shard_fields(py, &shard)),
+            Self::Job(job) => Ok(job.into_pyobject(py)?.into_any().unbind()),
             Self::Locks(reply) => {
                 let locks = list(py, reply.locks, |info| lock(py, &info))?;
                 Ok((locks, reply.unreachable_shards, reply.truncated).into_pyobject(py)?.into_any().unbind())
@@ -323,6 +328,17 @@ fn outcome(py: Python<'_>, outcome: BatchOutcome) -> PyResult<Py<PyAny>> {
         other => return Err(PyTypeError::new_err(format!("cannot convert the result {other:?}"))),
     };
     Ok(parts.into_any().unbind())
+}
+
+/// The fields of `kritaclient.Shard`.
+fn shard_fields(py: Python<'_>, shard: &kritaclient::Shard) -> PyResult<Py<PyAny>> {
+    let fields = PyDict::new(py);
+    fields.set_item("number", shard.number)?;
+    fields.set_item("first_position", shard.hash_range.first())?;
+    fields.set_item("last_position", shard.hash_range.last())?;
+    fields.set_item("nodes", &shard.nodes)?;
+    fields.set_item("leader", shard.leader)?;
+    Ok(fields.into_any().unbind())
 }
 
 fn lock(py: Python<'_>, info: &v1::LockInfo) -> PyResult<Py<PyAny>> {

@@ -371,6 +371,21 @@ impl Handle {
         self.call(py, move |client| async move { client.list_locks(limit, None).await.map(Reply::Locks) })
     }
 
+    /// Lists the shards as dictionaries.
+    fn shards(&self, py: Python<'_>) -> PyResult<Call> {
+        self.call(py, move |client| async move { client.shards().await.map(Reply::Shards) })
+    }
+
+    /// Starts a split, and returns the number of its job.
+    fn split_shard(&self, py: Python<'_>, shard: u32, position: Option<u64>) -> PyResult<Call> {
+        self.call(py, move |client| async move { client.split_shard(shard, position).await.map(Reply::Job) })
+    }
+
+    /// Starts a merge, and returns the number of its job.
+    fn merge_shard(&self, py: Python<'_>, shard: u32, neighbour: Option<u32>) -> PyResult<Call> {
+        self.call(py, move |client| async move { client.merge_shard(shard, neighbour).await.map(Reply::Job) })
+    }
+
     /// Goes over keys in order.
     #[pyo3(signature = (*, prefix, start, end, keys_only, reverse, limit, page_items, consistency, timeout))]
     #[expect(clippy::too_many_arguments, reason = "they have names where they are called")]

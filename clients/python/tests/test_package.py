@@ -56,6 +56,7 @@ def test_what_is_handed_out_can_be_copied_and_sent_to_other_processes() -> None:
     ]
     lock = kritaclient.Lock(1, "write", 7, 2, 0.5, kritaclient.Data(b"k"), 1, 0)
     made += [lock, kritaclient.LockList([lock], [3], False), kritaclient.Add("k", 2, at_least=0)]
+    made.append(kritaclient.Shard(3, 0, 9, [1, 2], None))
     made += [kritaclient.Touch("k", 60), kritaclient.Persist("k"), errors.LockLost("why", kritaclient.Data(b"k"))]
     made.append(errors.OutOfBounds("why", key=kritaclient.Data(b"k"), operation=3))
     change = kritaclient.Change("put", kritaclient.Data(b"k"), value, 7, 9, True, False, None, "cursor")

@@ -399,6 +399,16 @@ impl Client {
         self.runtime.block_on(self.client.shards())
     }
 
+    /// See [`crate::Client::split_shard`].
+    pub fn split_shard(&self, shard: u32, position: Option<u64>) -> Result<u64> {
+        self.runtime.block_on(self.client.split_shard(shard, position))
+    }
+
+    /// See [`crate::Client::merge_shard`].
+    pub fn merge_shard(&self, shard: u32, neighbour: Option<u32>) -> Result<u64> {
+        self.runtime.block_on(self.client.merge_shard(shard, neighbour))
+    }
+
     /// See [`crate::Client::cluster_id`].
     pub fn cluster_id(&self) -> Result<Bytes> {
         self.runtime.block_on(self.client.cluster_id())

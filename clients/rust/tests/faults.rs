@@ -4,6 +4,7 @@
 mod fake;
 mod locks;
 mod querying;
+mod sharding;
 mod tunnel;
 mod watching;
 

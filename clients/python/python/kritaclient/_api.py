@@ -24,6 +24,7 @@ from ._values import (
     Read,
     Result,
     Secret,
+    Shard,
     Timestamp,
     Value,
 )
@@ -143,7 +144,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
 
         The snapshot includes every write acknowledged before the call, and never part of a transaction. Taking it
         blocks writes for a few milliseconds. It lasts up to five minutes, and expires earlier if memory or disk space
-        runs low, a node stops, or a shard moves. Reads then raise :class:`kritaclient.SnapshotEnded`.
+        runs low, a node stops, or a replica moves. Reads then raise :class:`kritaclient.SnapshotEnded`.
 
         :param prefix: include only keys with this prefix. Use it with a token that may not read all keys.
         :param timeout: the timeout in seconds for taking the snapshot.
@@ -421,8 +422,8 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
     ) -> list[Result]:
         """Runs several operations in one round trip. Returns one result per operation, in order.
 
-        By default the operations on each shard are atomic, but the batch as a whole is not. If one operation fails, all
-        operations on its shard get the error. Nothing is raised: check :attr:`Result.error`, or call
+        By default the operations are grouped by slice and shard, and only each group is atomic. If one fails, all
+        operations of its group get the error. Nothing is raised: check :attr:`Result.error`, or call
         :meth:`Result.check`. Keys must be unique.
 
         :param atomic: apply all operations atomically across shards, and raise an error on failure. The batch must
@@ -483,6 +484,25 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :param limit: the maximum number of locks.
         """
         return _calls.locks_of(*await self._run(self._handle.list_locks(limit)))
+
+    async def shards(self) -> Sequence[Shard]:
+        """Returns the shards that own keys, in the order of the hash ring. They change when shards split or merge."""
+        return [Shard(**fields) for fields in await self._run(self._handle.shards())]
+
+    async def split_shard(self, shard: int, *, position: int | None = None) -> int:
+        """Starts a job that splits a shard, and returns the job's number. It requires admin permission on all keys.
+
+        :param position: the first ring position of the new shard. By default the range is halved at a slice boundary.
+        """
+        return await self._run(self._handle.split_shard(shard, position))
+
+    async def merge_shard(self, shard: int, *, neighbour: int | None = None) -> int:
+        """Starts a job that merges a shard into an adjacent one, and returns the job's number. It requires admin
+        permission on all keys.
+
+        :param neighbour: the shard that takes the keys. By default it is the neighbour with the smaller range.
+        """
+        return await self._run(self._handle.merge_shard(shard, neighbour))
 
 
 class BaseSnapshot(BaseQueries[QueryT], Generic[ScanT, QueryT]):

@@ -129,6 +129,9 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
     revoke_token = blocking(ClientMethods.revoke_token)
     health = blocking(ClientMethods.health)
     list_locks = blocking(ClientMethods.list_locks)
+    shards = blocking(ClientMethods.shards)
+    split_shard = blocking(ClientMethods.split_shard)
+    merge_shard = blocking(ClientMethods.merge_shard)
 
     def typed(self, prefix: Bytes, codec: Codec[T]) -> Typed[T]:
         """Returns the keys of a prefix, with values that ``codec`` converts. Keys are relative to the prefix::
@@ -287,10 +290,11 @@ class Scan(Iterator[Item]):
 
     @property
     def versions(self) -> dict[int, ShardVersion]:
-        """The log position at which each shard is being read, by shard number.
+        """The log position at which each slice is being read, by slice number.
 
-        Each shard keeps a snapshot for the scan, within time and memory limits. If it drops the snapshot, the scan
-        continues from a newer one: the shard's entry then has ``is_newer`` set, and applies from the key ``start``.
+        Each shard keeps a snapshot for the scan, within time and memory limits. If it drops the snapshot or splits,
+        the scan continues from a newer one: the entries of its slices then have ``is_newer`` set, and apply from the
+        key ``start``.
         Pages are prefetched, so an entry may describe items that have not been returned yet.
         """
         return _calls.versions_of(self._scan)

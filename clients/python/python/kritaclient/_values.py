@@ -340,8 +340,23 @@ class LockList:
     truncated: bool
 
 
+@dataclass(frozen=True)
+class Shard:
+    """A shard that owns keys; see :meth:`kritaclient.KritaClient.shards`."""
+
+    #: The shard's number, which is never reused.
+    number: int
+    #: The first and the last position of its hash range.
+    first_position: int
+    last_position: int
+    #: The numbers of the nodes that hold a replica.
+    nodes: list[int]
+    #: The number of the leader's node, if it is known.
+    leader: int | None
+
+
 class ShardVersion(NamedTuple):
-    """The log position at which a scan reads one shard."""
+    """The log position at which a scan reads one slice."""
 
     #: The index of the shard's last log entry that the items reflect.
     applied_index: int

@@ -20,6 +20,7 @@ the deadline whether the write was applied. The client retries internally, and r
      |    |    +-- ResourceExhausted
      |    |    +-- DeadlineExceeded
      |    |    +-- NotReady
+     |    |    +-- RangeMoved
      |    +-- FailedError
      |    |    +-- Corruption
      |    |    +-- Internal
@@ -190,6 +191,16 @@ class NotReady(UnavailableError):
     code = 13
     name = "NOT_READY"
     advice = "retry when the node is ready"
+    retryable = True
+    exit_code = 5
+
+
+class RangeMoved(UnavailableError):
+    """Reload the shard map, and divide the request by its hash ranges."""
+
+    code = 21
+    name = "RANGE_MOVED"
+    advice = "reload the shard map, and divide the request by its hash ranges"
     retryable = True
     exit_code = 5
 
@@ -445,6 +456,7 @@ BY_CODE: dict[int, type[KritaError]] = {
     18: NotAnInteger,
     19: HistoryGone,
     20: NotJson,
+    21: RangeMoved,
 }
 
 

@@ -1,4 +1,4 @@
-//! Lists the shards and their hash ranges.
+//! Lists, splits and merges shards.
 
 use krita_proto::error::ErrorCode;
 
@@ -6,6 +6,8 @@ use super::Client;
 use crate::core::call::CallKind;
 use crate::core::topology::Shard;
 use crate::error::{Error, Result};
+use crate::v1;
+use crate::v1::cluster_change::Change;
 
 impl Client {
     /// Returns the shards that own keys, in the order of the ring. They change when shards split or merge, and their
@@ -14,5 +16,24 @@ impl Client {
         self.cluster.with_topology(&mut self.call(CallKind::Read, None), |_| ()).await?;
         let status = self.cluster.fetch_status().await?;
         Shard::all_in(&status).map_err(|error| Error::new(ErrorCode::NotReady, error.to_string()))
+    }
+
+    /// Starts a job that moves the part of a shard's hash range from `position` on to a new shard, and returns the
+    /// job's number. By default the range is halved at a slice boundary. Requires admin permission on all keys.
+    ///
+    /// # Errors
+    /// Those of [`Client::change_cluster`].
+    pub async fn split_shard(&self, shard: u32, position: Option<u64>) -> Result<u64> {
+        Ok(self.change_cluster(Change::Split(v1::ClusterSplit { shard, position })).await?.job)
+    }
+
+    /// Starts a job that moves a shard's hash range to an adjacent shard and then removes it, and returns the job's
+    /// number. By default the neighbour with the smaller range takes it. Requires admin permission on all keys.
+    ///
+    /// # Errors
+    /// Those of [`Client::change_cluster`].
+    pub async fn merge_shard(&self, shard: u32, neighbour: Option<u32>) -> Result<u64> {
+        let merge = v1::ClusterMerge { shard, neighbour: neighbour.unwrap_or(0) };
+        Ok(self.change_cluster(Change::Merge(merge)).await?.job)
     }
 }

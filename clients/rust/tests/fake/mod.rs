@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use krita_proto::frame::{self, BODY_BYTES_MAX, Flags, Frame, FrameKind, FrameReader};
-use krita_proto::routing::shard_of;
+use krita_proto::ring::{HashRange, Ring, slice_of};
 use kritaclient::{Client, ErrorCode, Options, v1};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -43,6 +43,10 @@ pub(crate) fn session_refusal() -> v1::Error {
 #[derive(Default)]
 pub(crate) struct World {
     pub(crate) shard_count: u32,
+    /// The shards, unless each slice is one.
+    pub(crate) ring: Option<Ring>,
+    /// Replaces `ring` after the next request on data.
+    pub(crate) next_ring: Option<Ring>,
     pub(crate) cluster_id: Bytes,
     /// By node number - 1.
     pub(crate) addresses: Vec<String>,
@@ -215,7 +219,11 @@ impl World {
                     &v1::NodeStatusReply { node: Some(node), state, ..Default::default() },
                 );
             }
-            _ => return self.data_request(node, frame, out),
+            _ => {
+                let is_open = self.data_request(node, frame, out);
+                self.ring = self.next_ring.take().or(self.ring.take());
+                return is_open;
+            }
         }
         true
     }
@@ -358,7 +366,11 @@ impl World {
         }
         let distinct: BTreeSet<_> = keys.iter().map(|(key, _)| *key).collect();
         assert_eq!(distinct.len(), keys.len());
-        assert!(keys.iter().all(|(key, _)| shard_of(key, self.shard_count) == batch.shard));
+        assert!(keys.iter().all(|(key, _)| slice_of(key, self.shard_count) == batch.shard));
+        let owner = |key: &&Bytes| self.ring.as_ref().map(|ring| ring.shard_of(key));
+        if distinct.iter().map(owner).collect::<BTreeSet<_>>().len() > 1 {
+            return send(out, correlation, &refusal(ErrorCode::RangeMoved));
+        }
         // Every condition in these tests is one that does not hold.
         if let Some(operation) = keys.iter().position(|(_, has_condition)| *has_condition) {
             let operation = operation as u32;
@@ -395,15 +407,23 @@ impl World {
                 },
             });
         }
+        if let Some(id) = batch.request_id {
+            let answer = v1::WriteReply { version: self.applied, ..Default::default() };
+            self.answers.insert((id.session, id.sequence), answer);
+        }
         send(out, correlation, &v1::BatchReply { results, ..Default::default() });
     }
 
     fn scan(&mut self, scan: &v1::Scan, correlation: u64, out: &mut BytesMut) {
+        let range = scan.hash_range.as_ref().and_then(HashRange::from_wire).expect("a scan names its range");
+        if self.ring.as_ref().is_some_and(|ring| ring.owner_of(range).is_none()) {
+            return send(out, correlation, &refusal(ErrorCode::RangeMoved));
+        }
         let mut items: Vec<_> = self
             .data
             .range(scan.start.clone()..)
             .filter(|(key, _)| scan.end.is_empty() || **key < scan.end)
-            .filter(|(key, _)| shard_of(key, self.shard_count) == scan.shard)
+            .filter(|(key, _)| range.contains_key(key))
             .take(scan.items_max as usize + 1)
             .map(|(key, (value, version))| {
                 let value = if scan.keys_only { Bytes::new() } else { value.clone() };
@@ -425,17 +445,22 @@ impl World {
             ..Default::default()
         });
         let nodes: Vec<u32> = (1..=self.addresses.len() as u32).collect();
-        let shards = (1..=self.shard_count).map(|shard| v1::ShardPlace {
+        let place = |shard| v1::ShardPlace {
             shard,
             nodes: nodes.clone(),
             leader_node: self.leader,
             leader_core_plus_one: 1,
+        };
+        let ranges = self.ring.iter().flat_map(Ring::shards).map(|(shard, range)| v1::ShardRange {
+            hash_range: Some(range.to_wire()),
+            place: Some(place(shard)),
         });
         v1::ClusterStatusReply {
             cluster_id: self.cluster_id.clone(),
             epoch: 1,
             members: members.collect(),
-            shards: shards.collect(),
+            shards: (1..=self.shard_count).map(place).collect(),
+            ranges: ranges.collect(),
             ..Default::default()
         }
     }
