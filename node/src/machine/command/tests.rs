@@ -192,6 +192,7 @@ fn a_key_may_occur_only_once() {
         operations: ["a", "a"].map(|name| Operation::delete(key(name), Condition::None)).to_vec(),
         step: None,
         request_digest: 0,
+        scope: None,
     }
     .encode();
     assert_eq!(WriteCommand::decode(&bytes), Err(CommandError::KeyTwice { operation: 1 }));
