@@ -306,6 +306,14 @@ def test_everybody_is_healthy(client: KritaClient) -> None:
         assert member.healthy and member.node_id and member.error is None, member
 
 
+def test_shards_cover_the_ring(client: KritaClient) -> None:
+    shards = client.shards()
+    assert [shard.first_position for shard in shards] + [2**64] == [0] + [shard.last_position + 1 for shard in shards]
+    for change in (client.split_shard, client.merge_shard):
+        with pytest.raises(kritaclient.NotApplied):
+            change(1_000_000)
+
+
 def test_scans_say_as_of_what_they_are_and_hold_to_it(client: KritaClient, prefix: str) -> None:
     keys = [f"{prefix}{number:03}" for number in range(200)]
     client.put_many(dict.fromkeys(keys, "old"))

@@ -1,4 +1,4 @@
-//! `batch`: many operations from a file, atomic on each shard, each with its own result; or all of them at one moment.
+//! `batch`: many operations from a file, atomic on each slice, each with its own result; or all of them at one moment.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader};
@@ -34,7 +34,7 @@ const ADVICE: Advice = Advice { keep: "put quotes around the field", trim: "remo
 /// What belongs together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Way {
-    /// The operations on one shard.
+    /// The operations on one slice.
     ByShard,
     /// All of them.
     Together,

@@ -112,7 +112,7 @@ pub(super) fn settled(client: &Client, error: Error) -> Result<u64, Failure> {
 /// The same for many results of one call; `Ok` is made of the version.
 pub(crate) struct Settled<'c> {
     client: &'c Client,
-    /// By what their errors say: the operations on one shard are one write.
+    /// By what their errors say: the operations on one slice are one write.
     known: BTreeMap<String, Option<Option<u64>>>,
     /// Somebody could not be asked: the others would take as long.
     is_lost: bool,
