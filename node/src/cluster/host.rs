@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_proto::frame::RequestMessage;
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::{CoreId, Instant, Runtime};
@@ -54,8 +55,13 @@ pub(crate) trait ShardRequests {
     /// Sends a request of the native protocol, whose `timeout_ms` bounds the wait.
     async fn send_request<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure>;
 
-    /// Makes every later version in a data shard greater than `floor`.
-    async fn advance_versions(&self, shard: u32, floor: u64, timeout: Duration) -> Result<(), Failure>;
+    /// Makes every later version in a data shard greater than `floor`. Fails unless the shard owns the hash range.
+    async fn advance_versions(
+        &self,
+        part: (u32, HashRange),
+        floor: u64,
+        timeout: Duration,
+    ) -> Result<(), Failure>;
 }
 
 /// Sends requests to the cores of this node, including the calling one.

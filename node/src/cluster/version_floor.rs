@@ -1,5 +1,8 @@
 //! Advances the version clocks of all shards, so that a restored cluster never reuses a version of its predecessor.
 //! The leader of shard 0 sends the steps; each is idempotent, so the client repeats the request after any failure.
+//!
+//! Each step names a hash range that its shard must own, so the request fails while a range is between two owners. A
+//! later transfer carries the advanced clock along.
 
 use std::time::Duration;
 
@@ -18,10 +21,7 @@ pub(super) async fn advance(host: &(impl MetaGroup + ShardRequests), floor: u64)
     let (_, state) =
         host.leader_state().ok_or_else(|| Failure::unavailable("shard 0 has a new leader; retry"))?;
     check_feature(&state)?;
-    // The target of a transfer may have taken over its range before the map says so.
-    let serving =
-        state.map().shards().filter(|(_, shard)| shard.arc_start.is_some() || shard.transfer.is_some());
-    let steps = serving.map(|(shard, _)| host.advance_versions(shard.0, floor, STEP_TIMEOUT));
+    let steps = state.map().ring().shards().map(|part| host.advance_versions(part, floor, STEP_TIMEOUT));
     let advanced = stream::iter(steps).buffer_unordered(SHARDS_AT_ONCE).try_for_each(|()| async { Ok(()) });
     advanced.await.map_err(|failure| {
         Failure::unavailable(format!("cannot advance the versions of every shard: {}", failure.message))

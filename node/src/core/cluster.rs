@@ -8,6 +8,7 @@ use std::time::Duration;
 use krita_engine::{LogError, ShardId, Store};
 use krita_net::MemoryBudget;
 use krita_proto::frame::RequestMessage;
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
@@ -32,7 +33,7 @@ use crate::core::Core;
 use crate::machine::command::step::TransactionId;
 use crate::meta::{Command, META_SHARD, MetaState, Outcome};
 use crate::replica::Replica;
-use crate::transaction::{send_step, step_message};
+use crate::transaction::{send_step, step_message_for_part};
 
 /// How long a metadata command may take from its proposal until it is applied.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -110,11 +111,15 @@ impl<R: Runtime> ShardRequests for Rc<Core<R>> {
         self.ask(&Caller::Node, request).await
     }
 
-    async fn advance_versions(&self, shard: u32, floor: u64, timeout: Duration) -> Result<(), Failure> {
+    async fn advance_versions(
+        &self,
+        part: (u32, HashRange),
+        floor: u64,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
         let step = v1::transaction_step::Step::AdvanceClock(floor);
-        send_step(&self.transactions.host, step_message(shard, &TransactionId::default(), step, timeout))
-            .await
-            .map(drop)
+        let message = step_message_for_part(part, &TransactionId::default(), step, timeout);
+        send_step(&self.transactions.host, message).await.map(drop)
     }
 }
 

@@ -1,12 +1,14 @@
 //! Connects the transaction components to this core's replicas and its request router.
 
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::StateNow;
 use krita_proto::frame::FrameKind;
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
@@ -19,6 +21,7 @@ use crate::core::Core;
 use crate::machine::command::step::{KeyRange, Step, TransactionId};
 use crate::machine::expiry::Queue;
 use crate::machine::{Machine, command};
+use crate::meta::ShardNumber;
 use crate::metrics::CoreMetrics;
 use crate::replica::Replica;
 use crate::replica::expiry::Basis;
@@ -28,7 +31,7 @@ use crate::replica::reads::{AsOf, PendingRead, Read};
 use crate::replica::request::{ClientRequest, KeyOperation, Write};
 use crate::replica::transaction::ScannedRange;
 use crate::requests::ask::decode_failure;
-use crate::transaction::{Host, Proposal, Shard};
+use crate::transaction::{Host, Proposal, Shard, part_moved};
 
 /// For a request that names no timeout; those of the transaction components all do.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
@@ -51,6 +54,13 @@ impl<R: Runtime> TransactionHost<R> {
     fn core(&self) -> Result<Rc<Core<R>>, Failure> {
         self.core.upgrade().ok_or_else(|| Failure::not_ready("the node is shutting down"))
     }
+
+    fn check_owns_keys(&self, shard: u32, operations: &[KeyOperation]) -> Result<(), Failure> {
+        let owns = self.inspect(shard, |shard| {
+            operations.iter().all(|operation| shard.machine().ownership().owns_key(&operation.key))
+        });
+        if owns == Some(true) { Ok(()) } else { Err(part_moved()) }
+    }
 }
 
 impl<R: Runtime> Host for TransactionHost<R> {
@@ -70,6 +80,16 @@ impl<R: Runtime> Host for TransactionHost<R> {
 
     fn feature(&self) -> u32 {
         self.meta.feature()
+    }
+
+    fn ring(&self) -> Result<Arc<Ring>, Failure> {
+        let ring = self.replicas.serving().as_ref().map(|serving| serving.cluster.ring().clone());
+        ring.ok_or_else(|| self.replicas.not_serving())
+    }
+
+    fn is_removed(&self, shard: u32) -> bool {
+        let serving = self.replicas.serving();
+        serving.as_ref().is_some_and(|serving| serving.cluster.state.map().is_removed(ShardNumber(shard)))
     }
 
     fn clock_ms(&self) -> u64 {
@@ -137,16 +157,20 @@ impl<R: Runtime> Host for TransactionHost<R> {
         }
         let core = self.core()?;
         let as_of = core.barrier(shard, deadline).await?;
+        // A failed condition is reported without a log entry, so the shard must own the keys throughout the read.
+        self.check_owns_keys(shard, &operations)?;
         let mut write =
             Write { operations, request_id: v1::RequestId::default(), is_batch: true, transaction: 0 };
-        core.resolve(shard, as_of, &mut write, deadline).await?;
-        Ok(write.operations)
+        let resolved = core.resolve(shard, as_of, &mut write, deadline).await;
+        self.check_owns_keys(shard, &write.operations)?;
+        resolved.map(|_| write.operations)
     }
 
     async fn digest_ranges(
         &self,
         shard: u32,
         transaction: &TransactionId,
+        part: HashRange,
         ranges: &[ScannedRange],
     ) -> Result<Vec<RangeDigest>, Failure> {
         let moved = || Failure::unavailable("the shard has moved; retry");
@@ -158,7 +182,9 @@ impl<R: Runtime> Host for TransactionHost<R> {
                 .replicas
                 .inspect(shard, |replica| replica.time_of_range(basis, range))
                 .ok_or_else(moved)?;
-            digests.push(content_of(&source, as_of, &time, range, seen.keys).await?);
+            let filter =
+                self.inspect(shard, |shard| shard.machine().ownership().filter(part)).ok_or_else(moved)?;
+            digests.push(content_of(&source, as_of, &time, range, filter, seen.keys).await?);
         }
         Ok(digests)
     }
@@ -197,10 +223,6 @@ impl<'a, R: Runtime> DataShard<'a, R> {
 impl<R: Runtime> Shard for DataShard<'_, R> {
     fn served_by(&self) -> v1::ServedBy {
         self.replica.served_by()
-    }
-
-    fn shard_count(&self) -> u32 {
-        self.replica.shard_count()
     }
 
     fn is_leader(&self) -> bool {

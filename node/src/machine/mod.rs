@@ -38,6 +38,7 @@ pub mod history;
 pub mod indexes;
 pub mod ownership;
 mod patches;
+pub mod ranks;
 mod sections;
 pub mod sessions;
 pub mod spaces;
@@ -271,7 +272,8 @@ impl Machine {
             Admission::Apply => {}
             Admission::Answer(outcome) => return outcome.alone(),
         }
-        let applied = self.change(self.version(), judged_ms, operations, versions);
+        let mut applied = self.change(self.version(), judged_ms, operations, versions);
+        ranks::rank_failure(command, &mut applied.outcome);
         if !matches!(applied.outcome, Outcome::Locked(_)) {
             self.sessions.remember(asked, applied.version, &applied.outcome);
         }

@@ -98,11 +98,6 @@ impl<R: Runtime> Replica<R> {
         self.served_by
     }
 
-    /// The number of data shards in the cluster.
-    pub(crate) fn shard_count(&self) -> u32 {
-        self.shard_count
-    }
-
     /// Returns true if the replica was not dirty yet, so that the core must add it to its list of dirty replicas.
     pub(crate) fn set_dirty(&mut self) -> bool {
         !std::mem::replace(&mut self.is_dirty, true)

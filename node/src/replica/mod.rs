@@ -335,6 +335,13 @@ impl<R: Runtime> Replica<R> {
             true => command.with_request_digest(request.digest),
             false => command,
         });
+        // A shard that has seen a transfer knows the feature version, even if this node's metadata is stale.
+        let has_scopes = stamp.feature >= meta::SHARDING_SINCE
+            || self.machine.data().is_some_and(|machine| !machine.ownership().is_plain());
+        let command = command.map(|command| match request.scope.filter(|_| has_scopes) {
+            Some(scope) => command.with_scope(scope),
+            None => command,
+        });
         let command = match command.and_then(|command| command.at_feature(stamp.feature).for_one_entry()) {
             Ok(command) => command,
             Err(error) => return waiter.fail(Failure::invalid(error.to_string())),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::ReadError;
+use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, RangeDigest};
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -139,12 +140,13 @@ async fn page_of<R: Runtime>(
     Ok(v1::ScanReply { items, more, served_by: None, applied_index, held: false, stale: false })
 }
 
-/// The digest of this shard's part of a locked range. Stops once there are more than `keys_max` keys.
+/// The digest of a locked range, without the keys outside `filter`. Stops once there are more than `keys_max` keys.
 pub(crate) async fn content_of<R: Runtime>(
     source: &Rc<Source<R>>,
     as_of: AsOf,
     time: &ReadTime,
     range: &KeyRange,
+    filter: Option<HashRange>,
     keys_max: u64,
 ) -> Result<RangeDigest, Failure> {
     as_of.check(source)?;
@@ -153,7 +155,7 @@ pub(crate) async fn content_of<R: Runtime>(
     let (mut content, mut start) = (RangeDigest::default(), range.start.to_vec());
     loop {
         let slots = view.scan(&start, end, LOOK_ITEMS).await.map_err(|error| index_failure(&error))?;
-        for (key, slot) in &slots {
+        for (key, slot) in slots.iter().filter(|(key, _)| filter.is_none_or(|part| part.contains_key(key))) {
             if time
                 .is_live(key, slot.deadline)
                 .map_err(|postponed| Stopped::Postponed(postponed).into_failure())?

@@ -128,6 +128,8 @@ pub(crate) struct ClientRequest {
     pub(crate) id: command::RequestId,
     /// 0 = not told.
     pub(crate) digest: u32,
+    /// For a step: the hash range that the shard must own. Its first position selects the session's slice.
+    pub(crate) scope: Option<HashRange>,
 }
 
 impl ClientRequest {
@@ -136,7 +138,16 @@ impl ClientRequest {
             0 => 0,
             _ => digest::of_operations(operations, |key, value| value_checksum(key, value)),
         };
-        Self { id: request_id(id), digest }
+        Self { id: request_id(id), digest, scope: None }
+    }
+
+    pub(crate) fn within(self, scope: HashRange) -> Self {
+        Self { scope: Some(scope), ..self }
+    }
+
+    /// The same scope, for a step that no session records.
+    pub(crate) fn without_session(self) -> Self {
+        Self { scope: self.scope, ..Self::default() }
     }
 }
 

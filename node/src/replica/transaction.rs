@@ -142,7 +142,8 @@ pub(super) fn decode(body: &Bytes, ring: &Ring) -> Decoded {
              {TRANSACTION_BYTES_MAX} bytes of keys and values, not {bytes}"
         )));
     }
-    let request = ClientRequest::new(&message.request_id.unwrap_or_default(), operations.iter());
+    let request = ClientRequest::new(&message.request_id.unwrap_or_default(), operations.iter())
+        .within(HashRange::at(position));
     let operations = places.into_iter().zip(operations).collect();
     let lock_owner = message.lock_owner.filter(|owner| owner.began_ms != 0 && owner.id != 0);
     let transaction = Transaction { operations, ranges, request, position, lock_owner };

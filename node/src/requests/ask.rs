@@ -112,7 +112,7 @@ impl<R: Runtime> Backend for Rc<Core<R>> {
 
     fn release_scan(&self, scan_id: u64) {
         if let Some(ring) = self.ring() {
-            crate::transaction::release_scan(&self.transactions.host, scan_id, ring.slice_count());
+            crate::transaction::release_scan(&self.transactions.host, scan_id, &ring);
         }
     }
 

@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::ENTRY_BYTES_MAX;
+use krita_proto::ring::{HashRange, Ring, slice_at, slice_of};
 use krita_proto::v1;
-use prost::Message as _;
 
 use crate::base::failure::Failure;
 use crate::machine::Outcome;
 use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
+use crate::machine::ranks::{self, RANKS};
 use crate::replica::command_operation;
 use crate::replica::refusals::{SETTLED, add_failed, was_settled};
 use crate::replica::request::{Action, ClientRequest, KeyOperation};
 use crate::transaction::finisher::Finisher;
+use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, outcome_of, timeout_ms};
 use crate::transaction::lock_manager::{
     self, Guard, LockManager, WaitError, claims_of, conflict, stale_condition,
@@ -26,13 +26,12 @@ use crate::transaction::prepare::{
     split_by_shard,
 };
 use crate::transaction::resolver::READ_WITHIN;
-use crate::transaction::wire::operation_to_wire;
 
 /// Marks the position of a rejected operation in a session as a position in the client's request. Without the mark, it
-/// is a position among the operations on the coordinator's shard.
+/// is one of the [`RANKS`], or else a position among the operations in the anchor's slice.
 pub(super) const IN_REQUEST: u16 = 0x8000;
 
-const _: () = assert!(krita_proto::routing::BATCH_OPERATIONS_MAX < IN_REQUEST as usize);
+const _: () = assert!(RANKS.end <= IN_REQUEST as usize);
 
 /// The results of the gets, if the attempt committed.
 pub(super) type AttemptResult = Result<Vec<v1::OperationResult>, AttemptError>;
@@ -43,6 +42,8 @@ pub(super) struct Attempt<'a, H: Host> {
     pub(super) finisher: &'a Rc<Finisher<H>>,
     pub(super) request: &'a Request,
     pub(super) id: TransactionId,
+    /// The plan of this attempt. The shards check it.
+    pub(super) ring: &'a Ring,
 }
 
 /// What the deciding entry contains.
@@ -59,24 +60,29 @@ struct Commit<H: Host> {
 
 impl<H: Host> Attempt<'_, H> {
     pub(super) async fn run(self) -> AttemptResult {
-        let Request { shard, ref transaction, shard_count, .. } = *self.request;
-        let session = self.session();
-        let remembered = self.host.with_shard(shard, |shard| {
-            shard.machine().remembered(transaction.position, session.id, session.digest)
-        })?;
+        let Request { shard, ref transaction, .. } = *self.request;
+        let (session, anchor) = (self.session(), transaction.position);
+        let remembered = self
+            .host
+            .with_shard(shard, |shard| shard.machine().remembered(anchor, session.id, session.digest))?;
+        if let Some(outcome) = remembered {
+            return result_of(self.host, self.request, &outcome);
+        }
+        // Only the owner of the session may coordinate. The client retries there.
+        self.host.check_owns(shard, HashRange::at(anchor))?;
+        if self.ring.shard_at(anchor) != shard {
+            return Err(Failure::not_owner().into());
+        }
         let operations =
             transaction.operations.iter().cloned().map(|(position, operation)| match operation.action {
                 Action::Get => (position, KeyOperation { action: Action::Check, ..operation }),
                 _ => (position, operation),
             });
-        let mut parts = split_by_shard(operations, shard_count);
+        let mut parts = split_by_shard(operations, self.ring);
         let own = parts.remove(&shard).unwrap_or_default();
-        if let Some(outcome) = remembered {
-            return result_of(self.host, shard, &own, &outcome);
-        }
         self.host.check_disk_space(shard, own.iter().map(|(_, operation)| operation))?;
         if !transaction.ranges.is_empty() {
-            for shard in 1..=shard_count {
+            for (shard, _) in self.ring.shards() {
                 parts.entry(shard).or_default();
             }
         }
@@ -100,7 +106,7 @@ impl<H: Host> Attempt<'_, H> {
         };
         let participants = parts.into_keys().collect();
         match commit {
-            Ok(commit) => self.decide(commit, &own, participants).await,
+            Ok(commit) => self.decide(commit, participants).await,
             Err(error) => {
                 self.finisher.broadcast(self.id, participants, Decision::Abort);
                 Err(error)
@@ -111,7 +117,7 @@ impl<H: Host> Attempt<'_, H> {
     /// An atomic read is not recorded, because its session could not return the values again.
     fn session(&self) -> ClientRequest {
         let transaction = &self.request.transaction;
-        if transaction.is_atomic_read() { ClientRequest::default() } else { transaction.request }
+        if transaction.is_atomic_read() { transaction.request.without_session() } else { transaction.request }
     }
 
     fn writers(
@@ -152,7 +158,7 @@ impl<H: Host> Attempt<'_, H> {
         let Request { shard, deadline, .. } = *self.request;
         let above = match parts.is_empty() {
             true => 0,
-            false => prepare_all(self.host, self.request, self.id, parts).await?,
+            false => prepare_all(self.host, self.request, self.id, self.ring, parts).await?,
         };
         let mut operations: Vec<KeyOperation> = own.iter().map(|(_, operation)| operation.clone()).collect();
         let mut guard = None;
@@ -166,6 +172,9 @@ impl<H: Host> Attempt<'_, H> {
             operations = match Box::pin(self.host.resolve_conditions(shard, operations, deadline)).await {
                 Ok(operations) => operations,
                 Err(failure) if is_rejection(&failure) => return Err(rejection_in(own, failure)),
+                Err(failure) if failure.code == ErrorCode::RangeMoved => {
+                    return Err(AttemptError::Retry(Failure::not_owner()));
+                }
                 Err(failure) => return Err(failure.into()),
             };
         }
@@ -206,9 +215,9 @@ impl<H: Host> Attempt<'_, H> {
         writers: Vec<u32>,
     ) -> Result<Commit<H>, AttemptError> {
         let began = self.host.now();
-        let above = prepare_all(self.host, self.request, self.id, parts).await?;
+        let above = prepare_all(self.host, self.request, self.id, self.ring, parts).await?;
         let results = match self.request.transaction.is_atomic_read() {
-            true => self.read(parts).await?,
+            true => self.read().await?,
             false => Vec::new(),
         };
         if self.id.read_only && self.host.now().since(began) > READ_WITHIN {
@@ -222,42 +231,26 @@ impl<H: Host> Attempt<'_, H> {
         Ok(Commit { operations, writers, above, guard: None, results })
     }
 
-    async fn read(&self, parts: &BTreeMap<u32, Part>) -> AttemptResult {
+    async fn read(&self) -> AttemptResult {
         let timeout_ms = timeout_ms(self.request.deadline.since(self.host.now()));
-        let requests = parts.iter().map(|(shard, part)| {
-            let get = |(_, operation): &(usize, KeyOperation)| {
-                operation_to_wire(&KeyOperation { action: Action::Get, ..operation.clone() })
-            };
-            let batch = v1::Batch {
-                shard: *shard,
-                operations: part.iter().map(get).collect(),
-                timeout_ms,
-                transaction: self.id.number,
-                ..v1::Batch::default()
-            };
-            async move { self.host.get(&batch).await }
-        });
-        let mut results = BTreeMap::new();
-        for (part, reply) in parts.values().zip(join_all(requests).await) {
-            let reply = reply.map_err(|failure| match failure.code {
-                ErrorCode::InvalidArgument => AttemptError::Fatal(failure),
-                _ => AttemptError::Retry(failure),
-            })?;
-            if reply.stale {
-                return Err(AttemptError::Retry(Failure::unavailable(
-                    "no quorum confirmed the read on one of the shards",
-                )));
+        let template = v1::Batch { timeout_ms, transaction: self.id.number, ..v1::Batch::default() };
+        let keys: Vec<_> = self.request.transaction.operations.iter().map(|(_, get)| &get.key).collect();
+        let host = self.host;
+        match get_all(self.ring, &keys, template, |batch| async move { host.get(&batch).await }).await {
+            Ok(reply) if reply.stale => Err(AttemptError::Retry(Failure::unavailable(
+                "no quorum confirmed the read on one of the shards",
+            ))),
+            Ok(reply) => Ok(reply.results),
+            Err(failure) if failure.code == ErrorCode::InvalidArgument => Err(AttemptError::Fatal(failure)),
+            Err(failure) if failure.code == ErrorCode::RangeMoved => {
+                Err(AttemptError::Retry(Failure::not_owner()))
             }
-            results.extend(part.iter().map(|(position, _)| *position).zip(reply.results));
-        }
-        match results.values().map(v1::OperationResult::encoded_len).sum::<usize>() > ENTRY_BYTES_MAX {
-            true => Err(Failure::invalid("the values are too large for one response: get fewer keys").into()),
-            false => Ok(results.into_values().collect()),
+            Err(failure) => Err(AttemptError::Retry(failure)),
         }
     }
 
     /// Proposes the deciding entry, and delivers its outcome to the participants.
-    async fn decide(&self, commit: Commit<H>, own: &Part, mut participants: Vec<u32>) -> AttemptResult {
+    async fn decide(&self, commit: Commit<H>, mut participants: Vec<u32>) -> AttemptResult {
         let Commit { operations, writers, above, guard, results } = commit;
         let (Request { shard, deadline, .. }, id) = (self.request, self.id);
         let operations = operations.into_iter().filter_map(command_operation).collect();
@@ -284,7 +277,7 @@ impl<H: Host> Attempt<'_, H> {
             participants.retain(|participant| participant != shard || holds_own_locks);
             self.finisher.broadcast(id, participants, decision.unwrap_or(Decision::Abort));
         }
-        result_of(self.host, *shard, own, &outcome).map(|_| results)
+        result_of(self.host, self.request, &outcome).map(|_| results)
     }
 }
 
@@ -297,11 +290,8 @@ pub(super) fn not_applied_if_read_only(request: &Request, failure: Failure) -> F
 }
 
 /// What an outcome on the coordinator's shard means for the client.
-pub(super) fn result_of(host: &impl Host, shard: u32, own: &Part, outcome: &Outcome) -> AttemptResult {
-    let position = |operation: &u16| match operation & IN_REQUEST {
-        0 => position_of(own, usize::from(*operation)),
-        _ => usize::from(operation & !IN_REQUEST),
-    };
+pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) -> AttemptResult {
+    let (shard, position) = (request.shard, |operation: &u16| position_in_request(request, *operation));
     match outcome {
         Outcome::Applied(_) => Ok(Vec::new()),
         Outcome::ConditionFailed { operation: SETTLED, .. } => Err(was_settled().into()),
@@ -309,9 +299,27 @@ pub(super) fn result_of(host: &impl Host, shard: u32, own: &Part, outcome: &Outc
             Err(condition_failed(position(operation), *current_version).into())
         }
         Outcome::AddFailed { operation, error } => Err(add_failed(position(operation), *error).into()),
-        Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => {
+        Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom | Outcome::NotOwner => {
             Err(AttemptError::Retry(host.refusal(shard, outcome)))
         }
         _ => Err(host.refusal(shard, outcome).into()),
     }
+}
+
+/// The position in the client's request of the operation that an outcome names; see [`IN_REQUEST`].
+fn position_in_request(request: &Request, operation: u16) -> usize {
+    if operation & IN_REQUEST != 0 {
+        return usize::from(operation & !IN_REQUEST);
+    }
+    let (operations, anchor) = (&request.transaction.operations, request.transaction.position);
+    let operation = usize::from(operation);
+    if RANKS.contains(&operation) {
+        let index =
+            ranks::index_of(anchor, operations.iter().map(|(_, operation)| &operation.key), operation);
+        return index.map_or(0, |index| position_of(operations, index));
+    }
+    let slice = slice_at(anchor, request.slice_count);
+    let mut in_slice =
+        operations.iter().filter(|(_, operation)| slice_of(&operation.key, request.slice_count) == slice);
+    in_slice.nth(operation).map_or(0, |(position, _)| *position)
 }

@@ -1,5 +1,5 @@
-//! Coordinates a client's transaction on the leader of its coordinator shard. An attempt that loses a conflict is
-//! retried with the same priority until the deadline.
+//! Coordinates a client's transaction on the leader of its coordinator shard. An attempt that loses a conflict, or
+//! meets a moving hash range, is planned again and retried with the same priority until the deadline.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::shard_of;
+use krita_proto::ring::{HashRange, slice_of};
 use krita_proto::v1;
 use krita_runtime::{Clock as _, Instant, Rng as _, timeout};
 
@@ -15,13 +15,12 @@ use crate::base::failure::Failure;
 use crate::base::shares::LockShares;
 use crate::base::tenant::Tenant;
 use crate::machine::command::step::{Step, TransactionId};
-use crate::machine::command::{CONTENTION_SINCE, RANGES_SINCE, RequestId, TRANSACTIONS_SINCE};
-use crate::machine::sessions::UNSLICED;
+use crate::machine::command::{CONTENTION_SINCE, RANGES_SINCE, TRANSACTIONS_SINCE};
 use crate::machine::transactions::ATTEMPT_TTL_MS;
 use crate::meta::EXPIRY_SINCE;
 use crate::metrics::transactions::AbortCause;
 use crate::replica::refusals::name_add_key;
-use crate::replica::request::{ClientRequest, Condition};
+use crate::replica::request::Condition;
 use crate::replica::responder::Responder;
 use crate::replica::transaction::Transaction;
 use crate::transaction::attempt::{Attempt, AttemptResult, IN_REQUEST, not_applied_if_read_only, result_of};
@@ -30,7 +29,7 @@ use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::{LockManager, conflict};
 use crate::transaction::lock_queue::Priority;
 use crate::transaction::pacing::within_share;
-use crate::transaction::prepare::{AttemptError, AttemptIds, Part, Request, condition_failed, is_rejection};
+use crate::transaction::prepare::{AttemptError, AttemptIds, Request, condition_failed, is_rejection};
 use crate::transaction::range_order::{RangeOrder, RangeState, Turn};
 use crate::transaction::seniority::Retried;
 use crate::transaction::wire::send;
@@ -73,15 +72,15 @@ impl<H: Host> Coordinator<H> {
         deadline: Instant,
         responder: Responder,
     ) {
-        let shard_count = match self.host.with_shard(shard, |shard| shard.shard_count()) {
-            Ok(shard_count) => shard_count,
+        let slice_count = match self.host.ring() {
+            Ok(ring) => ring.slice_count(),
             Err(failure) => return responder.fail(&failure),
         };
-        if !transaction.changes_data() && !self.accepts_session(shard, transaction.request.id) {
+        if !transaction.changes_data() && !self.accepts_session(shard, &transaction) {
             // A rejected session would make the outcome unknown, and a read can be repeated without one.
-            transaction.request = ClientRequest::default();
+            transaction.request = transaction.request.without_session();
         }
-        let request = Request { shard, transaction, deadline, shard_count, contended: RefCell::default() };
+        let request = Request { shard, transaction, deadline, slice_count, contended: RefCell::default() };
         if request.transaction.ranges.is_empty() {
             self.respond(&request, self.retry(&request).await, responder);
         } else {
@@ -91,8 +90,9 @@ impl<H: Host> Coordinator<H> {
     }
 
     /// Whether the shard knows the session, or will still register it when an attempt is decided.
-    fn accepts_session(&self, shard: u32, id: RequestId) -> bool {
-        self.host.inspect(shard, |shard| shard.machine().sessions().knows(UNSLICED, id.session)) == Some(true)
+    fn accepts_session(&self, shard: u32, transaction: &Transaction) -> bool {
+        let (id, anchor) = (transaction.request.id, transaction.position);
+        self.host.inspect(shard, |shard| shard.machine().knows_session(anchor, id.session)) == Some(true)
             || id.register_until_ms > self.host.log_time_ms(shard) + ATTEMPT_TTL_MS
     }
 
@@ -159,7 +159,8 @@ impl<H: Host> Coordinator<H> {
             let mut id = ids.next(host, request.shard);
             id.number = owner.map_or(id.number, |owner| (owner.id & OWNER_BITS) | (id.number & !OWNER_BITS));
             id.read_only = host.feature() >= CONTENTION_SINCE && !request.transaction.changes_data();
-            let result = Attempt { host, locks, finisher, request, id }.run().await;
+            let ring = host.ring()?;
+            let result = Attempt { host, locks, finisher, request, id, ring: &ring }.run().await;
             self.count(&id, &result);
             let failure = match result {
                 Ok(results) => return Ok(results),
@@ -211,7 +212,8 @@ impl<H: Host> Coordinator<H> {
         let operation = request.transaction.operations.iter().find(|(at, _)| *at == position);
         let Some((_, operation)) = operation else { return conflict() };
         let scan = v1::Scan {
-            shard: shard_of(&operation.key, request.shard_count),
+            shard: slice_of(&operation.key, request.slice_count),
+            hash_range: Some(HashRange::of_key(&operation.key).to_wire()),
             start: operation.key.clone(),
             end: [&operation.key[..], b"\0"].concat().into(),
             keys_only: true,
@@ -232,7 +234,7 @@ impl<H: Host> Coordinator<H> {
     /// Fails the request because of one of its operations. The session records the failure; otherwise a delayed copy of
     /// the request could be applied after the client has seen the error. An earlier copy's outcome takes precedence.
     async fn reject(&self, request: &Request, failure: Failure) -> TransactResult {
-        let Request { shard, ref transaction, deadline, shard_count, .. } = *request;
+        let Request { shard, ref transaction, deadline, .. } = *request;
         if transaction.request.id.session == 0 {
             return Err(failure);
         }
@@ -243,11 +245,7 @@ impl<H: Host> Coordinator<H> {
         };
         let outcome = self.host.execute(shard, transaction.request, Vec::new(), step, deadline).await;
         let outcome = outcome.map_err(|failure| not_applied_if_read_only(request, failure))?;
-        let own = transaction
-            .operations
-            .iter()
-            .filter(|(_, operation)| shard_of(&operation.key, shard_count) == shard);
-        result_of(&self.host, shard, &own.cloned().collect::<Part>(), &outcome).map_err(|error| match error {
+        result_of(&self.host, request, &outcome).map_err(|error| match error {
             AttemptError::Retry(failure) | AttemptError::Rejected(failure) | AttemptError::Fatal(failure) => {
                 failure
             }

@@ -53,6 +53,8 @@ impl<H: Host> Finisher<H> {
     async fn deliver(&self, id: TransactionId, mut participants: Vec<u32>, decision: Decision) -> bool {
         let mut backoff = BACKOFF_MIN;
         for _ in 0..ATTEMPTS_MAX {
+            // A shard is removed only after all its locks are released.
+            participants.retain(|shard| !self.host.is_removed(*shard));
             let requests = participants.iter().map(|shard| {
                 let step = v1::transaction_step::Step::Commit(decision.commits());
                 let message = step_message(*shard, &id, step, STEP_TIMEOUT);

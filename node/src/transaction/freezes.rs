@@ -3,16 +3,19 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
+use krita_proto::ring::HashRange;
 use krita_runtime::Instant;
 
 use crate::machine::command::step::TransactionId;
 
-/// The shard that every snapshot freezes first, so that snapshots start one at a time.
-pub(super) const FROZEN_FIRST: u32 = 1;
+/// Whether every snapshot freezes the owner of this range first, so that snapshots start one at a time.
+pub(super) fn is_frozen_first(part: HashRange) -> bool {
+    part.contains(0)
+}
 
 #[derive(Default)]
 pub(super) struct Freezes {
-    /// The current freeze of [`FROZEN_FIRST`], if this core leads that shard, and when it began.
+    /// The current freeze of the shard that is frozen first, if this core leads it, and when it began.
     current: Cell<Option<(TransactionId, Instant)>>,
     /// No freeze begins before this time.
     writers_until: Cell<Option<Instant>>,
@@ -21,7 +24,7 @@ pub(super) struct Freezes {
 }
 
 impl Freezes {
-    /// Records a freeze of [`FROZEN_FIRST`]. Returns false if it must wait for the writers.
+    /// Records a freeze of the shard that is frozen first. Returns false if it must wait for the writers.
     pub(super) fn begin(&self, snapshot: TransactionId, now: Instant) -> bool {
         let may_begin = self.writers_until.get().is_none_or(|until| now >= until);
         if may_begin {

@@ -1,10 +1,13 @@
 //! What the transaction components need from the node: the shards on this core, and a way to reach the others.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
@@ -23,9 +26,6 @@ use crate::replica::transaction::ScannedRange;
 pub(crate) trait Shard {
     /// The shard, node and core, as responses report them.
     fn served_by(&self) -> v1::ServedBy;
-
-    /// The number of data shards in the cluster.
-    fn shard_count(&self) -> u32;
 
     fn is_leader(&self) -> bool;
 
@@ -68,6 +68,13 @@ pub(crate) trait Host: Clone + 'static {
     /// The cluster's feature version.
     fn feature(&self) -> u32;
 
+    /// Which shard owns which hash range, as far as this node knows.
+    fn ring(&self) -> Result<Arc<Ring>, Failure>;
+
+    /// Whether the shard existed and was removed, so that it had no lock and no decision left. A shard that this node
+    /// does not know yet is not removed.
+    fn is_removed(&self, shard: u32) -> bool;
+
     /// The longest that a snapshot lasts.
     fn snapshot_ttl(&self) -> Duration;
 
@@ -107,6 +114,7 @@ pub(crate) trait Host: Clone + 'static {
     async fn barrier(&self, shard: u32, deadline: Instant) -> Result<(), Failure>;
 
     /// Replaces conditions on values by conditions on versions, or fails with the first that does not hold.
+    /// Fails with [`part_moved`] if the shard does not own the keys.
     async fn resolve_conditions(
         &self,
         shard: u32,
@@ -114,11 +122,12 @@ pub(crate) trait Host: Clone + 'static {
         deadline: Instant,
     ) -> Result<Vec<KeyOperation>, Failure>;
 
-    /// Digests the shard's part of each range, which the transaction has locked.
+    /// Digests the keys in `part` of each range, which the transaction has locked.
     async fn digest_ranges(
         &self,
         shard: u32,
         transaction: &TransactionId,
+        part: HashRange,
         ranges: &[ScannedRange],
     ) -> Result<Vec<RangeDigest>, Failure>;
 
@@ -145,6 +154,12 @@ pub(super) trait HostExt: Host {
 
     fn transactions<T>(&self, shard: u32, inspect: impl FnOnce(&Transactions) -> T) -> Option<T> {
         self.inspect(shard, |shard| inspect(shard.machine().transactions()))
+    }
+
+    /// Fails unless the shard owns the range, as of its last applied entry. A step must still name its scope.
+    fn check_owns(&self, shard: u32, range: HashRange) -> Result<(), Failure> {
+        let owns = self.with_shard(shard, |shard| shard.machine().ownership().owns(range))?;
+        if owns { Ok(()) } else { Err(Failure::not_owner()) }
     }
 
     /// The log time that the shard's next command would get.
@@ -186,6 +201,17 @@ pub(super) trait HostExt: Host {
     ) -> impl Future<Output = Result<Outcome, Failure>> {
         self.execute(shard, ClientRequest::default(), Vec::new(), step, deadline)
     }
+
+    /// Like [`Self::execute_step`], for a step that applies only if the shard owns `scope`.
+    fn execute_within(
+        &self,
+        shard: u32,
+        scope: HashRange,
+        step: Step,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Outcome, Failure>> {
+        self.execute(shard, ClientRequest::default().within(scope), Vec::new(), step, deadline)
+    }
 }
 
 impl<H: Host> HostExt for H {}
@@ -200,6 +226,12 @@ pub(super) async fn outcome_of(proposal: Option<Proposal>) -> Result<Outcome, Fa
 
 pub(super) fn shard_left() -> Failure {
     Failure::unavailable("the shard is no longer on this core")
+}
+
+/// A shard that was addressed by its number does not own the keys or the hash range of a step. Another replica would
+/// not either, so this is no redirect: the sender must plan again.
+pub(crate) fn part_moved() -> Failure {
+    Failure::new(ErrorCode::RangeMoved, "a hash range is moving to another shard; nothing was applied")
 }
 
 /// A duration as the `timeout_ms` of a request. Never 0, which would mean the default.

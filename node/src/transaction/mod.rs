@@ -9,6 +9,9 @@
 //! | [`Resolver`] | completes transactions whose coordinator has crashed or fallen silent |
 //! | [`SnapshotCoordinator`] | freezes all shards and pins a view of each |
 //!
+//! Hash ranges move between shards, and the [`Host`]'s ring may be stale. Every step that depends on what a shard owns
+//! therefore has keys or a scope, which the shard's state machine checks. A rejected attempt is planned again.
+//!
 //! They reach shards only through the [`Host`] trait, so the scripts in `scripts/` run them without a node. Nothing
 //! here is durable: a new leader finds all that it needs in the shard's state machine.
 
@@ -20,6 +23,7 @@ mod attempt;
 mod coordinator;
 mod finisher;
 mod freezes;
+mod gets;
 mod host;
 mod listing;
 mod lock_manager;
@@ -38,14 +42,14 @@ mod snapshot;
 mod wire;
 
 pub(crate) use coordinator::Coordinator;
-pub(crate) use host::{Host, Proposal, Shard};
+pub(crate) use host::{Host, Proposal, Shard, part_moved};
 pub(crate) use lock_manager::LockManager;
 pub(crate) use participant::Participant;
 pub(crate) use read_for_update::ReadForUpdate;
 pub(crate) use resolver::Resolver;
 pub(crate) use settle::settle_write;
 pub(crate) use snapshot::{SnapshotCoordinator, release_scan};
-pub(crate) use wire::{send_step, step_message};
+pub(crate) use wire::{send_step, step_message_for_part};
 
 /// The transaction components of one core, connected to each other.
 pub(crate) struct TransactionService<H: Host> {

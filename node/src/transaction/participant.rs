@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::Instant;
@@ -15,8 +16,8 @@ use crate::replica::request::{ClientRequest, KeyOperation};
 use crate::replica::responder::Responder;
 use crate::replica::transaction::{IfUndecided, ScannedRange, StepAction, StepRequest};
 use crate::transaction::finisher::Finisher;
-use crate::transaction::freezes::{FROZEN_FIRST, Freezes};
-use crate::transaction::host::{Host, HostExt as _};
+use crate::transaction::freezes::{Freezes, is_frozen_first};
+use crate::transaction::host::{Host, HostExt as _, part_moved};
 use crate::transaction::listing::list_locks;
 use crate::transaction::lock_manager::{LockManager, Request, WaitError, claims_of};
 use crate::transaction::lock_queue::Priority;
@@ -31,6 +32,8 @@ struct Part {
     priority: Priority,
     operations: Vec<KeyOperation>,
     ranges: Vec<ScannedRange>,
+    /// The part of the ring in which `ranges` are checked; `None` without ranges.
+    scope: Option<HashRange>,
 }
 
 pub(crate) struct Participant<H: Host> {
@@ -60,14 +63,20 @@ impl<H: Host> Participant<H> {
         deadline: Instant,
         responder: Responder,
     ) {
+        responder.result(self.step(shard, request, deadline).await);
+    }
+
+    async fn step(&self, shard: u32, request: StepRequest, deadline: Instant) -> StepResult {
         let transaction = request.transaction;
+        let scope = || self.scope_of(shard, request.hash_range);
         let finished = || step_reply(TransactionState::Finished, 0);
-        let reply = match request.action {
+        match request.action {
             StepAction::Prepare { operations, ranges } => {
                 let id = if request.lock_owner == 0 { transaction.number } else { request.lock_owner };
                 let priority = Priority { began_ms: transaction.began_ms, id };
-                let reply =
-                    self.prepare(shard, Part { transaction, priority, operations, ranges }, deadline).await;
+                let scope = (!ranges.is_empty()).then(scope).transpose()?;
+                let part = Part { transaction, priority, operations, ranges, scope };
+                let reply = self.prepare(shard, part, deadline).await;
                 // Replicated locks have replaced the advisory ones, or the attempt has failed.
                 self.locks.release(shard, priority);
                 reply
@@ -76,27 +85,41 @@ impl<H: Host> Participant<H> {
                 locks: list_locks(&self.host, &self.locks, &self.resolver, shard, limit),
                 ..finished()
             }),
-            StepAction::Freeze => self.freeze(shard, transaction, deadline).await,
+            StepAction::Freeze => self.freeze(shard, transaction, scope()?, deadline).await,
             StepAction::Finish(decision) => {
                 self.finisher.finish(shard, transaction, decision, deadline).await.map(|()| finished())
             }
             StepAction::Settle(if_undecided) => self.settle(shard, transaction, if_undecided, deadline).await,
             StepAction::AdvanceClock(version) => {
-                self.host.execute_step(shard, Step::AdvanceClock(version), deadline).await.map(|_| finished())
+                match self.host.execute_within(shard, scope()?, Step::AdvanceClock(version), deadline).await?
+                {
+                    Outcome::Finished => Ok(finished()),
+                    rejected => self.rejection(shard, &transaction, &rejected),
+                }
             }
-        };
-        match reply {
-            Ok(reply) => responder.message(&reply),
-            Err(failure) => responder.fail(&failure),
         }
     }
 
+    /// A node of an earlier release names no hash range, and means the slice with the shard's number.
+    fn scope_of(&self, shard: u32, named: Option<HashRange>) -> Result<HashRange, Failure> {
+        let slice_count = self.host.ring()?.slice_count();
+        let slice = || (shard <= slice_count).then(|| HashRange::of_slice(shard, slice_count));
+        named.or_else(slice).ok_or_else(|| Failure::invalid("the transaction step must name a hash range"))
+    }
+
     /// Blocks writes to the shard for a snapshot.
-    async fn freeze(&self, shard: u32, transaction: TransactionId, deadline: Instant) -> StepResult {
+    async fn freeze(
+        &self,
+        shard: u32,
+        transaction: TransactionId,
+        scope: HashRange,
+        deadline: Instant,
+    ) -> StepResult {
+        self.check_owns(shard, Some(scope), &[])?;
         if !self.host.admits(shard, &transaction) {
             return Ok(conflict());
         }
-        if shard == FROZEN_FIRST {
+        if is_frozen_first(scope) {
             let is_frozen = self
                 .host
                 .transactions(shard, |known| known.locks().freezers().any(|other| other != transaction));
@@ -104,7 +127,7 @@ impl<H: Host> Participant<H> {
                 return Ok(conflict());
             }
         }
-        match self.host.execute_step(shard, Step::Freeze(transaction), deadline).await? {
+        match self.host.execute_within(shard, scope, Step::Freeze(transaction), deadline).await? {
             Outcome::Prepared { version } => Ok(step_reply(TransactionState::Prepared, version)),
             rejected => self.rejection(shard, &transaction, &rejected),
         }
@@ -112,7 +135,8 @@ impl<H: Host> Participant<H> {
 
     /// Waits for the part's keys and ranges, and locks them.
     async fn prepare(&self, shard: u32, part: Part, deadline: Instant) -> StepResult {
-        let Part { transaction, priority, operations, ranges: scanned } = part;
+        let Part { transaction, priority, operations, ranges: scanned, scope } = part;
+        self.check_owns(shard, scope, &operations)?;
         if !self.host.admits(shard, &transaction) || self.would_starve_scan(shard, &operations) {
             return Ok(conflict());
         }
@@ -135,21 +159,39 @@ impl<H: Host> Participant<H> {
             true => Step::Prepare(transaction),
             false => Step::PrepareRanges { transaction, ranges },
         };
-        let version =
-            match self.host.execute(shard, ClientRequest::default(), operations, step, deadline).await? {
-                Outcome::Prepared { version } => version,
-                rejected => return self.rejection(shard, &transaction, &rejected),
-            };
+        let version = match self
+            .host
+            .execute(shard, ClientRequest { scope, ..Default::default() }, operations, step, deadline)
+            .await?
+        {
+            Outcome::Prepared { version } => version,
+            rejected => return self.rejection(shard, &transaction, &rejected),
+        };
         let mut reply = step_reply(TransactionState::Prepared, version);
         reply.contended = guard.waited_for().map(|index| index as u32);
         drop(guard);
-        if !scanned.is_empty() {
+        if let Some(scope) = scope {
             // The ranges are locked, so they cannot change while they are read.
-            let digests = self.host.digest_ranges(shard, &transaction, &scanned).await?.into_iter();
+            let digests = self.host.digest_ranges(shard, &transaction, scope, &scanned).await?.into_iter();
             reply.ranges =
                 digests.map(|found| v1::RangeContent { keys: found.keys, digest: found.digest }).collect();
         }
         Ok(reply)
+    }
+
+    /// Spares a step that is bound to be rejected the wait for locks and the log entry.
+    fn check_owns(
+        &self,
+        shard: u32,
+        scope: Option<HashRange>,
+        operations: &[KeyOperation],
+    ) -> Result<(), Failure> {
+        let owns = self.host.with_shard(shard, |shard| {
+            let ownership = shard.machine().ownership();
+            scope.is_none_or(|scope| ownership.owns(scope))
+                && operations.iter().all(|operation| ownership.owns_key(&operation.key))
+        })?;
+        if owns { Ok(()) } else { Err(part_moved()) }
     }
 
     /// The response to a prepare that locked nothing.
@@ -162,6 +204,7 @@ impl<H: Host> Participant<H> {
                 Err(Failure { message, ..failure })
             }
             Outcome::Locked(_) | Outcome::Over | Outcome::NoRoom => Ok(conflict()),
+            Outcome::NotOwner => Err(part_moved()),
             _ => Err(failure),
         }
     }

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::{RangeDigest, shard_of};
+use krita_proto::ring::Ring;
+use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Instant, Rng as _};
@@ -31,8 +32,8 @@ pub(super) struct Request {
     pub(super) shard: u32,
     pub(super) transaction: Transaction,
     pub(super) deadline: Instant,
-    /// The number of data shards in the cluster.
-    pub(super) shard_count: u32,
+    /// The number of slices in the cluster.
+    pub(super) slice_count: u32,
     /// The positions of the operations that have waited for a lock, in any attempt.
     pub(super) contended: RefCell<BTreeSet<u32>>,
 }
@@ -116,21 +117,28 @@ impl From<Failure> for AttemptError {
 /// Prepares all parts in parallel, each with all ranges. Returns the version that the commit version must exceed, or 0
 /// if there is no commit version.
 ///
+/// With ranges, `parts` must have every shard of `ring`. Each then names its hash range, so that there is no gap.
+///
 /// A vote to abort ends the phase at once, because other participants may wait for locks.
 pub(super) async fn prepare_all(
     host: &impl Host,
     request: &Request,
     id: TransactionId,
+    ring: &Ring,
     parts: &BTreeMap<u32, Part>,
 ) -> Result<u64, AttemptError> {
     let ranges = &request.transaction.ranges;
     let timeout = STEP_TIMEOUT.min(request.deadline.since(host.now()));
     let lock_owner = request.transaction.lock_owner.map_or(0, |owner| owner.id);
+    let hash_ranges: BTreeMap<_, _> =
+        if ranges.is_empty() { BTreeMap::new() } else { ring.shards().collect() };
     let votes = parts.iter().map(|(shard, part)| {
         let operations = part.iter().map(|(_, operation)| operation_to_wire(operation)).collect();
         let ranges = ranges.iter().map(|(_, range)| range_to_wire(range)).collect();
         let step = v1::transaction_step::Step::Prepare(v1::TransactionPart { operations, ranges });
-        let message = v1::TransactionStep { lock_owner, ..step_message(*shard, &id, step, timeout) };
+        let hash_range = hash_ranges.get(shard).map(|range| range.to_wire());
+        let message =
+            v1::TransactionStep { lock_owner, hash_range, ..step_message(*shard, &id, step, timeout) };
         async move { (part, send_step(host, message).await) }
     });
     let mut votes: FuturesUnordered<_> = votes.collect();
@@ -145,6 +153,9 @@ pub(super) async fn prepare_all(
                 if matches!(failure.code, ErrorCode::ResourceExhausted | ErrorCode::InvalidArgument) =>
             {
                 return Err(AttemptError::Fatal(failure));
+            }
+            Err(failure) if failure.code == ErrorCode::RangeMoved => {
+                return Err(AttemptError::Retry(Failure::unavailable(failure.message)));
             }
             // The next attempt needs the latest log time of all participants.
             Err(failure) => {
@@ -203,11 +214,11 @@ pub(super) fn condition_failed(position: usize, current_version: u64) -> Failure
 
 pub(super) fn split_by_shard(
     operations: impl Iterator<Item = (usize, KeyOperation)>,
-    shard_count: u32,
+    ring: &Ring,
 ) -> BTreeMap<u32, Part> {
     let mut parts: BTreeMap<u32, Part> = BTreeMap::new();
     for (position, operation) in operations {
-        parts.entry(shard_of(&operation.key, shard_count)).or_default().push((position, operation));
+        parts.entry(ring.shard_of(&operation.key)).or_default().push((position, operation));
     }
     parts
 }

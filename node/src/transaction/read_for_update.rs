@@ -13,6 +13,7 @@ use crate::machine::command::CONTENTION_SINCE;
 use crate::machine::command::step::KeyRange;
 use crate::replica::lock_request::{KeyLockMode, LockRequest};
 use crate::replica::responder::Responder;
+use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::{Guard, LockManager, Request};
 use crate::transaction::lock_queue::{Claims, Mode, Priority};
@@ -48,6 +49,10 @@ impl<H: Host> ReadForUpdate<H> {
         if request.is_release {
             self.locks.release(shard, Priority { began_ms: request.owner.began_ms, id: request.owner.id });
             return responder.message(&v1::BatchReply::default());
+        }
+        // The locks are advisory, so nothing is lost if the range leaves later: the commit validates the versions.
+        if let Err(failure) = self.host.check_owns(shard, request.part) {
+            return responder.fail(&failure);
         }
         let (bytes, claims) = (memory_of(&request), claims_of(&request));
         let fits = self.lock_bytes.get() + bytes <= LOCK_BYTES_MAX
@@ -114,17 +119,10 @@ impl<H: Host> ReadForUpdate<H> {
             let served_by = self.host.inspect(shard, |shard| shard.served_by());
             return Ok(v1::BatchReply { served_by, ..v1::BatchReply::default() });
         }
-        let get =
-            |key: &Bytes| v1::operation::Operation::Get(v1::OperationGet { key: key.clone(), shared: false });
-        let operations =
-            request.keys.iter().map(|(key, _)| v1::Operation { operation: Some(get(key)) }).collect();
+        let keys: Vec<&Bytes> = request.keys.iter().map(|(key, _)| key).collect();
         let timeout_ms = timeout_ms(deadline.since(self.host.now()));
-        send(
-            &self.host,
-            v1::Batch { shard, operations, timeout_ms, ..v1::Batch::default() },
-            Tenant::default(),
-        )
-        .await
+        let (ring, template) = (self.host.ring()?, v1::Batch { timeout_ms, ..v1::Batch::default() });
+        get_all(&ring, &keys, template, |batch| send(&self.host, batch, Tenant::default())).await
     }
 }
 

@@ -117,21 +117,34 @@ impl<H: Host> Resolver<H> {
         }
         let resolver = self.clone();
         self.host.runtime().spawn(TaskClass::Foreground, "settle-transaction", async move {
-            let step = v1::transaction_step::Step::Settle(if_undecided == IfUndecided::Abort);
-            let request = step_message(transaction.coordinator, &transaction, step, STEP_TIMEOUT);
-            let reply = send_step(&resolver.host, request).await;
-            let decision = match reply.map(|reply| (reply.state(), reply.version)) {
-                Ok((TransactionState::Committed, version)) => Some(Decision::Commit { version }),
-                Ok((TransactionState::GivenUp, _)) => Some(Decision::Abort),
-                Ok(_) | Err(_) => resolver.has_expired(shard, &transaction).then_some(Decision::Abort),
-            };
-            if let Some(decision) = decision {
+            if let Some(decision) = resolver.decision_on(shard, transaction, if_undecided).await {
                 let deadline = resolver.host.now() + STEP_TIMEOUT;
                 // After a failure, a later pass asks again.
                 let _ = resolver.finisher.finish(shard, transaction, decision, deadline).await;
             }
             resolver.resolving.borrow_mut().remove(&(shard, transaction));
         });
+    }
+
+    /// `None` while the transaction is undecided or in doubt.
+    async fn decision_on(
+        &self,
+        shard: u32,
+        transaction: TransactionId,
+        if_undecided: IfUndecided,
+    ) -> Option<Decision> {
+        // A shard is removed only when it can decide nothing more, and all participants have finished its commits.
+        if self.host.is_removed(transaction.coordinator) {
+            return Some(Decision::Abort);
+        }
+        let step = v1::transaction_step::Step::Settle(if_undecided == IfUndecided::Abort);
+        let request = step_message(transaction.coordinator, &transaction, step, STEP_TIMEOUT);
+        let reply = send_step(&self.host, request).await;
+        match reply.map(|reply| (reply.state(), reply.version)) {
+            Ok((TransactionState::Committed, version)) => Some(Decision::Commit { version }),
+            Ok((TransactionState::GivenUp, _)) => Some(Decision::Abort),
+            Ok(_) | Err(_) => self.has_expired(shard, &transaction).then_some(Decision::Abort),
+        }
     }
 
     /// How long this core has known the transaction on this shard, to within a tick.

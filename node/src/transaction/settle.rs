@@ -6,12 +6,17 @@
 //! two cases:
 //!
 //! - The write is recent, and this replica has led the shard since it was sent, without a jump in log time. Every entry
-//!   since then has this leader's time, which has gained at most [`STEP_MS`] on real time.
+//!   since then has this leader's time, which has gained at most [`STEP_MS`] on real time. The shard must also have
+//!   received no hash range meanwhile: the write may have gone to the previous owner, which had another log time.
 //! - The session's registration ended recently in log time. It could register up to [`REGISTER_WINDOW_MAX_MS`] before
-//!   that, and would still be known, whichever replica led.
+//!   that, and would still be known, whichever replica led. Sessions move with their range, and a transfer raises the
+//!   log time, so this holds across shards too.
+//!
+//! Only the current owner of the write's anchor can tell.
 
 use std::time::Duration;
 
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
@@ -20,7 +25,7 @@ use crate::base::failure::Failure;
 use crate::machine::Outcome;
 use crate::machine::command::TRANSACTIONS_SINCE;
 use crate::machine::command::step::Step;
-use crate::machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS, UNSLICED};
+use crate::machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS};
 use crate::replica::refusals::SETTLED;
 use crate::replica::request::{ClientRequest, Settle, request_id};
 use crate::replica::responder::Responder;
@@ -60,14 +65,17 @@ async fn outcome(
     let age = settle.age.map(|age| age + deadline.since(began));
     let sent_at = age.filter(|age| *age < REMEMBERED_FOR).map(|age| began - age);
     // Digest 0 matches any write.
-    let request = ClientRequest { id: request_id(&settle.request_id), digest: 0 };
+    let request = ClientRequest {
+        id: request_id(&settle.request_id),
+        digest: 0,
+        scope: Some(HashRange::at(settle.position)),
+    };
     let step = Step::Refuse { operation: SETTLED, current_version: 0 };
     // Settling is idempotent, so every failure is retryable.
     let outcome = host.execute(shard, request, Vec::new(), step, deadline).await;
     let outcome = outcome.map_err(|failure| Failure::unavailable(failure.message))?;
-    let (served_by, never_registered) = host.with_shard(shard, |shard| {
-        (shard.served_by(), never_registered(shard, &settle.request_id, sent_at))
-    })?;
+    let (served_by, never_registered) =
+        host.with_shard(shard, |shard| (shard.served_by(), never_registered(shard, settle, sent_at)))?;
     let reply = |applied, version| Ok(v1::SettleReply { applied, version, served_by: Some(served_by) });
     match &outcome {
         Outcome::Applied(results) => {
@@ -82,11 +90,16 @@ async fn outcome(
 }
 
 /// Whether the session has certainly never registered on the shard, and no longer can.
-fn never_registered(shard: &dyn Shard, id: &v1::RequestId, sent_at: Option<Instant>) -> bool {
-    let (until_ms, log_time_ms) = (id.register_until_ms, shard.machine().log_time_ms());
-    if until_ms >= log_time_ms || shard.machine().sessions().knows(UNSLICED, id.session) {
+fn never_registered(shard: &dyn Shard, settle: &Settle, sent_at: Option<Instant>) -> bool {
+    let (machine, id) = (shard.machine(), &settle.request_id);
+    let (until_ms, log_time_ms) = (id.register_until_ms, machine.log_time_ms());
+    // The range may have left since the entry was applied, and taken the session along.
+    let owns_anchor = machine.ownership().owns(HashRange::at(settle.position));
+    if until_ms >= log_time_ms || !owns_anchor || machine.knows_session(settle.position, id.session) {
         return false;
     }
     let ended_recently = until_ms != 0 && log_time_ms - until_ms <= IDLE_MS - REGISTER_WINDOW_MAX_MS;
-    ended_recently || sent_at.is_some_and(|sent_at| shard.has_steady_log_time_since(sent_at))
+    let is_transfer_recent = log_time_ms - machine.sessions().transferred_ms() <= IDLE_MS;
+    ended_recently
+        || (!is_transfer_recent && sent_at.is_some_and(|sent_at| shard.has_steady_log_time_since(sent_at)))
 }

@@ -4,6 +4,9 @@
 //! prepared transactions finish. It then pins a view of each shard, once that shard has no exclusive locks. The
 //! coordinator's decision proves that no shard was unfrozen early, so all views show the state at the last pin.
 //!
+//! Each freeze and each view names a hash range, and these cover the ring exactly. A frozen shard's range cannot
+//! change, so an attempt that meets a transfer fails instead of missing keys.
+//!
 //! Writers must not wait for an unreachable coordinator, so a freeze expires after ten seconds (see `resolver`). That
 //! is safe because a snapshot succeeds only if all views were pinned within [`READ_WITHIN`], on the monotonic clock.
 
@@ -13,6 +16,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::{HashRange, Ring, slice_at};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Clock as _, Instant, Rng as _, Spawn as _, TaskClass};
@@ -27,12 +31,12 @@ use crate::metrics::Limit;
 use crate::replica::responder::Responder;
 use crate::replica::views;
 use crate::transaction::finisher::Finisher;
-use crate::transaction::freezes::{FROZEN_FIRST, Freezes};
+use crate::transaction::freezes::{Freezes, is_frozen_first};
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::pacing::within_share;
 use crate::transaction::prepare::AttemptIds;
 use crate::transaction::resolver::READ_WITHIN;
-use crate::transaction::wire::{send, send_step, step_message};
+use crate::transaction::wire::{send, send_step, step_message_for_part};
 
 /// The shortest pause after a failed attempt, and the pause as a multiple of the attempt's duration. Writers were
 /// blocked during the attempt, and a shard without a leader must not stall all others.
@@ -58,8 +62,12 @@ pub(crate) struct SnapshotCoordinator<H: Host> {
 
 /// One attempt to take a snapshot.
 #[derive(Clone, Copy)]
-struct Attempt {
+struct Attempt<'a> {
     id: TransactionId,
+    ring: &'a Ring,
+    /// A position that the coordinator must still own when it decides. A shard that owns nothing can be removed, and
+    /// the others then end their freezes without asking it.
+    anchor: HashRange,
     tenant: Tenant,
     step_timeout: Duration,
     /// When all views must be pinned.
@@ -99,9 +107,19 @@ impl<H: Host> SnapshotCoordinator<H> {
         let mut ids = AttemptIds::new(self.host.clock_ms());
         let mut step_timeout = STEP_TIMEOUT;
         loop {
+            let ring = self.host.ring()?;
+            let anchor = HashRange::at(ring.range_of(shard).ok_or_else(Failure::not_owner)?.first());
+            self.host.check_owns(shard, anchor)?;
             let (began, id) = (self.host.now(), ids.next(&self.host, shard));
             self.freezes.begin_coordinating(id);
-            let attempt = Attempt { id, tenant, step_timeout, deadline: deadline.min(began + READ_WITHIN) };
+            let attempt = Attempt {
+                id,
+                ring: &ring,
+                anchor,
+                tenant,
+                step_timeout,
+                deadline: deadline.min(began + READ_WITHIN),
+            };
             let result = self.attempt(attempt).await;
             self.freezes.end_coordinating(&id);
             let Err(failure) = result else { return result };
@@ -123,40 +141,33 @@ impl<H: Host> SnapshotCoordinator<H> {
         }
     }
 
-    async fn attempt(&self, attempt: Attempt) -> Result<v1::MomentReply, Failure> {
-        let id = attempt.id;
-        let known = self.host.inspect(id.coordinator, |shard| (shard.shard_count(), shard.served_by()));
-        let (shard_count, served_by) =
-            known.ok_or_else(|| Failure::unavailable("the shard has moved; retry"))?;
-        if let Err(failure) = self.freeze(attempt, [FROZEN_FIRST]).await {
+    async fn attempt(&self, attempt: Attempt<'_>) -> Result<v1::MomentReply, Failure> {
+        let Attempt { id, ring, .. } = attempt;
+        let served_by = self.host.with_shard(id.coordinator, |shard| shard.served_by())?;
+        let (first, others): (Vec<_>, Vec<_>) = ring.shards().partition(|(_, part)| is_frozen_first(*part));
+        let numbers = |parts: &[(u32, HashRange)]| parts.iter().map(|(shard, _)| *shard).collect::<Vec<_>>();
+        if let Err(failure) = self.freeze(attempt, &first).await {
             // A shard that rejected the freeze has nothing to abort.
             if failure.code != ErrorCode::Overloaded {
-                self.finisher.broadcast(id, vec![FROZEN_FIRST], Decision::Abort);
+                self.finisher.broadcast(id, numbers(&first), Decision::Abort);
             }
             return Err(failure);
         }
-        let others = (1..=shard_count).filter(|shard| *shard != FROZEN_FIRST);
         let scan_id = self.host.runtime().random_u64().max(1);
-        let pinned = match self.freeze(attempt, others).await {
-            Ok(()) => self.pin_views(attempt, scan_id, shard_count).await,
+        let pinned = match self.freeze(attempt, &others).await {
+            Ok(()) => self.pin_views(attempt, scan_id).await,
             Err(failure) => Err(failure),
         };
-        self.finisher.broadcast(id, (1..=shard_count).collect(), Decision::Abort);
-        let pages = pinned.inspect_err(|_| release_scan(&self.host, scan_id, shard_count))?;
-        Ok(v1::MomentReply {
-            scan_id,
-            applied_index: pages.iter().map(|page| page.applied_index).collect(),
-            held_by: pages.iter().map(|page| page.served_by.map_or(0, |node| node.node_number)).collect(),
-            life_ms: timeout_ms(self.host.snapshot_ttl()),
-            served_by: Some(served_by),
-            parts: Vec::new(),
-        })
+        self.finisher.broadcast(id, [numbers(&first), numbers(&others)].concat(), Decision::Abort);
+        let pages = pinned.inspect_err(|_| release_scan(&self.host, scan_id, ring))?;
+        let life_ms = timeout_ms(self.host.snapshot_ttl());
+        Ok(v1::MomentReply { scan_id, life_ms, served_by: Some(served_by), ..describe_views(ring, &pages) })
     }
 
-    async fn freeze(&self, attempt: Attempt, shards: impl IntoIterator<Item = u32>) -> Result<(), Failure> {
-        let requests = shards.into_iter().map(|shard| {
+    async fn freeze(&self, attempt: Attempt<'_>, parts: &[(u32, HashRange)]) -> Result<(), Failure> {
+        let requests = parts.iter().map(|part| {
             let step = v1::transaction_step::Step::Freeze(true);
-            send_step(&self.host, step_message(shard, &attempt.id, step, attempt.step_timeout))
+            send_step(&self.host, step_message_for_part(*part, &attempt.id, step, attempt.step_timeout))
         });
         let (mut result, mut log_time_ms) = (Ok(()), 0);
         for reply in join_all(requests).await {
@@ -165,6 +176,10 @@ impl<H: Host> SnapshotCoordinator<H> {
                 Ok(_) => {
                     result =
                         Err(Failure::overloaded("too many snapshots are being created at once; retry later"))
+                }
+                Err(failure) if failure.code == ErrorCode::RangeMoved => {
+                    result =
+                        Err(Failure::unavailable(format!("cannot take a snapshot: {}", failure.message)));
                 }
                 Err(failure) => {
                     log_time_ms = log_time_ms.max(failure.log_time_ms);
@@ -178,22 +193,15 @@ impl<H: Host> SnapshotCoordinator<H> {
     }
 
     /// Pins a view of every shard by reading its first page, and then confirms that all shards stayed frozen.
-    async fn pin_views(
-        &self,
-        attempt: Attempt,
-        scan_id: u64,
-        shard_count: u32,
-    ) -> Result<Vec<v1::ScanReply>, Failure> {
-        let requests = (1..=shard_count).map(|shard| {
+    async fn pin_views(&self, attempt: Attempt<'_>, scan_id: u64) -> Result<Vec<v1::ScanReply>, Failure> {
+        let requests = attempt.ring.shards().map(|(_, part)| {
             let first_page = v1::Scan {
-                shard,
                 items_max: 1,
                 keys_only: true,
                 timeout_ms: timeout_ms(attempt.step_timeout),
-                scan_id,
                 keep: true,
                 of_moment: true,
-                ..v1::Scan::default()
+                ..scan_of_part(attempt.ring, scan_id, part)
             };
             send(&self.host, first_page, attempt.tenant)
         });
@@ -212,7 +220,7 @@ impl<H: Host> SnapshotCoordinator<H> {
             return Err(timed_out());
         }
         let step = Step::Decide { transaction: attempt.id, others: Vec::new(), above: 0 };
-        match self.host.execute_step(attempt.id.coordinator, step, attempt.deadline).await {
+        match self.host.execute_within(attempt.id.coordinator, attempt.anchor, step, attempt.deadline).await {
             Ok(Outcome::Applied(_)) => Ok(pages),
             Ok(_) => Err(timed_out()),
             Err(failure) => Err(Failure::unavailable(failure.message)),
@@ -220,15 +228,43 @@ impl<H: Host> SnapshotCoordinator<H> {
     }
 }
 
+/// The lists of a reply, from the first pages of the ring's shards. A slice gets the view of its first position.
+fn describe_views(ring: &Ring, pages: &[v1::ScanReply]) -> v1::MomentReply {
+    let mut reply = v1::MomentReply::default();
+    for ((shard_number, part), page) in ring.shards().zip(pages) {
+        let (applied_index, held_by) =
+            (page.applied_index, page.served_by.map_or(0, |node| node.node_number));
+        let slices_begun = slice_at(part.last(), ring.slice_count()) as usize;
+        reply.applied_index.resize(slices_begun, applied_index);
+        reply.held_by.resize(slices_begun, held_by);
+        if !ring.is_plain() {
+            reply.parts.push(v1::SnapshotPart {
+                hash_range: Some(part.to_wire()),
+                shard_number,
+                applied_index,
+                held_by,
+            });
+        }
+    }
+    reply
+}
+
+/// A node of an earlier release reads only `shard`, which is right because its ring is plain.
+fn scan_of_part(ring: &Ring, scan_id: u64, part: HashRange) -> v1::Scan {
+    let shard = slice_at(part.first(), ring.slice_count());
+    v1::Scan { shard, hash_range: Some(part.to_wire()), scan_id, ..v1::Scan::default() }
+}
+
 /// Releases a scan's views on all shards, in a new task. A view that is missed expires by itself.
-pub(crate) fn release_scan<H: Host>(host: &H, scan_id: u64, shard_count: u32) {
+pub(crate) fn release_scan<H: Host>(host: &H, scan_id: u64, ring: &Ring) {
     let sender = host.clone();
+    let requests: Vec<_> = ring
+        .shards()
+        .map(|(_, part)| v1::Scan { release: true, ..scan_of_part(ring, scan_id, part) })
+        .collect();
     host.runtime().spawn(TaskClass::Foreground, "scan-release", async move {
-        let releases = (1..=shard_count).map(|shard| {
-            let (sender, request) =
-                (&sender, v1::Scan { shard, scan_id, release: true, ..v1::Scan::default() });
-            async move { drop(sender.scan(&request).await) }
-        });
+        let sender = &sender;
+        let releases = requests.iter().map(|request| async move { drop(sender.scan(request).await) });
         let mut releases = stream::iter(releases).buffer_unordered(RELEASES_AT_ONCE);
         while releases.next().await.is_some() {}
     });

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::RequestMessage;
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_proto::v1::transaction_step::Step;
@@ -20,7 +21,7 @@ use crate::transaction::host::{Host, timeout_ms};
 /// How long a shard may take for one step.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) fn step_message(
+pub(super) fn step_message(
     shard: u32,
     transaction: &TransactionId,
     step: Step,
@@ -32,6 +33,19 @@ pub(crate) fn step_message(
         step: Some(step),
         timeout_ms: timeout_ms(timeout),
         ..Default::default()
+    }
+}
+
+/// A step that the shard executes only if it owns all of `part`.
+pub(crate) fn step_message_for_part(
+    (shard, part): (u32, HashRange),
+    transaction: &TransactionId,
+    step: Step,
+    timeout: Duration,
+) -> v1::TransactionStep {
+    v1::TransactionStep {
+        hash_range: Some(part.to_wire()),
+        ..step_message(shard, transaction, step, timeout)
     }
 }
 

@@ -22,7 +22,7 @@ impl ShardRequests for Leader {
         Ok(Message::decode(&v1::ClusterReadReply { state, served_by: None }.encode_to_vec()[..]).unwrap())
     }
 
-    async fn advance_versions(&self, _: u32, _: u64, _: Duration) -> Result<(), Failure> {
+    async fn advance_versions(&self, _: (u32, HashRange), _: u64, _: Duration) -> Result<(), Failure> {
         unreachable!("the groups advance no versions")
     }
 }

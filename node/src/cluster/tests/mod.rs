@@ -10,6 +10,7 @@ use std::time::Duration;
 use krita_engine::{LogError, ShardId, Store};
 use krita_net::gossip::{Health, Profile, Vitals};
 use krita_proto::frame::RequestMessage;
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::sim::SimRuntime;
@@ -180,7 +181,12 @@ impl ShardRequests for Rc<FakeHost> {
         Err(Failure::unavailable("no leader"))
     }
 
-    async fn advance_versions(&self, shard: u32, floor: u64, _: Duration) -> Result<(), Failure> {
+    async fn advance_versions(
+        &self,
+        (shard, _): (u32, HashRange),
+        floor: u64,
+        _: Duration,
+    ) -> Result<(), Failure> {
         self.version_floors.borrow_mut().insert(shard, floor);
         Ok(())
     }

@@ -21,7 +21,7 @@ impl Fixture {
         let (range, basis) = (KeyRange::default(), Basis::Lock(transaction.number));
         let (source, time) =
             self.replica(|replica| (replica.source().clone(), replica.time_of_range(basis, &range)));
-        Ok(content_of(&source, AsOf::now(&source), &time, &range, 100).await?.keys)
+        Ok(content_of(&source, AsOf::now(&source), &time, &range, None, 100).await?.keys)
     }
 }
 

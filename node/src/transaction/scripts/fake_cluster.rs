@@ -3,12 +3,14 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::Change;
 use krita_proto::frame::FrameKind;
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_runtime::sim::SimRuntime;
@@ -28,7 +30,9 @@ use crate::replica::responder::{ReplySink, Responder};
 use crate::replica::transaction::ScannedRange;
 use crate::transaction::host::{HostExt as _, outcome_of};
 use crate::transaction::wire::send;
-use crate::transaction::{Host, Proposal, Shard, TransactionService};
+use crate::transaction::{Host, Proposal, Shard, TransactionService, settle_write};
+
+mod transfers;
 
 pub(super) const SHARD_COUNT: u32 = 3;
 
@@ -37,7 +41,7 @@ const COMMIT_TIME: Duration = Duration::from_millis(1);
 const TICK: Duration = Duration::from_millis(10);
 
 /// The wall clock when a script starts.
-const START_MS: u64 = 1_800_000_000_000;
+pub(super) const START_MS: u64 = 1_800_000_000_000;
 
 /// Reports an entry that a shard has applied.
 type Observer = Box<dyn Fn(u32, &WriteCommand, &Outcome)>;
@@ -49,6 +53,9 @@ pub(super) struct FakeCluster {
     shards: Vec<FakeShard>,
     metrics: Rc<CoreMetrics>,
     observer: Observer,
+    /// The map that all nodes have.
+    ring: RefCell<Arc<Ring>>,
+    transfer: Cell<Option<transfers::Transfer>>,
 }
 
 #[derive(Default)]
@@ -59,6 +66,8 @@ pub(super) struct FakeShard {
     pub(super) is_stalled: Cell<bool>,
     /// It neither sends nor receives requests.
     pub(super) is_cut_off: Cell<bool>,
+    /// The map no longer has it.
+    pub(super) is_removed: Cell<bool>,
     service: OnceCell<TransactionService<FakeHost>>,
 }
 
@@ -87,8 +96,9 @@ impl FakeCluster {
     pub(super) fn start(runtime: SimRuntime, observer: Observer) -> Rc<Self> {
         let clock = runtime.clone();
         let shards = (0..SHARD_COUNT).map(|_| FakeShard::default()).collect();
-        let cluster =
-            Rc::new(Self { runtime, shards, metrics: CoreMetrics::new(move || clock.now()), observer });
+        let (metrics, ring) =
+            (CoreMetrics::new(move || clock.now()), Arc::new(Ring::plain(SHARD_COUNT)).into());
+        let cluster = Rc::new(Self { runtime, shards, metrics, observer, ring, transfer: Cell::default() });
         for number in 1..=SHARD_COUNT {
             let shard = cluster.shard(number);
             shard.state.borrow_mut().number = number;
@@ -114,8 +124,15 @@ impl FakeCluster {
         }
     }
 
-    /// The applied keys of a range on one shard, with their values and versions.
+    /// The applied keys of a range that one shard owns, with their values and versions.
     pub(super) fn items(&self, shard: u32, range: &KeyRange) -> Vec<v1::ScanItem> {
+        let (state, mut items) = (self.shard(shard).state.borrow(), self.stored(shard, range));
+        items.retain(|item| state.machine.ownership().owns_key(&item.key));
+        items
+    }
+
+    /// Also has the keys that the shard does not own.
+    fn stored(&self, shard: u32, range: &KeyRange) -> Vec<v1::ScanItem> {
         let state = self.shard(shard).state.borrow();
         let items = state.store.0.iter().filter(|(key, _)| range.contains(key));
         let item = |(key, (value, version)): (&Bytes, &(Bytes, u64))| v1::ScanItem {
@@ -189,9 +206,11 @@ impl FakeCluster {
             ShardOperation::Moment(_) => {
                 service.snapshots.clone().open(request.tenant, shard, deadline, responder).await
             }
+            ShardOperation::Settle(settle) => settle_write(host, shard, settle, deadline, responder).await,
             ShardOperation::Scan(scan) => {
                 let items = self.read(shard, KeyRange { start: scan.start, end: scan.end }).await;
-                responder.message(&v1::ScanReply { items, ..v1::ScanReply::default() });
+                let applied_index = u64::from(shard);
+                responder.message(&v1::ScanReply { items, applied_index, ..v1::ScanReply::default() });
             }
             ShardOperation::Write(write) => {
                 if write.changes_data() {
@@ -290,6 +309,14 @@ impl Host for FakeHost {
         FEATURE_MAX
     }
 
+    fn ring(&self) -> Result<Arc<Ring>, Failure> {
+        Ok(self.cluster().ring.borrow().clone())
+    }
+
+    fn is_removed(&self, shard: u32) -> bool {
+        self.cluster().shard(shard).is_removed.get()
+    }
+
     fn clock_ms(&self) -> u64 {
         START_MS + self.now().since(Instant::default()).as_millis() as u64
     }
@@ -314,7 +341,8 @@ impl Host for FakeHost {
         step: Step,
         _: Instant,
     ) -> Option<Proposal> {
-        Some(self.append(WriteCommand::of_step(self.clock_ms(), request.id, operations, step).unwrap()))
+        let command = WriteCommand::of_step(self.clock_ms(), request.id, operations, step).unwrap();
+        Some(self.append(request.scope.into_iter().fold(command, WriteCommand::with_scope)))
     }
 
     async fn await_proposals(&self, shard: u32, _: Instant) -> Result<(), Failure> {
@@ -345,21 +373,21 @@ impl Host for FakeHost {
         &self,
         shard: u32,
         _: &TransactionId,
+        part: HashRange,
         ranges: &[ScannedRange],
     ) -> Result<Vec<RangeDigest>, Failure> {
-        Ok(ranges.iter().map(|scanned| digest(&self.cluster().items(shard, &scanned.range))).collect())
+        let digest_of = |scanned: &ScannedRange| {
+            let mut items = self.cluster().stored(shard, &scanned.range);
+            items.retain(|item| part.contains_key(&item.key));
+            digest(&items)
+        };
+        Ok(ranges.iter().map(digest_of).collect())
     }
 
     async fn send(&self, kind: FrameKind, body: Bytes, _: Tenant) -> Result<Bytes, Failure> {
         let cluster = self.cluster();
-        let request = ShardRequest::decode(
-            kind,
-            &body,
-            false,
-            &krita_proto::ring::Ring::plain(SHARD_COUNT),
-            Duration::from_secs(10),
-        )
-        .unwrap()?;
+        let request =
+            ShardRequest::decode(kind, &body, false, &*self.ring()?, Duration::from_secs(10)).unwrap()?;
         let (from, to) = (self.number, request.shard);
         let check_link = || match from != 0
             && from != to
@@ -392,10 +420,6 @@ impl Host for FakeHost {
 impl Shard for ShardState {
     fn served_by(&self) -> v1::ServedBy {
         v1::ServedBy { shard: self.number, ..v1::ServedBy::default() }
-    }
-
-    fn shard_count(&self) -> u32 {
-        SHARD_COUNT
     }
 
     fn is_leader(&self) -> bool {

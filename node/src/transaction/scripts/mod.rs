@@ -1,7 +1,8 @@
 //! Golden scripts for the transaction components: three shards, driven by one command per line.
 //!
 //! A script is a sequence of `> command` lines, each followed by the entries that the shards then apply and the
-//! responses that the clients receive within 20 ms. A key names its shard: `ann@2`. A client is any capitalized word.
+//! responses that the clients receive within 20 ms. A key names its slice, `ann@2`, which shard 2 owns at first.
+//! A client is any capitalized word.
 //! `KRITA_REWRITE=1 cargo test -p krita-node transaction::scripts` updates the scripts; review the difference.
 //!
 //! | command | meaning |
@@ -15,6 +16,10 @@
 //! | `timeout=500` in a request | its timeout in milliseconds, instead of 20 s |
 //! | `stall 1`, `resume 1` | the shard stops committing its log, or continues |
 //! | `cut 1`, `heal 1` | the shard loses its connections to the others, or regains them |
+//! | `session=7` in a commit, `A settle 1 session=7` | the first write of that session, and its settling in slice 1 |
+//! | `A advance 2` | advances the clock of the shard that the map lists for slice 2 |
+//! | `seal 3 2`, `take-over`, `publish` | shard 3 stops owning its slice; shard 2 starts to own it; the map says so |
+//! | `remove 3` | the map no longer has the shard |
 //! | `wait 2000` | so many milliseconds pass |
 //! | `data`, `locks` | all applied values; all locks |
 //!
@@ -30,7 +35,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::frame::RequestMessage;
-use krita_proto::routing::shard_of;
+use krita_proto::ring::{HashRange, slice_of};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::sim::{Simulation, SimulationOptions};
@@ -41,11 +46,11 @@ use crate::machine::Outcome;
 use crate::machine::command::WriteCommand;
 use crate::machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use crate::transaction::host::Host as _;
-use crate::transaction::wire::{STEP_TIMEOUT, send, step_message};
+use crate::transaction::wire::{STEP_TIMEOUT, send, step_message, step_message_for_part};
 
 mod fake_cluster;
 
-use fake_cluster::{FakeCluster, SHARD_COUNT, digest};
+use fake_cluster::{FakeCluster, SHARD_COUNT, START_MS, digest};
 
 /// How long the cluster runs after each command.
 const SETTLE_TIME: Duration = Duration::from_millis(20);
@@ -90,6 +95,8 @@ impl Record {
             Some(Step::Finish { transaction, .. }) => format!("commit {}", self.name_of(transaction)),
             // When it happens depends on the tick.
             Some(Step::Forget(_)) => return None,
+            Some(Step::Refuse { .. }) => "refuse".to_owned(),
+            Some(Step::AdvanceClock(_)) => "advance".to_owned(),
             Some(other) => format!("{other:?}"),
         };
         let keys: String =
@@ -139,6 +146,13 @@ impl Script {
             ["resume", number] => shard(number).is_stalled.set(false),
             ["cut", number] => shard(number).is_cut_off.set(true),
             ["heal", number] => shard(number).is_cut_off.set(false),
+            ["seal", source, target] => self.cluster.seal(source.parse().unwrap(), target.parse().unwrap()),
+            ["take-over"] => self.cluster.take_over(),
+            ["publish"] => self.cluster.publish(),
+            ["remove", number] => {
+                shard(number).is_cut_off.set(true);
+                shard(number).is_removed.set(true);
+            }
             ["wait", ms] => self.simulation.run_for(Duration::from_millis(ms.parse().unwrap())),
             ["data"] => {
                 let items = self.items(&KeyRange::default());
@@ -157,8 +171,15 @@ impl Script {
     fn execute_for(&self, name: &str, verb: &str, arguments: &[&str]) {
         let timeout = arguments.iter().find_map(|word| word.strip_prefix("timeout="));
         let timeout_ms = timeout.map_or(20_000, |ms| ms.parse().unwrap());
-        let arguments: Vec<&str> =
-            arguments.iter().copied().filter(|word| !word.starts_with("timeout=")).collect();
+        let session = arguments.iter().find_map(|word| word.strip_prefix("session="));
+        let request_id = session.map(|session| v1::RequestId {
+            session: session.parse().unwrap(),
+            sequence: 1,
+            lowest_unacknowledged: 1,
+            register_until_ms: START_MS + 25_000,
+        });
+        let is_option = |word: &str| word.starts_with("timeout=") || word.starts_with("session=");
+        let arguments: Vec<&str> = arguments.iter().copied().filter(|word| !is_option(word)).collect();
         let mut record = self.record.borrow_mut();
         record.names.insert(self.cluster.host(0).clock_ms(), name.to_owned());
         let client = record.clients.entry(name.to_owned()).or_default();
@@ -166,7 +187,7 @@ impl Script {
             words.iter().map(|word| operation(client, word)).collect::<Vec<_>>()
         };
         let shard_of_first =
-            |operations: &[v1::Operation]| shard_of(operations[0].key().unwrap(), SHARD_COUNT);
+            |operations: &[v1::Operation]| slice_of(operations[0].key().unwrap(), SHARD_COUNT);
         match verb {
             "read" => {
                 let items = self.items(&KeyRange::default());
@@ -182,6 +203,7 @@ impl Script {
                     shard,
                     operations,
                     timeout_ms,
+                    request_id,
                     lock_owner: client.owner,
                     ..Default::default()
                 };
@@ -245,7 +267,31 @@ impl Script {
             "snapshot" => {
                 let request =
                     v1::Moment { shard: arguments[0].parse().unwrap(), timeout_ms, ..Default::default() };
-                self.request(name, request, |_, _| "snapshot taken".to_owned());
+                self.request(name, request, |_, reply| match reply.parts.len() {
+                    0 => "snapshot taken".to_owned(),
+                    // A fake view's version is its shard's number.
+                    parts => {
+                        format!("snapshot taken in {parts} parts, views by slice {:?}", reply.applied_index)
+                    }
+                });
+            }
+            "settle" => {
+                let request = v1::Settle {
+                    shard: arguments[0].parse().unwrap(),
+                    request_id,
+                    age_ms: 1,
+                    timeout_ms,
+                    ..Default::default()
+                };
+                self.request(name, request, |_, reply| format!("applied: {}", reply.applied));
+            }
+            "advance" => {
+                let position = HashRange::of_slice(arguments[0].parse().unwrap(), SHARD_COUNT).first();
+                let ring = self.cluster.host(0).ring().unwrap();
+                let part = ring.shards().find(|(_, range)| range.contains(position)).unwrap();
+                let step = v1::transaction_step::Step::AdvanceClock(1);
+                let request = step_message_for_part(part, &TransactionId::default(), step, STEP_TIMEOUT);
+                self.request(name, request, |_, _| "advanced".to_owned());
             }
             _ => panic!("unknown request: {verb}"),
         }
@@ -302,7 +348,7 @@ impl Script {
 fn key(word: &str) -> Bytes {
     let shard: u32 = word.split_once('@').expect("a key names its shard").1.parse().unwrap();
     let mut candidates = (0..).map(|dots| format!("{word}{}", ".".repeat(dots)));
-    candidates.find(|key| shard_of(key.as_bytes(), SHARD_COUNT) == shard).unwrap().into()
+    candidates.find(|key| slice_of(key.as_bytes(), SHARD_COUNT) == shard).unwrap().into()
 }
 
 fn key_name(key: &[u8]) -> String {
@@ -375,25 +421,37 @@ macro_rules! scripts {
 
 scripts! {
     adds_share_a_coordinator,
+    advance_waits_for_range_in_transit,
     batch_gets_see_the_state_of_its_writes,
     commit,
     coordinator_stalls_before_deciding,
     crossed_advisory_locks,
+    decision_follows_its_session,
+    emptied_coordinator_delivers_its_commit,
     failed_condition,
     in_doubt_transaction,
     late_validation_fails,
     lease_expires,
     lease_holder_reads_a_locked_key,
     lost_commit_message,
+    merged_slices_commit_in_one_entry,
+    moved_failure_names_its_operation,
+    moved_participant_is_planned_again,
     older_wounds_younger,
     participant_aborts_slow_transaction,
     queued_locks,
+    range_check_waits_for_range_in_transit,
     range_is_read_after_it_is_locked,
     range_validation,
     read_only_locks_expire,
+    removed_coordinator_counts_as_aborted,
+    removed_participant_counts_as_finished,
     retry_keeps_its_place,
+    settle_distrusts_previous_owner,
+    settle_follows_moved_range,
     slow_holder_is_not_invalidated,
     snapshot_waits_for_prepared_transaction,
+    snapshot_waits_for_range_in_transit,
     stale_transaction_does_not_wound,
     writer_is_not_overtaken,
 }

@@ -1,0 +1,49 @@
+//! Reads a transaction's locked keys. A batch must stay within one slice and one shard, so this can take several.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use krita_proto::ring::{Ring, slice_at};
+use krita_proto::routing::{ENTRY_BYTES_MAX, ring_position};
+use krita_proto::v1;
+use prost::Message as _;
+
+use crate::base::failure::Failure;
+
+/// Sends batches like `template` in parallel, and merges their replies as if one batch had read all keys.
+pub(super) async fn get_all<F: Future<Output = Result<v1::BatchReply, Failure>>>(
+    ring: &Ring,
+    keys: &[&Bytes],
+    template: v1::Batch,
+    send: impl Fn(v1::Batch) -> F,
+) -> Result<v1::BatchReply, Failure> {
+    let mut batches: BTreeMap<(u32, u32), Vec<usize>> = BTreeMap::new();
+    for (index, position) in keys.iter().map(|key| ring_position(key)).enumerate() {
+        let (slice, shard) = (slice_at(position, ring.slice_count()), ring.shard_at(position));
+        batches.entry((slice, shard)).or_default().push(index);
+    }
+    let get = |index: &usize| {
+        let get = v1::OperationGet { key: keys[*index].clone(), shared: false };
+        v1::Operation { operation: Some(v1::operation::Operation::Get(get)) }
+    };
+    let requests = batches.iter().map(|((slice, _), indexes)| {
+        send(v1::Batch { shard: *slice, operations: indexes.iter().map(get).collect(), ..template.clone() })
+    });
+    let (mut merged, mut results) = (v1::BatchReply::default(), BTreeMap::new());
+    for (indexes, reply) in batches.values().zip(join_all(requests).await) {
+        let mut reply = reply.map_err(|failure| {
+            let index = indexes.get(failure.operation as usize).filter(|_| failure.contended);
+            Failure { operation: index.map_or(0, |index| *index as u32), ..failure }
+        })?;
+        results.extend(indexes.iter().copied().zip(std::mem::take(&mut reply.results)));
+        merged = v1::BatchReply { stale: merged.stale || reply.stale, ..reply };
+    }
+    // Each batch has checked its own size.
+    if batches.len() > 1
+        && results.values().map(v1::OperationResult::encoded_len).sum::<usize>() > ENTRY_BYTES_MAX
+    {
+        return Err(Failure::invalid("the values are too large for one response: get fewer keys"));
+    }
+    Ok(v1::BatchReply { results: results.into_values().collect(), ..merged })
+}
