@@ -116,6 +116,11 @@ impl Failure {
         }
     }
 
+    /// The shard does not own the key, so the request succeeds once the map has caught up.
+    pub(crate) fn is_redirect(&self) -> bool {
+        self.code == ErrorCode::NotLeader && self.hint.is_none()
+    }
+
     /// Adds where the leader is.
     #[must_use]
     pub(crate) fn with_hint(self, hint: Option<v1::ServedBy>) -> Self {

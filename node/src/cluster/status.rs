@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::{condition, v1};
 use krita_raft::RoleKind;
 use krita_runtime::{CoreId, Runtime};
@@ -72,7 +73,7 @@ impl<R: Runtime> StatusReporter<R> {
             let places = part.map(|part| part.shards).unwrap_or_default();
             leaders.extend(places.into_iter().map(|place| (place.shard, place.leader_node)));
         }
-        let shards = (1..=cluster.shard_count()).map(|shard| {
+        let (shards, ranges) = places(cluster.ring(), |shard| {
             let leader_node = leaders.get(&shard).copied().unwrap_or(0);
             let leader_core = match leader_node == cluster.node_number {
                 true => cluster.core_of(shard).map(|core| core.0),
@@ -90,10 +91,10 @@ impl<R: Runtime> StatusReporter<R> {
             cluster_id: cluster.record.cluster_id.to_bytes(),
             epoch: cluster.epoch(),
             members: cluster.members().map(|member| v1::Member::from(&member)).collect(),
-            shards: shards.collect(),
+            shards,
             log_time_ms: self.clock.now_ms(),
             sightings: self.sightings(&cluster),
-            ranges: Vec::new(),
+            ranges,
         })
     }
 
@@ -287,6 +288,23 @@ impl<R: Runtime> StatusReporter<R> {
             problem: state.problem,
         }
     }
+}
+
+/// The place of each slice, and of each shard unless the ring is plain. Released clients count the former to hash keys.
+fn places(
+    ring: &Ring,
+    place_of: impl Fn(u32) -> v1::ShardPlace,
+) -> (Vec<v1::ShardPlace>, Vec<v1::ShardRange>) {
+    let of_slice = |slice| {
+        let first = HashRange::of_slice(slice, ring.slice_count()).first();
+        v1::ShardPlace { shard: slice, ..place_of(ring.shard_at(first)) }
+    };
+    let of_shard = |(shard, range): (u32, HashRange)| v1::ShardRange {
+        hash_range: Some(range.to_wire()),
+        place: Some(place_of(shard)),
+    };
+    let ranges = ring.shards().filter(|_| !ring.is_plain()).map(of_shard).collect();
+    ((1..=ring.slice_count()).map(of_slice).collect(), ranges)
 }
 
 /// The state of a node whose logs are all open.

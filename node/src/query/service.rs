@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use krita_json::TermRange;
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::HashRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
@@ -201,7 +202,8 @@ impl<R: Runtime> QueryService<R> {
             });
         };
         let pinned = if let Some(id) = request.snapshot_id {
-            Pinned::Now(replica.snapshot_view(now, id, position.applied_index)?)
+            let part = HashRange::of_slice(position.shard, serving.cluster.slice_count());
+            Pinned::Now(replica.snapshot_view(now, id, position.applied_index, part)?)
         } else if request.query.consistency == v1::Consistency::Any {
             Pinned::Now(Rc::new(replica.pin_applied()?))
         } else {

@@ -172,6 +172,9 @@ impl<R: Runtime> Replica<R> {
                 let mut next_version = || krita_engine::Index(imported.next().unwrap_or(applied.version));
                 self.store.apply_versioned(shard, index, changes.map(|change| (next_version(), change)));
                 self.source.machine_version.set(machine.version());
+                if command.step().is_some() {
+                    self.source.set_ownership(Some(machine.ownership()));
+                }
                 Some(Answer::Write(applied.outcome))
             }
             (EntryKind::Command, ShardMachine::Meta(machine)) => {

@@ -37,6 +37,7 @@ impl<R: Runtime> Replica<R> {
     /// Stops new writes to the shard. The store may switch to the snapshot once the pending ones have completed.
     pub(crate) fn begin_replacing_state(&mut self) {
         self.lifecycle.begin_replacing_state();
+        self.source.set_ownership(None);
     }
 
     /// The hard state to store with a snapshot at `index`.
@@ -60,6 +61,7 @@ impl<R: Runtime> Replica<R> {
             "the replica installed a snapshot in place of the log entries, so the write's outcome is unknown",
         );
         self.source.machine_version.set(machine.version());
+        self.source.set_ownership(machine.data().map(|data| data.ownership()));
         self.deadlines = Deadlines::new(machine.log_time_ms(), self.source.runtime.now());
         self.machine = machine;
         self.applied = meta.position.index;
@@ -74,6 +76,7 @@ impl<R: Runtime> Replica<R> {
 
     /// Continues with the current state. Does nothing unless a snapshot is being installed.
     pub(crate) fn abort_install(&mut self, now: Time) {
+        self.source.set_ownership(self.machine.data().map(|data| data.ownership()));
         if self.lifecycle.is_installing() {
             self.lifecycle.end_install();
             self.raft.snapshot_abandoned(now);

@@ -60,6 +60,7 @@ pub(crate) mod load;
 pub(crate) mod lock_request;
 pub(crate) mod long_poll;
 mod membership;
+pub(crate) mod owned;
 pub(crate) mod pages;
 pub(crate) mod patch;
 pub(crate) mod proposals;
@@ -441,7 +442,7 @@ impl<R: Runtime> Replica<R> {
                 self.history = HistoryLeader::default();
                 self.cleaning = Cleaning::new(self.machine.data(), now);
                 self.is_newly_elected = true;
-                self.source.views.new_leader(self.shard);
+                self.source.views.supersede(self.shard);
             }
             RaftChange::LostLeadership { term } => {
                 tracing::debug!(shard = self.shard, term = term.0, "lost leadership");
@@ -631,7 +632,8 @@ fn batch_results(
     adds: &[BatchAdd],
     written: &[machine::OperationOutcome],
 ) -> Vec<v1::OperationResult> {
-    let (mut written, mut adds) = (written.iter(), adds.iter());
+    // A batch that ran as a transaction has only its coordinator's results, and all its keys have that version.
+    let (mut written, mut adds) = (written.iter().chain(written.first().into_iter().cycle()), adds.iter());
     let mut gets = gets.iter().map(|(position, _)| *position).peekable();
     (0..operations)
         .map(|position| {

@@ -54,7 +54,7 @@ pub(super) async fn held_page<R: Runtime>(
     let page = page_of(source, held, scan, Effort::Bounded).await.ok();
     let goes_on = source.views.goes_on(source.shard.0, scan);
     if page.as_ref().is_none_or(|page| !page.more && !scan.keep) {
-        source.views.release(source.shard.0, scan.scan_id);
+        source.views.release(source.shard.0, scan);
     }
     page.map(|page| v1::ScanReply { held: goes_on, ..page })
 }
@@ -70,7 +70,7 @@ pub(super) async fn read_page<R: Runtime>(
     let as_of = AsOf::now(source);
     // In this moment no transaction keeps what is read. A later one might show a write, and not a transaction before
     // it.
-    let view = source.pinned(time);
+    let (view, is_owned) = (source.pinned(time), source.owned.owns(scan.part));
     let _share = share_of_page(source, scan, responder).await?;
     let wanted = if confirmed.is_stale() { ViewKind::Any } else { ViewKind::Confirmed };
     if let Some(held) = source.views.find(source.shard.0, scan, wanted, source.runtime.now())
@@ -80,6 +80,9 @@ pub(super) async fn read_page<R: Runtime>(
     }
     if scan.of_moment && scan.applied_index != 0 {
         return Err(moment_ended().into());
+    }
+    if !is_owned {
+        return Err(scan.not_owned().into());
     }
     as_of.check(source)?;
     let view = Rc::new(view.map_err(|error| index_failure(&error))?);
@@ -105,7 +108,7 @@ async fn page_of<R: Runtime>(
     effort: Effort,
 ) -> Result<v1::ScanReply, PageError> {
     let LiveKeys { slots, mut more } =
-        live_keys(&source.runtime, view, &scan.range(), scan.items_max, effort).await?;
+        live_keys(&source.runtime, view, scan.part, &scan.range(), scan.items_max, effort).await?;
     let mut items = Vec::with_capacity(slots.len());
     let mut bytes = 0;
     let began = source.runtime.now();

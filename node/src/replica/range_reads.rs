@@ -6,6 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{ReadError, Slot};
+use krita_proto::ring::HashRange;
 use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
@@ -52,14 +53,15 @@ impl<R: Runtime> Replica<R> {
         self.source.pinned(ReadTime::stale(self.machine.log_time_ms())).map_err(|error| index_failure(&error))
     }
 
-    /// The view of a cluster-wide snapshot, which `version` identifies as in a scan.
+    /// The view of one part of a cluster-wide snapshot, which `version` identifies as in a scan.
     pub(crate) fn snapshot_view(
         &self,
         now: Instant,
         scan_id: u64,
         version: u64,
+        part: HashRange,
     ) -> Result<Rc<ShardView<R>>, Failure> {
-        let scan = Scan { scan_id, applied_index: version, ..Scan::default() };
+        let scan = Scan { part, scan_id, applied_index: version, ..Scan::default() };
         let view = self.source.views.find(self.shard, &scan, ViewKind::Confirmed, now);
         view.filter(|view| view.version == version && self.unreadable().is_none()).ok_or_else(moment_ended)
     }

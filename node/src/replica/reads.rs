@@ -354,6 +354,7 @@ async fn value_for<R: Runtime>(
     responder: &Responder,
 ) -> Result<Found, Stopped> {
     let as_of = AsOf::now(source);
+    source.owned.check_key(key)?;
     // Most values are inline, in memory and without a deadline. They need no list and no memory budget.
     if let Some(slot) = source.store.slot_now(source.shard, key)
         && slot.deadline.is_none()
@@ -379,6 +380,7 @@ async fn values_of<R: Runtime>(
     let mut has_room = false;
     'moment: for _ in 0..STALE_RETRIES_MAX {
         as_of.check(source)?;
+        keys.iter().try_for_each(|key| source.owned.check_key(key))?;
         // Every slot before the first value: reading one may wait for the disk, and the shard goes on meanwhile.
         let mut slots: Vec<Option<Slot>> =
             source.store.get_many(source.shard, keys).await.map_err(|error| index_failure(&error))?;

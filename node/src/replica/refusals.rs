@@ -136,7 +136,7 @@ impl<R: Runtime> Replica<R> {
                         node_number: node,
                         core: 0,
                         epoch: self.served_by.epoch,
-                        shard_number: 0,
+                        shard_number: self.shard,
                     }))
             }
             None => Failure::unavailable(format!("shard {} has no known leader", self.shard)),

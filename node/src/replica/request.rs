@@ -14,6 +14,7 @@ use krita_proto::v1;
 pub(super) use self::decode::{Checked, Decoded, batch_operation, check_distinct};
 pub(crate) use self::decode::{check_key, check_range, consistency, malformed};
 pub(super) use self::route::Route;
+use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
 use crate::machine::command::step::KeyRange;
 use crate::machine::command::{self, digest};
@@ -32,7 +33,7 @@ pub(crate) struct ShardRequest {
     pub(crate) shard: u32,
     /// The slice that the reply names; 0 = the request names its shard by number.
     pub(crate) slice: u32,
-    /// It is a batch whose keys belong to several shards, and `shard` has the first.
+    /// It is a batch whose keys belong to several shards, and `shard` owns its anchor.
     pub(crate) spans_shards: bool,
     pub(crate) operation: ShardOperation,
     pub(crate) kind: FrameKind,
@@ -213,17 +214,36 @@ pub(crate) struct Scan {
     pub(crate) values_since: u64,
     /// The node that has the view of a moment; 0 = not told.
     pub(crate) held_by: u32,
+    /// How many cores of that node do not have the view.
+    pub(crate) cores_searched: u16,
     /// As [`ShardRequest::tenant`].
     pub(crate) tenant: Tenant,
 }
 
 impl Scan {
+    /// The failure on a shard that does not own all of `part`.
+    pub(crate) fn not_owned(&self) -> Failure {
+        if self.names_part { Failure::range_moved(self.part) } else { Failure::not_owner() }
+    }
+
     pub(crate) fn range(&self) -> KeyRange {
         KeyRange { start: self.start.clone(), end: self.end.clone() }
     }
 }
 
 impl ShardRequest {
+    /// Takes the route of the same request, decoded again with a newer map.
+    pub(crate) fn reroute(&mut self, decoded: &Self) {
+        (self.shard, self.slice, self.spans_shards) = (decoded.shard, decoded.slice, decoded.spans_shards);
+    }
+
+    /// The node that has the view, if this reads or releases a snapshot.
+    #[inline]
+    pub(crate) fn view_holder(&self) -> Option<u32> {
+        let ShardOperation::Scan(scan) = &self.operation else { return None };
+        (scan.held_by != 0).then_some(scan.held_by)
+    }
+
     /// Whether only nodes may ask for it, of themselves.
     pub(crate) fn is_between_nodes(&self) -> bool {
         match &self.operation {

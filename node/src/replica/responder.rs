@@ -11,6 +11,7 @@ use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_proto::v1;
 use krita_runtime::{Instant, Notify, Runtime, timeout};
 use prost::Message;
+use prost::encoding::message as field;
 
 use crate::base::budget::{Budget, Share};
 use crate::base::failure::Failure;
@@ -67,12 +68,14 @@ pub(crate) struct Responder {
     deadline: Option<Instant>,
     /// Counts the answer, on requests that are counted here.
     measured: Option<Measured>,
+    /// Replaces the shard's number in the reply's `served_by.shard`; 0 = nothing does.
+    slice: u32,
 }
 
 impl Responder {
     /// Owes an answer under `ticket` (the frame's correlation id, or a number of the sink's own).
     pub(crate) fn new(sink: Rc<dyn ReplySink>, ticket: u64, changes_data: bool) -> Self {
-        Self { sink: Some(sink), ticket, changes_data, deadline: None, measured: None }
+        Self { sink: Some(sink), ticket, changes_data, deadline: None, measured: None, slice: 0 }
     }
 
     /// Nobody waits for the answer after the deadline.
@@ -80,6 +83,14 @@ impl Responder {
     #[must_use]
     pub(crate) fn until(mut self, deadline: Instant) -> Self {
         self.deadline = Some(deadline);
+        self
+    }
+
+    /// Makes the reply, or the hint of a failure, name the request's slice. Clients look up leaders by slice.
+    #[inline]
+    #[must_use]
+    pub(crate) fn for_slice(mut self, slice: u32) -> Self {
+        self.slice = slice;
         self
     }
 
@@ -157,7 +168,11 @@ impl Responder {
 
     /// Answers with a message.
     pub(crate) fn message<M: FrameMessage>(self, message: &M) {
-        self.body(M::KIND, Bytes::from(message.encode_to_vec()));
+        let body = match served_by_field(M::KIND).filter(|_| self.slice != 0) {
+            Some(number) => with_slice(message, number, self.slice),
+            None => message.encode_to_vec(),
+        };
+        self.body(M::KIND, Bytes::from(body));
     }
 
     /// Answers with an encoded message.
@@ -206,8 +221,33 @@ impl Responder {
 
     /// Answers with a failure.
     pub(crate) fn fail(self, failure: &Failure) {
-        self.message(&failure.to_wire());
+        let mut error = failure.to_wire();
+        if let Some(hint) = error.hint.as_mut().filter(|_| self.slice != 0) {
+            hint.shard = self.slice;
+        }
+        self.message(&error);
     }
+}
+
+/// The number of the field `served_by` in a reply to a request that has a slice.
+#[inline]
+fn served_by_field(kind: FrameKind) -> Option<u32> {
+    match kind {
+        FrameKind::TransactReply => Some(1),
+        FrameKind::BatchReply => Some(2),
+        FrameKind::WriteReply | FrameKind::SettleReply | FrameKind::ScanReply => Some(3),
+        FrameKind::GetReply | FrameKind::AcquireReply | FrameKind::MomentReply => Some(4),
+        _ => None,
+    }
+}
+
+/// Encodes a reply, followed by a second `served_by` with only the slice. Protobuf decoders merge the two.
+fn with_slice(message: &impl Message, number: u32, slice: u32) -> Vec<u8> {
+    let served_by = v1::ServedBy { shard: slice, ..Default::default() };
+    let mut body = Vec::with_capacity(message.encoded_len() + field::encoded_len(number, &served_by));
+    message.encode_raw(&mut body);
+    field::encode(number, &served_by, &mut body);
+    body
 }
 
 /// The encoded answer with one step more: fields of an encoded message may follow each other in any order, and those
@@ -232,5 +272,51 @@ impl Drop for Responder {
             let body = Bytes::from(failure.to_wire().encode_to_vec());
             self.answer(FrameKind::Error, body);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    const OF_SHARD: v1::ServedBy =
+        v1::ServedBy { shard: 9, node_number: 2, core: 1, epoch: 5, shard_number: 9 };
+
+    impl ReplySink for RefCell<Bytes> {
+        fn reply(&self, _: u64, _: FrameKind, body: Bytes) {
+            self.replace(body);
+        }
+    }
+
+    fn received<M: FrameMessage>(respond: impl FnOnce(Responder)) -> M {
+        let sink = Rc::new(RefCell::new(Bytes::new()));
+        respond(Responder::new(sink.clone(), 0, false).for_slice(3));
+        M::decode(sink.take()).unwrap()
+    }
+
+    #[test]
+    fn replies_and_hints_name_the_slice() {
+        let expected = Some(v1::ServedBy { shard: 3, ..OF_SHARD });
+        macro_rules! check {
+            ($($reply:ident),*) => {$(
+                let reply = v1::$reply { served_by: Some(OF_SHARD), ..Default::default() };
+                let decoded: v1::$reply = received(|responder| responder.message(&reply));
+                assert_eq!(decoded, v1::$reply { served_by: expected, ..reply });
+            )*};
+        }
+        check!(
+            TransactReply,
+            BatchReply,
+            WriteReply,
+            SettleReply,
+            ScanReply,
+            GetReply,
+            AcquireReply,
+            MomentReply
+        );
+        let failure = Failure::not_owner().with_hint(Some(OF_SHARD));
+        assert_eq!(received::<v1::Error>(|responder| responder.fail(&failure)).hint, expected);
     }
 }

@@ -8,15 +8,18 @@ use bytes::Bytes;
 use krita_engine::{
     Corruption, Deadline, Index, PinnedView, ReadError, ShardId, Slot, Store, value_checksum,
 };
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::base::budget::Budget;
 use crate::base::clock::Clock;
 use crate::machine::command::step::KeyRange;
+use crate::machine::ownership::Ownership;
 use crate::peers::Peers;
 use crate::replica::expiry::{PostponedReads, ReadTime};
 use crate::replica::load::Load;
+use crate::replica::owned::Owned;
 use crate::replica::views::Views;
 
 /// How long one peer has to answer with a value.
@@ -68,6 +71,8 @@ pub(crate) struct Source<R: Runtime> {
     pub(crate) reading: Rc<Budget>,
     /// The version of the last command that the shard's state machine has applied to `store`.
     pub(crate) machine_version: Cell<u64>,
+    /// Which of the keys in `store` may be read.
+    pub(crate) owned: Owned,
     /// The core's clock for the log.
     pub(crate) clock: Rc<Cell<Clock>>,
     /// Takes the reads that must wait because a key is expiring.
@@ -82,8 +87,28 @@ pub(crate) struct ShardView<R: Runtime> {
     pub(crate) version: u64,
     /// Which of its keys have expired.
     pub(crate) time: ReadTime,
-    /// The latest ranges in which pages found only expired keys, oldest first.
-    pub(crate) skipped: RefCell<Vec<KeyRange>>,
+    /// The latest ranges in which pages found no live key of their part of the ring, oldest first.
+    pub(crate) skipped: RefCell<Vec<(HashRange, KeyRange)>>,
+    /// What the shard owned when the view was pinned.
+    ownership: Rc<Ownership>,
+}
+
+impl<R: Runtime> ShardView<R> {
+    /// Whether the view has all keys of this part of the ring.
+    pub(crate) fn owns(&self, part: HashRange) -> bool {
+        self.ownership.owns(part)
+    }
+
+    /// The range by which a read of `part` must filter keys; `None` if the view has no others.
+    pub(crate) fn filter(&self, part: HashRange) -> Option<HashRange> {
+        self.ownership.filter(part)
+    }
+
+    /// Approximately how many of the view's keys there are for each that is in `part`; at least 1.
+    pub(crate) fn keys_per_match(&self, part: HashRange) -> usize {
+        let width = self.ownership.range().map_or(0, HashRange::width);
+        usize::try_from(width / part.width()).unwrap_or(usize::MAX).max(1)
+    }
 }
 
 impl<R: Runtime> Source<R> {
@@ -93,10 +118,18 @@ impl<R: Runtime> Source<R> {
         self.machine_version.get().max(applied)
     }
 
+    /// Follows the state machine's ownership; `None` while the store is being replaced.
+    pub(crate) fn set_ownership(&self, ownership: Option<&Ownership>) {
+        if self.owned.update(ownership) {
+            self.views.supersede(self.shard.0);
+        }
+    }
+
     /// Pins the shard as it is now.
     pub(crate) fn pinned(&self, time: ReadTime) -> Result<ShardView<R>, ReadError> {
         let keys = self.store.pinned(self.shard)?;
-        Ok(ShardView { version: self.version_at(keys.applied().0), keys, time, skipped: RefCell::default() })
+        let (version, ownership) = (self.version_at(keys.applied().0), self.owned.current());
+        Ok(ShardView { version, keys, time, skipped: RefCell::default(), ownership })
     }
 
     /// A deadline as the reply to a read reports it.

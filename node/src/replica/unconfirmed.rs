@@ -26,8 +26,6 @@ pub(crate) enum Unconfirmed {
     Released,
     /// From this replica's applied state.
     Any(ShardOperation),
-    /// By the node that has the pinned view.
-    HeldBy(u32, ShardRequest),
     /// The pinned view no longer exists.
     Ended,
 }
@@ -39,11 +37,11 @@ impl<R: Runtime> Replica<R> {
         if let ShardOperation::Scan(scan) = &request.operation
             && (scan.scan_id != 0 || scan.release)
         {
-            let is_here = self.source.views.has(request.shard, scan, ViewKind::Any);
+            let is_here = self.source.views.shard_of(scan) == Some(request.shard);
             // A release needs no read permission, so it must never return a page.
             let is_last = request.forwarded || scan.scan_id == 0 || (takes_any && scan.held_by == 0);
             if scan.release && (is_here || self.is_leader() || is_last) {
-                self.source.views.release(request.shard, scan.scan_id);
+                self.source.views.release(request.shard, scan);
                 return Unconfirmed::Released;
             }
             // A resumed scan may have seen a newer state on the leader than the view that is pinned here.
@@ -52,16 +50,25 @@ impl<R: Runtime> Replica<R> {
             if is_held && !takes_any && self.unreadable().is_none() {
                 return Unconfirmed::Held(scan.clone());
             }
-            match scan.held_by {
-                0 => {}
-                here if here == self.served_by.node_number => return Unconfirmed::Ended,
-                node if !request.forwarded => return Unconfirmed::HeldBy(node, request),
-                _ => {}
+            if scan.held_by == self.served_by.node_number {
+                return Unconfirmed::Ended;
             }
         }
-        match takes_any && self.unreadable().is_none() {
+        match takes_any && self.unreadable().is_none() && self.owns_all_of(&request.operation) {
             true => Unconfirmed::Any(request.operation),
             false => Unconfirmed::No(request),
+        }
+    }
+
+    /// Whether the applied state has everything that a read wants. If not, the leader's may.
+    fn owns_all_of(&self, read: &ShardOperation) -> bool {
+        let ownership = self.source.owned.current();
+        if let ShardOperation::Get { key } = read {
+            ownership.owns_key(key)
+        } else if let ShardOperation::Write(gets) = read {
+            gets.operations.iter().all(|get| ownership.owns_key(&get.key))
+        } else {
+            matches!(read, ShardOperation::Scan(scan) if ownership.owns(scan.part))
         }
     }
 

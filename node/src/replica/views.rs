@@ -1,5 +1,8 @@
 //! Views of shards for scans: all pages that a scan reads of one shard come from one moment.
 //!
+//! A view is held for a *part* of the ring. A scan can read several parts of one shard under one id, each with a view of
+//! its own. Any hash range within a part can be read from its view, and is released separately.
+//!
 //! A view takes memory and disk space while it is held (see [`ShardView`]), so their number, age, idle time and
 //! memory are limited. When the log needs space, old views are dropped at once: compaction never waits longer than
 //! [`AGE_MAX_SHORT`]. That is always safe: the scan goes on from a later state, and says so. `view_shares`
@@ -11,6 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::Store;
+use krita_proto::ring::HashRange;
 use krita_runtime::{Instant, Runtime};
 
 use crate::base::failure::Failure;
@@ -49,13 +53,17 @@ pub(crate) enum ViewKind {
     Any,
 }
 
-/// A scan's part in a shard.
+/// A hash range that a scan reads from a shard. The parts of one scan and shard do not overlap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Part {
-    shard: u32,
     scan_id: u64,
+    shard: u32,
+    range: HashRange,
 }
 
+type HeldViews<R> = BTreeMap<Part, Held<R>>;
+
+#[derive(Clone)]
 struct Held<R: Runtime> {
     view: Rc<ShardView<R>>,
     store: Store<R>,
@@ -65,15 +73,15 @@ struct Held<R: Runtime> {
     of_moment: bool,
     /// Earlier pages of the scan were of another state.
     is_later: bool,
-    /// Another replica may have led since, and shown the scan a later state.
-    is_of_earlier_leader: bool,
+    /// Another replica or shard may have served the range since, and shown the scan a later state.
+    is_superseded: bool,
     taken_at: Instant,
     used_at: Instant,
 }
 
 /// The views of one core.
 pub(crate) struct Views<R: Runtime> {
-    held: RefCell<BTreeMap<Part, Held<R>>>,
+    held: RefCell<HeldViews<R>>,
     held_bytes_max: Cell<usize>,
     evicted: Cell<u64>,
 }
@@ -91,11 +99,10 @@ impl<R: Runtime> Views<R> {
     /// Whether [`Self::find`] would find one.
     pub(crate) fn has(&self, shard: u32, scan: &Scan, wanted: ViewKind) -> bool {
         let held = self.held.borrow();
-        let found = held.get(&Part { shard, scan_id: scan.scan_id });
-        found.is_some_and(|held| {
+        covering(&held, shard, scan).is_some_and(|(_, held)| {
             let is_the_same = match scan.applied_index {
                 0 => true,
-                RESUMED => !held.is_of_earlier_leader,
+                RESUMED => !held.is_superseded,
                 version => held.view.version == version,
             };
             is_the_same && (held.is_confirmed || wanted == ViewKind::Any)
@@ -114,7 +121,8 @@ impl<R: Runtime> Views<R> {
             return None;
         }
         let mut held = self.held.borrow_mut();
-        let found = held.get_mut(&Part { shard, scan_id: scan.scan_id })?;
+        let part = *covering(&held, shard, scan)?.0;
+        let found = held.get_mut(&part)?;
         found.used_at = now;
         Some(found.view.clone())
     }
@@ -122,16 +130,21 @@ impl<R: Runtime> Views<R> {
     /// Whether the view that [`Self::find`] gives is surely what the scan's earlier pages were of.
     pub(crate) fn goes_on(&self, shard: u32, scan: &Scan) -> bool {
         let held = self.held.borrow();
-        let found = held.get(&Part { shard, scan_id: scan.scan_id });
-        scan.applied_index != RESUMED || found.is_some_and(|held| !held.is_later)
+        scan.applied_index != RESUMED || covering(&held, shard, scan).is_some_and(|(_, held)| !held.is_later)
     }
 
-    /// This replica leads the shard from now on.
-    pub(crate) fn new_leader(&self, shard: u32) {
-        let first = Part { shard, scan_id: 0 };
-        for (_, held) in self.held.borrow_mut().range_mut(first..).take_while(|(part, _)| part.shard == shard)
-        {
-            held.is_of_earlier_leader = true;
+    /// The shard on this core that has a view for some of the page's hash range.
+    pub(crate) fn shard_of(&self, scan: &Scan) -> Option<u32> {
+        let held = self.held.borrow();
+        let found =
+            parts_of(&held, scan.scan_id).find(|(part, _)| part.range.intersection(scan.part).is_some());
+        found.map(|(part, _)| part.shard)
+    }
+
+    /// Notes that this replica has become the leader, or that its shard's hash range has changed.
+    pub(crate) fn supersede(&self, shard: u32) {
+        for (_, held) in self.held.borrow_mut().iter_mut().filter(|(part, _)| part.shard == shard) {
+            held.is_superseded = true;
         }
     }
 
@@ -147,16 +160,16 @@ impl<R: Runtime> Views<R> {
         is_confirmed: bool,
     ) -> Result<(), Failure> {
         let now = source.runtime.now();
-        let part = Part { shard: source.shard.0, scan_id: scan.scan_id };
+        let part = Part { scan_id: scan.scan_id, shard: source.shard.0, range: scan.part };
         let mut held = self.held.borrow_mut();
-        if held
-            .get(&part)
-            .is_some_and(|other| !other.is_of_earlier_leader && other.view.version > view.version)
+        if covering(&held, part.shard, scan)
+            .is_some_and(|(_, other)| !other.is_superseded && other.view.version > view.version)
         {
             // An attempt that took long, and was made again meanwhile.
             return Ok(());
         }
-        if held.len() >= VIEWS_MAX && !held.contains_key(&part) {
+        subtract(&mut held, part);
+        if held.len() >= VIEWS_MAX {
             let usage = |(part, held): (&Part, &Held<R>)| Usage {
                 key: *part,
                 tenant: held.tenant,
@@ -180,7 +193,7 @@ impl<R: Runtime> Views<R> {
             is_confirmed,
             of_moment,
             is_later: scan.applied_index != 0,
-            is_of_earlier_leader: false,
+            is_superseded: false,
             taken_at: now,
             used_at: now,
         };
@@ -188,9 +201,9 @@ impl<R: Runtime> Views<R> {
         Ok(())
     }
 
-    /// Drops the view of a scan that has ended.
-    pub(crate) fn release(&self, shard: u32, scan_id: u64) {
-        self.held.borrow_mut().remove(&Part { shard, scan_id });
+    /// Releases a part that the scan has finished. A view is dropped with the last of its hash range.
+    pub(crate) fn release(&self, shard: u32, scan: &Scan) {
+        subtract(&mut self.held.borrow_mut(), Part { scan_id: scan.scan_id, shard, range: scan.part });
     }
 
     /// Drops all views of a shard whose replica is removed.
@@ -230,6 +243,38 @@ impl<R: Runtime> Views<R> {
     /// Number of views.
     pub(crate) fn count(&self) -> usize {
         self.held.borrow().len()
+    }
+}
+
+/// The parts of a scan on all shards of the core.
+fn parts_of<R: Runtime>(held: &HeldViews<R>, scan_id: u64) -> impl Iterator<Item = (&Part, &Held<R>)> {
+    let first = Part { scan_id, shard: 0, range: HashRange::at(0) };
+    held.range(first..).take_while(move |(part, _)| part.scan_id == scan_id)
+}
+
+/// The part that has all of the page's hash range.
+fn covering<'a, R: Runtime>(
+    held: &'a HeldViews<R>,
+    shard: u32,
+    scan: &Scan,
+) -> Option<(&'a Part, &'a Held<R>)> {
+    parts_of(held, scan.scan_id).find(|(part, _)| part.shard == shard && part.range.covers(scan.part))
+}
+
+/// Removes a hash range from the parts of its scan and shard. On a full core, only one side of a part remains.
+fn subtract<R: Runtime>(held: &mut HeldViews<R>, removed: Part) {
+    let overlaps =
+        |part: &Part| part.shard == removed.shard && part.range.intersection(removed.range).is_some();
+    let parts: Vec<Part> = parts_of(held, removed.scan_id).map(|(part, _)| *part).filter(overlaps).collect();
+    for part in parts {
+        let view = held.remove(&part).expect("it was just found");
+        let before = part.range.split_at(removed.range.first()).map(|(before, _)| before);
+        let after = removed.range.last().checked_add(1).and_then(|next| part.range.split_at(next));
+        for range in before.into_iter().chain(after.map(|(_, after)| after)) {
+            if held.len() < VIEWS_MAX {
+                held.insert(Part { range, ..part }, view.clone());
+            }
+        }
     }
 }
 

@@ -54,7 +54,7 @@ impl<R: Runtime> Core<R> {
         let (deadline, until) = (began + request.timeout, began + request.timeout * 3 / 4);
         // A slow leader gets all of that time. Only the search for a leader may be shorter.
         let search_until = until.min(began + self.leader_search_max());
-        let confirmed = request.clone().with_consistency(v1::Consistency::Linearizable)?;
+        let mut confirmed = request.with_consistency(v1::Consistency::Linearizable)?;
         let failure = loop {
             let left = until.since(self.runtime.now());
             let failure = match self.answer_to(ShardRequest { timeout: left, ..confirmed.clone() }).await {
@@ -69,10 +69,13 @@ impl<R: Runtime> Core<R> {
                 break failure;
             }
             self.runtime.sleep(RETRY_INTERVAL).await;
+            if let Some(decoded) = self.replicas.decode(confirmed.kind, &confirmed.body, false, left) {
+                confirmed.reroute(&decoded?);
+            }
         };
-        self.record_fallback(request.shard, &failure);
+        self.record_fallback(confirmed.shard, &failure);
         let left = deadline.since(self.runtime.now()).max(RETRY_INTERVAL);
-        let any = request.with_consistency(v1::Consistency::Any)?;
+        let any = confirmed.with_consistency(v1::Consistency::Any)?;
         self.answer_to(ShardRequest { timeout: left, ..any }).await
     }
 

@@ -18,7 +18,7 @@ use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
 use crate::context::messages::{CoreMessage, RequestFromCore};
 use crate::core::Core;
-use crate::meta::QUERY_SINCE;
+use crate::meta::{QUERY_SINCE, ShardMap, ShardNumber};
 use crate::replica::Replica;
 use crate::replica::reads::{self, PendingRead, Read};
 use crate::replica::request::{ShardOperation, ShardRequest};
@@ -62,7 +62,21 @@ impl<R: Runtime> Core<R> {
             Some(serving) => serving.cluster.core_of(request.shard),
             None => return responder.fail(&self.replicas.not_serving()),
         };
-        match owner {
+        if let Some(holder) = request.view_holder() {
+            return self.dispatch_to_view(holder, owner, request, responder);
+        }
+        self.dispatch_to(owner, request, responder);
+    }
+
+    /// Passes the request to a core of this node, or else to another node.
+    #[inline]
+    pub(super) fn dispatch_to(
+        self: &Rc<Self>,
+        core: Option<CoreId>,
+        request: ShardRequest,
+        responder: Responder,
+    ) {
+        match core {
             Some(core) if core == self.runtime.core() => self.submit(request, responder),
             Some(core) => self.pass_to_core(core, request, responder),
             None => self.pass_to_holder(request, responder),
@@ -82,7 +96,13 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Hands the request to this core's replica, or on to the node that leads the shard.
-    fn submit(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
+    fn submit(self: &Rc<Self>, mut request: ShardRequest, mut responder: Responder) {
+        if request.view_holder().is_some() && !self.find_view(&mut request) {
+            return self.search_next_core(request, responder);
+        }
+        if request.slice != request.shard && request.slice != 0 {
+            responder = responder.for_slice(request.slice);
+        }
         let now = self.runtime.now();
         let deadline = now + request.timeout;
         let responder = responder.until(deadline);
@@ -105,13 +125,6 @@ impl<R: Runtime> Core<R> {
                 Unconfirmed::Held(scan) => return replica.serve_held(scan, responder),
                 Unconfirmed::Released => return responder.message(&v1::ScanReply::default()),
                 Unconfirmed::Ended => return responder.fail(&reads::moment_ended()),
-                Unconfirmed::HeldBy(node, _) if !serving.cluster.has_member(node) => {
-                    return responder.fail(&reads::moment_ended());
-                }
-                Unconfirmed::HeldBy(node, request) => {
-                    drop(guard);
-                    return self.forward(node, request, responder);
-                }
                 Unconfirmed::Any(operation) => return replica.serve_unconfirmed(operation, responder),
             },
             false => request,
@@ -134,6 +147,9 @@ impl<R: Runtime> Core<R> {
                 Some(node) => self.forward(node, request, responder),
                 None => responder.fail(&failure),
             };
+        }
+        if request.spans_shards {
+            return self.begin_divided_batch(request, deadline, responder);
         }
         match request.operation {
             ShardOperation::Get { key } => {
@@ -266,9 +282,9 @@ impl<R: Runtime> Core<R> {
             let failure = Failure::new(ErrorCode::NotLeader, "this node has no replica of the shard");
             return responder.fail(&failure);
         }
-        let nodes = self.likely_holders(request.shard);
-        let Some(mut nodes) = nodes else {
-            return responder.fail(&Failure::invalid("there is no such shard"));
+        let mut nodes = match self.likely_holders(&request) {
+            Ok(nodes) => nodes,
+            Err(failure) => return responder.fail(&failure),
         };
         // Whoever can be reached, and is heard, first.
         nodes.sort_by_key(|node| (!self.peers.is_connected(*node), self.peers.is_silent(*node)));
@@ -283,11 +299,14 @@ impl<R: Runtime> Core<R> {
     }
 
     /// The other nodes, those first that are most likely to lead the shard: the map's, those where it went from here,
-    /// and then any, since the map may be behind. `None`: there is no such shard.
-    fn likely_holders(&self, shard: u32) -> Option<Vec<u32>> {
-        let guard = self.replicas.serving();
-        let serving = guard.as_ref()?;
-        serving.cluster.log_of(shard)?;
+    /// and then any, since the map may be behind.
+    fn likely_holders(&self, request: &ShardRequest) -> Result<Vec<u32>, Failure> {
+        let (guard, shard) = (self.replicas.serving(), request.shard);
+        let serving = guard.as_ref().ok_or_else(|| self.replicas.not_serving())?;
+        let map = serving.cluster.state.map();
+        if map.shard(ShardNumber(shard)).is_none() {
+            return Err(no_such_shard(map, request));
+        }
         let voting = serving.cluster.voting_nodes(shard);
         let departed = serving.departed.get(&shard).into_iter().flatten().copied();
         let others = serving.cluster.others().map(|member| member.number);
@@ -297,7 +316,7 @@ impl<R: Runtime> Core<R> {
                 nodes.push(node);
             }
         }
-        Some(nodes)
+        Ok(nodes)
     }
 
     /// Asks a holder of the shard, and then whom it names as the leader. A holder that says it does not lead has
@@ -307,13 +326,20 @@ impl<R: Runtime> Core<R> {
         let mut others = nodes.into_iter().skip(1);
         let mut failure = Failure::unavailable("cannot reach any node with a replica of the shard");
         let deadline = self.runtime.now() + limit(&request);
+        // The nodes that have refused without a hint: they have no replica, or their shard does not own the key.
+        let mut refused = Vec::new();
         for _ in 0..HOPS_MAX {
             let Some(node) = wanted.take().or_else(|| others.next()) else { break };
             let left = deadline.since(self.runtime.now());
             match self.peers.forward(node, request.shard, request.kind, &request.forwarded_body(), left).await
             {
                 Ok(frame) => match refusal_hint(&frame) {
+                    // The group's leader itself has refused, so the request must be routed again.
+                    Some(Some(leader)) if refused.contains(&leader) && request.slice != 0 => {
+                        return responder.fail(&Failure::not_owner());
+                    }
                     Some(hint) => {
+                        refused.extend(hint.is_none().then_some(node));
                         failure = Failure::unavailable(format!("node {node} is not the leader of the shard"));
                         wanted = hint.filter(|hint| *hint != node);
                     }
@@ -327,6 +353,13 @@ impl<R: Runtime> Core<R> {
                 }
             }
         }
+        let voters =
+            self.replicas.cluster().map(|cluster| cluster.voting_nodes(request.shard)).unwrap_or_default();
+        // A shard with one replica has no follower that would name its leader.
+        let all_refused = !voters.is_empty() && voters.iter().all(|node| refused.contains(node));
+        if all_refused && request.slice != 0 && failure.code != ErrorCode::UnknownOutcome {
+            failure = Failure::not_owner();
+        }
         responder.fail(&failure);
     }
 
@@ -339,7 +372,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Passes the request to the node that leads the shard.
-    fn forward(self: &Rc<Self>, node: u32, request: ShardRequest, responder: Responder) {
+    pub(super) fn forward(self: &Rc<Self>, node: u32, request: ShardRequest, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
             let _slot = match core.admit_forwarded(&request) {
@@ -385,6 +418,20 @@ const LEADER_LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// The other node answers within the timeout; leave its answer a moment to arrive.
 fn limit(request: &ShardRequest) -> Duration {
     request.timeout + Duration::from_millis(250)
+}
+
+/// The failure for a shard number that is not in this node's map.
+fn no_such_shard(map: &ShardMap, request: &ShardRequest) -> Failure {
+    let shard = request.shard;
+    match (map.is_removed(ShardNumber(shard)), request.is_between_nodes()) {
+        (true, true) => Failure::new(ErrorCode::RangeMoved, format!("shard {shard} has been removed")),
+        (true, false) => Failure::invalid(format!("there is no shard {shard}: it has been removed")),
+        (false, true) => Failure::unavailable(format!("this node does not know shard {shard} yet")),
+        (false, false) => Failure::invalid(format!(
+            "there is no shard {shard}: shards are numbered 1 to {}",
+            map.next_number().0 - 1
+        )),
+    }
 }
 
 /// If the frame says that its sender does not lead the shard: who does, if it knows.

@@ -1,5 +1,6 @@
 //! Executes a gRPC or REST batch over any keys. An atomic batch is one transaction, and a batch with `lock` is a read
-//! for update (`locking`). Any other batch is split by shard, and each part succeeds or fails alone.
+//! for update (`locking`). Any other batch is split by slice, and each part succeeds or fails alone. Slices never
+//! change, so the parts of a retry have the same keys under the same request id, however shards have split or merged.
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,7 +9,9 @@ use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use krita_proto::batch::{Part, split_by_shard};
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
-use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key, shard_of};
+use krita_proto::error::ErrorCode;
+use krita_proto::ring::{HashRange, Ring, slice_of};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, coordinator_key, ring_position};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
@@ -39,7 +42,7 @@ pub(super) async fn batch<R: Runtime>(
     mut request: v1::KeyBatch,
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
-    let shard_count = gateway.slice_count()?;
+    let slice_count = gateway.slice_count()?;
     validate(&request)?;
     // The keys of a release only name shards. Each shard checks the further permissions that a lock requires.
     if !request.lock.as_ref().is_some_and(|lock| lock.release) {
@@ -49,8 +52,8 @@ pub(super) async fn batch<R: Runtime>(
     match request.lock.take() {
         Some(lock) if lock.release => locking::release(gateway, caller, request, lock, limit).await,
         Some(lock) => locking::read_for_update(gateway, caller, request, lock, limit).await,
-        None if request.atomic => transact(gateway, caller, request, limit, shard_count).await,
-        None => execute_by_shard(gateway, caller, request, limit, shard_count).await,
+        None if request.atomic => transact(gateway, caller, request, limit, slice_count).await,
+        None => execute_by_slice(gateway, caller, request, limit, slice_count).await,
     }
 }
 
@@ -92,7 +95,7 @@ async fn execute_one<R: Runtime>(
     limit: Option<Duration>,
 ) -> Result<(v1::OperationResult, Option<v1::ServedBy>), Failure> {
     let operation = v1::Operation { operation: Some(operation) };
-    let shard = shard_of(operation.key().expect("the operation has a key"), gateway.slice_count()?);
+    let shard = slice_of(operation.key().expect("the operation has a key"), gateway.slice_count()?);
     let batch =
         v1::Batch { shard, operations: vec![operation], request_id, timeout_ms, ..Default::default() };
     let mut reply = gateway.execute_within(caller, &batch, limit).await?;
@@ -109,7 +112,7 @@ async fn transact<R: Runtime>(
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
-    shard_count: u32,
+    slice_count: u32,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, request_id, timeout_ms, lock_owner, coordinator_key, .. } = request;
     let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
@@ -123,9 +126,9 @@ async fn transact<R: Runtime>(
         return Err(Failure::needs_upgrade("request ids with coordinate_by_key"));
     }
     // A range has keys on all shards, which is reported as shard 0.
-    let of_key = |operation: &v1::Operation| operation.key().map_or(0, |key| shard_of(key, shard_count));
+    let of_key = |operation: &v1::Operation| operation.key().map_or(0, |key| slice_of(key, slice_count));
     let shards: Vec<u32> = operations.iter().map(of_key).collect();
-    let shard = coordinator(&operations, &coordinator_key, request_id.as_ref(), shard_count);
+    let shard = coordinator(&operations, &coordinator_key, request_id.as_ref(), slice_count);
     let request =
         v1::Transact { shard, operations, request_id, timeout_ms, lock_owner, trace: false, position: None };
     let results = gateway.execute_within(caller, &request, limit).await?.results;
@@ -144,35 +147,28 @@ fn coordinator(
     operations: &[v1::Operation],
     named_key: &Bytes,
     request_id: Option<&v1::RequestId>,
-    shard_count: u32,
+    slice_count: u32,
 ) -> u32 {
     if let Some(id) = request_id.filter(|id| !id.coordinate_by_key) {
-        return session_shard(id, shard_count);
+        return session_shard(id, slice_count);
     }
     let key = Some(named_key).filter(|key| !key.is_empty()).or_else(|| coordinator_key(operations));
-    shard_of(key.expect("a validated batch has a key or a range"), shard_count)
+    slice_of(key.expect("a validated batch has a key or a range"), slice_count)
 }
 
-/// Executes one batch per shard.
-async fn execute_by_shard<R: Runtime>(
+/// Executes one batch per slice. One that needs no request id is divided further if a shard ends inside its slice.
+async fn execute_by_slice<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
-    shard_count: u32,
+    slice_count: u32,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, request_id, timeout_ms, consistency, .. } = request;
     let at_once = if operations.iter().any(is_get) { PARTS_WITH_GETS_AT_ONCE } else { PARTS_AT_ONCE };
     let mut outcomes = Outcomes::new(operations.len());
-    let parts = split_by_shard(operations, shard_count, |operation| {
-        operation.key().expect("only an atomic batch passes validation with an operation that has no key")
-    });
-    let batches = parts.into_iter().map(|(shard, part)| {
-        let Part { positions, operations } = part;
-        let batch =
-            v1::Batch { shard, operations, request_id, timeout_ms, consistency, ..Default::default() };
-        (positions, batch)
-    });
+    let by_slice = split_by_shard(operations.iter().cloned(), slice_count, key_of);
+    let mut parts: Vec<(u32, Part<v1::Operation>)> = by_slice.into_iter().collect();
     let deadline = gateway.deadline(timeout_ms, limit);
     let falls_back = gateway.backend().reads_fall_back();
     let send = |batch: v1::Batch, left| async move {
@@ -181,20 +177,80 @@ async fn execute_by_shard<R: Runtime>(
         }
         gateway.execute_within(caller, &batch, Some(left)).await
     };
-    let parts = Parts { batches, at_once, falls_back };
-    let mut results = Box::pin(send_parts(gateway.runtime(), deadline, parts, &send));
-    while let Some((shard, positions, result)) = results.next().await {
-        match result {
-            Ok(reply) => outcomes.insert_reply(shard, &positions, reply),
-            Err(failure) => {
-                // The error names a position in the shard's part.
-                let position = positions.get(failure.operation as usize).copied().unwrap_or(0);
-                let operation = u32::try_from(position).unwrap_or(u32::MAX);
-                outcomes.insert_error(shard, &positions, &Failure { operation, ..failure });
+    let has_id = request_id.is_some_and(|id| id.session != 0);
+    while !parts.is_empty() {
+        let batches =
+            std::mem::take(&mut parts).into_iter().map(|(shard, Part { positions, operations })| {
+                (
+                    positions,
+                    v1::Batch {
+                        shard,
+                        operations,
+                        request_id,
+                        timeout_ms,
+                        consistency,
+                        ..Default::default()
+                    },
+                )
+            });
+        let mut results =
+            Box::pin(send_parts(gateway.runtime(), deadline, Parts { batches, at_once, falls_back }, &send));
+        let mut moved = Vec::new();
+        while let Some((slice, positions, result)) = results.next().await {
+            let is_divisible = || !has_id || positions.iter().all(|position| is_get(&operations[*position]));
+            match result {
+                Ok(reply) => outcomes.insert_reply(slice, &positions, reply),
+                Err(failure) if failure.code == ErrorCode::RangeMoved && is_divisible() => {
+                    moved.push((slice, positions, failure));
+                }
+                Err(failure) => {
+                    // The error names a position in the slice's part.
+                    let position = positions.get(failure.operation as usize).copied().unwrap_or(0);
+                    let operation = u32::try_from(position).unwrap_or(u32::MAX);
+                    outcomes.insert_error(slice, &positions, &Failure { operation, ..failure });
+                }
             }
+        }
+        let Some((_, _, failure)) = moved.first() else { break };
+        let ring = gateway.ring_after(failure.clone(), deadline).await;
+        for (slice, positions, failure) in moved {
+            let Ok(ring) = &ring else {
+                outcomes.insert_error(slice, &positions, &failure);
+                continue;
+            };
+            let divided = divide(ring, HashRange::ALL, &positions, &operations).into_iter();
+            parts.extend(
+                divided.filter(|(_, part)| !part.positions.is_empty()).map(|(_, part)| (slice, part)),
+            );
         }
     }
     Ok(outcomes.into_reply())
+}
+
+/// Divides a hash range by shard, in the order of the ring. Each part has those of the operations at `positions` whose
+/// keys are in it, which may be none.
+pub(super) fn divide(
+    ring: &Ring,
+    range: HashRange,
+    positions: &[usize],
+    operations: &[v1::Operation],
+) -> Vec<(HashRange, Part<v1::Operation>)> {
+    let empty =
+        |(_, range): (u32, HashRange)| (range, Part { positions: Vec::new(), operations: Vec::new() });
+    let mut parts: Vec<_> = ring.parts(range).map(empty).collect();
+    for position in positions {
+        let operation = &operations[*position];
+        let at = ring_position(key_of(operation));
+        let index = parts.partition_point(|(range, _)| range.last() < at);
+        parts[index].1.positions.push(*position);
+        parts[index].1.operations.push(operation.clone());
+    }
+    parts
+}
+
+/// The key of an operation in a validated batch that is not atomic.
+pub(super) fn key_of(operation: &v1::Operation) -> &[u8] {
+    operation.key().expect("only an atomic batch passes validation with an operation that has no key")
 }
 
 /// The batches for the shards.
@@ -381,7 +437,7 @@ mod tests {
     fn session_chooses_the_coordinator_by_default() {
         let operations = [put_on(2), add_on(1, 5)];
         for session in 1..20_u64 {
-            let expected = shard_of(&session.to_be_bytes(), SHARD_COUNT);
+            let expected = slice_of(&session.to_be_bytes(), SHARD_COUNT);
             assert_eq!(coordinator(&operations, &Bytes::new(), Some(&id(session)), SHARD_COUNT), expected);
         }
     }

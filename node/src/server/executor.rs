@@ -29,7 +29,7 @@ use crate::server::range_request::RangeRequest;
 /// knows only this one.
 const RETRY_DURATION_MAX: Duration = Duration::from_millis(1_500);
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(25);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
 /// How long after its timeout a read may still respond, usually with the reason why it failed.
 const READ_GRACE: Duration = Duration::from_millis(500);
@@ -73,7 +73,7 @@ impl<R: Runtime> Executor<R> {
     }
 
     /// Authorizes, executes and audits an encoded request, for a client that waits no longer than `limit`. Errors that
-    /// an election causes are retried briefly, which is safe because such a request was not applied.
+    /// an election causes are retried briefly, and redirects until the deadline. Such a request was not applied.
     pub(super) async fn execute_with_retries(
         &self,
         backend: &dyn Backend,
@@ -84,7 +84,7 @@ impl<R: Runtime> Executor<R> {
     ) -> Result<Bytes, Failure> {
         let mut audit = AuditGuard { auditor: &self.auditor, caller, kind, body: Some(body.clone()) };
         let result = match self.authorize(backend, caller, kind, body, limit) {
-            Ok(request) => self.retry(backend, &request).await,
+            Ok(request) => self.retry(backend, request).await,
             Err(failure) => Err(failure),
         };
         audit.record(result.as_ref().err());
@@ -150,17 +150,27 @@ impl<R: Runtime> Executor<R> {
         }
     }
 
-    async fn retry(&self, backend: &dyn Backend, request: &Authorized) -> Result<Bytes, Failure> {
+    async fn retry(&self, backend: &dyn Backend, mut request: Authorized) -> Result<Bytes, Failure> {
         let began = self.runtime.now();
-        let deadline = began + self.timeout_of(request);
-        let retry_until = deadline.min(began + RETRY_DURATION_MAX);
+        let deadline = began + self.timeout_of(&request);
+        let mut leaderless_until = deadline.min(began + RETRY_DURATION_MAX);
         loop {
-            let now = self.runtime.now();
-            match self.attempt(backend, request, deadline.since(now)).await {
-                Err(failure) if failure.is_passing() && self.runtime.now() + RETRY_INTERVAL < retry_until => {
-                    self.runtime.sleep(RETRY_INTERVAL).await;
-                }
+            let failure = match self.attempt(backend, &request, deadline.since(self.runtime.now())).await {
+                Err(failure) if failure.is_passing() => failure,
                 result => return result,
+            };
+            let now = self.runtime.now();
+            if failure.is_redirect() {
+                leaderless_until = deadline.min(now + RETRY_DURATION_MAX);
+            }
+            if now + RETRY_INTERVAL >= leaderless_until {
+                return Err(failure);
+            }
+            self.runtime.sleep(RETRY_INTERVAL).await;
+            if let Authorized::Shard(request) = &mut request
+                && let Some(decoded) = backend.decode(request.kind, &request.body, false, request.timeout)
+            {
+                request.reroute(&decoded?);
             }
         }
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_net::http::{HeaderMap, header};
 use krita_net::{Lane, MemoryBudget};
+use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::ring::Ring;
 use krita_proto::routing::PAGE_BYTES_MAX;
@@ -25,7 +26,7 @@ use crate::server::Handles;
 use crate::server::admission::Admission;
 use crate::server::backend::{Backend, Management};
 use crate::server::deadline::Deadline;
-use crate::server::executor::{Executor, decode_reply};
+use crate::server::executor::{Executor, RETRY_INTERVAL, decode_reply};
 use crate::server::long_polls::{LongPolls, Received};
 use crate::server::monitoring::probes::Probes;
 use crate::server::rest::console::Console;
@@ -151,6 +152,23 @@ impl<R: Runtime> Gateway<R> {
     /// Which shard owns which hash range, or an error if the core does not serve yet.
     pub(super) fn ring(&self) -> Result<Arc<Ring>, Failure> {
         self.backend.ring().ok_or_else(|| self.backend.not_serving())
+    }
+
+    /// After `RANGE_MOVED`: waits a little, and returns the ring by which to plan again.
+    ///
+    /// # Errors
+    /// `failure` is of another kind, or the deadline is near.
+    pub(super) async fn ring_after(
+        &self,
+        failure: Failure,
+        deadline: Deadline,
+    ) -> Result<Arc<Ring>, Failure> {
+        let has_time = deadline.left(self.runtime()).is_ok_and(|left| left > 2 * RETRY_INTERVAL);
+        if failure.code != ErrorCode::RangeMoved || !has_time {
+            return Err(failure);
+        }
+        self.runtime().sleep(RETRY_INTERVAL).await;
+        self.ring()
     }
 
     /// The number of slices, or an error if the core does not serve yet.

@@ -1,17 +1,18 @@
-//! Read for update over gRPC and REST: locks a batch's keys shard by shard in ascending order, or releases them. The
+//! Read for update over gRPC and REST: locks a batch's keys shard by shard in the order of the ring, or releases them. The
 //! shards' leaders hold the locks; this module has no state.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
-use krita_proto::batch::{Part, split_by_shard};
+use krita_proto::batch::Part;
+use krita_proto::ring::{HashRange, Ring, slice_of};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::access::Caller;
 use crate::base::failure::Failure;
-use crate::server::batching::{Outcomes, PARTS_AT_ONCE};
+use crate::server::batching::{Outcomes, PARTS_AT_ONCE, divide, key_of};
+use crate::server::deadline::Deadline;
 use crate::server::gateway::Gateway;
 
 /// Executes a validated batch of gets that has `lock`.
@@ -30,39 +31,40 @@ pub(super) async fn read_for_update<R: Runtime>(
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, timeout_ms, .. } = request;
     let (deadline, get_count) = (gateway.deadline(timeout_ms, limit), operations.len());
+    let plan =
+        Plan { gets: &operations, has_ranges: !lock.ranges.is_empty(), slice_count: gateway.slice_count()? };
     let mut outcomes = Outcomes::new(get_count);
-    let mut parts = split(operations, &lock, gateway.slice_count()?).into_iter();
+    // The next part is the last.
+    let mut parts: Vec<_> = plan.all(&*gateway.ring()?).into_iter().rev().collect();
     let mut lock_owner = None;
-    while let Some((shard, Part { positions, operations })) = parts.next() {
-        let batch =
-            v1::Batch { shard, operations, timeout_ms, lock: Some(lock.clone()), ..Default::default() };
-        let result =
-            async { gateway.execute_within(caller, &batch, Some(deadline.left(gateway.runtime())?)).await };
-        match result.await {
+    while let Some((range, Part { positions, operations })) = parts.pop() {
+        let batch = v1::Batch { operations, timeout_ms, lock: Some(lock.clone()), ..plan.batch(range) };
+        let failure = match execute(gateway, caller, &batch, deadline).await {
             Ok(reply) => {
                 // The first shard assigns the owner's priority, which the others must share.
                 lock_owner = reply.lock_owner.or(lock_owner);
                 lock.owner = lock_owner.or(lock.owner);
-                outcomes.insert_reply(shard, &positions, reply);
+                outcomes.insert_reply(batch.shard, &positions, reply);
+                continue;
             }
+            Err(failure) => failure,
+        };
+        match gateway.ring_after(failure, deadline).await {
+            Ok(ring) => parts.extend(plan.parts(&ring, range, &positions).into_iter().rev()),
             Err(failure) => {
-                let failure = Failure {
-                    operation: position_in_request(failure.operation, &positions, get_count),
-                    ..failure
-                };
-                let later = parts.map(|(shard, part)| (shard, part.positions));
-                let remaining: Vec<_> = std::iter::once((shard, positions)).chain(later).collect();
-                if lock_owner.is_none() || remaining.iter().all(|(_, positions)| positions.is_empty()) {
+                let operation = position_in_request(failure.operation, &positions, get_count);
+                let failure = Failure { operation, ..failure };
+                let later = parts.into_iter().flat_map(|(_, part)| part.positions);
+                let remaining: Vec<usize> = positions.into_iter().chain(later).collect();
+                if lock_owner.is_none() || remaining.is_empty() {
                     return Err(failure);
                 }
-                for (shard, positions) in remaining {
-                    outcomes.insert_error(shard, &positions, &failure);
-                }
+                outcomes.insert_error(batch.shard, &remaining, &failure);
                 break;
             }
         }
     }
-    Ok(v1::KeyBatchReply { lock_owner, ..outcomes.into_reply() })
+    Ok(v1::KeyBatchReply { lock_owner, ..plan.reply(outcomes) })
 }
 
 /// Releases the owner's locks on the shards of the batch's keys, or on all shards if it has ranges.
@@ -80,40 +82,86 @@ pub(super) async fn release<R: Runtime>(
     let deadline = gateway.deadline(timeout_ms, limit);
     let mut outcomes = Outcomes::new(operations.len());
     let release = v1::LockRequest { owner: lock.owner, release: true, ..Default::default() };
-    let releases = split(operations, &lock, gateway.slice_count()?).into_iter().map(async |(shard, part)| {
-        let batch = v1::Batch { shard, timeout_ms, lock: Some(release.clone()), ..Default::default() };
-        let result =
-            async { gateway.execute_within(caller, &batch, Some(deadline.left(gateway.runtime())?)).await };
-        (shard, part.positions, result.await)
-    });
-    let mut results = stream::iter(releases).buffer_unordered(PARTS_AT_ONCE);
-    let mut unreported = None;
-    while let Some((shard, positions, result)) = results.next().await {
-        match result {
-            Ok(_) => {
-                let results = vec![v1::OperationResult::default(); positions.len()];
-                outcomes.insert_reply(shard, &positions, v1::BatchReply { results, ..Default::default() });
+    let plan =
+        Plan { gets: &operations, has_ranges: !lock.ranges.is_empty(), slice_count: gateway.slice_count()? };
+    let (mut parts, mut unreported) = (plan.all(&*gateway.ring()?), None);
+    while !parts.is_empty() {
+        let releases = std::mem::take(&mut parts).into_iter().map(async |(range, part)| {
+            let batch = v1::Batch { timeout_ms, lock: Some(release.clone()), ..plan.batch(range) };
+            let moved = match execute(gateway, caller, &batch, deadline).await {
+                Ok(_) => Ok(None),
+                Err(failure) => gateway.ring_after(failure, deadline).await.map(Some),
+            };
+            (batch.shard, range, part.positions, moved)
+        });
+        let mut results = stream::iter(releases).buffer_unordered(PARTS_AT_ONCE);
+        while let Some((slice, range, positions, moved)) = results.next().await {
+            match moved {
+                Ok(None) => {
+                    let results = vec![v1::OperationResult::default(); positions.len()];
+                    outcomes.insert_reply(
+                        slice,
+                        &positions,
+                        v1::BatchReply { results, ..Default::default() },
+                    );
+                }
+                Ok(Some(ring)) => parts.extend(plan.parts(&ring, range, &positions)),
+                Err(failure) if positions.is_empty() => unreported = Some(failure),
+                Err(failure) => outcomes.insert_error(slice, &positions, &failure),
             }
-            Err(failure) if positions.is_empty() => unreported = Some(failure),
-            Err(failure) => outcomes.insert_error(shard, &positions, &failure),
         }
     }
-    unreported.map_or_else(|| Ok(outcomes.into_reply()), Err)
+    unreported.map_or_else(|| Ok(plan.reply(outcomes)), Err)
 }
 
-/// The gets by shard. A range has keys on every shard, so with ranges every shard has a part, which may be empty.
-fn split(
-    gets: Vec<v1::Operation>,
-    lock: &v1::LockRequest,
-    shard_count: u32,
-) -> BTreeMap<u32, Part<v1::Operation>> {
-    let mut parts = split_by_shard(gets, shard_count, |get| get.key().expect("a validated get has a key"));
-    if !lock.ranges.is_empty() {
-        for shard in 1..=shard_count {
-            parts.entry(shard).or_insert_with(|| Part { positions: Vec::new(), operations: Vec::new() });
-        }
+async fn execute<R: Runtime>(
+    gateway: &Gateway<R>,
+    caller: &Caller,
+    batch: &v1::Batch,
+    deadline: Deadline,
+) -> Result<v1::BatchReply, Failure> {
+    gateway.execute_within(caller, batch, Some(deadline.left(gateway.runtime())?)).await
+}
+
+/// Divides a request into one part for each shard.
+struct Plan<'a> {
+    gets: &'a [v1::Operation],
+    /// A key range has keys on every shard, so every shard then has a part, which may have no gets.
+    has_ranges: bool,
+    slice_count: u32,
+}
+
+impl Plan<'_> {
+    fn all(&self, ring: &Ring) -> Vec<(HashRange, Part<v1::Operation>)> {
+        self.parts(ring, HashRange::ALL, &(0..self.gets.len()).collect::<Vec<_>>())
     }
-    parts
+
+    /// The parts of a hash range that has the gets at `positions`, in the order of the ring.
+    fn parts(
+        &self,
+        ring: &Ring,
+        range: HashRange,
+        positions: &[usize],
+    ) -> Vec<(HashRange, Part<v1::Operation>)> {
+        let mut parts = divide(ring, range, positions, self.gets);
+        parts.retain(|(_, part)| self.has_ranges || !part.positions.is_empty());
+        parts
+    }
+
+    /// An empty batch for a part.
+    fn batch(&self, range: HashRange) -> v1::Batch {
+        let shard = *range.slices(self.slice_count).start();
+        v1::Batch { shard, hash_range: Some(range.to_wire()), ..Default::default() }
+    }
+
+    /// The response, in which each outcome names the slice of its key.
+    fn reply(&self, outcomes: Outcomes) -> v1::KeyBatchReply {
+        let mut reply = outcomes.into_reply();
+        for (outcome, get) in reply.outcomes.iter_mut().zip(self.gets) {
+            outcome.shard = slice_of(key_of(get), self.slice_count);
+        }
+        reply
+    }
 }
 
 /// Translates a position in a shard's part into one in the request. In both, the ranges follow the gets.

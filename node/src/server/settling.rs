@@ -1,15 +1,15 @@
 //! Settles a write that came over HTTP: a single-key write or an atomic batch. The client names any one of its keys,
 //! and need not know which shard coordinated it.
 //!
-//! Only the coordinator records the outcome of an atomic batch. That is the shard of its session, unless the request
-//! id has `coordinate_by_key`. The id does not reveal that key, so "not applied" is then certain only after every shard
+//! Only the coordinator records the outcome of an atomic batch. It is in the slice of the session, unless the request
+//! id has `coordinate_by_key`. The id does not reveal that key, so "not applied" is then certain only after every slice
 //! has said so.
 
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::shard_of;
+use krita_proto::ring::{HashRange, slice_of};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -23,7 +23,7 @@ use crate::server::gateway::Gateway;
 /// Distinguishes the sessions of atomic batches from those of other writes.
 const ATOMIC: u64 = 0x6b72_6974_615f_7478;
 
-/// The id by which shards know an atomic batch. An ordinary batch has one id on many shards, each of which records only
+/// The id by which shards know an atomic batch. An ordinary batch has one id in many slices, each of which records only
 /// its own part, and such a part must not be mistaken for a transaction.
 pub(super) fn atomic_id(id: v1::RequestId) -> v1::RequestId {
     let session = id.session ^ ATOMIC;
@@ -31,8 +31,8 @@ pub(super) fn atomic_id(id: v1::RequestId) -> v1::RequestId {
 }
 
 /// The default coordinator of an atomic batch with this id. It depends only on the session.
-pub(super) fn session_shard(id: &v1::RequestId, shard_count: u32) -> u32 {
-    shard_of(&id.session.to_be_bytes(), shard_count)
+pub(super) fn session_shard(id: &v1::RequestId, slice_count: u32) -> u32 {
+    slice_of(&id.session.to_be_bytes(), slice_count)
 }
 
 /// Returns whether a write was applied; if not, it never will be. The request names a shard or a key of the write.
@@ -44,7 +44,7 @@ pub(super) async fn settle<R: Runtime>(
     atomic: Option<bool>,
     limit: Option<Duration>,
 ) -> Result<v1::SettleReply, Failure> {
-    let shard_count = gateway.slice_count()?;
+    let slice_count = gateway.slice_count()?;
     let id = request.request_id.unwrap_or_default();
     if request.shard != 0 || id.session == 0 || atomic == Some(false) {
         return gateway.execute_within(caller, &request, limit).await;
@@ -53,13 +53,13 @@ pub(super) async fn settle<R: Runtime>(
     let deadline = gateway.deadline(request.timeout_ms, limit);
     let of_batch = v1::Settle { request_id: Some(atomic_id(id)), ..request.clone() };
     if atomic == Some(true) {
-        return settle_atomic(gateway, caller, &of_batch, shard_count, deadline).await;
+        return settle_atomic(gateway, caller, &of_batch, slice_count, deadline).await;
     }
     let single = gateway.execute_within(caller, &request, limit).await;
     if is_conclusive(&single) {
         return single;
     }
-    match settle_atomic(gateway, caller, &of_batch, shard_count, deadline).await {
+    match settle_atomic(gateway, caller, &of_batch, slice_count, deadline).await {
         Ok(batch) if batch.applied => Ok(batch),
         Ok(_) => single,
         Err(failure) if is_unknown(&failure) && single.is_ok() => Err(Failure::unknown_outcome(
@@ -75,22 +75,24 @@ async fn settle_atomic<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
     request: &v1::Settle,
-    shard_count: u32,
+    slice_count: u32,
     deadline: Deadline,
 ) -> Result<v1::SettleReply, Failure> {
     let settle_on = async |caller: &Caller, shard: u32| {
         let left = deadline.left(gateway.runtime())?;
-        gateway.execute_within(caller, &v1::Settle { shard, ..request.clone() }, Some(left)).await
+        // An atomic batch is coordinated at the start of its slice, wherever in that slice the key is.
+        let position = Some(HashRange::of_slice(shard, slice_count).first());
+        gateway.execute_within(caller, &v1::Settle { shard, position, ..request.clone() }, Some(left)).await
     };
     let id = request.request_id.unwrap_or_default();
-    let of_session = session_shard(&id, shard_count);
+    let of_session = session_shard(&id, slice_count);
     let mut outcome = settle_on(caller, of_session).await;
     if is_conclusive(&outcome) || !id.coordinate_by_key {
         return outcome;
     }
-    let of_key = shard_of(&request.key, shard_count);
+    let of_key = slice_of(&request.key, slice_count);
     let (likely, others): (Vec<u32>, Vec<u32>) =
-        (1..=shard_count).filter(|shard| *shard != of_session).partition(|shard| *shard == of_key);
+        (1..=slice_count).filter(|shard| *shard != of_session).partition(|shard| *shard == of_key);
     for shards in [likely, others] {
         // The first request has authorized and audited the client.
         let settles = shards.into_iter().map(|shard| settle_on(&Caller::Node, shard));
@@ -171,7 +173,7 @@ mod tests {
         run("", async |server| {
             assert_eq!(settle_with(&server, &[Ok(false), Ok(true)]).await, Ok(true));
             let second = server.backend.messages::<v1::Settle>().remove(1);
-            assert_eq!(second.shard, shard_of(&second.key, SHARD_COUNT));
+            assert_eq!(second.shard, slice_of(&second.key, SHARD_COUNT));
         });
     }
 

@@ -26,6 +26,7 @@ use crate::meta::{META_SHARD, shard_of};
 use crate::peers::Peers;
 use crate::peers::cluster::{Cluster, META_LOG};
 use crate::replica::expiry::PostponedReads;
+use crate::replica::owned::Owned;
 use crate::replica::reads::READING_BYTES_MAX;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::{Counters, Source};
@@ -265,6 +266,7 @@ impl<R: Runtime> ReplicaOpener<R> {
         let raft = Raft::new(config, restored, raft_time(self.runtime.now()))
             .map_err(|error| NodeFailure(format!("cannot start shard {shard}: {error}")))?;
         let machine_version = machine.version().into();
+        let owned = Owned::new(shard, cluster.slice_count(), machine.data().map(|data| data.ownership()));
         Ok(Replica::new(ReplicaParts {
             shard,
             log,
@@ -280,6 +282,7 @@ impl<R: Runtime> ReplicaOpener<R> {
                 views: self.views.clone(),
                 reading: self.reading.clone(),
                 machine_version,
+                owned,
                 clock: self.clock.shared(),
                 postponed: self.postponed.clone(),
                 load: Default::default(),
@@ -290,7 +293,7 @@ impl<R: Runtime> ReplicaOpener<R> {
                 node_number: cluster.node_number,
                 core: u32::from(self.runtime.core().0),
                 epoch: cluster.epoch(),
-                shard_number: 0,
+                shard_number: shard,
             },
             applied,
             applied_term,

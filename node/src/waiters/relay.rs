@@ -129,7 +129,8 @@ impl<H: Host> Relay<H> {
         to_milliseconds(poll.until.since(self.host.runtime().now()).min(ROUND_MAX)).max(1)
     }
 
-    /// Executes a request on the key's shard. Errors that an election causes are retried briefly.
+    /// Executes a request on the key's shard. Errors that an election causes are retried briefly, and redirects
+    /// until the deadline.
     async fn round<M: RequestMessage>(
         &self,
         poll: &Poll,
@@ -142,6 +143,9 @@ impl<H: Host> Relay<H> {
                 Err(failure) if failure.is_passing() && poll.client.is_wanted() => failure,
                 result => return result,
             };
+            if failure.is_redirect() && poll.client.deadline().is_some() {
+                retry_until = None;
+            }
             let until = *retry_until.get_or_insert(runtime.now() + RETRY_DURATION_MAX);
             let until = poll.client.deadline().map_or(until, |deadline| deadline.min(until));
             if runtime.now() + RETRY_INTERVAL >= until {

@@ -1,10 +1,12 @@
-//! Reads the keys of a pinned view in order, and skips those that have expired but are not swept yet.
+//! Reads the keys of a pinned view in order, and skips those that are outside the requested hash range, or have
+//! expired but are not swept yet.
 //!
 //! A client continues a scan after the last key that it received, or from the same start after an empty page. The view
 //! therefore remembers how far an empty page got, and the next one resumes there.
 
 use bytes::Bytes;
 use krita_engine::{ReadError, Slot};
+use krita_proto::ring::HashRange;
 use krita_runtime::{Instant, Runtime};
 
 use crate::machine::command::step::KeyRange;
@@ -14,11 +16,14 @@ use crate::replica::source::ShardView;
 /// The keys that are read between two pauses, while skipping.
 const CHUNK_KEYS: usize = 500;
 
+/// The most keys that are read at once to fill a page of which most keys are in other hash ranges.
+const FILTERED_CHUNK_KEYS_MAX: usize = 2_000;
+
 /// The keys that one page examines, unless its [`Effort`] demands more.
 const EXAMINED_MAX: usize = 20_000;
 
-/// How many skipped ranges a view remembers. Several scans of one snapshot share its view.
-const SKIPPED_MAX: usize = 64;
+/// How many skipped ranges a view remembers. Several scans and slices of one snapshot share its view.
+const SKIPPED_MAX: usize = 256;
 
 /// How long to search for a first live key.
 #[derive(Clone, Copy, Debug)]
@@ -45,24 +50,29 @@ pub(crate) struct LiveKeys {
     pub(crate) more: bool,
 }
 
-/// Reads up to `items_max` live keys.
+/// Reads up to `items_max` live keys of one part of the ring.
 pub(crate) async fn live_keys<R: Runtime>(
     runtime: &R,
     view: &ShardView<R>,
+    part: HashRange,
     range: &KeyRange,
     items_max: usize,
     effort: Effort,
 ) -> Result<LiveKeys, PageError> {
     let end = (!range.end.is_empty()).then_some(&range.end[..]);
-    let mut start = after_skipped(&view.skipped.borrow(), &range.start);
-    let (mut live, mut examined, mut chunk_keys) = (Vec::new(), 0, items_max);
+    let mut start = after_skipped(&view.skipped.borrow(), part, &range.start);
+    let filter = view.filter(part);
+    let expected = items_max.saturating_mul(view.keys_per_match(part)).min(FILTERED_CHUNK_KEYS_MAX);
+    let (mut live, mut examined, mut chunk_keys) = (Vec::new(), 0, items_max.max(expected));
     loop {
         let chunk = view.keys.scan(&start, end, chunk_keys).await.map_err(PageError::Index)?;
         let last = chunk.last().filter(|_| chunk.len() == chunk_keys).map(|(key, _)| key.clone());
         examined += chunk.len();
         live.reserve(chunk.len().min(items_max - live.len()));
         for (key, slot) in chunk {
-            if view.time.is_live(&key, slot.deadline).map_err(PageError::Postponed)? {
+            if filter.is_none_or(|part| part.contains_key(&key))
+                && view.time.is_live(&key, slot.deadline).map_err(PageError::Postponed)?
+            {
                 live.push((key, slot));
             }
             if live.len() == items_max {
@@ -79,7 +89,7 @@ pub(crate) async fn live_keys<R: Runtime>(
         if !continues {
             let from =
                 live.last().map_or_else(|| range.start.clone(), |(key, _)| [&key[..], b"\0"].concat().into());
-            remember_skipped(&mut view.skipped.borrow_mut(), KeyRange { start: from, end: start });
+            remember_skipped(&mut view.skipped.borrow_mut(), part, KeyRange { start: from, end: start });
             return Ok(LiveKeys { slots: live, more: true });
         }
         runtime.pause().await;
@@ -87,15 +97,15 @@ pub(crate) async fn live_keys<R: Runtime>(
 }
 
 /// The first key from `start` on that may be live.
-fn after_skipped(skipped: &[KeyRange], start: &Bytes) -> Bytes {
-    let ends = skipped.iter().filter(|range| range.contains(start)).map(|range| &range.end);
-    ends.max().unwrap_or(start).clone()
+fn after_skipped(skipped: &[(HashRange, KeyRange)], part: HashRange, start: &Bytes) -> Bytes {
+    let matching = skipped.iter().filter(|(of, range)| of.covers(part) && range.contains(start));
+    matching.map(|(_, range)| &range.end).max().unwrap_or(start).clone()
 }
 
-fn remember_skipped(skipped: &mut Vec<KeyRange>, range: KeyRange) {
-    skipped.retain(|earlier| earlier.start < range.start || earlier.end > range.end);
+fn remember_skipped(skipped: &mut Vec<(HashRange, KeyRange)>, part: HashRange, range: KeyRange) {
+    skipped.retain(|(of, earlier)| *of != part || earlier.start < range.start || earlier.end > range.end);
     if skipped.len() == SKIPPED_MAX {
         skipped.remove(0);
     }
-    skipped.push(range);
+    skipped.push((part, range));
 }

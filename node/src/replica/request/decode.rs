@@ -176,7 +176,6 @@ fn decode_batch(body: &Bytes, ring: &Ring) -> Decoded {
         )));
     }
     check_distinct(&operations)?;
-    let route = Route::of_batch(ring, batch.shard, operations.iter().map(|operation| &operation.key[..]))?;
     let write = Write {
         operations,
         request_id: batch.request_id.unwrap_or_default(),
@@ -187,6 +186,7 @@ fn decode_batch(body: &Bytes, ring: &Ring) -> Decoded {
     if consistency != v1::Consistency::Linearizable && write.changes_data() {
         return Err(Failure::invalid("a batch with writes must use linearizable consistency"));
     }
+    let route = Route::of_batch(ring, batch.shard, &write)?;
     let operation = ShardOperation::Write(write);
     Ok(Checked { consistency, is_traced: batch.trace, ..Checked::new(route, operation, batch.timeout_ms) })
 }
@@ -270,6 +270,7 @@ fn decode_scan(body: &Bytes, ring: &Ring) -> Decoded {
         of_moment: scan.of_moment,
         values_since: scan.values_since,
         held_by: scan.held_by,
+        cores_searched: 0,
         tenant: Tenant::default(),
     };
     Ok(Checked { consistency, ..Checked::new(route, ShardOperation::Scan(Box::new(page)), scan.timeout_ms) })

@@ -6,6 +6,7 @@ use krita_proto::ring::{HashRange, Ring, slice_at};
 use krita_proto::routing::ring_position;
 use krita_proto::v1;
 
+use super::Write;
 use crate::base::failure::Failure;
 use crate::meta::META_SHARD;
 
@@ -66,22 +67,17 @@ impl Route {
         ring.owner_of(part).map(|_| Self::at(ring, part.first())).ok_or_else(|| Failure::range_moved(part))
     }
 
-    /// To the owner of the first key. There must be one, and all must be in the slice.
-    pub(super) fn of_batch<'a>(
-        ring: &Ring,
-        slice: u32,
-        keys: impl Iterator<Item = &'a [u8]>,
-    ) -> Result<Self, Failure> {
+    /// To the owner of the batch's anchor. All keys must be in the slice.
+    pub(super) fn of_batch(ring: &Ring, slice: u32, batch: &Write) -> Result<Self, Failure> {
         check_slice(ring, slice)?;
-        let mut first: Option<Self> = None;
-        for route in keys.map(|key| Self::of_key(ring, key)) {
-            if route.slice != slice {
+        let mut route = Self::at(ring, batch.anchor());
+        for of_key in batch.operations.iter().map(|operation| Self::of_key(ring, &operation.key)) {
+            if of_key.slice != slice {
                 return Err(Failure::invalid(format!("a key in the batch does not belong to shard {slice}")));
             }
-            let first = first.get_or_insert(route);
-            first.spans_shards |= route.shard != first.shard;
+            route.spans_shards |= of_key.shard != route.shard;
         }
-        Ok(first.expect("a validated batch has an operation"))
+        Ok(route)
     }
 
     /// The part of the ring that a request names: its hash range, or else its slice.

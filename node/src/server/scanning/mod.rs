@@ -15,6 +15,7 @@ mod reverse;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -22,6 +23,7 @@ use futures_util::stream::FuturesUnordered;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
 use krita_proto::merge::{Fetch, Merge, MergeOptions, Merged};
+use krita_proto::ring::Ring;
 use krita_proto::routing::{KEY_BYTES_MAX, RangeDigest};
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -32,6 +34,7 @@ use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanSlot};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::replica::request::{RESUMED, RESUMED_SINCE};
+use crate::server::deadline::Deadline;
 use crate::server::gateway::Gateway;
 
 /// What the pages of one scan may hold in memory. Beyond it those that are needed last are dropped, and fetched again.
@@ -83,7 +86,7 @@ pub(crate) struct Page {
     pub(crate) items: Vec<v1::ScanItem>,
     /// There may be more behind them.
     pub(crate) more: bool,
-    /// What has become known of the shards' versions since the page before; it may concern keys of later pages.
+    /// What has become known of the slices' versions since the page before; it may concern keys of later pages.
     pub(crate) versions: Vec<v1::ShardVersion>,
 }
 
@@ -101,14 +104,24 @@ impl Page {
     }
 }
 
-type Fetching = Pin<Box<dyn Future<Output = (u32, Result<v1::ScanReply, Failure>)>>>;
+type Fetching = Pin<Box<dyn Future<Output = (u32, Result<Fetched, Failure>)>>>;
+
+/// The result of a request for a part's next page.
+enum Fetched {
+    Page(v1::ScanReply),
+    /// The part's hash range has moved. It is planned again by this ring, and if necessary again until the deadline.
+    Moved(Arc<Ring>, Deadline),
+}
 
 /// A running scan.
 pub(crate) struct Scanner<R: Runtime> {
     gateway: Rc<Gateway<R>>,
     caller: Caller,
     range: ScanRange,
+    slice_count: u32,
     merge: Merge,
+    /// Since the last page, a part has failed because its hash range is moving. The scan plans again until this time.
+    replans_until: Option<Deadline>,
     fetching: FuturesUnordered<Fetching>,
     /// Looked at, but for the next page.
     next: Option<v1::ScanItem>,
@@ -133,7 +146,7 @@ impl<R: Runtime> Scanner<R> {
         let allowed = gateway.authorizer().authorize_access(&caller, access);
         let scan = || events::of_key(access.kind, access.key);
         gateway.auditor().record_if_denied(&caller, scan, allowed)?;
-        let shard_count = gateway.slice_count()?;
+        let ring = gateway.ring()?;
         let memory = gateway.scan_memory();
         let slot = gateway.admit_scan(&caller, memory)?;
         let is_empty = !range.end.is_empty() && range.start >= range.end;
@@ -144,12 +157,14 @@ impl<R: Runtime> Scanner<R> {
             keys_only: range.keys_only,
             is_resumed: range.scan.is_resumed,
         };
-        let merge = Merge::new(if is_empty { 0 } else { shard_count }, &options);
+        let merge = Merge::of_parts(ring.shards().filter(|_| !is_empty).map(|(_, part)| part), &options);
         Ok(Self {
             gateway: gateway.clone(),
             caller,
             range,
+            slice_count: ring.slice_count(),
             merge,
+            replans_until: None,
             fetching: FuturesUnordered::new(),
             next: None,
             memory,
@@ -169,13 +184,23 @@ impl<R: Runtime> Scanner<R> {
                 Some(item) => item,
                 None => match self.next_item().await? {
                     Some(item) => item,
-                    None => return Ok(Page { items, more: false, versions: self.merge.take_versions() }),
+                    None => {
+                        return Ok(Page {
+                            items,
+                            more: false,
+                            versions: self.merge.take_slice_versions(self.slice_count),
+                        });
+                    }
                 },
             };
             let length = item.key.len() + item.value.len();
             if !items.is_empty() && (items.len() >= size.items_max || bytes + length > size.bytes_max) {
                 self.next = Some(item);
-                return Ok(Page { items, more: true, versions: self.merge.take_versions() });
+                return Ok(Page {
+                    items,
+                    more: true,
+                    versions: self.merge.take_slice_versions(self.slice_count),
+                });
             }
             bytes += length;
             items.push(item);
@@ -200,16 +225,25 @@ impl<R: Runtime> Scanner<R> {
                 Merged::End => return Ok(None),
                 Merged::Waiting => {}
             }
-            let Some((shard, reply)) = self.fetching.next().await else {
+            let Some((part, reply)) = self.fetching.next().await else {
                 return Err(Failure::new(
                     ErrorCode::Internal,
                     "the scan is waiting for a page that was never requested",
                 ));
             };
             self.memory = self.gateway.scan_memory();
-            self.merge
-                .page(shard, reply?)
-                .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
+            match reply? {
+                Fetched::Page(page) => {
+                    self.replans_until = None;
+                    self.merge
+                        .page(part, page)
+                        .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
+                }
+                Fetched::Moved(ring, deadline) => {
+                    self.replans_until = Some(deadline);
+                    self.merge.replan(part, &ring);
+                }
+            }
         }
     }
 
@@ -217,15 +251,17 @@ impl<R: Runtime> Scanner<R> {
         let at_once = if self.range.keys_only { FETCHES_AT_ONCE_KEYS_ONLY } else { FETCHES_AT_ONCE };
         let at_once = if self.memory == ScanMemory::Exhausted { 1 } else { at_once };
         while self.fetching.len() < at_once
-            && let Some(Fetch { shard, start, applied_index }) = self.merge.next_fetch()
+            && let Some(Fetch { shard: part, start, applied_index }) = self.merge.next_fetch()
         {
             let (gateway, caller) = (self.gateway.clone(), self.caller.clone());
             // Older releases interpret `RESUMED` as a log index.
             let is_resumed =
                 applied_index == 0 && self.range.scan.is_resumed && gateway.feature() >= RESUMED_SINCE;
             let applied_index = if is_resumed { RESUMED } else { applied_index };
+            let hash_range = self.merge.hash_range(part);
             let request = v1::Scan {
-                shard,
+                shard: *hash_range.slices(self.slice_count).start(),
+                hash_range: Some(hash_range.to_wire()),
                 start,
                 end: self.range.end.clone(),
                 items_max: self.merge.page_items(),
@@ -238,7 +274,17 @@ impl<R: Runtime> Scanner<R> {
                 consistency: self.range.consistency as i32,
                 ..v1::Scan::default()
             };
-            self.fetching.push(Box::pin(async move { (shard, gateway.execute(&caller, &request).await) }));
+            let deadline =
+                self.replans_until.unwrap_or_else(|| gateway.deadline(self.range.timeout_ms, None));
+            self.fetching.push(Box::pin(async move {
+                let fetched = match gateway.execute(&caller, &request).await {
+                    Ok(page) => Ok(Fetched::Page(page)),
+                    Err(failure) => {
+                        gateway.ring_after(failure, deadline).await.map(|ring| Fetched::Moved(ring, deadline))
+                    }
+                };
+                (part, fetched)
+            }));
         }
     }
 }

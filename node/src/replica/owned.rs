@@ -1,0 +1,69 @@
+//! A copy of the state machine's [`Ownership`], for reads that continue in tasks of the replica's core. A read checks
+//! it at the instant at which it looks up keys or pins a view, so a key that has left never looks absent.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use krita_proto::ring::HashRange;
+
+use crate::base::failure::Failure;
+use crate::machine::ownership::Ownership;
+
+/// What the keys in a replica's store are valid for.
+pub(crate) struct Owned {
+    /// Never plain.
+    current: RefCell<Rc<Ownership>>,
+    /// The machine is plain. A confirmed read then needs no check: no map names a new range before the leader has it.
+    is_plain: Cell<bool>,
+    /// What the shard owns while it is plain.
+    slice: Rc<Ownership>,
+    nothing: Rc<Ownership>,
+}
+
+impl Owned {
+    /// `ownership` is `None` for the meta group.
+    pub(crate) fn new(shard: u32, slice_count: u32, ownership: Option<&Ownership>) -> Self {
+        let slice = (1..=slice_count).contains(&shard).then(|| HashRange::of_slice(shard, slice_count));
+        let nothing = Rc::new(Ownership::new(slice_count, None));
+        let slice = Rc::new(Ownership::new(slice_count, slice));
+        let owned =
+            Self { current: RefCell::new(nothing.clone()), is_plain: Cell::new(false), slice, nothing };
+        owned.update(ownership);
+        owned
+    }
+
+    /// Follows the machine; `None` while the store has no valid keys. Returns whether the owned range has changed.
+    pub(crate) fn update(&self, ownership: Option<&Ownership>) -> bool {
+        let current = self.current();
+        self.is_plain.set(ownership.is_some_and(Ownership::is_plain));
+        let next = match ownership {
+            None => self.nothing.clone(),
+            Some(_) if self.is_plain.get() => self.slice.clone(),
+            Some(ownership) if *ownership == *current => return false,
+            Some(ownership) => Rc::new(ownership.clone()),
+        };
+        let has_changed = next.range() != current.range();
+        self.current.replace(next);
+        has_changed
+    }
+
+    /// The ownership now, in which a plain shard owns its slice. Views and stale reads use it, because a follower may
+    /// not know yet that its shard has grown.
+    pub(crate) fn current(&self) -> Rc<Ownership> {
+        self.current.borrow().clone()
+    }
+
+    /// Whether a confirmed read may read this part of the ring.
+    pub(crate) fn owns(&self, part: HashRange) -> bool {
+        self.is_plain.get() || self.current.borrow().owns(part)
+    }
+
+    /// Fails unless a confirmed read may read this key.
+    #[inline]
+    pub(crate) fn check_key(&self, key: &[u8]) -> Result<(), Failure> {
+        match self.is_plain.get() || self.current.borrow().owns_key(key) {
+            true => Ok(()),
+            false => Err(Failure::not_owner()),
+        }
+    }
+}
