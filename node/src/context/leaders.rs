@@ -5,6 +5,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use krita_proto::ring::HashRange;
+use krita_proto::v1;
+
 use crate::base::failure::Failure;
 
 /// The most shards in one request.
@@ -77,6 +80,19 @@ pub(crate) fn batches<P>(
         }
     }
     by_core.into_values().flatten().collect()
+}
+
+/// The part of the ring that a request reads from a shard; `None` if it is not valid. A node of an earlier release names
+/// none, and means the shard's slice.
+pub(crate) fn requested_part(
+    shard: u32,
+    named: Option<&v1::HashRange>,
+    slice_count: u32,
+) -> Option<HashRange> {
+    match named {
+        Some(named) => HashRange::from_wire(named),
+        None => (1..=slice_count).contains(&shard).then(|| HashRange::of_slice(shard, slice_count)),
+    }
 }
 
 /// How long to wait after so many consecutive failures.

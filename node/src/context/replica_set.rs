@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::frame::FrameKind;
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::{Notify, Runtime};
 
@@ -90,6 +91,11 @@ impl<R: Runtime> ReplicaSet<R> {
     /// The cluster as this core knows it, if the core serves.
     pub(crate) fn cluster(&self) -> Option<Arc<Cluster>> {
         self.serving.borrow().as_ref().map(|serving| serving.cluster.clone())
+    }
+
+    /// The ring as this core knows it, for a request that was accepted while the core served.
+    pub(crate) fn serving_ring(&self) -> Arc<Ring> {
+        self.serving.borrow().as_ref().expect("a core that serves continues to").cluster.ring().clone()
     }
 
     /// Reads the replica of a shard, if this core has one.

@@ -44,7 +44,7 @@ impl<R: Runtime> Host for ShardCores<R> {
     }
 
     fn ring(&self) -> Arc<Ring> {
-        self.replicas.cluster().expect("watches are accepted only once the core serves").ring().clone()
+        self.replicas.serving_ring()
     }
 
     async fn send(

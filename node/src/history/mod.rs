@@ -18,6 +18,8 @@
 pub(crate) mod api;
 mod client;
 pub(crate) mod export;
+#[cfg(test)]
+pub(crate) mod manual_transfer;
 mod merge;
 mod page;
 mod reader;
@@ -27,6 +29,8 @@ mod service;
 mod testing;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod transfer_tests;
 mod upkeep;
 
 pub(crate) use client::HistoryClient;

@@ -17,10 +17,10 @@ use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
 use crate::base::failure::Failure;
-use crate::context::leaders::BATCH_SHARDS_MAX;
+use crate::context::leaders::{BATCH_SHARDS_MAX, requested_part};
 use crate::context::{Handles, LogClock, MetaView, ReplicaSet};
 use crate::history::api::{RANGES_MAX, RangeAfter};
-use crate::history::page::{ShardPage, part_from_wire, position_from_wire, position_to_wire};
+use crate::history::page::{ShardPage, position_from_wire, position_to_wire};
 use crate::machine::command::history::HistoryStep;
 use crate::machine::command::step::KeyRange;
 use crate::machine::versions::{CLOCK_MAX, VERSION_MAX};
@@ -64,7 +64,6 @@ pub(crate) struct HistoryService<R: Runtime> {
 /// A validated request, without its shards.
 struct Request {
     id: u64,
-    slice_count: u32,
     mode: Mode,
     ranges: Vec<RangeAfter>,
     target: u64,
@@ -271,7 +270,7 @@ impl ShardRead {
         stamp: Stamp,
     ) -> Result<Option<PinnedView<R>>, Failure> {
         // On every inspection, because the promise below would not hold for a range that has been sealed.
-        self.page.set_filter(replica.history_filter(self.part, request.slice_count)?);
+        self.page.set_filter(replica.history_filter(self.part)?);
         match request.mode {
             Mode::Start => self.start_recording(request, replica, stamp)?,
             Mode::Resolve | Mode::Fetch | Mode::Wait => {
@@ -379,13 +378,7 @@ fn decode(id: u64, slice_count: u32, wire: v1::ReadHistory) -> Option<(Request, 
     }
     let bytes_max = (wire.page_bytes_max as usize).min(REPLY_BYTES_MAX / wire.positions.len());
     let shards = wire.positions.into_iter().map(|requested| {
-        let part = match requested.hash_range {
-            Some(_) => part_from_wire(&requested)?,
-            None if (1..=slice_count).contains(&requested.shard) => {
-                HashRange::of_slice(requested.shard, slice_count)
-            }
-            None => return None,
-        };
+        let part = requested_part(requested.shard, requested.hash_range.as_ref(), slice_count)?;
         Some(ShardRead {
             requested,
             part,
@@ -399,7 +392,7 @@ fn decode(id: u64, slice_count: u32, wire: v1::ReadHistory) -> Option<(Request, 
     let range = |v1::HistoryRange { start, end, after }| RangeAfter { range: KeyRange { start, end }, after };
     let ranges = wire.ranges.into_iter().map(range).collect();
     Some((
-        Request { id, slice_count, mode, ranges, target: wire.resolve, notify: Notify::new() },
+        Request { id, mode, ranges, target: wire.resolve, notify: Notify::new() },
         shards.collect::<Option<_>>()?,
     ))
 }

@@ -1,14 +1,17 @@
 //! Serves the pages of queries on the client's core. A page runs in rounds: one `QueryShards` to each core that leads
 //! a shard that [`Merge`] wants more of. A shard that fails is retried alone, on another node if that may help.
+//! If the ring has changed by then, the page starts again with the new one, so no key is counted twice or missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget};
 use krita_proto::error::ErrorCode;
+use krita_proto::ring::Ring;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, Consistency};
 use krita_runtime::{Instant, Runtime};
@@ -17,11 +20,12 @@ use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
 use crate::context::leaders::{self, Batch, Destination, LeaderCache, Topology, retry_delay};
 use crate::context::{Handles, MetaView, ReplicaSet};
-use crate::meta::QUERY_SINCE;
 use crate::meta::indexes::NamedIndex;
+use crate::meta::{MetaState, QUERY_SINCE};
 use crate::metrics::{CoreMetrics, Limit};
 use crate::peers::cluster::Cluster;
 use crate::query::merge::{EXAMINED_MAX, Merge, Round};
+use crate::query::plan::{self, Part};
 use crate::query::position::Position;
 use crate::query::request::ClientQuery;
 use crate::replica::reads::moment_ended;
@@ -31,6 +35,9 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// What the coordinator needs from its core.
 pub(crate) trait Host: Topology {
+    /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
+    fn ring(&self) -> Arc<Ring>;
+
     /// Sends a request to the core of a node, which may be this one, that owns the request's first shard.
     async fn send(
         &self,
@@ -66,7 +73,9 @@ pub(crate) struct Coordinator<R: Runtime, H> {
 struct Page<'a, R: Runtime, H> {
     coordinator: &'a Coordinator<R, H>,
     request: &'a ClientQuery,
-    cluster: &'a Cluster,
+    node_number: u32,
+    /// The merge numbers them from 1.
+    parts: Vec<Part>,
     /// 0 = none.
     index_id: u64,
     times: Times,
@@ -97,7 +106,12 @@ struct Times {
     grace: Duration,
 }
 
-type ShardResult = (Destination, Result<v1::ShardPage, Failure>);
+/// The response for one part.
+struct PartResult {
+    number: u32,
+    from: Destination,
+    result: Result<v1::ShardPage, Failure>,
+}
 
 impl<R: Runtime, H: Host> Coordinator<R, H> {
     /// Returns a function that builds it once its host exists.
@@ -120,7 +134,10 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
         let cluster = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?;
         let state = self.meta.state().clone().filter(|state| state.feature().0 >= QUERY_SINCE);
         let state = state.ok_or_else(|| Failure::needs_upgrade("queries"))?;
-        request.snapshot.as_ref().map_or(Ok(()), |snapshot| check_snapshot(snapshot, &cluster))?;
+        let parts = match &request.snapshot {
+            None => plan::of_ring(&self.host.ring()),
+            Some(snapshot) => snapshot_parts(snapshot, &self.host.ring(), &cluster, &state)?,
+        };
         let (_slot, times) = (self.admit(request)?, self.times(request, timeout));
         let current;
         let index = match request.choose_index(state.indexes().all()) {
@@ -134,7 +151,8 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
         let mut page = Page {
             coordinator: self,
             request,
-            cluster: &cluster,
+            node_number: cluster.node_number,
+            parts,
             index_id: index.map_or(0, |index| index.definition.id.0),
             times,
             failures: BTreeMap::new(),
@@ -183,9 +201,7 @@ impl<R: Runtime, H: Host> Coordinator<R, H> {
 impl<R: Runtime, H: Host> Page<'_, R, H> {
     async fn run(&mut self) -> Result<Merge, Failure> {
         let Coordinator { runtime, memory, .. } = self.coordinator;
-        let ClientQuery { query, items_max, start, .. } = self.request;
-        let mut merge =
-            Merge::new(query.direction, query.output, *items_max, start.clone(), self.cluster.shard_count());
+        let mut merge = self.new_merge();
         let (mut failure, mut failed_rounds, mut _held) = (Failure::deadline(), 0, None);
         loop {
             if runtime.now() >= self.times.close_at {
@@ -204,14 +220,17 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
             let results = self.send(&round).await;
             self.failures.values_mut().for_each(|failed| *failed = Failed::Earlier);
             let mut last_failure = None;
-            for (from, result) in results {
+            for PartResult { number, from, result } in results {
                 match result {
-                    Ok(part) => {
-                        *self.used_index.entry(from.shard).or_default() |= part.used_index;
-                        merge.receive(&round.until, part)?;
+                    Ok(page) => {
+                        *self.used_index.entry(from.shard).or_default() |= page.used_index;
+                        merge.receive(&round.until, v1::ShardPage { shard: number, ..page })?;
                     }
-                    Err(failure) => last_failure = Some(self.prepare_retry(from, failure)?),
+                    Err(failure) => last_failure = Some(self.prepare_retry(number, from, failure)?),
                 }
+            }
+            if last_failure.is_some() && self.replan() {
+                merge = self.new_merge();
             }
             failed_rounds = if last_failure.is_some() { failed_rounds + 1 } else { 0 };
             failure = last_failure.unwrap_or_else(Failure::deadline);
@@ -224,6 +243,25 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         }
     }
 
+    fn new_merge(&self) -> Merge {
+        let ClientQuery { query, items_max, start, .. } = self.request;
+        Merge::new(query.direction, query.output, *items_max, start.clone(), self.parts.len() as u32)
+    }
+
+    /// Follows the core's ring. Returns whether the parts have changed.
+    fn replan(&mut self) -> bool {
+        let parts = self.request.snapshot.is_none().then(|| plan::of_ring(&self.coordinator.host.ring()));
+        let Some(parts) = parts.filter(|parts| *parts != self.parts) else { return false };
+        self.parts = parts;
+        self.failures.clear();
+        self.used_index.clear();
+        true
+    }
+
+    fn part(&self, number: u32) -> &Part {
+        &self.parts[number as usize - 1]
+    }
+
     /// Whether all shards have preferred a scan although the round allowed the most work. They need not try again.
     fn is_index_useless(&self, round: &Round) -> bool {
         let is_optional = self.request.query.order_by.is_none();
@@ -233,15 +271,17 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
     }
 
     /// Sends the requests of a round. While shards are failing, the others wait for them.
-    async fn send(&self, round: &Round) -> Vec<ShardResult> {
-        let is_failing = |shard: &u32| self.failures.get(shard) == Some(&Failed::InLastRound);
-        let is_retry = round.shards.iter().any(|(shard, _)| is_failing(shard));
-        let shards = round.shards.iter().filter(|(shard, _)| !is_retry || is_failing(shard));
+    async fn send(&self, round: &Round) -> Vec<PartResult> {
+        let is_failing =
+            |number: &u32| self.failures.get(&self.part(*number).shard) == Some(&Failed::InLastRound);
+        let is_retry = round.shards.iter().any(|(number, _)| is_failing(number));
+        let shards = round.shards.iter().filter(|(number, _)| !is_retry || is_failing(number));
         let mut requests = Vec::new();
         for consistency in [Consistency::Linearizable, Consistency::Any] {
-            let shards = shards.clone().filter(|(shard, _)| self.consistency(*shard) == consistency);
-            let routed =
-                shards.map(|(shard, after)| (self.destination(*shard), self.position(*shard, after)));
+            let parts = shards.clone().map(|(number, after)| (*number, self.part(*number), after));
+            let routed = parts
+                .filter(|(_, part, _)| self.consistency(part.shard) == consistency)
+                .map(|(number, part, after)| (self.destination(part), (number, position(part, after))));
             let batches = leaders::batches(&self.coordinator.host, routed);
             requests.extend(batches.into_iter().map(|batch| self.send_batch(round, consistency, batch)));
         }
@@ -252,11 +292,12 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         &self,
         round: &Round,
         consistency: Consistency,
-        Batch { node, positions }: Batch<v1::QueryPosition>,
-    ) -> Vec<ShardResult> {
+        Batch { node, positions }: Batch<(u32, v1::QueryPosition)>,
+    ) -> Vec<PartResult> {
         let deadline =
             if consistency == Consistency::Any { self.times.deadline } else { self.times.confirm_by };
         let left = deadline.since(self.coordinator.runtime.now());
+        let (numbers, positions): (Vec<_>, Vec<_>) = positions.into_iter().unzip();
         let shards: Vec<_> =
             positions.iter().map(|position| Destination { node, shard: position.shard }).collect();
         let query = v1::Query {
@@ -275,21 +316,32 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         };
         let reply = self.coordinator.host.send(shards[0], request, left + self.times.grace).await;
         let mut parts = reply.map(|reply| reply.shards.into_iter());
-        let results = shards.into_iter().map(|from| match &mut parts {
-            Ok(parts) => (from, result_of(from.shard, parts.next())),
-            // Only a shard's own NOT_READY concerns its index.
-            Err(failure) if failure.is_passing() => {
-                (from, Err(Failure::unavailable(failure.message.clone())))
-            }
-            Err(failure) => (from, Err(failure.clone())),
+        let results = numbers.into_iter().zip(shards).map(|(number, from)| {
+            let result = match &mut parts {
+                Ok(parts) => result_of(from.shard, parts.next()),
+                // Only a shard's own NOT_READY concerns its index.
+                Err(failure) if failure.is_passing() => Err(Failure::unavailable(failure.message.clone())),
+                Err(failure) => Err(failure.clone()),
+            };
+            PartResult { number, from, result }
         });
         results.collect()
     }
 
     /// Returns the failure, as an error if a retry cannot help.
-    fn prepare_retry(&mut self, from: Destination, failure: Failure) -> Result<Failure, Failure> {
+    fn prepare_retry(
+        &mut self,
+        number: u32,
+        from: Destination,
+        failure: Failure,
+    ) -> Result<Failure, Failure> {
         let Coordinator { runtime, host, leaders, .. } = self.coordinator;
-        if matches!(failure.code, ErrorCode::NotLeader | ErrorCode::Unavailable) {
+        let part = &mut self.parts[number as usize - 1];
+        if part.view.is_some() && matches!(failure.code, ErrorCode::SnapshotEnded | ErrorCode::RangeMoved) {
+            return part.try_other_shard().then(Failure::deadline).ok_or_else(moment_ended);
+        }
+        // After RANGE_MOVED, the replica may be the one that lags.
+        if matches!(failure.code, ErrorCode::NotLeader | ErrorCode::Unavailable | ErrorCode::RangeMoved) {
             leaders.on_failure(host, from, &failure);
         } else if !matches!(failure.code, ErrorCode::Overloaded | ErrorCode::DeadlineExceeded) {
             return Err(failure);
@@ -304,6 +356,9 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         Ok(match failure.code {
             // The client has no use for the leader of one shard.
             ErrorCode::NotLeader => Failure::unavailable(format!("shard {} has no leader", from.shard)),
+            ErrorCode::RangeMoved => {
+                Failure::unavailable(format!("a hash range of shard {} is moving", from.shard))
+            }
             _ => failure,
         })
     }
@@ -316,30 +371,39 @@ impl<R: Runtime, H: Host> Page<'_, R, H> {
         }
     }
 
-    fn destination(&self, shard: u32) -> Destination {
-        let (Coordinator { host, leaders, .. }, node) = (self.coordinator, self.cluster.node_number);
-        if let Some(snapshot) = &self.request.snapshot {
-            return Destination { node: snapshot.held_by[shard as usize - 1], shard };
+    fn destination(&self, part: &Part) -> Destination {
+        let (Coordinator { host, leaders, .. }, node, shard) =
+            (self.coordinator, self.node_number, part.shard);
+        if let Some(view) = &part.view {
+            return Destination { node: view.held_by, shard };
         }
         let is_local = self.consistency(shard) == Consistency::Any
             && !self.failures.contains_key(&shard)
             && host.voters(shard).contains(&node);
         if is_local { Destination { node, shard } } else { leaders.leader(host, shard) }
     }
+}
 
-    fn position(&self, shard: u32, after: &Position) -> v1::QueryPosition {
-        let snapshot = self.request.snapshot.as_ref();
-        let applied_index = snapshot.map_or(0, |snapshot| snapshot.applied_index[shard as usize - 1]);
-        v1::QueryPosition { shard, after: after.to_wire(), applied_index, hash_range: None }
+fn position(part: &Part, after: &Position) -> v1::QueryPosition {
+    v1::QueryPosition {
+        shard: part.shard,
+        after: after.to_wire(),
+        applied_index: part.view.as_ref().map_or(0, |view| view.applied_index),
+        hash_range: Some(part.hash_range.to_wire()),
     }
 }
 
-fn check_snapshot(snapshot: &v1::MomentReply, cluster: &Cluster) -> Result<(), Failure> {
-    let shard_count = cluster.shard_count() as usize;
-    if snapshot.applied_index.len() != shard_count || snapshot.held_by.len() != shard_count {
-        return Err(Failure::invalid("the snapshot of a query must be the unchanged reply that opened it"));
-    }
-    snapshot.held_by.iter().all(|node| cluster.has_member(*node)).then_some(()).ok_or_else(moment_ended)
+fn snapshot_parts(
+    snapshot: &v1::MomentReply,
+    ring: &Ring,
+    cluster: &Cluster,
+    state: &MetaState,
+) -> Result<Vec<Part>, Failure> {
+    let past = state.recent_transfers().iter().map(|past| past.transfer);
+    let transfers: Vec<_> = past.chain(state.transfers().map(|(_, transfer)| transfer)).collect();
+    let parts = plan::of_snapshot(snapshot, ring, &transfers)?;
+    let is_held = parts.iter().flat_map(|part| &part.view).all(|view| cluster.has_member(view.held_by));
+    is_held.then_some(parts).ok_or_else(moment_ended)
 }
 
 fn result_of(shard: u32, part: Option<v1::ShardPage>) -> Result<v1::ShardPage, Failure> {

@@ -1,4 +1,5 @@
 //! Builds one page of a query from the shards' parts, and decides what to request next. A state machine without I/O.
+//! What it calls a shard is one hash range of the page's plan; they are numbered from 1.
 //!
 //! Each shard reports up to which position it has examined its keys. The lowest such position is the *frontier*: every
 //! match up to it is known, so it can go into the page. Later matches wait in a buffer, and are dropped with the page.

@@ -9,6 +9,7 @@
 //! | `request` | Both | Validates and authorizes a query, and chooses its index |
 //! | `position` | Both | Places in the query's order, and the cursor |
 //! | `coordinator` | The client's core | Admits a page, and runs its rounds within the deadline |
+//! | `plan` | The client's core | Divides the ring among the shards, or among a snapshot's views |
 //! | `merge` | The client's core | Orders the shards' parts, and plans each round |
 //! | `service` | The shards' core | Answers `QueryShards`: pins a view of each shard |
 //! | `shard_read` | The shards' core | Reads one shard's part, by a scan or from the index |
@@ -17,6 +18,7 @@
 mod coordinator;
 mod merge;
 mod pacer;
+mod plan;
 mod position;
 mod request;
 mod service;

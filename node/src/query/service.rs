@@ -14,7 +14,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
 use crate::base::failure::Failure;
-use crate::context::leaders::BATCH_SHARDS_MAX;
+use crate::context::leaders::{BATCH_SHARDS_MAX, requested_part};
 use crate::context::{Handles, ReplicaSet};
 use crate::machine::command::step::KeyRange;
 use crate::machine::indexes::IndexId;
@@ -161,17 +161,34 @@ impl<R: Runtime> QueryService<R> {
             None => query.range.intersection(&sort_keys),
         };
         let Some(keys) = keys else { return Ok(v1::ShardPage::default()) };
-        let (source, mut pinned) = self.pin(request, position, &keys)?;
+        let part = requested_part(
+            position.shard,
+            position.hash_range.as_ref(),
+            self.replicas.serving_ring().slice_count(),
+        );
+        let part = part.ok_or_else(|| Failure::invalid("a position must name a hash range"))?;
+        let (source, mut pinned) = self.pin(request, position, part, &keys)?;
         loop {
             let view = match pinned {
                 Pinned::Now(view) => view,
                 Pinned::Later(view) => self.await_view(position.shard, view, *deadline).await?,
             };
+            if !view.owns(part) {
+                return Err(Failure::range_moved(part));
+            }
             let index = self.index_access(request, position.shard, &view)?;
             let stop_at = self.runtime.now() + READ_TIME_MAX.min(request.timeout / 4);
-            let read = ShardRead::new(query, &source, &view, slice, *limits, stop_at.min(*deadline));
+            let read = ShardRead::new(
+                query,
+                &source,
+                &view,
+                view.filter(part),
+                slice,
+                *limits,
+                stop_at.min(*deadline),
+            );
             match read.run(&keys, &sort_keys, index).await {
-                Ok(part) => return Ok(part),
+                Ok(page) => return Ok(page),
                 Err(Stopped::Failed(failure)) if failure.code == ErrorCode::NotReady => {
                     return Err(Failure::unavailable(failure.message));
                 }
@@ -187,6 +204,7 @@ impl<R: Runtime> QueryService<R> {
         &self,
         request: &Request,
         position: &v1::QueryPosition,
+        part: HashRange,
         keys: &KeyRange,
     ) -> Result<(Rc<Source<R>>, Pinned<R>), Failure> {
         let (now, mut guard) = (self.runtime.now(), self.replicas.serving_mut());
@@ -202,7 +220,6 @@ impl<R: Runtime> QueryService<R> {
             });
         };
         let pinned = if let Some(id) = request.snapshot_id {
-            let part = HashRange::of_slice(position.shard, serving.cluster.slice_count());
             Pinned::Now(replica.snapshot_view(now, id, position.applied_index, part)?)
         } else if request.query.consistency == v1::Consistency::Any {
             Pinned::Now(Rc::new(replica.pin_applied()?))

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use krita_engine::{Direction, ScanPage, ScanRange, Slot};
 use krita_json::{Term, TermRange, term_of};
 use krita_proto::keys::successor;
+use krita_proto::ring::HashRange;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, QueryOutput};
 use krita_runtime::{Instant, Runtime};
@@ -60,6 +61,8 @@ pub(super) struct ShardRead<'a, R: Runtime> {
     query: &'a Query,
     source: &'a Rc<Source<R>>,
     view: &'a ShardView<R>,
+    /// The hash range to read, unless the view has no other keys.
+    filter: Option<HashRange>,
     slice: &'a Slice<'a, R>,
     limits: Limits,
     stop_at: Instant,
@@ -96,6 +99,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
         query: &'a Query,
         source: &'a Rc<Source<R>>,
         view: &'a ShardView<R>,
+        filter: Option<HashRange>,
         slice: &'a Slice<'a, R>,
         limits: Limits,
         stop_at: Instant,
@@ -104,6 +108,7 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
             query,
             source,
             view,
+            filter,
             slice,
             limits,
             stop_at,
@@ -275,7 +280,8 @@ impl<'a, R: Runtime> ShardRead<'a, R> {
     /// Adds the key to the part if it matches. In an ordered query, `term` is that of the entry that nominated it.
     async fn examine(&mut self, key: &[u8], term: Option<&[u8]>, slot: &Slot) -> Result<(), Stopped> {
         self.examined += 1;
-        if !self.view.time.is_live(key, slot.deadline).map_err(Stopped::Postponed)? {
+        let is_in_part = self.filter.is_none_or(|part| part.contains_key(key));
+        if !is_in_part || !self.view.time.is_live(key, slot.deadline).map_err(Stopped::Postponed)? {
             return Ok(());
         }
         let (query, stored_bytes) = (self.query, slot.value_length() as usize);

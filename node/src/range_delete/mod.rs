@@ -10,12 +10,14 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::{SCAN_ITEMS_MAX, shard_of};
+use krita_proto::ring::{HashRange, Ring, slice_at};
+use krita_proto::routing::{SCAN_ITEMS_MAX, ring_position};
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -37,6 +39,9 @@ const REQUESTS_MAX: QuotaLimits = QuotaLimits { per_token: 8, total: 32 };
 
 /// Executes requests with the node's own permissions, on whichever node leads their shards.
 pub(crate) trait Requests {
+    /// Which shard owns which hash range, as far as the core knows.
+    fn ring(&self) -> Arc<Ring>;
+
     async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure>;
 
     async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure>;
@@ -51,9 +56,11 @@ pub(crate) struct RangeDeleter<R: Runtime> {
     in_progress: Quota,
 }
 
-/// Keys of one shard, ascending, each with the version that it had when it was listed.
+/// Keys of one slice and one shard, ascending, each with the version that it had when it was listed.
 struct Batch {
-    shard: u32,
+    slice: u32,
+    /// The shard's part of the slice.
+    part: HashRange,
     keys: Vec<(Bytes, u64)>,
 }
 
@@ -69,7 +76,6 @@ impl<R: Runtime> RangeDeleter<R> {
     pub(crate) async fn delete_page(
         &self,
         requests: &impl Requests,
-        shard_count: u32,
         request: &RangeDelete,
         timeout: Duration,
     ) -> Result<v1::DeleteRangeReply, Failure> {
@@ -88,7 +94,7 @@ impl<R: Runtime> RangeDeleter<R> {
         // A batch that times out has an unknown outcome, and its keys are not counted. So none starts late.
         let start_by = listed_at + deadline.since(listed_at) / 2;
         let keys = page.items.len();
-        let batches = into_batches(page.items, shard_count);
+        let batches = into_batches(page.items, &requests.ring());
         let at_once = (KEYS_AT_ONCE * batches.len() / keys.max(1)).clamp(1, BATCHES_AT_ONCE_MAX);
         let deletes = batches.into_iter().map(async |batch| match self.runtime.now() <= start_by {
             true => self.delete_batch(requests, batch, deadline).await,
@@ -109,6 +115,12 @@ impl<R: Runtime> RangeDeleter<R> {
             None if page.cursor.is_empty() => String::new(),
             None => format!("{CURSOR_TAG}{}", page.cursor),
             Some(_) if deleted > 0 => format!("{CURSOR_TAG}{}", request.position),
+            // A shard has split since the batches were formed. The client's retry forms them again.
+            Some(failure) if failure.code == ErrorCode::RangeMoved => {
+                return Err(Failure::unavailable(
+                    "cannot delete the keys: their hash range is moving; nothing was applied",
+                ));
+            }
             // The position within a batch means nothing to the client.
             Some(failure) => return Err(Failure { operation: 0, ..failure }),
         };
@@ -167,7 +179,8 @@ impl<R: Runtime> RangeDeleter<R> {
     ) -> Result<(), Failure> {
         let Some(((first, _), (last, _))) = batch.keys.first().zip(batch.keys.last()) else { return Ok(()) };
         let scan = v1::Scan {
-            shard: batch.shard,
+            shard: batch.slice,
+            hash_range: Some(batch.part.to_wire()),
             start: first.clone(),
             end: [&last[..], &[0]].concat().into(),
             items_max: 2 * BATCH_KEYS_MAX as u32,
@@ -205,23 +218,29 @@ impl Batch {
             v1::Operation { operation: Some(v1::operation::Operation::Delete(delete)) }
         };
         let operations = self.keys.iter().map(delete).collect();
-        v1::Batch { shard: self.shard, operations, timeout_ms, ..Default::default() }
+        v1::Batch { shard: self.slice, operations, timeout_ms, ..Default::default() }
     }
 }
 
-/// Groups ascending keys by shard. The batches of different shards alternate, so that all shards work in parallel.
-fn into_batches(items: Vec<v1::ScanItem>, shard_count: u32) -> Vec<Batch> {
-    let (mut batches, mut open) = (Vec::new(), BTreeMap::<u32, Vec<_>>::new());
+/// Groups ascending keys by slice and shard. The groups' batches alternate, so that all shards work in parallel.
+fn into_batches(items: Vec<v1::ScanItem>, ring: &Ring) -> Vec<Batch> {
+    let (mut batches, mut open) = (Vec::new(), BTreeMap::<(u32, u32), Vec<_>>::new());
+    let batch = |(slice, shard): (u32, u32), keys| {
+        let mut parts = ring.parts(HashRange::of_slice(slice, ring.slice_count()));
+        let (_, part) = parts.find(|(owner, _)| *owner == shard).expect("the shard owns a key of the slice");
+        Batch { slice, part, keys }
+    };
     for item in items {
-        let shard = shard_of(&item.key, shard_count);
-        let keys = open.entry(shard).or_default();
+        let position = ring_position(&item.key);
+        let group = (slice_at(position, ring.slice_count()), ring.shard_at(position));
+        let keys = open.entry(group).or_default();
         keys.push((item.key, item.version));
         if keys.len() == BATCH_KEYS_MAX {
-            batches.push(Batch { shard, keys: std::mem::take(keys) });
+            batches.push(batch(group, std::mem::take(keys)));
         }
     }
     let rests = open.into_iter().filter(|(_, keys)| !keys.is_empty());
-    batches.extend(rests.map(|(shard, keys)| Batch { shard, keys }));
+    batches.extend(rests.map(|(group, keys)| batch(group, keys)));
     batches
 }
 

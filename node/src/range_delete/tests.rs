@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 
 use futures_util::future::join_all;
+use krita_proto::ring::slice_of;
 use krita_runtime::Clock as _;
 use krita_runtime::sim::SimRuntime;
 
@@ -74,7 +75,7 @@ impl FakeCluster {
         let range = KeyRange { start: "k/".into(), end: "k0".into() };
         let position = cursor.strip_prefix(CURSOR_TAG).unwrap_or_default().to_owned();
         let request = RangeDelete { range, position, tenant: Tenant::ADMIN, timeout };
-        let reply = self.deleter.delete_page(self, SHARDS, &request, timeout).await;
+        let reply = self.deleter.delete_page(self, &request, timeout).await;
         reply.map(|reply| (reply.deleted, reply.cursor)).map_err(|failure| failure.code)
     }
 
@@ -99,7 +100,7 @@ impl FakeCluster {
             other => panic!("{other:?}"),
         });
         for (operation, delete) in (0..).zip(deletes.clone()) {
-            assert_eq!(shard_of(&delete.key, SHARDS), batch.shard);
+            assert_eq!(slice_of(&delete.key, SHARDS), batch.shard);
             let present = v1::condition::Condition::IfVersion(keys.get(&delete.key).copied().unwrap_or(0));
             if delete.condition.as_ref().is_some_and(|wanted| wanted.condition != Some(present)) {
                 return Err(Failure { operation, ..Failure::new(ErrorCode::ConditionFailed, "") });
@@ -113,6 +114,10 @@ impl FakeCluster {
 }
 
 impl Requests for FakeCluster {
+    fn ring(&self) -> Arc<Ring> {
+        Arc::new(Ring::plain(SHARDS))
+    }
+
     async fn query(&self, query: v1::Query) -> Result<v1::QueryReply, Failure> {
         let start = if query.cursor.is_empty() { query.start } else { query.cursor.into() };
         let mut items = self.items(&start, &query.end);
@@ -135,7 +140,7 @@ impl Requests for FakeCluster {
 
     async fn scan(&self, scan: v1::Scan) -> Result<v1::ScanReply, Failure> {
         let mut items = self.items(&scan.start, &scan.end);
-        items.retain(|item| shard_of(&item.key, SHARDS) == scan.shard);
+        items.retain(|item| slice_of(&item.key, SHARDS) == scan.shard);
         let more = items.len() > self.scan_items.get();
         items.truncate(self.scan_items.get());
         Ok(v1::ScanReply { items, more, stale: self.stale.get() == Some(Read::Scan), ..Default::default() })
@@ -149,6 +154,17 @@ impl Requests for FakeCluster {
         };
         self.failed.borrow_mut().push(batch);
         Err(failure)
+    }
+}
+
+#[test]
+fn no_batch_spans_the_shards_of_a_divided_slice() {
+    let ring = Ring::new(2, vec![(0, 1), (1 << 62, 3)]).unwrap();
+    let items = (0..100).map(|number| v1::ScanItem { key: key(number), ..Default::default() });
+    let batches = into_batches(items.collect(), &ring);
+    assert_eq!(batches.iter().map(|batch| batch.slice).collect::<Vec<_>>(), [1, 1, 2]);
+    for Batch { part, keys, .. } in batches {
+        assert!(ring.owner_of(part).is_some() && keys.iter().all(|(key, _)| part.contains_key(key)));
     }
 }
 
@@ -197,7 +213,7 @@ fn range_that_another_client_has_deleted_costs_one_batch_per_shard() {
 #[test]
 fn late_batch_cannot_delete_a_key_written_after_the_range_delete() {
     run(1, async |cluster| {
-        cluster.failures.borrow_mut().insert(shard_of(&key(0), SHARDS), Failure::unknown_outcome("delayed"));
+        cluster.failures.borrow_mut().insert(slice_of(&key(0), SHARDS), Failure::unknown_outcome("delayed"));
         assert_eq!(cluster.delete("").await, Err(ErrorCode::UnknownOutcome));
         cluster.failures.take();
         assert_eq!(cluster.delete("").await, Ok((1, String::new())));

@@ -1,8 +1,10 @@
 //! Connects this core's query coordinator to the front ends, to the other cores, and to the fallback of reads.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use krita_proto::ring::Ring;
 use krita_proto::v1::{self, Consistency};
 use krita_runtime::{Runtime, TaskClass};
 use prost::Message as _;
@@ -40,6 +42,10 @@ pub(super) fn serve<R: Runtime>(
 }
 
 impl<R: Runtime> Host for ShardCores<R> {
+    fn ring(&self) -> Arc<Ring> {
+        self.replicas.serving_ring()
+    }
+
     async fn send(
         &self,
         to: Destination,

@@ -1,8 +1,10 @@
 //! Connects this core's range deleter to the front ends, and lets it list and delete keys through the router.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -12,7 +14,6 @@ use crate::core::Core;
 use crate::meta::QUERY_SINCE;
 use crate::range_delete::{RangeDelete, Requests};
 use crate::replica::responder::Responder;
-use crate::server::backend::Backend as _;
 
 /// Deletes one page in a task of its own, which continues if the client disconnects.
 pub(super) fn serve<R: Runtime>(
@@ -21,19 +22,23 @@ pub(super) fn serve<R: Runtime>(
     timeout: Duration,
     responder: Responder,
 ) {
-    let Some(shard_count) = core.ring().map(|ring| ring.slice_count()) else {
-        return responder.fail(&core.not_serving());
-    };
+    if !core.replicas.is_serving() {
+        return responder.fail(&core.replicas.not_serving());
+    }
     if core.meta.feature() < QUERY_SINCE {
         return responder.fail(&Failure::needs_upgrade("range deletes"));
     }
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "delete-range", async move {
-        responder.result(owned.range_deleter.delete_page(&owned, shard_count, &request, timeout).await);
+        responder.result(owned.range_deleter.delete_page(&owned, &request, timeout).await);
     });
 }
 
 impl<R: Runtime> Requests for Rc<Core<R>> {
+    fn ring(&self) -> Arc<Ring> {
+        self.replicas.serving_ring()
+    }
+
     async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure> {
         self.ask(&Caller::Node, &request).await
     }

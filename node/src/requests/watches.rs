@@ -42,7 +42,7 @@ pub(super) fn serve<R: Runtime>(core: &Rc<Core<R>>, request: v1::Watch, responde
 
 impl<R: Runtime> ShardScanner for Rc<Core<R>> {
     fn ring(&self) -> Arc<Ring> {
-        self.replicas.cluster().expect("watches are accepted only once the core serves").ring().clone()
+        self.replicas.serving_ring()
     }
 
     async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure> {

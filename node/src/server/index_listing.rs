@@ -54,7 +54,8 @@ impl<R: Runtime> IndexLister<R> {
         if indexes.is_empty() {
             return Ok(v1::ListIndexesReply::default());
         }
-        let progress = survey.ask_shards(|shard, timeout_ms| v1::IndexProgress { shard, timeout_ms });
+        let owners = survey.ring().shards().map(|(shard, _)| shard).collect();
+        let progress = survey.ask_shards(owners, |shard, timeout_ms| v1::IndexProgress { shard, timeout_ms });
         let mut shards: Vec<_> = progress.collect().await;
         shards.sort_unstable_by_key(|(shard, _)| *shard);
         Ok(v1::ListIndexesReply {
@@ -63,7 +64,7 @@ impl<R: Runtime> IndexLister<R> {
     }
 }
 
-/// Keys are spread evenly over the shards, so each has the same weight in the progress.
+/// Each shard has the same weight in the progress.
 fn summarize(index: v1::MetaIndex, shards: &[(u32, Option<v1::IndexProgressReply>)]) -> v1::IndexInfo {
     let replies = shards.iter().filter_map(|(_, reply)| reply.as_ref());
     let parts = replies.filter_map(|reply| reply.indexes.iter().find(|part| part.id == index.id));

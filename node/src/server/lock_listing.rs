@@ -51,15 +51,15 @@ impl<R: Runtime> LockLister<R> {
         let request = v1::ListLocks::decode(body)
             .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
         let survey = self.surveyor.begin(request.timeout_ms, limit)?;
-        let shard_count = survey.shard_count();
-        if let Some(shard) = request.involving_shard.filter(|shard| !(1..=shard_count).contains(shard)) {
+        let shards = survey.all_shards();
+        if let Some(shard) = request.involving_shard.filter(|shard| !shards.contains(shard)) {
             return Err(Failure::invalid(format!(
-                "there is no shard {shard}: shards are numbered 1 to {shard_count}"
+                "there is no shard {shard}: `kritactl shard list` shows the shards"
             )));
         }
         let mut listing = Listing::new(&request);
         let rows = listing.rows_per_shard();
-        let mut results = survey.ask_shards(|shard, timeout_ms| {
+        let mut results = survey.ask_shards(shards, |shard, timeout_ms| {
             let step = Some(v1::transaction_step::Step::ListLocks(rows));
             v1::TransactionStep { shard, step, timeout_ms, ..Default::default() }
         });

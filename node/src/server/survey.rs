@@ -1,15 +1,19 @@
 //! Sends one request to every shard's leader, for the listings that any core serves. A shard that does not respond in
 //! time is reported as such, and does not fail the listing.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt as _};
 use krita_proto::frame::RequestMessage;
+use krita_proto::ring::Ring;
 use krita_runtime::{Runtime, timeout};
 
 use crate::access::Caller;
 use crate::base::failure::Failure;
+use crate::context::MetaView;
 use crate::server::Handles;
 use crate::server::backend::Backend;
 use crate::server::deadline::Deadline;
@@ -39,6 +43,7 @@ pub(super) struct Surveyor<R: Runtime> {
     runtime: R,
     executor: Rc<Executor<R>>,
     backend: Box<dyn Backend>,
+    meta: Rc<MetaView>,
     /// Each survey in progress holds a clone.
     in_progress: Rc<()>,
     in_progress_max: usize,
@@ -47,7 +52,7 @@ pub(super) struct Surveyor<R: Runtime> {
 /// One listing in progress. Its requests have the node's own permissions.
 pub(super) struct Survey<'a, R: Runtime> {
     surveyor: &'a Surveyor<R>,
-    shard_count: u32,
+    ring: Arc<Ring>,
     deadline: Deadline,
     _in_progress: Rc<()>,
 }
@@ -62,6 +67,7 @@ impl<R: Runtime> Surveyor<R> {
             runtime: handles.runtime.clone(),
             executor: handles.executor.clone(),
             backend: Box::new(backend),
+            meta: handles.meta.clone(),
             in_progress: Rc::new(()),
             in_progress_max,
         }
@@ -69,7 +75,7 @@ impl<R: Runtime> Surveyor<R> {
 
     /// Starts a survey for a request with this timeout, whose client waits no longer than `limit`.
     pub(super) fn begin(&self, timeout_ms: u32, limit: Option<Duration>) -> Result<Survey<'_, R>, Failure> {
-        let shard_count = self.backend.ring().ok_or_else(|| self.backend.not_serving())?.slice_count();
+        let ring = self.backend.ring().ok_or_else(|| self.backend.not_serving())?;
         if Rc::strong_count(&self.in_progress) > self.in_progress_max {
             return Err(Failure::overloaded(
                 "cannot start the listing: too many are in progress; retry later",
@@ -78,14 +84,21 @@ impl<R: Runtime> Surveyor<R> {
         // A quarter of the time is left for the response to reach the client.
         let timeout = Deadline::of(&self.runtime, timeout_ms, self.executor.default_timeout(), limit);
         let deadline = Deadline::within(&self.runtime, timeout.left(&self.runtime)? * 3 / 4);
-        Ok(Survey { surveyor: self, shard_count, deadline, _in_progress: self.in_progress.clone() })
+        Ok(Survey { surveyor: self, ring, deadline, _in_progress: self.in_progress.clone() })
     }
 }
 
 impl<R: Runtime> Survey<'_, R> {
-    /// The number of data shards.
-    pub(super) fn shard_count(&self) -> u32 {
-        self.shard_count
+    /// Which shard owned which hash range when the survey began.
+    pub(super) fn ring(&self) -> &Ring {
+        &self.ring
+    }
+
+    /// The data shards, including those that own nothing: a merged shard may still coordinate transactions.
+    pub(super) fn all_shards(&self) -> BTreeSet<u32> {
+        let state = self.surveyor.meta.state();
+        let in_map = state.iter().flat_map(|state| state.map().data_shard_numbers()).map(|shard| shard.0);
+        self.ring.shards().map(|(shard, _)| shard).chain(in_map).collect()
     }
 
     /// Sends one request, which `request` builds from its timeout in milliseconds. It may take up to `limit`.
@@ -101,15 +114,16 @@ impl<R: Runtime> Survey<'_, R> {
         decode_reply(timeout(runtime, left, response).await.map_err(|_| Failure::deadline())??)
     }
 
-    /// Yields each data shard with its reply, in any order; `None` if it failed.
+    /// Yields each of the shards with its reply, in any order; `None` if it failed.
     /// `request` gets the shard and the timeout.
     pub(super) fn ask_shards<M: RequestMessage>(
         &self,
+        shards: BTreeSet<u32>,
         request: impl Fn(u32, u32) -> M + Copy,
     ) -> impl Stream<Item = (u32, Option<M::Reply>)> {
         let ask = move |shard| async move {
             (shard, self.ask(SHARD_TIMEOUT, |timeout_ms| request(shard, timeout_ms)).await.ok())
         };
-        stream::iter(1..=self.shard_count).map(ask).buffer_unordered(SHARDS_AT_ONCE)
+        stream::iter(shards).map(ask).buffer_unordered(SHARDS_AT_ONCE)
     }
 }

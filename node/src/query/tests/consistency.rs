@@ -34,7 +34,7 @@ impl Fixture {
         self.step(shard, writes.expect("it is prepared"), step).await;
     }
 
-    fn snapshot(&self, scan_id: u64) -> v1::MomentReply {
+    pub(super) fn snapshot(&self, scan_id: u64) -> v1::MomentReply {
         let pin = |replica: &mut Replica<_>| {
             let view = Rc::new(replica.source().pinned(ReadTime::default()).unwrap());
             let scan = Scan { scan_id, of_moment: true, ..Scan::default() };

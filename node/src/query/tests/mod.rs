@@ -13,6 +13,7 @@ use krita_json::{Filter, Path};
 use krita_net::MemoryBudget;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
+use krita_proto::ring::Ring;
 use krita_proto::v1::{self, Consistency, QueryOutput};
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Spawn as _, TaskClass};
@@ -43,6 +44,7 @@ mod consistency;
 mod indexes;
 mod merging;
 mod paging;
+mod transfers;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,6 +62,8 @@ struct Fixture {
 struct Network {
     runtime: SimRuntime,
     service: Rc<QueryService<SimRuntime>>,
+    /// What the coordinator believes.
+    ring: RefCell<Arc<Ring>>,
     latency: Cell<Duration>,
     /// Whether each of the next requests fails.
     faults: RefCell<VecDeque<bool>>,
@@ -89,8 +93,9 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
         let (latency, faults, without_quorum, fallbacks, indexes) = Default::default();
         let service = Rc::new(QueryService::new(&handles));
+        let ring = RefCell::new(Arc::new(Ring::plain(2)));
         let network =
-            Rc::new(Network { runtime, service, latency, faults, without_quorum, fallbacks, indexes });
+            Rc::new(Network { runtime, service, ring, latency, faults, without_quorum, fallbacks, indexes });
         let coordinator = Coordinator::prepare(&handles, MemoryBudget::new(64 << 20))(network.clone());
         let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
         authorizer.follow(&state_with_tokens(&[("narrow", "d/1", Rights::READ)]));
@@ -262,6 +267,10 @@ impl Topology for Rc<Network> {
 }
 
 impl Host for Rc<Network> {
+    fn ring(&self) -> Arc<Ring> {
+        self.ring.borrow().clone()
+    }
+
     async fn send(
         &self,
         to: Destination,

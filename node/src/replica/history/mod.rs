@@ -60,19 +60,14 @@ impl<R: Runtime> Replica<R> {
     ///
     /// # Errors
     /// Those of [`Self::led_history`], and RANGE_MOVED unless the shard owns all of the part.
-    pub(crate) fn history_filter(
-        &self,
-        part: HashRange,
-        slice_count: u32,
-    ) -> Result<Option<HashRange>, Failure> {
+    pub(crate) fn history_filter(&self, part: HashRange) -> Result<Option<HashRange>, Failure> {
         self.led_history()?;
-        let ownership = self.machine.data().expect("a shard with a history has keys").ownership();
-        let is_plain = ownership.is_plain() && self.shard <= slice_count;
-        let slice = is_plain.then(|| HashRange::of_slice(self.shard, slice_count));
-        match slice.or(ownership.range()).is_some_and(|owned| owned.covers(part)) {
-            true => Ok(Some(part).filter(|part| Some(*part) != slice)),
-            false => Err(Failure::range_moved(part)),
+        let owned = self.source.owned.current();
+        if !owned.owns(part) {
+            return Err(Failure::range_moved(part));
         }
+        let is_plain = self.machine.data().is_some_and(|machine| machine.ownership().is_plain());
+        Ok(if is_plain { owned.filter(part) } else { Some(part) })
     }
 
     /// Promises `target` as far as the ceiling allows, reserves a higher ceiling if necessary, and returns how far the

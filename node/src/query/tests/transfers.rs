@@ -1,0 +1,96 @@
+//! Queries while a hash range moves between the two shards. Here, each key is written to its owner.
+
+use futures_util::future::join;
+use krita_proto::ring::HashRange;
+
+use super::*;
+use crate::history::manual_transfer::{ManualTransfer, second_quarter};
+use crate::meta::{
+    PastTransfer, ShardNumber, Transfer, TransferCause, TransferKind, TransferPhase, TransferReason,
+};
+
+const KEYS: u64 = 100;
+
+impl Fixture {
+    async fn fill_by_hash(&self) {
+        self.create_index("d/", "a").await;
+        for shard in SHARDS {
+            let puts =
+                (0..KEYS).map(|number| put(format!("d/{number:03}"), format!(r#"{{"a":{}}}"#, number % 2)));
+            self.write(shard, puts.filter(|put| HashRange::of_slice(shard, 2).contains_key(&put.key))).await;
+        }
+    }
+
+    /// Checks a scan, and each access path of the index.
+    async fn assert_each_key_once(&self, snapshot: Option<v1::MomentReply>) {
+        let queries = [(all(), 1), (filtered("a = 1"), 2), (filtered("a >= 1"), 2), (ordered("a", all()), 1)];
+        for (query, share) in queries {
+            let query = v1::Query { snapshot: snapshot.clone(), items_max: 30, ..query };
+            assert_eq!(self.results(query.clone()).await.items.len() as u64, KEYS / share);
+            assert_eq!(self.results(counted(query)).await.count, KEYS / share);
+        }
+    }
+}
+
+#[test]
+fn imported_keys_and_leftovers_are_not_read() {
+    run(async |fixture| {
+        fixture.fill_by_hash().await;
+        let mut transfer = ManualTransfer::begin(&fixture.context, 1, second_quarter()).await;
+        transfer.copy().await;
+        fixture.assert_each_key_once(None).await;
+        let ring = transfer.switch().await;
+        fixture.network.ring.replace(Arc::new(ring));
+        fixture.assert_each_key_once(None).await;
+    });
+}
+
+#[test]
+fn page_waits_for_the_map_and_counts_exactly() {
+    run(async |fixture| {
+        fixture.fill_by_hash().await;
+        let ring = ManualTransfer::begin(&fixture.context, 1, HashRange::of_slice(1, 2)).await.switch().await;
+        for consistency in [Consistency::Linearizable, Consistency::Any] {
+            let hurried = v1::Query { timeout_ms: 200, consistency: consistency.into(), ..all() };
+            assert_eq!(code(fixture.page(&hurried).await), Some(ErrorCode::Unavailable));
+        }
+        let follow = async {
+            fixture.sleep(SECOND / 10).await;
+            fixture.network.ring.replace(Arc::new(ring));
+        };
+        assert_eq!(join(fixture.results(counted(all())), follow).await.0.count, KEYS);
+    });
+}
+
+#[test]
+fn snapshot_reads_its_views_on_the_former_owner() {
+    run(async |fixture| {
+        fixture.fill_by_hash().await;
+        let by_slices = fixture.snapshot(7);
+        let part = |(shard_number, applied_index): (u32, &u64)| v1::SnapshotPart {
+            hash_range: Some(HashRange::of_slice(shard_number, 2).to_wire()),
+            shard_number,
+            applied_index: *applied_index,
+            held_by: 1,
+        };
+        let parts = (1..).zip(&by_slices.applied_index).map(part).collect();
+        let range = HashRange::of_slice(1, 2);
+        let mut transfer = ManualTransfer::begin(&fixture.context, 1, range).await;
+        let ring = transfer.switch().await;
+        fixture.network.ring.replace(Arc::new(ring));
+        transfer.end().await;
+        fixture.write(2, [put("d/later", "{}")]).await;
+        fixture.assert_each_key_once(Some(v1::MomentReply { parts, ..by_slices.clone() })).await;
+
+        let transfer = Transfer {
+            kind: TransferKind::Merge,
+            source: ShardNumber(1),
+            target: ShardNumber(2),
+            range,
+            reason: TransferReason { cause: TransferCause::Operator, bytes: 0, load: 0 },
+            phase: TransferPhase::Switched,
+        };
+        fixture.change_metadata(|state| state.recent_transfers.push(PastTransfer { transfer, at_ms: 0 }));
+        fixture.assert_each_key_once(Some(by_slices)).await;
+    });
+}
