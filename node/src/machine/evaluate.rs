@@ -18,9 +18,10 @@ pub(super) struct Evaluation<'a> {
     pub(super) command_version: u64,
     /// The version that the changes get.
     pub(super) version: u64,
-    /// The shard's log time, from which TTLs count.
+    /// The shard's log time, from which the TTLs of leases count.
     pub(super) now_ms: u64,
-    /// The log time at which expiry is judged. For keys that the transaction has locked, it is the time of the lock.
+    /// The log time at which expiry is judged, and from which other TTLs count. For keys that the transaction has
+    /// locked, it is the time of the lock: a fault can delay a participant's commit long after the acknowledgement.
     pub(super) judged_ms: u64,
     pub(super) transactions: &'a Transactions,
 }
@@ -98,7 +99,7 @@ impl Evaluation<'_> {
         let existed = found.version != 0;
         // A put never reports `existed`, so that its result does not depend on whether it has a condition.
         let written = OperationOutcome { version: self.version, ..UNCHANGED };
-        let after = |expiry| deadline_after(expiry, found.deadline, self.now_ms);
+        let after = |expiry| deadline_after(expiry, found.deadline, self.ttl_start_ms(expiry));
         let after_ttl =
             |ttl_ms: Option<u64>| ttl_ms.map_or(Deadline::NONE, |ttl_ms| after(Expiry::After { ttl_ms }));
         let (change, deadline, result) = match action {
@@ -147,6 +148,10 @@ impl Evaluation<'_> {
         changes.push(change);
         requeue(changes, key, found.deadline, deadline, self.now_ms);
         Ok(result)
+    }
+
+    fn ttl_start_ms(&self, expiry: Expiry) -> u64 {
+        if matches!(expiry, Expiry::Lease { .. }) { self.now_ms } else { self.judged_ms }
     }
 }
 

@@ -109,11 +109,25 @@ fn prepared_touch_commits_after_the_deadline() {
     run(async |shard| {
         shard.start_sweeper();
         shard.write(put_for("a", 500)).await;
+        let prepared_ms = shard.now_ms();
         let toucher = shard.prepare(1, operation("a", Action::Touch { ttl_ms: Some(60_000) })).await;
         shard.pass(2_000).await;
-        let committed_ms = shard.now_ms();
         shard.commit(toucher).await;
-        assert_eq!(shard.deadline("a").await, Some(committed_ms + 60_000));
+        assert_eq!(shard.deadline("a").await, Some(prepared_ms + 60_000));
+    });
+}
+
+/// The client got its acknowledgement when the coordinator decided, long before this shard commits.
+#[test]
+fn delayed_commit_does_not_extend_a_ttl() {
+    run(async |shard| {
+        shard.start_sweeper();
+        let writer = shard.prepare(1, put_for("a", 500)).await;
+        shard.pass(2_000).await;
+        shard.commit(writer).await;
+        assert!(!shard.get("a").await.found);
+        shard.pass(2_000).await;
+        assert_eq!(shard.stored().await, 0);
     });
 }
 
