@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::error::ErrorCode;
 use krita_runtime::Runtime;
 
 use crate::base::failure::Failure;
@@ -70,10 +71,13 @@ pub(super) async fn sweep<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure>
     };
     let page = view.page_of_entries(&range, SWEEP_ENTRIES).await?;
     drop(view);
-    // The position moves first, so that a value which cannot be read does not stop the sweep.
-    worker.with_cleaning(|_, cleaning| cleaning.sweep_from = Some(page.next.unwrap_or(range.end)))?;
     let count = page.items.len();
-    let removal = remove_if_stale(worker, page.items).await?;
+    let removal = remove_if_stale(worker, page.items).await;
+    // A corrupt value must not stop the sweep. After any other failure, it repeats the page.
+    if removal.as_ref().err().is_none_or(|failure| failure.code == ErrorCode::Corruption) {
+        worker.with_cleaning(|_, cleaning| cleaning.sweep_from = Some(page.next.unwrap_or(range.end)))?;
+    }
+    let removal = removal?;
     if removal.entries * WORTHWHILE_SHARE < count {
         let of_bytes = Duration::from_nanos(SWEEP_COST_NS_PER_BYTE * removal.bytes_read);
         sweep_pace.charge(runtime.now(), of_bytes.max(SWEEP_COST_PER_ENTRY * count as u32));

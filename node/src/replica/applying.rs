@@ -160,7 +160,11 @@ impl<R: Runtime> Replica<R> {
                 // Only leaders are asked for values, so only they cache them.
                 let is_read_here = self.leader == Some(self.id);
                 if is_read_here && machine.indexes().last_write() == entry.index.0 {
-                    self.cleaning.record(&self.source, machine.indexes(), &applied.changes);
+                    match entry.term == self.raft.term() {
+                        true => self.cleaning.record(&self.source, machine.indexes(), &applied.changes),
+                        // An earlier leader's build may lie between its writes, and a window would not show that.
+                        false => self.cleaning.miss(machine.indexes()),
+                    }
                 }
                 let changes = applied.changes.into_iter().map(|mut change| {
                     if let Change::Put { is_wanted, .. } = &mut change {

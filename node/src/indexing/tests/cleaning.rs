@@ -118,6 +118,19 @@ fn a_new_leader_sweeps_what_its_predecessor_left() {
     });
 }
 
+/// The predecessor's entries may include a build, whose entries no window of the new leader would know.
+#[test]
+fn a_new_leader_sweeps_after_it_applies_its_predecessors_writes() {
+    run(async |fixture| {
+        fixture.create_and_build("f").await;
+        fixture.write([put(1, 1)]).await;
+        fixture.sleep(15 * SECOND).await;
+        join(fixture.write([put(1, 2)]), fixture.elect()).await;
+        assert!(is_sweeping(&fixture));
+        fixture.assert_exact_after(2 * SECOND).await;
+    });
+}
+
 #[test]
 fn an_idle_shard_is_left_alone_also_by_a_new_leader() {
     run(async |fixture| {
