@@ -113,6 +113,8 @@ pub(crate) struct Nemesis {
 pub(crate) struct Counts {
     pub(crate) faults: u64,
     pub(crate) excused_failures: u64,
+    /// The longest delay that a slow network could add to a message.
+    pub(crate) latency_ms_max: u64,
 }
 
 impl Nemesis {
@@ -472,7 +474,11 @@ impl Nemesis {
                 network.set_reset_chance(0.01);
             }
             Fault::Lossy => network.set_loss_chance(0.05),
-            _ => network.set_latency(Latency::millis(1, self.random.between(20, 250))),
+            _ => {
+                let latency_ms = self.random.between(20, 250);
+                self.counts.latency_ms_max = self.counts.latency_ms_max.max(latency_ms);
+                network.set_latency(Latency::millis(1, latency_ms));
+            }
         }
         let pause = self.between(500, 4_000);
         self.schedule(pause, Act::CalmNetwork);

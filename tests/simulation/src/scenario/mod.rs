@@ -211,7 +211,10 @@ impl Harness {
     /// By how much this run's clocks may have moved an expiry.
     pub(crate) fn expiry_tolerance(&self) -> Tolerance {
         let restarts = self.run.cluster.nodes.iter().map(|node| node.boots.get().saturating_sub(1)).sum();
-        self.world.clocks.tolerance(self.world.clock_errors.get(), restarts)
+        let Tolerance { early, late } = self.world.clocks.tolerance(self.world.clock_errors.get(), restarts);
+        // Nodes learn each other's time from messages, so log time lags by their delay.
+        let lag = Duration::from_millis(self.run.nemesis.counts.latency_ms_max);
+        Tolerance { early: early.saturating_add(lag), late: late.saturating_add(lag) }
     }
 
     /// Returns the counts, or all violations as text.
