@@ -107,9 +107,12 @@ impl Write {
             .any(|operation| operation.action.value().is_some_and(|value| value.len() >= LARGE_BYTES))
     }
 
-    /// The position of the first key, whose slice has the session.
+    /// The position whose owner has the session: that of the first written key, because a command has no gets.
     pub(crate) fn anchor(&self) -> u64 {
-        ring_position(&self.operations.first().expect("a validated write has an operation").key)
+        let first_write = self.operations.iter().find(|operation| !matches!(operation.action, Action::Get));
+        ring_position(
+            &first_write.or(self.operations.first()).expect("a validated write has an operation").key,
+        )
     }
 
     pub(crate) fn request(&self) -> ClientRequest {

@@ -13,7 +13,7 @@ use crate::meta::EXPIRY_SINCE;
 use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::{self, AsOf, PendingRead, Read};
-use crate::replica::request::{Condition, KeyOperation, Write};
+use crate::replica::request::{Action, Condition, KeyOperation, Write};
 use crate::replica::responder::Responder;
 
 /// No key ever has this version.
@@ -43,7 +43,12 @@ impl<R: Runtime> Core<R> {
         if let Some(missing) = missing_feature(&write, || self.meta.feature()) {
             return responder.fail(&Failure::needs_upgrade(missing));
         }
-        if let Some(failure) = self.replication.disk_space.rejection(replica, write.operations.iter()) {
+        // The gets of a batch are read after its writes, when it is too late to redirect it.
+        let mut gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
+        let redirect = gets.find_map(|get| replica.source().owned.check_key(&get.key).err());
+        if let Some(failure) =
+            redirect.or_else(|| self.replication.disk_space.rejection(replica, write.operations.iter()))
+        {
             // An earlier attempt may have been applied: then that is the answer.
             return match replica.remembered(write.anchor(), write.request()) {
                 Some(outcome) => replica.answer_remembered(&write, responder, &outcome),
@@ -212,7 +217,6 @@ impl<R: Runtime> Core<R> {
 mod tests {
     use super::*;
     use crate::machine::command::Expiry;
-    use crate::replica::request::Action;
 
     #[test]
     fn deadlines_need_their_feature_version() {
