@@ -402,3 +402,19 @@ fn merge_storage(one: v1::StorageStatus, other: Option<v1::StorageStatus>) -> v1
         log_write_waits_ms: one.log_write_waits_ms.max(other.log_write_waits_ms),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_has_a_row_for_each_slice_and_a_range_for_each_shard() {
+        let place = |shard| v1::ShardPlace { shard, leader_node: shard, ..Default::default() };
+        assert!(places(&Ring::plain(4), place).1.is_empty());
+        let (slices, ranges) = places(&Ring::new(4, vec![(0, 7), (1 << 63, 5)]).unwrap(), place);
+        let slices: Vec<_> = slices.iter().map(|row| (row.shard, row.leader_node)).collect();
+        assert_eq!(slices, [(1, 7), (2, 7), (3, 5), (4, 5)]);
+        let shards: Vec<_> = ranges.into_iter().filter_map(|range| range.place).collect();
+        assert_eq!(shards, [place(7), place(5)]);
+    }
+}

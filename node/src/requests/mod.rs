@@ -9,5 +9,7 @@ mod range_deletes;
 pub(crate) mod router;
 mod snapshot_views;
 mod tenants;
+#[cfg(test)]
+mod tests;
 mod watches;
 pub(crate) mod writes;

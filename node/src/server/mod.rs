@@ -25,6 +25,8 @@ mod lock_listing;
 mod locking;
 pub(crate) mod long_polls;
 mod monitoring;
+#[cfg(test)]
+mod moves_tests;
 mod native;
 pub(crate) mod range_request;
 mod rest;

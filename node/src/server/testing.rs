@@ -234,6 +234,16 @@ impl FakeBackend {
         self.responses.borrow_mut().push_back((M::KIND, encode(message)));
     }
 
+    /// Queues the response to the next request.
+    pub(super) fn respond_first<M: FrameMessage>(&self, message: &M) {
+        self.responses.borrow_mut().push_front((M::KIND, encode(message)));
+    }
+
+    /// The shards to which the requests so far were routed.
+    pub(super) fn shards(&self) -> Vec<u32> {
+        self.requests.borrow().iter().map(|request| request.shard).collect()
+    }
+
     /// The kinds of the shard requests so far.
     pub(super) fn executed(&self) -> Vec<FrameKind> {
         self.requests.borrow().iter().map(|request| request.kind).collect()

@@ -227,7 +227,7 @@ impl Fixture {
         error.current_version
     }
 
-    fn send_read(&self, read: impl FnOnce(Responder) -> Read) -> Pending {
+    pub(crate) fn send_read(&self, read: impl FnOnce(Responder) -> Read) -> Pending {
         let ((responder, pending), now) = (self.responder(), self.context.runtime.now());
         self.replica(|replica| {
             replica.read(now, PendingRead { read: read(responder), deadline: now + TIMEOUT })
@@ -260,7 +260,7 @@ impl Fixture {
         self.send_scan(scan).result().await.expect("the scan succeeds")
     }
 
-    async fn step(&self, operations: Vec<Operation>, step: Step) -> Outcome {
+    pub(crate) async fn step(&self, operations: Vec<Operation>, step: Step) -> Outcome {
         let (stamp, request) = (self.stamp(), ClientRequest::default());
         let outcome = self
             .replica(|replica| replica.propose_step(stamp, request, operations, step, stamp.now + TIMEOUT));

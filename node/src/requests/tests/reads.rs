@@ -1,0 +1,174 @@
+//! Reads on a real replica of shard 1, which starts with the first four eighths of the ring.
+
+use krita_proto::error::ErrorCode;
+use krita_proto::v1;
+
+use super::*;
+use crate::access::testing::shard_request;
+use crate::expiry::tests::{Fixture, SHARD, operation, run};
+use crate::machine::command::step::Step;
+use crate::machine::command::transfer::{TransferAction, TransferId, TransferStep};
+use crate::replica::reads::{AsOf, Read, value_of};
+use crate::replica::request::{Action, RESUMED, Scan};
+use crate::replica::unconfirmed::Unconfirmed;
+
+const KEYS_PER_EIGHTH: usize = 6;
+
+async fn fill(fixture: &Fixture) {
+    let keys = (1..=4).flat_map(|number| keys_in(eighth(number), KEYS_PER_EIGHTH));
+    fixture.write_all(keys.map(|key| operation(key, Action::Put("1".into()))).collect()).await.unwrap();
+}
+
+/// Makes the shard own the first `eighths`. It still stores the other keys.
+async fn own(fixture: &Fixture, id: u64, eighths: u32) {
+    let action = TransferAction::Reset(HashRange::new(0, eighth(eighths).last()));
+    let step = TransferStep { id: TransferId(id), shard: SHARD, slice_count: 2, action };
+    fixture.step(Vec::new(), Step::Transfer(step)).await;
+}
+
+fn first_page(part: HashRange) -> Scan {
+    Scan { part, items_max: 4, scan_id: 9, ..Scan::default() }
+}
+
+fn next_page(scan: &Scan, page: &v1::ScanReply) -> Scan {
+    let start = krita_proto::keys::successor(&page.items.last().unwrap().key);
+    Scan { start, applied_index: page.applied_index, ..scan.clone() }
+}
+
+async fn read(fixture: &Fixture, scan: &Scan) -> Result<v1::ScanReply, ErrorCode> {
+    let page = fixture.send_read(|responder| Read::Scan { scan: Box::new(scan.clone()), responder });
+    page.result().await.map_err(|error| ErrorCode::from_number(error.code))
+}
+
+fn keys_of(pages: &[&v1::ScanReply]) -> Vec<Bytes> {
+    pages.iter().flat_map(|page| &page.items).map(|item| item.key.clone()).collect()
+}
+
+#[test]
+fn key_that_has_left_is_redirected() {
+    run(async |fixture| {
+        fill(&fixture).await;
+        let source = fixture.replica(|replica| replica.source().clone());
+        let as_of = AsOf::now(&source);
+        own(&fixture, 1, 2).await;
+        // One that is still stored, and one that is not.
+        for key in [keys_in(eighth(3), 1).remove(0), keys_in(eighth(8), 1).remove(0)] {
+            let get = fixture.send_read(|responder| Read::Get { key: key.clone(), responder });
+            let error = get.result::<v1::GetReply>().await.unwrap_err();
+            assert_eq!((ErrorCode::from_number(error.code), error.hint), (ErrorCode::NotLeader, None));
+            // This is how conditions on values and patches read.
+            assert!(value_of(&source, as_of, &key).await.is_err_and(|failure| failure.is_redirect()));
+        }
+    });
+}
+
+#[test]
+fn stale_read_is_not_served_outside_the_slice_of_a_plain_shard() {
+    run(async |fixture| {
+        let is_served = |of_eighth| {
+            let (key, consistency) = (keys_in(eighth(of_eighth), 1).remove(0), v1::Consistency::Any as i32);
+            let request = shard_request(&v1::Get { key, consistency, ..Default::default() });
+            matches!(fixture.replica(|replica| replica.answer_unconfirmed(request)), Unconfirmed::Any(_))
+        };
+        assert_eq!((is_served(4), is_served(5)), (true, false));
+    });
+}
+
+#[test]
+fn scan_returns_only_its_part() {
+    run(async |fixture| {
+        fill(&fixture).await;
+        own(&fixture, 1, 2).await;
+        let part = eighth(1).join(eighth(2)).unwrap();
+        let page = read(&fixture, &Scan { items_max: 100, ..first_page(part) }).await.unwrap();
+        assert_eq!(page.items.len(), 2 * KEYS_PER_EIGHTH);
+        assert!(!page.more && page.items.iter().all(|item| part.contains_key(&item.key)));
+    });
+}
+
+#[test]
+fn scan_of_a_part_that_has_left_fails_by_how_it_was_named() {
+    run(async |fixture| {
+        own(&fixture, 1, 2).await;
+        let scan = first_page(eighth(2).join(eighth(3)).unwrap());
+        assert_eq!(read(&fixture, &scan).await, Err(ErrorCode::NotLeader));
+        assert_eq!(read(&fixture, &Scan { names_part: true, ..scan }).await, Err(ErrorCode::RangeMoved));
+    });
+}
+
+#[test]
+fn parts_of_one_scan_keep_and_release_their_own_views() {
+    run(async |fixture| {
+        fill(&fixture).await;
+        let mut started = Vec::new();
+        for number in 1..=3 {
+            let scan = first_page(eighth(number));
+            started.push((number, read(&fixture, &scan).await.unwrap(), scan));
+            fixture.write(operation(keys_in(eighth(4), 1).remove(0), Action::Delete)).await;
+        }
+        for (number, first, scan) in started {
+            let last = read(&fixture, &next_page(&scan, &first)).await.unwrap();
+            assert_eq!((last.held, last.more, last.applied_index), (true, false, first.applied_index));
+            assert_eq!(keys_of(&[&first, &last]), keys_in(eighth(number), KEYS_PER_EIGHTH));
+            assert_eq!(fixture.context.views.count(), 3 - number as usize);
+        }
+    });
+}
+
+#[test]
+fn snapshot_is_read_by_slice_after_its_range_has_left() {
+    run(async |fixture| {
+        fill(&fixture).await;
+        let pin = Scan { of_moment: true, keep: true, ..first_page(HashRange::of_slice(1, 2)) };
+        let applied_index = read(&fixture, &pin).await.unwrap().applied_index;
+        own(&fixture, 1, 2).await;
+        let page_of = |number| Scan { part: eighth(number), applied_index, items_max: 100, ..pin.clone() };
+        fixture.context.views.release(SHARD, &page_of(2));
+        for number in [1, 3, 4] {
+            let page = read(&fixture, &page_of(number)).await.unwrap();
+            assert_eq!(keys_of(&[&page]), keys_in(eighth(number), KEYS_PER_EIGHTH));
+        }
+        own(&fixture, 2, 8).await;
+        // One was released, and the view never had the other.
+        for number in [2, 5] {
+            assert_eq!(read(&fixture, &page_of(number)).await, Err(ErrorCode::SnapshotEnded));
+        }
+    });
+}
+
+#[test]
+fn resumed_scan_ignores_a_view_from_before_its_range_left_and_returned() {
+    run(async |fixture| {
+        fill(&fixture).await;
+        let scan = first_page(eighth(3));
+        let first = read(&fixture, &scan).await.unwrap();
+        own(&fixture, 1, 2).await;
+        own(&fixture, 2, 4).await;
+        let resumed = Scan { applied_index: RESUMED, ..next_page(&scan, &first) };
+        assert!(!read(&fixture, &resumed).await.unwrap().held);
+    });
+}
+
+#[test]
+fn empty_page_advances_only_its_own_part() {
+    run(async |fixture| {
+        let mut keys: Vec<Bytes> = (0..25_000).map(|number| Bytes::from(format!("a{number}"))).collect();
+        keys.retain(|key| !eighth(1).contains_key(key));
+        keys.extend(keys_in(eighth(1), 1));
+        for chunk in keys.chunks(5_000) {
+            let puts = chunk.iter().map(|key| operation(key.clone(), Action::Put(Bytes::new())));
+            fixture.write_all(puts.collect()).await.unwrap();
+        }
+        let pin = Scan { of_moment: true, keep: true, ..first_page(HashRange::of_slice(1, 2)) };
+        let applied_index = read(&fixture, &pin).await.unwrap().applied_index;
+        let sparse = Scan { part: eighth(1), applied_index, ..pin.clone() };
+        let empty = read(&fixture, &sparse).await.unwrap();
+        assert!(empty.more && empty.items.is_empty());
+        assert_eq!(keys_of(&[&read(&fixture, &sparse).await.unwrap()]), keys_in(eighth(1), 1));
+        let other = read(&fixture, &Scan { part: eighth(2), ..sparse }).await.unwrap();
+        assert_eq!(
+            other.items.first().map(|item| &item.key),
+            keys.iter().filter(|key| eighth(2).contains_key(key)).min()
+        );
+    });
+}

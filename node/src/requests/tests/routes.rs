@@ -1,0 +1,99 @@
+//! Decoding against a ring of four slices: shard 7 owns the first two and half of the third, and shard 5 the rest.
+
+use std::time::Duration;
+
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameMessage;
+use krita_proto::ring::Ring;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation;
+
+use super::*;
+use crate::access::testing::encode;
+use crate::replica::request::ShardRequest;
+
+fn decode<M: FrameMessage>(message: &M) -> Result<ShardRequest, ErrorCode> {
+    let ring = Ring::new(4, vec![(0, 7), (eighth(6).first(), 5)]).unwrap();
+    let request = ShardRequest::decode(M::KIND, &encode(message), false, &ring, Duration::from_secs(1));
+    request.unwrap().map_err(|failure| failure.code)
+}
+
+/// The shard and the slice.
+fn route<M: FrameMessage>(message: &M) -> Result<(u32, u32), ErrorCode> {
+    decode(message).map(|request| (request.shard, request.slice))
+}
+
+fn key(of_eighth: u32) -> Bytes {
+    keys_in(eighth(of_eighth), 1).remove(0)
+}
+
+fn put(of_eighth: u32) -> v1::Operation {
+    let put = v1::OperationPut { key: key(of_eighth), ..Default::default() };
+    v1::Operation { operation: Some(Operation::Put(put)) }
+}
+
+fn get(of_eighth: u32) -> v1::Operation {
+    v1::Operation { operation: Some(Operation::Get(v1::OperationGet { key: key(of_eighth), shared: false })) }
+}
+
+#[test]
+fn key_goes_to_its_shard_and_names_its_slice() {
+    let routes = [1, 3, 5, 6, 8].map(|at| route(&v1::Get { key: key(at), ..Default::default() }).unwrap());
+    assert_eq!(routes, [(7, 1), (7, 2), (7, 3), (5, 3), (5, 4)]);
+}
+
+#[test]
+fn batch_stays_within_one_slice_of_a_larger_shard() {
+    let batch = v1::Batch { shard: 1, operations: vec![put(1), put(3)], ..Default::default() };
+    assert_eq!(route(&batch), Err(ErrorCode::InvalidArgument));
+}
+
+#[test]
+fn batch_in_a_divided_slice_goes_to_its_first_written_key() {
+    let request =
+        decode(&v1::Batch { shard: 3, operations: vec![get(5), put(6)], ..Default::default() }).unwrap();
+    assert_eq!((request.shard, request.spans_shards), (5, true));
+}
+
+#[test]
+fn scan_needs_one_owner_for_its_part() {
+    let scan = |shard, range: Option<HashRange>| {
+        route(&v1::Scan { shard, hash_range: range.map(HashRange::to_wire), ..Default::default() })
+    };
+    assert_eq!((scan(2, None), scan(3, None)), (Ok((7, 2)), Err(ErrorCode::RangeMoved)));
+    assert_eq!(
+        (scan(3, Some(eighth(6))), scan(1, Some(HashRange::ALL))),
+        (Ok((5, 3)), Err(ErrorCode::RangeMoved))
+    );
+    assert_eq!(scan(5, None), Err(ErrorCode::InvalidArgument));
+}
+
+#[test]
+fn snapshot_page_is_accepted_after_its_part_was_divided() {
+    assert_eq!(route(&v1::Scan { shard: 3, of_moment: true, held_by: 2, ..Default::default() }), Ok((7, 3)));
+}
+
+#[test]
+fn settle_never_guesses_the_side_of_a_divided_slice() {
+    let request_id = Some(v1::RequestId { session: 1, sequence: 1, ..Default::default() });
+    let settle = v1::Settle { shard: 3, request_id, ..Default::default() };
+    assert_eq!(route(&settle), Err(ErrorCode::RangeMoved));
+    assert_eq!(route(&v1::Settle { key: key(6), ..settle.clone() }), Ok((5, 3)));
+    let at_start = v1::Settle { key: key(6), position: Some(eighth(5).first()), ..settle.clone() };
+    assert_eq!(route(&at_start), Ok((7, 3)));
+    assert_eq!(route(&v1::Settle { shard: 4, ..settle }), Ok((5, 4)));
+}
+
+#[test]
+fn transaction_is_coordinated_at_its_position() {
+    let transact = |position| {
+        route(&v1::Transact { shard: 3, position, operations: vec![put(1)], ..Default::default() })
+    };
+    assert_eq!((transact(None), transact(Some(eighth(6).first()))), (Ok((7, 3)), Ok((5, 3))));
+    assert_eq!(transact(Some(0)), Err(ErrorCode::InvalidArgument));
+}
+
+#[test]
+fn admin_request_names_a_shard_number() {
+    assert_eq!(route(&v1::Verify { shard: 7, ..Default::default() }), Ok((7, 0)));
+}
