@@ -549,6 +549,18 @@ mod tests {
     }
 
     #[test]
+    fn resharding_requires_admin_permission_on_all_keys() {
+        use v1::cluster_change::Change;
+        for change in [Change::Split(v1::ClusterSplit::default()), Change::Merge(v1::ClusterMerge::default())]
+        {
+            assert_eq!(
+                authorize("owner", &v1::ClusterChange { change: Some(change), timeout_ms: 0 }),
+                DENIED
+            );
+        }
+    }
+
+    #[test]
     fn verifying_an_index_requires_admin_permission_on_its_prefix() {
         let authorizer = authorizer();
         let mut state = MetaState::clone(authorizer.state.borrow().as_ref().unwrap());

@@ -233,6 +233,14 @@ mod tests {
     }
 
     #[test]
+    fn resharding_events_name_their_shards() {
+        let split = described(Change::Split(v1::ClusterSplit { shard: 3, position: Some(1 << 63) }));
+        assert_eq!(split, ("shard split".to_owned(), "3 at 8000000000000000".to_owned(), true));
+        let merge = described(Change::Merge(v1::ClusterMerge { shard: 3, neighbour: 4 }));
+        assert_eq!(merge, ("shard merge".to_owned(), "3 into 4".to_owned(), true));
+    }
+
+    #[test]
     fn events_have_keys_but_no_values() {
         let put = v1::Put { key: "order/1".into(), value: "4711 euros".into(), ..Default::default() };
         let put = describe(FrameKind::Put, &put.encode_to_vec().into(), None);

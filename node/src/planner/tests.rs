@@ -484,7 +484,7 @@ fn limits_hold() {
 fn leftover_learners_are_removed() {
     let mut cluster = Cluster::new(4, 4, 3);
     cluster.settle();
-    let shard = cluster.state.map().shards[1].clone();
+    let shard = cluster.state.map().shard(ShardNumber(1)).expect("shard 1").clone();
     let free = (1..=4).find(|node| shard.replica_on(NodeNumber(*node)).is_none()).expect("four nodes");
     cluster.state.map.shard_mut(ShardNumber(1)).generation_given += 1;
     let generation = shard.generation_given + 1;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use krita_engine::{Corruption, DamagedState, LogError, OpenError, RecoveredShard, Store, is_unreadable};
+use krita_proto::ring::Ring;
 use krita_raft::{Configuration, EntryKind, Membership, ReplicaId};
 use krita_runtime::Runtime;
 
@@ -116,7 +117,7 @@ pub(crate) async fn open<R: Runtime>(
                 };
                 if let Some(state) = found.iter().find(|state| is_alone(state)) {
                     let reason = text_of(&state.corruption);
-                    return Err(irreplaceable(log, &reason, state.shard.0, cluster));
+                    return Err(irreplaceable(log, &reason, state.shard.0, cluster.ring()));
                 }
                 // Their leaders fill them anew.
                 options.refuses_damaged_state = false;
@@ -189,13 +190,13 @@ pub(crate) fn refuse_if_alone(cluster: &Cluster, log: u16, reason: &str) -> Resu
 
 /// A damaged file of a single shard may still be saved, and keeps nothing else: it is left to somebody to decide when
 /// that shard counts as lost.
-fn irreplaceable(log: u16, reason: &str, shard: u32, cluster: &Cluster) -> NodeFailure {
+fn irreplaceable(log: u16, reason: &str, shard: u32, ring: &Ring) -> NodeFailure {
     NodeFailure(format!(
         "cannot open log {log}: {reason}. Nothing was changed. Only shard {shard} needs that file ({}), but as far as \
          this node knows, no other node has a replica of it. Replace the file with a fresh copy of itself, so that it \
          avoids bad sectors, or restore it from a backup. To continue without that shard's data, move the file away: \
          the node then starts with all other shards, and rebuilds this one if another node has a replica",
-        key_range(shard, cluster.ring().range_of(shard))
+        key_range(shard, ring.range_of(shard))
     ))
 }
 
@@ -280,7 +281,8 @@ mod tests {
         let is_judged = |name: &str| is_judged_by_shard(&Path::new("/data/log-000").join(name));
         assert_eq!(["run-3-17", "checkpoint-12-5", "segment-2"].map(is_judged), [true; 3]);
         assert!(!is_judged("manifest-1"));
-        let NodeFailure(text) = irreplaceable(0, "/data/log-000/run-3-17 cannot be read: bad", 3, 4);
+        let NodeFailure(text) =
+            irreplaceable(0, "/data/log-000/run-3-17 cannot be read: bad", 3, &Ring::plain(4));
         for part in [
             "/data/log-000/run-3-17",
             "Only shard 3",

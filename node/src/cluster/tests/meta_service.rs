@@ -47,6 +47,18 @@ fn wiped_node() -> MetaChange {
 }
 
 #[test]
+fn dry_run_of_a_merge_lists_its_steps_and_starts_nothing() {
+    run(async |fixture| {
+        lead_at_newest_feature(&fixture, 3).await;
+        let merge = MetaChange::Reshard(v1::ClusterMerge { shard: 2, neighbour: 0 }.into());
+        let tried = change(&fixture, MetaChange::Trial(Box::new(merge.clone()))).await.unwrap();
+        assert_eq!((tried.job, tried.steps.last().unwrap().as_str()), (0, "Remove shard 2."));
+        assert_eq!(change(&fixture, merge.clone()).await.unwrap().job, 1);
+        assert_eq!(change(&fixture, merge).await, Err(ErrorCode::InvalidArgument), "it is not started twice");
+    });
+}
+
+#[test]
 fn a_read_fails_without_a_barrier() {
     run(async |fixture| {
         let service = MetaService::new(&fixture.handles());
