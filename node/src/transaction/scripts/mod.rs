@@ -177,6 +177,7 @@ impl Script {
             sequence: 1,
             lowest_unacknowledged: 1,
             register_until_ms: START_MS + 25_000,
+            ..Default::default()
         });
         let is_option = |word: &str| word.starts_with("timeout=") || word.starts_with("session=");
         let arguments: Vec<&str> = arguments.iter().copied().filter(|word| !is_option(word)).collect();
