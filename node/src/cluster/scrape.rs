@@ -259,7 +259,7 @@ fn sample_replica<R: Runtime>(replica: &Replica<R>, sample: &mut CoreSample) {
     sample.add(Id::ShardTerm, &[&shard], status.term.0);
     sample.add(Id::ShardCommit, &[&shard], status.commit.0);
     sample.add(Id::ShardApplied, &[&shard], replica.applied().0);
-    sample.add(Id::ShardKeys, &[&shard], replica.store().keys_estimate(replica.engine_shard()));
+    sample.add(Id::ShardKeys, &[&shard], replica.owned_keys_estimate());
 }
 
 /// Adds the metrics of one log. The pattern is exhaustive, so that a new counter of the engine cannot be overlooked.

@@ -343,7 +343,7 @@ fn shard_status<R: Runtime>(core: CoreId, replica: &Replica<R>, copies: Copies) 
         applied_index: replica.applied().0,
         checkpoint_index: checkpoint.map_or(0, |meta| meta.applied.0),
         state_hash: replica.machine().state_hash(),
-        keys: replica.store().keys_estimate(replica.engine_shard()),
+        keys: replica.owned_keys_estimate(),
         last_term: status.last_term.0,
         replica_id: replica.id().0,
         suspect: status.suspect.is_some(),

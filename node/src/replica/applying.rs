@@ -156,6 +156,9 @@ impl<R: Runtime> Replica<R> {
                         Some(_) => self.deadlines.observe_transfer(&applied.changes, machine, now()),
                     }
                 }
+                if command.transfer().is_some() {
+                    self.key_count.observe(machine.ownership(), self.store.keys_estimate(shard));
+                }
                 self.subscriptions.notify(&applied.changes);
                 // Only leaders are asked for values, so only they cache them.
                 let is_read_here = self.leader == Some(self.id);

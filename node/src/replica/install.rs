@@ -69,6 +69,7 @@ impl<R: Runtime> Replica<R> {
         // Versions that are being fetched for the next entry come from the old state.
         self.read_ahead = Default::default();
         self.apply_through = self.apply_through.max(self.applied);
+        self.key_count = Default::default();
         self.has_freed_keys = true;
         self.hashes.reset(self.applied.0, self.machine.state_hash());
         self.raft.snapshot_installed(now, meta);

@@ -53,6 +53,7 @@ pub(crate) mod hashes;
 pub(crate) mod history;
 pub(crate) mod indexing;
 pub(crate) mod install;
+mod key_count;
 mod key_operation;
 pub(crate) mod lifecycle;
 mod linearizable;
@@ -128,6 +129,7 @@ pub(crate) struct Replica<R: Runtime> {
     blocked: Vec<Blocked>,
     /// Keys were freed since `blocked` was looked at.
     has_freed_keys: bool,
+    key_count: key_count::KeyCount,
     subscriptions: Subscriptions,
     next_token: u64,
     /// It is on the core's list of replicas that may have output.
@@ -214,6 +216,7 @@ impl<R: Runtime> Replica<R> {
             confirmed: VecDeque::new(),
             blocked: Vec::new(),
             has_freed_keys: false,
+            key_count: Default::default(),
             subscriptions: Subscriptions::default(),
             next_token: 0,
             is_dirty: false,

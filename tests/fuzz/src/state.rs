@@ -6,16 +6,22 @@ use krita_node::machine::command::history::HistoryStep;
 use krita_node::machine::command::index::{BuildBatch, IndexStep};
 use krita_node::machine::command::patch::{PatchError, PatchStep, Rejection};
 use krita_node::machine::command::step::{Decision, Step, TransactionId};
+use krita_node::machine::command::transfer::{
+    ImportBatch, KeyState, Outgoing, Purge, TakeOver, TransferAction, TransferId, TransferStep,
+};
 use krita_node::machine::command::{
     Action, Condition, DueKey, Expiry, Operation, PutValue, RequestId, Sweep, WriteCommand, is_sound_put,
     regions_of,
 };
 use krita_node::machine::indexes::{Definition, IndexId, split};
+use krita_node::machine::ownership::journal::{self, JournalPosition};
+use krita_node::machine::sessions::SessionCursor;
 use krita_node::machine::{KeyVersions, Machine};
 use krita_node::meta::placement::{Candidate, place};
 use krita_node::meta::{Command, Join, MetaState, NamedIndex, NodeDescription};
 use krita_node::parsers;
 use krita_proto::counter::{AddError, Addition};
+use krita_proto::ring::HashRange;
 
 use crate::doors;
 
@@ -42,6 +48,9 @@ pub fn command(input: &[u8]) {
     if let Some((_, term, key)) = split(input) {
         assert!(input.ends_with(&[term, key].concat()), "an index entry is its parts");
     }
+    if let Some((position, _)) = journal::parse_item(&payload) {
+        assert!(input.starts_with(&position.key()), "a journal item starts with its position");
+    }
     let is_sound = is_sound_put(input);
     let Ok(command) = WriteCommand::decode(&payload) else {
         return assert!(!is_sound, "what cannot be read is not sound");
@@ -50,13 +59,14 @@ pub fn command(input: &[u8]) {
     if is_sound {
         command.verify_values().expect("a sound put has its checksum");
     }
-    let mut machine = machine_with_all();
-    let index = machine.applied_index();
-    for index in index + 1..index + 3 {
-        machine.apply(index, &command, &EvenKeys);
+    for mut machine in [machine_with_all(), importing_machine()] {
+        let index = machine.applied_index();
+        for index in index + 1..index + 3 {
+            machine.apply(index, &command, &EvenKeys);
+        }
+        let again = Machine::decode(&machine.encode()).expect("what was written can be read");
+        assert_eq!(again, machine, "it reads as it was written");
     }
-    let again = Machine::decode(&machine.encode()).expect("what was written can be read");
-    assert_eq!(again, machine, "it reads as it was written");
 }
 
 const TRANSACTION: TransactionId =
@@ -122,7 +132,57 @@ fn commands() -> Vec<WriteCommand> {
     ]
     .into_iter()
     .chain(index_steps().map(|index| step(19, vec![], Step::Index(index)).at_feature(14)))
+    .chain(transfer_commands())
     .collect()
+}
+
+fn transfer(id: u64, action: TransferAction, puts: Vec<Operation>) -> WriteCommand {
+    let step = TransferStep { id: TransferId(id), shard: 1, slice_count: 2, action };
+    WriteCommand::of_transfer(1_004, step, puts).expect("within all limits")
+}
+
+/// Shard 1 imports the other slice, and gives it away again. The last command has a scope.
+fn transfer_commands() -> Vec<WriteCommand> {
+    let range = HashRange::of_slice(2, 2);
+    let mut keys = (b'a'..=b'z').map(|byte| Bytes::from(vec![byte])).filter(|key| range.contains_key(key));
+    let [stored, deleted] = [(); 2].map(|()| keys.next().expect("the slice has such keys"));
+    let (mut batch, value) = (ImportBatch::default(), PutValue::new(&stored, "1".into()));
+    batch.put(
+        stored.clone(),
+        value.value,
+        value.checksum,
+        KeyState { version: 9, deadline: Default::default() },
+    );
+    batch.delete(deleted);
+    batch.sessions(Machine::new().sessions().export(2..=2, SessionCursor::START, 1_000).0);
+    let (import, puts) = batch.finish(0, "cursor".into());
+    let take_over = TakeOver { imports: 1, version: 9, log_time_ms: 1_005, history: Default::default() };
+    let purge = Purge { round: 9, next: "z".into(), keys: vec![stored.clone()] };
+    let later = [
+        (1, TransferAction::TakeOver(take_over)),
+        (2, TransferAction::Offer(Outgoing { range, target: 3 })),
+        (2, TransferAction::TrimJournal(JournalPosition { index: 4, ordinal: 1 })),
+        (2, TransferAction::Seal),
+        (2, TransferAction::Release),
+        (2, TransferAction::Purge(purge)),
+        (3, TransferAction::Cancel),
+        (4, TransferAction::Abandon),
+        (5, TransferAction::Reset(Some(range))),
+    ];
+    let delete =
+        WriteCommand::new(1_005, RequestId::default(), vec![Operation::delete(stored, Condition::None)]);
+    [transfer(1, TransferAction::Accept(range), vec![]), transfer(1, import, puts)]
+        .into_iter()
+        .chain(later.map(|(id, action)| transfer(id, action, vec![])))
+        .chain([delete.expect("within all limits").with_scope(range)])
+        .collect()
+}
+
+/// A machine that has accepted the first of [`transfer_commands`].
+fn importing_machine() -> Machine {
+    let mut machine = Machine::new();
+    machine.apply(2, &transfer(1, TransferAction::Accept(HashRange::of_slice(2, 2)), vec![]), &EvenKeys);
+    machine
 }
 
 fn index(id: u64) -> Definition {
@@ -185,7 +245,10 @@ pub fn machine_examples() -> Vec<Vec<u8>> {
     for (index, command) in (2..).zip(commands().iter().skip(9)) {
         clocked.apply(index, command, &EvenKeys);
     }
-    [Machine::new(), machine_with_all(), clocked].iter().map(|machine| machine.encode().to_vec()).collect()
+    [Machine::new(), machine_with_all(), importing_machine(), clocked]
+        .iter()
+        .map(|machine| machine.encode().to_vec())
+        .collect()
 }
 
 fn formed() -> MetaState {

@@ -38,6 +38,7 @@ mod keys;
 mod leases;
 mod locks;
 mod sweeps;
+mod transfers;
 
 pub(crate) const SHARD: u32 = 1;
 pub(crate) const HOUR_MS: u64 = 3_600_000;

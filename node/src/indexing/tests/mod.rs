@@ -27,6 +27,7 @@ use crate::replication::Replication;
 
 mod building;
 mod cleaning;
+mod transfers;
 
 const SHARD: u32 = 1;
 const SECOND: Duration = Duration::from_secs(1);

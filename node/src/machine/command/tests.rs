@@ -14,9 +14,9 @@ fn any_condition() -> impl Strategy<Value = Condition> {
 fn any_command() -> impl Strategy<Value = WriteCommand> {
     let change = (any_condition(), prop::option::of(vec(any::<u8>(), 0..300)));
     let operations = btree_map(vec(any::<u8>(), 1..40), change, 1..8);
-    let feature = 1..=DIGESTS_SINCE;
-    (any::<u64>(), any::<[u64; 4]>(), operations, feature).prop_map(
-        |(log_time_ms, request, operations, feature)| {
+    let (feature, scope) = (1..=DIGESTS_SINCE, any::<(u64, u64)>().prop_map(|(a, b)| HashRange::new(a, b)));
+    (any::<u64>(), any::<[u64; 4]>(), operations, feature, scope).prop_map(
+        |(log_time_ms, request, operations, feature, scope)| {
             let [session, sequence, lowest_unacknowledged, register_until_ms] = request;
             let request = RequestId { session, sequence, lowest_unacknowledged, register_until_ms };
             let operations = operations.into_iter().map(|(key, (condition, value))| match value {
@@ -25,7 +25,7 @@ fn any_command() -> impl Strategy<Value = WriteCommand> {
             });
             let command =
                 WriteCommand::new(log_time_ms, request, operations.collect()).expect("within the limits");
-            command.at_feature(feature)
+            scope.into_iter().fold(command.at_feature(feature), WriteCommand::with_scope)
         },
     )
 }

@@ -33,6 +33,8 @@ use crate::machine::sessions::UNSLICED;
 mod guard;
 pub mod journal;
 mod steps;
+#[cfg(test)]
+mod tests;
 
 /// The most bytes of the encoded state.
 pub(super) const OWNERSHIP_BYTES_MAX: usize =

@@ -1,0 +1,85 @@
+//! Estimates how many keys a shard owns. Owned by the replica.
+//!
+//! The storage engine counts all stored keys, so the keys of a moving range would count on both of its shards. While a
+//! shard stores foreign keys, it therefore reports at most what it owned when it got the first. After a restart during
+//! that time, the estimate includes foreign keys.
+
+use krita_proto::ring::HashRange;
+use krita_runtime::Runtime;
+
+use crate::machine::ownership::{Ownership, Stage};
+use crate::replica::Replica;
+
+/// The upper bound on the estimate; `None` while the shard has no foreign keys.
+#[derive(Default)]
+pub(super) struct KeyCount(Option<u64>);
+
+impl KeyCount {
+    /// Called after each transfer step, with the number of keys that were stored before it.
+    pub(super) fn observe(&mut self, ownership: &Ownership, stored: u64) {
+        let width = ownership.range().map_or(0, HashRange::width);
+        let sealed = if let Stage::Sealed(outgoing) = ownership.stage() { outgoing.range.width() } else { 0 };
+        // Keys are spread evenly over the ring. The quotient is at most `stored`.
+        let owned = (u128::from(stored) * width).checked_div(width + sealed).unwrap_or(0) as u64;
+        self.0 = ownership.has_foreign_keys().then_some(self.0.unwrap_or(owned));
+    }
+
+    fn estimate(&self, ownership: &Ownership, stored: u64) -> u64 {
+        let owns_nothing = !ownership.is_plain() && ownership.range().is_none();
+        if owns_nothing { 0 } else { self.0.map_or(stored, |bound| bound.min(stored)) }
+    }
+}
+
+impl<R: Runtime> Replica<R> {
+    /// About how many keys the shard owns. No I/O.
+    pub(crate) fn owned_keys_estimate(&self) -> u64 {
+        let stored = self.store.keys_estimate(self.engine_shard());
+        self.machine.data().map_or(stored, |machine| self.key_count.estimate(machine.ownership(), stored))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::command::WriteCommand;
+    use crate::machine::command::transfer::{Outgoing, TransferAction, TransferId, TransferStep};
+    use crate::machine::{KeyVersions, Machine};
+
+    struct NoKeys;
+
+    impl KeyVersions for NoKeys {
+        fn version(&self, _: &[u8]) -> Option<u64> {
+            None
+        }
+
+        fn counter(&self, _: &[u8]) -> Option<i64> {
+            None
+        }
+    }
+
+    /// The estimate after each step of shard 1 of 2, given the number of stored keys at that step.
+    fn estimates<const STEPS: usize>(steps: [(TransferAction, u64); STEPS]) -> [u64; STEPS] {
+        let (mut machine, mut count) = (Machine::new(), KeyCount::default());
+        steps.map(|(action, stored)| {
+            let step = TransferStep { id: TransferId(1), shard: 1, slice_count: 2, action };
+            let command = WriteCommand::of_transfer(0, step, Vec::new()).unwrap();
+            machine.apply(machine.applied_index() + 1, &command, &NoKeys);
+            count.observe(machine.ownership(), stored);
+            count.estimate(machine.ownership(), stored)
+        })
+    }
+
+    #[test]
+    fn source_stops_counting_a_range_when_it_seals_it() {
+        let offer = TransferAction::Offer(Outgoing { range: HashRange::of_slice(1, 8), target: 3 });
+        let steps = [(offer, 800), (TransferAction::Seal, 1_000), (TransferAction::Release, 1_000)];
+        assert_eq!(estimates(steps), [800, 750, 750]);
+    }
+
+    #[test]
+    fn target_does_not_count_imported_keys() {
+        let steps =
+            [(TransferAction::Accept(HashRange::of_slice(2, 2)), 500), (TransferAction::Abandon, 900)];
+        assert_eq!(estimates(steps), [500, 500]);
+    }
+}
