@@ -37,6 +37,7 @@
 //! | `indexing` | Builds, cleans, drops and verifies secondary indexes |
 //! | `waiters` | Long polls on one key: waiting for a change, and for a lease |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
+//! | `transfer` | Executes splits and merges: copies a hash range, hands it over, and purges it |
 //! | `server` | The front ends: the native protocol, gRPC and REST |
 //! | `core` | Builds the components, and drives the replicas: step, tick and emit |
 //! | `requests` | Routes a request to its shard's leader |
@@ -75,6 +76,7 @@ mod requests;
 mod server;
 mod storage;
 mod transaction;
+mod transfer;
 mod waiters;
 mod watch;
 

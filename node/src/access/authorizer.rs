@@ -293,7 +293,7 @@ impl Authorizer {
             ShardOperation::Verify => on_all_keys(OperationKind::Verify),
             ShardOperation::Index(request) => self.check_index_request(permissions, request),
             ShardOperation::Order(_) | ShardOperation::Recover(_) => on_all_keys(OperationKind::ShardOrder),
-            ShardOperation::Step(_) | ShardOperation::Round(_) => {
+            ShardOperation::Step(_) | ShardOperation::Round(_) | ShardOperation::Transfer(_) => {
                 check_everywhere(permissions, Rights::ADMINISTER)
             }
         }

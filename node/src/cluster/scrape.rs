@@ -85,6 +85,7 @@ impl<R: Runtime> Scraper<R> {
             sample_shards(serving, shards, &mut sample);
             self.sample_history(serving, &mut sample);
             self.sample_indexes(serving, &mut sample);
+            self.metrics.transfers.sample(&mut sample);
             let lacking = under_replicated(&self.peers, &self.meta.gossip_view(), serving);
             sample.add(Id::ShardsUnderReplicated, &[], u64::from(lacking));
             for log in &serving.logs {

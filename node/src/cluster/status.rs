@@ -358,7 +358,7 @@ fn shard_status<R: Runtime>(core: CoreId, replica: &Replica<R>, copies: Copies) 
         data_bytes: replica.store().data_bytes(replica.engine_shard()),
         reads_per_second: load.reads_per_second,
         writes_per_second: load.writes_per_second,
-        transfer: None,
+        transfer: replica.transfer_progress(),
     }
 }
 

@@ -48,6 +48,7 @@ use crate::server::executor::Executor;
 use crate::server::http::HttpFrontEnd;
 use crate::storage::open::ReplicaOpener;
 use crate::transaction::TransactionService;
+use crate::transfer::{TransferDriver, Transfers};
 use crate::waiters::Waiters;
 
 mod cluster;
@@ -79,6 +80,8 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) sweeper: Rc<Sweeper<R>>,
     pub(crate) patcher: Patcher<R>,
     pub(crate) indexer: Rc<Indexer<R>>,
+    pub(crate) transfers: Rc<Transfers<R>>,
+    transfer_driver: Rc<TransferDriver<R>>,
     pub(crate) tls: Option<TlsConfig>,
     pub(crate) authorizer: Rc<Authorizer>,
     pub(crate) auditor: Rc<Auditor>,
@@ -169,6 +172,8 @@ impl<R: Runtime> Core<R> {
         let sweeper = Rc::new(Sweeper::new(&handles));
         let patcher = Patcher::new(&handles);
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
+        let transfers = Rc::new(Transfers::new(&handles));
+        let transfer_driver = Rc::new(TransferDriver::new(&handles));
         let cluster = ClusterServices::new(&handles, memory.clone());
         let history = HistoryComponents::prepare(&handles);
         let query_service = Rc::new(QueryService::new(&handles));
@@ -206,6 +211,8 @@ impl<R: Runtime> Core<R> {
             sweeper,
             patcher,
             indexer,
+            transfers,
+            transfer_driver,
             runtime,
             node,
             lifecycle,

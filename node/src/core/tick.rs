@@ -34,6 +34,10 @@ impl<R: Runtime> Core<R> {
             if self.lifecycle.is_stopping() {
                 return;
             }
+            if is_expire_due {
+                self.transfers.tick(&self);
+                self.transfer_driver.tick(&self);
+            }
         }
     }
 

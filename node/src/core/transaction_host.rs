@@ -30,6 +30,7 @@ use crate::replica::proposals::Stamp;
 use crate::replica::reads::{AsOf, PendingRead, Read};
 use crate::replica::request::{ClientRequest, KeyOperation, Write};
 use crate::replica::transaction::ScannedRange;
+use crate::replica::transfer::NewLocks;
 use crate::requests::ask::decode_failure;
 use crate::transaction::{Host, Proposal, Shard, part_moved};
 
@@ -260,6 +261,10 @@ impl<R: Runtime> Shard for DataShard<'_, R> {
 
     fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool {
         self.replica.is_scan_next(operations, now)
+    }
+
+    fn is_draining(&self, locks: NewLocks<'_>, now: Instant) -> bool {
+        self.replica.is_draining(locks, now)
     }
 
     fn has_ending_lease(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool {

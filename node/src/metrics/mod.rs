@@ -44,6 +44,7 @@ pub(crate) mod sample;
 pub(crate) mod table;
 pub(crate) mod text;
 pub(crate) mod transactions;
+pub(crate) mod transfers;
 mod watches;
 
 pub(crate) use noteworthy::KEY_BYTES_KEPT;
@@ -216,6 +217,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) transactions: transactions::TransactionMetrics,
     pub(crate) expiry: expiry::ExpiryMetrics,
     pub(crate) indexes: indexes::IndexMetrics,
+    pub(crate) transfers: transfers::TransferMetrics,
     pub(crate) long_polls: long_polls::LongPollMetrics,
     pub(crate) watches: watches::WatchMetrics,
     pub(crate) queries: queries::QueryMetrics,
@@ -251,6 +253,7 @@ impl CoreMetrics {
             transactions: Default::default(),
             expiry: Default::default(),
             indexes: Default::default(),
+            transfers: Default::default(),
             long_polls: Default::default(),
             watches: Default::default(),
             queries: Default::default(),

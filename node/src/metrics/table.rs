@@ -89,6 +89,18 @@ metrics! {
         "Entries of secondary indexes that were stale or dropped, and removed one by one, on the shards that this node leads.";
     IndexSweeps, Counter, "krita_secondary_index_sweeps_total", [],
         "Sweeps of a shard's secondary indexes for stale entries. One starts after an election, or if cleaning falls behind the writes.";
+    TransferKeys, Counter, "krita_transfer_sent_keys_total", [],
+        "Keys that this node has sent to another shard in splits and merges.";
+    TransferBytes, Counter, "krita_transfer_sent_bytes_total", [],
+        "Bytes that this node has sent to another shard in splits and merges.";
+    TransferKeysPurged, Counter, "krita_transfer_purged_keys_total", [],
+        "Keys of other shards that were deleted after a split or a cancelled merge, on the shards that this node leads.";
+    TransferBackoffs, Counter, "krita_transfer_backoffs_total", [],
+        "Attempts to hand over a hash range that ended because locks remained or the target was unavailable.";
+    TransferHandovers, Counter, "krita_transfer_handovers_total", [],
+        "Hash ranges that this node has handed over to another shard.";
+    TransferPaused, Counter, "krita_transfer_pause_seconds_total", [],
+        "Total time for which no shard served those hash ranges.";
     ExpiredKeys, Counter, "krita_expired_keys_total", [],
         "Keys with a TTL that were deleted after their deadline, on the shards that this node leads.";
     ExpiredLeases, Counter, "krita_expired_leases_total", [], "Leases that ended because they were not renewed, on the shards that this node leads.";

@@ -43,6 +43,7 @@ use crate::replica::source::Source;
 use crate::replica::startup::Startup;
 use crate::replica::subscriptions::Subscriptions;
 use crate::replica::suspect::SuspectMark;
+use crate::replica::transfer::TransferLeader;
 
 mod accessors;
 pub(crate) mod admin;
@@ -77,6 +78,7 @@ mod startup;
 pub(crate) mod subscriptions;
 pub(crate) mod suspect;
 pub(crate) mod transaction;
+pub(crate) mod transfer;
 pub(crate) mod unconfirmed;
 mod view_shares;
 pub(crate) mod views;
@@ -122,6 +124,7 @@ pub(crate) struct Replica<R: Runtime> {
     proposals: Proposals,
     history: HistoryLeader,
     cleaning: Cleaning<R>,
+    transfer: TransferLeader,
     reads: BTreeMap<u64, PendingRead>,
     /// Confirmed reads, each with the index that must be applied first.
     confirmed: VecDeque<(Index, PendingRead)>,
@@ -212,6 +215,7 @@ impl<R: Runtime> Replica<R> {
             log_time: LogTime::default(),
             proposals: Proposals::default(),
             history: HistoryLeader::default(),
+            transfer: TransferLeader::default(),
             reads: BTreeMap::new(),
             confirmed: VecDeque::new(),
             blocked: Vec::new(),

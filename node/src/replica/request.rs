@@ -25,6 +25,7 @@ use crate::replica::indexing::IndexRequest;
 use crate::replica::lock_request::LockRequest;
 use crate::replica::long_poll::Round;
 use crate::replica::transaction::{StepRequest, Transaction};
+use crate::replica::transfer::TransferRequest;
 
 /// A checked request for one shard, with the frame it came in (for forwarding). Cheap to send to another core.
 #[derive(Clone, Debug)]
@@ -62,6 +63,8 @@ pub(crate) enum ShardOperation {
     Verify,
     /// Report or verify the secondary indexes.
     Index(Box<IndexRequest>),
+    /// Execute a step of a split or a merge.
+    Transfer(Box<TransferRequest>),
     /// Change the group, or tell who is in it.
     Order(Order),
     /// Go on with one replica.
@@ -251,7 +254,7 @@ impl ShardRequest {
     pub(crate) fn is_between_nodes(&self) -> bool {
         match &self.operation {
             ShardOperation::MetaChange(change) => change.is_between_nodes(),
-            ShardOperation::Step(_) | ShardOperation::Round(_) => true,
+            ShardOperation::Step(_) | ShardOperation::Round(_) | ShardOperation::Transfer(_) => true,
             ShardOperation::Index(request) => matches!(**request, IndexRequest::Progress),
             ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
@@ -279,6 +282,7 @@ impl ShardRequest {
             ShardOperation::Write(write) => !write.changes_data(),
             ShardOperation::Verify
             | ShardOperation::Index(_)
+            | ShardOperation::Transfer(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }
@@ -300,6 +304,7 @@ impl ShardRequest {
             // Whoever repeats one does no harm.
             ShardOperation::Order(_)
             | ShardOperation::Index(_)
+            | ShardOperation::Transfer(_)
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }
             | ShardOperation::Settle(_)

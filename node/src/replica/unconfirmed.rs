@@ -102,6 +102,7 @@ impl<R: Runtime> Replica<R> {
             }
             ShardOperation::Verify
             | ShardOperation::Index(_)
+            | ShardOperation::Transfer(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }

@@ -211,6 +211,11 @@ impl<R: Runtime> Views<R> {
         self.held.borrow_mut().retain(|part, _| part.shard != shard);
     }
 
+    /// Whether a view of the shard belongs to a snapshot.
+    pub(crate) fn has_snapshot_of(&self, shard: u32) -> bool {
+        self.held.borrow().iter().any(|(part, held)| part.shard == shard && held.of_moment)
+    }
+
     /// Drops views that are old or idle, and more while they pin too much memory.
     pub(crate) fn expire(&self, now: Instant, ttl: Duration) {
         let mut held = self.held.borrow_mut();

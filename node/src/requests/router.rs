@@ -193,6 +193,10 @@ impl<R: Runtime> Core<R> {
                 let serve = self.indexer.clone().serve(shard, *request, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "inspect-index", serve);
             }
+            ShardOperation::Transfer(request) => {
+                let serve = self.transfers.clone().serve(shard, *request, deadline, responder);
+                self.runtime.spawn(TaskClass::Foreground, "transfer-step", serve);
+            }
             ShardOperation::Order(order) => {
                 let carry_out =
                     self.replication.admin_commands.clone().execute(shard, order, deadline, responder);

@@ -42,6 +42,7 @@ impl ShardRequest {
             }
             ShardOperation::Verify
             | ShardOperation::Index(_)
+            | ShardOperation::Transfer(_)
             | ShardOperation::Order(_)
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }

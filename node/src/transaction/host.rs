@@ -21,6 +21,7 @@ use crate::metrics::CoreMetrics;
 use crate::replica::refusals::refusal_of;
 use crate::replica::request::{ClientRequest, KeyOperation};
 use crate::replica::transaction::ScannedRange;
+use crate::replica::transfer::NewLocks;
 
 /// A data shard's replica on this core.
 pub(crate) trait Shard {
@@ -52,6 +53,9 @@ pub(crate) trait Shard {
 
     /// Whether an overdue lease among these keys or ranges waits for its sweep, so that it may get no new lock.
     fn has_ending_lease(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool;
+
+    /// Whether a split or a merge waits for the existing locks of this kind to end, so that no new one may be granted.
+    fn is_draining(&self, locks: NewLocks<'_>, now: Instant) -> bool;
 }
 
 /// A proposed step. The sender is dropped if the replica is closed first.

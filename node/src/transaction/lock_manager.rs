@@ -238,6 +238,10 @@ impl<H: Host> LockManager<H> {
         let Some(Obstacle::Queue { index } | Obstacle::Locks { index, .. }) = obstacle else {
             return Ok(None);
         };
+        // The range has moved, so the obstacle's owner would release it on the other shard.
+        if claims.keys.get(index).is_some_and(|(key, _)| !machine.ownership().owns_key(key)) {
+            return Err(Failure::not_owner().into());
+        }
         if let Some(index) = stale_condition(shard, conditions) {
             return Err(WaitError::Stale { index });
         }

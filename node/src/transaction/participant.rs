@@ -15,6 +15,7 @@ use crate::replica::command_operation;
 use crate::replica::request::{ClientRequest, KeyOperation};
 use crate::replica::responder::Responder;
 use crate::replica::transaction::{IfUndecided, ScannedRange, StepAction, StepRequest};
+use crate::replica::transfer::NewLocks;
 use crate::transaction::finisher::Finisher;
 use crate::transaction::freezes::{Freezes, is_frozen_first};
 use crate::transaction::host::{Host, HostExt as _, part_moved};
@@ -116,7 +117,7 @@ impl<H: Host> Participant<H> {
         deadline: Instant,
     ) -> StepResult {
         self.check_owns(shard, Some(scope), &[])?;
-        if !self.host.admits(shard, &transaction) {
+        if !self.host.admits(shard, &transaction) || self.would_delay_transfer(shard, NewLocks::Span) {
             return Ok(conflict());
         }
         if is_frozen_first(scope) {
@@ -142,7 +143,8 @@ impl<H: Host> Participant<H> {
         }
         self.host.check_disk_space(shard, operations.iter())?;
         let ranges: Vec<KeyRange> = scanned.iter().map(|scanned| scanned.range.clone()).collect();
-        if self.would_prolong_lease(shard, &operations, &ranges) {
+        let locks = if ranges.is_empty() { NewLocks::Keys(&operations) } else { NewLocks::Span };
+        if self.would_prolong_lease(shard, &operations, &ranges) || self.would_delay_transfer(shard, locks) {
             return Ok(conflict());
         }
         let claims = claims_of(&operations, ranges.iter().cloned());
@@ -238,6 +240,11 @@ impl<H: Host> Participant<H> {
     fn would_prolong_lease(&self, shard: u32, operations: &[KeyOperation], ranges: &[KeyRange]) -> bool {
         let now = self.host.now();
         self.host.inspect(shard, |shard| shard.has_ending_lease(operations, ranges, now)) == Some(true)
+    }
+
+    fn would_delay_transfer(&self, shard: u32, locks: NewLocks<'_>) -> bool {
+        let now = self.host.now();
+        self.host.inspect(shard, |shard| shard.is_draining(locks, now)) == Some(true)
     }
 
     fn would_starve_scan(&self, shard: u32, operations: &[KeyOperation]) -> bool {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 29] = [
+const LAYERS: [&str; 30] = [
     "base",
     "machine",
     "identity",
@@ -34,6 +34,7 @@ const LAYERS: [&str; 29] = [
     "indexing",
     "waiters",
     "cluster",
+    "transfer",
     "server",
     "core",
     "requests",

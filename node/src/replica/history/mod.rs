@@ -145,6 +145,11 @@ impl<R: Runtime> Replica<R> {
         }
     }
 
+    /// Wakes every read that waits.
+    pub(super) fn wake_all_history_reads(&mut self) {
+        self.history.wakeups = Wakeups::default();
+    }
+
     /// Called after entries were applied.
     #[inline]
     pub(super) fn wake_history_reads(&mut self) {

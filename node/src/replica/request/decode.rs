@@ -21,7 +21,7 @@ use crate::meta::change::MetaChange;
 use crate::meta::order::Order;
 use crate::meta::recovery::Recovery;
 use crate::replica::expiry::request as expiry_request;
-use crate::replica::{hashes, indexing, lock_request, long_poll, patch, transaction};
+use crate::replica::{hashes, indexing, lock_request, long_poll, patch, transaction, transfer};
 
 impl ShardRequest {
     /// Whether frames of this kind are requests to one shard.
@@ -46,6 +46,7 @@ impl ShardRequest {
             FrameKind::Scan => decode_scan(body, ring),
             FrameKind::Verify => hashes::decode_verify(body),
             FrameKind::IndexProgress | FrameKind::VerifyIndex => indexing::decode(kind, body),
+            FrameKind::Transfer => transfer::decode(body),
             FrameKind::ShardOrder => decode_order(body),
             FrameKind::ClusterRead => decode_meta_read(body),
             FrameKind::ClusterChange => decode_meta_change(body),

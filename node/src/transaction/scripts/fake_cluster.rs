@@ -28,6 +28,7 @@ use crate::replica::command_operation;
 use crate::replica::request::{ClientRequest, KeyOperation, ShardOperation, ShardRequest};
 use crate::replica::responder::{ReplySink, Responder};
 use crate::replica::transaction::ScannedRange;
+use crate::replica::transfer::NewLocks;
 use crate::transaction::host::{HostExt as _, outcome_of};
 use crate::transaction::wire::send;
 use crate::transaction::{Host, Proposal, Shard, TransactionService, settle_write};
@@ -447,6 +448,10 @@ impl Shard for ShardState {
     }
 
     fn has_waiters(&self) -> bool {
+        false
+    }
+
+    fn is_draining(&self, _: NewLocks<'_>, _: Instant) -> bool {
         false
     }
 

@@ -1,0 +1,99 @@
+//! The leader's part in a split or a merge: it drains locks, wakes the requests for a sealed range, and holds the
+//! progress. `crate::transfer` drives it, on the replica's core. All of it is in memory; safety never depends on it.
+
+use bytes::Bytes;
+use krita_proto::ring::HashRange;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+use prost::Message as _;
+
+use crate::machine::command::transfer::TransferId;
+use crate::replica::Replica;
+use crate::replica::request::{Checked, Decoded, KeyOperation, Route, ShardOperation, malformed};
+
+/// A request to a shard's leader about a transfer. `peer.proto` describes each.
+#[derive(Clone, Debug)]
+pub(crate) enum TransferRequest {
+    Inspect,
+    /// An encoded command, which only the leader decodes.
+    Propose(Bytes),
+    AwaitTakeOver(TransferId),
+    Drain(TransferId),
+}
+
+/// The locks that a leader rejects, so that the existing ones end.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Drain {
+    /// Locks on the keys of this range. Range locks and freezes are always rejected.
+    pub(crate) keys: Option<HashRange>,
+    pub(crate) until: Instant,
+}
+
+/// The locks that a transaction is about to take on one shard.
+#[derive(Clone, Copy)]
+pub(crate) enum NewLocks<'a> {
+    Keys(&'a [KeyOperation]),
+    /// A range lock or a freeze.
+    Span,
+}
+
+/// What a replica keeps in memory about its transfer.
+#[derive(Default)]
+pub(super) struct TransferLeader {
+    drain: Option<Drain>,
+    progress: Option<Box<v1::TransferProgress>>,
+}
+
+impl<R: Runtime> Replica<R> {
+    /// Starts, extends or ends the drain.
+    pub(crate) fn set_drain(&mut self, drain: Option<Drain>) {
+        self.transfer.drain = drain;
+    }
+
+    /// Whether these locks must be rejected, because they would delay a seal or a take-over.
+    pub(crate) fn is_draining(&self, locks: NewLocks<'_>, now: Instant) -> bool {
+        self.transfer.drain.is_some_and(|drain| {
+            now < drain.until
+                && match locks {
+                    NewLocks::Span => true,
+                    NewLocks::Keys(operations) => drain.keys.is_some_and(|range| {
+                        operations.iter().any(|operation| range.contains_key(&operation.key))
+                    }),
+                }
+        })
+    }
+
+    /// Makes every request that waits for a lock, a key or a change check again whether the shard owns its keys.
+    pub(crate) fn wake_waiting_requests(&mut self) {
+        self.has_freed_keys = true;
+        self.subscriptions.notify_all();
+        self.wake_all_history_reads();
+    }
+
+    /// How far the transfer of which this replica leads the source has come.
+    pub(crate) fn transfer_progress(&self) -> Option<v1::TransferProgress> {
+        self.transfer.progress.as_deref().filter(|_| self.is_leader()).cloned()
+    }
+
+    pub(crate) fn set_transfer_progress(&mut self, progress: Option<v1::TransferProgress>) {
+        self.transfer.progress = progress.map(Box::new);
+    }
+}
+
+impl TransferRequest {
+    pub(crate) fn from_wire(action: Option<v1::transfer::Action>) -> Self {
+        match action {
+            None => Self::Inspect,
+            Some(v1::transfer::Action::Command(command)) => Self::Propose(command),
+            Some(v1::transfer::Action::AwaitTakeOver(id)) => Self::AwaitTakeOver(TransferId(id)),
+            Some(v1::transfer::Action::Drain(id)) => Self::Drain(TransferId(id)),
+        }
+    }
+}
+
+/// Decodes a `Transfer`.
+pub(super) fn decode(body: &Bytes) -> Decoded {
+    let v1::Transfer { shard, timeout_ms, action } = v1::Transfer::decode(body.clone()).map_err(malformed)?;
+    let operation = ShardOperation::Transfer(Box::new(TransferRequest::from_wire(action)));
+    Ok(Checked::new(Route::to_shard(shard)?, operation, timeout_ms))
+}

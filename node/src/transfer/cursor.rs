@@ -1,0 +1,128 @@
+//! Where the source of a transfer continues. Each import carries it, and the target stores it in its state machine.
+//!
+//! ```text
+//! offset  size  field, little-endian
+//!      0     8  term of the sender
+//!      8    12  position in the journal: log index (8) and ordinal (4)
+//!     20     8  keys sent
+//!     28     8  bytes sent
+//!     36     1  part: 1 = keys, 2 = history, 3 = journal, 4 = sessions, 5 = complete
+//!     37     -  for keys, history and sessions: where that part continues
+//! ```
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use krita_raft::{Index, Term};
+
+use crate::machine::ownership::journal::JournalPosition;
+use crate::machine::sessions::SessionCursor;
+
+const HEADER_BYTES: usize = 37;
+
+const KEYS: u8 = 1;
+const HISTORY: u8 = 2;
+const JOURNAL: u8 = 3;
+const SESSIONS: u8 = 4;
+const COMPLETE: u8 = 5;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Cursor {
+    /// The term of the source's leader that sent the last import. It only rises.
+    pub(super) term: Term,
+    /// The changes from here on have yet to be sent.
+    pub(super) journal: JournalPosition,
+    pub(super) keys: u64,
+    pub(super) bytes: u64,
+    pub(super) part: Part,
+}
+
+/// What is sent next, in this order.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Part {
+    /// The keys from this one on.
+    Keys(Bytes),
+    /// The history from this item on.
+    History(Bytes),
+    /// What the journal names, until the source has sealed and nothing is left.
+    Journal,
+    Sessions(SessionCursor),
+    /// The target may take over.
+    Complete,
+}
+
+impl Cursor {
+    /// The start of a copy, for a leader that has applied its log through `applied`. The copy contains those changes.
+    pub(super) fn start(term: Term, applied: Index) -> Self {
+        let journal = JournalPosition { index: applied.next().0, ordinal: 0 };
+        Self { term, journal, keys: 0, bytes: 0, part: Part::Keys(Bytes::new()) }
+    }
+
+    /// Whether a forced recovery has discarded entries that the cursor depends on: either changes of the source that
+    /// were sent, or imports of the target for which the source has trimmed its journal.
+    pub(super) fn is_invalid(&self, term: Term, journal_floor: &[u8]) -> bool {
+        term.follows_recovery(self.term) || self.journal.key()[..] < *journal_floor
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(HEADER_BYTES);
+        out.put_u64_le(self.term.0);
+        out.put_u64_le(self.journal.index);
+        out.put_u32_le(self.journal.ordinal);
+        out.put_u64_le(self.keys);
+        out.put_u64_le(self.bytes);
+        let mut put_part = |number, from: &[u8]| {
+            out.put_u8(number);
+            out.put_slice(from);
+        };
+        match &self.part {
+            Part::Keys(from) => put_part(KEYS, from),
+            Part::History(from) => put_part(HISTORY, from),
+            Part::Journal => put_part(JOURNAL, &[]),
+            Part::Sessions(from) => put_part(SESSIONS, &from.to_bytes()),
+            Part::Complete => put_part(COMPLETE, &[]),
+        }
+        out.freeze()
+    }
+
+    /// `None` unless [`Self::encode`] wrote the bytes.
+    pub(super) fn decode(encoded: &Bytes) -> Option<Self> {
+        let mut header = encoded.get(..HEADER_BYTES)?;
+        let term = Term(header.get_u64_le());
+        let journal = JournalPosition { index: header.get_u64_le(), ordinal: header.get_u32_le() };
+        let (keys, bytes) = (header.get_u64_le(), header.get_u64_le());
+        let part = match (header.get_u8(), encoded.slice(HEADER_BYTES..)) {
+            (KEYS, from) => Part::Keys(from),
+            (HISTORY, from) => Part::History(from),
+            (JOURNAL, _) => Part::Journal,
+            (SESSIONS, from) => Part::Sessions(SessionCursor::from_bytes(&from)?),
+            (COMPLETE, _) => Part::Complete,
+            _ => return None,
+        };
+        Some(Self { term, journal, keys, bytes, part })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_part_survives_encoding() {
+        let from = Bytes::from_static(b"from");
+        let sessions = Part::Sessions(SessionCursor::START);
+        for part in [Part::Keys(from.clone()), Part::History(from), Part::Journal, sessions, Part::Complete] {
+            let cursor = Cursor { keys: 7, bytes: 900, part, ..Cursor::start(Term(3), Index(41)) };
+            let encoded = cursor.encode();
+            assert_eq!(Cursor::decode(&encoded), Some(cursor));
+            assert!((0..HEADER_BYTES).all(|length| Cursor::decode(&encoded.slice(..length)).is_none()));
+        }
+    }
+
+    #[test]
+    fn a_forced_recovery_of_either_shard_invalidates_the_cursor() {
+        let (cursor, floor) =
+            (Cursor::start(Term(3), Index(41)), |index| JournalPosition { index, ordinal: 0 }.key());
+        assert!(!cursor.is_invalid(Term(9), &[]) && !cursor.is_invalid(Term(9), &floor(42)));
+        assert!(cursor.is_invalid(Term(9), &floor(43)), "the target has lost imports");
+        assert!(cursor.is_invalid(Term(1 << 30), &[]), "the source has lost changes");
+    }
+}

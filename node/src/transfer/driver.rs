@@ -1,0 +1,223 @@
+//! Executes the jobs that split and merge shards, and removes emptied shards. It acts only on the leader of shard 0.
+//!
+//! Each job has its own task, so that no other work delays the change of the map. [`super::plan`] derives every step
+//! from replicated state. A new leader loses only the reason why a job is being cancelled.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::select;
+use krita_runtime::{Instant, Runtime, TaskClass};
+
+use crate::cluster::host::{MetaGroup, ShardRequests};
+use crate::context::{Handles, Lifecycle, LogClock};
+use crate::machine::command::transfer::TransferId;
+use crate::meta::{
+    Command, Job, JobKind, JobNumber, JobState, META_SHARD, MetaState, Shard, ShardNumber, Transfer,
+    TransferPhase,
+};
+use crate::transfer::RETRY_INTERVAL;
+use crate::transfer::plan::{Next, Situation, is_unused};
+use crate::transfer::remote::{Remote, Report};
+
+/// How often a job's progress is recorded in shard 0.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The pause after a failed long poll, or a failed change of the map. The range may be paused meanwhile.
+const SWITCH_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How often an emptied shard is checked.
+const REMOVAL_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct TransferDriver<R: Runtime> {
+    runtime: R,
+    lifecycle: Rc<Lifecycle>,
+    clock: Rc<LogClock<R>>,
+    tasks: RefCell<BTreeSet<Task>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Task {
+    Drive(JobNumber),
+    Remove(ShardNumber),
+}
+
+/// The task of one job.
+struct JobDriver<'a, R: Runtime, H> {
+    driver: &'a TransferDriver<R>,
+    host: &'a H,
+    number: JobNumber,
+}
+
+/// What a job's task remembers between rounds.
+struct Memory {
+    failure: Option<&'static str>,
+    reported_at: Instant,
+}
+
+impl<R: Runtime> TransferDriver<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        let (runtime, lifecycle, clock) =
+            (handles.runtime.clone(), handles.lifecycle.clone(), handles.clock.clone());
+        Self { runtime, lifecycle, clock, tasks: RefCell::default() }
+    }
+
+    /// Starts the missing tasks, if this core leads shard 0.
+    pub(crate) fn tick(self: &Rc<Self>, host: &(impl MetaGroup + ShardRequests + Clone + 'static)) {
+        let Some(state) = self.leader_state(host) else { return };
+        let emptied = state.map().shards().filter(|(number, shard)| is_emptied(*number, shard));
+        let jobs = state.transfers().map(|(job, _)| Task::Drive(job));
+        for task in jobs.chain(emptied.map(|(number, _)| Task::Remove(number))) {
+            if self.tasks.borrow_mut().insert(task) {
+                self.runtime.spawn(
+                    TaskClass::Foreground,
+                    "drive-transfer",
+                    self.clone().run(host.clone(), task),
+                );
+            }
+        }
+    }
+
+    async fn run(self: Rc<Self>, host: impl MetaGroup + ShardRequests, task: Task) {
+        match task {
+            Task::Drive(number) => {
+                let job = JobDriver { driver: &*self, host: &host, number };
+                select(pin!(job.take_steps()), pin!(job.switch_after_take_over())).await;
+            }
+            Task::Remove(shard) => {
+                self.try_to_remove(&host, shard).await;
+                self.runtime.sleep(REMOVAL_INTERVAL).await;
+            }
+        }
+        self.tasks.borrow_mut().remove(&task);
+    }
+
+    /// Participants treat a removed coordinator's transactions as aborted, so its commit decisions must have ended.
+    async fn try_to_remove(&self, host: &(impl MetaGroup + ShardRequests), shard: ShardNumber) {
+        let Some(state) = self.leader_state(host) else { return };
+        let Some(expected) = state.map().shard(shard).map(|shard| shard.version) else { return };
+        let remote = Remote { host, shard: shard.0, id: TransferId::default() };
+        let is_idle = |report: Report| {
+            !report.is_in_use && !report.ownership.is_plain() && report.ownership.range().is_none()
+        };
+        if is_unused(&state, shard) || remote.inspect().await.is_ok_and(is_idle) {
+            host.try_command(&Command::RemoveShard { shard, expected }).await;
+        }
+    }
+
+    fn leader_state(&self, host: &impl MetaGroup) -> Option<Arc<MetaState>> {
+        let is_running = !self.lifecycle.is_ending() && !self.lifecycle.is_stopping();
+        host.leader_state().filter(|_| is_running).map(|(_, state)| state)
+    }
+}
+
+impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
+    /// Runs until the job has ended, or this node no longer leads.
+    async fn take_steps(&self) {
+        let mut memory = Memory { failure: None, reported_at: self.driver.runtime.now() };
+        while let Some((state, job, transfer)) = self.current() {
+            let target = self.remote(transfer.target).inspect().await.ok();
+            let source = self.remote(transfer.source).inspect().await.ok();
+            let (source, target) = (source.as_ref(), target.as_ref());
+            let situation = Situation { state: &state, job: &job, transfer, source, target };
+            if !self.take_step(&situation, &mut memory).await {
+                self.driver.runtime.sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Returns whether the job has advanced.
+    async fn take_step(&self, situation: &Situation<'_>, memory: &mut Memory) -> bool {
+        let (job, expected) = (self.number, situation.job.version);
+        match situation.next() {
+            Next::Wait => {
+                self.report_progress(situation, memory).await;
+                false
+            }
+            Next::Order(shard, action) => {
+                let slice_count = situation.state.map().ring().slice_count();
+                let result = self.remote(shard).commit(slice_count, action.clone(), Vec::new()).await;
+                match &result {
+                    Ok(_) => {
+                        tracing::info!(job = job.0, shard = shard.0, ?action, "committed a transfer step")
+                    }
+                    Err(failure) => {
+                        tracing::debug!(job = job.0, reason = failure.message, "transfer step failed")
+                    }
+                }
+                result.is_ok()
+            }
+            Next::Switch => self.switch().await,
+            Next::Fail(reason) => {
+                tracing::warn!(job = job.0, reason, "cancelling a split or merge");
+                memory.failure = Some(reason);
+                self.host.try_command(&Command::CancelJob { job, expected }).await
+            }
+            Next::Finish => {
+                let (state, failure) = match (situation.transfer.phase, memory.failure) {
+                    (TransferPhase::Switched, _) => (JobState::Done, ""),
+                    (TransferPhase::Copying, Some(reason)) => (JobState::Failed, reason),
+                    (TransferPhase::Copying, None) => (JobState::Cancelled, ""),
+                };
+                self.host
+                    .try_command(&Command::FinishJob { job, expected, state, failure: failure.to_owned() })
+                    .await
+            }
+        }
+    }
+
+    /// Keeps a long poll open on the target, and changes the map as soon as it has taken over. Never returns.
+    async fn switch_after_take_over(&self) {
+        while let Some((_, _, transfer)) =
+            self.current().filter(|(.., it)| it.phase == TransferPhase::Copying)
+        {
+            let is_fine = match self.remote(transfer.target).await_take_over().await {
+                Ok(report) if report.has_taken_over(transfer.range) => self.switch().await,
+                Ok(report) => report.stage(TransferId(self.number.0)).moving_range().is_some(),
+                Err(_) => false,
+            };
+            if !is_fine {
+                self.driver.runtime.sleep(SWITCH_RETRY_INTERVAL).await;
+            }
+        }
+        std::future::pending().await
+    }
+
+    async fn switch(&self) -> bool {
+        let Some((_, job, _)) = self.current() else { return false };
+        let at_ms = self.driver.clock.now_ms();
+        self.host.try_command(&Command::SwitchRing { job: job.number, expected: job.version, at_ms }).await
+    }
+
+    async fn report_progress(&self, situation: &Situation<'_>, memory: &mut Memory) {
+        let (job, now) = (situation.job, self.driver.runtime.now());
+        let progress = situation.source.and_then(|source| source.progress.as_ref());
+        let done = progress.filter(|progress| progress.job == job.number.0).map_or(0, |it| it.bytes_copied);
+        if done > job.done && now >= memory.reported_at + PROGRESS_INTERVAL {
+            memory.reported_at = now;
+            let report = Command::ReportProgress { job: job.number, expected: job.version, done };
+            // A lost report is replaced by the next.
+            drop(self.host.propose_command(&report).await);
+        }
+    }
+
+    /// The job, unless it has ended or this node no longer leads.
+    fn current(&self) -> Option<(Arc<MetaState>, Job, Transfer)> {
+        let state = self.driver.leader_state(self.host)?;
+        let job = state.job(self.number).filter(|job| !job.state.has_ended())?.clone();
+        let JobKind::Transfer(transfer) = job.kind else { return None };
+        Some((state, job, transfer))
+    }
+
+    fn remote(&self, shard: ShardNumber) -> Remote<'a, H> {
+        Remote { host: self.host, shard: shard.0, id: TransferId(self.number.0) }
+    }
+}
+
+fn is_emptied(number: ShardNumber, shard: &Shard) -> bool {
+    number != META_SHARD && shard.arc_start.is_none() && shard.transfer.is_none()
+}

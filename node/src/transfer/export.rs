@@ -1,0 +1,179 @@
+//! Reads the contents of one import from a pinned view of the source, in bounded time and memory.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use krita_engine::{Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};
+use krita_proto::keys::successor;
+use krita_proto::ring::HashRange;
+use krita_runtime::Runtime;
+
+use crate::base::failure::Failure;
+use crate::history::export as history;
+use crate::machine::command::transfer::{ImportBatch, KeyState, TRANSFER_ITEMS_MAX};
+use crate::machine::ownership::journal::{JournalPosition, Journaled, parse_item};
+use crate::machine::spaces::JOURNAL;
+use crate::replica::reads::read_failure;
+use crate::replica::source::Source;
+use crate::transfer::cursor::Part;
+
+/// The most keys that one round examines. Every replica of the target applies an import without yielding.
+const PAGE_ITEMS_MAX: usize = 256;
+const JOURNAL_ITEMS_MAX: usize = 512;
+
+/// The most bytes of an import, unless it has only one item.
+const COPY_BYTES_MAX: usize = 128 << 10;
+pub(super) const CATCH_UP_BYTES_MAX: usize = 1 << 20;
+
+/// The most values that are read concurrently.
+const READS_AT_ONCE: usize = 16;
+
+const _: () = assert!(PAGE_ITEMS_MAX <= TRANSFER_ITEMS_MAX && JOURNAL_ITEMS_MAX <= TRANSFER_ITEMS_MAX);
+
+/// Fills one import.
+pub(super) struct Exporter<R: Runtime> {
+    source: Rc<Source<R>>,
+    view: PinnedView<R>,
+    range: HashRange,
+    batch: ImportBatch,
+    /// The number of keys in `batch`.
+    keys: u64,
+}
+
+/// How far an import has read the journal.
+pub(super) struct JournalRead {
+    pub(super) next: JournalPosition,
+    /// The view has no later item.
+    pub(super) is_at_end: bool,
+}
+
+/// The next keys of a shard from `start` on.
+pub(super) async fn page_from<R: Runtime>(
+    view: &PinnedView<R>,
+    start: &[u8],
+) -> Result<ScanPage<(Bytes, Slot)>, Failure> {
+    let range = ScanRange { start, end: None, direction: Direction::Forward };
+    view.page(range, PAGE_ITEMS_MAX).await.map_err(failure)
+}
+
+impl<R: Runtime> Exporter<R> {
+    pub(super) fn new(source: Rc<Source<R>>, view: PinnedView<R>, range: HashRange) -> Self {
+        Self { source, view, range, batch: ImportBatch::default(), keys: 0 }
+    }
+
+    /// The import, and its number of keys. Releases the view.
+    pub(super) fn finish(self) -> (ImportBatch, u64) {
+        (self.batch, self.keys)
+    }
+
+    /// Adds the range's next keys, expired ones included, and returns what follows them.
+    pub(super) async fn keys(&mut self, start: &[u8]) -> Result<Part, Failure> {
+        let page = page_from(&self.view, start).await?;
+        let mut next = page.examined_to.as_deref().map(successor);
+        let (mut selected, mut budget) = (Vec::new(), ByteBudget::new(COPY_BYTES_MAX));
+        for (key, slot) in page.items.into_iter().filter(|(key, _)| self.range.contains_key(key)) {
+            if !budget.admit(key.len() + slot.value_length() as usize) {
+                next = Some(key);
+                break;
+            }
+            selected.push((key, slot));
+        }
+        self.add_values(selected).await?;
+        Ok(next.map_or_else(|| Part::History(Bytes::new()), Part::Keys))
+    }
+
+    /// Adds the range's next history records, and returns what follows them.
+    pub(super) async fn history(&mut self, start: &[u8]) -> Result<Part, Failure> {
+        let exported = history::scan(&self.view, self.range, start, COPY_BYTES_MAX).await?;
+        exported.records.into_iter().for_each(|record| self.batch.history(record));
+        Ok(exported.next.map_or(Part::Journal, Part::History))
+    }
+
+    /// Adds the current state of what the next items of the journal name. A key is sent once, however often it changed.
+    pub(super) async fn journal(&mut self, start: JournalPosition) -> Result<JournalRead, Failure> {
+        let items = self.view.scan_space(JOURNAL, &start.key(), None, JOURNAL_ITEMS_MAX, usize::MAX).await;
+        let items: Option<Vec<_>> =
+            items.map_err(failure)?.iter().map(|(item, _)| parse_item(item)).collect();
+        let items =
+            items.ok_or_else(|| Failure::unavailable("an item of the transfer's journal is malformed"))?;
+        let mut read = JournalRead { next: start, is_at_end: items.len() < JOURNAL_ITEMS_MAX };
+        let keys: Vec<&Bytes> = items.iter().filter_map(|(_, named)| data_key(named)).collect();
+        let mut slots = self.view.get_many(&keys).await.map_err(failure)?.into_iter();
+        let (mut selected, mut seen, mut budget) =
+            (Vec::new(), BTreeSet::new(), ByteBudget::new(CATCH_UP_BYTES_MAX));
+        for (position, named) in &items {
+            let is_admitted = match named {
+                Journaled::Key(key) => match slots.next().expect("every key has a result") {
+                    _ if !seen.insert(key) => true,
+                    Some(slot) => budget
+                        .admit(key.len() + slot.value_length() as usize)
+                        .then(|| selected.push((key.clone(), slot)))
+                        .is_some(),
+                    None => budget.admit(key.len()).then(|| self.add_deleted(key.clone())).is_some(),
+                },
+                Journaled::HistoryRecord(key) => match history::get(&self.view, key).await? {
+                    Some(record) => {
+                        budget.admit(record.value().len()).then(|| self.batch.history(record)).is_some()
+                    }
+                    None => true,
+                },
+            };
+            if !is_admitted {
+                read.is_at_end = false;
+                break;
+            }
+            read.next = position.next();
+        }
+        self.add_values(selected).await?;
+        Ok(read)
+    }
+
+    fn add_deleted(&mut self, key: Bytes) {
+        self.keys += 1;
+        self.batch.delete(key);
+    }
+
+    /// Fails if any value can be neither read nor fetched from another replica.
+    async fn add_values(&mut self, keys: Vec<(Bytes, Slot)>) -> Result<(), Failure> {
+        self.source.runtime.pause().await;
+        let reads = stream::iter(&keys).map(|(key, slot)| self.source.value(key, slot));
+        let values: Vec<_> = reads.buffered(READS_AT_ONCE).collect().await;
+        for ((key, slot), value) in keys.into_iter().zip(values) {
+            let state = KeyState { version: slot.version.0, deadline: slot.deadline };
+            self.batch.put(key, value.map_err(failure)?, slot.checksum, state);
+            self.keys += 1;
+        }
+        Ok(())
+    }
+}
+
+/// Limits the size of an import. The first item always fits.
+struct ByteBudget {
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl ByteBudget {
+    fn new(bytes_max: usize) -> Self {
+        Self { bytes: 0, bytes_max }
+    }
+
+    fn admit(&mut self, bytes: usize) -> bool {
+        let fits = self.bytes == 0 || self.bytes + bytes <= self.bytes_max;
+        self.bytes += bytes;
+        fits
+    }
+}
+
+fn data_key(named: &Journaled) -> Option<&Bytes> {
+    match named {
+        Journaled::Key(key) => Some(key),
+        Journaled::HistoryRecord(_) => None,
+    }
+}
+
+fn failure(error: ReadError) -> Failure {
+    read_failure(&error)
+}

@@ -1,0 +1,130 @@
+//! Executes splits and merges, which transfer a hash range from a source shard to a target shard.
+//! `docs/internals/sharding.md` describes the design, and `crate::machine::ownership` applies the steps.
+//!
+//! Nothing here is durable: all progress is in the logs of the two shards and of shard 0, so any new leader resumes.
+//! The core's tick starts a task for each led shard that has work. Without a transfer, no task runs.
+//!
+//! | Module | Runs on | Role |
+//! |---|---|---|
+//! | `driver` | The leader of shard 0 | Executes the job, and removes emptied shards |
+//! | `plan` | | Decides the driver's next step |
+//! | `service` | Both leaders | Serves the `Transfer` requests of the driver and of the source |
+//! | `remote` | | Sends those requests |
+//! | `sender` | The source's leader | Sends the imports, seals, and orders the take-over |
+//! | `export`, `cursor`, `pacing` | | What the sender sends, where it continues, and when |
+//! | `upkeep` | Any leader | Purges leftovers, and follows the map after a forced recovery |
+//! | `leader` | | A task's access to the replica, for one term |
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use krita_runtime::{Runtime, TaskClass};
+
+use crate::cluster::host::ShardRequests;
+use crate::context::{Handles, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet};
+use crate::machine::command::transfer::{Outgoing, TransferId};
+use crate::machine::ownership::Stage;
+use crate::metrics::CoreMetrics;
+use crate::peers::Peers;
+use crate::replica::Replica;
+use crate::transfer::leader::Leader;
+use crate::transfer::sender::Sender;
+use crate::transfer::upkeep::Reset;
+
+mod cursor;
+mod driver;
+mod export;
+mod leader;
+mod pacing;
+mod plan;
+mod remote;
+mod sender;
+mod service;
+mod upkeep;
+
+pub(crate) use driver::TransferDriver;
+
+/// How long a task rests after a failure, or while it waits for another shard.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Does the part of transfers that belongs to the shards which one core leads.
+pub(crate) struct Transfers<R: Runtime> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    lifecycle: Rc<Lifecycle>,
+    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    peers: Rc<Peers<R>>,
+    metrics: Rc<CoreMetrics>,
+    /// The shards that have a task.
+    working: RefCell<BTreeSet<u32>>,
+}
+
+/// What a shard's leader has to do.
+enum Work {
+    Send(TransferId, Outgoing),
+    Purge,
+    Reset(Reset),
+}
+
+impl<R: Runtime> Transfers<R> {
+    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            node: handles.node.clone(),
+            lifecycle: handles.lifecycle.clone(),
+            replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            peers: handles.peers.clone(),
+            metrics: handles.metrics.clone(),
+            working: RefCell::default(),
+        }
+    }
+
+    /// Starts a task for each shard that has work. Reads nothing from disk, and proposes nothing.
+    pub(crate) fn tick(self: &Rc<Self>, host: &(impl ShardRequests + Clone + 'static)) {
+        let mut tasks = Vec::new();
+        for replica in self.replicas.serving().iter().flat_map(|serving| serving.replicas.values()) {
+            if let Some(work) = self.work_of(replica)
+                && self.working.borrow_mut().insert(replica.shard())
+            {
+                tasks.push((Leader::new(self.clone(), replica), work));
+            }
+        }
+        // A task may start at once, so the replicas must not be borrowed. The tasks pace themselves: at a low priority,
+        // a busy core would never catch up with its journal.
+        for (leader, work) in tasks {
+            self.runtime.spawn(
+                TaskClass::Foreground,
+                "transfer",
+                self.clone().run(host.clone(), leader, work),
+            );
+        }
+    }
+
+    async fn run(self: Rc<Self>, host: impl ShardRequests, leader: Leader<R>, work: Work) {
+        match work {
+            Work::Send(id, outgoing) => Sender::new(&leader, &host, id, outgoing).run().await,
+            Work::Purge => upkeep::purge(&leader).await,
+            Work::Reset(reset) => upkeep::reset(&leader, reset).await,
+        }
+        self.replicas.with_replica(leader.shard(), |replica| replica.set_transfer_progress(None));
+        self.working.borrow_mut().remove(&leader.shard());
+    }
+
+    /// What the replica's shard needs now; nothing if the replica does not lead it.
+    fn work_of(&self, replica: &Replica<R>) -> Option<Work> {
+        let ownership = leader::led_machine(replica)?.ownership();
+        if let Some(reset) = self.needed_reset(replica, ownership) {
+            return Some(Work::Reset(reset));
+        }
+        if let Stage::Offered(outgoing) | Stage::Sealed(outgoing) = ownership.stage() {
+            return Some(Work::Send(ownership.last_transfer(), *outgoing));
+        }
+        upkeep::must_purge(ownership).then_some(Work::Purge)
+    }
+}

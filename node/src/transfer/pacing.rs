@@ -1,0 +1,124 @@
+//! Decides when the leader of a source works and when it waits. Pure: the caller passes in the time.
+
+use std::time::Duration;
+
+use krita_runtime::Instant;
+
+/// Bulk work moves at most 32 MB per second.
+const COST_NS_PER_BYTE: u64 = 31;
+
+/// A slow round is followed by a rest of at most this, so that a transfer also finishes in an overloaded cluster.
+const REST_MAX: Duration = Duration::from_millis(50);
+
+/// How long a sender may try to reach the end of the journal.
+const BEHIND_MAX: Duration = Duration::from_secs(600);
+
+/// How long one attempt to seal rejects new locks.
+const DRAIN_MAX: Duration = Duration::from_secs(1);
+
+/// The pause after a failed attempt to seal doubles within these bounds.
+const BACKOFF_MIN: Duration = Duration::from_secs(2);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// How long to rest after a round of bulk work. The time of a round includes its commit, so bulk work slows down when
+/// the cluster is busy, and never uses more than half of a core.
+pub(super) fn rest_after(round: Duration, bytes: u64) -> Duration {
+    round.min(REST_MAX).max(Duration::from_nanos(COST_NS_PER_BYTE * bytes).saturating_sub(round))
+}
+
+/// Follows a sender that has not reached the end of the journal.
+#[derive(Default)]
+pub(super) struct CatchUp {
+    /// When it fell behind.
+    since: Option<Instant>,
+    behind_for: Duration,
+    /// The log indexes after the last import: of the cursor, and of the last applied entry.
+    last: Option<(u64, u64)>,
+}
+
+impl CatchUp {
+    /// Records an import. Returns whether it passed twice as many entries as were applied since the previous one, so
+    /// that the sender can afford to rest.
+    pub(super) fn record(&mut self, now: Instant, sent: u64, applied: u64) -> bool {
+        self.behind_for = now.since(*self.since.get_or_insert(now));
+        self.last.replace((sent, applied)).is_some_and(|(sent_before, applied_before)| {
+            sent.saturating_sub(sent_before) > 2 * applied.saturating_sub(applied_before)
+        })
+    }
+
+    /// Whether the range changes too fast to be transferred.
+    pub(super) fn is_hopeless(&self) -> bool {
+        self.behind_for > BEHIND_MAX
+    }
+}
+
+/// Alternates between attempts to seal, which reject new locks, and pauses in which transactions run.
+#[derive(Default)]
+pub(super) struct SealSchedule {
+    /// The end of the current attempt.
+    until: Option<Instant>,
+    backoff: Duration,
+    not_before: Instant,
+}
+
+/// What the leader may do now.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SealTurn {
+    /// Reject new locks until this time, and seal once the existing ones have ended.
+    Drain(Instant),
+    /// An attempt has just failed.
+    Failed,
+    Wait,
+}
+
+impl SealSchedule {
+    pub(super) fn turn(&mut self, now: Instant) -> SealTurn {
+        match self.until {
+            Some(until) if now < until => SealTurn::Drain(until),
+            Some(until) => {
+                self.backoff = (2 * self.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
+                (self.until, self.not_before) = (None, until + self.backoff);
+                SealTurn::Failed
+            }
+            None if now < self.not_before => SealTurn::Wait,
+            None => SealTurn::Drain(*self.until.insert(now + DRAIN_MAX)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ms(milliseconds: u64) -> Duration {
+        Duration::from_millis(milliseconds)
+    }
+
+    #[test]
+    fn rest_follows_the_time_and_the_bytes_of_a_round() {
+        assert_eq!(rest_after(ms(3), 1_000), ms(3));
+        assert_eq!(rest_after(ms(900), 1_000), REST_MAX);
+        assert_eq!(rest_after(ms(96), 16_000_000), ms(400));
+    }
+
+    #[test]
+    fn a_sender_rests_only_while_it_gains_and_stops_after_ten_minutes() {
+        let (at, mut catch_up) = (|time| Instant::default() + ms(time), CatchUp::default());
+        assert!(!catch_up.record(at(0), 500, 9_000));
+        assert!(catch_up.record(at(10), 1_000, 9_100));
+        assert!(!catch_up.record(at(600_000), 1_500, 9_400) && !catch_up.is_hopeless());
+        catch_up.record(at(600_001), 2_000, 9_900);
+        assert!(catch_up.is_hopeless());
+    }
+
+    #[test]
+    fn a_drain_lasts_a_second_and_its_backoff_doubles() {
+        let (at, mut schedule) = (|time| Instant::default() + ms(time), SealSchedule::default());
+        let turns = [0, 999, 1_000, 2_999, 3_000, 4_000, 7_999, 8_000].map(|time| schedule.turn(at(time)));
+        let (drain, failed, wait) = (|until| SealTurn::Drain(at(until)), SealTurn::Failed, SealTurn::Wait);
+        assert_eq!(
+            turns,
+            [drain(1_000), drain(1_000), failed, wait, drain(4_000), failed, wait, drain(9_000)]
+        );
+    }
+}

@@ -1,0 +1,190 @@
+//! Decides the next step of a transfer: a pure function of the metadata and of the two shards' reports.
+//!
+//! The driver reads the job, then the target, then the source. Every step of the target follows one of the source, and
+//! every change of the map follows one of the target. So only a forced recovery can make a later reading lag an earlier.
+
+use krita_proto::ring::HashRange;
+
+use crate::machine::command::transfer::{Outgoing, TransferAction, TransferId};
+use crate::machine::ownership::Stage;
+use crate::meta::{
+    Job, JobKind, JobState, MemberState, MetaState, ShardNumber, Transfer, TransferKind, TransferPhase,
+};
+use crate::transfer::remote::{Report, share_of};
+
+const NO_SPACE: &str = "a replica of the target shard does not have enough free disk space";
+const TARGET_LOST: &str = "the new shard has lost the majority of its replicas";
+const ENDED_BY_SHARD: &str = "a shard cancelled the transfer; its leader's log has the reason";
+
+/// What the driver does next.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Next {
+    Wait,
+    /// Commit this step in a shard's log.
+    Order(ShardNumber, TransferAction),
+    /// Change the map.
+    Switch,
+    /// Cancel the job for this reason.
+    Fail(&'static str),
+    /// End the job: as done after the switch, and as cancelled before it.
+    Finish,
+}
+
+/// One job, and what its shards have reported; `None` if a shard is unavailable.
+pub(super) struct Situation<'a> {
+    pub(super) state: &'a MetaState,
+    pub(super) job: &'a Job,
+    pub(super) transfer: Transfer,
+    pub(super) source: Option<&'a Report>,
+    pub(super) target: Option<&'a Report>,
+}
+
+/// How far one shard has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Side {
+    Unavailable,
+    NotStarted,
+    /// It has offered or accepted.
+    Started,
+    Sealed,
+    Released,
+    Cancelled,
+    /// It was reset, or is a target that has taken over or abandoned.
+    Ended,
+}
+
+impl Situation<'_> {
+    pub(super) fn next(&self) -> Next {
+        let (source, target) = (self.side(self.source), self.side(self.target));
+        match self.transfer.phase {
+            TransferPhase::Copying if self.has_taken_over() => Next::Switch,
+            TransferPhase::Copying => self.before_switch(source, target),
+            TransferPhase::Switched => self.after_switch(source, target),
+        }
+    }
+
+    fn before_switch(&self, source: Side, target: Side) -> Next {
+        let is_cancelling = self.job.state == JobState::Cancelling;
+        match source {
+            Side::Unavailable => Next::Wait,
+            Side::NotStarted | Side::Started if is_cancelling => self.order_source(TransferAction::Cancel),
+            Side::NotStarted | Side::Started => self.start(source, target),
+            // Only the source's log decides, so a cancellation comes too late.
+            Side::Sealed => self.await_take_over(target, self.transfer.source),
+            // A forced recovery of shard 0 has discarded the switch.
+            Side::Released => Next::Switch,
+            Side::Cancelled | Side::Ended if !is_cancelling => Next::Fail(ENDED_BY_SHARD),
+            Side::Cancelled | Side::Ended => match target {
+                // A new shard is removed, even if it is unavailable.
+                _ if self.transfer.kind == TransferKind::Split => Next::Finish,
+                Side::Unavailable => Next::Wait,
+                Side::NotStarted | Side::Started => self.order_target(TransferAction::Abandon),
+                Side::Sealed | Side::Released | Side::Cancelled | Side::Ended => Next::Finish,
+            },
+        }
+    }
+
+    /// Starts both shards, and then checks that the target can continue.
+    fn start(&self, source_side: Side, target_side: Side) -> Next {
+        let Transfer { range, target: number, .. } = self.transfer;
+        let (Some(source), Some(target)) = (self.source, self.target) else {
+            return if self.is_new_shard_lost() { Next::Fail(TARGET_LOST) } else { Next::Wait };
+        };
+        let is_purging = source.is_purging() || target.is_purging();
+        match target_side {
+            Side::NotStarted if is_purging || !self.has_voters() => Next::Wait,
+            Side::NotStarted if target.free_bytes <= self.needed_bytes(source) => Next::Fail(NO_SPACE),
+            Side::NotStarted => self.order_target(TransferAction::Accept(range)),
+            Side::Started if target.free_bytes == 0 => Next::Fail(NO_SPACE),
+            Side::Started if source_side == Side::NotStarted => {
+                self.order_source(TransferAction::Offer(Outgoing { range, target: number.0 }))
+            }
+            Side::Started | Side::Unavailable => Next::Wait,
+            Side::Sealed | Side::Released | Side::Cancelled | Side::Ended => Next::Fail(ENDED_BY_SHARD),
+        }
+    }
+
+    /// The source has sealed. If the target can never take over, the range goes to `owner`, to which the map assigns it.
+    fn await_take_over(&self, target: Side, owner: ShardNumber) -> Next {
+        match target {
+            Side::Unavailable | Side::Started => Next::Wait,
+            Side::NotStarted => self.order_target(TransferAction::Accept(self.transfer.range)),
+            Side::Sealed | Side::Released | Side::Cancelled | Side::Ended => self.reset(owner),
+        }
+    }
+
+    fn after_switch(&self, source: Side, target: Side) -> Next {
+        match source {
+            Side::Unavailable => Next::Wait,
+            // The source has lost its seal, and serves the range too.
+            Side::NotStarted | Side::Started | Side::Cancelled => self.reset(self.transfer.source),
+            Side::Sealed if self.has_taken_over() => self.order_source(TransferAction::Release),
+            Side::Sealed => self.await_take_over(target, self.transfer.target),
+            Side::Released | Side::Ended if target == Side::Unavailable => Next::Wait,
+            Side::Released | Side::Ended if !self.has_taken_over() => self.reset(self.transfer.target),
+            // Until then the planner would overestimate the source's size.
+            Side::Released | Side::Ended if self.source.is_some_and(Report::is_purging) => Next::Wait,
+            Side::Released | Side::Ended => Next::Finish,
+        }
+    }
+
+    fn side(&self, report: Option<&Report>) -> Side {
+        report.map_or(Side::Unavailable, |report| match report.stage(TransferId(self.job.number.0)) {
+            Stage::None => Side::NotStarted,
+            Stage::Offered(_) | Stage::Importing(_) => Side::Started,
+            Stage::Sealed(_) => Side::Sealed,
+            Stage::Released => Side::Released,
+            Stage::Cancelled => Side::Cancelled,
+            Stage::TakenOver | Stage::Abandoned | Stage::Reset => Side::Ended,
+        })
+    }
+
+    fn has_taken_over(&self) -> bool {
+        self.target.is_some_and(|target| target.has_taken_over(self.transfer.range))
+    }
+
+    /// Whether the range would be as safe on the target as it is on the source, or as it needs to be.
+    fn has_voters(&self) -> bool {
+        let voters = |shard| self.state.map().shard(shard).map_or(0, |shard| shard.voters().count());
+        voters(self.transfer.target)
+            >= voters(self.transfer.source)
+                .min(self.state.settings().get(crate::meta::Setting::ReplicationFactor) as usize)
+    }
+
+    /// Whether a split's target lacks a quorum. It has nothing that the source lacks, so the split is cancelled.
+    fn is_new_shard_lost(&self) -> bool {
+        let Some(shard) = self.state.map().shard(self.transfer.target) else { return false };
+        let members = shard.voters().filter_map(|voter| self.state.member(voter.node()));
+        let live = members.filter(|member| !member.is_down() && member.state != MemberState::Retired).count();
+        self.transfer.kind == TransferKind::Split && 2 * live <= shard.voters().count()
+    }
+
+    /// The range's estimated size, and half as much for the log entries that wait for a checkpoint.
+    fn needed_bytes(&self, source: &Report) -> u64 {
+        let owned = self.state.map().range_of(self.transfer.source).unwrap_or(HashRange::ALL);
+        let bytes = share_of(source.stored_bytes, self.transfer.range, owned);
+        bytes.saturating_add(bytes / 2)
+    }
+
+    fn reset(&self, shard: ShardNumber) -> Next {
+        Next::Order(shard, TransferAction::Reset(self.state.map().range_of(shard)))
+    }
+
+    fn order_source(&self, action: TransferAction) -> Next {
+        Next::Order(self.transfer.source, action)
+    }
+
+    fn order_target(&self, action: TransferAction) -> Next {
+        Next::Order(self.transfer.target, action)
+    }
+}
+
+/// Whether the shard was created for a split that was cancelled, so that it has never owned anything.
+pub(super) fn is_unused(state: &MetaState, shard: ShardNumber) -> bool {
+    state.jobs().filter(|job| job.state.has_ended()).any(|job| match job.kind {
+        JobKind::Transfer(Transfer { kind, target, phase, .. }) => {
+            (kind, target, phase) == (TransferKind::Split, shard, TransferPhase::Copying)
+        }
+        JobKind::Change(_) | JobKind::Drain(_) | JobKind::Decommission(_) => false,
+    })
+}

@@ -1,0 +1,166 @@
+//! Serves `Transfer` requests on a shard's leader: it proposes the steps that the driver and the source send, and
+//! reports the shard's state.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+
+use crate::base::failure::Failure;
+use crate::machine::command::WriteCommand;
+use crate::machine::command::transfer::{TransferAction, TransferId};
+use crate::machine::ownership::Stage;
+use crate::machine::spaces::HISTORY;
+use crate::machine::{Machine, Outcome};
+use crate::meta::{SHARDING_SINCE, node_of};
+use crate::replica::Replica;
+use crate::replica::responder::Responder;
+use crate::replica::transfer::{Drain, TransferRequest};
+use crate::transfer::Transfers;
+use crate::transfer::leader::{Leader, deposed};
+use crate::transfer::remote::poll_duration;
+
+/// How often a waiting request checks the shard.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a target rejects range locks and freezes after a request to drain, and how long that request waits for
+/// the existing ones. The source's journal grows meanwhile.
+const DRAIN_DURATION: Duration = Duration::from_millis(500);
+const DRAIN_WAIT_MAX: Duration = Duration::from_millis(50);
+
+impl<R: Runtime> Transfers<R> {
+    /// Responds to a request for a shard that this core leads.
+    pub(crate) async fn serve(
+        self: Rc<Self>,
+        shard: u32,
+        request: TransferRequest,
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        responder.result(self.execute(shard, request, deadline).await);
+    }
+
+    pub(super) async fn execute(
+        self: &Rc<Self>,
+        shard: u32,
+        request: TransferRequest,
+        deadline: Instant,
+    ) -> Result<v1::TransferReply, Failure> {
+        if self.meta.feature() < SHARDING_SINCE {
+            return Err(Failure::needs_upgrade("splitting and merging shards"));
+        }
+        let leader = self.replicas.inspect(shard, |replica| Leader::new(self.clone(), replica));
+        let leader = leader.ok_or_else(deposed)?;
+        // This also waits until a new leader has applied its log.
+        leader.confirm(deadline).await?;
+        match request {
+            TransferRequest::Inspect => {}
+            TransferRequest::Propose(command) => propose(&leader, &command, deadline).await?,
+            TransferRequest::AwaitTakeOver(id) => {
+                let until = leader.now() + poll_duration(deadline.since(leader.now()));
+                let has_taken_over = |machine: &Machine| {
+                    let ownership = machine.ownership();
+                    ownership.last_transfer() == id && *ownership.stage() == Stage::TakenOver
+                };
+                wait_for(&leader, until, has_taken_over).await?;
+            }
+            TransferRequest::Drain(id) => drain(&leader, id).await?,
+        }
+        leader.inspect(|replica, machine| self.report(replica, machine))
+    }
+
+    fn report(&self, replica: &Replica<R>, machine: &Machine) -> v1::TransferReply {
+        let transactions = machine.transactions();
+        v1::TransferReply {
+            ownership: machine.ownership().encode().unwrap_or_default(),
+            ready_indexes: ready_indexes(machine).collect(),
+            stored_bytes: copied_bytes(replica) + replica.index_bytes(),
+            free_bytes: self.free_bytes(replica),
+            in_use: transactions.decided().next().is_some()
+                || replica.source().views.has_snapshot_of(replica.shard()),
+            progress: replica.transfer_progress(),
+        }
+    }
+
+    /// The free space beyond the reserve on the fullest disk that has a replica of the shard.
+    fn free_bytes(&self, replica: &Replica<R>) -> u64 {
+        let free_bytes = replica.raft().configuration().members().into_iter().map(|id| {
+            let space = match id == replica.id() {
+                true => self.peers.own_room(),
+                false => self.peers.room_of(node_of(id).0, replica.shard()),
+            };
+            if space.is_full() { 0 } else { space.free_bytes }
+        });
+        free_bytes.min().unwrap_or(0).saturating_sub(self.node.config().disk_reserve_bytes)
+    }
+}
+
+/// The ids of the indexes that queries can use.
+pub(super) fn ready_indexes(machine: &Machine) -> impl Iterator<Item = u64> + '_ {
+    machine.indexes().live().iter().filter(|index| !index.is_building()).map(|index| index.definition.id.0)
+}
+
+/// The approximate size of what a transfer of the whole shard would send.
+pub(super) fn copied_bytes<R: Runtime>(replica: &Replica<R>) -> u64 {
+    let (store, shard) = (replica.store(), replica.engine_shard());
+    store.data_bytes(shard) + store.space_bytes(shard, HISTORY)
+}
+
+async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Instant) -> Result<(), Failure> {
+    let command = WriteCommand::decode(command).and_then(|command| command.verify_values().map(|()| command));
+    let command = command.map_err(|error| Failure::invalid(error.to_string()))?;
+    let step = command.transfer().filter(|step| step.shard == leader.shard());
+    let step = step.ok_or_else(|| Failure::invalid("the command must be a transfer step for this shard"))?;
+    let is_take_over = matches!(step.action, TransferAction::TakeOver(_));
+    if is_take_over {
+        drain(leader, step.id).await?;
+    }
+    let outcome = leader.commit_with(step.clone(), command.operations().to_vec(), deadline).await?;
+    if outcome != Outcome::Finished {
+        return Err(Failure::unavailable(format!(
+            "the shard cannot apply this transfer step now: {outcome:?}"
+        )));
+    }
+    if is_take_over {
+        leader.change(|replica| replica.set_drain(None))?;
+    }
+    Ok(())
+}
+
+/// Rejects new range locks and freezes on a target, and waits briefly for the existing ones to end.
+async fn drain<R: Runtime>(leader: &Leader<R>, id: TransferId) -> Result<(), Failure> {
+    let is_importing = leader.inspect(|_, machine| {
+        let ownership = machine.ownership();
+        ownership.last_transfer() == id && matches!(ownership.stage(), Stage::Importing(_))
+    })?;
+    if !is_importing {
+        return Ok(());
+    }
+    let now = leader.now();
+    leader.change(|replica| replica.set_drain(Some(Drain { keys: None, until: now + DRAIN_DURATION })))?;
+    let is_drained = |machine: &Machine| {
+        let (mut prepared, locks) = (machine.transactions().prepared(), machine.transactions().locks());
+        !prepared.any(|id| locks.holds_ranges(&id) || locks.is_frozen_by(&id))
+    };
+    match wait_for(leader, now + DRAIN_WAIT_MAX, is_drained).await? {
+        true => Ok(()),
+        false => Err(Failure::unavailable("the shard has a range lock or is frozen")),
+    }
+}
+
+/// Returns whether the condition held in time.
+async fn wait_for<R: Runtime>(
+    leader: &Leader<R>,
+    until: Instant,
+    condition: impl Fn(&Machine) -> bool,
+) -> Result<bool, Failure> {
+    loop {
+        let holds = leader.inspect(|_, machine| condition(machine))?;
+        if holds || leader.now() >= until {
+            return Ok(holds);
+        }
+        leader.rest(POLL_INTERVAL).await;
+    }
+}
