@@ -34,9 +34,18 @@ pub(super) fn beside_one_node<F: Future<Output = ()> + 'static>(
     plan.value_cache_bytes = value_cache_bytes;
     // The memory budget follows this, and must leave one connection enough to reach its own limits.
     plan.block_cache_bytes = 1 << 30;
+    beside_planned_node(seed, &plan, script);
+}
+
+/// Runs `script` beside the only node of a plan, which has the plan's most cores.
+pub(super) fn beside_planned_node<F: Future<Output = ()> + 'static>(
+    seed: u64,
+    plan: &Plan,
+    script: impl FnOnce(Alone) -> F + 'static,
+) {
     let simulation = Simulation::new(seed, plan.options());
-    let cluster = Cluster::new(&simulation, &plan);
-    cluster.boot(0);
+    let cluster = Cluster::new(&simulation, plan);
+    cluster.boot_on(0, plan.cores_max);
     let (address, client) = (cluster.addresses().remove(0), simulation.add_host("client"));
     simulation.block_on(client, move |runtime| async move {
         let mut alone = loop {

@@ -4,6 +4,7 @@
 //! clients do; a lane adds the hash ranges that a divided slice needs.
 
 mod resharder;
+pub mod scripts;
 
 use std::rc::Rc;
 

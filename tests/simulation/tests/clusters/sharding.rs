@@ -17,3 +17,23 @@ fn every_workload_stays_correct_while_shards_split_and_merge() {
         }
     }
 }
+
+#[test]
+fn retry_and_settle_follow_a_merge() {
+    sharding::scripts::retry_and_settle_follow_a_merge();
+}
+
+#[test]
+fn snapshot_and_scan_survive_a_merge() {
+    sharding::scripts::snapshot_and_scan_survive_a_merge();
+}
+
+#[test]
+fn batch_is_applied_once_in_a_divided_slice() {
+    sharding::scripts::batch_is_applied_once_in_a_divided_slice();
+}
+
+#[test]
+fn wait_continues_across_a_merge() {
+    sharding::scripts::wait_continues_across_a_merge();
+}

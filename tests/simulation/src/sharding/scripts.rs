@@ -1,0 +1,210 @@
+//! Single requests before and after a split or a merge, on one node with two cores and two slices. Each function is a
+//! test, and panics if it fails.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join;
+use krita_node::meta::Setting;
+use krita_proto::error::ErrorCode;
+use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::operation::Operation;
+use krita_runtime::Clock as _;
+use krita_runtime::sim::Random;
+use kritaclient::core::call::Attempt;
+use kritaclient::core::message::{Request, Response};
+
+use crate::alone::{Alone, LIMIT, beside_planned_node};
+use crate::plan::Plan;
+
+const PAUSE: Duration = Duration::from_millis(100);
+const ATTEMPTS_MAX: usize = 200;
+
+/// Sends a request until it has a final response, which must be of its kind.
+macro_rules! call {
+    ($node:expr, $request:ident -> $response:ident, $message:expr) => {
+        match call($node, Request::$request($message)).await {
+            Ok(Response::$response(reply)) => reply,
+            other => panic!("unexpected response: {other:?}"),
+        }
+    };
+}
+
+/// A put is applied, and its slice is merged into another shard. A retry and `Settle` return the first outcome.
+pub fn retry_and_settle_follow_a_merge() {
+    run(async |node| {
+        let request_id = new_id(node, 1).await;
+        let put = v1::Put { key: key_in(4), value: "1".into(), request_id, ..Default::default() };
+        let first = call!(node, Put -> Write, put.clone());
+        merge(node, 2, 1, 1).await;
+        let retry = call!(node, Put -> Write, put);
+        let served_by = retry.served_by.expect("a reply names its server");
+        assert_eq!((retry.version, served_by.shard, served_by.shard_number), (first.version, 2, 1));
+        let settled =
+            call!(node, Settle -> Settle, v1::Settle { shard: 2, request_id, ..Default::default() });
+        assert_eq!((settled.applied, settled.version), (true, first.version));
+    });
+}
+
+/// A snapshot is read by slice from the former owner, on another core. A running scan continues at the new owner.
+pub fn snapshot_and_scan_survive_a_merge() {
+    run(async |node| {
+        let mut keys = [key_in(3), key_in(4)];
+        keys.sort();
+        put_all(node, &keys, "old").await;
+        let snapshot = call!(node, Moment -> Moment, v1::Moment { shard: 1, ..Default::default() });
+        let start = Bytes::from_static(b"k");
+        let scan = v1::Scan { shard: 2, start, scan_id: 5, items_max: 1, ..Default::default() };
+        let applied_index = call!(node, Scan -> Scan, scan.clone()).applied_index;
+        merge(node, 2, 1, 1).await;
+        put_all(node, &keys, "new").await;
+
+        let page =
+            call!(node, Scan -> Scan, v1::Scan { start: keys[1].clone(), applied_index, ..scan.clone() });
+        assert_eq!((page.held, values(&page)), (false, vec![&b"new"[..]]));
+        let of_snapshot = v1::Scan {
+            scan_id: snapshot.scan_id,
+            applied_index: snapshot.applied_index[1],
+            held_by: snapshot.held_by[1],
+            of_moment: true,
+            keep: true,
+            items_max: 10,
+            ..scan
+        };
+        assert_eq!(values(&call!(node, Scan -> Scan, of_snapshot.clone())), [b"old", b"old"]);
+        call!(node, Scan -> Scan, v1::Scan { release: true, ..of_snapshot.clone() });
+        assert_eq!(call(node, Request::Scan(of_snapshot)).await.err(), Some(ErrorCode::SnapshotEnded));
+    });
+}
+
+/// A batch is applied once, whether a shard boundary divides its keys at its first attempt or at a retry.
+pub fn batch_is_applied_once_in_a_divided_slice() {
+    run(async |node| {
+        let puts = [3, 4]
+            .map(|quarter| Operation::Put(v1::OperationPut { key: key_in(quarter), ..Default::default() }));
+        let (before, after) = (new_id(node, 1).await, new_id(node, 2).await);
+        let first = call!(node, Batch -> Batch, batch(&puts, before)).results;
+        let setting = Setting::ClientLevelMin.number();
+        change(node, Change::Setting(v1::ClusterSetting { setting, value: CLIENT_LEVEL_HASH_RANGES.into() }))
+            .await;
+        let position = Some(HashRange::of_slice(4, 4).first());
+        change(node, Change::Split(v1::ClusterSplit { shard: 2, position })).await;
+        await_shards(node, 3).await;
+
+        assert_eq!(call!(node, Batch -> Batch, batch(&puts, before)).results, first);
+        let second = call!(node, Batch -> Batch, batch(&puts, after)).results;
+        for (quarter, result) in [3, 4].into_iter().zip(&second) {
+            let stored = call!(node, Get -> Get, v1::Get { key: key_in(quarter), ..Default::default() });
+            assert!(stored.version == result.version && result.version > first[0].version);
+        }
+        assert_eq!(call(node, Request::Batch(batch(&puts, None))).await.err(), Some(ErrorCode::RangeMoved));
+
+        merge(node, 3, 2, 0).await;
+        assert_eq!(call!(node, Batch -> Batch, batch(&puts, after)).results, second);
+    });
+}
+
+/// A `Wait` that is parked on a merge's source reports a write to the target.
+pub fn wait_continues_across_a_merge() {
+    run(async |node| {
+        let (mut link, runtime) = (node.another_link().await, node.runtime.clone());
+        let put = v1::Put { key: key_in(4), value: "1".into(), ..Default::default() };
+        // Once snapshots work, the feature version allows waits too.
+        call!(node, Moment -> Moment, v1::Moment { shard: 1, ..Default::default() });
+        let wait = Request::Wait(v1::Wait { key: key_in(4), wait_ms: 30_000, ..Default::default() });
+        let write = async {
+            merge(node, 2, 1, 1).await;
+            call!(node, Put -> Write, put).version
+        };
+        let (woken, version) = join(link.call(&runtime, &wait, 4 * LIMIT), write).await;
+        assert!(matches!(&woken, Ok(Response::Get(reply)) if reply.version == version), "{woken:?}");
+    });
+}
+
+fn run(script: impl AsyncFnOnce(&mut Alone) + 'static) {
+    let mut plan = Plan::draw(&Random::new(7));
+    (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (1, 2, 2, 64 << 20);
+    beside_planned_node(7, &plan, |mut node| async move { script(&mut node).await });
+}
+
+async fn call(node: &mut Alone, request: Request) -> Result<Response, ErrorCode> {
+    for _ in 0..ATTEMPTS_MAX {
+        match node.link.call(&node.runtime, &request, LIMIT).await {
+            Ok(response) => return Ok(response),
+            Err(Attempt::Refused(error)) => match error.code {
+                ErrorCode::NotLeader | ErrorCode::NotReady | ErrorCode::Unavailable => {
+                    node.runtime.sleep(PAUSE).await
+                }
+                code => return Err(code),
+            },
+            Err(other) => panic!("no response: {other:?}"),
+        }
+    }
+    panic!("{request:?} is never served");
+}
+
+/// Repeats a change until the cluster accepts it, which it does not while the previous transfer is running.
+async fn change(node: &mut Alone, change: Change) {
+    let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
+    for _ in 0..ATTEMPTS_MAX {
+        if call(node, request.clone()).await.is_ok() {
+            return;
+        }
+        node.runtime.sleep(PAUSE).await;
+    }
+    panic!("{request:?} is never accepted");
+}
+
+async fn merge(node: &mut Alone, shard: u32, neighbour: u32, ranges: usize) {
+    change(node, Change::Merge(v1::ClusterMerge { shard, neighbour })).await;
+    await_shards(node, ranges).await;
+}
+
+/// Waits until the status lists this many ranges; 0 = the ring is plain.
+async fn await_shards(node: &mut Alone, ranges: usize) {
+    for _ in 0..ATTEMPTS_MAX {
+        let status = call!(node, ClusterStatus -> ClusterStatus, v1::ClusterStatus::default());
+        assert_eq!(status.shards.len(), 2, "there is always one row for each slice");
+        if status.ranges.len() == ranges {
+            return;
+        }
+        node.runtime.sleep(PAUSE).await;
+    }
+    panic!("the transfer does not end");
+}
+
+/// The first request id of a session.
+async fn new_id(node: &mut Alone, session: u64) -> Option<v1::RequestId> {
+    let now_ms = call!(node, ClusterStatus -> ClusterStatus, v1::ClusterStatus::default()).log_time_ms;
+    let register_until_ms = now_ms + 25_000;
+    Some(v1::RequestId {
+        session,
+        sequence: 1,
+        lowest_unacknowledged: 1,
+        register_until_ms,
+        ..Default::default()
+    })
+}
+
+/// A key in one quarter of the ring, from 1.
+fn key_in(quarter: u32) -> Bytes {
+    let mut keys = (0..1000).map(|number| Bytes::from(format!("k{number}")));
+    keys.find(|key| HashRange::of_slice(quarter, 4).contains_key(key)).expect("one of so many is")
+}
+
+async fn put_all(node: &mut Alone, keys: &[Bytes], value: &'static str) {
+    for key in keys {
+        call!(node, Put -> Write, v1::Put { key: key.clone(), value: value.into(), ..Default::default() });
+    }
+}
+
+fn batch(operations: &[Operation], request_id: Option<v1::RequestId>) -> v1::Batch {
+    let operations = operations.iter().map(|operation| v1::Operation { operation: Some(operation.clone()) });
+    v1::Batch { shard: 2, operations: operations.collect(), request_id, ..Default::default() }
+}
+
+fn values(page: &v1::ScanReply) -> Vec<&[u8]> {
+    page.items.iter().map(|item| &item.value[..]).collect()
+}
