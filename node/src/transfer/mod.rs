@@ -42,6 +42,8 @@ mod plan;
 mod remote;
 mod sender;
 mod service;
+#[cfg(test)]
+mod tests;
 mod upkeep;
 
 pub(crate) use driver::TransferDriver;

@@ -1,0 +1,107 @@
+//! What a transfer copies and purges.
+
+use krita_proto::routing::VALUE_BYTES_MAX;
+
+use super::*;
+use crate::history::export;
+use crate::machine::command::history::HistoryStep;
+use crate::machine::command::step::KeyRange;
+use crate::machine::command::{Action, Expiry, PutValue, RequestId};
+use crate::machine::spaces::JOURNAL;
+
+#[test]
+fn a_range_moves_under_writes_with_a_short_pause() {
+    run(async |fixture| {
+        fixture.fill(1_500).await;
+        let job = fixture.shift(1, QUARTER);
+        let longest = fixture.write_during(job, 1_500, MILLISECOND).await;
+        assert_eq!(fixture.job(job).state, JobState::Done);
+        assert!(longest < 200 * MILLISECOND, "a write took {longest:?}");
+        assert!(!fixture.ownership(1).has_foreign_keys(), "the job ends after the purge");
+        fixture.assert_intact(1).await;
+        fixture.assert_intact(2).await;
+        let view = fixture.context.store().pinned(ShardId(1)).unwrap();
+        assert!(view.scan_space(JOURNAL, &[], None, 1, 1).await.unwrap().is_empty());
+    });
+}
+
+#[test]
+fn large_values_and_deadlines_are_copied() {
+    run(async |fixture| {
+        let sizes = [10, VALUE_BYTES_MAX, 100 << 10, 100 << 10, 0];
+        for (key, size) in moving_keys().zip(sizes) {
+            let value = PutValue::new(&key, vec![7; size].into());
+            let action = Action::PutExpiring(value, Expiry::Lease { ttl_ms: 3_600_000 });
+            fixture.write(Operation { key, condition: Condition::None, action }).await;
+        }
+        let before = fixture.stored(1).await;
+        assert_eq!(fixture.end_of(fixture.shift(1, QUARTER)).await, JobState::Done);
+        assert!(fixture.stored(2).await == before && before.len() == sizes.len());
+    });
+}
+
+#[test]
+fn history_from_before_and_during_the_copy_moves() {
+    run(async |fixture| {
+        let record =
+            Step::History(HistoryStep::Record(vec![KeyRange { start: "a/".into(), end: "a0".into() }]));
+        fixture.step(1, ClientRequest::default(), Vec::new(), record).await.unwrap();
+        fixture.fill(600).await;
+        let range = HashRange::new(QUARTER, HALF - 1).unwrap();
+        let records = async |shard| {
+            let view = fixture.context.store().pinned(ShardId(shard)).unwrap();
+            let exported = export::scan(&view, range, &[], 1 << 20).await.unwrap();
+            assert_eq!(exported.next, None);
+            exported.records.iter().map(|record| record.value().clone()).collect::<Vec<_>>()
+        };
+        let before = records(1).await.len();
+        fixture.write_during(fixture.shift(1, QUARTER), 600, 5 * MILLISECOND).await;
+        let (source, target) = (records(1).await, records(2).await);
+        assert!(before > 0 && source.len() > before && target.starts_with(&source));
+    });
+}
+
+#[test]
+fn a_retry_on_the_target_returns_the_first_outcome() {
+    run(async |fixture| {
+        let register_until_ms = fixture.context.clock.now_ms() + 60_000;
+        let id = RequestId { session: 9, sequence: 1, lowest_unacknowledged: 1, register_until_ms };
+        let request = ClientRequest { id, ..Default::default() };
+        let version = fixture.write_as(request, put(moving_key(), "once")).await;
+        fixture.end_of(fixture.shift(1, QUARTER)).await;
+        assert_eq!(fixture.owner(&moving_key()), Some(2));
+        assert_eq!(fixture.write_as(request, put(moving_key(), "once")).await, version);
+    });
+}
+
+#[test]
+fn a_deleted_key_stays_deleted_when_its_range_returns() {
+    run(async |fixture| {
+        fixture.fill(100).await;
+        fixture.end_of(fixture.shift(1, QUARTER)).await;
+        fixture.write(Operation::delete(moving_key(), Condition::None)).await;
+        assert_eq!(fixture.end_of(fixture.merge(2)).await, JobState::Done);
+        fixture.assert_intact(1).await;
+    });
+}
+
+#[test]
+fn a_corrupt_value_is_never_skipped() {
+    run(async |fixture| {
+        let value = vec![b'#'; 4_000];
+        fixture.write(put(moving_key(), value.clone())).await;
+        let disk = fixture.context.simulation.disk(fixture.context.host);
+        let find = |file: std::path::PathBuf| {
+            let offset = disk.read(&file)?.windows(64).position(|window| window == &value[..64])?;
+            Some((file, offset as u64))
+        };
+        let (file, offset) = disk.files().into_iter().find_map(find).expect("the value is in the log");
+        disk.flip_byte(&file, offset);
+        let job = fixture.shift(1, QUARTER);
+        fixture.sleep(10 * SECOND).await;
+        assert_eq!(fixture.owner(&moving_key()), Some(1));
+        disk.flip_byte(&file, offset);
+        assert_eq!(fixture.end_of(job).await, JobState::Done);
+        fixture.assert_intact(2).await;
+    });
+}

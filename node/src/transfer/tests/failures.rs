@@ -1,0 +1,126 @@
+//! Leader changes, cancellations and forced recoveries during a transfer.
+
+use krita_raft::Index;
+
+use super::*;
+use crate::machine::command::transfer::{ImportBatch, TransferAction, TransferId, TransferStep};
+use crate::transfer::cursor::Cursor;
+
+impl Fixture {
+    /// Commits a step that no component has ordered.
+    async fn force(&self, shard: u32, job: JobNumber, action: TransferAction) {
+        let step = Step::Transfer(TransferStep { id: TransferId(job.0), shard, slice_count: 2, action });
+        assert_eq!(
+            self.step(shard, ClientRequest::default(), Vec::new(), step).await,
+            Some(Outcome::Finished)
+        );
+    }
+
+    /// Starts a shift whose target has accepted and has this cursor.
+    async fn shift_from(&self, cursor: Cursor) -> JobNumber {
+        self.meta_led_from.set(self.now() + SECOND);
+        let job = self.shift(1, QUARTER);
+        self.force(2, job, TransferAction::Accept(HashRange::new(QUARTER, HALF - 1).unwrap())).await;
+        self.force(2, job, ImportBatch::default().finish(0, cursor.encode()).0).await;
+        job
+    }
+
+    /// Gives a shard the term that follows a forced recovery.
+    async fn recover(&self, shard: u32) {
+        self.replica(shard, |replica| {
+            let (now, last) = (raft_time(self.now()), replica.raft().last_index());
+            replica.raft_mut().step_down(now);
+            replica.raft_mut().recover_alone(now, last).unwrap();
+        });
+        self.sleep(SECOND).await;
+    }
+}
+
+#[test]
+fn a_transfer_survives_new_leaders_before_and_after_every_step() {
+    run(async |fixture| {
+        fixture.fill(1_200).await;
+        fixture.fault.set(Fault::Elections);
+        let job = fixture.shift(1, QUARTER);
+        fixture.write_during(job, 1_200, 20 * MILLISECOND).await;
+        assert_eq!(fixture.job(job).state, JobState::Done);
+        fixture.assert_intact(1).await;
+        fixture.assert_intact(2).await;
+    });
+}
+
+#[test]
+fn a_cancelled_transfer_leaves_both_shards_as_they_were() {
+    run(async |fixture| {
+        fixture.fill(600).await;
+        fixture.lock(1, moving_key()).await;
+        let job = fixture.shift(1, QUARTER);
+        fixture.wait_until(|| fixture.phase(1) == "waiting for locks").await;
+        fixture.fault.set(Fault::Elections);
+        fixture.cancel(job);
+        assert_eq!(fixture.end_of(job).await, JobState::Cancelled);
+        assert_eq!(fixture.owner(&moving_key()), Some(1));
+        fixture.assert_intact(1).await;
+        fixture.assert_intact(2).await;
+    });
+}
+
+#[test]
+fn a_cancellation_after_the_seal_finishes_the_transfer() {
+    run(async |fixture| {
+        fixture.fill(100).await;
+        let transaction = fixture.lock(1, moving_key()).await;
+        let job = fixture.shift(1, QUARTER);
+        fixture.wait_until(|| fixture.phase(1) == "waiting for locks").await;
+        fixture.fault.set(Fault::Lost(2));
+        fixture.unlock(1, transaction).await;
+        fixture.wait_until(|| fixture.is_sealed(1)).await;
+        fixture.cancel(job);
+        fixture.sleep(2 * SECOND).await;
+        fixture.fault.set(Fault::None);
+        assert_eq!(fixture.end_of(job).await, JobState::Done);
+        fixture.assert_intact(2).await;
+    });
+}
+
+#[test]
+fn a_deposed_leader_does_not_continue_the_cursor_of_its_successor() {
+    run(async |fixture| {
+        fixture.fill(100).await;
+        let term = fixture.replica(1, |replica| replica.raft().term());
+        fixture.shift_from(Cursor::start(Term(term.0 + 1), Index(1_000))).await;
+        fixture.sleep(5 * SECOND).await;
+        assert!(matches!(fixture.ownership(2).stage(), Stage::Importing(incoming) if incoming.imports == 1));
+    });
+}
+
+#[test]
+fn a_forced_recovery_of_the_source_cancels_the_copy() {
+    run(async |fixture| {
+        fixture.fill(100).await;
+        let transaction = fixture.lock(1, moving_key()).await;
+        let job = fixture.shift(1, QUARTER);
+        fixture.wait_until(|| fixture.phase(1) == "waiting for locks").await;
+        fixture.recover(1).await;
+        fixture.unlock(1, transaction).await;
+        assert_eq!(fixture.end_of(job).await, JobState::Failed);
+        fixture.assert_intact(1).await;
+        fixture.assert_intact(2).await;
+    });
+}
+
+#[test]
+fn recovered_shards_that_lost_a_whole_transfer_follow_the_map() {
+    run(async |fixture| {
+        fixture.meta_led_from.set(fixture.now() + 3_600 * SECOND);
+        let job = fixture.shift(1, QUARTER);
+        let switch = Command::SwitchRing { job, expected: fixture.job(job).version, at_ms: 1 };
+        fixture.change_metadata(|state| apply(state, &switch)).unwrap();
+        fixture.recover(1).await;
+        assert!(fixture.ownership(1).is_plain(), "the driver is responsible while the job runs");
+        fixture.change_metadata(|state| meta::tests::transfers::end(state, job, JobState::Done)).unwrap();
+        fixture.wait_until(|| fixture.owner(&moving_key()).is_none()).await;
+        fixture.recover(2).await;
+        fixture.wait_until(|| fixture.owner(&moving_key()) == Some(2)).await;
+    });
+}

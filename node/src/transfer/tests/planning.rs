@@ -1,0 +1,123 @@
+//! The driver's decisions for a split, whose new group the other tests do not have, and after lost steps.
+
+use krita_proto::ring::HashRange;
+
+use crate::machine::command::WriteCommand;
+use crate::machine::command::transfer::{Outgoing, TransferAction, TransferId, TransferStep};
+use crate::machine::{KeyVersions, Machine};
+use crate::meta::tests::transfers::{end, resharding_state, split_at};
+use crate::meta::tests::{apply, formed, version_of};
+use crate::meta::{Command, JobNumber, JobState, MetaState, NodeNumber, ShardNumber};
+use crate::transfer::plan::{Next, Situation, is_unused};
+use crate::transfer::remote::Report;
+
+const JOB: JobNumber = JobNumber(1);
+const SOURCE: ShardNumber = ShardNumber(1);
+const TARGET: ShardNumber = ShardNumber(2);
+
+struct NoKeys;
+
+impl KeyVersions for NoKeys {
+    fn version(&self, _: &[u8]) -> Option<u64> {
+        None
+    }
+
+    fn counter(&self, _: &[u8]) -> Option<i64> {
+        None
+    }
+}
+
+fn halves() -> (HashRange, HashRange) {
+    HashRange::ALL.split_at(1 << 63).unwrap()
+}
+
+fn offer() -> TransferAction {
+    TransferAction::Offer(Outgoing { range: halves().1, target: TARGET.0 })
+}
+
+/// A cluster whose only shard has so many replicas, and is being split. The new shard has one voter, on node 2.
+fn splitting(replicas: u32) -> MetaState {
+    let mut state = resharding_state(formed(3, 1, replicas));
+    split_at(&mut state, SOURCE.0, 1 << 63, 2).unwrap();
+    state
+}
+
+fn switched() -> MetaState {
+    let mut state = splitting(1);
+    let expected = state.job(JOB).unwrap().version;
+    apply(&mut state, &Command::SwitchRing { job: JOB, expected, at_ms: 1 }).unwrap();
+    state
+}
+
+/// The report of a shard of 1,000 bytes that owned a range and has then applied these steps.
+fn report(owned: Option<HashRange>, actions: &[TransferAction]) -> Report {
+    let mut machine = Machine::owning(1, owned);
+    for (index, action) in (1..).zip(actions) {
+        let step = TransferStep { id: TransferId(JOB.0), shard: 1, slice_count: 1, action: action.clone() };
+        machine.apply(index, &WriteCommand::of_transfer(1, step, Vec::new()).unwrap(), &NoKeys);
+    }
+    Report {
+        ownership: machine.ownership().clone(),
+        stored_bytes: 1_000,
+        free_bytes: 751,
+        ..Report::default()
+    }
+}
+
+fn next(state: &MetaState, source: &[TransferAction], target: Option<&Report>) -> Next {
+    let (source, (_, transfer)) = (report(Some(HashRange::ALL), source), state.transfers().next().unwrap());
+    Situation { state, job: state.job(JOB).unwrap(), transfer, source: Some(&source), target }.next()
+}
+
+#[test]
+fn a_split_waits_for_the_replicas_of_its_new_shard() {
+    let empty = report(None, &[]);
+    assert_eq!(next(&splitting(3), &[], Some(&empty)), Next::Wait);
+    assert_eq!(
+        next(&splitting(1), &[], Some(&empty)),
+        Next::Order(TARGET, TransferAction::Accept(halves().1))
+    );
+}
+
+#[test]
+fn a_split_needs_space_for_its_share_of_the_source() {
+    let small = Report { free_bytes: 750, ..report(None, &[]) };
+    assert!(matches!(next(&splitting(1), &[], Some(&small)), Next::Fail(_)));
+}
+
+#[test]
+fn a_split_whose_only_voter_is_lost_ends_unless_it_has_sealed() {
+    let mut state = splitting(3);
+    assert_eq!(next(&state, &[], None), Next::Wait);
+    let down =
+        Command::ReportDown { number: NodeNumber(2), expected: version_of(&state, 2), down_since_ms: 1 };
+    apply(&mut state, &down).unwrap();
+    assert!(matches!(next(&state, &[], None), Next::Fail(_)));
+    assert_eq!(next(&state, &[offer(), TransferAction::Seal], None), Next::Wait);
+
+    let expected = state.job(JOB).unwrap().version;
+    apply(&mut state, &Command::CancelJob { job: JOB, expected }).unwrap();
+    assert_eq!(next(&state, &[], None), Next::Order(SOURCE, TransferAction::Cancel));
+    assert_eq!(next(&state, &[TransferAction::Cancel], None), Next::Finish);
+    assert!(!is_unused(&state, TARGET));
+    end(&mut state, JOB, JobState::Cancelled).unwrap();
+    assert!(is_unused(&state, TARGET) && !is_unused(&state, SOURCE));
+}
+
+#[test]
+fn after_the_switch_the_map_decides_about_lost_steps() {
+    let (state, (lower, upper)) = (switched(), halves());
+    let (owning, importing) = (report(Some(upper), &[]), report(None, &[TransferAction::Accept(upper)]));
+    let sealed = [offer(), TransferAction::Seal];
+    let released = [offer(), TransferAction::Seal, TransferAction::Release];
+    assert_eq!(
+        next(&state, &[offer()], Some(&owning)),
+        Next::Order(SOURCE, TransferAction::Reset(Some(lower)))
+    );
+    assert_eq!(next(&state, &sealed, Some(&importing)), Next::Wait, "the source sends the rest again");
+    assert_eq!(next(&state, &sealed, Some(&owning)), Next::Order(SOURCE, TransferAction::Release));
+    assert_eq!(
+        next(&state, &released, Some(&importing)),
+        Next::Order(TARGET, TransferAction::Reset(Some(upper)))
+    );
+}
