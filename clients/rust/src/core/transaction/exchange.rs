@@ -14,8 +14,8 @@ use crate::core::retry::RetryPolicy;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 
-/// One request of a transaction. The driver sends it like any other: with retries, always with the same anchor, and with
-/// a request id if its [kind](Exchange::kind) is a write.
+/// One request of a transaction. The driver sends it like any other: with retries, always with the same anchor, and
+/// with a request id if its [kind](Exchange::kind) is a write.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Exchange {
     message: Message,
