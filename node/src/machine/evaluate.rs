@@ -8,6 +8,7 @@ use krita_proto::routing::value_checksum;
 use crate::machine::command::{Action, Condition, Expiry, Operation, PutValue};
 use crate::machine::expiry::{deadline_after, has_expired, requeue};
 use crate::machine::transactions::Transactions;
+use crate::machine::versions::VERSIONS_PER_MS;
 use crate::machine::{Changes, KeyVersions, OperationOutcome, Outcome};
 
 const UNCHANGED: OperationOutcome = OperationOutcome { version: 0, existed: false, sum: None };
@@ -18,10 +19,9 @@ pub(super) struct Evaluation<'a> {
     pub(super) command_version: u64,
     /// The version that the changes get.
     pub(super) version: u64,
-    /// The shard's log time, from which the TTLs of leases count.
+    /// The shard's log time.
     pub(super) now_ms: u64,
-    /// The log time at which expiry is judged, and from which other TTLs count. For keys that the transaction has
-    /// locked, it is the time of the lock: a fault can delay a participant's commit long after the acknowledgement.
+    /// The log time at which expiry is judged. For keys that the transaction has locked, it is the time of the lock.
     pub(super) judged_ms: u64,
     pub(super) transactions: &'a Transactions,
 }
@@ -150,8 +150,11 @@ impl Evaluation<'_> {
         Ok(result)
     }
 
+    /// A participant counts a TTL from the time of the commit version, because a fault can delay its own commit long
+    /// after the acknowledgement. A lease must never be shorter than its replica's timer shows.
     fn ttl_start_ms(&self, expiry: Expiry) -> u64 {
-        if matches!(expiry, Expiry::Lease { .. }) { self.now_ms } else { self.judged_ms }
+        let decided_ms = (self.version / VERSIONS_PER_MS).max(self.judged_ms);
+        if matches!(expiry, Expiry::Lease { .. }) { self.now_ms } else { self.now_ms.min(decided_ms) }
     }
 }
 

@@ -287,8 +287,12 @@ impl Fixture {
     }
 
     pub(crate) async fn commit(&self, transaction: TransactionId) {
+        self.commit_at(transaction, 0).await;
+    }
+
+    async fn commit_at(&self, transaction: TransactionId, version: u64) {
         let writes = self.replica(|replica| replica.machine().transactions()?.prepared_writes(&transaction));
-        let step = Step::Finish { transaction, decision: Decision::Commit { version: 0 } };
+        let step = Step::Finish { transaction, decision: Decision::Commit { version } };
         self.step(writes.expect("it is prepared"), step).await;
     }
 
