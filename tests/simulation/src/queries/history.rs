@@ -46,6 +46,14 @@ pub(super) struct Read {
     pub(super) began: Duration,
     pub(super) ended: Duration,
     pub(super) found: Found,
+    pub(super) source: Source,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Source {
+    Current,
+    /// It may have a key after its deadline, because it does not wait for an older lock.
+    Snapshot,
 }
 
 #[derive(PartialEq, Eq, Debug)]
@@ -181,7 +189,8 @@ impl Read {
             match write.effect {
                 Effect::Put(document) => states.push(Some(document)),
                 Effect::PutExpiring(document, ttl) => {
-                    if self.began <= write.acknowledged.saturating_add(ttl).saturating_add(tolerance.late) {
+                    let latest = write.acknowledged.saturating_add(ttl).saturating_add(tolerance.late);
+                    if self.began <= latest || self.source == Source::Snapshot {
                         states.push(Some(document));
                     }
                     if self.ended >= (write.sent + ttl).saturating_sub(tolerance.early) {

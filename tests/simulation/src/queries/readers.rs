@@ -12,7 +12,7 @@ use kritaclient::core::message::{Request, Response};
 use kritaclient::core::query::Pager;
 use kritaclient::{Direction, Error, Query, Record};
 
-use super::history::{Found, History, Item, Read};
+use super::history::{Found, History, Item, Read, Source};
 use super::model::{Document, Field, PREFIX, Selection};
 use crate::scenario::Phase;
 use crate::scenario::client::Client;
@@ -71,14 +71,26 @@ async fn query(history: &History, client: &mut Client, selection: Selection) -> 
     let mut pager = Pager::new(paged(client, &selection));
     let items = read_items(client, &mut pager).await?;
     client.add("ordered queries", u64::from(selection.order_by.is_some()));
-    history.record_read(Read { selection, began, ended: client.now(), found: Found::Items(items) });
+    history.record_read(Read {
+        selection,
+        began,
+        ended: client.now(),
+        found: Found::Items(items),
+        source: Source::Current,
+    });
     Some(())
 }
 
 async fn count(history: &History, client: &mut Client, selection: Selection) -> Option<()> {
     let (mut pager, began) = (Pager::counting(selection.to_query()), client.now());
     read_pages(client, &mut pager).await?;
-    history.record_read(Read { selection, began, ended: client.now(), found: Found::Count(pager.count()) });
+    history.record_read(Read {
+        selection,
+        began,
+        ended: client.now(),
+        found: Found::Count(pager.count()),
+        source: Source::Current,
+    });
     Some(())
 }
 
@@ -100,7 +112,13 @@ async fn compare_on_snapshot(history: &History, client: &mut Client, selection: 
         // If the release fails, the view expires.
         let _ = client.worker.lane.run_within(CallKind::Read, shard, Request::Scan(release), 200).await;
     }
-    history.record_read(Read { selection, began, ended, found: Found::Items(items?) });
+    history.record_read(Read {
+        selection,
+        began,
+        ended,
+        found: Found::Items(items?),
+        source: Source::Snapshot,
+    });
     Some(())
 }
 
