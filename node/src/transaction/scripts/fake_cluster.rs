@@ -42,7 +42,7 @@ const COMMIT_TIME: Duration = Duration::from_millis(1);
 const TICK: Duration = Duration::from_millis(10);
 
 /// The wall clock when a script starts.
-pub(super) const START_MS: u64 = 1_800_000_000_000;
+const START_MS: u64 = 1_800_000_000_000;
 
 /// Reports an entry that a shard has applied.
 type Observer = Box<dyn Fn(u32, &WriteCommand, &Outcome)>;

@@ -50,7 +50,7 @@ use crate::transaction::wire::{STEP_TIMEOUT, send, step_message, step_message_fo
 
 mod fake_cluster;
 
-use fake_cluster::{FakeCluster, SHARD_COUNT, START_MS, digest};
+use fake_cluster::{FakeCluster, SHARD_COUNT, digest};
 
 /// How long the cluster runs after each command.
 const SETTLE_TIME: Duration = Duration::from_millis(20);
@@ -120,6 +120,8 @@ struct Script {
     simulation: Simulation,
     cluster: Rc<FakeCluster>,
     record: Rc<RefCell<Record>>,
+    /// Sessions can register for a second after this log time.
+    started_ms: u64,
 }
 
 impl Script {
@@ -134,7 +136,8 @@ impl Script {
         let host = simulation.add_host("cluster");
         let cluster =
             simulation.block_on(host, |runtime| async { FakeCluster::start(runtime, Box::new(observer)) });
-        Self { simulation, cluster, record }
+        let started_ms = cluster.host(0).clock_ms();
+        Self { simulation, cluster, record, started_ms }
     }
 
     /// Executes a command, and returns the events that follow.
@@ -176,7 +179,7 @@ impl Script {
             session: session.parse().unwrap(),
             sequence: 1,
             lowest_unacknowledged: 1,
-            register_until_ms: START_MS + 25_000,
+            register_until_ms: self.started_ms + 1_000,
             ..Default::default()
         });
         let is_option = |word: &str| word.starts_with("timeout=") || word.starts_with("session=");
