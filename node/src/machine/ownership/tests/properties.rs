@@ -42,6 +42,7 @@ struct World {
     keys: [Bytes; KEYS],
     boundary: u32,
     last_id: u64,
+    session: u64,
     job: Option<Job>,
     /// The version of each key's last change, and its value.
     expected: BTreeMap<Bytes, (u64, Option<i64>)>,
@@ -72,6 +73,7 @@ impl World {
             keys: keys_in(HashRange::ALL),
             boundary: 2,
             last_id: 0,
+            session: 1,
             job: None,
             expected,
             writes,
@@ -129,8 +131,14 @@ impl World {
 
     fn write(&mut self, operation: Operation) {
         let key = operation.key.clone();
-        let command = write(request(self.writes.len() as u64 + 1), vec![operation]);
+        let id = RequestId { session: self.session, ..request(self.writes.len() as u64 + 1) };
+        let command = write(id, vec![operation]);
         let Some(outcome) = self.submit(&command) else { return };
+        // Uniting two parts of a slice can close a session. Its client opens another.
+        if outcome == Outcome::SessionUnknown {
+            self.session += 1;
+            return;
+        }
         let Outcome::Applied(results) = &outcome else { panic!("{outcome:?}") };
         let (result, expected) = (results[0], self.expected.entry(key).or_default());
         if result.version != 0 {
