@@ -54,7 +54,10 @@ fn imported_keys_keep_their_versions_and_count_once_they_are_owned() {
 fn imported_lease_gets_its_full_ttl_from_the_take_over() {
     run(async |shard| {
         shard.start_sweeper();
+        // The timers cover the log time of the imported lease, and have run out by the take-over.
         let deadline = Deadline { at_ms: shard.now_ms(), lease_ms: 1_000 };
+        shard.write(put_with("earlier", Expiry::Lease { ttl_ms: 100 })).await;
+        shard.pass(500).await;
         import(&shard, &[("lock", "1".into(), KeyState { version: 9, deadline })]).await;
         shard.pass(3_500).await;
         take_over(&shard).await;
