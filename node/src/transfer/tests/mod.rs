@@ -347,7 +347,7 @@ impl ShardRequests for Rc<Fixture> {
         Ok(<M::Reply>::decode(&reply.encode_to_vec()[..]).unwrap())
     }
 
-    async fn advance_versions(&self, _: u32, _: u64, _: Duration) -> Result<(), Failure> {
+    async fn advance_versions(&self, _: (u32, HashRange), _: u64, _: Duration) -> Result<(), Failure> {
         unreachable!("transfers do not call it")
     }
 }
