@@ -139,6 +139,22 @@ impl Auditor {
         });
     }
 
+    /// Records a change that the cluster has made by itself.
+    pub(crate) fn record_automatic(&self, event: AuditEvent) {
+        if self.is_enabled() {
+            let (at, who, reason) = ((self.wall_clock)(), "cluster".to_owned(), String::new());
+            self.log.take(AuditRecord {
+                at,
+                who,
+                address: None,
+                door: "internal",
+                event,
+                outcome: "OK",
+                reason,
+            });
+        }
+    }
+
     #[inline]
     fn is_enabled(&self) -> bool {
         self.level.get() != Level::Off
@@ -210,6 +226,15 @@ mod tests {
         auditor.configure(&settings(Level::Writes));
         send_one_of_each(&auditor);
         assert_eq!(records.take()[2..], ["admin native put CONDITION_FAILED"]);
+    }
+
+    #[test]
+    fn automatic_changes_are_recorded_if_the_log_is_enabled() {
+        for (level, count) in [(Level::Off, 0), (Level::Admin, 1)] {
+            let (auditor, records) = auditor(level);
+            auditor.record_automatic(AuditEvent::new("shard split", ""));
+            assert_eq!(records.take(), vec!["cluster internal shard split OK"; count]);
+        }
     }
 
     #[test]

@@ -15,11 +15,11 @@ use serde::Serialize;
 pub struct AuditRecord {
     /// When it ended.
     pub at: WallTime,
-    /// `admin`, `token:NAME`, `anyone` (of a node without tokens), or `unknown`.
+    /// `admin`, `token:NAME`, `anyone` (of a node without tokens), `unknown`, or `cluster` for an automatic change.
     pub who: String,
     /// The other end of the connection, if it is known.
     pub address: Option<SocketAddr>,
-    /// `native` or `http`.
+    /// `native`, `http`, or `internal` for an automatic change.
     pub door: &'static str,
     /// What was asked for.
     pub event: AuditEvent,

@@ -10,6 +10,7 @@ use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::{CoreId, Instant, Runtime};
 
+use crate::base::audit::AuditEvent;
 use crate::base::failure::Failure;
 use crate::context::messages::{NodeRequest, Serve};
 use crate::meta::{Command, Effect, MetaState, Outcome};
@@ -62,6 +63,12 @@ pub(crate) trait ShardRequests {
         floor: u64,
         timeout: Duration,
     ) -> Result<(), Failure>;
+}
+
+/// The node's audit log.
+pub(crate) trait AuditTrail {
+    /// Records a change that the cluster has made by itself.
+    fn audit(&self, event: AuditEvent);
 }
 
 /// Sends requests to the cores of this node, including the calling one.

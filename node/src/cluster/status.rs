@@ -204,6 +204,7 @@ impl<R: Runtime> StatusReporter<R> {
             reply.problems.push(format!("a disk write has been stalled for {seconds} s"));
         }
         reply.storage = Some(storage);
+        reply.splits_waiting = self.meta.splits_waiting().iter().map(|shard| shard.0).collect();
         let gossip = self.meta.gossip_view();
         reply.shards_under_replicated = under_replicated(&self.peers, &gossip, serving);
         for replica in serving.replicas.values() {
@@ -368,6 +369,7 @@ fn merge(status: &mut v1::NodeStatusReply, part: v1::NodeStatusReply) {
     status.shards_led += part.shards_led;
     status.shards_with_leader += part.shards_with_leader;
     status.shards_under_replicated += part.shards_under_replicated;
+    status.splits_waiting.extend(part.splits_waiting);
     status.shards.extend(part.shards);
     status.slow_requests.extend(part.slow_requests);
     status.hot_keys.extend(part.hot_keys);

@@ -2,16 +2,21 @@
 //! each change to the other cores.
 
 use std::cell::{Ref, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::meta::{FEATURE_MIN, MetaState};
+use crate::meta::{FEATURE_MIN, MetaState, ShardNumber};
 use crate::peers::view::View;
+use crate::planner::Observed;
 
 /// The newest metadata that this core has received. It may be known before the core serves.
 #[derive(Default)]
 pub(crate) struct MetaView {
     state: RefCell<Option<Arc<MetaState>>>,
     gossip: RefCell<Arc<View>>,
+    /// These two are empty except on core 0 of the leader of shard 0.
+    observed: RefCell<Rc<Observed>>,
+    splits_waiting: RefCell<Vec<ShardNumber>>,
 }
 
 impl MetaView {
@@ -42,5 +47,23 @@ impl MetaView {
 
     pub(crate) fn set_gossip_view(&self, view: Arc<View>) {
         *self.gossip.borrow_mut() = view;
+    }
+
+    /// The measurements for the planner.
+    pub(crate) fn observed(&self) -> Rc<Observed> {
+        self.observed.borrow().clone()
+    }
+
+    pub(crate) fn update_observed(&self, update: impl FnOnce(&mut Observed)) {
+        update(Rc::make_mut(&mut self.observed.borrow_mut()));
+    }
+
+    /// The shards that the last plan would have divided if `client_level_min` had been 2.
+    pub(crate) fn splits_waiting(&self) -> Vec<ShardNumber> {
+        self.splits_waiting.borrow().clone()
+    }
+
+    pub(crate) fn set_splits_waiting(&self, shards: Vec<ShardNumber>) {
+        *self.splits_waiting.borrow_mut() = shards;
     }
 }

@@ -14,13 +14,14 @@ use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
 use crate::access::Caller;
+use crate::base::audit::AuditEvent;
 use crate::base::failure::Failure;
 use crate::cluster::admission::Admission;
 use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::compaction::Compactor;
 use crate::cluster::duplicates::DuplicateDetector;
 use crate::cluster::gossip::GossipService;
-use crate::cluster::host::{Checkpoints, MembershipFollower, MetaGroup, ShardRequests};
+use crate::cluster::host::{AuditTrail, Checkpoints, MembershipFollower, MetaGroup, ShardRequests};
 use crate::cluster::meta_service::MetaService;
 use crate::cluster::promise::Promises;
 use crate::cluster::readiness::ReadinessCheck;
@@ -120,6 +121,12 @@ impl<R: Runtime> ShardRequests for Rc<Core<R>> {
         let step = v1::transaction_step::Step::AdvanceClock(floor);
         let message = step_message_for_part(part, &TransactionId::default(), step, timeout);
         send_step(&self.transactions.host, message).await.map(drop)
+    }
+}
+
+impl<R: Runtime> AuditTrail for Rc<Core<R>> {
+    fn audit(&self, event: AuditEvent) {
+        self.auditor.record_automatic(event);
     }
 }
 

@@ -5,7 +5,6 @@ use crate::meta::job::{JobKind, JobState};
 use crate::meta::member::{Member, MemberState, NodeDescription, Tombstone, check_description};
 use crate::meta::placement::NODE_NUMBER_MAX;
 use crate::meta::refusal::{Effect, Outcome, Refusal};
-use crate::meta::settings::Setting;
 use crate::meta::state::{MetaState, check_version, new_job};
 use crate::meta::types::{
     JOBS_RUNNING_MAX, JobNumber, MEMBERS_MAX, META_SHARD, NodeNumber, Version, node_of,
@@ -188,7 +187,7 @@ impl MetaState {
             }
             MemberState::Decommissioning => {
                 if from != MemberState::Joining {
-                    self.check_left(number, self.settings.get(Setting::ReplicationFactor))?;
+                    self.check_left(number, self.settings.replicas_min())?;
                 }
                 Some(JobKind::Decommission(number))
             }

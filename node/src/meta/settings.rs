@@ -197,6 +197,14 @@ impl Settings {
         self.set.get(&setting).map_or(default, |(value, _)| *value)
     }
 
+    /// The fewest replicas that a data shard is reduced to: the lower bound of the factor if it floats.
+    pub fn replicas_min(&self) -> u64 {
+        match (self.get(Setting::ReplicationFactorMin), self.get(Setting::ReplicationFactor)) {
+            (0, factor) => factor,
+            (floor, factor) => floor.min(factor),
+        }
+    }
+
     /// When any of them was last set; 0 = never.
     pub fn epoch(&self) -> Version {
         self.set.values().map(|(_, version)| *version).max().unwrap_or(Version(0))

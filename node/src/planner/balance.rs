@@ -1,10 +1,12 @@
 //! Uneven loads: single replicas go from the fullest node to the emptiest, until all are within their bounds.
 
+use std::ops::RangeInclusive;
+
 use crate::meta::Reason;
 use crate::planner::Finding;
 use crate::planner::quota::SCALE;
 use crate::planner::score::{mix, score};
-use crate::planner::table::{Table, band};
+use crate::planner::table::Table;
 
 /// Of how many shards that could move the best one is chosen.
 const CANDIDATES_MAX: usize = 64;
@@ -18,8 +20,8 @@ const PARTNERS_MAX: usize = 64;
 /// The same where a third node takes part.
 const DETOURS_MAX: usize = 4;
 
-/// See the module. Every move is between nodes whose surpluses differ by more than one, so that the sum of their
-/// squares falls.
+/// See the module. Every move is between nodes whose surpluses differ by more than the shard's size, so that the
+/// sum of their squares falls.
 pub(super) fn balance(table: &mut Table<'_>) {
     let mut is_stuck = vec![false; table.nodes.len()];
     while !table.is_spent() {
@@ -29,7 +31,8 @@ pub(super) fn balance(table: &mut Table<'_>) {
     }
     let nodes = is_stuck.iter().filter(|stuck| **stuck).count() as u64;
     // While changes are under way, that some wait is no news.
-    if nodes > 0 && table.nodes.iter().all(|node| node.moves == 0) {
+    // Unequal shards leave a remainder by design.
+    if nodes > 0 && !table.is_weighted && table.nodes.iter().all(|node| node.moves == 0) {
         table.findings.push(Finding::Uneven { nodes });
     }
 }
@@ -40,7 +43,7 @@ fn worst(table: &Table<'_>, is_stuck: &[bool]) -> Option<(u32, bool)> {
     let mut excess_max = 0;
     for (at, node) in (0..).zip(&table.nodes) {
         let surplus = node.surplus();
-        let excess = surplus.abs() - band(node.share);
+        let excess = surplus.abs() - table.data_band(node.share);
         let is_above = surplus > 0;
         let can = if is_above { gives(table, at) } else { takes(table, at) };
         if excess > excess_max && can && !is_stuck[at as usize] {
@@ -65,8 +68,14 @@ fn takes(table: &Table<'_>, at: u32) -> bool {
 /// From above a share to below one. Two nodes on the same side must not help each other while those on the other side
 /// are only busy: the replica would have to move twice.
 fn helps(table: &Table<'_>, from: u32, to: u32) -> bool {
-    let (from, to) = (table.nodes[from as usize].surplus(), table.nodes[to as usize].surplus());
-    from > 0 && to < 0 && from - to > SCALE as i64
+    let is_across = table.nodes[from as usize].surplus() > 0 && table.nodes[to as usize].surplus() < 0;
+    is_across && (table.is_weighted || size_max(table, from, to) >= SCALE as i64)
+}
+
+/// The largest shard whose move brings two nodes closer. Among unequal shards, a tiny gain is not worth the copying.
+fn size_max(table: &Table<'_>, from: u32, to: u32) -> i64 {
+    let difference = table.nodes[from as usize].surplus() - table.nodes[to as usize].surplus();
+    if table.is_weighted { difference * 8 / 9 } else { difference - 1 }
 }
 
 fn relieve(table: &mut Table<'_>, from: u32) -> bool {
@@ -102,7 +111,8 @@ fn partners(table: &mut Table<'_>, of: u32, key: impl Fn(&Table<'_>, u32) -> Opt
 
 /// Moves the replica of `from` that scores best on `to`, of those that can move.
 fn move_one(table: &mut Table<'_>, from: u32, to: u32) -> bool {
-    match movable(table, from, to, None) {
+    let sizes = 1..=size_max(table, from, to);
+    match movable(table, (from, to), &sizes, None) {
         Some(place) => {
             table.change(place, Some(from), Some(to), Reason::Balance);
             true
@@ -117,9 +127,12 @@ fn move_by_way(table: &mut Table<'_>, from: u32, to: u32) -> bool {
         |table: &Table<'_>, at: u32| at != from && at != to && gives(table, at) && takes(table, at);
     let thirds: Vec<u32> =
         (0..table.nodes.len() as u32).filter(|at| is_third(table, *at)).take(PARTNERS_MAX).collect();
+    let sizes = 1..=size_max(table, from, to);
     for by_way in thirds {
-        let Some(second) = movable(table, by_way, to, None) else { continue };
-        let Some(first) = movable(table, from, by_way, Some(second)) else { continue };
+        let Some(second) = movable(table, (by_way, to), &sizes, None) else { continue };
+        // The third node must end up with as much as before.
+        let size = table.places[second].footprint.size;
+        let Some(first) = movable(table, (from, by_way), &(size..=size), Some(second)) else { continue };
         table.change(second, Some(by_way), Some(to), Reason::Balance);
         table.change(first, Some(from), Some(by_way), Reason::Balance);
         return true;
@@ -129,7 +142,12 @@ fn move_by_way(table: &mut Table<'_>, from: u32, to: u32) -> bool {
 
 /// A shard whose replica on `from` may move to `to`. Begins at a place of its own for each pair, so that the replicas
 /// of two nodes do not end up together more often than chance has it.
-fn movable(table: &mut Table<'_>, from: u32, to: u32, except: Option<usize>) -> Option<usize> {
+fn movable(
+    table: &mut Table<'_>,
+    (from, to): (u32, u32),
+    sizes: &RangeInclusive<i64>,
+    except: Option<usize>,
+) -> Option<usize> {
     let held = &table.held[from as usize];
     if held.is_empty() {
         return None;
@@ -143,8 +161,8 @@ fn movable(table: &mut Table<'_>, from: u32, to: u32, except: Option<usize>) -> 
         let place = held[(start + step) % held.len()] as usize;
         operations += 1;
         let shard = &table.places[place];
-        let is_free = !shard.is_busy && shard.has_quorum && Some(place) != except;
-        if !is_free || !table.fits(place, Some(from), to) {
+        let is_free = table.may_move(place) && Some(place) != except;
+        if !is_free || !sizes.contains(&shard.footprint.size) || !table.fits(place, Some(from), to) {
             continue;
         }
         candidates += 1;

@@ -4,7 +4,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::meta::{MemberState, NodeNumber};
+use crate::meta::MemberState;
+use crate::planner::leader_load;
 use crate::planner::quota::{SCALE, divide};
 use crate::planner::table::{Table, band};
 
@@ -13,6 +14,9 @@ const CORE_SWAPS_TRIED_MAX: usize = 4096;
 
 /// Most (shard, node) pairs looked at to even out leaderships in one plan.
 const OPERATIONS_MAX: u64 = 20_000_000;
+
+/// The number of leaderships of each core that has a replica, by the node's position and the core.
+pub(super) type CoreCounts = BTreeMap<(u32, u16), i64>;
 
 /// Nodes that leave hand off their leaderships at once.
 pub(super) fn leave_leaving_nodes(table: &mut Table<'_>) {
@@ -31,7 +35,7 @@ pub(super) fn leave_leaving_nodes(table: &mut Table<'_>) {
     }
 }
 
-/// Evens out leaderships over nodes, then over the cores of each node.
+/// Evens out leaderships over nodes, then over the cores of each node, then by load.
 pub(super) fn balance(table: &mut Table<'_>) {
     set_shares(table);
     let mut is_stuck = vec![false; table.nodes.len()];
@@ -49,8 +53,9 @@ pub(super) fn balance(table: &mut Table<'_>) {
             None => is_stuck[at as usize] = true,
         }
     }
-    if let Some(core_of) = table.input.core_of {
-        balance_cores(table, core_of);
+    balance_cores(table);
+    if table.is_weighted && table.has_statistics {
+        leader_load::balance(table);
     }
 }
 
@@ -60,13 +65,13 @@ fn set_shares(table: &mut Table<'_>) {
         .map(|at| if leads_well(table, at) { u64::from(table.nodes[at as usize].weight) } else { 0 })
         .collect();
     let room: Vec<u64> = table.nodes.iter().map(|node| node.replicas * SCALE).collect();
-    let shares = divide(table.places.len() as u64 * SCALE, &weights, &room);
+    let shares = divide(table.owner_count() * SCALE, &weights, &room);
     for (node, share) in table.nodes.iter_mut().zip(shares) {
         node.leader_share = share as i64;
     }
 }
 
-fn leads_well(table: &Table<'_>, at: u32) -> bool {
+pub(super) fn leads_well(table: &Table<'_>, at: u32) -> bool {
     let node = &table.nodes[at as usize];
     node.holds && node.live
 }
@@ -135,7 +140,7 @@ fn chain(table: &mut Table<'_>, start: u32, is_above: bool) -> Option<Vec<(usize
 fn neighbours(table: &mut Table<'_>, at: u32, is_above: bool) -> Vec<(usize, u32)> {
     let mut found = Vec::new();
     let places = &table.held[at as usize];
-    for place in places.iter().map(|place| *place as usize).filter(|place| is_free(table, *place)) {
+    for place in places.iter().map(|place| *place as usize).filter(|place| table.may_move(*place)) {
         let leader = table.places[place].leader;
         if is_above && leader == at {
             let others =
@@ -160,24 +165,22 @@ fn trace(reached: &BTreeMap<u32, (usize, u32)>, start: u32, end: u32, is_above: 
     chain
 }
 
-/// Exchanges leaderships between nodes, one for one, where that evens out cores: each exchange lessens the sum of the
-/// squares of what the cores lead.
-fn balance_cores(
-    table: &mut Table<'_>,
-    core_of: &dyn Fn(crate::meta::ShardNumber, NodeNumber) -> Option<u16>,
-) {
-    let core = |table: &Table<'_>, place: usize, at: u32| {
-        core_of(table.shard_number(place), table.nodes[at as usize].number)
-    };
-    let mut led: BTreeMap<(u32, u16), i64> = BTreeMap::new();
-    for place in 0..table.places.len() {
-        for at in table.places[place].holders.clone() {
-            let leads = i64::from(table.places[place].leader == at);
-            if let Some(core) = core(table, place, at) {
-                *led.entry((at, core)).or_default() += leads;
+pub(super) fn core_counts(table: &Table<'_>) -> CoreCounts {
+    let mut led = CoreCounts::new();
+    for (place, shard) in table.places.iter().enumerate().filter(|(_, it)| it.footprint.range.is_some()) {
+        for at in shard.holders.iter().copied() {
+            if let Some(core) = table.core_of(place, at) {
+                *led.entry((at, core)).or_default() += i64::from(shard.leader == at);
             }
         }
     }
+    led
+}
+
+/// Exchanges leaderships between nodes, one for one, where that evens out cores: each exchange lessens the sum of the
+/// squares of what the cores lead.
+fn balance_cores(table: &mut Table<'_>) {
+    let mut led = core_counts(table);
     let mut tried = 0;
     for at in 0..table.nodes.len() as u32 {
         while tried < CORE_SWAPS_TRIED_MAX && !table.leads_enough() {
@@ -187,14 +190,14 @@ fn balance_cores(
                 break;
             }
             let gives = |table: &Table<'_>, place: usize| {
-                is_free(table, place)
+                table.may_move(place)
                     && table.places[place].leader == at
-                    && core(table, place, at) == Some(full)
+                    && table.core_of(place, at) == Some(full)
             };
             let takes = |table: &Table<'_>, place: usize| {
-                is_free(table, place)
+                table.may_move(place)
                     && table.places[place].leader != at
-                    && core(table, place, at) == Some(idle)
+                    && table.core_of(place, at) == Some(idle)
             };
             let of = |table: &Table<'_>, may: &dyn Fn(&Table<'_>, usize) -> bool| -> Vec<usize> {
                 table.held[at as usize]
@@ -211,7 +214,7 @@ fn balance_cores(
                     let other = table.places[*second].leader;
                     let holds = table.places[*first].holders.contains(&other) && leads_well(table, other);
                     let (Some(gains), Some(loses)) =
-                        (core(table, *first, other), core(table, *second, other))
+                        (table.core_of(*first, other), table.core_of(*second, other))
                     else {
                         continue;
                     };

@@ -8,7 +8,7 @@ use crate::meta::{
 };
 use crate::planner::score::{score, seed};
 use crate::planner::table::is_lost;
-use crate::planner::{Input, Step};
+use crate::planner::{Input, Step, factor};
 
 /// What shard 0 and the members need: at most one change of shard 0, and any number of members' states.
 pub(super) fn steps(input: &Input<'_>) -> Vec<Step> {
@@ -148,7 +148,7 @@ impl<'a> Group<'a> {
         };
         let members = self.input.state.members().filter(well).count();
         let odd = if members % 2 == 0 { members.saturating_sub(1) } else { members };
-        let wanted = (settings.get(Setting::MetaVoters) as usize).min(odd).max(1);
+        let wanted = factor::meta_voters(settings).min(odd).max(1);
         if voters < wanted {
             let next = self.candidates(None).first().copied()?;
             return Some(self.swap(Some(next.id), None, true));
@@ -163,8 +163,7 @@ impl<'a> Group<'a> {
             // Of three, two are needed whether or not the dead one counts; and it may come back when another is gone.
             let bad = self.voters().filter(|replica| self.is_bad(replica)).count();
             let needs_fewer = voters.is_multiple_of(2) || bad > 1 || self.member(spare).state.is_leaving();
-            let may_fall =
-                (self.is_bad(spare) && needs_fewer) || voters > settings.get(Setting::MetaVoters) as usize;
+            let may_fall = (self.is_bad(spare) && needs_fewer) || voters > factor::meta_voters(settings);
             return (may_fall && left > (voters - 1) / 2).then(|| self.swap(None, Some(spare.id), true));
         }
         None

@@ -5,7 +5,8 @@
 //! calls. Jobs that run already count as done, and a shard that one of them changes is left alone.
 //!
 //! The plan starts from where replicas are and changes what is wrong, in this order: shards that lost replicas, nodes
-//! that leave, the number of replicas, zones, uneven loads, uneven leaderships. So nothing moves that need not:
+//! that leave, the number of replicas ([`factor`]), zones, splits and merges ([`sharding`]), uneven loads, uneven
+//! leaderships. So nothing moves that need not:
 //!
 //! - A new place is chosen by weighted rendezvous hashing with bounded load: among the nodes that hold less than their
 //!   share, in zones with room, the one that scores best for the shard (Thaler and Ravishankar, "Using name-based
@@ -17,6 +18,7 @@
 //!   an end, and then says nothing more.
 //!
 //! A share is a node's part of all replicas by its weight, as far as zones and the number of shards allow ([`quota`]).
+//! Where shards differ, a replica counts by its size ([`statistics`]), and ranges shift if moves are too coarse.
 //!
 //! A step never leaves a shard with fewer live voters than a majority, and never changes a shard twice at once. The
 //! state machine checks the same again when the command is applied, since the plan may be old by then.
@@ -24,20 +26,28 @@
 //! What is deliberately absent: time (an argument), I/O, chance. Equal input gives an equal plan.
 
 mod balance;
+pub mod factor;
+mod footprint;
+mod leader_load;
 mod leaders;
 mod meta_group;
 mod quota;
 mod repair;
 mod score;
+pub mod sharding;
+mod shift;
+pub mod statistics;
 mod table;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use krita_raft::ReplicaId;
 
 use crate::meta::{
-    Command, JobKind, MemberState, MetaState, NodeNumber, Setting, ShardNumber, StartChange, Version,
+    Command, JobKind, MemberState, MetaState, NodeNumber, Setting, ShardNumber, StartChange, StartTransfer,
+    Version,
 };
+use statistics::Statistics;
 use table::Table;
 
 /// What is known of a node at this moment, from gossip.
@@ -51,12 +61,25 @@ pub struct NodeView {
     pub follows_meta: bool,
 }
 
+/// What the leader of shard 0 has measured over time.
+#[derive(Clone, Default, Debug)]
+pub struct Observed {
+    /// The size and load of the shards.
+    pub statistics: Statistics,
+    /// Each node's free disk space beyond its reserve, where that is known.
+    pub free_bytes: BTreeMap<NodeNumber, u64>,
+    /// See [`factor::Outages::recovering`].
+    pub recovering: BTreeSet<NodeNumber>,
+}
+
 /// What a plan follows from.
 pub struct Input<'a> {
     /// Members, map, settings and jobs.
     pub state: &'a MetaState,
     /// By node; one that is missing is not alive.
     pub nodes: &'a BTreeMap<NodeNumber, NodeView>,
+    /// Measurements.
+    pub observed: &'a Observed,
     /// Log time, in milliseconds since 1970.
     pub now_ms: u64,
     /// How long it has been watched who is up.
@@ -72,6 +95,8 @@ pub struct Input<'a> {
 pub enum Step {
     /// Changes a shard's replicas: a job (`krita_node::meta::driver`).
     Change(StartChange),
+    /// Moves a hash range to another shard: a job.
+    Transfer(StartTransfer),
     /// Has another replica of the shard lead.
     PreferLeader {
         /// Which shard.
@@ -102,6 +127,7 @@ impl Step {
     pub fn command(&self) -> Command {
         match *self {
             Self::Change(start) => Command::StartChange(start),
+            Self::Transfer(start) => Command::StartTransfer(start),
             Self::PreferLeader { shard, expected, replica } => {
                 Command::PreferLeader { shard, expected, replica }
             }
@@ -142,6 +168,30 @@ pub enum Finding {
         /// How many.
         nodes: u64,
     },
+    /// A shard should be divided inside a slice, which `client_level_min` does not allow.
+    WaitsForClientLevel {
+        /// Which shard.
+        shard: ShardNumber,
+    },
+    /// A shard's range should move, but the replicas that would receive it lack the disk space.
+    NoSpaceForTransfer {
+        /// The first such shard.
+        shard: ShardNumber,
+    },
+}
+
+impl Finding {
+    /// The shard that waits for `client_level_min`, if this is such a finding.
+    pub fn waiting_shard(&self) -> Option<ShardNumber> {
+        match *self {
+            Self::WaitsForClientLevel { shard } => Some(shard),
+            Self::WithoutQuorum { .. }
+            | Self::NoRoom { .. }
+            | Self::TooFewNodes { .. }
+            | Self::Uneven { .. }
+            | Self::NoSpaceForTransfer { .. } => None,
+        }
+    }
 }
 
 /// What to do next.
@@ -162,8 +212,11 @@ pub fn plan(input: &Input<'_>) -> Plan {
     let mut table = Table::new(input, steps.len());
     leaders::leave_leaving_nodes(&mut table);
     repair::repair(&mut table);
-    if input.state.settings().get(Setting::Balance) == 1 && !table.is_spent() {
+    let is_resharding = sharding::split_and_merge(&mut table);
+    let balances = input.state.settings().get(Setting::Balance) == 1 && table.has_statistics;
+    if balances && !is_resharding && !table.is_spent() {
         balance::balance(&mut table);
+        shift::shift(&mut table);
     }
     if !table.is_spent() {
         leaders::balance(&mut table);

@@ -2,11 +2,10 @@
 
 use std::cmp::Reverse;
 
-use crate::meta::{Reason, ShardNumber};
+use crate::meta::{MemberState, Reason, ShardNumber};
 use crate::planner::Finding;
-use crate::planner::quota::SCALE;
 use crate::planner::score::score;
-use crate::planner::table::{Table, band, leftover};
+use crate::planner::table::{Table, leftover};
 
 /// What a shard needs first, most urgent first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,13 +72,18 @@ fn need(table: &Table<'_>, place: usize) -> Option<Need> {
     if holders.iter().any(|holder| !node(holder).holds) {
         return Some(Need::ReplaceLeaving);
     }
+    // An emptied shard only waits for its removal.
+    let is_emptied = table.places[place].footprint.range.is_none() && table.shard(place).arc_start.is_none();
+    if is_emptied {
+        return None;
+    }
     if holders.len() < table.wanted {
         return Some(Need::Add);
     }
-    if holders.len() > table.wanted {
+    if holders.len() > table.floor.map_or(table.wanted, |_| factor(table)) {
         return Some(Need::Remove);
     }
-    if crowded_zone(table, place).is_some() {
+    if !table.places[place].is_transferring && crowded_zone(table, place).is_some() {
         return Some(Need::SpreadZones);
     }
     leftover(table.state, table.shard_number(place)).map(|_| Need::Tidy)
@@ -108,6 +112,7 @@ fn meet(table: &mut Table<'_>, need: Need, place: usize) -> bool {
             }
             match choose(table, place, Some(bad)) {
                 Some(to) => table.change(place, Some(bad), Some(to), reason),
+                None if may_shrink(table, place, bad) => table.change(place, Some(bad), None, reason),
                 None => return false,
             }
         }
@@ -145,6 +150,16 @@ fn factor(table: &Table<'_>) -> usize {
     table.state.settings().get(crate::meta::Setting::ReplicationFactor) as usize
 }
 
+/// Whether a floating replication factor lets a shard drop a replica that is lost or leaving, without a replacement.
+fn may_shrink(table: &Table<'_>, place: usize, bad: u32) -> bool {
+    let Some(floor) = table.floor else { return false };
+    let member = table.state.member(table.nodes[bad as usize].number);
+    let may_return = member.is_some_and(|member| member.state == MemberState::Active);
+    // Four of five replicas survive as many failures as four of four, and the fifth may return.
+    let kept = if may_return { floor.max(table.staying(place) | 1) } else { floor };
+    table.places[place].holders.len() > kept && may_remove(table, place, bad)
+}
+
 /// A zone with more replicas of the shard than any zone must have, if another has room.
 fn crowded_zone(table: &Table<'_>, place: usize) -> Option<usize> {
     let holders = &table.places[place].holders;
@@ -154,7 +169,7 @@ fn crowded_zone(table: &Table<'_>, place: usize) -> Option<usize> {
         .map(|holder| (table.in_zone(place, zone_of(holder), None), zone_of(holder)))
         .max_by_key(|(count, zone)| (*count, Reverse(*zone)))?;
     let elsewhere = |to: u32| table.nodes[to as usize].zone != zone && table.fits(place, None, to);
-    (count > table.zone_max && (0..table.nodes.len() as u32).any(elsewhere)).then_some(zone)
+    (count > table.zone_max(place) && (0..table.nodes.len() as u32).any(elsewhere)).then_some(zone)
 }
 
 /// Who should take a replica of the shard, in place of the one on `leaves` or as one more.
@@ -164,14 +179,7 @@ fn crowded_zone(table: &Table<'_>, place: usize) -> Option<usize> {
 fn choose(table: &mut Table<'_>, place: usize, leaves: Option<u32>) -> Option<u32> {
     best(table, place, |table, to| table.fits(place, leaves, to)).or_else(|| {
         // No zone has room: better two in one zone than one too few.
-        let node_is_free = |table: &Table<'_>, to: u32| {
-            let node = &table.nodes[to as usize];
-            let shard = table.state.map().shard(table.shard_number(place)).expect("a place is a shard's");
-            node.receives
-                && !table.places[place].holders.contains(&to)
-                && shard.replica_on(node.number).is_none()
-        };
-        best(table, place, node_is_free)
+        best(table, place, |table, to| table.may_receive(place, to))
     })
 }
 
@@ -185,8 +193,8 @@ fn best(table: &mut Table<'_>, place: usize, may: impl Fn(&Table<'_>, u32) -> bo
     let mut best: Option<((u8, i64, u64, u32), u32)> = None;
     for to in 0..table.nodes.len() as u32 {
         let node = &table.nodes[to as usize];
-        let after = node.surplus() + SCALE as i64;
-        let tier = if after <= 0 { 0 } else { 1 + u8::from(after > band(node.share)) };
+        let after = node.surplus() + table.places[place].footprint.size;
+        let tier = if after <= 0 { 0 } else { 1 + u8::from(after > table.data_band(node.share)) };
         if !node.receives || best.is_some_and(|((best_tier, ..), _)| best_tier < tier) {
             continue;
         }

@@ -272,6 +272,12 @@ impl<R: Runtime> Replica<R> {
         self.next_transfer_at = self.next_transfer_at.max(at);
     }
 
+    /// The approximate size of the replica's keys, values, history and indexes.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        let history_bytes = self.history().map_or(0, |history| history.buckets().bytes());
+        self.store.data_bytes(self.engine_shard()) + history_bytes + self.index_bytes()
+    }
+
     /// The group's membership as this replica has applied it.
     pub(crate) fn view(&self, outcome: OrderOutcome, reason: String) -> v1::ShardView {
         let (status, applied) = (self.raft.status(), self.raft.applied_membership());
@@ -305,7 +311,7 @@ impl<R: Runtime> Replica<R> {
             outcome: outcome.into(),
             reason,
             served_by: Some(self.served_by),
-            statistics: None,
+            statistics: Some(self.source.load.statistics(self.stored_bytes())),
         }
     }
 }

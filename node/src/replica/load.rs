@@ -1,9 +1,18 @@
-//! Measures the reads and writes per second of one replica, for status reports.
+//! Measures the reads and writes per second of one replica, for status reports, and samples its requested keys, for
+//! the decision to split it.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 
+use krita_proto::routing::ring_position;
+use krita_proto::v1;
 use krita_raft::Index;
 use krita_runtime::Instant;
+
+use crate::planner::statistics::SAMPLES_MAX;
+
+/// The time constant with which the rate of requests for keys is smoothed.
+const SMOOTHING_MS: u64 = 20_000;
 
 /// Writes are derived from the applied index, so only reads cost a counter. A batch is one log entry, hence one write.
 #[derive(Default)]
@@ -13,6 +22,21 @@ pub(crate) struct Load {
     /// The time and the applied index of the last sample.
     sampled: Cell<Option<(Instant, Index)>>,
     rates: Cell<Rates>,
+    /// Requests for keys to skip before the next one is sampled.
+    skip: Cell<u32>,
+    keys: RefCell<KeyLoad>,
+}
+
+/// The requests that name a key. Scans do not count: each half of a split shard would get all of them.
+#[derive(Default)]
+struct KeyLoad {
+    /// The ring positions of the last sampled keys, oldest first; at most [`SAMPLES_MAX`].
+    positions: VecDeque<u64>,
+    samples_taken: u32,
+    /// The requests that the samples of this interval stand for.
+    requests: u64,
+    /// Smoothed.
+    per_second: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -27,14 +51,48 @@ impl Load {
         self.reads.set(self.reads.get().wrapping_add(1));
     }
 
+    /// Counts a request for a key, and samples about one in 16.
+    #[inline]
+    pub(crate) fn count_key(&self, key: &[u8]) {
+        match self.skip.get().checked_sub(1) {
+            Some(skip) => self.skip.set(skip),
+            None => self.sample_key(key),
+        }
+    }
+
+    #[cold]
+    fn sample_key(&self, key: &[u8]) {
+        let mut keys = self.keys.borrow_mut();
+        // The gap varies, or a client that cycles through a few keys could show only one of them.
+        keys.samples_taken = keys.samples_taken.wrapping_add(1);
+        let skip = 8 + keys.samples_taken % 15;
+        self.skip.set(skip);
+        keys.requests += u64::from(skip) + 1;
+        if keys.positions.len() == SAMPLES_MAX {
+            keys.positions.pop_front();
+        }
+        keys.positions.push_back(ring_position(key));
+    }
+
+    /// The report for the leader of shard 0.
+    pub(crate) fn statistics(&self, bytes: u64) -> v1::ShardStatistics {
+        let keys = self.keys.borrow();
+        let sampled_positions = keys.positions.iter().copied().collect();
+        v1::ShardStatistics { bytes, load: keys.per_second, sampled_positions }
+    }
+
     /// Ends a measurement and begins the next.
     pub(crate) fn sample(&self, now: Instant, applied: Index) {
-        let reads = self.reads.take();
+        let mut keys = self.keys.borrow_mut();
+        let (reads, requests) = (self.reads.take(), std::mem::take(&mut keys.requests));
         let Some((since, applied_before)) = self.sampled.replace(Some((now, applied))) else { return };
         let elapsed_ms = (now.since(since).as_millis() as u64).max(1);
         let rate = |count: u64| (count.saturating_mul(1_000).saturating_add(elapsed_ms / 2)) / elapsed_ms;
         let writes = applied.0.saturating_sub(applied_before.0);
         self.rates.set(Rates { reads_per_second: rate(reads), writes_per_second: rate(writes) });
+        let weight = elapsed_ms.min(SMOOTHING_MS);
+        keys.per_second =
+            (keys.per_second * (SMOOTHING_MS - weight) + rate(requests) * weight) / SMOOTHING_MS;
     }
 
     /// The rates between the last two samples.
@@ -57,5 +115,21 @@ mod tests {
         assert_eq!(load.rates(), Rates { reads_per_second: 10, writes_per_second: 2 });
         load.sample(at(15), Index(9_010));
         assert_eq!(load.rates(), Rates::default());
+    }
+
+    #[test]
+    fn keys_are_sampled_evenly_and_their_rate_is_smoothed() {
+        let (load, at) = (Load::default(), |seconds: u64| Instant::from_nanoseconds(seconds * 1_000_000_000));
+        let keys = [b"a", b"b"];
+        let mut rates = Vec::new();
+        for seconds in (0..100).step_by(5) {
+            load.sample(at(seconds), Index(0));
+            rates.push(load.statistics(0).load);
+            keys.iter().cycle().take(5_000).for_each(|key| load.count_key(*key));
+        }
+        assert!(rates[1] < 300 && (980..=1_010).contains(&rates[19]), "{rates:?}");
+        let positions = load.statistics(0).sampled_positions;
+        let of_first = positions.iter().filter(|position| **position == ring_position(b"a")).count();
+        assert!(positions.len() == SAMPLES_MAX && (24..=40).contains(&of_first), "{of_first}");
     }
 }

@@ -296,6 +296,7 @@ impl<R: Runtime> Replica<R> {
         }
         let now = stamp.now;
         let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
+        write.operations.iter().for_each(|operation| self.source.load.count_key(&operation.key));
         let (command, shape) = match build_command(write, log_time_ms, stamp.feature) {
             Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
@@ -337,6 +338,7 @@ impl<R: Runtime> Replica<R> {
         }
         let now = stamp.now;
         let log_time_ms = self.log_time.next(now, self.machine.log_time_ms(), stamp.clock_ms);
+        operations.iter().for_each(|operation| self.source.load.count_key(&operation.key));
         let tells_digest = stamp.feature >= STEP_DIGESTS_SINCE && request.digest != 0;
         let command = WriteCommand::of_step(log_time_ms, request.id, operations, step);
         let command = command.map(|command| match tells_digest {

@@ -148,6 +148,9 @@ pub(crate) fn serve<R: Runtime>(
     read: Read,
 ) {
     source.load.count_read();
+    if let Read::Get { key, .. } = &read {
+        source.load.count_key(key);
+    }
     let (runtime, source) = (&source.runtime, source.clone());
     match read {
         Read::Get { key, mut responder } => run(runtime, "get", async move {

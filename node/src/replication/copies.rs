@@ -5,10 +5,11 @@ use krita_raft::{Configuration, FollowerStatus, ReplicaId};
 use krita_runtime::Runtime;
 
 use crate::context::Serving;
-use crate::meta::{META_SHARD, MemberState, Setting, node_of};
+use crate::meta::{META_SHARD, ShardNumber, node_of};
 use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
 use crate::peers::view::View;
+use crate::planner::factor;
 use crate::replica::Replica;
 
 /// A follower that lacks no more entries than this is up to date: some are always on their way.
@@ -55,14 +56,9 @@ impl Copies {
 
 /// How many replicas a shard should have, at most one for each node.
 fn wanted(cluster: &Cluster, shard: u32, configuration: &Configuration) -> u32 {
-    // The planner gives the meta group as many as it has use for.
-    if shard == META_SHARD.0 {
-        return configuration.voters.len() as u32;
-    }
-    // One that has just joined takes its share soon.
-    let stays = |state| matches!(state, MemberState::Joining | MemberState::Active | MemberState::Draining);
-    let holding = cluster.state.members().filter(|member| stays(member.state)).count() as u64;
-    cluster.state.settings().get(Setting::ReplicationFactor).min(holding) as u32
+    // The planner gives the meta group as many as it has use for. A shard without a range has no data to lose.
+    let owns_nothing = cluster.state.map().shard(ShardNumber(shard)).is_none_or(|it| it.arc_start.is_none());
+    (if owns_nothing { configuration.voters.len() } else { factor::target(&cluster.state) }) as u32
 }
 
 /// The copies of a shard, if this replica leads it. `view` is the current gossip view.
@@ -109,7 +105,7 @@ pub(crate) fn under_replicated<R: Runtime>(peers: &Peers<R>, view: &View, servin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::{NodeNumber, ShardNumber, replica_id};
+    use crate::meta::{NodeNumber, replica_id};
 
     fn copies(voters: &[u32], outgoing: &[u32], current: &[u32]) -> Copies {
         let id = |node: &u32| replica_id(ShardNumber(5), NodeNumber(*node), 0);

@@ -1,25 +1,30 @@
 //! The reconciliation loop of the leader of shard 0. It runs on core 0 of every node, and acts only on the leader.
 //!
-//! Each round records which nodes are down ([`health`]), raises the feature version, advances the running jobs
-//! ([`jobs`]) and starts new ones ([`planning`]). The loop has no durable state. Every proposal names the versions that
-//! it is based on, so a new leader can safely repeat it.
+//! Each round records which nodes are down ([`health`]), raises the feature version, measures the shards
+//! ([`observer`]), advances the running jobs ([`jobs`]) and starts new ones ([`planning`]). The loop has no durable
+//! state. Every proposal names the versions that it is based on, so a new leader can safely repeat it.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::join;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
 use self::health::{DOWN_AFTER, HealthMonitor, StalledDisks, health_commands};
 use self::jobs::{JobCursor, JobDriver};
+use self::observer::{Observer, PollSchedule};
 use self::planning::{PlanSchedule, Rebalancer};
-use crate::cluster::host::{MetaGroup, ShardRequests};
+use crate::cluster::host::{AuditTrail, MetaGroup, ShardRequests};
 use crate::context::{Handles, Lifecycle, LogClock, MetaView};
 use crate::meta::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber};
+use crate::planner::factor::Outages;
 
+mod decisions;
 pub(super) mod health;
 mod jobs;
+mod observer;
 pub(super) mod planning;
 
 /// The pause after a round that changed nothing, and after one that did.
@@ -33,6 +38,7 @@ pub(crate) struct MetaLeader<R: Runtime, H> {
     meta: Rc<MetaView>,
     monitor: HealthMonitor<R>,
     jobs: JobDriver,
+    observer: Observer<R>,
     rebalancer: Rebalancer<R>,
     host: H,
 }
@@ -44,10 +50,11 @@ struct Memory {
     leading: Option<(Term, Instant)>,
     stalled: StalledDisks,
     cursor: JobCursor,
+    polls: PollSchedule,
     schedule: PlanSchedule,
 }
 
-impl<R: Runtime, H: MetaGroup + ShardRequests> MetaLeader<R, H> {
+impl<R: Runtime, H: MetaGroup + ShardRequests + AuditTrail> MetaLeader<R, H> {
     pub(crate) fn new(handles: &Handles<'_, R>, host: H) -> Self {
         Self {
             runtime: handles.runtime.clone(),
@@ -56,6 +63,7 @@ impl<R: Runtime, H: MetaGroup + ShardRequests> MetaLeader<R, H> {
             meta: handles.meta.clone(),
             monitor: HealthMonitor::new(handles),
             jobs: JobDriver::new(handles),
+            observer: Observer::new(handles),
             rebalancer: Rebalancer::new(handles),
             host,
         }
@@ -63,12 +71,16 @@ impl<R: Runtime, H: MetaGroup + ShardRequests> MetaLeader<R, H> {
 
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
-        let (mut memory, mut is_busy) = (Memory::default(), false);
+        let (mut memory, mut is_busy, mut outages) = (Memory::default(), false, Outages::default());
         while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
             self.runtime.sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
+            self.observer.track_outages(&mut outages);
             match self.host.leader_state() {
                 Some((term, state)) => is_busy = self.round(term, &state, &mut memory).await,
-                None => (memory, is_busy) = (Memory::default(), false),
+                None => {
+                    (memory, is_busy) = (Memory::default(), false);
+                    self.observer.forget();
+                }
             }
         }
     }
@@ -89,7 +101,9 @@ impl<R: Runtime, H: MetaGroup + ShardRequests> MetaLeader<R, H> {
         for command in &commands {
             is_busy |= self.host.try_command(command).await;
         }
-        is_busy |= self.jobs.reconcile_map(&self.host, state, &mut memory.cursor).await;
+        // Both may wait for the same leaderless shard.
+        let reconcile = self.jobs.reconcile_map(&self.host, state, &mut memory.cursor);
+        is_busy |= join(reconcile, self.observer.poll(&self.host, state, &mut memory.polls)).await.0;
         let progress = self.jobs.drive_all(&self.host, state, &health, &mut memory.cursor).await;
         is_busy |= progress.iter().any(|job| job.has_advanced);
         memory.schedule.exclude(progress.iter().filter_map(|job| job.full_node), self.runtime.now());

@@ -1,21 +1,21 @@
 //! Runs the [`planner`] on the leader of shard 0 and starts the jobs that it proposes: periodically, and when an
 //! operator requests a rebalance.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
+use super::decisions::{audit_event, step_text};
 use super::health::{Health, HealthMonitor};
 use crate::base::failure::Failure;
-use crate::cluster::host::MetaGroup;
+use crate::cluster::host::{AuditTrail, MetaGroup};
 use crate::context::{Handles, LocalNode, LogClock, MetaView, ReplicaSet};
-use crate::meta::{
-    Enters, META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version, node_of,
-};
+use crate::meta::{META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version};
 use crate::peers::Peers;
+use crate::planner::statistics::Statistics;
 use crate::planner::{self, Finding, Input, Plan, Step};
 
 /// How long a node receives no replicas after its disk filled up during a move.
@@ -39,8 +39,8 @@ pub(crate) struct Rebalancer<R: Runtime> {
 #[derive(Default)]
 pub(super) struct PlanSchedule {
     next_at: Instant,
-    /// The applied index and the health for which the last plan was empty.
-    empty_for: Option<(u64, Health)>,
+    /// The applied index, the health and the recovering nodes for which the last plan was empty.
+    empty_for: Option<(u64, Health, BTreeSet<NodeNumber>)>,
     /// Those of the last plan, which have been logged.
     findings: Vec<Finding>,
     /// The nodes whose disks filled up during a move, and when. Cancelling the move frees the space, so the next plan
@@ -89,9 +89,9 @@ impl<R: Runtime> Rebalancer<R> {
         balanced.settings.set.insert(Setting::Balance, (1, Version(0)));
         let plan = self.plan(&balanced, &health, self.node.started_at());
         Ok(v1::ClusterChangeReply {
-            steps: plan.steps.iter().map(step_text).collect(),
+            steps: plan.steps.iter().map(|step| step_text(&state, step)).collect(),
             findings: plan.findings.iter().map(finding_text).collect(),
-            changed: !dry_run && start(group, &plan.steps).await,
+            changed: !dry_run && !start(group, &state, &plan.steps).await.is_empty(),
             ..Default::default()
         })
     }
@@ -99,7 +99,7 @@ impl<R: Runtime> Rebalancer<R> {
     /// Plans if that is due, and starts the automatic steps. Returns whether any was started.
     pub(super) async fn plan_if_due(
         &self,
-        group: &impl MetaGroup,
+        group: &(impl MetaGroup + AuditTrail),
         health: &Health,
         leads_since: Instant,
         schedule: &mut PlanSchedule,
@@ -111,10 +111,10 @@ impl<R: Runtime> Rebalancer<R> {
         let mut health = health.clone();
         schedule.mark_excluded(&mut health, began);
         self.mark_failing(&mut health);
-        // The plan depends on the time only while a member is down.
+        // The plan depends on the time only while a member is down, and on measurements only if shards differ.
         let is_any_down = state.members().any(|member| member.down_since_ms != 0);
-        let basis = (state.applied_index(), health.clone());
-        if !is_any_down && schedule.empty_for.as_ref() == Some(&basis) {
+        let basis = (state.applied_index(), health.clone(), self.meta.observed().recovering.clone());
+        if !is_any_down && !Statistics::are_needed(&state) && schedule.empty_for.as_ref() == Some(&basis) {
             return false;
         }
         let mut plan = self.plan(&state, &health, leads_since);
@@ -127,7 +127,10 @@ impl<R: Runtime> Rebalancer<R> {
             schedule.findings.clone_from(&plan.findings);
         }
         schedule.empty_for = plan.steps.is_empty().then_some(basis);
-        start(group, &plan.steps).await
+        self.meta.set_splits_waiting(plan.findings.iter().filter_map(Finding::waiting_shard).collect());
+        let started = start(group, &state, &plan.steps).await;
+        started.iter().filter_map(|step| audit_event(&state, step)).for_each(|event| group.audit(event));
+        !started.is_empty()
     }
 
     /// Treats nodes that cannot write as full, because a replica that is moved there would never catch up.
@@ -152,6 +155,7 @@ impl<R: Runtime> Rebalancer<R> {
         planner::plan(&Input {
             state,
             nodes: health,
+            observed: &self.meta.observed(),
             now_ms: self.clock.now_ms().max(recorded_ms),
             watched_ms: self.runtime.now().since(leads_since).as_millis() as u64,
             steps_max: usize::try_from(state.settings().get(Setting::MovesMax)).unwrap_or(usize::MAX),
@@ -160,13 +164,18 @@ impl<R: Runtime> Rebalancer<R> {
     }
 }
 
-/// Proposes the steps in order. Returns whether any changed the metadata.
-async fn start(group: &impl MetaGroup, steps: &[Step]) -> bool {
-    let mut has_changed = false;
+/// Proposes the steps of a plan for `state` in order. Returns those that changed the metadata.
+async fn start(group: &impl MetaGroup, state: &MetaState, steps: &[Step]) -> Vec<Step> {
+    let mut started = Vec::new();
     for step in steps {
-        has_changed |= group.try_command(&step.command()).await;
+        if group.try_command(&step.command()).await {
+            if let Some(event) = audit_event(state, step) {
+                tracing::info!("{}: {}", event.what, event.details);
+            }
+            started.push(*step);
+        }
     }
-    has_changed
+    started
 }
 
 /// Whether a step starts without a request. With the `balance` setting, all do. Without it, an operator may be placing
@@ -179,26 +188,7 @@ fn is_automatic(step: &Step, balances: bool) -> bool {
             Reason::ReplicationFactor => balances || start.leaves.is_none() || start.shard == META_SHARD,
             Reason::Zones | Reason::Balance | Reason::Leftover => balances || start.shard == META_SHARD,
         },
-        Step::PreferLeader { .. } | Step::Activate { .. } | Step::Remove { .. } => true,
-    }
-}
-
-fn step_text(step: &Step) -> String {
-    match step {
-        Step::Change(start) => {
-            let enters = match start.enters {
-                Enters::Nobody => String::new(),
-                Enters::NewOn(node) => format!(", to node {node}"),
-                Enters::Existing(id) => format!(", to node {}", node_of(id)),
-            };
-            let leaves = start.leaves.map(|id| format!(", from node {}", node_of(id)));
-            format!("shard {}{}{enters}: {:?}", start.shard, leaves.unwrap_or_default(), start.reason)
-        }
-        Step::PreferLeader { shard, replica, .. } => {
-            format!("transfer leadership of shard {shard} to node {}", node_of(*replica))
-        }
-        Step::Activate { number, .. } => format!("activate node {number}"),
-        Step::Remove { number, .. } => format!("remove node {number}"),
+        Step::Transfer(_) | Step::PreferLeader { .. } | Step::Activate { .. } | Step::Remove { .. } => true,
     }
 }
 
@@ -230,14 +220,20 @@ fn finding_text(finding: &Finding) -> String {
         Finding::Uneven { nodes } => {
             format!("{nodes} nodes are unbalanced, and no single move would improve that")
         }
+        Finding::WaitsForClientLevel { shard } => {
+            format!("a split of shard {shard} waits for client_level_min to be set to 2")
+        }
+        Finding::NoSpaceForTransfer { shard } => {
+            format!("a split or merge of shard {shard} waits for disk space")
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::StartChange;
     use crate::meta::tests::formed;
+    use crate::meta::{Enters, StartChange};
 
     #[test]
     fn missing_replicas_are_added_without_the_balance_setting() {

@@ -4,7 +4,7 @@ use super::{Fixture, run};
 use crate::cluster::meta_leader::MetaLeader;
 use crate::identity::NodeUuid;
 use crate::meta::tests::description;
-use crate::meta::{Command, JobKind, META_SHARD, NodeDescription, NodeNumber, node_of};
+use crate::meta::{Command, JobKind, META_SHARD, NodeDescription, NodeNumber, Setting, Version, node_of};
 
 fn start(fixture: &Fixture) {
     fixture.spawn(MetaLeader::new(&fixture.handles(), fixture.host.clone()).run());
@@ -85,5 +85,24 @@ fn a_node_that_joins_is_added_to_shard_0() {
             JobKind::Drain(_) | JobKind::Decommission(_) | JobKind::Transfer(_) => false,
         };
         assert!(state.jobs().any(|job| adds_node(job.kind)));
+    });
+}
+
+#[test]
+fn a_change_of_the_floating_factor_is_audited() {
+    run(async |fixture| {
+        fixture.lead(5).await;
+        for (setting, value) in [(Setting::ReplicationFactorMin, 3), (Setting::ReplaceAfterMs, 1_000)] {
+            fixture.host.apply(&Command::SetSetting { setting, value, expected: Version(0) }).unwrap();
+        }
+        fixture.set_alive(&[2, 3]);
+        start(&fixture);
+        fixture.pass_seconds(10).await;
+        let details: Vec<String> =
+            fixture.host.audited.take().into_iter().map(|event| event.details).collect();
+        assert!(
+            details.contains(&"shard 1 goes from 5 to 4 replicas: node 4 is lost".to_owned()),
+            "{details:?}"
+        );
     });
 }

@@ -17,7 +17,10 @@ use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, CoreId, Disk as _, Instant, Spawn as _, TaskClass};
 use prost::Message;
 
-use super::host::{Checkpoints, CoreRequests, MembershipFollower, MetaGroup, ShardRequests, Startup};
+use super::host::{
+    AuditTrail, Checkpoints, CoreRequests, MembershipFollower, MetaGroup, ShardRequests, Startup,
+};
+use crate::base::audit::AuditEvent;
 use crate::base::failure::Failure;
 use crate::context::messages::{NodeRequest, Serve};
 use crate::context::testing::{self, TestContext};
@@ -129,6 +132,7 @@ struct FakeHost {
     core_replies: RefCell<BTreeMap<u16, Vec<u8>>>,
     serve: RefCell<Option<Arc<Serve>>>,
     metadata_updates: Cell<u32>,
+    audited: RefCell<Vec<AuditEvent>>,
     checkpoints: RefCell<Vec<ShardId>>,
 }
 
@@ -189,6 +193,12 @@ impl ShardRequests for Rc<FakeHost> {
     ) -> Result<(), Failure> {
         self.version_floors.borrow_mut().insert(shard, floor);
         Ok(())
+    }
+}
+
+impl AuditTrail for Rc<FakeHost> {
+    fn audit(&self, event: AuditEvent) {
+        self.audited.borrow_mut().push(event);
     }
 }
 

@@ -14,7 +14,7 @@ use crate::meta::driver::{Next, ShardAction, ShardOrder, ShardView, follow, next
 use crate::meta::map::{Replica, Role};
 use crate::meta::state::MetaState;
 use crate::meta::{Command, JobKind, MemberState, NodeNumber, Setting, ShardNumber, generation_of, node_of};
-use crate::planner::{Input, NodeView, plan};
+use crate::planner::{Input, NodeView, Observed, plan};
 
 /// One shard's Raft group, as far as configurations go.
 #[derive(Clone)]
@@ -337,6 +337,7 @@ impl World {
         let steps = plan(&Input {
             state: &self.state,
             nodes: &nodes,
+            observed: &Observed::default(),
             now_ms,
             watched_ms: u64::MAX,
             steps_max,
@@ -360,6 +361,7 @@ impl World {
         let input = Input {
             state: &self.state,
             nodes: &nodes,
+            observed: &Observed::default(),
             now_ms: self.now_ms,
             watched_ms: u64::MAX,
             steps_max: 16,

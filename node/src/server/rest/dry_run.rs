@@ -87,7 +87,7 @@ fn member_steps(state: &MetaState, node: NodeNumber, target: MemberState) -> Vec
         count => format!("{count} replicas"),
     };
     let others = state.members().filter(|it| it.number != node && it.state == MemberState::Active).count();
-    let has_capacity = others as u64 >= state.settings().get(Setting::ReplicationFactor);
+    let has_capacity = others as u64 >= state.settings().replicas_min();
     let transfer = format!("Transfer the leaderships of {name} to other nodes.");
     let relocate = match has_capacity {
         true => format!("Move its {replicas} to other nodes."),

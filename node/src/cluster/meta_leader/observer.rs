@@ -1,0 +1,129 @@
+//! Collects the measurements that the planner needs, and publishes them in the core's [`MetaView`].
+//!
+//! The leader of shard 0 polls the shards' leaders, a bounded number per round, and only if shards differ or split
+//! automatically. The nodes' free disk space comes with their heartbeats.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use krita_runtime::{Instant, Runtime};
+
+use crate::cluster::host::ShardRequests;
+use crate::context::{Handles, LocalNode, LogClock, MetaView, ReplicaSet};
+use crate::meta::order::{Order, to_wire};
+use crate::meta::{META_SHARD, MetaState, NodeNumber, ShardNumber};
+use crate::peers::Peers;
+use crate::planner::Observed;
+use crate::planner::factor::Outages;
+use crate::planner::statistics::Statistics;
+
+/// A shard is polled again after this long, or as soon as it has changed.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+const POLLS_PER_ROUND_MAX: usize = 64;
+
+pub(super) struct Observer<R: Runtime> {
+    runtime: R,
+    node: Rc<LocalNode>,
+    replicas: Rc<ReplicaSet<R>>,
+    clock: Rc<LogClock<R>>,
+    meta: Rc<MetaView>,
+    peers: Rc<Peers<R>>,
+}
+
+/// When each shard was last polled. A shard that enters a transfer is forgotten, so it is polled right afterwards.
+#[derive(Default)]
+pub(super) struct PollSchedule(BTreeMap<ShardNumber, Instant>);
+
+impl<R: Runtime> Observer<R> {
+    pub(super) fn new(handles: &Handles<'_, R>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            node: handles.node.clone(),
+            replicas: handles.replicas.clone(),
+            clock: handles.clock.clone(),
+            meta: handles.meta.clone(),
+            peers: handles.peers.clone(),
+        }
+    }
+
+    /// Tracks which nodes were lost recently. It runs on followers too.
+    pub(super) fn track_outages(&self, outages: &mut Outages) {
+        if let Some(state) = self.meta.state().as_ref() {
+            outages.update(state, self.clock.now_ms());
+        }
+        self.meta.update_observed(|observed| observed.recovering = outages.recovering());
+    }
+
+    /// Discards what only a leader keeps up to date.
+    pub(super) fn forget(&self) {
+        self.meta.update_observed(|observed| *observed = Observed::default());
+        self.meta.set_splits_waiting(Vec::new());
+    }
+
+    /// Polls the shards that are due, and updates the nodes' free disk space.
+    pub(super) async fn poll(
+        &self,
+        shards: &impl ShardRequests,
+        state: &MetaState,
+        schedule: &mut PollSchedule,
+    ) {
+        let polls = schedule.take_due(state, self.runtime.now()).into_iter().map(|shard| async move {
+            let view = shards.send_request(&to_wire(shard, Order::Look, POLL_TIMEOUT)).await.ok()?;
+            Some((shard, view.statistics?))
+        });
+        let reports: Vec<_> = join_all(polls).await.into_iter().flatten().collect();
+        let now_ms = self.runtime.now().since(self.node.started_at()).as_millis() as u64;
+        let free_bytes =
+            state.members().map(|member| (member.number, self.free_bytes(member.number))).collect();
+        self.meta.update_observed(|observed| {
+            observed.statistics.update(state, &reports, now_ms);
+            observed.free_bytes = free_bytes;
+        });
+    }
+
+    /// Nodes do not report their reserves, so this node's stands in for them.
+    fn free_bytes(&self, node: NodeNumber) -> u64 {
+        let is_own = self.replicas.cluster().is_some_and(|cluster| cluster.node_number == node.0);
+        let space = if is_own { self.peers.own_room() } else { self.peers.room_of(node.0, META_SHARD.0) };
+        space.free_bytes.saturating_sub(self.node.config().disk_reserve_bytes)
+    }
+}
+
+impl PollSchedule {
+    /// The shards to poll now, longest waiting first.
+    fn take_due(&mut self, state: &MetaState, now: Instant) -> Vec<ShardNumber> {
+        if !Statistics::are_needed(state) {
+            return Vec::new();
+        }
+        let polled = Statistics::measurable(state).map(|shard| (self.0.get(&shard).copied(), shard));
+        let mut shards: Vec<(Option<Instant>, ShardNumber)> = polled.collect();
+        self.0 = shards.iter().filter_map(|(at, shard)| Some((*shard, (*at)?))).collect();
+        shards.retain(|(at, _)| at.is_none_or(|at| at + POLL_INTERVAL <= now));
+        shards.sort_unstable();
+        shards.truncate(POLLS_PER_ROUND_MAX);
+        self.0.extend(shards.iter().map(|(_, shard)| (*shard, now)));
+        shards.into_iter().map(|(_, shard)| shard).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::tests::{apply, formed};
+    use crate::meta::{Command, Setting, Version};
+
+    #[test]
+    fn shards_are_polled_in_turn_and_only_if_needed() {
+        let (mut state, mut schedule, start) =
+            (formed(3, 100, 3), PollSchedule::default(), Instant::default());
+        assert_eq!(schedule.take_due(&state, start), []);
+        let enable = Command::SetSetting { setting: Setting::AutoShard, value: 1, expected: Version(0) };
+        apply(&mut state, &enable).unwrap();
+        let counts =
+            [start, start, start, start + POLL_INTERVAL].map(|now| schedule.take_due(&state, now).len());
+        assert_eq!(counts, [POLLS_PER_ROUND_MAX, 100 - POLLS_PER_ROUND_MAX, 0, POLLS_PER_ROUND_MAX]);
+    }
+}

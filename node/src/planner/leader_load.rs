@@ -1,0 +1,93 @@
+//! Evens out the load that nodes lead, where shards differ in width or in load.
+//!
+//! Leaders serve all reads, so load is balanced by leaderships, and bytes by replicas. A change here keeps every node's
+//! number of leaderships within its bounds and crowds no core, so it does not undo the other leader balancing. It
+//! lowers the sum of the squared loads, so it terminates.
+
+use std::cmp::Reverse;
+
+use crate::planner::leaders::{CoreCounts, core_counts, leads_well};
+use crate::planner::quota::SCALE;
+use crate::planner::table::{Table, band};
+
+/// Most pairs of shards that one plan compares.
+const PAIRS_TRIED_MAX: usize = 1 << 16;
+
+/// A node hands over load if it leads more than this above its share.
+const TOLERANCE_PERCENT: i64 = 10;
+
+/// Plans at most one handover or exchange of leaderships for each overloaded node.
+pub(super) fn balance(table: &mut Table<'_>) {
+    let mut excess: Vec<i64> = table.nodes.iter().map(|node| -node.leader_share).collect();
+    for place in &table.places {
+        excess[place.leader as usize] += place.footprint.load;
+    }
+    let is_overloaded = |at: &u32| {
+        leads_well(table, *at)
+            && 100 * excess[*at as usize] > TOLERANCE_PERCENT * table.nodes[*at as usize].leader_share
+    };
+    let mut overloaded: Vec<u32> = (0..table.nodes.len() as u32).filter(is_overloaded).collect();
+    overloaded.sort_by_key(|at| Reverse(excess[*at as usize]));
+    let (mut cores, mut tries_left) = (core_counts(table), PAIRS_TRIED_MAX);
+    for from in overloaded {
+        // An exchange takes two steps, and half of it could make matters worse.
+        if table.leader_steps_left() < 2 {
+            return;
+        }
+        let options = options(table, from, tries_left);
+        tries_left -= options.len();
+        let gains = options.into_iter().filter_map(|it| Some((gain(table, &excess, &cores, from, it)?, it)));
+        let Some((_, (place, to, returned))) = gains.max() else { continue };
+        for (place, from, to) in [(place, from, to)].into_iter().chain(returned.map(|it| (it, to, from))) {
+            excess[from as usize] -= table.places[place].footprint.load;
+            excess[to as usize] += table.places[place].footprint.load;
+            for (at, change) in [(from, -1), (to, 1)] {
+                if let Some(core) = table.core_of(place, at) {
+                    *cores.entry((at, core)).or_default() += change;
+                }
+            }
+            table.lead(place, to);
+        }
+    }
+}
+
+/// A shard, its new leader, and the shard whose leadership that node returns in exchange.
+type Handover = (usize, u32, Option<usize>);
+
+fn options(table: &Table<'_>, from: u32, limit: usize) -> Vec<Handover> {
+    let held = table.held[from as usize].iter().map(|place| *place as usize);
+    let (led, followed): (Vec<usize>, Vec<usize>) =
+        held.filter(|place| table.may_move(*place)).partition(|place| table.places[*place].leader == from);
+    let followed = &followed;
+    let options = led.into_iter().flat_map(|place| {
+        let others = table.places[place].holders.iter().copied();
+        others.filter(move |to| *to != from && leads_well(table, *to)).flat_map(move |to| {
+            let returned = followed.iter().copied().filter(move |other| table.places[*other].leader == to);
+            returned.map(Some).chain([None]).map(move |returned| (place, to, returned))
+        })
+    });
+    options.take(limit).collect()
+}
+
+/// By how much a handover lowers the sum of the squared loads; `None` if it is not allowed or hardly helps.
+fn gain(table: &Table<'_>, excess: &[i64], cores: &CoreCounts, from: u32, handover: Handover) -> Option<i64> {
+    let (place, to, returned) = handover;
+    let (giver, taker) = (&table.nodes[from as usize], &table.nodes[to as usize]);
+    let amount =
+        table.places[place].footprint.load - returned.map_or(0, |it| table.places[it].footprint.load);
+    let difference = excess[from as usize] - excess[to as usize];
+    let helps = amount > giver.leader_share / 20 && amount + amount / 8 < difference;
+    let keeps_counts = returned.is_some()
+        || (giver.leader_surplus() - SCALE as i64 >= -band(giver.leader_share)
+            && taker.leader_surplus() + SCALE as i64 <= band(taker.leader_share));
+    // How the sum of the squared counts of a node's cores changes if it gains and loses these leaderships.
+    let crowding = |at: u32, gained: Option<usize>, lost: Option<usize>| {
+        let [gained, lost] = [gained, lost].map(|place| table.core_of(place?, at));
+        let count = |core: u16| cores.get(&(at, core)).copied().unwrap_or(0);
+        let change =
+            gained.map_or(0, |core| 2 * count(core) + 1) + lost.map_or(0, |core| 1 - 2 * count(core));
+        if gained == lost { 0 } else { change }
+    };
+    let crowds = crowding(from, returned, Some(place)) + crowding(to, Some(place), returned) > 0;
+    (helps && keeps_counts && !crowds).then_some(amount * (difference - amount))
+}
