@@ -4,7 +4,7 @@
 //! The source's leader sends the encoded command to the target's leader, which only changes its log time.
 //!
 //! ```text
-//! offset  size  field, little-endian; a string has a length of 2 bytes, a block one of 4; a range is first (8), last (8)
+//! offset  size  field, little-endian; a string has a 2-byte length, a block a 4-byte one; a range is two u64
 //!      0     1  step: 70 = accept, 71 = offer, 72 = import, 73 = trim the journal, 74 = seal, 75 = cancel,
 //!               76 = take over, 77 = release, 78 = abandon, 79 = purge, 80 = reset
 //!      1     8  transfer id, not 0
