@@ -21,16 +21,18 @@ use crate::transfer::cursor::Part;
 
 /// The most keys that one round examines. Every replica of the target applies an import without yielding.
 const PAGE_ITEMS_MAX: usize = 256;
-const JOURNAL_ITEMS_MAX: usize = 512;
 
 /// The most bytes of an import, unless it has only one item.
-const COPY_BYTES_MAX: usize = 128 << 10;
-pub(super) const CATCH_UP_BYTES_MAX: usize = 1 << 20;
+const PAGE_BYTES_MAX: usize = 128 << 10;
+
+/// An import from the journal is up to this many times as large, so that it can outpace the writers.
+pub(super) const JOURNAL_PAGES_MAX: usize = 32;
+pub(super) const JOURNAL_IMPORT_BYTES_MAX: usize = JOURNAL_PAGES_MAX * PAGE_BYTES_MAX;
 
 /// The most values that are read concurrently.
 const READS_AT_ONCE: usize = 16;
 
-const _: () = assert!(PAGE_ITEMS_MAX <= TRANSFER_ITEMS_MAX && JOURNAL_ITEMS_MAX <= TRANSFER_ITEMS_MAX);
+const _: () = assert!(JOURNAL_PAGES_MAX * PAGE_ITEMS_MAX <= TRANSFER_ITEMS_MAX);
 
 /// Fills one import.
 pub(super) struct Exporter<R: Runtime> {
@@ -72,7 +74,7 @@ impl<R: Runtime> Exporter<R> {
     pub(super) async fn keys(&mut self, start: &[u8]) -> Result<Part, Failure> {
         let page = page_from(&self.view, start).await?;
         let mut next = page.examined_to.as_deref().map(successor);
-        let (mut selected, mut budget) = (Vec::new(), ByteBudget::new(COPY_BYTES_MAX));
+        let (mut selected, mut budget) = (Vec::new(), ByteBudget::new(PAGE_BYTES_MAX));
         for (key, slot) in page.items.into_iter().filter(|(key, _)| self.range.contains_key(key)) {
             if !budget.admit(key.len() + slot.value_length() as usize) {
                 next = Some(key);
@@ -86,23 +88,28 @@ impl<R: Runtime> Exporter<R> {
 
     /// Adds the range's next history records, and returns what follows them.
     pub(super) async fn history(&mut self, start: &[u8]) -> Result<Part, Failure> {
-        let exported = history::scan(&self.view, self.range, start, COPY_BYTES_MAX).await?;
+        let exported = history::scan(&self.view, self.range, start, PAGE_BYTES_MAX).await?;
         exported.records.into_iter().for_each(|record| self.batch.history(record));
         Ok(exported.next.map_or(Part::Journal, Part::History))
     }
 
-    /// Adds the current state of what the next items of the journal name. A key is sent once, however often it changed.
-    pub(super) async fn journal(&mut self, start: JournalPosition) -> Result<JournalRead, Failure> {
-        let items = self.view.scan_space(JOURNAL, &start.key(), None, JOURNAL_ITEMS_MAX, usize::MAX).await;
+    /// Adds the current state of what the next pages of the journal name. A key is sent once, however often it changed.
+    pub(super) async fn journal(
+        &mut self,
+        start: JournalPosition,
+        pages: usize,
+    ) -> Result<JournalRead, Failure> {
+        let items_max = pages * PAGE_ITEMS_MAX;
+        let items = self.view.scan_space(JOURNAL, &start.key(), None, items_max, usize::MAX).await;
         let items: Option<Vec<_>> =
             items.map_err(failure)?.iter().map(|(item, _)| parse_item(item)).collect();
         let items =
             items.ok_or_else(|| Failure::unavailable("an item of the transfer's journal is malformed"))?;
-        let mut read = JournalRead { next: start, is_at_end: items.len() < JOURNAL_ITEMS_MAX };
+        let mut read = JournalRead { next: start, is_at_end: items.len() < items_max };
         let keys: Vec<&Bytes> = items.iter().filter_map(|(_, named)| data_key(named)).collect();
         let mut slots = self.view.get_many(&keys).await.map_err(failure)?.into_iter();
         let (mut selected, mut seen, mut budget) =
-            (Vec::new(), BTreeSet::new(), ByteBudget::new(CATCH_UP_BYTES_MAX));
+            (Vec::new(), BTreeSet::new(), ByteBudget::new(pages * PAGE_BYTES_MAX));
         for (position, named) in &items {
             let is_admitted = match named {
                 Journaled::Key(key) => match slots.next().expect("every key has a result") {

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use krita_runtime::Instant;
 
+use crate::transfer::export::JOURNAL_PAGES_MAX;
+
 /// Bulk work moves at most 32 MB per second.
 const COST_NS_PER_BYTE: u64 = 31;
 
@@ -34,16 +36,33 @@ pub(super) struct CatchUp {
     behind_for: Duration,
     /// The log indexes after the last import: of the cursor, and of the last applied entry.
     last: Option<(u64, u64)>,
+    /// The next import reads two to this power of pages.
+    growth: u32,
 }
 
 impl CatchUp {
     /// Records an import. Returns whether it passed twice as many entries as were applied since the previous one, so
-    /// that the sender can afford to rest.
+    /// that the sender can afford to rest. Otherwise the next import is larger.
     pub(super) fn record(&mut self, now: Instant, sent: u64, applied: u64) -> bool {
         self.behind_for = now.since(*self.since.get_or_insert(now));
-        self.last.replace((sent, applied)).is_some_and(|(sent_before, applied_before)| {
+        let is_gaining = self.last.replace((sent, applied)).is_some_and(|(sent_before, applied_before)| {
             sent.saturating_sub(sent_before) > 2 * applied.saturating_sub(applied_before)
-        })
+        });
+        self.growth = match is_gaining {
+            true => self.growth.saturating_sub(1),
+            false => (self.growth + 1).min(JOURNAL_PAGES_MAX.ilog2()),
+        };
+        is_gaining
+    }
+
+    /// Records an import that has reached the end of the journal.
+    pub(super) fn reach_end(&mut self) {
+        *self = Self { growth: self.growth, ..Self::default() };
+    }
+
+    /// How many pages of the journal the next import reads.
+    pub(super) fn pages(&self) -> usize {
+        1 << self.growth
     }
 
     /// Whether the range changes too fast to be transferred.
@@ -109,6 +128,18 @@ mod tests {
         assert!(!catch_up.record(at(600_000), 1_500, 9_400) && !catch_up.is_hopeless());
         catch_up.record(at(600_001), 2_000, 9_900);
         assert!(catch_up.is_hopeless());
+    }
+
+    #[test]
+    fn imports_grow_until_they_outpace_the_writers() {
+        // 1,000 pages behind, and writers add 10 pages per round.
+        let (mut catch_up, mut sent, mut applied) = (CatchUp::default(), 0, 1_000);
+        for _ in 0..100 {
+            (sent, applied) = (sent + catch_up.pages() as u64, applied + 10);
+            catch_up.record(Instant::default(), sent, applied);
+            assert!(catch_up.pages() <= JOURNAL_PAGES_MAX);
+        }
+        assert!(sent >= applied);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Decides the next step of a transfer: a pure function of the metadata and of the two shards' reports.
 //!
-//! The driver reads the job, then the target, then the source. Every step of the target follows one of the source, and
-//! every change of the map follows one of the target. So only a forced recovery can make a later reading lag an earlier.
+//! The driver reads the job, then the target, then the source. The map changes after the take-over, which follows the
+//! seal. So only a forced recovery can make a later reading lag behind an earlier one.
 
 use krita_proto::ring::HashRange;
 
@@ -10,6 +10,7 @@ use crate::machine::ownership::Stage;
 use crate::meta::{
     Job, JobKind, JobState, MemberState, MetaState, ShardNumber, Transfer, TransferKind, TransferPhase,
 };
+use crate::planner::factor;
 use crate::transfer::remote::{Report, share_of};
 
 const NO_SPACE: &str = "a replica of the target shard does not have enough free disk space";
@@ -104,7 +105,7 @@ impl Situation<'_> {
         }
     }
 
-    /// The source has sealed. If the target can never take over, the range goes to `owner`, to which the map assigns it.
+    /// The source has sealed. If the target can never take over, the range goes to its `owner` in the map.
     fn await_take_over(&self, target: Side, owner: ShardNumber) -> Next {
         match target {
             Side::Unavailable | Side::Started => Next::Wait,
@@ -146,9 +147,7 @@ impl Situation<'_> {
     /// Whether the range would be as safe on the target as it is on the source, or as it needs to be.
     fn has_voters(&self) -> bool {
         let voters = |shard| self.state.map().shard(shard).map_or(0, |shard| shard.voters().count());
-        voters(self.transfer.target)
-            >= voters(self.transfer.source)
-                .min(self.state.settings().get(crate::meta::Setting::ReplicationFactor) as usize)
+        voters(self.transfer.target) >= voters(self.transfer.source).min(factor::target(self.state))
     }
 
     /// Whether a split's target lacks a quorum. It has nothing that the source lacks, so the split is cancelled.

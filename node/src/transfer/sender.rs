@@ -20,7 +20,7 @@ use crate::machine::spaces::JOURNAL;
 use crate::replica::transfer::Drain;
 use crate::transfer::RETRY_INTERVAL;
 use crate::transfer::cursor::{Cursor, Part};
-use crate::transfer::export::{CATCH_UP_BYTES_MAX, Exporter};
+use crate::transfer::export::{Exporter, JOURNAL_IMPORT_BYTES_MAX, JOURNAL_PAGES_MAX};
 use crate::transfer::leader::{Leader, STEP_TIMEOUT, deposed, pin};
 use crate::transfer::pacing::{CatchUp, SealSchedule, SealTurn, rest_after};
 use crate::transfer::remote::{Remote, Report, share_of};
@@ -226,7 +226,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
             self.leader.commit(self.target.id, TransferAction::TrimJournal(cursor.journal)).await?;
         }
         let (began, mut exporter) = (self.leader.now(), self.exporter()?);
-        let read = exporter.journal(cursor.journal).await?;
+        let read = exporter.journal(cursor.journal, self.catch_up.pages()).await?;
         let contents = exporter.finish();
         let bytes = match read.next == cursor.journal {
             true => 0,
@@ -237,7 +237,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
             }
         };
         if read.is_at_end {
-            self.catch_up = CatchUp::default();
+            self.catch_up.reach_end();
             return self.try_to_seal().await;
         }
         let (now, applied) = (self.leader.now(), self.leader.inspect(|replica, _| replica.applied().0)?);
@@ -289,11 +289,11 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
     /// Sends the next changes of a sealed range. The last of them usually share their import with the sessions.
     async fn send_rest(&mut self, sequence: u64, cursor: Cursor) -> Result<Duration, Failure> {
         let mut exporter = self.exporter()?;
-        let read = exporter.journal(cursor.journal).await?;
+        let read = exporter.journal(cursor.journal, JOURNAL_PAGES_MAX).await?;
         let (mut batch, keys) = exporter.finish();
         let part = match read.is_at_end {
             false => Part::Journal,
-            true if batch.bytes() > CATCH_UP_BYTES_MAX => Part::Sessions(SessionCursor::START),
+            true if batch.bytes() > JOURNAL_IMPORT_BYTES_MAX => Part::Sessions(SessionCursor::START),
             true => self.add_sessions(&mut batch, SessionCursor::START)?,
         };
         self.import(

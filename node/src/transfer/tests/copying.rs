@@ -41,6 +41,29 @@ fn large_values_and_deadlines_are_copied() {
 }
 
 #[test]
+fn a_backlog_is_sent_in_parts_and_trimmed() {
+    run(async |fixture| {
+        let transaction = fixture.lock(1, moving_key()).await;
+        let job = fixture.shift(1, QUARTER);
+        fixture.wait_until(|| fixture.phase(1) == "waiting for locks").await;
+        fixture.fault.set(Fault::Lost(2));
+        let keys = || moving_keys().skip(1);
+        futures_util::future::join_all(keys().take(600).map(|key| fixture.write(put(key, vec![1; 1_000]))))
+            .await;
+        fixture.write(put(keys().next().unwrap(), vec![2; 5 << 20])).await;
+        fixture.fault.set(Fault::None);
+        for key in keys().skip(1).take(20) {
+            fixture.write(Operation::delete(key, Condition::None)).await;
+            fixture.sleep(SECOND / 4).await;
+        }
+        assert!(!fixture.context.store().space_floor(ShardId(1), JOURNAL).is_empty());
+        fixture.unlock(1, transaction).await;
+        assert_eq!(fixture.end_of(job).await, JobState::Done);
+        fixture.assert_intact(2).await;
+    });
+}
+
+#[test]
 fn history_from_before_and_during_the_copy_moves() {
     run(async |fixture| {
         let record =
