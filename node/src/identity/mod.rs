@@ -187,8 +187,8 @@ pub struct ClusterRecord {
     pub members: Vec<Member>,
     /// The number of slices.
     pub shard_count: u32,
-    /// The initial number of shards, at most one per slice, of a cluster that was formed to shard automatically. `None`:
-    /// it started with one shard per slice.
+    /// The initial number of shards, at most one per slice, of a cluster that was formed to shard automatically.
+    /// `None`: it started with one shard per slice.
     pub auto_shards: Option<u32>,
     /// Replicas of each shard; at most the number of members.
     pub replication_factor: u32,

@@ -182,7 +182,7 @@ pub enum Command {
     DropIndex(IndexId),
     /// Starts a split or a merge.
     StartTransfer(StartTransfer),
-    /// Records that the target of a transfer has taken over the range. It overrides a cancellation, which came too late.
+    /// Records that the target of a transfer has taken over the range. It overrides a cancellation.
     SwitchRing {
         /// The transfer.
         job: JobNumber,

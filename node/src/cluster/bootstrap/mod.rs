@@ -36,8 +36,8 @@ mod commands;
 mod forming;
 mod phase;
 
-/// The slices of a cluster that is formed without `shards`. Earlier releases have as many shards by default, so they can
-/// form a cluster with this one.
+/// The slices of a cluster that is formed without `shards`. Earlier releases have as many shards by default, so they
+/// can form a cluster with this one.
 const SLICES_DEFAULT: u32 = 64;
 
 /// The pause between two rounds of join requests.
