@@ -8,9 +8,9 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, TestDirectory, run};
+use krita_tests::process::{Cluster, TestDirectory, run, wait_until};
 use kritaclient::blocking::Client;
-use kritaclient::{Bytes, Operation, ScanOptions};
+use kritaclient::{Bytes, HashRange, Operation, ScanOptions};
 use serde_json::Value;
 
 use crate::snapshots::{ALL_COINS, coins, with_tellers};
@@ -111,6 +111,68 @@ fn what_is_backed_up_under_load_comes_back_whole() {
     let refused = restore(&third, &["--mix"]).expect(FAILED);
     assert!(refused.stderr.contains("damaged"), "{refused:?}");
     restore(&whole, &["--mix"]).expect(OK);
+}
+
+/// Starts a split or merge as soon as the cluster accepts it, and waits for its job.
+fn reshard(client: &Client, start: impl Fn() -> kritaclient::Result<u64>) {
+    const JOB_DONE: u32 = 3;
+    let limit = Duration::from_secs(60);
+    let job = wait_until("the job starts", limit, || start().ok()).unwrap();
+    let is_done = || {
+        let jobs = client.read_cluster(true).ok()?.jobs;
+        jobs.iter().any(|found| found.job == job && found.state == JOB_DONE).then_some(())
+    };
+    wait_until("the job is done", limit, is_done).unwrap();
+}
+
+#[test]
+fn backups_scans_and_snapshots_span_splits_and_merges() {
+    if std::env::var("KRITA_LONG").as_deref() != Ok("1") {
+        return;
+    }
+    let (cluster, directory) = (Cluster::start_empty(1, 1, 3), TestDirectory::new("backups-resharded"));
+    let connect = |cluster: &Cluster| Client::connect(cluster.client_options()).expect("it serves");
+    let (client, stale, folder) = (connect(&cluster), connect(&cluster), directory.path().join("all"));
+    let fill = |client: &Client, count: u32, value: u8| {
+        let pairs = (0..count).map(|number| (format!("fill/{number}").into(), vec![value; 100].into()));
+        client.put_many(pairs.collect()).into_iter().for_each(|put| assert!(put.is_ok(), "{put:?}"));
+    };
+    let keys_of =
+        |scan: kritaclient::blocking::Scan| -> Vec<Bytes> { scan.map(|item| item.unwrap().key).collect() };
+    fill(&stale, FILLING, b'a');
+    let keys = keys_of(client.scan(ScanOptions::prefix("fill/")));
+    let (_, full) = backup(&cluster, &folder, &[]);
+    let snapshot = client.snapshot().unwrap();
+    let mut scan = client.scan(ScanOptions::prefix("fill/"));
+    assert_eq!(scan.next().unwrap().unwrap().key, keys[0]);
+
+    let last = with_tellers(&client, |_| {
+        reshard(&client, || client.merge_shard(1, Some(2)));
+        cluster.control(1, &["cluster", "set", "client_level_min", "2"]).expect(OK);
+        backup(&cluster, &folder, &[]);
+        let inside_slice_2 = HashRange::of_slice(2, 2).first();
+        reshard(&client, || client.split_shard(2, Some(inside_slice_2)));
+        fill(&stale, 100, b'b');
+        let (last, changes) = backup(&cluster, &folder, &[]);
+        assert!(changes["bytes"].as_u64().unwrap() < full["bytes"].as_u64().unwrap() / 3, "{changes}");
+        last
+    });
+    assert_eq!(client.shards().unwrap().iter().map(|shard| shard.number).collect::<Vec<_>>(), [2, 4, 3]);
+    assert!(keys_of(scan) == keys[1..], "the open scan continues");
+    assert!(
+        keys_of(snapshot.scan(ScanOptions::prefix("fill/"))) == keys,
+        "the snapshot outlives the changes"
+    );
+    assert_eq!(snapshot.get("fill/0").unwrap().unwrap().value[0], b'a');
+    let mut expected = contents(&client);
+    drop((snapshot, client, stale, cluster));
+
+    let other = Cluster::start_empty(1, 1, 2);
+    other.control(1, &["backup", "restore", path(&last)]).expect(OK);
+    let mut found = contents(&connect(&other));
+    assert_eq!(coins(&found), ALL_COINS);
+    [&mut found, &mut expected].into_iter().for_each(|keys| keys.retain(|key, _| key.starts_with(b"fill/")));
+    assert!(found == expected);
 }
 
 #[test]
