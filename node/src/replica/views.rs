@@ -1,7 +1,7 @@
 //! Views of shards for scans: all pages that a scan reads of one shard come from one moment.
 //!
-//! A view is held for a *part* of the ring. A scan can read several parts of one shard under one id, each with a view of
-//! its own. Any hash range within a part can be read from its view, and is released separately.
+//! A view is held for a *part* of the ring. A scan can read several parts of one shard under one id, each with a view
+//! of its own. Any hash range within a part can be read from its view, and is released separately.
 //!
 //! A view takes memory and disk space while it is held (see [`ShardView`]), so their number, age, idle time and
 //! memory are limited. When the log needs space, old views are dropped at once: compaction never waits longer than

@@ -1,5 +1,5 @@
-//! Read for update over gRPC and REST: locks a batch's keys shard by shard in the order of the ring, or releases them. The
-//! shards' leaders hold the locks; this module has no state.
+//! Read for update over gRPC and REST: locks a batch's keys shard by shard in the order of the ring, or releases them.
+//! The shards' leaders hold the locks; this module has no state.
 
 use std::time::Duration;
 
