@@ -85,3 +85,27 @@ fn every_script_tells_its_story() {
     }
     assert!(differing.is_empty(), "scripts differ: {differing:?}");
 }
+
+/// A group of five drops two lost replicas, as a floating replication factor does. They return with their old
+/// configuration, in which they and any one of the others are a majority.
+#[test]
+fn two_removed_replicas_elect_no_leader() {
+    let mut story = Story::default();
+    let mut run = |commands: &str| -> Vec<String> {
+        commands.split(';').flat_map(|command| story.command(command.trim())).collect()
+    };
+    run(
+        "group 5 pre_vote=off; elect 1; crash 4; crash 5; change 1 remove=4; deliver; change 1 remove=5; deliver",
+    );
+    let status = run("time 500ms; deliver; status");
+    assert_eq!(
+        status.iter().filter(|line| line.contains("commit 5 members 1 2 3")).count(),
+        3,
+        "{status:#?}"
+    );
+    // Replica 3 has no leader, so only its longer log keeps it from voting for them.
+    run("crash 1; crash 2; restart 4; restart 5; time 10s; deliver");
+    let events = run("elect 4; elect 5; elect 4; elect 5");
+    assert!(events.iter().any(|event| event.contains("my vote")), "they vote for each other: {events:#?}");
+    assert!(!events.iter().any(|event| event.contains(" leads ")), "{events:#?}");
+}
