@@ -77,7 +77,7 @@ fn need(table: &Table<'_>, place: usize) -> Option<Need> {
     if is_emptied {
         return None;
     }
-    if holders.len() < table.wanted {
+    if holders.len() < table.wanted.max(source_replicas(table, place)) {
         return Some(Need::Add);
     }
     if holders.len() > table.floor.map_or(table.wanted, |_| factor(table)) {
@@ -87,6 +87,17 @@ fn need(table: &Table<'_>, place: usize) -> Option<Need> {
         return Some(Need::SpreadZones);
     }
     leftover(table.state, table.shard_number(place)).map(|_| Need::Tidy)
+}
+
+/// For the target of a transfer, the voters of its source. The transfer waits until the target has as many, and under a
+/// floating factor, the source may have more than a shard would gain now.
+fn source_replicas(table: &Table<'_>, place: usize) -> usize {
+    if table.floor.is_none() || !table.places[place].is_transferring {
+        return 0;
+    }
+    let incoming = table.state.transfers().find(|(_, it)| it.target == table.shard_number(place));
+    let source = incoming.and_then(|(_, transfer)| table.state.map().shard(transfer.source));
+    source.map_or(0, |source| source.voters().count().min(factor(table)))
 }
 
 /// Live voters beyond a majority.

@@ -112,7 +112,7 @@ impl PollSchedule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::tests::{apply, formed};
+    use crate::meta::tests::{apply, formed, raise_feature};
     use crate::meta::{Command, Setting, Version};
 
     #[test]
@@ -120,6 +120,7 @@ mod tests {
         let (mut state, mut schedule, start) =
             (formed(3, 100, 3), PollSchedule::default(), Instant::default());
         assert_eq!(schedule.take_due(&state, start), []);
+        raise_feature(&mut state);
         let enable = Command::SetSetting { setting: Setting::AutoShard, value: 1, expected: Version(0) };
         apply(&mut state, &enable).unwrap();
         let counts =

@@ -1,9 +1,11 @@
 //! The reconciliation loop of the leader of shard 0.
 
+use std::sync::Arc;
+
 use super::{Fixture, run};
 use crate::cluster::meta_leader::MetaLeader;
 use crate::identity::NodeUuid;
-use crate::meta::tests::description;
+use crate::meta::tests::{description, raise_feature};
 use crate::meta::{Command, JobKind, META_SHARD, NodeDescription, NodeNumber, Setting, Version, node_of};
 
 fn start(fixture: &Fixture) {
@@ -92,6 +94,7 @@ fn a_node_that_joins_is_added_to_shard_0() {
 fn a_change_of_the_floating_factor_is_audited() {
     run(async |fixture| {
         fixture.lead(5).await;
+        raise_feature(Arc::make_mut(fixture.host.led.borrow_mut().as_mut().unwrap()));
         for (setting, value) in [(Setting::ReplicationFactorMin, 3), (Setting::ReplaceAfterMs, 1_000)] {
             fixture.host.apply(&Command::SetSetting { setting, value, expected: Version(0) }).unwrap();
         }

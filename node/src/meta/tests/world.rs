@@ -9,12 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use krita_raft::ReplicaId;
 
-use super::{Dice, description, formed, join, set_state};
+use super::{Dice, description, formed, join, raise_feature, set_state};
 use crate::meta::driver::{Next, ShardAction, ShardOrder, ShardView, follow, next};
 use crate::meta::map::{Replica, Role};
 use crate::meta::state::MetaState;
-use crate::meta::{Command, JobKind, MemberState, NodeNumber, Setting, ShardNumber, generation_of, node_of};
-use crate::planner::{Input, NodeView, Observed, plan};
+use crate::meta::{
+    Command, Enters, JobKind, META_SHARD, MemberState, NodeNumber, Setting, ShardNumber, generation_of,
+    node_of,
+};
+use crate::planner::{Input, NodeView, Observed, Step, factor, plan};
 
 /// One shard's Raft group, as far as configurations go.
 #[derive(Clone)]
@@ -62,6 +65,8 @@ struct World {
     /// Orders that are still on their way: they may arrive late, twice, or never.
     orders: Vec<ShardOrder>,
     faults: bool,
+    /// How many nodes may be down at once.
+    down_max: usize,
     next_node: u32,
     changes_done: u64,
 }
@@ -91,6 +96,7 @@ impl World {
             now_ms,
             orders,
             faults: true,
+            down_max: 1,
             next_node: nodes,
             changes_done,
         }
@@ -127,7 +133,7 @@ impl World {
         let nodes: Vec<NodeNumber> = self.alive.keys().copied().collect();
         let chosen = self.dice.pick(&nodes).expect("nodes");
         match self.dice.below(40) {
-            0 | 1 if self.alive.values().filter(|alive| !**alive).count() == 0 => {
+            0 | 1 if self.alive.values().filter(|alive| !**alive).count() < self.down_max => {
                 self.alive.insert(chosen, false);
             }
             2..=4 => self.alive.values_mut().for_each(|alive| *alive = true),
@@ -345,10 +351,27 @@ impl World {
         })
         .steps;
         for step in steps {
+            self.check_removal(&step);
             // Gossip may know less than the state, then the state refuses.
             let applied = self.apply(&step.command());
             assert!(applied || self.faults, "seed {}: {step:?} is refused", self.seed);
         }
+    }
+
+    /// A data shard drops a voter on a healthy, active node only if it has more than the highest factor.
+    fn check_removal(&self, step: &Step) {
+        let Step::Change(start) = step else { return };
+        let shard = self.state.map().shard(start.shard).expect("a shard");
+        let dropped = start.leaves.filter(|_| start.enters == Enters::Nobody && start.shard != META_SHARD);
+        let Some(voter) = shard.voters().find(|voter| Some(voter.id) == dropped) else { return };
+        let member = self.state.member(voter.node()).expect("a member");
+        let is_surplus =
+            shard.voters().count() as u64 > self.state.settings().get(Setting::ReplicationFactor);
+        assert!(
+            is_surplus || member.is_down() || member.state != MemberState::Active,
+            "seed {}: {step:?}",
+            self.seed
+        );
     }
 
     fn is_silent(&self) -> bool {
@@ -372,8 +395,8 @@ impl World {
     }
 }
 
-fn run(seed: u64) -> u64 {
-    let mut world = World::new(seed);
+fn run(mut world: World) -> u64 {
+    let seed = world.seed;
     for _ in 0..250 {
         world.step();
     }
@@ -388,7 +411,7 @@ fn run(seed: u64) -> u64 {
         let stuck: Vec<_> = world.state.jobs().filter(|job| !job.state.has_ended()).collect();
         assert!(rounds < 600, "seed {seed}: not home after {rounds} rounds: {stuck:?}");
     }
-    let factor = world.state.settings().get(Setting::ReplicationFactor) as usize;
+    let factor = factor::target(&world.state);
     let active = world.state.members().filter(|member| member.state == MemberState::Active).count();
     for (number, shard) in world.state.map().shards() {
         let group = &world.groups[&number];
@@ -405,6 +428,23 @@ fn run(seed: u64) -> u64 {
 
 #[test]
 fn every_world_comes_home() {
-    let changes: u64 = (0..40).map(run).sum();
+    let changes: u64 = (0..40).map(World::new).map(run).sum();
     assert!(changes > 800, "{changes} jobs ended");
+}
+
+#[test]
+fn a_floating_factor_drops_no_live_replica_and_returns_to_its_target() {
+    for seed in 0..10 {
+        let mut world = World { down_max: 2, ..World::new(seed) };
+        raise_feature(&mut world.state);
+        for (setting, value) in [
+            (Setting::ReplicationFactor, 5),
+            (Setting::ReplicationFactorMin, 3),
+            (Setting::ReplaceAfterMs, 4_000),
+        ] {
+            let expected = world.state.settings().version(setting);
+            assert!(world.apply(&Command::SetSetting { setting, value, expected }));
+        }
+        run(world);
+    }
 }

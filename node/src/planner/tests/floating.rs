@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use super::MINUTE_MS;
 use super::cluster::{Cluster, Settled};
-use crate::meta::tests::set_state;
-use crate::meta::{META_SHARD, MemberState, NodeNumber, Setting};
+use crate::meta::resharding::Resharding;
+use crate::meta::tests::{apply, raise_feature, set_state};
+use crate::meta::{Command, META_SHARD, MemberState, NodeNumber, Setting, ShardNumber};
 use crate::planner::Step;
 use crate::planner::factor::{Outages, describe_change, target};
 
@@ -22,6 +23,7 @@ impl Floating {
     /// A settled cluster whose factor floats between 3 and `ceiling`.
     fn new(nodes: u32, ceiling: u64) -> Self {
         let mut cluster = Cluster::new(nodes, SHARDS, 3);
+        raise_feature(&mut cluster.state);
         cluster.set(Setting::ReplicationFactor, ceiling);
         cluster.set(Setting::ReplicationFactorMin, 3);
         cluster.settle();
@@ -224,6 +226,23 @@ fn each_change_of_the_factor_is_described() {
             }
         }
     }
-    let expected = ["from 5 to 4 replicas: node 1 is lost", "from 4 to 3 replicas: node 2 is lost"];
-    assert_eq!(texts, expected.map(|text| format!("shard 1 goes {text}")));
+    let expected = |[first, second]: [u32; 2]| {
+        [(5, first), (4, second)].map(|(from, node)| {
+            format!("shard 1 goes from {from} to {} replicas: node {node} is lost", from - 1)
+        })
+    };
+    assert!(texts == expected([1, 2]) || texts == expected([2, 1]), "{texts:?}");
+}
+
+#[test]
+fn a_new_shard_gets_as_many_replicas_as_the_one_that_splits() {
+    let mut floating = Floating::new(5, 5);
+    set_state(&mut floating.cluster.state, 5, MemberState::Draining).unwrap();
+    floating.cluster.set(Setting::ClientLevelMin, 2);
+    floating.pass_minutes(1);
+    let split = Resharding::Split { shard: ShardNumber(1), position: None };
+    let start = split.plan(&floating.cluster.state).unwrap();
+    apply(&mut floating.cluster.state, &Command::StartTransfer(start)).unwrap();
+    floating.pass_minutes(1);
+    assert_eq!(floating.factors(), [4]);
 }
