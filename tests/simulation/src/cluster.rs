@@ -19,6 +19,8 @@ pub(crate) struct Cluster {
     pub(crate) simulation: Simulation,
     pub(crate) plan: Plan,
     pub(crate) nodes: Vec<Node>,
+    /// Replaces the default, for nodes that start later.
+    pub(crate) snapshot_ttl: Cell<Option<Duration>>,
     random: Random,
 }
 
@@ -60,6 +62,7 @@ impl Cluster {
             simulation: simulation.clone(),
             plan: plan.clone(),
             nodes: (1..=plan.nodes).map(node).collect(),
+            snapshot_ttl: Cell::new(None),
             random: simulation.random(),
         }
     }
@@ -106,6 +109,7 @@ impl Cluster {
         config.checkpoint_after_bytes = self.plan.checkpoint_after_bytes;
         config.block_cache_bytes = self.plan.block_cache_bytes;
         config.value_cache_bytes = self.plan.value_cache_bytes;
+        config.snapshot_ttl = self.snapshot_ttl.get().unwrap_or(config.snapshot_ttl);
         if self.plan.has_uneven_timeouts {
             config.election_timeout = Duration::from_millis([2_400, 750, 300, 1_200, 600][position % 5]);
         }

@@ -124,9 +124,11 @@ const HEALED_WITHIN: Duration = Duration::from_secs(60);
 /// Within this time after everything has been mended all moves of replicas are over.
 const MOVED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Within this time after the faults, all transfers end, and two more complete. An emptied shard can wait five
-/// minutes for a snapshot that no client has released.
-const RESHARDED_WITHIN: Duration = Duration::from_secs(700);
+/// Within this time after the faults, all transfers end, and two more complete.
+const RESHARDED_WITHIN: Duration = Duration::from_secs(90);
+
+/// An emptied shard is removed only after its snapshots, which the clients do not release.
+const RESHARDED_SNAPSHOT_TTL: Duration = Duration::from_secs(6);
 
 /// By this time after the cluster serves again, elections are over and the last faulty requests have ended.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(4);
@@ -361,6 +363,13 @@ impl Run {
             (self.cluster.addresses(), self.observed.clone(), self.scene.clone());
         self.simulation
             .spawn_on(self.clients[0], |runtime| observer::observe(runtime, addresses, observed, scene));
+    }
+
+    /// Makes the shards split and merge during the faults.
+    fn resharded_by(mut self, resharder: Rc<Resharder>) -> Self {
+        self.cluster.snapshot_ttl.set(Some(RESHARDED_SNAPSHOT_TTL));
+        self.resharder = Some(resharder);
+        self
     }
 
     fn start_resharding(&self) {

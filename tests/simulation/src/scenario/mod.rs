@@ -156,9 +156,8 @@ impl Harness {
     }
 
     /// Makes the shards split and merge during the faults.
-    pub(crate) fn resharded_by(mut self, resharder: Rc<Resharder>) -> Self {
-        self.run.resharder = Some(resharder);
-        self
+    pub(crate) fn resharded_by(self, resharder: Rc<Resharder>) -> Self {
+        Self { run: self.run.resharded_by(resharder), ..self }
     }
 
     pub(crate) fn spawn<F: Future<Output = ()> + 'static>(

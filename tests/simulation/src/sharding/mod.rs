@@ -22,10 +22,7 @@ pub(crate) use resharder::{Resharder, owning_shards};
 /// Everything that was wrong, as text.
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let (heard, resharder) = (Heard::default(), Rc::new(Resharder::draw(seed)));
-    let reshard = |mut run: Run| {
-        run.resharder = Some(resharder.clone());
-        run
-    };
+    let reshard = |run: Run| run.resharded_by(resharder.clone());
     let harness = || Harness::new(seed, heard.clone()).resharded_by(resharder.clone());
     let outcome = trace::listen(&heard, shown, || match seed % 7 {
         0 | 1 => with_bank(reshard(Run::new(seed, heard.clone(), Variant::Short))),
