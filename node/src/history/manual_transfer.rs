@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_engine::{Direction, PinnedView, ScanRange, Slot, value_checksum};
+use krita_engine::{Direction, PinnedView, ScanRange, ShardId, Slot, value_checksum};
 use krita_proto::ring::{HashRange, Ring};
 use krita_runtime::Clock as _;
 use krita_runtime::sim::SimRuntime;
@@ -25,7 +25,7 @@ pub(crate) fn second_quarter() -> HashRange {
     HashRange::new(1 << 62, (1 << 63) - 1).expect("it is not empty")
 }
 
-/// A transfer in progress. It copies neither sessions nor deletes, and only small values.
+/// A transfer in progress. It copies neither sessions nor deletes.
 pub(crate) struct ManualTransfer<'a> {
     context: &'a TestContext,
     id: TransferId,
@@ -51,7 +51,8 @@ impl<'a> ManualTransfer<'a> {
     pub(crate) async fn copy(&mut self) {
         let (view, mut batch) = (self.view(self.source), ImportBatch::default());
         for (key, slot) in self.keys(self.source).await {
-            let value = Bytes::copy_from_slice(slot.inline_value(&key).expect("a small value"));
+            let value =
+                self.context.store().value(ShardId(self.source), &key, &slot).await.expect("the disk works");
             let (checksum, state) =
                 (value_checksum(&key, &value), KeyState { version: slot.version.0, deadline: slot.deadline });
             batch.put(key, value, checksum, state);

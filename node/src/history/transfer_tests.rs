@@ -84,6 +84,8 @@ fn a_reader_sleeps_through_a_merge_a_split_and_an_election() {
             all.append(&mut written);
             all.push(fixture.put(&key_in(range, "a/"), "after").await);
             assert_eq!(fixture.shown(&mut following).await.as_ref(), all.last());
+            // Until time has passed the ceilings, the shards' versions are not in the order of the writes.
+            fixture.sleep(5 * SECOND).await;
         }
         assert_eq!(fixture.shown(&mut sleeping).await.unwrap(), all.join(" "));
         assert_eq!(fixture.shown(&mut fixture.reader("a/", start)).await.unwrap(), all.join(" "));
