@@ -95,6 +95,7 @@ impl<R: Runtime> StatusReporter<R> {
             log_time_ms: self.clock.now_ms(),
             sightings: self.sightings(&cluster),
             ranges,
+            empty_shards: Vec::new(),
         })
     }
 

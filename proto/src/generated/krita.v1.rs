@@ -1569,6 +1569,9 @@ pub struct ClusterStatusReply {
     /// The shards, in the order of the ring. Empty while shard n owns slice n, for every n.
     #[prost(message, repeated, tag = "8")]
     pub ranges: ::prost::alloc::vec::Vec<ShardRange>,
+    /// The shards that own no hash range: the target of a split before it takes over, or a shard that was merged.
+    #[prost(message, repeated, tag = "9")]
+    pub empty_shards: ::prost::alloc::vec::Vec<ShardPlace>,
 }
 /// The gossip state of one node, as seen by the responding node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1663,6 +1666,10 @@ pub struct NodeStatus {
     /// epoch; 0 = none.
     #[prost(uint64, tag = "2")]
     pub metrics_since_ms: u64,
+    /// Only for gRPC, which has no Hello: as `Hello.client_level`. Below 2, `NodeStatusReply.shards` has a row for each
+    /// slice that a replica serves, which matches `ClusterStatusReply.shards`.
+    #[prost(uint32, tag = "3")]
+    pub client_level: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStatusReply {
@@ -1728,6 +1735,29 @@ pub struct NodeStatusReply {
     /// of shard 0 sets this; at most 16.
     #[prost(uint32, repeated, tag = "30")]
     pub splits_waiting: ::prost::alloc::vec::Vec<u32>,
+    /// The clients below level 2 that are connected to this node; at most 16.
+    #[prost(message, repeated, tag = "31")]
+    pub old_clients: ::prost::alloc::vec::Vec<OldClient>,
+    /// The connections of all such clients, including those that `old_clients` omits.
+    #[prost(uint32, tag = "32")]
+    pub old_connections: u32,
+    /// The fewest voters that a shard with a hash range has, and how many it has if all members are healthy.
+    #[prost(uint32, tag = "33")]
+    pub replication_factor: u32,
+    #[prost(uint32, tag = "34")]
+    pub replication_factor_target: u32,
+}
+/// The connections from one host of a client that knows only slices.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OldClient {
+    /// From `Hello.client`; at most 64 characters.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The host's IP address; empty = unknown.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub connections: u32,
 }
 /// What a node measured in a few seconds. The intervals of all nodes end at the same log times, so they can be added.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -52,7 +52,7 @@ async fn metrics<R: Runtime>(
     let members = cluster.members().filter(|member| only.is_none_or(|number| number == member.number));
     // Read before the members are, so that they all have every point that is returned.
     let time_ms = gateway.management().log_time_ms();
-    let request = v1::NodeStatus { shards: false, metrics_since_ms: since_ms.max(1) };
+    let request = v1::NodeStatus { metrics_since_ms: since_ms.max(1), ..Default::default() };
     Ok(answer::json(StatusCode::OK, &RecentMetrics::new(survey(gateway, members, request).await, time_ms)))
 }
 
@@ -73,7 +73,7 @@ async fn activity<R: Runtime>(
 
 /// The request for a status with shards, slow requests and hot keys.
 fn with_shards() -> v1::NodeStatus {
-    v1::NodeStatus { shards: true, metrics_since_ms: 0 }
+    v1::NodeStatus { shards: true, ..Default::default() }
 }
 
 #[cfg(test)]
