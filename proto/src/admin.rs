@@ -22,7 +22,7 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// Every setting of the cluster, by number. All are whole numbers; `docs/reference/cluster_settings.md` says what they
 /// do.
-pub const SETTINGS: [SettingRow; 16] = [
+pub const SETTINGS: [SettingRow; 18] = [
     SettingRow { number: 1, name: "replication_factor", least: 1, default: 3, most: 7 },
     SettingRow { number: 2, name: "replace_after_ms", least: 1_000, default: 300_000, most: 30 * DAY_MS },
     SettingRow { number: 3, name: "meta_replace_after_ms", least: 1_000, default: 30_000, most: 30 * DAY_MS },
@@ -39,6 +39,20 @@ pub const SETTINGS: [SettingRow; 16] = [
     SettingRow { number: 14, name: "shard_bytes_max", least: 1 << 10, default: 4 << 30, most: 1 << 40 },
     SettingRow { number: 15, name: "shard_load_max", least: 1, default: 20_000, most: 1_000_000_000 },
     SettingRow { number: 16, name: "replication_factor_min", least: 0, default: 0, most: 7 },
+    SettingRow {
+        number: 17,
+        name: "idempotency_retain_ms",
+        least: 1_000,
+        default: DAY_MS,
+        most: 30 * DAY_MS,
+    },
+    SettingRow {
+        number: 18,
+        name: "idempotency_records_max",
+        least: 0,
+        default: 10_000_000,
+        most: 1_000_000_000,
+    },
 ];
 
 impl SettingRow {

@@ -41,11 +41,15 @@ pub enum Setting {
     ShardLoadMax,
     /// The lower bound of a floating replication factor; 0 = the factor does not float.
     ReplicationFactorMin,
+    /// How long an idempotency key is remembered, in milliseconds.
+    IdempotencyRetainMs,
+    /// The number of idempotency records from which a shard rejects new keys.
+    IdempotencyRecordsMax,
 }
 
 impl Setting {
     /// All of them, by number.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 18] = [
         Self::ReplicationFactor,
         Self::ReplaceAfterMs,
         Self::MetaReplaceAfterMs,
@@ -62,6 +66,8 @@ impl Setting {
         Self::ShardBytesMax,
         Self::ShardLoadMax,
         Self::ReplicationFactorMin,
+        Self::IdempotencyRetainMs,
+        Self::IdempotencyRecordsMax,
     ];
 
     /// Stable for ever.
@@ -83,6 +89,8 @@ impl Setting {
             Self::ShardBytesMax => 14,
             Self::ShardLoadMax => 15,
             Self::ReplicationFactorMin => 16,
+            Self::IdempotencyRetainMs => 17,
+            Self::IdempotencyRecordsMax => 18,
         }
     }
 
@@ -108,7 +116,9 @@ impl Setting {
             | Self::ClientLevelMin
             | Self::ShardBytesMax
             | Self::ShardLoadMax
-            | Self::ReplicationFactorMin => SHARDING_SINCE,
+            | Self::ReplicationFactorMin
+            | Self::IdempotencyRetainMs
+            | Self::IdempotencyRecordsMax => SHARDING_SINCE,
         }
     }
 
@@ -154,6 +164,10 @@ impl Setting {
             Self::ShardLoadMax => "The requests per second at which a shard is split automatically",
             Self::ReplicationFactorMin => {
                 "The fewest replicas that a shard is reduced to when nodes are lost: 3, 5 or 7; 0 never reduces them"
+            }
+            Self::IdempotencyRetainMs => "How long an idempotency key and its response are remembered",
+            Self::IdempotencyRecordsMax => {
+                "The idempotency records on one shard from which new keys are rejected; a write takes two"
             }
         }
     }
