@@ -64,7 +64,7 @@ pub fn describe_change(state: &MetaState, start: &StartChange) -> Option<String>
     };
     let before = shard.voters().count();
     let (after, why) = match (enters, leaves) {
-        (Some(node), None) => (before + 1, format!("node {node} is healthy")),
+        (Some(node), None) => (before + 1, format!("node {} is healthy", state.member(node)?.node.node_id)),
         (None, Some(replica)) => {
             let member = state.member(replica.node())?;
             let why = match (member.is_down(), member.state == MemberState::Active) {
@@ -72,7 +72,7 @@ pub fn describe_change(state: &MetaState, start: &StartChange) -> Option<String>
                 (false, false) => "is leaving",
                 (false, true) => "has a surplus replica",
             };
-            (before - 1, format!("node {} {why}", member.number))
+            (before - 1, format!("node {} {why}", member.node.node_id))
         }
         (Some(_), Some(_)) | (None, None) => return None,
     };

@@ -104,7 +104,7 @@ fn a_change_of_the_floating_factor_is_audited() {
         let details: Vec<String> =
             fixture.host.audited.take().into_iter().map(|event| event.details).collect();
         assert!(
-            details.contains(&"shard 1 goes from 5 to 4 replicas: node 4 is lost".to_owned()),
+            details.contains(&"shard 1 goes from 5 to 4 replicas: node node4 is lost".to_owned()),
             "{details:?}"
         );
     });

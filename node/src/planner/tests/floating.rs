@@ -228,7 +228,7 @@ fn each_change_of_the_factor_is_described() {
     }
     let expected = |[first, second]: [u32; 2]| {
         [(5, first), (4, second)].map(|(from, node)| {
-            format!("shard 1 goes from {from} to {} replicas: node {node} is lost", from - 1)
+            format!("shard 1 goes from {from} to {} replicas: node n{node} is lost", from - 1)
         })
     };
     assert!(texts == expected([1, 2]) || texts == expected([2, 1]), "{texts:?}");
