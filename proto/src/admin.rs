@@ -1,6 +1,9 @@
 //! Translates numbers in the messages about the cluster's state into words, for all interfaces that show them to
 //! people, and the names that people use into numbers.
 
+use std::collections::BTreeMap;
+
+use crate::ring::HashRange;
 use crate::v1;
 
 /// One setting of the cluster.
@@ -120,7 +123,7 @@ pub enum JobAim {
     Drain(String),
     /// All replicas leave a member, which is then removed.
     Decommission(String),
-    /// Something that this version does not know.
+    /// A transfer, which [`TransferAim`] describes, or something that this version does not know.
     Unknown,
 }
 
@@ -139,6 +142,89 @@ impl JobAim {
             Some(Kind::Transfer(_)) | None => Self::Unknown,
         }
     }
+}
+
+/// What a job does that moves a hash range between shards.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct TransferAim {
+    /// `split`, `merge` or `shift`.
+    pub kind: &'static str,
+    /// The shard that gives up the range.
+    pub source: u32,
+    /// The shard that receives it.
+    pub target: u32,
+    /// The range that moves.
+    pub hash_range: HashRange,
+    /// `copying` until the shard map changes, then `purging`; `None` once the job has ended.
+    pub phase: Option<&'static str>,
+    /// Why the job was started.
+    pub reason: &'static str,
+}
+
+impl TransferAim {
+    /// Describes a job; `None` if it is no transfer, or one of an unknown kind.
+    pub fn of(job: &v1::MetaJob) -> Option<Self> {
+        let Some(v1::meta_job::Kind::Transfer(transfer)) = &job.kind else { return None };
+        let kind = match transfer.kind {
+            1 => "split",
+            2 => "merge",
+            3 => "shift",
+            _ => return None,
+        };
+        let reason = match transfer.reason.map_or(0, |reason| reason.cause) {
+            1 => "asked for",
+            2 => "size",
+            3 => "load",
+            4 => "fewer shards than cores",
+            5 => "small and idle",
+            6 => "balance",
+            _ => "unknown reason",
+        };
+        let phase = if transfer.phase == 1 { "copying" } else { "purging" };
+        Some(Self {
+            kind,
+            source: transfer.source,
+            target: transfer.target,
+            hash_range: HashRange::new(transfer.first, transfer.last)?,
+            phase: is_active(job).then_some(phase),
+            reason,
+        })
+    }
+}
+
+impl v1::ClusterStatusReply {
+    /// The data shards, by their own numbers: first in the order of the ring, then those that own no hash range.
+    /// The field `shards` lists slices instead.
+    pub fn places(&self) -> impl Iterator<Item = &v1::ShardPlace> {
+        let plain = self.shards.iter().filter(|_| self.ranges.is_empty());
+        plain.chain(self.ranges.iter().filter_map(|range| range.place.as_ref())).chain(&self.empty_shards)
+    }
+
+    /// As [`Self::places`].
+    pub fn places_mut(&mut self) -> impl Iterator<Item = &mut v1::ShardPlace> {
+        let is_plain = self.ranges.is_empty();
+        let plain = self.shards.iter_mut().filter(move |_| is_plain);
+        let ranged = self.ranges.iter_mut().filter_map(|range| range.place.as_mut());
+        plain.chain(ranged).chain(&mut self.empty_shards)
+    }
+
+    /// The hash range of each shard that owns one.
+    pub fn hash_ranges(&self) -> BTreeMap<u32, HashRange> {
+        if self.ranges.is_empty() {
+            let count = u32::try_from(self.shards.len()).unwrap_or(u32::MAX);
+            return (1..=count).map(|slice| (slice, HashRange::of_slice(slice, count))).collect();
+        }
+        let entry = |range: &v1::ShardRange| {
+            Some((range.place.as_ref()?.shard, HashRange::from_wire(range.hash_range.as_ref()?)?))
+        };
+        self.ranges.iter().filter_map(entry).collect()
+    }
+}
+
+/// Whether a job is running or being cancelled.
+pub fn is_active(job: &v1::MetaJob) -> bool {
+    matches!(job.state, 1 | 2)
 }
 
 fn reason(number: u32) -> &'static str {
@@ -200,6 +286,31 @@ mod tests {
         let (from, to) = (Some("node 9".to_owned()), Some("b".to_owned()));
         assert_eq!(JobAim::of(&state(), &job), JobAim::Move { shard: 5, from, to, reason: "asked for" });
         assert_eq!(job_state(&job), "running");
+    }
+
+    #[test]
+    fn transfer_has_a_phase_until_its_job_ends() {
+        let reason = Some(v1::MetaTransferReason { cause: 2, ..Default::default() });
+        let transfer =
+            v1::MetaTransfer { kind: 1, source: 3, target: 9, first: 4, last: 7, reason, phase: 2 };
+        let kind = Some(v1::meta_job::Kind::Transfer(transfer));
+        let aim = |state| TransferAim::of(&v1::MetaJob { state, kind, ..Default::default() }).unwrap();
+        assert_eq!((aim(1).kind, aim(1).reason, aim(1).phase), ("split", "size", Some("purging")));
+        assert_eq!(aim(3).phase, None);
+    }
+
+    #[test]
+    fn places_are_shards_and_not_slices() {
+        let place = |shard| v1::ShardPlace { shard, ..Default::default() };
+        let numbers =
+            |status: &v1::ClusterStatusReply| status.places().map(|it| it.shard).collect::<Vec<_>>();
+        let mut status = v1::ClusterStatusReply { shards: vec![place(1), place(2)], ..Default::default() };
+        status.empty_shards.push(place(3));
+        assert_eq!((numbers(&status), status.hash_ranges()[&2].share()), (vec![1, 2, 3], 0.5));
+        status
+            .ranges
+            .push(v1::ShardRange { hash_range: Some(HashRange::ALL.to_wire()), place: Some(place(7)) });
+        assert_eq!((numbers(&status), status.hash_ranges()), (vec![7, 3], [(7, HashRange::ALL)].into()));
     }
 
     /// These are values of JSON fields in `kritactl` and REST.

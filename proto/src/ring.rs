@@ -95,6 +95,11 @@ impl HashRange {
         u128::from(self.last - self.first) + 1
     }
 
+    /// The range's share of the ring, from 0 to 1.
+    pub fn share(self) -> f64 {
+        self.width() as f64 / Self::ALL.width() as f64
+    }
+
     /// Whether the range contains a position.
     pub fn contains(self, position: u64) -> bool {
         (self.first..=self.last).contains(&position)
