@@ -28,7 +28,7 @@ pub(crate) fn of(base: &Path, folders: &[&str]) -> io::Result<String> {
 pub(crate) const FILE: &str = "checksum.txt";
 
 /// The folders that the checksum covers, as seen from the folder of `krita-proto`.
-pub(crate) const FOLDERS: [&str; 3] = ["proto", "generator/src", "src/generated"];
+pub(crate) const FOLDERS: [&str; 4] = ["proto", "generator/reflected", "generator/src", "src/generated"];
 
 fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {

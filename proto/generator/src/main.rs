@@ -28,6 +28,9 @@ const GRPC: [&str; 5] = [
     "grpc/reflection/v1alpha/reflection.proto",
 ];
 
+/// The details of gRPC errors. Reflection serves them, so that tools can decode an error; no Rust types are generated.
+const REFLECTED: [&str; 2] = ["google/rpc/status.proto", "google/rpc/error_details.proto"];
+
 fn main() -> Result<(), Box<dyn Error>> {
     let base = Path::new(env!("CARGO_MANIFEST_DIR")).parent().ok_or("this crate stands in krita-proto")?;
     let out = base.join("src/generated");
@@ -38,6 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(NATIVE.iter().chain(&GRPC), [base.join("proto")])?;
     let mut published = descriptors.clone();
     published.file.retain(|file| GRPC.contains(&file.name()));
+    published.file.extend(protox::compile(REFLECTED, [base.join("generator/reflected")])?.file);
     for file in &mut published.file {
         file.source_code_info = None;
     }

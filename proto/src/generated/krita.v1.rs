@@ -4565,3 +4565,78 @@ pub struct KeyScanReply {
     #[prost(message, optional, tag = "4")]
     pub check_range: ::core::option::Option<OperationCheckRange>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IndexCreate {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The index covers the keys with this prefix.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub field: ::core::option::Option<JsonPath>,
+    #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IndexDrop {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IndexChangeReply {}
+/// The range that the snapshot covers, as in KeyScan. It requires read permission.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotOpen {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotOpenReply {
+    /// An opaque token that identifies the snapshot on any node, in gRPC and in REST. It grants no permissions.
+    #[prost(string, tag = "1")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// The snapshot expires after this many milliseconds at the latest. Reads then fail with SNAPSHOT_ENDED.
+    #[prost(uint32, tag = "2")]
+    pub ttl_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotGet {
+    #[prost(string, tag = "1")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// They must be in the snapshot's range.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(uint32, tag = "3")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SnapshotGetReply {
+    /// One result per key, in order.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<OperationResult>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SnapshotQuery {
+    #[prost(string, tag = "1")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// Without a filter, this is a scan. Its range is narrowed to the snapshot's. Its own `snapshot` must not be set.
+    #[prost(message, optional, tag = "2")]
+    pub query: ::core::option::Option<Query>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotClose {
+    #[prost(string, tag = "1")]
+    pub snapshot: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotCloseReply {}

@@ -261,6 +261,15 @@ mod tests {
     }
 
     #[test]
+    fn error_details_are_found_with_their_imports() {
+        let files = |symbol: &str| names(ask(Asked::FileContainingSymbol(symbol.to_owned())));
+        assert_eq!(files("google.rpc.Status"), ["google/rpc/status.proto", "google/protobuf/any.proto"]);
+        for symbol in ["google.rpc.ErrorInfo", "google.rpc.RetryInfo"] {
+            assert_eq!(files(symbol), ["google/rpc/error_details.proto", "google/protobuf/duration.proto"]);
+        }
+    }
+
+    #[test]
     fn what_is_not_published_is_not_found() {
         for asked in [
             Asked::FileContainingSymbol("krita.v1.RaftBurst".to_owned()),
