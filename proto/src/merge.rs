@@ -6,8 +6,8 @@
 //! exceed the memory limit, it evicts the pages that are needed last. An evicted page leaves its first key behind,
 //! which determines when it is fetched again.
 //!
-//! What this module calls a shard is one *part* of the scan: a hash range that is read as one stream. Parts are numbered
-//! from 1. When a part's hash range has moved, [`Merge::replan`] replaces it by new parts with new numbers.
+//! What this module calls a shard is one *part* of the scan: a hash range that is read as one stream. Parts are
+//! numbered from 1. When a part's hash range has moved, [`Merge::replan`] replaces it by new parts with new numbers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -320,9 +320,9 @@ impl Merge {
         self.parts[part as usize - 1]
     }
 
-    /// Handles a fetch that failed with `RANGE_MOVED`: replaces its part by one for each shard that has some of its hash
-    /// range in `ring`. They continue at the part's first key that has not been returned. If one shard has all of the
-    /// range, the part stays, and its page is requested again.
+    /// Handles a fetch that failed with `RANGE_MOVED`: replaces its part by one for each shard that has some of its
+    /// hash range in `ring`. They continue at the part's first key that has not been returned. If one shard has all of
+    /// the range, the part stays, and its page is requested again.
     pub fn replan(&mut self, part: u32, ring: &Ring) {
         let range = self.hash_range(part);
         let Some(cursor) = self.cursors.get_mut(&part).filter(|cursor| cursor.is_fetching) else { return };
