@@ -105,6 +105,7 @@ impl<R: Runtime> Scraper<R> {
         sample.add(Id::CoreStalls, &[&core], usage.stalls);
         sample.add_fraction(Id::CoreStallLongest, &[&core], usage.stall_longest.as_secs_f64());
         sample.add(Id::Connections, &[&core], u64::from(self.metrics.connections_open.get()));
+        sample.add(Id::OldConnections, &[], u64::from(self.meta.old_clients().count()));
         sample.add(Id::ScanViews, &[], self.views.count() as u64);
         sample.add(Id::ScanViewsEvicted, &[], self.views.evicted());
         for lane in krita_net::Lane::ALL {
@@ -261,6 +262,9 @@ fn sample_replica<R: Runtime>(replica: &Replica<R>, sample: &mut CoreSample) {
     sample.add(Id::ShardCommit, &[&shard], status.commit.0);
     sample.add(Id::ShardApplied, &[&shard], replica.applied().0);
     sample.add(Id::ShardKeys, &[&shard], replica.owned_keys_estimate());
+    sample.add(Id::ShardBytes, &[&shard], replica.store().data_bytes(replica.engine_shard()));
+    let load = replica.source().load.rates();
+    sample.add(Id::ShardLoad, &[&shard], load.reads_per_second + load.writes_per_second);
 }
 
 /// Adds the metrics of one log. The pattern is exhaustive, so that a new counter of the engine cannot be overlooked.

@@ -15,12 +15,14 @@ use crate::base::failure::Failure;
 use crate::cluster::host::CoreRequests;
 use crate::cluster::readiness::ReadinessCheck;
 use crate::context::messages::NodeRequest;
+use crate::context::old_clients::summarize;
 use crate::context::{Handles, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig, Serving};
 use crate::identity::Member;
-use crate::meta::META_SHARD;
+use crate::meta::{META_SHARD, MetaState};
 use crate::metrics::CoreMetrics;
 use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
+use crate::planner::factor;
 use crate::replica::Replica;
 use crate::replica::source::Counters;
 use crate::replication::copies::{Copies, copies, under_replicated};
@@ -73,7 +75,7 @@ impl<R: Runtime> StatusReporter<R> {
             let places = part.map(|part| part.shards).unwrap_or_default();
             leaders.extend(places.into_iter().map(|place| (place.shard, place.leader_node)));
         }
-        let (shards, ranges) = places(cluster.ring(), |shard| {
+        let place_of = |shard: u32| {
             let leader_node = leaders.get(&shard).copied().unwrap_or(0);
             let leader_core = match leader_node == cluster.node_number {
                 true => cluster.core_of(shard).map(|core| core.0),
@@ -85,7 +87,10 @@ impl<R: Runtime> StatusReporter<R> {
                 leader_node,
                 leader_core_plus_one: leader_core.map_or(0, |core| u32::from(core) + 1),
             }
-        });
+        };
+        let (shards, ranges) = places(cluster.ring(), place_of);
+        let data_shards = cluster.state.map().shards().filter(|(number, _)| *number != META_SHARD);
+        let empty = data_shards.filter(|(_, shard)| shard.arc_start.is_none());
         Ok(v1::ClusterStatusReply {
             cluster_name: cluster.record.cluster_name.clone(),
             cluster_id: cluster.record.cluster_id.to_bytes(),
@@ -95,7 +100,7 @@ impl<R: Runtime> StatusReporter<R> {
             log_time_ms: self.clock.now_ms(),
             sightings: self.sightings(&cluster),
             ranges,
-            empty_shards: Vec::new(),
+            empty_shards: empty.map(|(number, _)| place_of(number.0)).collect(),
         })
     }
 
@@ -135,6 +140,8 @@ impl<R: Runtime> StatusReporter<R> {
         }
         if let Some(cluster) = self.replicas.cluster() {
             status.sightings = self.sightings(&cluster);
+            status.replication_factor = replication_factor(&cluster.state);
+            status.replication_factor_target = factor::target(&cluster.state) as u32;
             status.problems.extend(self.meta.gossip_view().problems(self.runtime.now()));
         }
         let config = self.running.status();
@@ -166,6 +173,8 @@ impl<R: Runtime> StatusReporter<R> {
             cores: u32::from(self.cores),
             uptime_ms: now.since(self.node.started_at()).as_millis() as u64,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            old_clients: self.meta.old_clients().list(),
+            old_connections: self.meta.old_clients().count(),
             condition: Some(v1::NodeCondition {
                 reports_all_replicas: self.replicas.status().state == condition::SERVING
                     && !self.lifecycle.is_stopping(),
@@ -309,6 +318,13 @@ fn places(
     ((1..=ring.slice_count()).map(of_slice).collect(), ranges)
 }
 
+/// The fewest voters that a shard with a hash range has.
+fn replication_factor(state: &MetaState) -> u32 {
+    let owners =
+        state.map().shards().filter(|(number, shard)| *number != META_SHARD && shard.arc_start.is_some());
+    owners.map(|(_, shard)| shard.voters().count() as u32).min().unwrap_or(0)
+}
+
 /// The state of a node whose logs are all open.
 fn election_state(status: &v1::NodeStatusReply) -> String {
     let (done, total) = (status.shards_with_leader, status.shards_total);
@@ -371,6 +387,8 @@ fn merge(status: &mut v1::NodeStatusReply, part: v1::NodeStatusReply) {
     status.shards_with_leader += part.shards_with_leader;
     status.shards_under_replicated += part.shards_under_replicated;
     status.splits_waiting.extend(part.splits_waiting);
+    status.old_clients = summarize(status.old_clients.drain(..).chain(part.old_clients));
+    status.old_connections += part.old_connections;
     status.shards.extend(part.shards);
     status.slow_requests.extend(part.slow_requests);
     status.hot_keys.extend(part.hot_keys);

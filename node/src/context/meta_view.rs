@@ -5,6 +5,7 @@ use std::cell::{Ref, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use crate::context::old_clients::OldClients;
 use crate::meta::{FEATURE_MIN, MetaState, ShardNumber};
 use crate::peers::view::View;
 use crate::planner::Observed;
@@ -17,6 +18,8 @@ pub(crate) struct MetaView {
     /// These two are empty except on core 0 of the leader of shard 0.
     observed: RefCell<Rc<Observed>>,
     splits_waiting: RefCell<Vec<ShardNumber>>,
+    /// They are disconnected before a state that they cannot follow becomes visible.
+    old_clients: Rc<OldClients>,
 }
 
 impl MetaView {
@@ -27,7 +30,13 @@ impl MetaView {
 
     /// Replaces the state.
     pub(crate) fn set(&self, state: Arc<MetaState>) {
+        self.old_clients.follow(&state);
         *self.state.borrow_mut() = Some(state);
+    }
+
+    /// The connected clients that know only slices.
+    pub(crate) fn old_clients(&self) -> &Rc<OldClients> {
+        &self.old_clients
     }
 
     /// The log index of shard 0 that the state reflects; 0 without a state.

@@ -23,6 +23,7 @@ pub(crate) mod log_writer;
 mod mesh;
 pub(crate) mod messages;
 mod meta_view;
+pub(crate) mod old_clients;
 mod replica_set;
 mod running_config;
 #[cfg(test)]

@@ -114,6 +114,7 @@ metrics! {
     ConnectionsRefused, Counter, "krita_connections_refused_total", [], "Connections closed immediately because of a connection limit.";
     ClientLimits, Counter, "krita_client_limits_total", ["limit"], "Times a client was rejected or throttled, by the limit that it reached.";
     ConnectionsMax, Gauge, "krita_client_connections_max", [], "Client connection limit, from connections_max and the open file limit.";
+    OldConnections, Gauge, "krita_old_client_connections", [], "Open connections of clients that a client_level_min of 2 would reject.";
     HandshakesFailed, Counter, "krita_handshakes_failed_total", ["cause"], "Connections rejected during the handshake, by cause.";
     InFlightBytes, Gauge, "krita_in_flight_bytes", ["kind"], "Memory reserved for requests, responses, scan pages and replication traffic in flight.";
     InFlightLimit, Gauge, "krita_in_flight_limit_bytes", [], "Memory budget for requests and responses in flight, summed over all cores.";
@@ -202,6 +203,8 @@ metrics! {
     ShardCommit, Gauge, "krita_shard_commit_index", ["shard"], "Commit index of the shard's replica on this node. Only with detail=shards.";
     ShardApplied, Gauge, "krita_shard_applied_index", ["shard"], "Applied index of the shard's replica on this node. Only with detail=shards.";
     ShardKeys, Gauge, "krita_shard_keys", ["shard"], "Estimated number of keys in the shard. Only with detail=shards.";
+    ShardBytes, Gauge, "krita_shard_bytes", ["shard"], "Estimated size of the shard's keys and values on this node. Only with detail=shards.";
+    ShardLoad, Gauge, "krita_shard_requests_per_second", ["shard"], "Recent reads and writes per second of the shard's replica on this node. Only with detail=shards.";
 }
 
 impl Id {

@@ -46,11 +46,6 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// How many data shards there are.
-    pub(crate) fn shard_count(&self) -> u32 {
-        self.record.shard_count
-    }
-
     /// The number of slices, which never changes.
     pub(crate) fn slice_count(&self) -> u32 {
         self.record.shard_count

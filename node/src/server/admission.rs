@@ -139,6 +139,13 @@ impl<R: Runtime> Admission<R> {
         }
     }
 
+    /// Logs that a client was rejected for its level, rate-limited.
+    pub(super) fn report_old_client(&self, client: &str, address: Option<SocketAddr>) {
+        if let Some(suppressed) = self.log_throttle.admit("client level", self.runtime.now()) {
+            tracing::warn!(peer = ?address, client, suppressed, "rejected a client below client_level_min");
+        }
+    }
+
     /// Counts a failed handshake and logs its cause, rate-limited: probes repeat every few seconds.
     pub(super) fn report_failed_handshake(&self, error: &AcceptError) {
         let cause = error.failure.cause();

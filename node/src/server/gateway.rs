@@ -223,6 +223,10 @@ impl<R: Runtime> Gateway<R> {
         &self.node
     }
 
+    pub(super) fn meta(&self) -> &MetaView {
+        &self.meta
+    }
+
     pub(super) fn peers(&self) -> &Peers<R> {
         &self.peers
     }

@@ -32,6 +32,7 @@ pub(crate) mod range_request;
 mod rest;
 mod scanning;
 mod settling;
+mod slice_view;
 mod survey;
 #[cfg(test)]
 mod testing;

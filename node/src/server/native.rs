@@ -11,6 +11,7 @@ use bytes::Bytes;
 use krita_net::{FrameReceiver, FrameSender, Incoming, MemoryBudget, ReceiveError, Received, Reservation};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Frame, FrameKind};
+use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
@@ -20,7 +21,8 @@ use crate::base::addresses::Place;
 use crate::base::budget::{Budget, Share};
 use crate::base::failure::Failure;
 use crate::context::messages::NodeRequest;
-use crate::context::{Lifecycle, RunningConfig};
+use crate::context::old_clients::Registration;
+use crate::context::{Lifecycle, MetaView, RunningConfig};
 use crate::metrics::{CoreMetrics, FrontEnd, Limit};
 use crate::replica::long_poll::LongPoll;
 use crate::replica::request::ShardRequest;
@@ -32,6 +34,7 @@ use crate::server::executor::decode_failure;
 use crate::server::in_flight::{ConnectionSink, InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
 use crate::server::long_polls::{self, LongPolls};
 use crate::server::range_request::RangeRequest;
+use crate::server::slice_view::{self, Adaptation, AdaptingSink};
 use crate::server::survey::Listers;
 
 /// How many frames of one connection are handled before its task yields.
@@ -42,6 +45,7 @@ pub(super) struct NativeFrontEnd<R: Runtime, B> {
     runtime: R,
     lifecycle: Rc<Lifecycle>,
     running: Rc<RunningConfig>,
+    meta: Rc<MetaView>,
     admission: Rc<Admission<R>>,
     authorizer: Rc<Authorizer>,
     auditor: Rc<Auditor>,
@@ -64,6 +68,10 @@ struct Session {
     address: Option<SocketAddr>,
     /// Set if the other end is a node.
     peer: Option<Peer>,
+    /// Set if the other end is a client that knows only slices.
+    old_client: Option<Registration>,
+    /// What the reply to the current frame needs, until its responder takes it over.
+    adaptation: Cell<Option<Adaptation>>,
 }
 
 /// The node at the other end of a connection.
@@ -102,6 +110,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
             running: handles.running.clone(),
+            meta: handles.meta.clone(),
             admission,
             authorizer: handles.authorizer.clone(),
             auditor: handles.auditor.clone(),
@@ -138,6 +147,11 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             Ok(seat) => seat,
             Err(failure) => return connection.refuse(&failure.to_wire()).await,
         };
+        let is_old = peer.is_none() && hello.client_level < CLIENT_LEVEL_HASH_RANGES;
+        if is_old && let Err(failure) = self.meta.old_clients().admit() {
+            self.admission.report_old_client(&hello.client, address);
+            return connection.refuse(&failure.to_wire()).await;
+        }
         let is_early = self.backend.ring().is_none();
         // Nodes do not count against the connection limit.
         let _place = peer.is_none().then_some(place);
@@ -153,7 +167,12 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         let sink =
             Rc::new(ConnectionSink { runtime: self.runtime.clone(), in_flight: in_flight.clone(), is_node });
         let peer = peer.map(|peer| Peer { identity: peer.clone(), number: Cell::new(None), is_early });
-        let session = Session { sender, in_flight, reserved: Cell::new(None), sink, caller, address, peer };
+        let host = address.map(|address| address.ip());
+        let old_client =
+            is_old.then(|| self.meta.old_clients().register(&hello.client, host, sender.clone()));
+        let (reserved, adaptation) = (Cell::new(None), Cell::new(None));
+        let session =
+            Session { sender, in_flight, reserved, sink, caller, address, peer, old_client, adaptation };
         self.serve_frames(receiver, session).await;
     }
 
@@ -215,7 +234,7 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         }
     }
 
-    fn on_frame(&self, session: &Session, frame: Frame) {
+    fn on_frame(&self, session: &Session, mut frame: Frame) {
         if frame.kind == FrameKind::RaftBurst {
             return self.on_raft_burst(session, frame);
         }
@@ -224,6 +243,12 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         }
         if LongPoll::has_kind(frame.kind) && session.peer.is_none() {
             return self.on_long_poll(session, &frame);
+        }
+        if session.old_client.is_some()
+            && slice_view::applies_to(frame.kind)
+            && let Err(failure) = self.adapt(session, &mut frame)
+        {
+            return self.responder(session, &frame, false).fail(&failure);
         }
         let decoded = self.backend.decode(
             frame.kind,
@@ -270,6 +295,19 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
             None if !is_peer => self.on_unrouted_request(session, frame),
             None => self.on_node_request(session, frame),
         }
+    }
+
+    /// Translates an old client's admin request from slices to shards.
+    #[cold]
+    fn adapt(&self, session: &Session, frame: &mut Frame) -> Result<(), Failure> {
+        if let Some(state) = self.meta.state().as_ref() {
+            session.adaptation.set(slice_view::adapt_request(
+                state.map().ring(),
+                frame.kind,
+                &mut frame.body,
+            )?);
+        }
+        Ok(())
     }
 
     /// Handles a client's request that no single shard serves.
@@ -370,6 +408,9 @@ impl<R: Runtime, B: Backend + PeerHandler> NativeFrontEnd<R, B> {
         let (bytes, is_client) = (frame.body.len(), session.peer.is_none());
         session.in_flight.begin();
         let mut sink = session.sink.clone();
+        if let Some(adaptation) = session.adaptation.take() {
+            sink = Rc::new(AdaptingSink { inner: sink, meta: self.meta.clone(), adaptation });
+        }
         if bytes >= REQUEST_BYTES {
             // A node's large forwarded requests must not get its transaction steps rejected.
             let held_bytes = if is_client { bytes } else { 0 };
@@ -448,11 +489,15 @@ impl ReplySink for AuditedSink {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use krita_net::{ConnectError, Connection};
     use krita_proto::frame::{Flags, FrameMessage};
     use krita_runtime::sim::SimRuntime;
 
     use super::*;
+    use crate::meta::tests::formed;
+    use crate::meta::tests::transfers::resharding_state;
     use crate::server::testing::{ADMIN_TOKEN, MEMBER, READER_TOKEN, run};
 
     fn client(token: &str) -> v1::Hello {
@@ -555,6 +600,28 @@ mod tests {
                 panic!("not rejected")
             };
             assert_eq!(ErrorCode::from_number(error.code), ErrorCode::WrongCluster);
+        });
+    }
+
+    #[test]
+    fn old_client_is_closed_and_rejected_once_the_minimum_level_rises() {
+        run("", async |server| {
+            let hello =
+                |client_level| v1::Hello { client: "shop\n1".into(), client_level, ..client(ADMIN_TOKEN) };
+            let mut old = server.connect(hello(0)).await.unwrap();
+            let mut new = server.connect(hello(CLIENT_LEVEL_HASH_RANGES)).await.unwrap();
+            let meta = server.handles().meta;
+            assert_eq!((meta.old_clients().count(), &*meta.old_clients().list()[0].name), (1, "shop1"));
+
+            meta.set(Arc::new(resharding_state(formed(3, 4, 3))));
+            let last = old.receive().await.unwrap();
+            assert_eq!((last.correlation, decode_failure(&last.body).code), (0, ErrorCode::WrongCluster));
+            assert!(old.receive().await.is_err());
+            assert!(matches!(server.connect(hello(1)).await, Err(ConnectError::Refused(_))));
+
+            server.backend.respond(&v1::WriteReply::default());
+            assert_eq!(request(&mut new, Flags::NONE, &put()).await, Ok(FrameKind::WriteReply));
+            assert!(server.connect(node(MEMBER)).await.is_ok());
         });
     }
 

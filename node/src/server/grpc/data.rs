@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use krita_net::http::{BodySender, Done, HeaderMap, IncomingBody, OutgoingBody, Response};
 use krita_proto::frame::{BODY_BYTES_MAX, FrameKind};
+use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::{Runtime, TaskClass, timeout};
@@ -13,7 +14,7 @@ use super::framing::{self, frame, framed, only, only_message, unary};
 use super::status::Status;
 use crate::base::failure::Failure;
 use crate::server::scanning::{Page, PageSize, Scanner};
-use crate::server::{batching, settling};
+use crate::server::{batching, settling, slice_view};
 
 /// Items of a page that the caller does not limit, and most that it may ask for.
 const PAGE_ITEMS_DEFAULT: usize = 500;
@@ -32,6 +33,23 @@ pub(super) async fn native<R: Runtime>(
     let request = only_message(call, body, BODY_BYTES_MAX).await?;
     let answer = call.gateway.execute_encoded(&caller, kind, request, call.left()).await?;
     Ok(unary(framed(&answer)))
+}
+
+/// Returns the node's status. Its replicas are listed by slice, unless the caller follows hash ranges.
+pub(super) async fn node_status<R: Runtime>(
+    call: &Call<R>,
+    body: IncomingBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = only::<R, v1::NodeStatus>(call, body, BODY_BYTES_MAX).await?;
+    let mut status = call.gateway.execute_within(&caller, &request, call.left()).await?;
+    let meta = call.gateway.meta();
+    let is_by_slice = request.shards && request.client_level < CLIENT_LEVEL_HASH_RANGES;
+    if let Some(state) = meta.state().as_ref().filter(|_| is_by_slice) {
+        meta.old_clients().admit()?;
+        slice_view::adapt_node_status(state.map(), &mut status);
+    }
+    Ok(unary(frame(&status)))
 }
 
 /// Adds to a counter and returns the sum.

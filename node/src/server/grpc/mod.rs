@@ -132,7 +132,7 @@ async fn answer<R: Runtime>(
         "/krita.v1.Krita/ListLocks" => data::native(&call, FrameKind::ListLocks, body).await,
         "/krita.v1.Krita/Settle" => data::settle(&call, body).await,
         "/krita.v1.Krita/Status" => data::native(&call, FrameKind::ClusterStatus, body).await,
-        "/krita.v1.Krita/NodeStatus" => data::native(&call, FrameKind::NodeStatus, body).await,
+        "/krita.v1.Krita/NodeStatus" => data::node_status(&call, body).await,
         "/krita.v1.Krita/Batch" => data::batch(&call, body).await,
         "/krita.v1.Krita/Scan" => data::scan(call, body).await,
         "/krita.v1.Krita/Query" => data::native(&call, FrameKind::Query, body).await,

@@ -97,7 +97,7 @@ impl Overview {
             age_ms: own_status.map(|status| status.metadata_age_ms).filter(|age_ms| *age_ms != u64::MAX),
             has_quorum: placement.has_meta_quorum,
         };
-        let shards = count_shards(cluster.shard_count(), placement.shards_without_quorum, &members);
+        let shards = count_shards(state.map().data_shards(), placement.shards_without_quorum, &members);
         Self { node_id: cluster.identity.node_id.clone(), time_ms, metadata: Some(metadata), members, shards }
     }
 

@@ -1,9 +1,10 @@
 //! What changes who is where, and the jobs that do it: as `kritactl` has it, for programs. Every node takes these; the
 //! leader of shard 0 carries them out.
 
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::rc::Rc;
 
+use hex::FromHex as _;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::admin::{SettingRow, find_member};
 use krita_proto::v1;
@@ -13,7 +14,9 @@ use serde::de::DeserializeOwned;
 
 use super::Call;
 use super::answer;
-use super::bodies::admin::{Changed, Job, Jobs, MoveBody, Plan, SettingBody, Settings, TransferLeaderBody};
+use super::bodies::admin::{
+    Changed, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, Settings, SplitBody, TransferLeaderBody,
+};
 use super::dry_run::{self, Action};
 use super::kv::parse_json;
 use super::refusal::Refusal;
@@ -78,6 +81,31 @@ pub(crate) async fn transfer_leader<R: Runtime>(
     let TransferLeaderBody { to } = parse(call, body).await?;
     let node = number_of(&state(gateway, call).await?, &to)?;
     dry_run::execute(gateway, call, Action::Lead(v1::ClusterLead { shard, node })).await
+}
+
+/// `POST /v1/shards/{shard}/split`.
+pub(crate) async fn split<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let shard = call.number()?;
+    let SplitBody { at } = parse(call, body).await?;
+    let invalid = |_| Refusal::invalid("at must be a ring position of 16 hexadecimal digits");
+    let position = at.map(<[u8; 8]>::from_hex).transpose().map_err(invalid)?.map(u64::from_be_bytes);
+    dry_run::execute(gateway, call, Action::Split(v1::ClusterSplit { shard, position })).await
+}
+
+/// `POST /v1/shards/{shard}/merge`.
+pub(crate) async fn merge<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    body: &mut Option<IncomingBody>,
+) -> Result<Response<OutgoingBody>, Refusal> {
+    let shard = call.number()?;
+    let MergeBody { into } = parse(call, body).await?;
+    let neighbour = into.map_or(0, NonZeroU32::get);
+    dry_run::execute(gateway, call, Action::Merge(v1::ClusterMerge { shard, neighbour })).await
 }
 
 /// `POST /v1/cluster/rebalance`.

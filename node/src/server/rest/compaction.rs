@@ -21,6 +21,7 @@ use super::routes::{Access, Answer, Content, Endpoint, Kind, Location, Operation
 use super::{Call, answer};
 use crate::access::events::of_compaction;
 use crate::base::failure::Failure;
+use crate::meta::ShardNumber;
 use crate::server::gateway::Gateway;
 
 /// How long another node has to respond. It does not wait for the compaction.
@@ -102,7 +103,9 @@ async fn serve<R: Runtime>(
     let member = by_name.or_else(|| cluster.members().find(|member| named.parse() == Ok(member.number)));
     let member = member.ok_or_else(|| absent(format!("no node is named {named:?}; see /v1/cluster")))?;
     let (node, is_local) = (member.node_id, member.number == cluster.node_number);
-    if let Some(shard) = request.shard.filter(|shard| *shard > cluster.shard_count()) {
+    if let Some(shard) =
+        request.shard.filter(|shard| cluster.state.map().shard(ShardNumber(*shard)).is_none())
+    {
         return Err(absent(format!("there is no shard {shard}; see /v1/shards")));
     }
     // In a task of its own, so that the request is audited even if the client disconnects.

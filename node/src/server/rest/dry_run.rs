@@ -156,6 +156,26 @@ mod tests {
         });
     }
 
+    #[test]
+    fn split_takes_a_hexadecimal_position() {
+        run("", async |server| {
+            server.form_cluster(3);
+            let post = async |body: &str| {
+                let length = body.len();
+                let headers = format!(
+                    "token: {ADMIN_TOKEN}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n"
+                );
+                server.http_with_body("POST /v1/shards/1/split?dry_run=true", &headers, body).await
+            };
+            assert!(post(r#"{"at": "40"}"#).await.starts_with("HTTP/1.1 400"));
+            server.backend.respond(&v1::ClusterChangeReply::default());
+            assert!(post(r#"{"at": "4000000000000000"}"#).await.starts_with("HTTP/1.1 200"));
+            let split = Action::Split(v1::ClusterSplit { shard: 1, position: Some(1 << 62) });
+            let sent = server.backend.messages::<v1::ClusterChange>().remove(0).change;
+            assert_eq!(sent, Some(Change::Trial(v1::ClusterTrial { change: Some(split) })));
+        });
+    }
+
     /// Rows inherit from each other, and a handler that ignored the parameter would make the change.
     #[test]
     fn only_operations_that_support_a_dry_run_accept_the_parameter() {
@@ -163,7 +183,7 @@ mod tests {
         let accepts = |operation: &&Operation| operation.parameters.iter().any(|it| it.name == DRY_RUN.name);
         let ids: Vec<&str> = operations.filter(accepts).map(|operation| operation.id).collect();
         let expected = "rebalance putSetting drainNode decommissionNode callNodeBack retireNode moveReplica \
-                        transferLeader cancelJob createIndex dropIndex";
+                        transferLeader splitShard mergeShard cancelJob createIndex dropIndex";
         assert_eq!(ids.join(" "), expected);
     }
 

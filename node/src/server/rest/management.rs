@@ -74,7 +74,7 @@ pub(crate) async fn shards<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Respo
 /// A node knows who leads the shards that it has replicas of. For the others, this asks those that have; takes
 /// [`MEMBER_TIMEOUT`] at most.
 async fn ask_for_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::ClusterStatusReply) {
-    let unknown = status.shards.iter().filter(|place| place.leader_node == 0);
+    let unknown = status.places().filter(|place| place.leader_node == 0);
     let holders: BTreeSet<u32> = unknown.flat_map(|place| place.nodes.iter().copied()).collect();
     let others: Vec<u32> = match gateway.management().cluster() {
         None => return,
@@ -83,19 +83,19 @@ async fn ask_for_leaders<R: Runtime>(gateway: &Rc<Gateway<R>>, status: &mut v1::
     let asking = others.into_iter().filter(|node| holders.contains(node)).map(|node| async move {
         let answer = gateway.peers().request(node, 0, &v1::ClusterStatus {}, MEMBER_TIMEOUT);
         let answer = timeout(gateway.runtime(), MEMBER_TIMEOUT, answer).await.ok()?.ok()?;
-        Some((node, answer.shards))
+        Some((node, answer))
     });
     let answers = join_all(asking).await;
     let mut told: BTreeMap<u32, &v1::ShardPlace> = BTreeMap::new();
     for (node, place) in
-        answers.iter().flatten().flat_map(|(node, places)| places.iter().map(move |it| (*node, it)))
+        answers.iter().flatten().flat_map(|(node, answer)| answer.places().map(move |it| (*node, it)))
     {
         // Who leads knows best.
         if place.leader_node == node || (place.leader_node != 0 && !told.contains_key(&place.shard)) {
             told.insert(place.shard, place);
         }
     }
-    for place in status.shards.iter_mut().filter(|place| place.leader_node == 0) {
+    for place in status.places_mut().filter(|place| place.leader_node == 0) {
         if let Some(told) = told.get(&place.shard) {
             place.leader_node = told.leader_node;
             place.leader_core_plus_one = told.leader_core_plus_one;

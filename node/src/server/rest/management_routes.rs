@@ -2,13 +2,16 @@
 
 use krita_proto::admin::SETTINGS;
 
-use super::bodies::admin::{Changed, Job, Jobs, MoveBody, Plan, SettingBody, Settings, TransferLeaderBody};
+use super::bodies::admin::{
+    Changed, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, Settings, SplitBody, TransferLeaderBody,
+};
 use super::bodies::cluster::{Cluster, Nodes, Shards};
 use super::compaction;
 use super::dry_run::DRY_RUN;
 use super::routes::{
     Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter, READ_ERRORS, Route,
 };
+use crate::meta::MAP_SHARDS_MAX;
 
 /// Statuses of what changes the cluster; 404 where the path names what is not there.
 pub(super) const CHANGE_ERRORS: &[u16] =
@@ -16,7 +19,7 @@ pub(super) const CHANGE_ERRORS: &[u16] =
 pub(super) const FIND_ERRORS: &[u16] = &[400, 401, 403, 404, 421, 429, 431, 500, 503, 504];
 
 /// The highest shard number that a parameter accepts.
-pub(super) const SHARD_MAX: u32 = 65_536;
+pub(super) const SHARD_MAX: u32 = MAP_SHARDS_MAX as u32;
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/cluster", allow: "GET, HEAD", operations: &[CLUSTER] },
@@ -36,6 +39,8 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/shards", allow: "GET, HEAD", operations: &[SHARDS] },
     Route { path: "/v1/shards/{shard}/move", allow: "POST", operations: &[MOVE] },
     Route { path: "/v1/shards/{shard}/transfer-leader", allow: "POST", operations: &[TRANSFER_LEADER] },
+    Route { path: "/v1/shards/{shard}/split", allow: "POST", operations: &[SPLIT] },
+    Route { path: "/v1/shards/{shard}/merge", allow: "POST", operations: &[MERGE] },
     Route { path: "/v1/jobs", allow: "GET, HEAD", operations: &[JOBS] },
     Route { path: "/v1/jobs/{job}", allow: "GET, HEAD, DELETE", operations: &[GET_JOB, CANCEL_JOB] },
 ];
@@ -108,7 +113,8 @@ const SHARDS: Operation = Operation {
     endpoint: Endpoint::Shards,
     id: "shards",
     summary: "List shards and their placement",
-    description: "Returns the nodes that hold each shard's replicas, and its leader if this node knows it.",
+    description: "Returns the nodes that hold each shard's replicas, and its leader if this node knows it. Shard \
+                  numbers can have gaps. /v1/cluster/shards adds hash ranges, size and load.",
     answers: &[Answer {
         status: 200,
         description: "All shards.",
@@ -189,6 +195,24 @@ const TRANSFER_LEADER: Operation = Operation {
     ..MOVE
 };
 
+const SPLIT: Operation = Operation {
+    endpoint: Endpoint::SplitShard,
+    id: "splitShard",
+    summary: "Split a shard",
+    description: "Starts a job that moves the upper part of the shard's hash range to a new shard.",
+    body: &[Content::json::<SplitBody>()],
+    ..MOVE
+};
+
+const MERGE: Operation = Operation {
+    endpoint: Endpoint::MergeShard,
+    id: "mergeShard",
+    summary: "Merge a shard into an adjacent one",
+    description: "Starts a job that moves the shard's hash range to an adjacent shard. The emptied shard is removed.",
+    body: &[Content::json::<MergeBody>()],
+    ..MOVE
+};
+
 const REBALANCE: Operation = Operation {
     endpoint: Endpoint::Rebalance,
     id: "rebalance",
@@ -259,8 +283,8 @@ const JOBS: Operation = Operation {
     endpoint: Endpoint::Jobs,
     id: "jobs",
     summary: "List jobs",
-    description: "Returns the running jobs (replica moves, drains and decommissions) and the most recently finished \
-                  ones.",
+    description: "Returns the running jobs (replica moves, splits, merges, drains and decommissions) and the most \
+                  recently finished ones.",
     answers: &[Answer {
         status: 200,
         description: "The jobs.",

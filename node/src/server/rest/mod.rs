@@ -277,6 +277,8 @@ async fn answer_request<R: Runtime>(
         Endpoint::StartCompaction => compaction::start(gateway, &call).await,
         Endpoint::GetCompaction => compaction::show(gateway, &call).await,
         Endpoint::MoveReplica => changes::move_replica(gateway, &call, body).await,
+        Endpoint::SplitShard => changes::split(gateway, &call, body).await,
+        Endpoint::MergeShard => changes::merge(gateway, &call, body).await,
         Endpoint::TransferLeader => changes::transfer_leader(gateway, &call, body).await,
         Endpoint::Rebalance => changes::rebalance(gateway, &call).await,
         Endpoint::GetSettings => changes::settings(gateway, &call).await,

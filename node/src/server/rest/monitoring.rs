@@ -67,7 +67,7 @@ async fn activity<R: Runtime>(
     let may_read = |key: &Bytes| {
         authorizer.authorize_access(&call.caller, KeyAccess::key(OperationKind::Get, key)).is_ok()
     };
-    let activity = Activity::new(&survey, cluster.shard_count(), may_read);
+    let activity = Activity::new(&survey, cluster.ring(), may_read);
     answer::json(StatusCode::OK, &activity)
 }
 

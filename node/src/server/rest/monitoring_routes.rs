@@ -88,7 +88,7 @@ const METRICS: Operation = Operation {
 const SHARDS: Operation = Operation {
     endpoint: Endpoint::Monitoring(Report::Shards),
     id: "clusterShards",
-    summary: "List shards with their size and load",
+    summary: "List shards with their hash range, size and load",
     description: "Combines the reports of the members that respond within 1 s.",
     answers: &[Answer {
         status: 200,

@@ -52,6 +52,8 @@ pub(crate) enum Endpoint {
     GetCompaction,
     MoveReplica,
     TransferLeader,
+    SplitShard,
+    MergeShard,
     Rebalance,
     GetSettings,
     PutSetting,

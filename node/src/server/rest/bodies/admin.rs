@@ -1,12 +1,13 @@
-//! The bodies of the admin commands: replica moves, settings, jobs and compactions.
+//! The bodies of the admin commands: replica moves, splits, merges, settings, jobs and compactions.
 
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 
-use krita_proto::admin::{JobAim, SETTINGS, job_state};
+use krita_proto::admin::{JobAim, SETTINGS, TransferAim, job_state};
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::cluster::HashRange;
 use crate::meta;
 
 #[derive(Deserialize, JsonSchema)]
@@ -24,6 +25,22 @@ pub(crate) struct MoveBody {
 pub(crate) struct TransferLeaderBody {
     #[schemars(length(min = 1, max = 128))]
     pub(crate) to: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SplitBody {
+    /// The first ring position of the new shard, in hexadecimal. The default is near the middle of the range.
+    #[schemars(pattern("^[0-9a-fA-F]{16}$"))]
+    pub(crate) at: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MergeBody {
+    /// The adjacent shard that takes the range. The default is the one with the smaller range.
+    #[schemars(range(max = u32::MAX))]
+    pub(crate) into: Option<NonZeroU32>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -116,6 +133,10 @@ pub(crate) struct Job<'a> {
     node: Option<String>,
     #[serde(flatten)]
     replica: Option<ReplicaMove>,
+    /// Only for a split, a merge or a shift, whose done and total count bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Transfer")]
+    transfer: Option<Transfer>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -125,6 +146,7 @@ enum JobKind {
     Move,
     Drain,
     Decommission,
+    Transfer,
     Unknown,
 }
 
@@ -136,18 +158,49 @@ struct ReplicaMove {
     reason: &'static str,
 }
 
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+struct Transfer {
+    #[schemars(extend("enum" = ["split", "merge", "shift"]))]
+    kind: &'static str,
+    source: u32,
+    target: u32,
+    hash_range: HashRange,
+    /// Copying until the shard map changes, then purging; null once the job has ended.
+    phase: Option<&'static str>,
+    reason: &'static str,
+}
+
+impl From<TransferAim> for Transfer {
+    fn from(TransferAim { kind, source, target, hash_range, phase, reason, .. }: TransferAim) -> Self {
+        Self { kind, source, target, hash_range: hash_range.into(), phase, reason }
+    }
+}
+
 impl<'a> Job<'a> {
     pub(crate) fn from_wire(state: &v1::MetaSnapshot, job: &'a v1::MetaJob) -> Self {
+        let transfer = TransferAim::of(job).map(Transfer::from);
         let (kind, node, replica) = match JobAim::of(state, job) {
             JobAim::Move { shard, from, to, reason } => {
                 (JobKind::Move, None, Some(ReplicaMove { shard, from, to, reason }))
             }
             JobAim::Drain(node) => (JobKind::Drain, Some(node), None),
             JobAim::Decommission(node) => (JobKind::Decommission, Some(node), None),
+            JobAim::Unknown if transfer.is_some() => (JobKind::Transfer, None, None),
             JobAim::Unknown => (JobKind::Unknown, None, None),
         };
         let (done, total) = (job.done, job.total);
-        Self { job: job.job, kind, state: job_state(job), done, total, failure: &job.failure, node, replica }
+        Self {
+            job: job.job,
+            kind,
+            state: job_state(job),
+            done,
+            total,
+            failure: &job.failure,
+            node,
+            replica,
+            transfer,
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The bodies of `/v1/cluster`, `/v1/shards` and `/v1/nodes`.
 
-use krita_proto::v1;
+use krita_proto::{ring, v1};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -36,7 +36,7 @@ impl<'a> Cluster<'a> {
             cluster_id: hex::encode(&status.cluster_id),
             epoch: status.epoch,
             log_time_ms: status.log_time_ms,
-            shards: u32::try_from(status.shards.len()).expect("shard numbers have 32 bits"),
+            shards: u32::try_from(status.places().count()).expect("shard numbers have 32 bits"),
             members: members.collect(),
         }
     }
@@ -60,13 +60,35 @@ struct Placement<'a> {
 
 impl<'a> Shards<'a> {
     pub(crate) fn from_wire(status: &'a v1::ClusterStatusReply) -> Self {
-        let shards = status.shards.iter().map(|place| Placement {
+        let shards = status.places().map(|place| Placement {
             shard: place.shard,
             nodes: &place.nodes,
             leader_node: (place.leader_node != 0).then_some(place.leader_node),
             leader_core: place.leader_core_plus_one.checked_sub(1),
         });
-        Self { epoch: status.epoch, shards: shards.collect() }
+        let mut shards: Vec<Placement<'a>> = shards.collect();
+        shards.sort_by_key(|placement| placement.shard);
+        Self { epoch: status.epoch, shards }
+    }
+}
+
+/// Consecutive positions of the hash ring, as hexadecimal numbers. Both ends are inclusive.
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(crate) struct HashRange {
+    first: String,
+    last: String,
+    /// The range's share of the ring, from 0 to 1.
+    share: f64,
+}
+
+impl From<ring::HashRange> for HashRange {
+    fn from(range: ring::HashRange) -> Self {
+        Self {
+            first: format!("{:016x}", range.first()),
+            last: format!("{:016x}", range.last()),
+            share: range.share(),
+        }
     }
 }
 

@@ -6,12 +6,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::shard_of;
+use krita_proto::ring::Ring;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::cluster::HashRange;
 use super::encoding::EncodedKey;
+use crate::meta::ShardNumber;
 use crate::metrics::KEY_BYTES_KEPT;
 use crate::metrics::interval::{self, INTERVAL_MS, UNKNOWN_BYTES, percentile_us};
 use crate::peers::cluster::Cluster;
@@ -101,6 +103,8 @@ pub(crate) struct ShardReports {
 #[schemars(inline)]
 struct ShardReport {
     shard: u32,
+    /// Null for the target of a split before it takes over, and for a shard that was merged into another.
+    hash_range: Option<HashRange>,
     /// The numbers of the nodes with a voting replica.
     nodes: Vec<u32>,
     /// Null if no member that responded leads the shard.
@@ -125,7 +129,8 @@ impl ShardReports {
                 replicas.entry(replica.shard).or_default().push((member.number, replica));
             }
         }
-        let report = |shard| {
+        let ranges: BTreeMap<u32, _> = cluster.ring().shards().collect();
+        let report = |ShardNumber(shard)| {
             let replicas = replicas.get(&shard).map_or(&[][..], Vec::as_slice);
             let statuses = || replicas.iter().map(|(_, replica)| *replica);
             let leaders = replicas.iter().filter(|(node, replica)| replica.leader_node == *node);
@@ -134,6 +139,7 @@ impl ShardReports {
             let newest = leader.or_else(|| statuses().max_by_key(|replica| replica.applied_index));
             ShardReport {
                 shard,
+                hash_range: ranges.get(&shard).copied().map(HashRange::from),
                 nodes: cluster.voting_nodes(shard),
                 leader_node: leader.map(|leader| leader.leader_node),
                 copies: leader.map(|leader| leader.copies),
@@ -144,7 +150,10 @@ impl ShardReports {
                 writes_per_second: leader.map_or(0, |leader| leader.writes_per_second),
             }
         };
-        Self { shards: (1..=cluster.shard_count()).map(report).collect(), missing_nodes: survey.missing }
+        Self {
+            shards: cluster.state.map().data_shard_numbers().map(report).collect(),
+            missing_nodes: survey.missing,
+        }
     }
 }
 
@@ -196,7 +205,7 @@ struct HotKey {
 }
 
 impl<'a> Activity<'a> {
-    pub(crate) fn new(survey: &'a Survey, shard_count: u32, may_read: impl Fn(&Bytes) -> bool) -> Self {
+    pub(crate) fn new(survey: &'a Survey, ring: &Ring, may_read: impl Fn(&Bytes) -> bool) -> Self {
         let mut slow = Vec::new();
         let mut rates: BTreeMap<&[u8], u64> = BTreeMap::new();
         for (member, status) in &survey.reports {
@@ -221,7 +230,7 @@ impl<'a> Activity<'a> {
         let hot_key = |(key, per_second): (&[u8], u64)| HotKey {
             key: EncodedKey::new(key),
             per_second,
-            shard: (key.len() < KEY_BYTES_KEPT).then(|| shard_of(key, shard_count)),
+            shard: (key.len() < KEY_BYTES_KEPT).then(|| ring.shard_of(key)),
         };
         // A scan of all keys is counted under its empty start key.
         let hot_keys = rates.into_iter().filter(|(key, _)| !key.is_empty()).take(HOT_KEYS_MAX);
