@@ -6,7 +6,7 @@ use krita_tests::process::{Answer, Cluster, TestDirectory, run};
 use krita_tests::rest::await_token;
 
 /// `kritactl` commands that need more than permissions on some keys.
-const CONTROL: [&str; 32] = [
+const CONTROL: [&str; 34] = [
     "status",
     "slow",
     "top",
@@ -24,6 +24,8 @@ const CONTROL: [&str; 32] = [
     "shard show 1",
     "shard move 1 --to node1",
     "shard transfer-leader 1 --to node1",
+    "shard split 1",
+    "shard merge 1 --dry-run",
     "shard recover --lost 2 --dry-run",
     "job list",
     "job show 1",

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use kritaclient::admin::is_active;
 use kritaclient::blocking::Client;
 use kritaclient::v1;
 use kritaclient::v1::node_order::Order;
@@ -82,14 +83,14 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Fai
     let map = super::inventory::map(client)?;
     let thin = Survey::take(client)?.under_replicated();
     let state = client.read_cluster(true);
-    let without_leader = map.shards.iter().filter(|place| place.leader_node == 0).count();
+    let without_leader = map.places().filter(|place| place.leader_node == 0).count();
     let mut members: BTreeMap<&str, u32> = BTreeMap::new();
     let mut jobs = 0;
     if let Ok(state) = &state {
         state.members.iter().for_each(|member| *members.entry(member_state(member)).or_default() += 1);
-        jobs = state.jobs.iter().filter(|job| job.state < 3).count();
+        jobs = state.jobs.iter().filter(|job| is_active(job)).count();
     }
-    let (shards, feature) = (map.shards.len(), state.as_ref().map_or(0, |state| state.feature));
+    let (shards, feature) = (map.places().count(), state.as_ref().map_or(0, |state| state.feature));
     let id = hex::encode(&map.cluster_id);
     print.result(
         |out| {

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use kritaclient::{Error, MemberHealth, v1};
 use serde_json::{Value, json};
 
+use super::advisories::Advisories;
 use super::index_checks::IndexChecks;
 use crate::connection::Target;
 use crate::failure::Failure;
@@ -16,13 +17,19 @@ use crate::print::{self, free_bytes};
 /// Prints how every member is, and what its disk holds.
 pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
     let members = ask(target, true)?;
+    let advisories = Advisories::of(&members);
     let style = print.style();
     print.result(
         |out| {
             members.iter().try_for_each(|member| print::health_text(out, member, style))?;
-            members.iter().try_for_each(|member| storage(out, member))
+            members.iter().try_for_each(|member| storage(out, member))?;
+            advisories.write_text(out)
         },
-        || print::health_value(&members),
+        || {
+            let mut result = print::health_value(&members);
+            advisories.add_to(&mut result);
+            result
+        },
     )?;
     judge(&members)
 }
@@ -77,7 +84,8 @@ pub(super) fn verify(target: &Target, shard: Option<u32>, print: &mut Printer<'_
         status.members.iter().map(|member| (member.node_number, member.node_id.as_str())).collect();
     let shards = match shard {
         Some(shard) => vec![shard],
-        None => status.shards.iter().map(|place| place.shard).collect(),
+        // A shard without a hash range is about to be filled or removed, and has no data of its own.
+        None => status.hash_ranges().into_keys().collect(),
     };
     let verified = client.verify_all(shards.clone());
     let indexes = IndexChecks::run(client, &shards);

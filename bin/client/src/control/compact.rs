@@ -86,10 +86,8 @@ fn choose(
         members = vec![member.ok_or_else(unknown)?.clone()];
     }
     if let Some(shard) = arguments.shard {
-        let place = cluster.shards.iter().find(|place| place.shard == shard);
-        let count = cluster.shards.len();
-        let place =
-            place.ok_or_else(|| Failure::Refused(format!("--shard must be between 1 and {count}")))?;
+        let place = cluster.places().find(|place| place.shard == shard);
+        let place = place.ok_or_else(|| super::shards::unknown(shard))?;
         members.retain(|member| place.nodes.contains(&member.node_number));
         if members.is_empty() {
             let reason = format!("the node has no replica of shard {shard}; see kritactl shard show {shard}");

@@ -7,6 +7,7 @@ use kritaclient::blocking::Client;
 use kritaclient::{Error, MemberHealth, v1};
 use serde_json::{Value, json};
 
+use super::shards;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::health::{ask, judge};
@@ -130,11 +131,11 @@ fn peer_value(peer: &v1::PeerStatus, gossip: Option<&v1::NodeSighting>) -> Value
 }
 
 /// Names of the members, by number.
-fn names(status: &v1::ClusterStatusReply) -> BTreeMap<u32, String> {
+pub(super) fn names(status: &v1::ClusterStatusReply) -> BTreeMap<u32, String> {
     status.members.iter().map(|member| (member.node_number, member.node_id.clone())).collect()
 }
 
-fn name(names: &BTreeMap<u32, String>, number: u32) -> String {
+pub(super) fn name(names: &BTreeMap<u32, String>, number: u32) -> String {
     match number {
         0 => "none".to_owned(),
         number => names.get(&number).cloned().unwrap_or_else(|| format!("node {number}")),
@@ -144,15 +145,16 @@ fn name(names: &BTreeMap<u32, String>, number: u32) -> String {
 /// The cluster as the named node knows it. Who leads a shard that has no replica there, the replicas' own nodes tell.
 pub(super) fn map(client: &Client) -> Result<v1::ClusterStatusReply, Error> {
     let mut map = client.cluster_status()?;
-    for member in &map.members {
+    let cluster_id = map.cluster_id.clone();
+    for member in &map.members.clone() {
         let has_unknown =
             |place: &&mut v1::ShardPlace| place.leader_node == 0 && place.nodes.contains(&member.node_number);
-        let unknown: Vec<&mut v1::ShardPlace> = map.shards.iter_mut().filter(has_unknown).collect();
+        let unknown: Vec<&mut v1::ShardPlace> = map.places_mut().filter(has_unknown).collect();
         if unknown.is_empty() {
             continue;
         }
         // If it is not reached, another replica's node may tell.
-        let status = match client.member_status(member, &map.cluster_id) {
+        let status = match client.member_status(member, &cluster_id) {
             Ok(status) => status,
             Err(error @ Error::Denied(_)) => return Err(error),
             Err(_) => continue,
@@ -165,39 +167,14 @@ pub(super) fn map(client: &Client) -> Result<v1::ClusterStatusReply, Error> {
     Ok(map)
 }
 
-/// Lists the shards.
-pub(super) fn shards(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let status = map(target.client()?)?;
-    let names = names(&status);
-    let style = print.style();
-    let mut has_leaders = true;
-    for place in &status.shards {
-        has_leaders &= place.leader_node != 0;
-        let leader = name(&names, place.leader_node);
-        let replicas: Vec<String> = place.nodes.iter().map(|number| name(&names, *number)).collect();
-        let shown = if place.leader_node == 0 { style.bad(&leader) } else { leader.clone() };
-        print.item(
-            |out| writeln!(out, "{}  leader {shown}  replicas {}", place.shard, replicas.join(" ")),
-            || json!({ "shard": place.shard, "leader": leader, "replicas": replicas }),
-        )?;
-    }
-    print.end_list()?;
-    if has_leaders { Ok(()) } else { Err(Failure::Unhealthy) }
-}
-
 /// Shows one shard's replicas as their nodes tell them.
 pub(super) fn shard(target: &Target, shard: u32, print: &mut Printer<'_>) -> Result<(), Failure> {
     let client = target.client()?;
     let status = client.cluster_status()?;
     // Every member follows the cluster's own shard.
     let all = || status.members.iter().map(|member| member.node_number).collect();
-    let place = status.shards.iter().find(|place| place.shard == shard).map(|place| place.nodes.clone());
-    let Some(nodes) = place.or_else(|| (shard == 0).then(all)) else {
-        return Err(Failure::Refused(format!(
-            "shard {shard} does not exist: data shards are numbered 1 to {}, and shard 0 holds the cluster metadata",
-            status.shards.len()
-        )));
-    };
+    let place = status.places().find(|place| place.shard == shard).map(|place| place.nodes.clone());
+    let nodes = place.or_else(|| (shard == 0).then(all)).ok_or_else(|| shards::unknown(shard))?;
     let names = names(&status);
     let style = print.style();
     let mut failed: Option<Error> = None;

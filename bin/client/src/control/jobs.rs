@@ -1,19 +1,60 @@
 //! `kritactl job`: what the cluster is changing, how far it is, and how to stop it.
 
+use std::collections::BTreeMap;
 use std::io::Write;
+use std::time::Duration;
 
-use kritaclient::admin::{JobAim, job_state};
-use kritaclient::v1;
+use kritaclient::admin::{JobAim, TransferAim, is_active, job_state};
+use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
+use kritaclient::{Error, v1};
 use serde_json::{Value, json};
 
 use super::changes::begun;
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::output::{Output, Printer, Style};
+use crate::progress::Progress;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How many polls in a row may find shard 0 unavailable: a job survives an election.
+const POLL_FAILURES_MAX: u32 = 10;
+
+/// What the leaders of the transfers' sources report, by job number. It is newer and finer than the metadata.
+type Transfers = BTreeMap<u64, v1::TransferProgress>;
+
+/// Collects the reports, unless no transfer is running. Without them, the metadata alone is shown.
+fn transfers(client: &Client, state: &v1::MetaSnapshot) -> Transfers {
+    if !state.jobs.iter().filter_map(TransferAim::of).any(|transfer| transfer.phase.is_some()) {
+        return Transfers::new();
+    }
+    let members = client.health().unwrap_or_default();
+    let replicas = members.into_iter().flat_map(|member| member.status).flat_map(|status| status.shards);
+    replicas.filter_map(|replica| replica.transfer).map(|progress| (progress.job, progress)).collect()
+}
+
+/// The phase of a running transfer, and how much of a job is done. A transfer counts bytes.
+fn progress<'a>(job: &v1::MetaJob, transfers: &'a Transfers) -> (Option<&'a str>, u64, u64) {
+    let phase = TransferAim::of(job).and_then(|transfer| transfer.phase);
+    match transfers.get(&job.job).filter(|_| phase.is_some()) {
+        Some(report) => (
+            Some(report.phase.as_str()),
+            report.bytes_copied.max(job.done),
+            report.bytes_total.max(job.total),
+        ),
+        None => (phase, job.done, job.total),
+    }
+}
 
 /// What a job is about, as text and as its parts.
 fn what(state: &v1::MetaSnapshot, job: &v1::MetaJob) -> (String, Value) {
+    if let Some(TransferAim { kind, source, target, hash_range, reason, .. }) = TransferAim::of(job) {
+        let parts = json!({
+            "kind": kind, "shard": source, "target": target, "hash_range": hash_range.to_string(), "reason": reason,
+        });
+        return (format!("{kind} shard {source}: {hash_range} to shard {target} ({reason})"), parts);
+    }
     match JobAim::of(state, job) {
         JobAim::Move { shard, from, to, reason } => {
             let way = match (&to, &from) {
@@ -37,6 +78,7 @@ fn text(
     out: &mut dyn Write,
     state: &v1::MetaSnapshot,
     job: &v1::MetaJob,
+    transfers: &Transfers,
     style: Style,
 ) -> std::io::Result<()> {
     let name = job_state(job);
@@ -45,26 +87,38 @@ fn text(
         "failed" => style.bad(name),
         _ => style.doubtful(name),
     };
-    write!(out, "{}  {shown}  {}  {}/{}", job.job, what(state, job).0, job.done, job.total)?;
+    let (phase, done, total) = progress(job, transfers);
+    write!(out, "{}  {shown}  {}  {done}/{total}", job.job, what(state, job).0)?;
+    if TransferAim::of(job).is_some() {
+        write!(out, " bytes")?;
+    }
+    if let Some(phase) = phase {
+        write!(out, ", {phase}")?;
+    }
     if job.failure.is_empty() { writeln!(out) } else { writeln!(out, "  {}", job.failure) }
 }
 
-fn value(state: &v1::MetaSnapshot, job: &v1::MetaJob) -> Value {
+fn value(state: &v1::MetaSnapshot, job: &v1::MetaJob, transfers: &Transfers) -> Value {
+    let (phase, done, total) = progress(job, transfers);
     let (_, mut value) = what(state, job);
     value["job"] = job.job.into();
     value["state"] = job_state(job).into();
-    value["done"] = job.done.into();
-    value["total"] = job.total.into();
+    value["done"] = done.into();
+    value["total"] = total.into();
+    if let Some(phase) = phase {
+        value["phase"] = phase.into();
+    }
     value["failure"] = job.failure.clone().into();
     value
 }
 
 /// Lists the jobs.
 pub(super) fn list(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let state = target.client()?.read_cluster(true)?;
-    let style = print.style();
+    let client = target.client()?;
+    let state = client.read_cluster(true)?;
+    let (transfers, style) = (transfers(client, &state), print.style());
     for job in &state.jobs {
-        print.item(|out| text(out, &state, job, style), || value(&state, job))?;
+        print.item(|out| text(out, &state, job, &transfers, style), || value(&state, job, &transfers))?;
     }
     if state.jobs.is_empty() && print.output() == Output::Text {
         print.bytes(b"no jobs\n")?;
@@ -75,15 +129,60 @@ pub(super) fn list(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
 
 /// Shows one job.
 pub(super) fn show(target: &Target, number: u64, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let state = target.client()?.read_cluster(true)?;
-    let Some(job) = state.jobs.iter().find(|job| job.job == number) else {
-        return Err(Failure::Refused(format!(
-            "job {number} not found: it does not exist, or finished too long ago to be listed"
-        )));
+    let client = target.client()?;
+    let state = client.read_cluster(true)?;
+    print_job(&state, find(&state, number)?, &transfers(client, &state), print)
+}
+
+/// Shows a transfer's progress until it has ended, and then the job. Fails unless it is done.
+pub(super) fn wait(client: &Client, number: u64, print: &mut Printer<'_>) -> Result<(), Failure> {
+    let bar = Progress::of_per_mille("transferring");
+    let mut failures = 0;
+    let state = loop {
+        match client.read_cluster(true) {
+            Ok(state) if !is_active(find(&state, number)?) => break state,
+            Ok(state) => {
+                let transfers = transfers(client, &state);
+                let (phase, done, total) = progress(find(&state, number)?, &transfers);
+                bar.at(done.saturating_mul(1_000) / total.max(1));
+                bar.describe(format!("job {number}: {}", phase.unwrap_or_default()));
+                failures = 0;
+            }
+            Err(Error::Unavailable(_)) if failures < POLL_FAILURES_MAX => failures += 1,
+            Err(error) => {
+                let done = format!("job {number} continues; follow it with `kritactl job show {number}`");
+                return Err(Failure::Interrupted { error, done });
+            }
+        }
+        std::thread::sleep(POLL_INTERVAL);
     };
+    drop(bar);
+    let job = find(&state, number)?;
+    print_job(&state, job, &Transfers::new(), print)?;
+    match job_state(job) {
+        "done" => Ok(()),
+        other => {
+            Err(Failure::Refused(format!("job {number} has ended as {other}; the shards are unchanged")))
+        }
+    }
+}
+
+fn find(state: &v1::MetaSnapshot, number: u64) -> Result<&v1::MetaJob, Failure> {
+    state.jobs.iter().find(|job| job.job == number).ok_or_else(|| {
+        Failure::Refused(format!(
+            "job {number} not found: it does not exist, or finished too long ago to be listed"
+        ))
+    })
+}
+
+fn print_job(
+    state: &v1::MetaSnapshot,
+    job: &v1::MetaJob,
+    transfers: &Transfers,
+    print: &mut Printer<'_>,
+) -> Result<(), Failure> {
     let style = print.style();
-    print.result(|out| text(out, &state, job, style), || value(&state, job))?;
-    Ok(())
+    Ok(print.result(|out| text(out, state, job, transfers, style), || value(state, job, transfers))?)
 }
 
 /// Stops a job.
@@ -96,6 +195,19 @@ mod tests {
     use kritaclient::v1::meta_job::Kind;
 
     use super::*;
+
+    #[test]
+    fn running_transfer_shows_the_report_of_its_source() {
+        let transfer = v1::MetaTransfer { kind: 2, source: 5, target: 4, phase: 1, ..Default::default() };
+        let job =
+            v1::MetaJob { job: 7, state: 1, kind: Some(Kind::Transfer(transfer)), ..Default::default() };
+        assert_eq!(progress(&job, &Transfers::new()), (Some("copying"), 0, 0));
+        let phase = "catching up".to_owned();
+        let report = v1::TransferProgress { job: 7, phase, keys_copied: 1, bytes_copied: 3, bytes_total: 9 };
+        let transfers = Transfers::from([(7, report)]);
+        assert_eq!(progress(&job, &transfers), (Some("catching up"), 3, 9));
+        assert_eq!(progress(&v1::MetaJob { state: 4, ..job }, &transfers), (None, 0, 0));
+    }
 
     #[test]
     fn a_job_says_what_it_does() {
@@ -116,7 +228,7 @@ mod tests {
         };
         let job = v1::MetaJob { job: 7, state: 1, kind: Some(Kind::Change(change)), ..Default::default() };
         assert_eq!(what(&state, &job).0, "move shard 5: from node 3 to b (asked for)");
-        let value = value(&state, &job);
+        let value = value(&state, &job, &Transfers::new());
         assert_eq!(
             (&value["to"], &value["from"], &value["state"]),
             (&json!("b"), &json!("node 3"), &json!("running"))

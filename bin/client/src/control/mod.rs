@@ -2,6 +2,7 @@
 //! way to the others.
 
 mod access;
+mod advisories;
 pub(crate) mod backup;
 mod by_hand;
 mod cert;
@@ -23,6 +24,7 @@ mod lock;
 mod may_stop;
 mod noteworthy;
 mod recover;
+mod shards;
 mod survey;
 mod text;
 mod transactions;
@@ -106,10 +108,10 @@ Examples:
     /// List, add, drain and remove nodes.
     #[command(subcommand)]
     Node(Node),
-    /// List, move and recover shards.
+    /// List, split, merge, move and recover shards.
     #[command(subcommand)]
     Shard(Shard),
-    /// List and cancel background jobs, such as replica moves and drains.
+    /// List and cancel background jobs, such as replica moves, splits and drains.
     #[command(subcommand)]
     Job(Job),
     /// Create, configure, rebalance and destroy the cluster.
@@ -249,13 +251,17 @@ pub struct RetireArguments {
 /// What of the shards.
 #[derive(Subcommand, Debug)]
 pub enum Shard {
-    /// List the shards with their leaders and replicas, as seen by the node at --host.
+    /// List the shards with their leaders, replicas, hash ranges, size and load.
     List,
     /// Show the Raft state of each replica of a shard.
     Show {
         /// The shard number.
         shard: u32,
     },
+    /// Move the upper part of a shard's hash range to a new shard, and wait until that has finished.
+    Split(shards::SplitArguments),
+    /// Merge a shard into an adjacent one, and wait until that has finished.
+    Merge(shards::MergeArguments),
     /// Start a job that moves a replica of a shard to another node. Does not wait for the job to finish.
     #[command(after_help = "Examples:\n  kritactl shard move 5 --from node1 --to node4")]
     Move {
@@ -532,7 +538,9 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
         Command::Index(command) => indexes::run(&target()?, command, print),
         Command::Role(command) => access::role(&target()?, command, print),
         Command::Token(command) => access::token(&target()?, command, print),
-        Command::Shard(Shard::List) => inventory::shards(&target()?, print),
+        Command::Shard(Shard::List) => shards::list(&target()?, print),
+        Command::Shard(Shard::Split(arguments)) => shards::split(&target()?, arguments, print),
+        Command::Shard(Shard::Merge(arguments)) => shards::merge(&target()?, arguments, print),
         Command::Shard(Shard::Show { shard }) => inventory::shard(&target()?, *shard, print),
         Command::Verify { shard } => cluster::verify(&target()?, *shard, print),
         Command::Ui(arguments) => ui::run(&target()?, arguments, print),
@@ -609,6 +617,8 @@ mod tests {
             "shard move 5 --from node1 --to 4",
             "shard move 5 --to node4",
             "shard transfer-leader 5 --to node2",
+            "shard split 5 --at c000000000000000 --no-wait",
+            "shard merge 5 --into 4 --dry-run",
             "job list",
             "job show 1",
             "job cancel 1 -o json",
@@ -669,6 +679,8 @@ mod tests {
             "shard recover 5 --accept-data-loss",
             "shard move 5",
             "shard transfer-leader 5",
+            "shard split 5 --at c0",
+            "shard merge 5 --into 0",
             "cert node",
             "cert authority --add --drop-old",
             "role create shop",

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kritaclient::{Error, ErrorCode, MemberHealth, ScanOptions, shard_of};
+use kritaclient::{Error, ErrorCode, MemberHealth, ScanOptions};
 use serde_json::json;
 
 use crate::connection::Target;
@@ -62,7 +62,7 @@ pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result<(), Failu
 
 /// Lists the keys that are asked for most.
 pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failure> {
-    let shards = u32::try_from(target.client()?.cluster_status()?.shards.len()).unwrap_or(u32::MAX);
+    let shards = target.client()?.shards()?;
     let members = ask_members(target)?;
     let mut rates: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     for hot in members.iter().flat_map(|member| member.status.iter().flat_map(|status| &status.hot_keys)) {
@@ -78,7 +78,9 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result<(), Failur
         return Ok(());
     }
     for (key, per_second) in &rates {
-        let (shard, shown) = (shard_of(key, shards), key.escape_ascii().to_string());
+        let owner = shards.iter().find(|shard| shard.hash_range.contains_key(key));
+        let (shard, shown) =
+            (owner.expect("the shards cover the ring").number, key.escape_ascii().to_string());
         print.item(
             |out| writeln!(out, "{per_second}/s  {shown}  shard {shard}"),
             || json!({ "key": shown, "per_second": per_second, "shard": shard }),

@@ -48,11 +48,10 @@ pub(super) fn recover(
 ) -> Result<(), Failure> {
     let (client, done) = (target.client()?, arguments.accept_data_loss);
     let mut status = client.cluster_status()?;
-    if let Some(shard) = arguments.shard.filter(|shard| *shard as usize > status.shards.len()) {
-        let last = status.shards.len();
-        return Err(Failure::Refused(format!(
-            "shard {shard} does not exist: shards are numbered 0 to {last}"
-        )));
+    if let Some(shard) =
+        arguments.shard.filter(|shard| *shard != 0 && status.places().all(|it| it.shard != *shard))
+    {
+        return Err(super::shards::unknown(shard));
     }
     let known = client.read_cluster(true);
     if let Err(error @ Error::Denied(_)) = known {
@@ -89,7 +88,7 @@ pub(super) fn recover(
         refuse_who_answers(&Survey::take(client)?, &lost)?;
     }
     if !stuck.is_empty() {
-        warn_of_half_applied(client, &stuck, status.shards.len());
+        warn_of_half_applied(client, &stuck, status.places().count());
     }
     if done && !stuck.is_empty() {
         retire(client, &lost)?;
@@ -210,7 +209,7 @@ fn what_is_left(
     status: &v1::ClusterStatusReply,
     lost: &BTreeSet<u32>,
 ) -> Result<Shards, Failure> {
-    let mut shards: Shards = status.shards.iter().map(|place| (place.shard, Vec::new())).collect();
+    let mut shards: Shards = status.places().map(|place| (place.shard, Vec::new())).collect();
     shards.insert(0, Vec::new());
     for member in status.members.iter().filter(|member| !lost.contains(&member.node_number)) {
         let node = client.member_status(member, &status.cluster_id).map_err(|error| {
@@ -237,7 +236,7 @@ fn without_majority(status: &v1::ClusterStatusReply, lost: &BTreeSet<u32>) -> im
         let left = place.nodes.iter().filter(|node| !lost.contains(node)).count();
         2 * left <= place.nodes.len()
     };
-    status.shards.iter().filter(is_stuck).map(|place| place.shard)
+    status.places().filter(is_stuck).map(|place| place.shard)
 }
 
 /// The one with the newest log. Who may have forgotten something does not count, nor who never had anything.

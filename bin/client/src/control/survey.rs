@@ -80,7 +80,7 @@ impl Survey {
     /// The shards that would stop if a node went now: by their leaders' word, or since nobody says that they lead them.
     /// The meta group, shard 0, is among them.
     pub(super) fn stopped_without(&self, number: u32) -> BTreeSet<u32> {
-        let mut stopped: BTreeSet<u32> = self.map.shards.iter().map(|place| place.shard).collect();
+        let mut stopped: BTreeSet<u32> = self.map.places().map(|place| place.shard).collect();
         stopped.insert(0);
         for leader in self.leaders().filter(|leader| !self.is_needed(number, leader)) {
             stopped.remove(&leader.shard);
@@ -107,7 +107,7 @@ impl Survey {
             let current = replicas.filter(|replica| !replica.suspect && replica.applied_index >= *committed);
             2 * current.count() <= place.nodes.len()
         };
-        let held = self.map.shards.iter().filter(|place| place.nodes.contains(&number));
+        let held = self.map.places().filter(|place| place.nodes.contains(&number));
         held.filter(is_lagging).map(|place| place.shard).collect()
     }
 
@@ -121,7 +121,7 @@ impl Survey {
         if says_whom_it_needs(leader) {
             return leader.needed_nodes.contains(&number);
         }
-        let place = self.map.shards.iter().find(|place| place.shard == leader.shard);
+        let place = self.map.places().find(|place| place.shard == leader.shard);
         let voters = place.map_or(&self.meta_nodes, |place| &place.nodes);
         let is_current = |replica: &v1::ShardStatus| {
             !replica.suspect && replica.last_index + BEHIND_MAX > leader.commit_index
@@ -144,7 +144,7 @@ impl Survey {
             let left = place.nodes.iter().filter(|node| **node != number && has(node, place.shard)).count();
             place.nodes.contains(&number) && 2 * left <= place.nodes.len()
         };
-        self.map.shards.iter().filter(is_lost).map(|place| place.shard).collect()
+        self.map.places().filter(is_lost).map(|place| place.shard).collect()
     }
 }
 
@@ -285,6 +285,16 @@ mod tests {
         assert_eq!(survey.lost_without(2), [1, 2].into());
         assert_eq!((survey.number_of("n3").ok(), survey.number_of("2").ok()), (Some(3), Some(2)));
         assert!(survey.number_of("n4").is_err());
+    }
+
+    #[test]
+    fn shards_count_by_their_own_numbers_even_without_a_range() {
+        let mut survey = survey();
+        let place = |shard| v1::ShardPlace { shard, nodes: vec![1, 2, 3], ..Default::default() };
+        survey.map.ranges.push(v1::ShardRange { hash_range: None, place: Some(place(1)) });
+        assert!(survey.stopped_without(3).is_empty(), "slice 2 is no shard");
+        survey.map.empty_shards.push(place(9));
+        assert_eq!(survey.stopped_without(3), [9].into());
     }
 
     #[test]

@@ -121,7 +121,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
     let backups = world.file("backups");
     let backup = json_of(&world.ctl(&["backup", "create", &backups, "-o", "json"]).expect(OK));
     let backup = backup["backup"].as_str().expect("its folder").to_owned();
-    let rows: [Row<'_>; 53] = [
+    let rows: [Row<'_>; 55] = [
         ("locks", vec!["locks"], b"", OK),
         ("status", vec!["status"], b"", OK),
         ("doctor", vec!["doctor"], b"", OK),
@@ -143,6 +143,8 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("cluster-set", vec!["cluster", "set", "moves_max", "8", "--dry-run"], b"", OK),
         ("shard-list", vec!["shard", "list"], b"", OK),
         ("shard-show", vec!["shard", "show", "1"], b"", OK),
+        ("shard-split", vec!["shard", "split", "9999", "--dry-run"], b"", FAILED),
+        ("shard-merge", vec!["shard", "merge", "1", "--dry-run"], b"", OK),
         // Refused alike: each of the three nodes has a replica already.
         ("shard-move", vec!["shard", "move", "1", "--from", "node1", "--to", "node2"], b"", FAILED),
         ("verify", vec!["verify", "--shard", "1"], b"", OK),

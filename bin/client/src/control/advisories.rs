@@ -1,0 +1,113 @@
+//! The part of `kritactl status` that concerns the whole cluster: waiting splits, old clients and the replication
+//! factor. None of them makes a node unhealthy.
+
+use std::collections::BTreeSet;
+use std::io::{self, Write};
+
+use kritaclient::{MemberHealth, v1};
+use serde_json::{Value, json};
+
+use super::survey::listed;
+
+/// What the members report.
+pub(super) struct Advisories<'a> {
+    splits_waiting: BTreeSet<u32>,
+    /// With the node to which each is connected.
+    old_clients: Vec<(&'a str, &'a v1::OldClient)>,
+    /// Also counts the clients that the nodes do not list.
+    old_connections: u64,
+    /// The replication factor and its target, if it is below that.
+    low_factor: Option<(u32, u32)>,
+}
+
+impl<'a> Advisories<'a> {
+    pub(super) fn of(members: &'a [MemberHealth]) -> Self {
+        let reports =
+            || members.iter().filter_map(|member| Some((&*member.node_id, member.status.as_ref().ok()?)));
+        let old_clients =
+            reports().flat_map(|(node, status)| status.old_clients.iter().map(move |client| (node, client)));
+        let factors =
+            reports().map(|(_, status)| (status.replication_factor, status.replication_factor_target));
+        Self {
+            splits_waiting: reports().flat_map(|(_, status)| &status.splits_waiting).copied().collect(),
+            old_clients: old_clients.collect(),
+            old_connections: reports().map(|(_, status)| u64::from(status.old_connections)).sum(),
+            low_factor: factors.filter(|(factor, target)| factor < target).min(),
+        }
+    }
+
+    /// Writes nothing if there is nothing to report.
+    pub(super) fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        if let Some((factor, target)) = self.low_factor {
+            writeln!(out, "the replication factor is {factor}, below its target of {target}")?;
+        }
+        if !self.splits_waiting.is_empty() {
+            writeln!(
+                out,
+                "{} cannot split further: upgrade all clients, then run `kritactl cluster set client_level_min 2`",
+                listed(&self.splits_waiting)
+            )?;
+        }
+        if self.old_connections > 0 {
+            writeln!(
+                out,
+                "connections of old clients, which client_level_min 2 rejects: {}",
+                self.old_connections
+            )?;
+        }
+        self.old_clients.iter().try_for_each(|(node, v1::OldClient { name, address, connections })| {
+            writeln!(out, "    {name:?} at {address}: {connections} to {node}")
+        })
+    }
+
+    /// Adds a field to the command's result for each thing that there is to report.
+    pub(super) fn add_to(&self, result: &mut Value) {
+        if let Some((factor, target)) = self.low_factor {
+            result["replication_factor"] = json!({ "current": factor, "target": target });
+        }
+        if !self.splits_waiting.is_empty() {
+            result["splits_waiting"] = json!(self.splits_waiting);
+        }
+        if self.old_connections > 0 {
+            let entry = |(node, v1::OldClient { name, address, connections }): &(&str, &v1::OldClient)| json!({ "node_id": node, "name": name, "address": address, "connections": connections });
+            result["old_connections"] = self.old_connections.into();
+            result["old_clients"] = self.old_clients.iter().map(entry).collect();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(status: v1::NodeStatusReply) -> String {
+        let member =
+            MemberHealth { node_number: 1, node_id: "n1".into(), address: String::new(), status: Ok(status) };
+        let mut out = Vec::new();
+        Advisories::of(&[member]).write_text(&mut out).unwrap();
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn only_what_needs_attention_is_reported() {
+        let healthy =
+            v1::NodeStatusReply { replication_factor: 3, replication_factor_target: 3, ..Default::default() };
+        assert_eq!(text(healthy.clone()), "");
+        let text = text(v1::NodeStatusReply {
+            replication_factor_target: 5,
+            splits_waiting: vec![4],
+            old_clients: vec![v1::OldClient {
+                name: "shop".into(),
+                address: "10.0.0.7".into(),
+                connections: 2,
+            }],
+            old_connections: 3,
+            ..healthy
+        });
+        for part in
+            ["is 3, below its target of 5", "shard 4 cannot split", "rejects: 3", "at 10.0.0.7: 2 to n1"]
+        {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+}
