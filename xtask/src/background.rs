@@ -67,7 +67,7 @@ fn measure(root: &Path, options: &Options) -> Result<(), String> {
     let directory = surroundings.empty_directory(root, "background")?;
     let bench = Bench::new(&programs, &directory);
     let start = |name: &str, segment, port| {
-        let krita = Krita { nodes: NODES, shards: SHARDS, segment };
+        let krita = Krita { nodes: NODES, shards: Some(SHARDS), segment };
         let servers = krita.start(&directory.join(name), &programs, port, surroundings)?;
         bench.run(&servers, Load { loads: true, seconds: 1, ..load("get", READERS, None) })?;
         Ok::<_, String>(servers)

@@ -20,7 +20,7 @@ const LOADS: [(&str, u64); 5] = [("put", 64), ("get", 64), ("put", 256), ("get",
 const OTHERS: [&str; 4] = ["init", "krita-bench", "kritaclient", "kritactl"];
 
 /// The cluster that it runs on.
-const CLUSTER: Krita = Krita { nodes: 3, shards: 64, segment: "64MiB" };
+const CLUSTER: Krita = Krita { nodes: 3, shards: Some(64), segment: "64MiB" };
 
 /// How it is built.
 #[derive(Args, Debug)]

@@ -147,8 +147,8 @@ pub(crate) fn spawn(command: &mut Command, folder: &Path, package: &str) -> Resu
 pub(crate) struct Krita {
     /// How many nodes; they take as many ports.
     pub(crate) nodes: u16,
-    /// How many shards.
-    pub(crate) shards: u64,
+    /// A fixed number of shards; `None` for automatic sharding.
+    pub(crate) shards: Option<u64>,
     /// `segment_bytes`.
     pub(crate) segment: &'static str,
 }
@@ -180,14 +180,15 @@ impl Krita {
         } else {
             "insecure: true\n".to_owned()
         };
+        let shards = self.shards.map(|count| format!("shards: {count}\n")).unwrap_or_default();
         let mut processes = Vec::new();
         for (number, port) in (1..).zip(&ports) {
             let node = folder.join(format!("node{number}"));
             fs::create_dir_all(&node).map_err(|error| format!("cannot make {}: {error}", node.display()))?;
             let text = format!(
                 "cluster_name: \"measured\"\nnode_id: \"node{number}\"\npeers:\n{peers}data_directory: \"data\"\n\
-                 port: {port}\ncores: {}\nshards: {}\nsegment_bytes: \"{}\"\n{security}{KRITA_KEYS}",
-                surroundings.cores, self.shards, self.segment
+                 port: {port}\ncores: {}\n{shards}segment_bytes: \"{}\"\n{security}{KRITA_KEYS}",
+                surroundings.cores, self.segment
             );
             fs::write(node.join("krita.yaml"), text)
                 .map_err(|error| format!("cannot write krita.yaml: {error}"))?;

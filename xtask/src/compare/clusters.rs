@@ -31,10 +31,14 @@ pub(crate) fn start(directory: &Path, programs: &Path, options: &Options) -> Res
                 match other {
                     Some(other) => other.servers.another_door(),
                     None => {
-                        let krita = Krita { nodes: 3, shards: options.shards, segment: "64MiB" };
+                        let krita = Krita { nodes: 3, shards: Some(options.shards), segment: "64MiB" };
                         krita.start(&folder, programs, port, &options.surroundings)?
                     }
                 }
+            }
+            Target::KritaAuto => {
+                let krita = Krita { nodes: 3, shards: None, segment: "64MiB" };
+                krita.start(&folder, programs, port, &options.surroundings)?
             }
             Target::Etcd => start_etcd(&folder, &options.etcd, port)?,
             Target::Nats => start_nats(&folder, &options.nats, port)?,

@@ -67,6 +67,7 @@ pub(crate) struct Options {
         value_enum,
         default_value = "krita,etcd,redis",
         default_value_if("hot_keys", "true", "krita,krita-grpc,krita-rest,etcd"),
+        default_value_if("features", "sharding", "krita,krita-auto"),
         default_value_if("features", ArgPredicate::IsPresent, "krita,etcd")
     )]
     targets: Vec<Target>,
@@ -110,6 +111,8 @@ pub(crate) enum Target {
     KritaGrpc,
     /// Three nodes, by REST.
     KritaRest,
+    /// Three nodes with automatic sharding instead of --shards, by the native protocol.
+    KritaAuto,
     /// Three nodes.
     Etcd,
     /// Three nodes, `sync_interval: always`.
@@ -126,6 +129,7 @@ impl Target {
             Self::Krita => "krita",
             Self::KritaGrpc => "krita-grpc",
             Self::KritaRest => "krita-rest",
+            Self::KritaAuto => "krita-auto",
             Self::Etcd => "etcd",
             Self::Nats => "nats",
             Self::Redis => "redis",
@@ -135,7 +139,13 @@ impl Target {
 
     /// What krita-bench calls the protocol that it speaks.
     fn protocol(self) -> &'static str {
-        if self == Self::Floor { Self::Redis.name() } else { self.name() }
+        match self {
+            Self::Floor => Self::Redis.name(),
+            Self::KritaAuto => Self::Krita.name(),
+            Self::Krita | Self::KritaGrpc | Self::KritaRest | Self::Etcd | Self::Nats | Self::Redis => {
+                self.name()
+            }
+        }
     }
 }
 

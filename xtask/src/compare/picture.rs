@@ -33,6 +33,7 @@ fn colour(target: Target) -> RGBColor {
         Target::Krita => RGBColor(213, 94, 0),
         Target::KritaGrpc => RGBColor(230, 159, 0),
         Target::KritaRest => RGBColor(204, 121, 167),
+        Target::KritaAuto => RGBColor(0, 0, 0),
         Target::Etcd => RGBColor(0, 114, 178),
         Target::Nats => RGBColor(0, 158, 115),
         Target::Redis => RGBColor(86, 180, 233),

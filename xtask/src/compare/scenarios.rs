@@ -1,4 +1,4 @@
-//! `cargo xtask compare --features`: TTLs, locks, watches and queries on Krita and etcd, in runs that take turns.
+//! `cargo xtask compare --features`: TTLs, locks, watches, queries and sharding, in runs that take turns.
 
 use std::path::Path;
 
@@ -24,6 +24,8 @@ pub(super) enum Feature {
     Queries,
     /// Lookups by index in ten million documents. One round, Krita only.
     LargeIndex,
+    /// Puts and short scans with automatic and with fixed shards. Then, once, the split of a 1 GiB shard.
+    Sharding,
 }
 
 /// How a case runs `krita-bench`.
@@ -54,6 +56,19 @@ const QUERIES: &[&str] = &[
     "plain_put_cpu_us",
     "indexed_put_cpu_us",
     "delete_seconds",
+];
+
+const SCANS: &[&str] =
+    &["shards", "scan_p50_ms", "scan_cpu_us", "scan_by_slice_p50_ms", "scan_by_slice_cpu_us"];
+const SPLIT: &[&str] = &[
+    "full_puts_per_second",
+    "p99_normal_ms",
+    "p99_split_ms",
+    "p99_copying_ms",
+    "longest_normal_ms",
+    "longest_split_ms",
+    "copying_seconds",
+    "split_seconds",
 ];
 
 impl Feature {
@@ -108,12 +123,21 @@ impl Feature {
                 Run::Scenario("queries --documents 10000000 --lookups-only"),
                 &["index_build_seconds", "get_p50_ms", "by_index_p50_ms"],
             )],
+            Self::Sharding => &[
+                ("puts", Run::Puts(None), &["ops_per_second", "server_cpu_us_per_op"]),
+                ("first ten keys", Run::Scenario("scans"), SCANS),
+            ],
         }
+    }
+
+    /// A case that runs once after all rounds, because it changes its cluster.
+    fn last_case(self) -> Option<(Target, Case)> {
+        (self == Self::Sharding).then_some((Target::KritaAuto, ("split", Run::Scenario("split"), SPLIT)))
     }
 
     fn is_comparison(self) -> bool {
         match self {
-            Self::Expiry | Self::Watch => true,
+            Self::Expiry | Self::Watch | Self::Sharding => true,
             Self::MassExpiry | Self::IdleWatches | Self::Queries | Self::LargeIndex => false,
         }
     }
@@ -131,19 +155,27 @@ pub(super) fn measure(root: &Path, options: &Options) -> Result<Vec<Row>, String
     let mut rows = Vec::new();
     for feature in &options.features {
         let loaded = Loaded::start(root, options)?;
+        let mut measure_case = |round: u32, cluster: &Cluster, (case, run, results): Case| {
+            eprintln!("round {round}: {} {case}", cluster.target.name());
+            let report = run_case(&loaded, options, cluster, run)?;
+            for &result in results {
+                let value = report[result].as_f64().ok_or(format!("krita-bench printed no {result}"))?;
+                add(&mut rows, Row { case, result, target: cluster.target, values: vec![value] });
+            }
+            Ok::<_, String>(())
+        };
         let takes_part = |cluster: &&Cluster| feature.is_comparison() || cluster.target == Target::Krita;
         for round in 1..=if feature.is_comparison() { options.rounds } else { 1 } {
-            for &(case, run, results) in feature.cases() {
+            for &case in feature.cases() {
                 for cluster in loaded.started.iter().filter(takes_part) {
-                    eprintln!("round {round}: {} {case}", cluster.target.name());
-                    let report = run_case(&loaded, options, cluster, run)?;
-                    for &result in results {
-                        let value =
-                            report[result].as_f64().ok_or(format!("krita-bench printed no {result}"))?;
-                        add(&mut rows, Row { case, result, target: cluster.target, values: vec![value] });
-                    }
+                    measure_case(round, cluster, case)?;
                 }
             }
+        }
+        if let Some((target, case)) = feature.last_case()
+            && let Some(cluster) = loaded.started.iter().find(|cluster| cluster.target == target)
+        {
+            measure_case(1, cluster, case)?;
         }
         loaded.end();
     }
@@ -156,7 +188,7 @@ fn run_case(loaded: &Loaded, options: &Options, cluster: &Cluster, run: Run) -> 
             let puts = Load { operation: "put", ttl, clients: 64, seconds: 2, ..load(options, cluster) };
             loaded.bench.run(&cluster.servers, puts)
         }
-        Run::Scenario(words) => loaded.bench.run_scenario(&cluster.servers, cluster.target.name(), words),
+        Run::Scenario(words) => loaded.bench.run_scenario(&cluster.servers, cluster.target.protocol(), words),
     }
 }
 

@@ -193,7 +193,7 @@ impl Measuring<'_> {
         let surroundings = &self.options.surroundings;
         let port = surroundings.base_port + self.clusters * PORTS_EACH;
         self.clusters += 1;
-        let krita = Krita { nodes: setting.nodes, shards: setting.shards, segment: "64MiB" };
+        let krita = Krita { nodes: setting.nodes, shards: Some(setting.shards), segment: "64MiB" };
         let servers = krita.start(&folder, &self.programs, port, surroundings)?;
         steps::rest(setting.rest());
         Ok(Running { servers, setting, folder, is_loaded: false })

@@ -1,4 +1,4 @@
-//! Scenarios that measure more than single puts and gets: watches, lock handovers, mass expiry and queries.
+//! Scenarios that measure more than single puts and gets: watches, locks, expiry, queries, scans and splits.
 //!
 //! Each runs on one thread, so that the times at which different clients see one event are comparable. Krita is reached
 //! through its client library, and etcd through its gRPC API.
@@ -8,6 +8,8 @@ mod handover;
 mod mass_expiry;
 mod probes;
 mod queries;
+mod scans;
+mod split;
 mod watch;
 
 use std::io::{Write as _, stdout};
@@ -26,7 +28,7 @@ use crate::targets::etcd::Etcd;
 use crate::targets::{Reach, on_tokio};
 use crate::{Failure, report};
 
-/// Measure watches, locks, expiry or queries.
+/// Measure watches, locks, expiry, queries, scans or splits.
 #[derive(Parser, Debug)]
 #[command(name = "krita-bench")]
 pub struct Arguments {
@@ -44,6 +46,10 @@ enum Scenario {
     MassExpiry(WithTarget<mass_expiry::Options>),
     /// Load JSON documents, and measure queries with and without an index. Krita only.
     Queries(WithTarget<queries::Options>),
+    /// Measure prefix scans with a limit of ten, by shard and by slice as older clients send them. Krita only.
+    Scans(WithTarget<scans::Options>),
+    /// Fill one shard, and measure the latency of puts before and while it splits. Krita only.
+    Split(WithTarget<split::Options>),
 }
 
 #[derive(clap::Args, Debug)]
@@ -97,7 +103,9 @@ pub fn run(arguments: &Arguments) -> Result<(), Failure> {
     let (Scenario::Watch(WithTarget { common, .. })
     | Scenario::LockHandover(WithTarget { common, .. })
     | Scenario::MassExpiry(WithTarget { common, .. })
-    | Scenario::Queries(WithTarget { common, .. })) = &arguments.scenario;
+    | Scenario::Queries(WithTarget { common, .. })
+    | Scenario::Scans(WithTarget { common, .. })
+    | Scenario::Split(WithTarget { common, .. })) = &arguments.scenario;
     let results = on_tokio(async {
         let servers = Servers { pids: common.server_pids.clone(), device: None };
         match common.target {
@@ -131,6 +139,12 @@ async fn measure(
         Scenario::LockHandover(scenario) => handover::run(&database, &scenario.options).await,
         Scenario::MassExpiry(scenario) => mass_expiry::run(krita()?, &scenario.options).await,
         Scenario::Queries(scenario) => queries::run(krita()?, &scenario.options, servers).await,
+        Scenario::Scans(scenario) => {
+            let client = krita()?;
+            let reach = Reach::of(&scenario.common.connection.target()?.options()?);
+            scans::run(client, reach, &scenario.options, servers).await
+        }
+        Scenario::Split(scenario) => split::run(krita()?, &scenario.options).await,
     }
 }
 
@@ -171,7 +185,11 @@ mod tests {
 
     #[test]
     fn no_scenario_hides_a_workload() {
-        assert!(["watch", "lock-handover", "mass-expiry", "queries"].into_iter().all(is_scenario));
+        assert!(
+            ["watch", "lock-handover", "mass-expiry", "queries", "scans", "split"]
+                .into_iter()
+                .all(is_scenario)
+        );
         assert!(!Workload::value_variants().iter().any(|workload| is_scenario(workload.name())));
     }
 

@@ -32,19 +32,23 @@ pub(super) async fn load(
     Ok(stream::iter(batches).buffer_unordered(BATCHES_AT_ONCE).try_collect().await?)
 }
 
-/// Runs the steady load for one period. Latency counts from the scheduled time if the previous request was late.
+/// Waits until a request is due, and returns the time from which its latency counts: the scheduled time if the previous
+/// request was late.
+pub(super) async fn wait_until(due: Instant) -> Instant {
+    if Instant::now() >= due {
+        return due;
+    }
+    tokio::time::sleep_until(due.into()).await;
+    Instant::now()
+}
+
+/// Runs the steady load for one period.
 pub(super) async fn p99_ms(client: &Client, prefix: &str) -> Result<f64, Failure> {
     let (start, latencies) = (Instant::now(), RefCell::new(Latencies::default()));
     let probe = async |probe: u32| {
         for round in 0..(PERIOD.as_millis() / PROBE_INTERVAL.as_millis()) as u32 {
             let due = start + PROBE_INTERVAL * round + PROBE_INTERVAL * probe / PROBES;
-            let began = match Instant::now() < due {
-                true => {
-                    tokio::time::sleep_until(due.into()).await;
-                    Instant::now()
-                }
-                false => due,
-            };
+            let began = wait_until(due).await;
             let key = format!("{prefix}{probe}/{}", round / 2 % 16);
             match round % 2 {
                 0 => client.put(key, "value").await.map(drop)?,

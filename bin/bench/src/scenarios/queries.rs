@@ -205,7 +205,7 @@ fn document(number: u64, revision: u64) -> Bytes {
     format!("{fields:.<width$}\"}}", width = DOCUMENT_BYTES - 2).into()
 }
 
-async fn keys_of(
+pub(super) async fn keys_of(
     mut next: impl AsyncFnMut() -> Option<kritaclient::Result<kritaclient::ScanItem>>,
 ) -> Result<Vec<Bytes>, Failure> {
     let mut keys = Vec::new();
@@ -222,7 +222,11 @@ async fn timed<T>(latencies: &mut Latencies, request: impl Future<Output = T>) -
     result
 }
 
-fn expect<T: PartialEq + std::fmt::Debug>(what: &str, found: T, expected: T) -> Result<(), Failure> {
+pub(super) fn expect<T: PartialEq + std::fmt::Debug>(
+    what: &str,
+    found: T,
+    expected: T,
+) -> Result<(), Failure> {
     match found == expected {
         true => Ok(()),
         false => Err(Failure::new(format!("wrong {what}: found {found:?}, expected {expected:?}"))),

@@ -1,6 +1,7 @@
 //! Krita by its native protocol, on the servers' own runtime: as a client library does, each request goes to the core
 //! that leads its shard, over connections that the thread's workers share.
 
+mod slice_scan;
 mod transaction;
 
 use std::cell::{Cell, RefCell};

@@ -1,0 +1,37 @@
+//! A short scan as a client of level 1 sends it. Such a client knows no shards, so it requests a page of every slice.
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use krita_proto::keys::prefix_end;
+use krita_proto::v1;
+use kritaclient::core::message::{Request as Wire, Response};
+
+use super::{Native, problem, timeout_ms};
+use crate::target::Problem;
+
+impl Native {
+    /// Returns the first `limit` keys with a prefix.
+    pub(crate) async fn scan_by_slice(&self, prefix: &Bytes, limit: u32) -> Result<Vec<Bytes>, Problem> {
+        let page = |slice| {
+            let scan = v1::Scan {
+                shard: slice,
+                start: prefix.clone(),
+                end: prefix_end(prefix),
+                items_max: limit,
+                timeout_ms: timeout_ms(),
+                ..v1::Scan::default()
+            };
+            self.read(0, slice, Wire::Scan(scan))
+        };
+        let mut keys = Vec::new();
+        for page in join_all((1..=self.ring().slice_count()).map(page)).await {
+            let Response::Scan(page) = page?.map_err(|error| problem(&error))? else {
+                return Err(Problem::odd());
+            };
+            keys.extend(page.items.into_iter().map(|item| item.key));
+        }
+        keys.sort_unstable();
+        keys.truncate(limit as usize);
+        Ok(keys)
+    }
+}
