@@ -82,8 +82,8 @@ pub(crate) fn batches<P>(
     by_core.into_values().flatten().collect()
 }
 
-/// The part of the ring that a request reads from a shard; `None` if it is not valid. A node of an earlier release names
-/// none, and means the shard's slice.
+/// The part of the ring that a request reads from a shard; `None` if it is not valid. A node of an earlier release
+/// names none, and means the shard's slice.
 pub(crate) fn requested_part(
     shard: u32,
     named: Option<&v1::HashRange>,

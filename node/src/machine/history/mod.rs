@@ -3,7 +3,8 @@
 //! While a key is in a **recording**, every command that changes it also inserts a record into the shard's history key
 //! space, atomically with the change. The history is complete for a range above the start of its recording and above
 //! the **floor**, up to which records have been dropped. The **ceiling** bounds the versions that a leader may promise
-//! to readers; see `replica::history`. When a hash range moves, its history moves with it; see `transfer` and `periods`.
+//! to readers; see `replica::history`. When a hash range moves, its history moves with it; see `transfer` and
+//! `periods`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;

@@ -10,7 +10,8 @@ use crate::machine::Machine;
 /// What a read waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WakeOn {
-    /// A change is recorded, or the shard's hash range changes. Writes to keys that are not recorded do not wake the read.
+    /// A change is recorded, or the shard's hash range changes. Writes to keys that are not recorded do not wake
+    /// the read.
     Change,
     /// Any entry is applied.
     Entry,
