@@ -60,9 +60,24 @@ export interface Member {
   status: MemberStatus | null;
 }
 
+export interface HashRange {
+  first: string;
+  last: string;
+  share: number;
+}
+
+export interface Transfer {
+  kind: 'split' | 'merge' | 'shift';
+  source: number;
+  target: number;
+  hash_range: HashRange;
+  phase: string | null;
+  reason: string;
+}
+
 export interface Job {
   job: number;
-  kind: 'move' | 'drain' | 'decommission' | 'unknown';
+  kind: 'move' | 'drain' | 'decommission' | 'transfer' | 'unknown';
   state: 'running' | 'cancelling' | 'done' | 'cancelled' | 'failed' | 'unknown';
   done: number;
   total: number;
@@ -72,6 +87,7 @@ export interface Job {
   from?: string | null;
   to?: string | null;
   reason?: string;
+  transfer?: Transfer;
 }
 
 export interface Overview {
@@ -98,6 +114,7 @@ export interface Metrics extends Record<MetricName, (number | null)[]> {
 
 export interface Shard {
   shard: number;
+  hash_range: HashRange | null;
   nodes: number[];
   leader_node: number | null;
   copies: number | null;

@@ -1,6 +1,6 @@
 // The actions that change the cluster's layout. Each shows its dry run first.
 
-/** @import { Job, Member, Outcome } from '../../api.js' */
+/** @import { Job, Member, Outcome, Shard } from '../../api.js' */
 /** @import { RequestOptions } from '../lib/api.js' */
 /** @import { Session } from '../lib/session.js' */
 
@@ -98,6 +98,26 @@ export function rebalanceButton(session) {
       done: () => session.overview.refresh(),
     });
   return session.identity.may_administer && button('Rebalance', open);
+}
+
+const SHARD_ACTIONS = [
+  { verb: 'Split', description: 'Moves the upper half of its hash range to a new shard, while it keeps serving.' },
+  { verb: 'Merge', description: 'Moves its hash range to the smaller adjacent shard, while both keep serving.' },
+];
+
+/** @param {Session} session @param {Shard} shard */
+export function shardButtons(session, { shard, hash_range: range }) {
+  const actions = session.identity.may_administer && range !== null ? SHARD_ACTIONS : [];
+  return actions.map(({ verb, description }) => {
+    const name = verb.toLowerCase();
+    const prepare = () => ({
+      command: command(`kritactl shard ${name}`, [shard]),
+      ...withDryRun('POST', path`/v1/shards/${shard}/${name}`, `The ${name} has started.`, { json: {} }),
+    });
+    const action = { title: `${verb} shard ${shard}`, verb, description, prepare };
+    const open = () => openAction({ ...action, done: () => session.overview.refresh() });
+    return button(verb, open, { kind: 'quiet', about: `shard ${shard}` });
+  });
 }
 
 /** @param {Session} session @param {Job} job */

@@ -1,9 +1,9 @@
-// Background jobs: replica moves, drains and decommissions.
+// Background jobs: replica moves, splits, merges, drains and decommissions.
 
 /** @import { Job } from '../../api.js' */
 /** @import { PageContext, Session } from '../lib/session.js' */
 
-import { UNKNOWN, count, label, sentence } from '../lib/format.js';
+import { UNKNOWN, bytes, count, label, sentence } from '../lib/format.js';
 import { detail, empty, muted, pageHeader, progress, section, status } from '../widgets/basics.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
@@ -37,7 +37,7 @@ export function jobsPage({ session, signal }) {
         metadataAge(overview),
         active.length > 0
           ? jobsTable(session, 'Running jobs', active)
-          : empty('No jobs are running', 'Draining a node, rebalancing and repairs start jobs.'),
+          : empty('No jobs are running', 'Draining a node, rebalancing, splits, merges and repairs start jobs.'),
         shown.length > 0 && section('Finished', note, jobsTable(session, 'Finished jobs', shown)),
       ];
     }),
@@ -52,18 +52,17 @@ function jobsTable(session, name, jobs) {
     key: (job) => job.job,
     columns: [
       { title: 'Job', cell: (job) => muted(`#${job.job}`) },
+      { title: 'Task', kind: 'wide', cell: (job) => [task(job), explanation(job)] },
       {
-        title: 'Task',
-        kind: 'wide',
-        cell: (job) => [
-          task(job),
-          (job.failure || job.reason) && detail(sentence(job.failure || `reason: ${job.reason}`)),
-        ],
+        title: 'State',
+        cell: (job) => status(TONES[job.state], label((job.state === 'running' && job.transfer?.phase) || job.state)),
       },
-      { title: 'State', cell: (job) => status(TONES[job.state], label(job.state)) },
       jobs.some(isActive) && {
         title: 'Progress',
-        cell: ({ done, total }) => (total > 0 ? progress(done / total, `${count(done)} of ${count(total)}`) : UNKNOWN),
+        cell({ done, total, transfer }) {
+          const format = transfer ? bytes : count;
+          return total > 0 ? progress(done / total, `${format(done)} of ${format(total)}`) : UNKNOWN;
+        },
       },
       session.identity.may_administer &&
         jobs.some(isActive) && {
@@ -76,7 +75,20 @@ function jobsTable(session, name, jobs) {
 }
 
 /** @param {Job} job */
-function task({ kind, node, shard, from, to }) {
+function explanation(job) {
+  const reason = job.transfer?.reason ?? job.reason;
+  return (job.failure || reason) && detail(sentence(job.failure || `reason: ${reason}`));
+}
+
+/** @param {import('../../api.js').Transfer} transfer */
+function transferTask({ kind, source, target }) {
+  if (kind === 'split') return `Split shard ${source} into shards ${source} and ${target}`;
+  return kind === 'merge' ? `Merge shard ${source} into ${target}` : `Shift part of shard ${source} to ${target}`;
+}
+
+/** @param {Job} job */
+function task({ kind, node, shard, from, to, transfer }) {
+  if (transfer) return transferTask(transfer);
   if (kind !== 'move') return `${label(kind)} ${node ?? 'job'}`;
   if (from && to) return `Move shard ${shard} from ${from} to ${to}`;
   return to ? `Add a replica of shard ${shard} on ${to}` : `Remove the replica of shard ${shard} from ${from}`;

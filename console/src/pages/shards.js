@@ -5,7 +5,7 @@
 
 import { call } from '../lib/api.js';
 import { h, observeWidth, patch } from '../lib/dom.js';
-import { UNKNOWN, byName, bytes, count, plural, rate } from '../lib/format.js';
+import { UNKNOWN, byName, bytes, count, percent, plural, rate } from '../lib/format.js';
 import { Poll } from '../lib/poll.js';
 import { currentRoute, remember } from '../lib/router.js';
 import {
@@ -22,7 +22,7 @@ import {
 } from '../widgets/basics.js';
 import { liveView } from '../widgets/live.js';
 import { table, tableFooter } from '../widgets/table.js';
-import { rebalanceButton } from './cluster_actions.js';
+import { rebalanceButton, shardButtons } from './cluster_actions.js';
 import { metadataAge } from './health.js';
 import { shardMap } from './shard_map.js';
 
@@ -49,6 +49,7 @@ const MEASURES = {
 /** Higher values come first. @satisfies {Record<string, (shard: Shard) => number>} */
 const ORDERS = {
   shard: (shard) => -shard.shard,
+  share: (shard) => shard.hash_range?.share ?? 0,
   keys: (shard) => shard.keys ?? 0,
   size: MEASURES.size.of,
   reads: (shard) => shard.reads_per_second ?? 0,
@@ -86,8 +87,8 @@ export function shardsPage({ session, signal }) {
     const measures = segmented('Shade by', { size: 'Size', load: 'Load' }, by, (chosen) => change({ by: chosen }));
     const clear = button('Clear', () => change({ shard: null }), { kind: 'quiet', about: 'the selection' });
     const selection = selected
-      ? h('div', { class: 'selection' }, describe(selected, names), clear)
-      : h('div', { class: 'selection muted' }, 'Select a shard to find its replicas.');
+      ? h('div', { class: 'selection' }, describe(selected, names), shardButtons(session, selected), clear)
+      : h('div', { class: 'selection muted' }, 'Select a shard to find its replicas and its hash range.');
     return [
       h(
         'div',
@@ -154,6 +155,7 @@ function describe(shard, nameOf) {
     h('strong', {}, `Shard ${shard.shard}`),
     shardStatus(shard),
     h('span', {}, nodes.join(', ')),
+    muted(shard.hash_range ? `${shard.hash_range.first}-${shard.hash_range.last}` : 'No hash range'),
     muted(`${shard.bytes === null ? UNKNOWN : bytes(shard.bytes)} · ${rate(load(shard))}`),
   ];
 }
@@ -202,6 +204,7 @@ function shardsTable(shards, nameOf, parameters, change) {
       { title: 'State', cell: shardStatus },
       { title: 'Leader', cell: (shard) => known(shard.leader_node, nameOf) },
       { title: 'Replicas', cell: (shard) => shard.nodes.map(nameOf).sort(byName).join(', ') },
+      { title: 'Ring share', kind: 'number', sort: sort('share'), cell: (shard) => percent(ORDERS.share(shard)) },
       { title: 'Keys', kind: 'number', sort: sort('keys'), cell: (shard) => known(shard.keys, count) },
       { title: 'Size', kind: 'number', sort: sort('size'), cell: (shard) => known(shard.bytes, bytes) },
       { title: 'Reads', kind: 'number', sort: sort('reads'), cell: (shard) => known(shard.reads_per_second, rate) },
