@@ -43,6 +43,7 @@ mod released;
 mod released_output;
 mod released_strings;
 mod reload;
+mod resharding;
 mod rest;
 mod rest_strict;
 mod restores;

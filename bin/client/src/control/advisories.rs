@@ -69,7 +69,10 @@ impl<'a> Advisories<'a> {
             result["splits_waiting"] = json!(self.splits_waiting);
         }
         if self.old_connections > 0 {
-            let entry = |(node, v1::OldClient { name, address, connections }): &(&str, &v1::OldClient)| json!({ "node_id": node, "name": name, "address": address, "connections": connections });
+            let entry = |(node, client): &(&str, &v1::OldClient)| {
+                let v1::OldClient { name, address, connections } = client;
+                json!({ "node_id": node, "name": name, "address": address, "connections": connections })
+            };
             result["old_connections"] = self.old_connections.into();
             result["old_clients"] = self.old_clients.iter().map(entry).collect();
         }

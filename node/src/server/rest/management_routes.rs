@@ -19,7 +19,7 @@ pub(super) const CHANGE_ERRORS: &[u16] =
 pub(super) const FIND_ERRORS: &[u16] = &[400, 401, 403, 404, 421, 429, 431, 500, 503, 504];
 
 /// The highest shard number that a parameter accepts.
-pub(super) const SHARD_MAX: u32 = MAP_SHARDS_MAX as u32;
+pub(super) const SHARD_MAX: u32 = MAP_SHARDS_MAX as u32 - 1;
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/cluster", allow: "GET, HEAD", operations: &[CLUSTER] },
