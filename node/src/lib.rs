@@ -34,6 +34,7 @@
 //! | `range_delete` | Deletes a range: lists a page of its keys, and deletes them in batches |
 //! | `expiry` | The sweeper, which deletes expired keys and ends leases |
 //! | `patch` | Resolves JSON merge patches to puts, on the leader |
+//! | `idempotency` | Commits the claims of idempotency keys, finds their outcomes, and deletes old records |
 //! | `indexing` | Builds, cleans, drops and verifies secondary indexes |
 //! | `waiters` | Long polls on one key: waiting for a change, and for a lease |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
@@ -56,6 +57,7 @@ mod context;
 mod core;
 mod expiry;
 mod history;
+mod idempotency;
 pub mod identity;
 mod indexing;
 pub mod machine;

@@ -16,7 +16,7 @@ use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use prost::Message as _;
 
-use crate::access::Caller;
+use crate::access::{Caller, Idempotency};
 use crate::base::auth::{TOKEN_BYTES_MAX, TokenDigest};
 use crate::base::failure::Failure;
 use crate::machine::versions::is_far_ahead;
@@ -26,6 +26,7 @@ use crate::meta::permissions::{Access, KnownSecret, Permissions};
 use crate::meta::{MetaState, Rights};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::replica::indexing::IndexRequest;
+use crate::replica::receipts::receipt_of;
 use crate::replica::request::{ShardOperation, ShardRequest};
 use crate::replica::transaction::ScannedRange;
 
@@ -119,8 +120,20 @@ impl Authorizer {
             Caller::Node => Ok(()),
             Caller::Admin(digest) if self.is_admin(digest) => Ok(()),
             Caller::Admin(_) | Caller::Token(_) | Caller::Anonymous | Caller::Remote(_) => {
+                self.authorize_receipt(caller, &request.body)?;
                 self.check(caller, |permissions| self.check_request(permissions, request))
             }
+        }
+    }
+
+    /// Rejects an encoded request with a receipt that this node has not attached. It could be another token's.
+    #[inline]
+    pub(crate) fn authorize_receipt(&self, caller: &Caller, body: &[u8]) -> Result<(), Failure> {
+        match receipt_of(body) {
+            Some(receipt) if caller.idempotency() != Some(&Idempotency::Claimed(receipt)) => {
+                Err(Failure::invalid("field 1001 of a request is reserved: remove it"))
+            }
+            Some(_) | None => Ok(()),
         }
     }
 
@@ -293,9 +306,10 @@ impl Authorizer {
             ShardOperation::Verify => on_all_keys(OperationKind::Verify),
             ShardOperation::Index(request) => self.check_index_request(permissions, request),
             ShardOperation::Order(_) | ShardOperation::Recover(_) => on_all_keys(OperationKind::ShardOrder),
-            ShardOperation::Step(_) | ShardOperation::Round(_) | ShardOperation::Transfer(_) => {
-                check_everywhere(permissions, Rights::ADMINISTER)
-            }
+            ShardOperation::Step(_)
+            | ShardOperation::Round(_)
+            | ShardOperation::Transfer(_)
+            | ShardOperation::Claim(_) => check_everywhere(permissions, Rights::ADMINISTER),
         }
     }
 

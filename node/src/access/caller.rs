@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use crate::base::auth::TokenDigest;
 use crate::base::tenant::Tenant;
+use crate::machine::command::receipt::{Receipt, ReceiptId};
 
 /// The sender of a request. It holds no permissions: the authorizer looks them up for every request.
 #[derive(Clone, Debug)]
@@ -26,6 +27,16 @@ pub(crate) enum Caller {
 pub(crate) struct RemoteCaller {
     pub(super) caller: Caller,
     pub(super) origin: Origin,
+    idempotency: Option<Box<Idempotency>>,
+}
+
+/// The idempotency key of a REST or gRPC request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Idempotency {
+    /// As the client sent it.
+    Key(ReceiptId),
+    /// Bound to the request, whose writes carry this receipt.
+    Claimed(Receipt),
 }
 
 /// The connection that a request arrived on.
@@ -42,7 +53,20 @@ pub(crate) struct Origin {
 impl Caller {
     /// The same caller with its origin.
     pub(crate) fn at(self, origin: Origin) -> Self {
-        Self::Remote(Rc::new(RemoteCaller { caller: self, origin }))
+        Self::Remote(Rc::new(RemoteCaller { caller: self, origin, idempotency: None }))
+    }
+
+    /// The same caller with an idempotency key. It must have its origin.
+    pub(crate) fn with_idempotency(&self, idempotency: Idempotency) -> Self {
+        let Self::Remote(remote) = self else { unreachable!("only a client sends an idempotency key") };
+        let (caller, idempotency) = (remote.caller.clone(), Some(Box::new(idempotency)));
+        Self::Remote(Rc::new(RemoteCaller { caller, origin: remote.origin, idempotency }))
+    }
+
+    /// The idempotency key of the caller's request.
+    #[inline]
+    pub(crate) fn idempotency(&self) -> Option<&Idempotency> {
+        if let Self::Remote(remote) = self { remote.idempotency.as_deref() } else { None }
     }
 
     /// The tenant whose share the caller's requests use.

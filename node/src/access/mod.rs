@@ -12,4 +12,4 @@ pub(crate) mod testing;
 
 pub(crate) use auditor::Auditor;
 pub(crate) use authorizer::{Authorizer, Principal};
-pub(crate) use caller::{Caller, Origin};
+pub(crate) use caller::{Caller, Idempotency, Origin};

@@ -100,6 +100,7 @@ impl<R: Runtime> Scraper<R> {
         let usage = self.runtime.core_figures();
         sample.add_fraction(Id::CoreBusy, &[&core], usage.busy.as_secs_f64());
         self.metrics.transactions.sample(&core, sample);
+        self.metrics.idempotency.sample(sample);
         self.metrics.expiry.sample(&core, sample);
         sample.add(Id::CoreTasks, &[&core], usage.task_polls);
         sample.add(Id::CoreStalls, &[&core], usage.stalls);

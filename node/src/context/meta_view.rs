@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::context::old_clients::OldClients;
-use crate::meta::{FEATURE_MIN, MetaState, ShardNumber};
+use crate::meta::{FEATURE_MIN, MetaState, Setting, ShardNumber};
 use crate::peers::view::View;
 use crate::planner::Observed;
 
@@ -47,6 +47,12 @@ impl MetaView {
     /// The cluster's feature version, as far as this core knows.
     pub(crate) fn feature(&self) -> u32 {
         self.state().as_ref().map_or(FEATURE_MIN, |state| state.feature().0)
+    }
+
+    /// The value of a setting, or its default without a state.
+    pub(crate) fn setting(&self, setting: Setting) -> u64 {
+        let (_, default, _) = setting.bounds();
+        self.state().as_ref().map_or(default, |state| state.settings().get(setting))
     }
 
     /// Which nodes are up and which are down, according to gossip.

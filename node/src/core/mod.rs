@@ -33,6 +33,7 @@ use crate::core::shard_cores::ShardCores;
 use crate::core::transaction_host::TransactionHost;
 use crate::core::waiter_host::WaiterHost;
 use crate::expiry::Sweeper;
+use crate::idempotency::IdempotencyRecords;
 use crate::identity::Identity;
 use crate::indexing::Indexer;
 use crate::metrics::CoreMetrics;
@@ -79,6 +80,7 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) range_deleter: RangeDeleter<R>,
     pub(crate) sweeper: Rc<Sweeper<R>>,
     pub(crate) patcher: Patcher<R>,
+    pub(crate) idempotency: Rc<IdempotencyRecords<R>>,
     pub(crate) indexer: Rc<Indexer<R>>,
     pub(crate) transfers: Rc<Transfers<R>>,
     transfer_driver: Rc<TransferDriver<R>>,
@@ -171,6 +173,7 @@ impl<R: Runtime> Core<R> {
         let repair = Repair::new(&handles, &replication.suspects);
         let sweeper = Rc::new(Sweeper::new(&handles));
         let patcher = Patcher::new(&handles);
+        let idempotency = Rc::new(IdempotencyRecords::new(&handles, replication.disk_space.clone()));
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
         let transfers = Rc::new(Transfers::new(&handles));
         let transfer_driver = Rc::new(TransferDriver::new(&handles));
@@ -210,6 +213,7 @@ impl<R: Runtime> Core<R> {
             repair,
             sweeper,
             patcher,
+            idempotency,
             indexer,
             transfers,
             transfer_driver,

@@ -35,6 +35,7 @@ impl<R: Runtime> Core<R> {
                 return;
             }
             if is_expire_due {
+                self.idempotency.tick(now);
                 self.transfers.tick(&self);
                 self.transfer_driver.tick(&self);
             }

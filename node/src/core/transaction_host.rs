@@ -160,8 +160,13 @@ impl<R: Runtime> Host for TransactionHost<R> {
         let as_of = core.barrier(shard, deadline).await?;
         // A failed condition is reported without a log entry, so the shard must own the keys throughout the read.
         self.check_owns_keys(shard, &operations)?;
-        let mut write =
-            Write { operations, request_id: v1::RequestId::default(), is_batch: true, transaction: 0 };
+        let mut write = Write {
+            operations,
+            request_id: v1::RequestId::default(),
+            is_batch: true,
+            transaction: 0,
+            receipt: None,
+        };
         let resolved = core.resolve(shard, as_of, &mut write, deadline).await;
         self.check_owns_keys(shard, &write.operations)?;
         resolved.map(|_| write.operations)

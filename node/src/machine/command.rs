@@ -12,7 +12,8 @@
 //!      0     1  format version: 1, or 2 since feature version 3: in a full table idle sessions make room; or 3 since
 //!               feature version 7: beside its outcome its digest is remembered; or 4 since feature version 8, of
 //!               steps alone; or 5 since feature version 10: like 3 for writes and 4 for steps, and it starts the
-//!               shard's version clock; or 6 since feature version 15: like 5, with a scope
+//!               shard's version clock; or 6 since feature version 15: like 5, with a scope; or 7,
+//!               also since 15: like 6, with a receipt
 //!      1     1  kind: 1 = write; 2 = step of a transaction, since feature version 5; others are reserved
 //!      2     8  log time of the leader, milliseconds since 1970
 //!     10     8  request id: session; 0 = the write is not deduplicated
@@ -22,7 +23,8 @@
 //!     42     2  number of operations, 1 to 10,000; a step may have none
 //!     44     -  operations, one behind the other
 //!      -     -  of a step: what it is (see `step`); from format 4 on then 4 bytes, the digest of the whole request
-//!      -    16  in format 6: the scope, as its first and last position
+//!      -    16  from format 6 on: the scope, as its first and last position
+//!      -    32  in format 7: the receipt (see `receipt`)
 //!
 //! operation:
 //!      0     1  kind: 1 = put, 2 = delete, 3 = check: nothing but the condition (in steps alone);
@@ -61,6 +63,7 @@ pub mod index;
 mod operation;
 pub mod patch;
 mod reader;
+pub mod receipt;
 mod regions;
 pub mod step;
 mod sweep;
@@ -69,6 +72,7 @@ pub mod transfer;
 pub use operation::{Action, Condition, Expiry, Operation, PutValue};
 pub(super) use operation::{decode_add_error, encode_add_error};
 pub(super) use reader::Reader;
+use receipt::{RECEIPT_BYTES, Receipt, allows_receipt, take_receipt};
 pub use regions::{is_sound_put, log_time_of, regions_of, stores_values};
 use step::Step;
 pub use sweep::{DueKey, SWEEP_KEYS_MAX, Sweep};
@@ -91,6 +95,9 @@ const FORMAT_CLOCKED: u8 = 5;
 
 /// The same, followed by a scope.
 const FORMAT_SCOPED: u8 = 6;
+
+/// The same, followed by a receipt.
+const FORMAT_RECEIPT: u8 = 7;
 
 /// The feature version at which all members know [`FORMAT_MAKES_ROOM`].
 pub const MAKES_ROOM_SINCE: u32 = 3;
@@ -175,7 +182,7 @@ pub struct RequestId {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// A newer version of Krita wrote this.
-    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_SCOPED}")]
+    #[error("command format {0} is not supported; this version supports formats up to {FORMAT_RECEIPT}")]
     UnknownFormat(u8),
     /// A newer version of Krita wrote this.
     #[error("command kind {0} is unknown to this version")]
@@ -223,6 +230,9 @@ pub enum CommandError {
     /// A transfer step exceeds a limit, or does not match its command's operations.
     #[error("the transfer step is invalid")]
     InvalidTransferStep,
+    /// A step has a receipt that it cannot have, or its list of records is too long or unsorted.
+    #[error("the receipt or the list of idempotency records is invalid")]
+    InvalidReceipt,
     /// A hash range ends before it starts.
     #[error("a hash range is invalid")]
     InvalidHashRange,
@@ -291,6 +301,7 @@ impl CommandError {
             | Self::InvalidIndexStep
             | Self::InvalidPatchStep
             | Self::InvalidTransferStep
+            | Self::InvalidReceipt
             | Self::InvalidHashRange
             | Self::Truncated(_)
             | Self::TrailingBytes(_)
@@ -308,7 +319,7 @@ impl CommandError {
 /// One write as the log carries it: valid within all limits, with no key twice.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteCommand {
-    /// From [`FORMAT_VERSION`] to [`FORMAT_SCOPED`], which it is exactly if there is a scope.
+    /// From [`FORMAT_VERSION`] to [`FORMAT_RECEIPT`]. The last two say whether there are a scope and a receipt.
     format: u8,
     log_time_ms: u64,
     request: RequestId,
@@ -318,6 +329,7 @@ pub struct WriteCommand {
     /// Of a step: the digest of the client's whole request; 0 = not told.
     request_digest: u32,
     scope: Option<HashRange>,
+    receipt: Option<Box<Receipt>>,
 }
 
 impl WriteCommand {
@@ -357,7 +369,7 @@ impl WriteCommand {
     /// The same command, which a shard applies only if it owns all of `scope`. Requires feature version 15.
     #[must_use]
     pub fn with_scope(self, scope: HashRange) -> Self {
-        Self { format: FORMAT_SCOPED, scope: Some(scope), ..self }
+        Self { format: self.format.max(FORMAT_SCOPED), scope: Some(scope), ..self }
     }
 
     /// The hash range that the shard must own in addition to the keys.
@@ -405,6 +417,7 @@ impl WriteCommand {
             step,
             request_digest: 0,
             scope: None,
+            receipt: None,
         })
     }
 
@@ -412,7 +425,7 @@ impl WriteCommand {
     #[must_use]
     pub fn at_feature(self, version: u32) -> Self {
         let format = match version {
-            _ if self.scope.is_some() => FORMAT_SCOPED,
+            _ if self.scope.is_some() => self.format,
             CLOCK_VERSIONS_SINCE.. => FORMAT_CLOCKED,
             _ if self.step.is_some() => self.format,
             DIGESTS_SINCE.. => FORMAT_HAS_DIGEST,
@@ -468,6 +481,7 @@ impl WriteCommand {
             + self.step.as_ref().map_or(0, |step| step.encoded_bytes())
             + if self.has_request_digest() { DIGEST_BYTES } else { 0 }
             + self.scope.map_or(0, |_| RANGE_BYTES)
+            + self.receipt.as_ref().map_or(0, |_| RECEIPT_BYTES)
     }
 
     /// The command's bytes, in one allocation of exactly their length.
@@ -493,6 +507,7 @@ impl WriteCommand {
         }
         if let Some(scope) = self.scope {
             put_range(&mut out, scope);
+            self.receipt.iter().for_each(|receipt| receipt.encode(&mut out));
         }
         assert_eq!(out.len(), length, "the sizes were computed first");
         out.freeze()
@@ -508,7 +523,8 @@ impl WriteCommand {
         let format = reader.u8("format version")?;
         let kind = reader.u8("kind")?;
         let newest = if kind == KIND_STEP { FORMAT_STEP_HAS_DIGEST } else { FORMAT_HAS_DIGEST };
-        if !(FORMAT_VERSION..=newest).contains(&format) && !matches!(format, FORMAT_CLOCKED | FORMAT_SCOPED) {
+        if !(FORMAT_VERSION..=newest).contains(&format) && !matches!(format, FORMAT_CLOCKED..=FORMAT_RECEIPT)
+        {
             return Err(CommandError::UnknownFormat(format));
         }
         if kind != KIND_WRITE && kind != KIND_STEP {
@@ -531,13 +547,18 @@ impl WriteCommand {
         let step = if kind == KIND_STEP { Some(Box::new(Step::decode(&mut reader)?)) } else { None };
         let has_digest = step.is_some() && format >= FORMAT_STEP_HAS_DIGEST;
         let request_digest = if has_digest { reader.u32("digest of the request")? } else { 0 };
-        let scope = if format == FORMAT_SCOPED { Some(take_range(&mut reader)?) } else { None };
+        let scope = if format >= FORMAT_SCOPED { Some(take_range(&mut reader)?) } else { None };
+        let receipt = match format == FORMAT_RECEIPT {
+            true if allows_receipt(step.as_deref()) => Some(Box::new(take_receipt(&mut reader)?)),
+            true => return Err(CommandError::InvalidReceipt),
+            false => None,
+        };
         let rest = payload.len() - reader.position();
         if rest != 0 {
             return Err(CommandError::TrailingBytes(rest));
         }
         check_limits(&operations, step.as_deref())?;
-        Ok(Self { format, log_time_ms, request, operations, step, request_digest, scope })
+        Ok(Self { format, log_time_ms, request, operations, step, request_digest, scope, receipt })
     }
 
     /// Checks every value against the checksum that was made where it entered the cluster. A replica calls this

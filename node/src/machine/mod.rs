@@ -8,7 +8,7 @@
 //! checkpoint and of a snapshot.
 //!
 //! A transaction over several shards takes several commands; see [`crate::machine::transactions`]. For keys that
-//! expire, see [`expiry`]. For splits and merges, see [`ownership`].
+//! expire, see [`expiry`]. For splits and merges, see [`ownership`]. For idempotency keys, see [`receipts`].
 //!
 //! One command is atomic: all conditions are checked against the state before it, then all of its operations apply
 //! or none. No key occurs twice in a command, so operations cannot see one another.
@@ -26,6 +26,7 @@ use crate::machine::evaluate::Evaluation;
 use crate::machine::history::{HISTORY_BYTES_MAX, History};
 use crate::machine::indexes::{INDEXES_BYTES_MAX, Indexes};
 use crate::machine::ownership::{OWNERSHIP_BYTES_MAX, Ownership, Stage, journal};
+use crate::machine::receipts::{Record, RecordKey};
 use crate::machine::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
 use crate::machine::sessions::{Admission, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
 use crate::machine::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
@@ -39,6 +40,7 @@ pub mod indexes;
 pub mod ownership;
 mod patches;
 pub mod ranks;
+pub mod receipts;
 mod sections;
 pub mod sessions;
 pub mod spaces;
@@ -69,6 +71,7 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + HISTORY_BYTES_MAX
     + INDEXES_BYTES_MAX
     + OWNERSHIP_BYTES_MAX
+    + receipts::SECTION_BYTES
     + SESSIONS_BYTES_MAX
     + TRANSACTIONS_BYTES_MAX;
 
@@ -85,6 +88,12 @@ pub trait KeyVersions {
 
     /// The value of a recorded key that the command touches, in any order; `None` if the history gets no copy.
     fn touched_value(&self, _key: &[u8]) -> Option<Bytes> {
+        None
+    }
+
+    /// One of [`WriteCommand::record_keys`], in any order; `None` if it is absent. The default is for indexes that
+    /// store none.
+    fn record(&self, _key: RecordKey) -> Option<Record> {
         None
     }
 
@@ -112,6 +121,8 @@ pub struct Machine {
     ownership: Ownership,
     /// Whether any key of the shard has ever had a deadline.
     has_deadlines: bool,
+    /// The number of records in [`spaces::RECEIPTS`].
+    record_count: u64,
 }
 
 /// What applying a command did.
@@ -172,6 +183,8 @@ pub enum Outcome {
     SequenceOutOfWindow,
     /// The request id was that of a write that asked for something else. Nothing was applied now.
     OtherRequest,
+    /// The idempotency key is that of a different request. Nothing was applied now.
+    KeyReused,
     /// A key is kept for this transaction. Nothing was applied, and nothing is remembered: the command may come again.
     Locked(TransactionId),
     /// The keys are locked for the transaction.
@@ -235,6 +248,9 @@ impl Machine {
         {
             return outcome.alone();
         }
+        if let Some(outcome) = self.recorded_outcome(command, versions) {
+            return outcome.alone();
+        }
 
         let mut applied = match command.step() {
             None => self.write(command, versions),
@@ -246,6 +262,7 @@ impl Machine {
         if !self.indexes.live().is_empty() {
             self.add_to_indexes(&mut applied.changes);
         }
+        self.record_outcome(command, versions, &mut applied);
         if let Stage::Offered(outgoing) = self.ownership.stage() {
             journal::append(&mut applied.changes, index, outgoing.range);
         }
@@ -350,6 +367,7 @@ impl Machine {
             history: self.history.encode(),
             indexes: self.indexes.encode(),
             ownership: self.ownership.encode(),
+            receipts: receipts::encode_section(self.record_count),
         };
         let (format, clock_bytes, transactions) =
             match (self.clock.has_started(), self.transactions.is_empty()) {
@@ -428,6 +446,7 @@ impl Machine {
             indexes: Indexes::decode(sections.indexes.as_ref())?,
             ownership: Ownership::decode(sections.ownership.as_ref())?,
             has_deadlines,
+            record_count: receipts::decode_section(sections.receipts.as_ref())?,
         })
     }
 

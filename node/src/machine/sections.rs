@@ -4,7 +4,7 @@
 //! ```text
 //! size  field, little-endian
 //!    1  number of sections, at least 1; then for each, by rising tag:
-//!    1  tag: 1 = expiry, 2 = history, 3 = indexes, 4 = ownership
+//!    1  tag: 1 = expiry, 2 = history, 3 = indexes, 4 = ownership, 5 = idempotency records
 //!    4  length
 //!    -  the section
 //! ```
@@ -18,10 +18,11 @@ const TAG_EXPIRY: u8 = 1;
 const TAG_HISTORY: u8 = 2;
 const TAG_INDEXES: u8 = 3;
 const TAG_OWNERSHIP: u8 = 4;
+const TAG_RECEIPTS: u8 = 5;
 const SECTION_HEADER_BYTES: usize = 1 + 4;
 
 /// The most bytes that the encoding takes in addition to the sections' contents.
-pub(super) const SECTIONS_OVERHEAD_BYTES_MAX: usize = 1 + 4 * SECTION_HEADER_BYTES;
+pub(super) const SECTIONS_OVERHEAD_BYTES_MAX: usize = 1 + 5 * SECTION_HEADER_BYTES;
 
 /// The encoded state of each feature that the shard has used.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -30,6 +31,7 @@ pub(super) struct Sections {
     pub(super) history: Option<Bytes>,
     pub(super) indexes: Option<Bytes>,
     pub(super) ownership: Option<Bytes>,
+    pub(super) receipts: Option<Bytes>,
 }
 
 impl Sections {
@@ -68,6 +70,7 @@ impl Sections {
                 TAG_HISTORY => &mut sections.history,
                 TAG_INDEXES => &mut sections.indexes,
                 TAG_OWNERSHIP => &mut sections.ownership,
+                TAG_RECEIPTS => &mut sections.receipts,
                 _ => return Err(MachineError("it has a section that is unknown to this version")),
             };
             (*field, previous_tag) = (Some(Bytes::copy_from_slice(section)), tag);
@@ -81,6 +84,7 @@ impl Sections {
             (TAG_HISTORY, &self.history),
             (TAG_INDEXES, &self.indexes),
             (TAG_OWNERSHIP, &self.ownership),
+            (TAG_RECEIPTS, &self.receipts),
         ];
         all.into_iter().filter_map(|(tag, section)| Some((tag, section.as_ref()?)))
     }

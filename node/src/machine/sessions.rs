@@ -68,6 +68,7 @@ mod table;
 mod tests;
 mod transfer;
 
+pub(super) use remembered::{LARGEST_BYTES as OUTCOME_BYTES_MAX, decode_outcome, encode_outcome};
 pub use transfer::{NoRoomForSessions, SESSION_CHUNK_BYTES_MAX, SessionChunk, SessionCursor};
 
 /// Stands for the slice on a shard that does not know what it owns. Such a shard has only this table.

@@ -12,3 +12,5 @@ pub const LEASES: Space = Space(3);
 pub const INDEXES: Space = Space(4);
 /// The changes to a range that is being transferred, in log order.
 pub const JOURNAL: Space = Space(5);
+/// The idempotency records, in the order of the ring.
+pub const RECEIPTS: Space = Space(6);

@@ -54,7 +54,12 @@ impl Machine {
             }
             Step::History(step) => self.apply_history_step(step),
             Step::Index(step) => self.apply_index_step(step),
-            Step::Transfer(step) => self.apply_transfer_step(step, operations),
+            Step::Transfer(step) => {
+                let mut applied = self.apply_transfer_step(step, operations);
+                self.import_records(step, versions, &mut applied);
+                applied
+            }
+            Step::Receipt(step) => self.apply_receipt_step(step, versions),
             Step::Expire(sweep) => self.sweep(sweep, versions),
             Step::Patch(step) => self.apply_patch_step(step, command, versions),
             &Step::Refuse { operation, current_version } => {

@@ -31,6 +31,7 @@ use self::table::{BUCKETS_US, Id};
 use crate::operation::{Audit, OperationKind};
 
 pub(crate) mod expiry;
+pub(crate) mod idempotency;
 pub(crate) mod indexes;
 pub(crate) mod interval;
 mod long_polls;
@@ -217,6 +218,7 @@ pub(crate) struct CoreMetrics {
     pub(crate) transactions: transactions::TransactionMetrics,
     pub(crate) expiry: expiry::ExpiryMetrics,
     pub(crate) indexes: indexes::IndexMetrics,
+    pub(crate) idempotency: idempotency::IdempotencyMetrics,
     pub(crate) transfers: transfers::TransferMetrics,
     pub(crate) long_polls: long_polls::LongPollMetrics,
     pub(crate) watches: watches::WatchMetrics,
@@ -253,6 +255,7 @@ impl CoreMetrics {
             transactions: Default::default(),
             expiry: Default::default(),
             indexes: Default::default(),
+            idempotency: Default::default(),
             transfers: Default::default(),
             long_polls: Default::default(),
             watches: Default::default(),

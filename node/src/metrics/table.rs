@@ -101,6 +101,12 @@ metrics! {
         "Hash ranges that this node has handed over to another shard.";
     TransferPaused, Counter, "krita_transfer_pause_seconds_total", [],
         "Total time for which no shard served those hash ranges.";
+    IdempotencyKeys, Counter, "krita_idempotency_keys_total", ["outcome"],
+        "Requests with an idempotency key, on the shards that this node leads: the key was new, repeated, \
+         reused for a different request, or rejected because the shard was full.";
+    IdempotencyRecords, Gauge, "krita_idempotency_records", [], "Idempotency records on the shards that this node leads.";
+    IdempotencySwept, Counter, "krita_idempotency_swept_records_total", [],
+        "Idempotency records that were deleted after they expired or moved, on the shards that this node leads.";
     ExpiredKeys, Counter, "krita_expired_keys_total", [],
         "Keys with a TTL that were deleted after their deadline, on the shards that this node leads.";
     ExpiredLeases, Counter, "krita_expired_leases_total", [], "Leases that ended because they were not renewed, on the shards that this node leads.";

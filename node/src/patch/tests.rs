@@ -88,7 +88,13 @@ impl Leader {
         on_locked: impl AsyncFn(&Leader) + 'static,
     ) -> Pending {
         let (leader, (responder, pending)) = (self.clone(), self.shard.responder());
-        let write = Write { operations, request_id: self.id(sequence), is_batch: true, transaction: 0 };
+        let write = Write {
+            operations,
+            request_id: self.id(sequence),
+            is_batch: true,
+            transaction: 0,
+            receipt: None,
+        };
         let runtime = &self.shard.context.runtime;
         let deadline = runtime.now() + TIMEOUT;
         runtime.spawn(TaskClass::Foreground, "patch", async move {
@@ -162,8 +168,13 @@ fn two_copies_in_the_log_apply_once() {
         let version = first.clone();
         let apply_copy = async move |leader: &Leader| {
             let (responder, pending) = leader.shard.responder();
-            let write =
-                Write { operations: request(), request_id: leader.id(1), is_batch: true, transaction: 0 };
+            let write = Write {
+                operations: request(),
+                request_id: leader.id(1),
+                is_batch: true,
+                transaction: 0,
+                receipt: None,
+            };
             let deadline = leader.shard.context.runtime.now() + TIMEOUT;
             leader.patcher.attempt(SHARD, &write, deadline, responder).await;
             version.set(Some(response(pending).await.unwrap()[0].version));
@@ -305,6 +316,7 @@ fn a_key_that_expires_after_it_was_read_does_not_come_back() {
             request_id: Default::default(),
             is_batch: true,
             transaction: 0,
+            receipt: None,
         };
         let deadline = leader.shard.context.runtime.now() + TIMEOUT;
         let resolved = leader.patcher.resolve(SHARD, &write, deadline).await.unwrap();

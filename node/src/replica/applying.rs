@@ -148,6 +148,7 @@ impl<R: Runtime> Replica<R> {
                     _ => false,
                 };
                 let applied = machine.apply(entry.index.0, &command, &versions);
+                self.read_ahead.command_applied(&command);
                 self.has_freed_keys |= frees;
                 if machine.has_deadlines() {
                     let now = || self.source.runtime.now();

@@ -14,8 +14,10 @@ use prost::Message as _;
 use crate::base::failure::Failure;
 use crate::base::quota::{QuotaExceeded, QuotaLimits};
 use crate::machine::command::Expiry;
+use crate::machine::command::receipt::Receipt;
 use crate::metrics::{CoreMetrics, Limit};
 use crate::operation::{KeyAccess, OperationKind};
+use crate::replica::receipts::receipt_of;
 use crate::replica::request::{
     Action, Checked, Condition, Decoded, KeyOperation, Route, Scan, ShardOperation, ShardRequest, Write,
     check_key, check_range, malformed,
@@ -31,7 +33,7 @@ const BODY_BYTES_MAX: usize = 32 << 10;
 #[derive(Clone, Debug)]
 pub(crate) enum LongPoll {
     Wait(v1::Wait),
-    Acquire(v1::Acquire),
+    Acquire(v1::Acquire, Option<Receipt>),
     Watch(v1::Watch),
 }
 
@@ -52,7 +54,9 @@ impl LongPoll {
         }
         let mut poll = match kind {
             FrameKind::Wait => Self::Wait(v1::Wait::decode(body).map_err(malformed)?),
-            FrameKind::Acquire => Self::Acquire(v1::Acquire::decode(body).map_err(malformed)?),
+            FrameKind::Acquire => {
+                Self::Acquire(v1::Acquire::decode(body).map_err(malformed)?, receipt_of(body))
+            }
             FrameKind::Watch => Self::Watch(v1::Watch::decode(body).map_err(malformed)?),
             other => return Err(Failure::invalid(format!("{other} is not a long poll"))),
         };
@@ -70,7 +74,7 @@ impl LongPoll {
     pub(crate) fn access(&self) -> KeyAccess<'_> {
         match self {
             Self::Wait(wait) => KeyAccess::key(OperationKind::Wait, &wait.key),
-            Self::Acquire(acquire) => {
+            Self::Acquire(acquire, _) => {
                 KeyAccess { reveals_value: true, ..KeyAccess::key(OperationKind::Acquire, &acquire.key) }
             }
             Self::Watch(watch) => KeyAccess::range(OperationKind::Watch, &watch.start, &watch.end),
@@ -81,7 +85,7 @@ impl LongPoll {
     pub(crate) fn encode(&self) -> (FrameKind, Bytes) {
         match self {
             Self::Wait(wait) => (FrameKind::Wait, wait.encode_to_vec().into()),
-            Self::Acquire(acquire) => (FrameKind::Acquire, acquire.encode_to_vec().into()),
+            Self::Acquire(acquire, _) => (FrameKind::Acquire, acquire.encode_to_vec().into()),
             Self::Watch(watch) => (FrameKind::Watch, watch.encode_to_vec().into()),
         }
     }
@@ -89,7 +93,7 @@ impl LongPoll {
     /// Whether a lost response leaves the outcome unknown.
     pub(crate) fn changes_data(&self) -> bool {
         match self {
-            Self::Acquire(_) => true,
+            Self::Acquire(..) => true,
             Self::Wait(_) | Self::Watch(_) => false,
         }
     }
@@ -97,7 +101,7 @@ impl LongPoll {
     /// The longest time until its response: the wait plus the timeout.
     pub(crate) fn duration_max(&self) -> Duration {
         let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
-        | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. })
+        | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
         | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. })) = self;
         Duration::from_millis(u64::from(wait_ms + timeout_ms))
     }
@@ -110,7 +114,7 @@ impl LongPoll {
 
     fn times_mut(&mut self) -> (&mut u32, &mut u32) {
         let (Self::Wait(v1::Wait { wait_ms, timeout_ms, .. })
-        | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. })
+        | Self::Acquire(v1::Acquire { wait_ms, timeout_ms, .. }, _)
         | Self::Watch(v1::Watch { wait_ms, timeout_ms, .. })) = self;
         (wait_ms, timeout_ms)
     }
@@ -118,13 +122,13 @@ impl LongPoll {
     fn validate(&self) -> Result<(), Failure> {
         match self {
             Self::Wait(wait) => check_key(&wait.key),
-            Self::Acquire(acquire) if acquire.value.len() > LEASE_VALUE_BYTES_MAX => {
+            Self::Acquire(acquire, _) if acquire.value.len() > LEASE_VALUE_BYTES_MAX => {
                 Err(Failure::invalid(format!(
                     "the value of a lease must be at most {LEASE_VALUE_BYTES_MAX} bytes, not {}",
                     acquire.value.len()
                 )))
             }
-            Self::Acquire(acquire) => {
+            Self::Acquire(acquire, _) => {
                 check_lease_ttl(acquire.ttl_ms).map_err(|error| Failure::invalid(error.to_string()))?;
                 check_key(&acquire.key)
             }
@@ -138,7 +142,7 @@ impl LongPoll {
 pub(crate) enum Round {
     Wait(v1::Wait),
     Queue(v1::Acquire),
-    Grant(v1::Acquire),
+    Grant(v1::Acquire, Option<Receipt>),
 }
 
 pub(super) fn decode_round(kind: FrameKind, body: &[u8], ring: &Ring, timeout_default: Duration) -> Decoded {
@@ -146,8 +150,8 @@ pub(super) fn decode_round(kind: FrameKind, body: &[u8], ring: &Ring, timeout_de
     let (route, timeout_ms) = (Route::of_key(ring, poll.access().key), to_milliseconds(poll.duration_max()));
     let round = match poll {
         LongPoll::Wait(wait) => Round::Wait(wait),
-        LongPoll::Acquire(acquire) if acquire.wait_ms == 0 => Round::Grant(acquire),
-        LongPoll::Acquire(acquire) => Round::Queue(acquire),
+        LongPoll::Acquire(acquire, receipt) if acquire.wait_ms == 0 => Round::Grant(acquire, receipt),
+        LongPoll::Acquire(acquire, _) => Round::Queue(acquire),
         LongPoll::Watch(_) => unreachable!("a watch is not a request to one shard"),
     };
     Ok(Checked::new(route, ShardOperation::Round(Box::new(round)), timeout_ms))
@@ -156,13 +160,13 @@ pub(super) fn decode_round(kind: FrameKind, body: &[u8], ring: &Ring, timeout_de
 impl ShardRequest {
     /// Whether the leader may hold it for seconds although nothing is wrong.
     pub(crate) fn may_park(&self) -> bool {
-        matches!(&self.operation, ShardOperation::Round(round) if !matches!(**round, Round::Grant(_)))
+        matches!(&self.operation, ShardOperation::Round(round) if !matches!(**round, Round::Grant(..)))
     }
 }
 
 impl Write {
     /// The put-if-absent that grants the lease of a valid request.
-    pub(crate) fn of_grant(acquire: v1::Acquire) -> Self {
+    pub(crate) fn of_grant(acquire: v1::Acquire, receipt: Option<Receipt>) -> Self {
         let ttl_ms = check_lease_ttl(acquire.ttl_ms).expect("the request has been validated");
         let action = Action::PutExpiring(acquire.value, Expiry::Lease { ttl_ms });
         let operation = KeyOperation { key: acquire.key, condition: Some(Condition::Version(0)), action };
@@ -171,6 +175,7 @@ impl Write {
             request_id: acquire.request_id.unwrap_or_default(),
             is_batch: false,
             transaction: 0,
+            receipt: receipt.map(Box::new),
         }
     }
 

@@ -69,6 +69,7 @@ pub(crate) mod proposals;
 pub(crate) mod range_reads;
 pub(crate) mod read_ahead;
 pub(crate) mod reads;
+pub(crate) mod receipts;
 pub(crate) mod refusals;
 pub(crate) mod request;
 pub(crate) mod responder;
@@ -348,9 +349,10 @@ impl<R: Runtime> Replica<R> {
         // A shard that has seen a transfer knows the feature version, even if this node's metadata is stale.
         let has_scopes = stamp.feature >= meta::SHARDING_SINCE
             || self.machine.data().is_some_and(|machine| !machine.ownership().is_plain());
-        let command = command.map(|command| match request.scope.filter(|_| has_scopes) {
-            Some(scope) => command.with_scope(scope),
-            None => command,
+        let command = command.map(|command| match (request.scope, request.receipt) {
+            (Some(scope), Some(receipt)) => command.with_receipt(receipt, scope.first()),
+            (Some(scope), None) if has_scopes => command.with_scope(scope),
+            (Some(_), None) | (None, _) => command,
         });
         let command = match command.and_then(|command| command.at_feature(stamp.feature).for_one_entry()) {
             Ok(command) => command,
@@ -614,9 +616,13 @@ fn build_command(
 ) -> Result<(WriteCommand, AnswerShape), Failure> {
     let shape = AnswerShape::of(&write);
     let request = request_id(&write.request_id);
+    let receipt = write.receipt.as_deref().map(|receipt| (*receipt, write.anchor()));
     let operations = write.operations.into_iter().filter_map(command_operation).collect();
-    let command = WriteCommand::new(log_time_ms, request, operations)
-        .map_err(|error| Failure::invalid(error.to_string()))?;
+    let invalid = |error: command::CommandError| Failure::invalid(error.to_string());
+    let mut command = WriteCommand::new(log_time_ms, request, operations).map_err(invalid)?;
+    if let Some((receipt, anchor)) = receipt {
+        command = command.with_receipt(receipt, anchor).for_one_entry().map_err(invalid)?;
+    }
     Ok((command.at_feature(feature), shape))
 }
 

@@ -4,12 +4,15 @@
 //! Usually that is inline and in memory. Otherwise it is read here, and tagged with its version: an earlier entry of
 //! the same window may overwrite the key, and the tag then no longer matches.
 //!
+//! Idempotency records are always read here. An entry that may have changed one drops it, so a duplicate reads it again.
+//!
 //! A touch or a renewal copies the key's slot, so the store holds the slots of those keys for the window.
 //!
 //! Every replica must see the same state, so a read error is returned and never replaced by a default. The replica
 //! then needs a snapshot. It cannot fetch the value from a peer, which has applied the add and so overwritten it.
 
 use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -18,7 +21,9 @@ use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use krita_runtime::Runtime;
 
 use crate::machine::command::WriteCommand;
+use crate::machine::receipts::{Record, RecordKey};
 use crate::machine::{KeyVersions, needs_version};
+use crate::replica::receipts::read_record;
 
 mod touched;
 
@@ -43,6 +48,9 @@ type ByKey<T> = Vec<(Bytes, T)>;
 /// A key's version and deadline; `None` if it is absent.
 type Stored = Option<(u64, Deadline)>;
 
+/// Idempotency records; `None` if one is absent.
+type Records = BTreeMap<RecordKey, Option<Record>>;
+
 /// What has been read for the next entries of one replica.
 #[derive(Default)]
 pub(crate) struct ReadAhead {
@@ -52,6 +60,7 @@ pub(crate) struct ReadAhead {
     versions: Option<ByKey<Stored>>,
     counters: Option<ByKey<Counter>>,
     touched: ByKey<Touched>,
+    records: Records,
 }
 
 /// A key's value at one version; `None` if it is not a counter.
@@ -70,6 +79,7 @@ pub(crate) struct Wanted {
     slots: Vec<Bytes>,
     /// Each with the length of the longest value to read.
     touched: ByKey<u64>,
+    records: BTreeSet<RecordKey>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,6 +95,7 @@ pub(crate) struct Fetched {
     versions: Option<ByKey<Stored>>,
     counters: ByKey<Counter>,
     touched: ByKey<Touched>,
+    records: Records,
 }
 
 /// The state of one command's keys, in the order in which the machine asks for it.
@@ -93,6 +104,8 @@ pub(crate) struct KeyState<'a> {
     /// By position in `versions`. The machine skips those of keys that have expired.
     counters: Vec<(usize, Option<i64>)>,
     touched: ByKey<Bytes>,
+    /// Those that exist, by rising key.
+    records: Vec<Record>,
     next_version: Cell<usize>,
 }
 
@@ -122,7 +135,11 @@ impl ReadAhead {
         for due in command.due_keys() {
             versions.push((&due.key, self.stored(store, shard, &due.key)?));
         }
-        Some(KeyState { versions, counters, touched: Vec::new(), next_version: Cell::new(0) })
+        let mut records = Vec::new();
+        for key in command.record_keys() {
+            records.extend(self.records.get(&key)?.clone());
+        }
+        Some(KeyState { versions, counters, touched: Vec::new(), records, next_version: Cell::new(0) })
     }
 
     /// Plans a read for the next commands: for a whole window, which needs one round of I/O, or for the first command
@@ -138,6 +155,7 @@ impl ReadAhead {
         let (scope, window) =
             if is_alone { (Scope::NextEntry, 1) } else { (Scope::Window, WINDOW_ENTRIES_MAX) };
         let (mut versions, mut counters, mut slots, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        let mut records = BTreeSet::new();
         for payload in payloads.take(window) {
             if bytes > WINDOW_KEY_BYTES_MAX {
                 break;
@@ -162,6 +180,10 @@ impl ReadAhead {
                     slots.push(key.clone());
                 }
             }
+            for key in command.record_keys() {
+                bytes += SLOT_BYTES;
+                records.insert(key);
+            }
             let is_wanted = |key: &&Bytes| is_alone || store.state_now(shard, key) == StateNow::Unknown;
             for key in command.due_keys().iter().map(|due| &due.key).filter(is_wanted) {
                 bytes += key.len() + SLOT_BYTES;
@@ -172,14 +194,24 @@ impl ReadAhead {
             keys.sort_unstable();
             keys.dedup();
         }
-        Wanted { scope, versions, counters, slots, touched: Vec::new() }
+        Wanted { scope, versions, counters, slots, touched: Vec::new(), records }
     }
 
     /// Stores the result of the last plan, unless a snapshot has reset this since.
     pub(crate) fn set_fetched(&mut self, fetched: Fetched) {
         if self.attempts > 0 {
             (self.versions, self.counters) = (fetched.versions, Some(fetched.counters));
-            self.touched = fetched.touched;
+            (self.touched, self.records) = (fetched.touched, fetched.records);
+        }
+    }
+
+    /// Called after each command: drops the records that it may have changed.
+    #[inline]
+    pub(crate) fn command_applied(&mut self, command: &WriteCommand) {
+        if !self.records.is_empty() {
+            for key in command.record_keys() {
+                self.records.remove(&key);
+            }
         }
     }
 
@@ -191,7 +223,7 @@ impl ReadAhead {
     /// Called when the window has been applied: the keys pin their entries in memory.
     pub(crate) fn release_counters(&mut self) {
         if self.counters.take().is_some() {
-            self.touched = Vec::new();
+            (self.touched, self.records) = (Vec::new(), Records::new());
         }
     }
 
@@ -234,7 +266,12 @@ impl Wanted {
             Ok::<_, ReadError>((key, Counter { version: slot.version.0, value }))
         });
         let counters = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
-        Ok(Fetched { versions, counters, touched: touched::read(store, shard, self.touched).await? })
+        let reads = self
+            .records
+            .into_iter()
+            .map(|key| async move { read_record(store, shard, key).await.map(|record| (key, record)) });
+        let records = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
+        Ok(Fetched { versions, counters, touched: touched::read(store, shard, self.touched).await?, records })
     }
 }
 
@@ -254,6 +291,10 @@ impl KeyVersions for KeyState<'_> {
     fn touched_value(&self, key: &[u8]) -> Option<Bytes> {
         let position = self.touched.binary_search_by(|(touched, _)| touched[..].cmp(key)).ok()?;
         Some(self.touched[position].1.clone())
+    }
+
+    fn record(&self, key: RecordKey) -> Option<Record> {
+        Some(self.records[self.records.binary_search_by_key(&key, Record::key).ok()?].clone())
     }
 
     fn counter(&self, key: &[u8]) -> Option<i64> {

@@ -10,6 +10,7 @@ use krita_runtime::Runtime;
 use crate::base::failure::Failure;
 use crate::machine::Outcome;
 use crate::machine::command::patch::PatchError;
+use crate::machine::sessions::{REGISTER_WINDOW_MAX_MS, SEQUENCE_WINDOW};
 use crate::replica::Replica;
 use crate::replica::proposals::AnswerShape;
 use crate::replica::source::shown;
@@ -85,20 +86,26 @@ pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
         Outcome::PatchFailed { operation, error } => {
             Failure { operation: u32::from(*operation), ..patch_failed(*error) }
         }
-        Outcome::SessionUnknown => Failure::unknown_outcome(
+        Outcome::SessionUnknown => Failure::unknown_outcome(format!(
             "the shard does not know this session or no longer has this request's result; this attempt was not \
-                 applied",
-        ),
+             applied. In a new session, register_until_ms must be from the log time, now {log_time_ms}, to \
+             {REGISTER_WINDOW_MAX_MS} ms after it; and sequence must not be below any lowest_unacknowledged sent"
+        )),
         Outcome::SessionsFull => Failure::new(
             ErrorCode::ResourceExhausted,
             "the shard has reached its limit of client sessions; nothing was applied",
         ),
-        Outcome::SequenceOutOfWindow => {
-            Failure::invalid("this session has too many unacknowledged requests; nothing was applied")
-        }
+        Outcome::SequenceOutOfWindow => Failure::invalid(format!(
+            "this session has too many unacknowledged requests: sequence must be less than {SEQUENCE_WINDOW} \
+                 above lowest_unacknowledged; nothing was applied"
+        )),
         Outcome::OtherRequest => Failure::invalid(
-            "the request id was already used for a different write: use a new id for each write; this write was \
-                 not applied",
+            "the request id was already used for a different write: use a new sequence for each write; this write \
+             was not applied",
+        ),
+        Outcome::KeyReused => Failure::invalid(
+            "the idempotency key was already used for a different request: use a new key for each request; this \
+             request was not applied",
         ),
         Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom => {
             Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")

@@ -16,6 +16,7 @@ pub(crate) use self::decode::{check_key, check_range, consistency, malformed};
 pub(super) use self::route::Route;
 use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
+use crate::machine::command::receipt::Receipt;
 use crate::machine::command::step::KeyRange;
 use crate::machine::command::{self, digest};
 use crate::meta::change::MetaChange;
@@ -87,6 +88,8 @@ pub(crate) enum ShardOperation {
     Moment(KeyRange),
     /// Execute a round of a `Wait` or an `Acquire`.
     Round(Box<Round>),
+    /// Bind an idempotency key to its request.
+    Claim(Box<Receipt>),
 }
 
 /// Changes to keys of one shard, all or none.
@@ -98,6 +101,8 @@ pub(crate) struct Write {
     pub(crate) is_batch: bool,
     /// Of a batch of gets: the number of the atomic read that has locked its keys; 0 = none.
     pub(crate) transaction: u64,
+    /// Of a write with an idempotency key.
+    pub(crate) receipt: Option<Box<Receipt>>,
 }
 
 /// A write with such a value takes a while on slow lines and disks.
@@ -119,7 +124,13 @@ impl Write {
     }
 
     pub(crate) fn request(&self) -> ClientRequest {
-        ClientRequest::new(&self.request_id, self.operations.iter())
+        let request = ClientRequest::new(&self.request_id, self.operations.iter());
+        match self.receipt.as_deref() {
+            Some(receipt) => {
+                ClientRequest { receipt: Some(*receipt), ..request }.within(HashRange::at(self.anchor()))
+            }
+            None => request,
+        }
     }
 }
 
@@ -137,6 +148,8 @@ pub(crate) struct ClientRequest {
     pub(crate) digest: u32,
     /// For a step: the hash range that the shard must own. Its first position selects the session's slice.
     pub(crate) scope: Option<HashRange>,
+    /// It is recorded at the first position of `scope`, which must be set.
+    pub(crate) receipt: Option<Receipt>,
 }
 
 impl ClientRequest {
@@ -145,7 +158,12 @@ impl ClientRequest {
             0 => 0,
             _ => digest::of_operations(operations, |key, value| value_checksum(key, value)),
         };
-        Self { id: request_id(id), digest, scope: None }
+        Self { id: request_id(id), digest, scope: None, receipt: None }
+    }
+
+    /// Whether a session or an idempotency record stores the outcome.
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.id.session != 0 || self.receipt.is_some()
     }
 
     pub(crate) fn within(self, scope: HashRange) -> Self {
@@ -254,7 +272,10 @@ impl ShardRequest {
     pub(crate) fn is_between_nodes(&self) -> bool {
         match &self.operation {
             ShardOperation::MetaChange(change) => change.is_between_nodes(),
-            ShardOperation::Step(_) | ShardOperation::Round(_) | ShardOperation::Transfer(_) => true,
+            ShardOperation::Step(_)
+            | ShardOperation::Round(_)
+            | ShardOperation::Transfer(_)
+            | ShardOperation::Claim(_) => true,
             ShardOperation::Index(request) => matches!(**request, IndexRequest::Progress),
             ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
@@ -292,6 +313,7 @@ impl ShardRequest {
             | ShardOperation::Lock(_)
             | ShardOperation::Moment(_)
             | ShardOperation::Round(_)
+            | ShardOperation::Claim(_)
             | ShardOperation::Step(_) => false,
         }
     }
@@ -310,9 +332,10 @@ impl ShardRequest {
             | ShardOperation::Settle(_)
             | ShardOperation::Lock(_)
             | ShardOperation::Moment(_)
+            | ShardOperation::Claim(_)
             | ShardOperation::Step(_) => false,
             ShardOperation::MetaChange(_) => true,
-            ShardOperation::Round(round) => matches!(**round, Round::Grant(_)),
+            ShardOperation::Round(round) => matches!(**round, Round::Grant(..)),
             ShardOperation::Transact(transaction) => transaction.changes_data(),
         }
     }

@@ -10,7 +10,9 @@ use krita_proto::v1;
 use prost::Message as _;
 
 use crate::base::failure::Failure;
+use crate::machine::Outcome;
 use crate::machine::command::step::{Decision, KeyRange, TransactionId};
+use crate::replica::receipts::receipt_of;
 use crate::replica::request::{
     Action, Checked, ClientRequest, Decoded, KeyOperation, Route, ShardOperation, batch_operation,
     check_distinct, check_range, malformed,
@@ -29,6 +31,8 @@ pub(crate) struct Transaction {
     pub(crate) position: u64,
     /// The owner of the advisory locks that the transaction uses and releases.
     pub(crate) lock_owner: Option<v1::LockOwner>,
+    /// The outcome in its idempotency record, if the leader has found one.
+    pub(crate) recorded: Option<Outcome>,
 }
 
 /// A range of keys over all shards.
@@ -144,9 +148,11 @@ pub(super) fn decode(body: &Bytes, ring: &Ring) -> Decoded {
     }
     let request = ClientRequest::new(&message.request_id.unwrap_or_default(), operations.iter())
         .within(HashRange::at(position));
+    let receipt = receipt_of(body).filter(|_| operations.iter().any(KeyOperation::is_write));
+    let request = ClientRequest { receipt, ..request };
     let operations = places.into_iter().zip(operations).collect();
     let lock_owner = message.lock_owner.filter(|owner| owner.began_ms != 0 && owner.id != 0);
-    let transaction = Transaction { operations, ranges, request, position, lock_owner };
+    let transaction = Transaction { operations, ranges, request, position, lock_owner, recorded: None };
     let operation = ShardOperation::Transact(Box::new(transaction));
     Ok(Checked::new(route, operation, message.timeout_ms).traced(message.trace))
 }

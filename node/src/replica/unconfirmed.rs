@@ -110,6 +110,7 @@ impl<R: Runtime> Replica<R> {
             | ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
             | ShardOperation::Moment(_)
+            | ShardOperation::Claim(_)
             | ShardOperation::Lock(_)
             | ShardOperation::Round(_)
             | ShardOperation::Step(_) => unreachable!("only reads of keys are answered by any replica"),

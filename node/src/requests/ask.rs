@@ -77,8 +77,8 @@ impl<R: Runtime> Backend for Rc<Core<R>> {
                 let serve = self.waiters.relay.clone().wait(wait, tenant, responder);
                 self.runtime.spawn(TaskClass::Foreground, "wait", serve);
             }
-            LongPoll::Acquire(acquire) => {
-                let serve = self.waiters.relay.clone().acquire(acquire, tenant, responder);
+            LongPoll::Acquire(acquire, receipt) => {
+                let serve = self.waiters.relay.clone().acquire(acquire, receipt, tenant, responder);
                 self.runtime.spawn(TaskClass::Foreground, "acquire", serve);
             }
         }

@@ -2,11 +2,12 @@
 //! a slice that a shard boundary divides.
 //!
 //! A retry gets the outcome of its earlier copy. A new batch of puts and adds runs as a transaction with the same
-//! request id, because its sender may have no other id for the parts. Any other batch fails with `RANGE_MOVED`: a
-//! transaction's outcome does not record whether deleted keys existed.
+//! request id or receipt, because its sender may have no other for the parts. Any other batch fails with `RANGE_MOVED`:
+//! a transaction's outcome does not record whether deleted keys existed.
 
 use std::rc::Rc;
 
+use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::v1;
@@ -18,6 +19,7 @@ use crate::base::failure::Failure;
 use crate::core::Core;
 use crate::machine::Outcome;
 use crate::replica::long_poll::to_milliseconds;
+use crate::replica::receipts::prepend;
 use crate::replica::request::{Action, KeyOperation, ShardOperation, ShardRequest, Write, malformed};
 use crate::replica::responder::Responder;
 
@@ -60,16 +62,18 @@ impl<R: Runtime> Core<R> {
             self.replicas.inspect(shard, |replica| replica.source().owned.check_key(&operation.key).is_ok())
                 == Some(true)
         };
-        let remembered = || {
-            self.replicas
+        let remembered = async || match write.receipt.as_deref() {
+            Some(receipt) => self.idempotency.outcome(shard, receipt, write.anchor()).await,
+            None => Ok(self
+                .replicas
                 .inspect(shard, |replica| replica.remembered(write.anchor(), write.request()))
-                .flatten()
+                .flatten()),
         };
         let anchor = HashRange::at(write.anchor());
         if self.replicas.inspect(shard, |replica| replica.source().owned.owns(anchor)) != Some(true) {
             return Err(Failure::not_owner());
         }
-        if let Some(outcome) = remembered() {
+        if let Some(outcome) = remembered().await? {
             return Ok(Some(outcome));
         }
         if write.operations.iter().all(owns) {
@@ -87,10 +91,14 @@ impl<R: Runtime> Core<R> {
             timeout_ms: to_milliseconds(deadline.since(self.runtime.now())).max(1),
             ..Default::default()
         };
-        self.ask(&Caller::Node, &transact).await?;
+        let body = match write.receipt.as_deref() {
+            Some(receipt) => prepend(receipt, &transact.encode_to_vec()),
+            None => transact.encode_to_vec().into(),
+        };
+        self.executor.execute_encoded(self, &Caller::Node, FrameKind::Transact, body).await?;
         let lost =
             || Failure::unknown_outcome("the batch was applied, but its results are on another node: retry");
-        remembered().map(Some).ok_or_else(lost)
+        remembered().await.ok().flatten().map(Some).ok_or_else(lost)
     }
 }
 
@@ -102,7 +110,7 @@ fn can_transact(write: &Write) -> bool {
             Action::Put(_) | Action::PutExpiring(..) | Action::Add { return_value: false, .. }
         )
     };
-    write.request_id.session != 0
+    write.request().is_recorded()
         && write.operations.iter().all(returns_only_version)
         && write.operations.iter().map(KeyOperation::entry_bytes).sum::<usize>() <= TRANSACTION_BYTES_MAX
 }

@@ -6,6 +6,7 @@ mod fallback;
 mod node_requests;
 mod queries;
 mod range_deletes;
+mod receipts;
 pub(crate) mod router;
 mod snapshot_views;
 mod tenants;

@@ -151,6 +151,10 @@ impl<R: Runtime> Core<R> {
         if request.spans_shards {
             return self.begin_divided_batch(request, deadline, responder);
         }
+        if request.operation.receipt().is_some() {
+            drop(guard);
+            return self.begin_with_receipt(request, deadline, responder);
+        }
         match request.operation {
             ShardOperation::Get { key } => {
                 self.read(replica, now, PendingRead { read: Read::Get { key, responder }, deadline });
@@ -175,7 +179,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// What concerns no single keys takes a task of its own.
-    fn begin_task(
+    pub(super) fn begin_task(
         self: &Rc<Self>,
         tenant: Tenant,
         shard: u32,
@@ -239,6 +243,13 @@ impl<R: Runtime> Core<R> {
             ShardOperation::Round(round) => {
                 let serve = self.waiters.parking.clone().serve(shard, tenant, *round, responder);
                 self.runtime.spawn(TaskClass::Foreground, "waiter", serve);
+            }
+            ShardOperation::Claim(receipt) => {
+                let claim = async move {
+                    let claimed = core.idempotency.claim(shard, *receipt, deadline).await;
+                    responder.result(claimed.map(|()| v1::BatchReply::default()));
+                };
+                self.runtime.spawn(TaskClass::Foreground, "claim", claim);
             }
             ShardOperation::Step(step) => {
                 let take = self.transactions.participant.clone().execute(shard, *step, deadline, responder);

@@ -47,6 +47,7 @@ impl ShardRequest {
             | ShardOperation::Recover(_)
             | ShardOperation::MetaRead { .. }
             | ShardOperation::MetaChange(_)
+            | ShardOperation::Claim(_)
             | ShardOperation::Lock(_)
             | ShardOperation::Step(_)
             | ShardOperation::Settle(_) => false,

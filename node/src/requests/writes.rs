@@ -152,7 +152,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Turns conditions on values into conditions on versions. One that does not hold is answered right here; but
-    /// if the request has a session, that must go on record, or a copy of it that is still on its way might yet be
+    /// if the request has a session or a receipt, that must go on record, or a copy that is still on its way might be
     /// applied after its client was told that it was not. Then it becomes a condition that never holds.
     pub(crate) async fn resolve(
         &self,
@@ -175,7 +175,7 @@ impl<R: Runtime> Core<R> {
             };
             // Only the state machine knows whether a key has expired, which the error must report.
             let may_have_expired = found.is_some_and(|found| !found.deadline.is_none());
-            if !matches && write.request_id.session == 0 && !may_have_expired {
+            if !matches && write.request_id.session == 0 && write.receipt.is_none() && !may_have_expired {
                 return Err(Failure {
                     current_version: version,
                     operation: u32::try_from(position).unwrap_or(u32::MAX),
@@ -222,7 +222,13 @@ mod tests {
     fn deadlines_need_their_feature_version() {
         for action in [Action::PutExpiring("v".into(), Expiry::Keep), Action::Touch { ttl_ms: None }] {
             let operations = vec![KeyOperation { key: "k".into(), condition: None, action }];
-            let write = Write { operations, request_id: Default::default(), is_batch: true, transaction: 0 };
+            let write = Write {
+                operations,
+                request_id: Default::default(),
+                is_batch: true,
+                transaction: 0,
+                receipt: None,
+            };
             assert!(missing_feature(&write, || EXPIRY_SINCE - 1).is_some());
             assert_eq!(missing_feature(&write, || EXPIRY_SINCE), None);
         }

@@ -24,8 +24,8 @@ use crate::base::failure::Failure;
 use crate::machine::command::CONTENTION_SINCE;
 use crate::server::deadline::Deadline;
 use crate::server::gateway::Gateway;
-use crate::server::locking;
 use crate::server::settling::{atomic_id, session_shard};
+use crate::server::{idempotency, locking};
 
 /// How many parts are in flight at once. It is lower with gets, whose responses may each be as large as an entry.
 pub(super) const PARTS_AT_ONCE: usize = 64;
@@ -170,6 +170,7 @@ async fn execute_by_slice<R: Runtime>(
     let by_slice = split_by_shard(operations.iter().cloned(), slice_count, key_of);
     let mut parts: Vec<(u32, Part<v1::Operation>)> = by_slice.into_iter().collect();
     let deadline = gateway.deadline(timeout_ms, limit);
+    let caller = &idempotency::claim_batch(gateway, caller, &operations, request_id, deadline).await?;
     let falls_back = gateway.backend().reads_fall_back();
     let send = |batch: v1::Batch, left| async move {
         if batch.consistency != consistency {
@@ -177,7 +178,7 @@ async fn execute_by_slice<R: Runtime>(
         }
         gateway.execute_within(caller, &batch, Some(left)).await
     };
-    let has_id = request_id.is_some_and(|id| id.session != 0);
+    let has_id = request_id.is_some_and(|id| id.session != 0) || caller.idempotency().is_some();
     while !parts.is_empty() {
         let batches =
             std::mem::take(&mut parts).into_iter().map(|(shard, Part { positions, operations })| {

@@ -68,8 +68,19 @@ impl<R: Runtime> Executor<R> {
         caller: &Caller,
         request: &M,
     ) -> Result<M::Reply, Failure> {
-        let request = self.authorize(backend, caller, M::KIND, request.encode_to_vec().into(), None)?;
-        decode_reply(self.attempt(backend, &request, self.timeout_of(&request)).await?)
+        decode_reply(self.execute_encoded(backend, caller, M::KIND, request.encode_to_vec().into()).await?)
+    }
+
+    /// As [`Self::execute`], with an encoded request and an encoded response.
+    pub(crate) async fn execute_encoded(
+        &self,
+        backend: &dyn Backend,
+        caller: &Caller,
+        kind: FrameKind,
+        body: Bytes,
+    ) -> Result<Bytes, Failure> {
+        let request = self.authorize(backend, caller, kind, body, None)?;
+        self.attempt(backend, &request, self.timeout_of(&request)).await
     }
 
     /// Authorizes, executes and audits an encoded request, for a client that waits no longer than `limit`. Errors that

@@ -19,6 +19,7 @@ use crate::access::{Auditor, Authorizer, Caller, Origin};
 use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanShares, ScanSlot};
 use crate::context::{Lifecycle, LocalNode, MetaView};
+use crate::meta::Setting;
 use crate::metrics::{self, CoreMetrics, Limit};
 use crate::peers::Peers;
 use crate::replica::long_poll::LongPoll;
@@ -27,6 +28,7 @@ use crate::server::admission::Admission;
 use crate::server::backend::{Backend, Management};
 use crate::server::deadline::Deadline;
 use crate::server::executor::{Executor, RETRY_INTERVAL, decode_reply};
+use crate::server::idempotency;
 use crate::server::long_polls::{LongPolls, Received};
 use crate::server::monitoring::probes::Probes;
 use crate::server::rest::console::Console;
@@ -137,11 +139,27 @@ impl<R: Runtime> Gateway<R> {
                 .encode_to_vec()
                 .into());
         }
+        let prepared;
+        let (caller, body, limit) = match caller.idempotency() {
+            None => (caller, body, limit),
+            Some(_) => {
+                prepared = Box::pin(idempotency::prepare(self, caller, kind, body, limit)).await?;
+                (&prepared.caller, prepared.body.clone(), prepared.limit)
+            }
+        };
         if LongPoll::has_kind(kind) {
             let received = Received { caller: caller.clone(), kind, body: &body, limit };
             return self.long_polls.execute(self.backend(), received).await;
         }
         self.executor.execute_with_retries(self.backend(), caller, kind, body, limit).await
+    }
+
+    /// Executes the encoded claim of an idempotency key. The handler must have authorized its client's write.
+    pub(super) async fn execute_claim(&self, body: Bytes) -> Result<(), Failure> {
+        self.executor
+            .execute_with_retries(self.backend(), &Caller::Node, FrameKind::Batch, body, None)
+            .await
+            .map(drop)
     }
 
     /// Executes a request once, with the node's own permissions. The handler must have authorized its client.
@@ -208,6 +226,11 @@ impl<R: Runtime> Gateway<R> {
     /// The cluster's feature version.
     pub(super) fn feature(&self) -> u32 {
         self.meta.feature()
+    }
+
+    /// The value of a cluster setting.
+    pub(super) fn setting(&self, setting: Setting) -> u64 {
+        self.meta.setting(setting)
     }
 
     /// Whether the node is shutting down.

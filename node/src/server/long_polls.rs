@@ -149,6 +149,7 @@ impl<R: Runtime> LongPolls<R> {
         if let Some(limit) = received.limit {
             poll.limit_wait(limit.saturating_sub(TRANSPORT_MARGIN));
         }
+        self.authorizer.authorize_receipt(&received.caller, received.body)?;
         self.authorizer.authorize_access(&received.caller, poll.access())?;
         if self.is_stopping() {
             return Err(shutting_down());

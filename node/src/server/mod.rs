@@ -18,6 +18,7 @@ pub(crate) mod executor;
 mod gateway;
 mod grpc;
 pub(crate) mod http;
+mod idempotency;
 mod in_flight;
 mod index_listing;
 pub(crate) mod listener;

@@ -14,6 +14,7 @@ use krita_runtime::{Clock as _, Instant, Rng as _, timeout};
 use crate::base::failure::Failure;
 use crate::base::shares::LockShares;
 use crate::base::tenant::Tenant;
+use crate::machine::Outcome;
 use crate::machine::command::step::{Step, TransactionId};
 use crate::machine::command::{CONTENTION_SINCE, RANGES_SINCE, TRANSACTIONS_SINCE};
 use crate::machine::transactions::ATTEMPT_TTL_MS;
@@ -81,7 +82,9 @@ impl<H: Host> Coordinator<H> {
             transaction.request = transaction.request.without_session();
         }
         let request = Request { shard, transaction, deadline, slice_count, contended: RefCell::default() };
-        if request.transaction.ranges.is_empty() {
+        if let Some(outcome) = &request.transaction.recorded {
+            self.respond(&request, self.final_result(&request, outcome), responder);
+        } else if request.transaction.ranges.is_empty() {
             self.respond(&request, self.retry(&request).await, responder);
         } else {
             let run = async |responder| self.respond(&request, self.run_in_order(&request).await, responder);
@@ -235,7 +238,7 @@ impl<H: Host> Coordinator<H> {
     /// the request could be applied after the client has seen the error. An earlier copy's outcome takes precedence.
     async fn reject(&self, request: &Request, failure: Failure) -> TransactResult {
         let Request { shard, ref transaction, deadline, .. } = *request;
-        if transaction.request.id.session == 0 {
+        if !transaction.request.is_recorded() {
             return Err(failure);
         }
         let operation = u16::try_from(failure.operation).unwrap_or(0) | IN_REQUEST;
@@ -245,7 +248,12 @@ impl<H: Host> Coordinator<H> {
         };
         let outcome = self.host.execute(shard, transaction.request, Vec::new(), step, deadline).await;
         let outcome = outcome.map_err(|failure| not_applied_if_read_only(request, failure))?;
-        result_of(&self.host, request, &outcome).map_err(|error| match error {
+        self.final_result(request, &outcome)
+    }
+
+    /// What an outcome means for the client if no further attempt follows.
+    fn final_result(&self, request: &Request, outcome: &Outcome) -> TransactResult {
+        result_of(&self.host, request, outcome).map_err(|error| match error {
             AttemptError::Retry(failure) | AttemptError::Rejected(failure) | AttemptError::Fatal(failure) => {
                 failure
             }

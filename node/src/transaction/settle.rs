@@ -69,6 +69,7 @@ async fn outcome(
         id: request_id(&settle.request_id),
         digest: 0,
         scope: Some(HashRange::at(settle.position)),
+        receipt: None,
     };
     let step = Step::Refuse { operation: SETTLED, current_version: 0 };
     // Settling is idempotent, so every failure is retryable.

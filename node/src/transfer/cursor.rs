@@ -6,14 +6,15 @@
 //!      8    12  position in the journal: log index (8) and ordinal (4)
 //!     20     8  keys sent
 //!     28     8  bytes sent
-//!     36     1  part: 1 = keys, 2 = history, 3 = journal, 4 = sessions, 5 = complete
-//!     37     -  for keys, history and sessions: where that part continues
+//!     36     1  part: 1 = keys, 2 = history, 3 = journal, 4 = sessions, 5 = complete, 6 = idempotency records
+//!     37     -  for keys, history, sessions and records: where that part continues
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use krita_raft::{Index, Term};
 
 use crate::machine::ownership::journal::JournalPosition;
+use crate::machine::receipts::RecordKey;
 use crate::machine::sessions::SessionCursor;
 
 const HEADER_BYTES: usize = 37;
@@ -23,6 +24,7 @@ const HISTORY: u8 = 2;
 const JOURNAL: u8 = 3;
 const SESSIONS: u8 = 4;
 const COMPLETE: u8 = 5;
+const RECORDS: u8 = 6;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Cursor {
@@ -42,6 +44,8 @@ pub(super) enum Part {
     Keys(Bytes),
     /// The history from this item on.
     History(Bytes),
+    /// The idempotency records from this one on.
+    Records(RecordKey),
     /// What the journal names, until the source has sealed and nothing is left.
     Journal,
     Sessions(SessionCursor),
@@ -76,6 +80,7 @@ impl Cursor {
         match &self.part {
             Part::Keys(from) => put_part(KEYS, from),
             Part::History(from) => put_part(HISTORY, from),
+            Part::Records(from) => put_part(RECORDS, from.as_bytes()),
             Part::Journal => put_part(JOURNAL, &[]),
             Part::Sessions(from) => put_part(SESSIONS, &from.to_bytes()),
             Part::Complete => put_part(COMPLETE, &[]),
@@ -92,6 +97,7 @@ impl Cursor {
         let part = match (header.get_u8(), encoded.slice(HEADER_BYTES..)) {
             (KEYS, from) => Part::Keys(from),
             (HISTORY, from) => Part::History(from),
+            (RECORDS, from) => Part::Records(RecordKey::of_item(&from)?),
             (JOURNAL, _) => Part::Journal,
             (SESSIONS, from) => Part::Sessions(SessionCursor::from_bytes(&from)?),
             (COMPLETE, _) => Part::Complete,
@@ -109,7 +115,10 @@ mod tests {
     fn every_part_survives_encoding() {
         let from = Bytes::from_static(b"from");
         let sessions = Part::Sessions(SessionCursor::START);
-        for part in [Part::Keys(from.clone()), Part::History(from), Part::Journal, sessions, Part::Complete] {
+        let records = Part::Records(RecordKey::first_at(7));
+        for part in
+            [Part::Keys(from.clone()), Part::History(from), records, Part::Journal, sessions, Part::Complete]
+        {
             let cursor = Cursor { keys: 7, bytes: 900, part, ..Cursor::start(Term(3), Index(41)) };
             let encoded = cursor.encode();
             assert_eq!(Cursor::decode(&encoded), Some(cursor));

@@ -14,7 +14,8 @@ use crate::base::failure::Failure;
 use crate::history::export as history;
 use crate::machine::command::transfer::{ImportBatch, KeyState, TRANSFER_ITEMS_MAX};
 use crate::machine::ownership::journal::{JournalPosition, Journaled, parse_item};
-use crate::machine::spaces::JOURNAL;
+use crate::machine::receipts::{RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, RecordKey, RecordPage};
+use crate::machine::spaces::{JOURNAL, RECEIPTS};
 use crate::replica::reads::read_failure;
 use crate::replica::source::Source;
 use crate::transfer::cursor::Part;
@@ -90,7 +91,24 @@ impl<R: Runtime> Exporter<R> {
     pub(super) async fn history(&mut self, start: &[u8]) -> Result<Part, Failure> {
         let exported = history::scan(&self.view, self.range, start, PAGE_BYTES_MAX).await?;
         exported.records.into_iter().for_each(|record| self.batch.history(record));
-        Ok(exported.next.map_or(Part::Journal, Part::History))
+        match exported.next {
+            Some(next) => Ok(Part::History(next)),
+            None => self.records(RecordKey::first_at(self.range.first())).await,
+        }
+    }
+
+    /// Adds the range's next idempotency records, and returns what follows them.
+    pub(super) async fn records(&mut self, start: RecordKey) -> Result<Part, Failure> {
+        let end = self.range.last().checked_add(1).map(RecordKey::first_at);
+        let page = self.record_page(start, end.as_ref().map(RecordKey::as_bytes)).await?;
+        page.records.into_iter().for_each(|record| self.batch.record(record));
+        Ok(page.next.map_or(Part::Journal, Part::Records))
+    }
+
+    async fn record_page(&self, start: RecordKey, end: Option<&[u8]>) -> Result<RecordPage, Failure> {
+        let (items_max, bytes_max) = (RECORD_PAGE_ITEMS_MAX, RECORD_PAGE_BYTES_MAX);
+        let items = self.view.scan_space(RECEIPTS, start.as_bytes(), end, items_max, bytes_max).await;
+        Ok(RecordPage::of(&items.map_err(failure)?))
     }
 
     /// Adds the current state of what the next pages of the journal name. A key is sent once, however often it changed.
@@ -120,6 +138,12 @@ impl<R: Runtime> Exporter<R> {
                         .is_some(),
                     None => budget.admit(key.len()).then(|| self.add_deleted(key.clone())).is_some(),
                 },
+                Journaled::IdempotencyRecord(key) => {
+                    let record = self.record_page(*key, Some(&key.end())).await?.records.pop();
+                    record.is_none_or(|record| {
+                        budget.admit(record.value().len()).then(|| self.batch.record(record)).is_some()
+                    })
+                }
                 Journaled::HistoryRecord(key) => match history::get(&self.view, key).await? {
                     Some(record) => {
                         budget.admit(record.value().len()).then(|| self.batch.history(record)).is_some()
@@ -177,7 +201,7 @@ impl ByteBudget {
 fn data_key(named: &Journaled) -> Option<&Bytes> {
     match named {
         Journaled::Key(key) => Some(key),
-        Journaled::HistoryRecord(_) => None,
+        Journaled::HistoryRecord(_) | Journaled::IdempotencyRecord(_) => None,
     }
 }
 

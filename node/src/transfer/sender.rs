@@ -169,7 +169,9 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
             }
         };
         match (cursor.part.clone(), stage) {
-            (Part::Keys(_) | Part::History(_), _) => self.copy(incoming.imports, cursor, stage).await,
+            (Part::Keys(_) | Part::History(_) | Part::Records(_), _) => {
+                self.copy(incoming.imports, cursor, stage).await
+            }
             (Part::Journal, SourceStage::Offered) => self.catch_up(incoming.imports, cursor).await,
             (Part::Journal, SourceStage::Sealed) => self.send_rest(incoming.imports, cursor).await,
             (Part::Sessions(from), SourceStage::Sealed) => {
@@ -203,12 +205,13 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         self.leader.inspect(|replica, _| Cursor::start(self.leader.term(), replica.applied()))
     }
 
-    /// Sends the next keys or history records.
+    /// Sends the next keys, history records or idempotency records.
     async fn copy(&mut self, sequence: u64, cursor: Cursor, stage: SourceStage) -> Result<Duration, Failure> {
         let (began, mut exporter) = (self.leader.now(), self.exporter()?);
         let part = match &cursor.part {
             Part::Keys(from) => exporter.keys(from).await?,
             Part::History(from) => exporter.history(from).await?,
+            Part::Records(from) => exporter.records(*from).await?,
             Part::Journal | Part::Sessions(_) | Part::Complete => unreachable!("the copy has ended"),
         };
         let bytes =

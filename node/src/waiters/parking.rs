@@ -16,6 +16,7 @@ use krita_runtime::{Clock as _, Instant, Notify, timeout};
 use crate::base::failure::Failure;
 use crate::base::quota::{Quota, QuotaSlot};
 use crate::base::tenant::Tenant;
+use crate::machine::command::receipt::Receipt;
 use crate::replica::long_poll::{LONG_POLL_LIMITS, Round, reject};
 use crate::replica::request::{Scan, ShardOperation, ShardRequest, Write};
 use crate::replica::responder::Responder;
@@ -100,7 +101,7 @@ impl<H: Host> Parking<H> {
     ) {
         let (Round::Wait(v1::Wait { key, wait_ms, timeout_ms, .. })
         | Round::Queue(v1::Acquire { key, wait_ms, timeout_ms, .. })
-        | Round::Grant(v1::Acquire { key, wait_ms, timeout_ms, .. })) = &round;
+        | Round::Grant(v1::Acquire { key, wait_ms, timeout_ms, .. }, _)) = &round;
         let waiter = Waiter {
             shard,
             tenant,
@@ -116,8 +117,8 @@ impl<H: Host> Parking<H> {
                 respond(waiter.responder, result);
             }
             Round::Queue(acquire) => self.queue(waiter, acquire.ticket).await,
-            Round::Grant(acquire) => {
-                let result = self.grant(&waiter, acquire).await;
+            Round::Grant(acquire, receipt) => {
+                let result = self.grant(&waiter, acquire, receipt).await;
                 respond(waiter.responder, result);
             }
         }
@@ -177,7 +178,12 @@ impl<H: Host> Parking<H> {
         Ok(Queued::TimedOut)
     }
 
-    async fn grant(&self, waiter: &Waiter, acquire: v1::Acquire) -> Result<v1::AcquireReply, Failure> {
+    async fn grant(
+        &self,
+        waiter: &Waiter,
+        acquire: v1::Acquire,
+        receipt: Option<Receipt>,
+    ) -> Result<v1::AcquireReply, Failure> {
         // Held until the outcome is known, so that later tickets do not propose as well.
         let place = self.enter(waiter, acquire.ticket);
         if !place.has_turn() {
@@ -198,7 +204,7 @@ impl<H: Host> Parking<H> {
         if !waiter.responder.is_wanted() {
             return Err(abandoned());
         }
-        let write = ShardOperation::Write(Write::of_grant(acquire));
+        let write = ShardOperation::Write(Write::of_grant(acquire, receipt));
         let request = local_request(waiter.shard, write, FrameKind::Put, waiter.timeout);
         let v1::WriteReply { version, served_by, .. } =
             Exchange::begin(&self.host, request, &waiter.responder, None).response().await?;

@@ -13,8 +13,10 @@ use krita_runtime::{Clock as _, Instant};
 use crate::base::failure::Failure;
 use crate::base::quota::{Quota, QuotaLimits, QuotaSlot};
 use crate::base::tenant::Tenant;
+use crate::machine::command::receipt::Receipt;
 use crate::meta::EXPIRY_SINCE;
 use crate::replica::long_poll::{reject, to_milliseconds};
+use crate::replica::receipts::prepend;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
 use crate::waiters::{Exchange, Host, abandoned, respond};
@@ -45,6 +47,8 @@ struct Poll {
     /// When it stops waiting.
     until: Instant,
     client: Rc<Responder>,
+    /// Of an `Acquire` with an idempotency key.
+    receipt: Option<Receipt>,
 }
 
 impl<H: Host> Relay<H> {
@@ -60,8 +64,14 @@ impl<H: Host> Relay<H> {
     }
 
     /// Serves a valid, authorized `Acquire`.
-    pub(crate) async fn acquire(self: Rc<Self>, acquire: v1::Acquire, tenant: Tenant, responder: Responder) {
-        let poll = self.begin(acquire.wait_ms, tenant, responder);
+    pub(crate) async fn acquire(
+        self: Rc<Self>,
+        acquire: v1::Acquire,
+        receipt: Option<Receipt>,
+        tenant: Tenant,
+        responder: Responder,
+    ) {
+        let poll = Poll { receipt, ..self.begin(acquire.wait_ms, tenant, responder) };
         let result = self.acquire_in_turn(&poll, acquire).await;
         respond(poll.client, result);
     }
@@ -75,7 +85,7 @@ impl<H: Host> Relay<H> {
 
     fn begin(&self, wait_ms: u32, tenant: Tenant, responder: Responder) -> Poll {
         let until = self.host.runtime().now() + Duration::from_millis(wait_ms.into());
-        Poll { tenant, until, client: Rc::new(responder) }
+        Poll { tenant, until, client: Rc::new(responder), receipt: None }
     }
 
     async fn read_when_changed(&self, poll: &Poll, wait: v1::Wait) -> Result<v1::GetReply, Failure> {
@@ -162,7 +172,10 @@ impl<H: Host> Relay<H> {
         if self.host.feature() < EXPIRY_SINCE {
             return Err(Failure::needs_upgrade("leases and waits"));
         }
-        let body = message.encode_to_vec().into();
+        let body = match &poll.receipt {
+            Some(receipt) => prepend(receipt, &message.encode_to_vec()),
+            None => message.encode_to_vec().into(),
+        };
         let request = ShardRequest { tenant: poll.tenant, ..self.host.decode(M::KIND, &body)? };
         let slot = (request.may_park() && self.host.is_on_other_core(request.shard))
             .then(|| self.on_other_cores.take(poll.tenant))

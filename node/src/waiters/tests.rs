@@ -222,7 +222,7 @@ impl FakeShard {
     fn begin_acquire(&self, acquire: v1::Acquire) -> Rc<Client> {
         let client = Rc::new(Client::default());
         let responder = Responder::new(client.clone(), 0, true);
-        let serve = self.waiters.relay.clone().acquire(acquire, Tenant::ADMIN, responder);
+        let serve = self.waiters.relay.clone().acquire(acquire, None, Tenant::ADMIN, responder);
         self.runtime.spawn(TaskClass::Foreground, "acquire", serve);
         client
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 30] = [
+const LAYERS: [&str; 31] = [
     "base",
     "machine",
     "identity",
@@ -31,6 +31,7 @@ const LAYERS: [&str; 30] = [
     "range_delete",
     "expiry",
     "patch",
+    "idempotency",
     "indexing",
     "waiters",
     "cluster",

@@ -77,8 +77,13 @@ fn range_check_and_atomic_read_judge_at_the_time_of_their_locks() {
 
         let (responder, gets) = shard.responder();
         let operations = vec![operation("a", Action::Get)];
-        let write =
-            Write { operations, request_id: v1::RequestId::default(), is_batch: true, transaction: 1 };
+        let write = Write {
+            operations,
+            request_id: v1::RequestId::default(),
+            is_batch: true,
+            transaction: 1,
+            receipt: None,
+        };
         shard.replica(|replica| replica.answer_reads(write, responder));
         assert!(gets.result::<v1::BatchReply>().await.unwrap().results[0].existed);
 

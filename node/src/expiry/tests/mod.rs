@@ -205,7 +205,7 @@ impl Fixture {
 
     pub(crate) fn send_write(&self, request_id: v1::RequestId, operations: Vec<KeyOperation>) -> Pending {
         let ((responder, pending), stamp) = (self.responder(), self.stamp());
-        let write = Write { operations, request_id, is_batch: true, transaction: 0 };
+        let write = Write { operations, request_id, is_batch: true, transaction: 0, receipt: None };
         self.replica(|replica| replica.propose(stamp, write, stamp.now + TIMEOUT, responder));
         pending
     }

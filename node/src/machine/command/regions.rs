@@ -5,9 +5,9 @@ use krita_proto::routing::{ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, valu
 
 use super::{
     ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_VERSION, CONDITION_NONE, EXPIRY_BYTES, FORMAT_CLOCKED,
-    FORMAT_HAS_DIGEST, FORMAT_SCOPED, FORMAT_VERSION, HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_ADD,
-    OPERATION_ADD_EXPIRING, OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES, OPERATION_PUT,
-    OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, VALUE_LENGTH_BYTES,
+    FORMAT_HAS_DIGEST, FORMAT_RECEIPT, FORMAT_SCOPED, FORMAT_VERSION, HEADER_BYTES, KIND_STEP, KIND_WRITE,
+    OPERATION_ADD, OPERATION_ADD_EXPIRING, OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES,
+    OPERATION_PUT, OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, VALUE_LENGTH_BYTES,
 };
 
 /// Which keys a command's payload puts, and where: without decoding it whole, for whoever looks through many. Of bytes
@@ -44,7 +44,7 @@ fn operations_of(payload: &[u8]) -> impl Iterator<Item = (u8, Option<KeyRegion>)
 pub fn is_sound_put(payload: &[u8]) -> bool {
     let one = 1_u16.to_le_bytes();
     let is_one = is_write(payload)
-        && payload[0] != FORMAT_SCOPED
+        && payload[0] < FORMAT_SCOPED
         && payload.get(HEADER_BYTES - 2..HEADER_BYTES) == Some(&one);
     let Some((Some(region), end)) = is_one.then(|| region_at(payload, HEADER_BYTES)).flatten() else {
         return false;
@@ -64,11 +64,11 @@ pub fn is_sound_put(payload: &[u8]) -> bool {
 
 /// Whether bytes begin as a write of a known format does.
 pub(super) fn is_write(payload: &[u8]) -> bool {
-    matches!(payload, [FORMAT_VERSION..=FORMAT_HAS_DIGEST | FORMAT_CLOCKED | FORMAT_SCOPED, KIND_WRITE, ..])
+    matches!(payload, [FORMAT_VERSION..=FORMAT_HAS_DIGEST | FORMAT_CLOCKED..=FORMAT_RECEIPT, KIND_WRITE, ..])
 }
 
 fn is_step(payload: &[u8]) -> bool {
-    matches!(payload, [FORMAT_VERSION..=FORMAT_SCOPED, KIND_STEP, ..])
+    matches!(payload, [FORMAT_VERSION..=FORMAT_RECEIPT, KIND_STEP, ..])
 }
 
 /// The operation at `position`: what it puts, if it does, and where it ends. `None`: there is none.

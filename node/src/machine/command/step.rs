@@ -7,7 +7,8 @@
 //!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
 //!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 34: see `history`;
-//!               40 to 45: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`
+//!               40 to 45: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
+//!               90 and 91: see `receipt`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, give up, decide, settle, freeze, prepare with ranges:
@@ -41,6 +42,7 @@ use krita_proto::routing::TRANSACTION_RANGES_MAX;
 use super::history::{self, HistoryStep};
 use super::index::{self, IndexStep};
 use super::patch::{self, PatchStep};
+use super::receipt::{self, ReceiptStep};
 use super::transfer::{self, TransferStep};
 use super::{CommandError, Operation, Reader, Sweep, decode_add_error, encode_add_error};
 use crate::machine::versions::VERSION_MAX;
@@ -242,6 +244,8 @@ pub enum Step {
     Patch(PatchStep),
     /// Moves a hash range between shards. Belongs to no transaction.
     Transfer(TransferStep),
+    /// Claims an idempotency key, or deletes idempotency records. Belongs to no transaction.
+    Receipt(ReceiptStep),
 }
 
 impl Step {
@@ -261,6 +265,7 @@ impl Step {
             | Self::Expire(_)
             | Self::Patch(_)
             | Self::Transfer(_)
+            | Self::Receipt(_)
             | Self::PrepareRanges { .. } => 0,
         }
     }
@@ -270,6 +275,7 @@ impl Step {
         match self {
             Self::Expire(sweep) => sweep.check(),
             Self::Patch(step) => step.check(),
+            Self::Receipt(step) => step.check(),
             Self::Transfer(step) => step.check(operations),
             Self::AdvanceClock(0) => Err(CommandError::StepVersion(0)),
             _ if self.version() > VERSION_MAX => Err(CommandError::StepVersion(self.version())),
@@ -293,6 +299,7 @@ impl Step {
         let fields_bytes = match self {
             Self::AdvanceClock(_) => 0,
             Self::Patch(step) => step.fields_bytes(),
+            Self::Receipt(step) => step.fields_bytes(),
             Self::Transfer(step) => step.fields_bytes(),
             Self::Expire(sweep) => sweep.encoded_bytes(),
             Self::Prepare(_) | Self::Finish { .. } | Self::Settle(_) | Self::Freeze(_) => TRANSACTION_BYTES,
@@ -320,6 +327,7 @@ impl Step {
                 sweep.encode(out);
             }
             Self::Patch(step) => step.encode(out),
+            Self::Receipt(step) => step.encode(out),
             Self::Transfer(step) => step.encode(out),
             Self::AdvanceClock(version) => put_versioned(out, ADVANCE_CLOCK, *version),
             Self::Finish { transaction, decision } => {
@@ -387,6 +395,7 @@ impl Step {
             EXPIRE => Self::Expire(Sweep::decode(reader)?),
             _ if patch::STEPS.contains(&step) => Self::Patch(PatchStep::decode(step, reader)?),
             _ if transfer::STEPS.contains(&step) => Self::Transfer(TransferStep::decode(step, reader)?),
+            _ if receipt::STEPS.contains(&step) => Self::Receipt(ReceiptStep::decode(step, reader)?),
             PREPARE => Self::Prepare(TransactionId::decode(reader)?),
             COMMIT | COMMIT_AT | GIVE_UP => {
                 let decision = if step == GIVE_UP { Decision::Abort } else { Decision::Commit { version } };

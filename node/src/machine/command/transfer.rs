@@ -14,7 +14,8 @@
 //!               offer: the range; the target shard (4)
 //!               import: sequence (8); cursor (string); number of puts (2), each with version (8), deadline (8) and
 //!                 lease TTL (4); number of deleted keys (2), each a string; number of history records (2), each a
-//!                 string and a block; a chunk of sessions (block), empty = none
+//!                 string and a block; a chunk of sessions (block), empty = none; number of idempotency records (2),
+//!                 each a key (24) and a block
 //!               trim the journal: log index (8); ordinal (4)
 //!               take over: number of imports (8); version (8); log time (8); the history's part (block)
 //!               purge: round (8); next key (string); number of keys (2), each a string
@@ -28,6 +29,7 @@ use krita_engine::Deadline;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
 
+use super::receipt::take_record_key;
 use super::step::Step;
 use super::{
     Action, CLOCK_VERSIONS_SINCE, CommandError, Condition, OPERATIONS_MAX, Operation, PutValue, Reader,
@@ -36,6 +38,7 @@ use super::{
 use crate::machine::history::{Handover, HistoryRecord};
 use crate::machine::indexes::{put_string, take_string};
 use crate::machine::ownership::journal::JournalPosition;
+use crate::machine::receipts::{RECORD_KEY_BYTES, Record};
 use crate::machine::sessions::SessionChunk;
 use crate::machine::versions::VERSION_MAX;
 
@@ -130,6 +133,8 @@ pub struct Import {
     pub history: Vec<HistoryRecord>,
     /// A part of the sessions of the range's slices.
     pub sessions: Option<SessionChunk>,
+    /// Idempotency records of the range, by rising key.
+    pub records: Vec<Record>,
 }
 
 /// What an imported key keeps besides its value.
@@ -195,15 +200,23 @@ impl ImportBatch {
         self.import.history.push(record);
     }
 
+    /// Adds an idempotency record, unless the import has it already.
+    pub fn record(&mut self, record: Record) {
+        if let Err(position) = self.import.records.binary_search_by_key(&record.key(), Record::key) {
+            self.items_bytes += idempotency_bytes(&record);
+            self.import.records.insert(position, record);
+        }
+    }
+
     /// Sets the chunk of sessions.
     pub fn sessions(&mut self, chunk: SessionChunk) {
         self.items_bytes += chunk.as_bytes().len();
         self.import.sessions = Some(chunk);
     }
 
-    /// The number of keys and history records. Up to [`TRANSFER_ITEMS_MAX`] always fit.
+    /// The number of keys and records. Up to [`TRANSFER_ITEMS_MAX`] always fit.
     pub fn items(&self) -> usize {
-        self.puts.len() + self.import.deleted.len() + self.import.history.len()
+        self.puts.len() + self.import.deleted.len() + self.import.history.len() + self.import.records.len()
     }
 
     /// Their encoded size. A log entry holds the largest key and value, and 48 KiB more.
@@ -259,11 +272,13 @@ impl TransferStep {
             (1..=VERSION_MAX).contains(version) && (deadline.at_ms != 0 || deadline.lease_ms == 0)
         };
         let is_action_valid = match &self.action {
-            TransferAction::Import(Import { cursor, states, deleted, history, .. }) => {
+            TransferAction::Import(Import { cursor, states, deleted, history, records, .. }) => {
                 cursor.len() <= CURSOR_BYTES_MAX
                     && states.iter().all(is_state)
                     && are_keys(deleted)
                     && history.len() <= TRANSFER_ITEMS_MAX
+                    && records.len() <= TRANSFER_ITEMS_MAX
+                    && records.is_sorted_by(|a, b| a.key() < b.key())
             }
             TransferAction::TakeOver(take_over) => take_over.version <= VERSION_MAX,
             TransferAction::Purge(Purge { next, keys, .. }) => {
@@ -295,12 +310,15 @@ impl TransferStep {
         let action_bytes = match &self.action {
             TransferAction::Accept(_) => RANGE_BYTES,
             TransferAction::Offer(_) => RANGE_BYTES + 4,
-            TransferAction::Import(Import { cursor, states, deleted, history, sessions, .. }) => {
+            TransferAction::Import(Import {
+                cursor, states, deleted, history, sessions, records, ..
+            }) => {
                 8 + (2 + cursor.len())
                     + (2 + states.len() * KEY_STATE_BYTES)
                     + keys_bytes(deleted)
                     + (2 + history.iter().map(record_bytes).sum::<usize>())
                     + (4 + sessions.as_ref().map_or(0, |chunk| chunk.as_bytes().len()))
+                    + (2 + records.iter().map(idempotency_bytes).sum::<usize>())
             }
             TransferAction::TrimJournal(_) => 8 + 4,
             TransferAction::TakeOver(take_over) => 3 * 8 + 4 + take_over.history.encode().len(),
@@ -424,6 +442,11 @@ impl Import {
             put_block(out, record.value());
         }
         put_block(out, self.sessions.as_ref().map_or(&[][..], |chunk| &chunk.as_bytes()[..]));
+        out.put_u16_le(self.records.len() as u16);
+        for record in &self.records {
+            out.put_slice(record.key().as_bytes());
+            put_block(out, record.value());
+        }
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
@@ -442,7 +465,12 @@ impl Import {
         let history = history.collect::<Result<_, CommandError>>()?;
         let sessions = Some(take_block(reader)?).filter(|block| !block.is_empty()).map(SessionChunk::decode);
         let sessions = sessions.transpose().map_err(|_| CommandError::InvalidTransferStep)?;
-        Ok(Self { sequence, cursor, states, deleted, history, sessions })
+        let records = (0..reader.u16("number of idempotency records")?).map(|_| {
+            let key = take_record_key(reader)?;
+            Record::decode(key, take_block(reader)?).ok_or(CommandError::InvalidTransferStep)
+        });
+        let records = records.collect::<Result<_, CommandError>>()?;
+        Ok(Self { sequence, cursor, states, deleted, history, sessions, records })
     }
 }
 
@@ -473,6 +501,10 @@ pub(in crate::machine) fn take_optional_range(
 
 fn record_bytes(record: &HistoryRecord) -> usize {
     2 + record.key().len() + 4 + record.value().len()
+}
+
+fn idempotency_bytes(record: &Record) -> usize {
+    RECORD_KEY_BYTES + 4 + record.value().len()
 }
 
 fn put_keys(out: &mut BytesMut, keys: &[Bytes]) {

@@ -68,7 +68,13 @@ impl Machine {
             Some(Step::Freeze(transaction) | Step::PrepareRanges { transaction, .. }) => {
                 self.transactions.is_prepared(transaction) || (command.scope().is_some() && owns_all())
             }
-            Some(Step::History(_) | Step::AdvanceClock(_) | Step::Index(_) | Step::Expire(_)) => owns_scope,
+            Some(
+                Step::History(_)
+                | Step::AdvanceClock(_)
+                | Step::Index(_)
+                | Step::Expire(_)
+                | Step::Receipt(_),
+            ) => owns_scope,
             // A range does not leave while it is locked, and decisions stay with their coordinator.
             Some(Step::Finish { .. } | Step::Settle(_) | Step::Forget(_) | Step::Transfer(_)) => true,
         };

@@ -5,7 +5,7 @@
 //! offset  size  an item's key, big-endian; its value is empty, because it could not hold the longest key
 //!      0     8  log index of the change
 //!      8     4  ordinal within the entry
-//!     12     1  the space that changed: data or history
+//!     12     1  the space that changed: data, history or idempotency records
 //!     13     -  the key in that space
 //! ```
 
@@ -15,7 +15,8 @@ use krita_proto::ring::HashRange;
 
 use crate::machine::Changes;
 use crate::machine::history::records_in;
-use crate::machine::spaces::{HISTORY, JOURNAL};
+use crate::machine::receipts::RecordKey;
+use crate::machine::spaces::{HISTORY, JOURNAL, RECEIPTS};
 
 const POSITION_BYTES: usize = 8 + 4;
 
@@ -35,6 +36,8 @@ pub enum Journaled {
     Key(Bytes),
     /// The first key of a history record about a key of the range.
     HistoryRecord(Bytes),
+    /// An idempotency record that was stored in the range.
+    IdempotencyRecord(RecordKey),
 }
 
 impl JournalPosition {
@@ -64,6 +67,7 @@ pub fn parse_item(item: &Bytes) -> Option<(JournalPosition, Journaled)> {
     match space {
         Space::DATA => Some((position, Journaled::Key(key))),
         HISTORY => Some((position, Journaled::HistoryRecord(key))),
+        RECEIPTS => Some((position, Journaled::IdempotencyRecord(RecordKey::of_item(&key)?))),
         _ => None,
     }
 }
@@ -73,10 +77,12 @@ pub fn parse_item(item: &Bytes) -> Option<(JournalPosition, Journaled)> {
 pub(in crate::machine) fn append(changes: &mut Changes, index: u64, range: HashRange) {
     let keys = changes.iter().filter_map(changed_key).filter(|key| range.contains_key(key));
     let mut named: Vec<(Space, Bytes)> = keys.map(|key| (Space::DATA, key.clone())).collect();
-    if named.is_empty() {
-        return;
+    if !named.is_empty() {
+        named.extend(records_in(range, changes).into_iter().map(|key| (HISTORY, key)));
     }
-    named.extend(records_in(range, changes).into_iter().map(|key| (HISTORY, key)));
+    // An entry stores at most one idempotency record.
+    let record = changes.iter().find_map(stored_record).filter(|key| range.contains(key.position()));
+    named.extend(record.map(|key| (RECEIPTS, Bytes::copy_from_slice(key.as_bytes()))));
     changes.extend((0..).zip(named).map(|(ordinal, (space, key))| {
         let mut item = Vec::with_capacity(POSITION_BYTES + 1 + key.len());
         item.put_slice(&JournalPosition { index, ordinal }.key());
@@ -89,6 +95,10 @@ pub(in crate::machine) fn append(changes: &mut Changes, index: u64, range: HashR
 /// Drops the items below a position.
 pub(super) fn trim(below: JournalPosition) -> Change {
     Change::Trim { space: JOURNAL, below: Bytes::copy_from_slice(&below.key()) }
+}
+
+fn stored_record(change: &Change) -> Option<RecordKey> {
+    if let Change::Insert { space: RECEIPTS, key, .. } = change { RecordKey::of_item(key) } else { None }
 }
 
 fn changed_key(change: &Change) -> Option<&Bytes> {

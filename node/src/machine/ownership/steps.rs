@@ -132,7 +132,8 @@ impl Machine {
     ) -> StepResult {
         let mut keys = puts.iter().map(|put| &put.key).chain(&import.deleted);
         let is_in_range = keys.all(|key| incoming.range.contains_key(key))
-            && import.history.iter().all(|record| record.is_in(incoming.range));
+            && import.history.iter().all(|record| record.is_in(incoming.range))
+            && import.records.iter().all(|record| incoming.range.contains(record.key().position()));
         if import.sequence != incoming.imports || !is_in_range {
             return Err(Outcome::Over);
         }

@@ -23,7 +23,8 @@ const FLAG_CHANGED: u8 = 2;
 const FLAG_SUM: u8 = 4;
 
 /// The most bytes that one outcome takes.
-pub(super) const LARGEST_BYTES: usize = RESULT_BYTES + DIGEST_BYTES + OPERATIONS_MAX * (1 + SUM_BYTES);
+pub(in crate::machine) const LARGEST_BYTES: usize =
+    RESULT_BYTES + DIGEST_BYTES + OPERATIONS_MAX * (1 + SUM_BYTES);
 
 const _: () = {
     assert!(LARGEST_BYTES <= RESULT_BYTES_MAX, "the largest outcome fits");
@@ -105,6 +106,17 @@ fn take_result(bytes: &mut &[u8], version: u64) -> Result<OperationOutcome, Mach
     })
 }
 
+/// Appends a final outcome, for an idempotency record. `version` is that of its changes.
+pub(in crate::machine) fn encode_outcome(version: u64, outcome: &Outcome, out: &mut BytesMut) {
+    Remembered::new(0, version, outcome).encode(out);
+}
+
+/// Reads what [`encode_outcome`] wrote; `None` for anything else.
+pub(in crate::machine) fn decode_outcome(mut bytes: &[u8]) -> Option<Outcome> {
+    let remembered = Remembered::decode(&mut bytes).ok()?;
+    bytes.is_empty().then(|| remembered.ended.outcome())
+}
+
 fn digest_bytes(digest: u32) -> usize {
     if digest == 0 { 0 } else { DIGEST_BYTES }
 }
@@ -124,6 +136,7 @@ impl Remembered {
             Outcome::SessionUnknown
             | Outcome::SessionsFull
             | Outcome::OtherRequest
+            | Outcome::KeyReused
             | Outcome::SequenceOutOfWindow
             | Outcome::Locked(_)
             | Outcome::LostRace

@@ -21,6 +21,7 @@ use crate::meta::change::MetaChange;
 use crate::meta::order::Order;
 use crate::meta::recovery::Recovery;
 use crate::replica::expiry::request as expiry_request;
+use crate::replica::receipts::{self, receipt_of};
 use crate::replica::{hashes, indexing, lock_request, long_poll, patch, transaction, transfer};
 
 impl ShardRequest {
@@ -131,7 +132,7 @@ fn decode_put(body: &Bytes, ring: &Ring) -> Decoded {
     let route = Route::of_key(ring, &put.key);
     let operation =
         KeyOperation { key: put.key, action: Action::Put(put.value), condition: condition(put.condition)? };
-    let checked = Checked::new(route, single(operation, put.request_id), put.timeout_ms);
+    let checked = Checked::new(route, single(operation, put.request_id, body), put.timeout_ms);
     Ok(Checked { is_traced: put.trace, ..checked })
 }
 
@@ -141,7 +142,7 @@ fn decode_delete(body: &Bytes, ring: &Ring) -> Decoded {
     let route = Route::of_key(ring, &delete.key);
     let operation =
         KeyOperation { key: delete.key, action: Action::Delete, condition: condition(delete.condition)? };
-    let checked = Checked::new(route, single(operation, delete.request_id), delete.timeout_ms);
+    let checked = Checked::new(route, single(operation, delete.request_id, body), delete.timeout_ms);
     Ok(Checked { is_traced: delete.trace, ..checked })
 }
 
@@ -157,6 +158,10 @@ fn decode_batch(body: &Bytes, ring: &Ring) -> Decoded {
     let mut batch = v1::Batch::decode(body.clone()).map_err(malformed)?;
     if let Some(lock) = batch.lock.take() {
         return lock_request::decode(batch, lock, ring);
+    }
+    let receipt = receipt_of(body);
+    if let Some(receipt) = receipt.filter(|_| batch.operations.is_empty()) {
+        return Ok(receipts::claim(receipt, ring, batch.timeout_ms));
     }
     if batch.operations.is_empty() || batch.operations.len() > BATCH_OPERATIONS_MAX {
         return Err(Failure::invalid(format!(
@@ -178,6 +183,7 @@ fn decode_batch(body: &Bytes, ring: &Ring) -> Decoded {
     }
     check_distinct(&operations)?;
     let write = Write {
+        receipt: receipt.filter(|_| operations.iter().any(KeyOperation::is_write)).map(Box::new),
         operations,
         request_id: batch.request_id.unwrap_or_default(),
         is_batch: true,
@@ -346,9 +352,15 @@ fn decode_meta_change(body: &Bytes) -> Decoded {
     Ok(Checked::new(Route::META, operation, timeout_ms))
 }
 
-fn single(operation: KeyOperation, request_id: Option<v1::RequestId>) -> ShardOperation {
-    let request_id = request_id.unwrap_or_default();
-    ShardOperation::Write(Write { operations: vec![operation], request_id, is_batch: false, transaction: 0 })
+fn single(operation: KeyOperation, request_id: Option<v1::RequestId>, body: &[u8]) -> ShardOperation {
+    let (request_id, receipt) = (request_id.unwrap_or_default(), receipt_of(body).map(Box::new));
+    ShardOperation::Write(Write {
+        operations: vec![operation],
+        request_id,
+        is_batch: false,
+        transaction: 0,
+        receipt,
+    })
 }
 
 fn condition(wire: Option<v1::Condition>) -> Result<Option<Condition>, Failure> {

@@ -33,6 +33,7 @@ use crate::base::failure::Failure;
 use crate::server::admission::too_many_connections;
 use crate::server::gateway::Gateway;
 use crate::server::http::origin;
+use crate::server::idempotency;
 
 /// The name of Krita's own service.
 const KRITA_SERVICE: &str = "krita.v1.Krita";
@@ -63,7 +64,8 @@ impl<R: Runtime> Call<R> {
         let admitted = self.gateway.authenticate(&self.headers, self.origin).await;
         let (anonymous, event) =
             (Caller::Anonymous.at(self.origin), || AuditEvent::new(self.path.as_str(), ""));
-        Ok(self.gateway.auditor().record_if_denied(&anonymous, event, admitted)?.at(self.origin))
+        let caller = self.gateway.auditor().record_if_denied(&anonymous, event, admitted)?.at(self.origin);
+        Ok(idempotency::attach_key(&self.gateway, caller, &self.headers)?)
     }
 
     /// How long the caller still waits, less the time for an answer to get there: otherwise its own library would end

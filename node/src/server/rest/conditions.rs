@@ -167,12 +167,6 @@ fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, Ref
 /// `session=1f00aa…, sequence=1, lowest_unacknowledged=1, register_until_ms=1700000000000`, the session in hexadecimal
 /// digits. The last two may be left out: they are 1 and 0 then.
 pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, Refusal> {
-    if headers.contains_key("idempotency-key") {
-        // Whoever sends one relies on it.
-        let message = "Idempotency-Key is not supported, because a key alone cannot distinguish a late retry from a \
-                       new request: use Krita-Request-Id, see docs/develop/rest.md";
-        return Err(Refusal::invalid(message));
-    }
     let Some(text) = single(headers, REQUEST_ID_HEADER)? else { return Ok(None) };
     let mut id = v1::RequestId { lowest_unacknowledged: 1, ..Default::default() };
     let mut given: Vec<&str> = Vec::new();
@@ -417,8 +411,6 @@ mod tests {
         ] {
             assert!(id(bad).is_err(), "{bad}");
         }
-        let relied_on = request_id(&headers(&[("idempotency-key", "abc")]));
-        assert!(relied_on.is_err_and(|refusal| refusal.failure.message.contains("Krita-Request-Id")));
     }
 
     #[test]

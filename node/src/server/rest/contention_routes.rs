@@ -5,8 +5,8 @@ use super::bodies::locks::{LockBody, Locked, Locks, ReleaseBody, Released};
 use super::expiry_routes::TTL;
 use super::management_routes::SHARD_MAX;
 use super::routes::{
-    Access, Answer, Content, Endpoint, KEY, KEY_ENCODING, Kind, Location, Operation, Parameter, READ_ERRORS,
-    REQUEST_ID, Route, TIMEOUT,
+    Access, Answer, Content, Endpoint, IDEMPOTENCY_KEY, KEY, KEY_ENCODING, Kind, Location, Operation,
+    Parameter, READ_ERRORS, REQUEST_ID, Route, TIMEOUT,
 };
 use crate::server::lock_listing::ROWS_MAX;
 
@@ -35,6 +35,7 @@ const ADD: Operation = Operation {
         },
         KEY_ENCODING,
         TIMEOUT,
+        IDEMPOTENCY_KEY,
         REQUEST_ID,
         Parameter {
             description: "The TTL of the key if this add creates it: seconds, or a duration such as 500ms or 1h30m. An \

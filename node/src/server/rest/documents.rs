@@ -15,8 +15,8 @@ use super::answer::{self, JSON};
 use super::kv::{self, Form, JSON_BODY_BYTES_MAX, PutOptions};
 use super::refusal::Refusal;
 use super::routes::{
-    Answer, Content, DELETE_KEY, Endpoint, GET_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING,
-    NOT_MODIFIED, Operation, PUT_KEY, REQUEST_ID, Route, TIMEOUT,
+    Answer, Content, DELETE_KEY, Endpoint, GET_KEY, IDEMPOTENCY_KEY, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
+    KEY_ENCODING, NOT_MODIFIED, Operation, PUT_KEY, REQUEST_ID, Route, TIMEOUT,
 };
 use super::{Call, conditions};
 use crate::base::failure::Failure;
@@ -69,7 +69,7 @@ pub(super) const PATCH: Operation = Operation {
     description: "Applies a JSON merge patch (RFC 7396) atomically: objects are merged, and null removes a member. \
                   Other members and the key's deadline stay as they are. A missing key is created. Requires read and \
                   write permission.",
-    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, REQUEST_ID],
+    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, IDEMPOTENCY_KEY, REQUEST_ID],
     body: &[
         Content { media_type: MERGE_PATCH, schema: Some(SchemaGenerator::subschema_for::<Value>) },
         DOCUMENT,

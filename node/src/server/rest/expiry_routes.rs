@@ -5,8 +5,8 @@ use super::bodies::expiry::{LeaseBusy, LeaseGranted};
 use super::bodies::kv::{Deleted, Item, Written};
 use super::durations::DURATION_PATTERN;
 use super::routes::{
-    Access, Answer, Content, Endpoint, IF_MATCH, KEY, KEY_ENCODING, Kind, Location, Operation, Parameter,
-    REQUEST_ID, Route, TIMEOUT,
+    Access, Answer, Content, Endpoint, IDEMPOTENCY_KEY, IF_MATCH, KEY, KEY_ENCODING, Kind, Location,
+    Operation, Parameter, REQUEST_ID, Route, TIMEOUT,
 };
 
 pub(super) const ROUTES: &[Route] = &[
@@ -61,6 +61,7 @@ const TOUCH: Operation = Operation {
         KEY_ENCODING,
         TIMEOUT,
         IF_MATCH,
+        IDEMPOTENCY_KEY,
         REQUEST_ID,
     ],
     body: &[],
@@ -98,6 +99,7 @@ const ACQUIRE: Operation = Operation {
         },
         KEY_ENCODING,
         TIMEOUT_AFTER_WAIT,
+        IDEMPOTENCY_KEY,
         REQUEST_ID,
     ],
     body: &[Content::raw(BYTES)],
@@ -126,7 +128,7 @@ const RENEW: Operation = Operation {
     description: "Extends the lease without changing its version. The response is 412 if the lease has ended. Safe to \
                   repeat.",
     access: Access::Token,
-    parameters: &[PATH_KEY, LEASE_TTL, KEY_ENCODING, TIMEOUT, FENCE],
+    parameters: &[PATH_KEY, LEASE_TTL, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY],
     body: &[],
     answers: &[Answer {
         status: 200,
@@ -143,7 +145,7 @@ const RELEASE: Operation = Operation {
     id: "releaseLease",
     summary: "Release a lease",
     description: "Deletes the key if it has this version. The response is 412 if the lease has already ended.",
-    parameters: &[PATH_KEY, KEY_ENCODING, TIMEOUT, FENCE, REQUEST_ID],
+    parameters: &[PATH_KEY, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY, REQUEST_ID],
     answers: &[Answer {
         status: 200,
         description: "The lease was released.",

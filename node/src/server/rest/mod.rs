@@ -35,6 +35,7 @@ use crate::meta::Rights;
 use crate::server::admission::too_many_connections;
 use crate::server::gateway::{Gateway, TOKEN_HEADER};
 use crate::server::http::origin;
+use crate::server::idempotency;
 
 mod access;
 mod access_routes;
@@ -243,6 +244,10 @@ async fn answer_request<R: Runtime>(
     let query = Query::parse(uri.query(), operation)?;
     unused::reject_headers(headers, operation)?;
     unused::reject_body(body, operation).await?;
+    let caller = match operation.has_header(routes::IDEMPOTENCY_KEY.name) {
+        true => idempotency::attach_key(gateway, caller, headers)?,
+        false => caller,
+    };
     let call = Call { headers, query, path_text, caller, may_monitor };
     match operation.endpoint {
         Endpoint::GetKey => kv::get(gateway, &call).await,

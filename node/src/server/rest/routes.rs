@@ -15,6 +15,7 @@ use super::{
     access_routes, contention_routes, documents, feeds, indexes, management_routes, monitoring_routes,
     range_routes, watch_routes,
 };
+use crate::server::idempotency;
 
 /// What a request is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -254,6 +255,14 @@ const IF_NONE_MATCH_GET: Parameter = Parameter {
 };
 /// A star, or a list whose places may be empty; its tags may be weak, and anybody's.
 const ENTITY_TAGS: &str = r#"^(\*|((W/)?"[^"]*" *)?(, *((W/)?"[^"]*" *)?)*)$"#;
+pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter {
+    name: "Idempotency-Key",
+    location: Location::Header,
+    is_required: false,
+    kind: Kind::Text { least: 1, most: idempotency::KEY_BYTES_MAX },
+    description: "A unique string, such as a UUID. The request is applied once, and every retry with the same key gets \
+                  the first response, on any node, for 24 hours by default.",
+};
 pub(super) const REQUEST_ID: Parameter = Parameter {
     name: "Krita-Request-Id",
     location: Location::Header,
@@ -367,7 +376,17 @@ pub(super) const PUT_KEY: Operation = Operation {
                   object whose value or value_base64 field is stored. The write is durable on a majority of the \
                   shard's replicas before the response is sent.",
     access: Access::Token,
-    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IF_NONE_MATCH_PUT, REQUEST_ID, TTL, KEEP_TTL],
+    parameters: &[
+        KEY,
+        KEY_ENCODING,
+        TIMEOUT,
+        IF_MATCH,
+        IF_NONE_MATCH_PUT,
+        IDEMPOTENCY_KEY,
+        REQUEST_ID,
+        TTL,
+        KEEP_TTL,
+    ],
     body: &[Content::raw(BYTES), Content::json::<PutBody>()],
     answers: &[Answer {
         status: 200,
@@ -384,7 +403,7 @@ pub(super) const DELETE_KEY: Operation = Operation {
     id: "deleteKey",
     summary: "Delete a key",
     description: "Also succeeds if the key does not exist; existed reports whether it did.",
-    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, REQUEST_ID],
+    parameters: &[KEY, KEY_ENCODING, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY, REQUEST_ID],
     body: &[],
     answers: &[Answer {
         status: 200,
@@ -404,7 +423,7 @@ const BATCH: Operation = Operation {
                   transaction across all shards. Otherwise only operations on the same shard are atomic, and each \
                   shard succeeds or fails independently.",
     access: Access::Token,
-    parameters: &[CONSISTENCY, TIMEOUT, REQUEST_ID],
+    parameters: &[CONSISTENCY, TIMEOUT, IDEMPOTENCY_KEY, REQUEST_ID],
     body: &[Content::json::<BatchBody>()],
     answers: &[
         Answer {

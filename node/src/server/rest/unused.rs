@@ -9,6 +9,7 @@ use krita_net::http::{HeaderMap, IncomingBody};
 use super::kv::collect;
 use super::refusal::Refusal;
 use super::routes::{Access, Endpoint, Location, Operation};
+use crate::server::idempotency::{KEY_HEADER, not_for_range_deletes};
 
 /// Headers that decide whether a write is applied. Request ids are not among them: programs and gateways attach one to
 /// every request, and repeating an admin command is safe.
@@ -17,17 +18,25 @@ const CONDITION_HEADERS: [&str; 2] = ["If-Match", "If-None-Match"];
 /// Longest body that is read to see whether it is a placeholder.
 const PLACEHOLDER_BYTES_MAX: usize = 64;
 
+impl Operation {
+    /// Whether the operation uses this header.
+    pub(super) fn has_header(&self, name: &str) -> bool {
+        self.parameters
+            .iter()
+            .any(|parameter| parameter.location == Location::Header && parameter.name == name)
+    }
+}
+
 /// Rejects conditions that the operation does not support. Reads may ignore them: HTTP caches add conditions.
 pub(crate) fn reject_headers(headers: &HeaderMap, operation: &Operation) -> Result<(), Refusal> {
     if matches!(operation.method, "GET" | "HEAD") {
         return Ok(());
     }
-    let is_supported = |name: &str| {
-        let mut parameters = operation.parameters.iter();
-        parameters.any(|parameter| parameter.location == Location::Header && parameter.name == name)
-    };
+    if operation.endpoint == Endpoint::DeleteRange && headers.contains_key(KEY_HEADER) {
+        return Err(not_for_range_deletes().into());
+    }
     let unsupported =
-        CONDITION_HEADERS.into_iter().find(|name| headers.contains_key(*name) && !is_supported(name));
+        CONDITION_HEADERS.into_iter().find(|name| headers.contains_key(*name) && !operation.has_header(name));
     let Some(name) = unsupported else { return Ok(()) };
     let advice = match operation.endpoint == Endpoint::Batch {
         true => "put if_version, if_value or if_absent on each operation in the body",
@@ -77,6 +86,7 @@ mod tests {
     fn writes_reject_headers_that_they_would_ignore() {
         assert!(!is_accepted(Endpoint::Batch, "if-match"));
         assert!(!is_accepted(Endpoint::DeleteKey, "if-none-match"));
+        assert!(!is_accepted(Endpoint::DeleteRange, "idempotency-key"));
         assert!(!is_accepted(Endpoint::PutSetting, "if-match"));
     }
 

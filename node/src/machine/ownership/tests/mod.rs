@@ -201,7 +201,7 @@ impl Shard {
             end = position.next();
             match journaled {
                 Journaled::Key(key) => keys.push(key),
-                Journaled::HistoryRecord(_) => {}
+                Journaled::HistoryRecord(_) | Journaled::IdempotencyRecord(_) => {}
             }
         }
         (keys, end)

@@ -1,0 +1,180 @@
+//! What a command carries for an idempotency key: a receipt, or a step that claims a key or deletes old records.
+//! [`crate::machine::receipts`] says what they do.
+//!
+//! ```text
+//! size  a receipt, little-endian
+//!   16  id
+//!    8  digest of the whole request
+//!    8  retention in milliseconds
+//!
+//! size  a step
+//!    1  90 = claim, 91 = sweep
+//!    8  claim: the number of records from which the shard rejects a new key
+//!    -  sweep: number of records (2), then the key of each (24), rising
+//! ```
+
+use std::ops::RangeInclusive;
+
+use bytes::{BufMut, BytesMut};
+use krita_proto::ring::HashRange;
+
+use super::step::Step;
+use super::transfer::TransferAction;
+use super::{CommandError, FORMAT_RECEIPT, Reader, WriteCommand};
+use crate::machine::receipts::{RECORD_KEY_BYTES, Record, RecordKey};
+
+/// The length of an encoded [`Receipt`].
+pub const RECEIPT_BYTES: usize = ID_BYTES + 8 + 8;
+
+/// The most records that one sweep deletes.
+pub const SWEEP_RECORDS_MAX: usize = 1024;
+
+pub(in crate::machine) const ID_BYTES: usize = 16;
+
+pub(super) const STEPS: RangeInclusive<u8> = CLAIM..=SWEEP;
+
+const CLAIM: u8 = 90;
+const SWEEP: u8 = 91;
+
+/// A hash of an idempotency key and the name of its token.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReceiptId(pub [u8; ID_BYTES]);
+
+/// Makes a command apply once, however often it is proposed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Receipt {
+    /// Identifies the idempotency key.
+    pub id: ReceiptId,
+    /// A hash of the client's whole request.
+    pub digest: u64,
+    /// How long the outcome is stored, in milliseconds of log time.
+    pub retain_ms: u64,
+}
+
+/// Maintains the idempotency records.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ReceiptStep {
+    /// Changes no key, so that only the command's receipt is stored.
+    Claim {
+        /// A shard with this many records rejects a new claim.
+        records_max: u64,
+    },
+    /// Deletes those of these records that are obsolete. The keys rise.
+    Sweep(Vec<RecordKey>),
+}
+
+impl Receipt {
+    /// The ring position of the key's claim.
+    pub fn claim_position(&self) -> u64 {
+        u128::from_le_bytes(self.id.0) as u64
+    }
+
+    /// Appends [`RECEIPT_BYTES`] bytes.
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.put_slice(&self.id.0);
+        out.put_u64_le(self.digest);
+        out.put_u64_le(self.retain_ms);
+    }
+
+    /// Reads a receipt from the front of `bytes`; `None` if they are too short.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (id, rest) = bytes.split_first_chunk()?;
+        let (digest, rest) = rest.split_first_chunk()?;
+        let retain_ms = u64::from_le_bytes(*rest.first_chunk()?);
+        Some(Self { id: ReceiptId(*id), digest: u64::from_le_bytes(*digest), retain_ms })
+    }
+}
+
+impl WriteCommand {
+    /// The same command with a receipt, which the owner of `anchor` stores. Requires feature version 15.
+    #[must_use]
+    pub fn with_receipt(self, receipt: Receipt, anchor: u64) -> Self {
+        let (scope, receipt) = (Some(HashRange::at(anchor)), Some(Box::new(receipt)));
+        Self { format: FORMAT_RECEIPT, scope, receipt, ..self }
+    }
+
+    /// The command's receipt, and the key of its record.
+    #[inline]
+    pub fn receipt(&self) -> Option<(&Receipt, RecordKey)> {
+        let receipt = self.receipt.as_deref()?;
+        Some((receipt, RecordKey::new(self.scope?.first(), receipt.id)))
+    }
+
+    /// The idempotency records that applying the command reads, by rising key. It changes no others.
+    #[inline]
+    pub fn record_keys(&self) -> Vec<RecordKey> {
+        if let Some((_, key)) = self.receipt() {
+            return vec![key];
+        }
+        if let Some(Step::Receipt(ReceiptStep::Sweep(keys))) = self.step() {
+            return keys.clone();
+        }
+        if let Some(TransferAction::Import(import)) = self.transfer().map(|step| &step.action) {
+            return import.records.iter().map(Record::key).collect();
+        }
+        Vec::new()
+    }
+}
+
+impl ReceiptStep {
+    pub(super) fn check(&self) -> Result<(), CommandError> {
+        match self {
+            Self::Sweep(keys) if keys.len() > SWEEP_RECORDS_MAX || !keys.is_sorted_by(|a, b| a < b) => {
+                Err(CommandError::InvalidReceipt)
+            }
+            Self::Sweep(_) | Self::Claim { .. } => Ok(()),
+        }
+    }
+
+    /// The bytes after the step's kind.
+    pub(super) fn fields_bytes(&self) -> usize {
+        match self {
+            Self::Claim { .. } => 8,
+            Self::Sweep(keys) => 2 + keys.len() * RECORD_KEY_BYTES,
+        }
+    }
+
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        match self {
+            Self::Claim { records_max } => {
+                out.put_u8(CLAIM);
+                out.put_u64_le(*records_max);
+            }
+            Self::Sweep(keys) => {
+                out.put_u8(SWEEP);
+                out.put_u16_le(keys.len() as u16);
+                keys.iter().for_each(|key| out.put_slice(key.as_bytes()));
+            }
+        }
+    }
+
+    pub(super) fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<Self, CommandError> {
+        if kind == CLAIM {
+            return Ok(Self::Claim { records_max: reader.u64("limit of records")? });
+        }
+        let keys = (0..reader.u16("number of records")?).map(|_| take_record_key(reader));
+        keys.collect::<Result<_, _>>().map(Self::Sweep)
+    }
+}
+
+/// Whether a command with this step may have a receipt: it must end a client's request.
+pub(super) fn allows_receipt(step: Option<&Step>) -> bool {
+    matches!(
+        step,
+        None | Some(
+            Step::Patch(_)
+                | Step::Decide { .. }
+                | Step::Refuse { .. }
+                | Step::RefuseAdd { .. }
+                | Step::Receipt(ReceiptStep::Claim { .. })
+        )
+    )
+}
+
+pub(super) fn take_receipt(reader: &mut Reader<'_>) -> Result<Receipt, CommandError> {
+    Receipt::decode(&reader.slice(RECEIPT_BYTES, "receipt")?).ok_or(CommandError::InvalidReceipt)
+}
+
+pub(super) fn take_record_key(reader: &mut Reader<'_>) -> Result<RecordKey, CommandError> {
+    RecordKey::of_item(&reader.slice(RECORD_KEY_BYTES, "record's key")?).ok_or(CommandError::InvalidReceipt)
+}
