@@ -10,6 +10,8 @@ pub const LOG_TRUNCATED: &str = "log_truncated";
 pub const LOGS_ADDED: &str = "logs_added";
 /// A read found a corrupt value.
 pub const CORRUPT_VALUE_READ: &str = "corrupt_value_read";
+/// A step of a transaction or a snapshot was sent to a shard.
+pub const TRANSACTION_STEP_SENT: &str = "transaction_step_sent";
 /// An empty replica was created. Field: `replica`.
 pub const REPLICA_CREATED: &str = "replica_created";
 /// A replica learned from a peer that it had missed its removal.

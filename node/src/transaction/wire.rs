@@ -10,6 +10,7 @@ use krita_proto::v1::TransactionState;
 use krita_proto::v1::transaction_step::Step;
 use prost::Message as _;
 
+use crate::base::events;
 use crate::base::failure::Failure;
 use crate::base::tenant::Tenant;
 use crate::machine::command::Expiry;
@@ -54,6 +55,7 @@ pub(crate) async fn send_step(
     host: &impl Host,
     step: v1::TransactionStep,
 ) -> Result<v1::TransactionStepReply, Failure> {
+    tracing::trace!(name: events::TRANSACTION_STEP_SENT, shard = step.shard, "sending a transaction step");
     send(host, step, Tenant::default()).await
 }
 

@@ -177,20 +177,24 @@ impl Scene {
 }
 
 impl Growing {
-    /// The sum of a metric over these nodes and all its labels.
     fn metric(&self, addresses: &[String], name: &'static str) -> Result<u64, String> {
         let addresses = addresses.to_vec();
         self.run("metrics are told", move |runtime, _| async move {
-            let mut sum = 0;
-            for address in addresses {
-                let text = scrape(&runtime, &address).await;
-                let samples = text.lines().filter(|line| line.starts_with(name));
-                let values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-                sum += values.sum::<f64>() as u64;
-            }
-            sum
+            sum_of_metric(&runtime, &addresses, name).await
         })
     }
+}
+
+/// The sum of a metric over these nodes and all its labels.
+pub(super) async fn sum_of_metric(runtime: &SimRuntime, addresses: &[String], name: &str) -> u64 {
+    let mut sum = 0;
+    for address in addresses {
+        let text = scrape(runtime, address).await;
+        let samples = text.lines().filter(|line| line.starts_with(name));
+        let values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+        sum += values.sum::<f64>() as u64;
+    }
+    sum
 }
 
 pub(super) async fn scrape(runtime: &SimRuntime, address: &str) -> String {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::admin::node_of_replica;
+use krita_proto::ring::slice_of;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Clock;
@@ -93,7 +94,46 @@ pub(super) struct Load {
     violations: RefCell<Vec<String>>,
 }
 
+/// When a client begins its first call, and how often it begins another.
+#[derive(Clone, Copy)]
+pub(super) struct Pace {
+    pub(super) delay: Duration,
+    pub(super) period: Duration,
+}
+
 impl Load {
+    /// A client that writes and reads a key, which is in the given slice, until the load ends.
+    pub(super) fn client(
+        self: &Rc<Self>,
+        simulation: &Simulation,
+        lane: Lane,
+        (key, slice): (Bytes, u32),
+        pace: Pace,
+    ) -> impl Future<Output = ()> + use<> {
+        self.working.set(self.working.get() + 1);
+        let (simulation, load) = (simulation.clone(), self.clone());
+        Paced { simulation, lane, load, key, slice, certain: 0, tried: 0 }.work(pace)
+    }
+
+    /// Stops the clients. Returns how many calls succeeded and failed, or the violations.
+    pub(super) fn end(&self, simulation: &Simulation) -> Result<(u64, u64), String> {
+        self.is_over.set(true);
+        let until = simulation.now() + Duration::from_secs(20);
+        while self.working.get() > 0 && simulation.now() < until {
+            simulation.run_for(Duration::from_millis(50));
+        }
+        if self.working.get() > 0 {
+            self.violations.borrow_mut().push("a call does not end".to_owned());
+        }
+        let violations = self.violations.take();
+        let failed = self.failed.borrow();
+        println!("seed failures: {:?}", failed.first());
+        match violations.is_empty() {
+            true => Ok((self.calls.borrow().len() as u64, failed.len() as u64)),
+            false => Err(violations.join("\n")),
+        }
+    }
+
     /// How long a call took at most that was to begin in this time.
     pub(super) fn longest(&self, from: Duration, to: Duration) -> Duration {
         let calls = self.calls.borrow();
@@ -215,13 +255,10 @@ impl Growing {
     /// A client for each of these keys, [`CLIENTS`] at most.
     pub(super) fn begin_load_on(&self, keys: impl Iterator<Item = Bytes>) {
         for (client, key) in (0..).zip(keys) {
-            let (load, lane) = (self.load.clone(), self.lane());
-            load.working.set(load.working.get() + 1);
-            let (pause, simulation) = (PERIOD / CLIENTS as u32 * client, self.world.simulation.clone());
-            self.world.simulation.spawn_on(self.world.client, move |runtime| async move {
-                runtime.sleep(pause).await;
-                Paced { simulation, lane, load, key, certain: 0, tried: 0 }.work().await;
-            });
+            let pace = Pace { delay: PERIOD / CLIENTS as u32 * client, period: PERIOD };
+            let slice = slice_of(&key, SHARDS);
+            let work = self.load.client(&self.world.simulation, self.lane(), (key, slice), pace);
+            self.world.simulation.spawn_on(self.world.client, move |_| work);
         }
     }
 
@@ -263,28 +300,17 @@ impl Growing {
     }
 
     pub(super) fn end_load(&self) -> Result<(u64, u64), String> {
-        self.load.is_over.set(true);
-        let until = self.now() + Duration::from_secs(20);
-        while self.load.working.get() > 0 && self.now() < until {
-            self.world.run(Duration::from_millis(50));
-        }
-        if self.load.working.get() > 0 {
-            self.load.violations.borrow_mut().push("a call does not end".to_owned());
-        }
-        let violations = self.load.violations.take();
-        let failed = self.load.failed.borrow();
-        println!("seed failures: {:?}", failed.first());
-        match violations.is_empty() {
-            true => Ok((self.load.calls.borrow().len() as u64, failed.len() as u64)),
-            false => Err(violations.join("\n")),
-        }
+        self.load.end(&self.world.simulation)
     }
 }
 
 pub(super) async fn put(lane: &mut Lane, key: Bytes, value: Bytes) -> Result<(), Error> {
-    let shard = krita_proto::routing::shard_of(&key, SHARDS);
+    put_in(lane, slice_of(&key, SHARDS), key, value).await
+}
+
+async fn put_in(lane: &mut Lane, slice: u32, key: Bytes, value: Bytes) -> Result<(), Error> {
     let request = Request::Put(v1::Put { key, value, ..Default::default() });
-    lane.run(CallKind::Write { condition_is_remembered: true }, shard, request).await.map(drop)
+    lane.run(CallKind::Write { condition_is_remembered: true }, slice, request).await.map(drop)
 }
 
 /// A client that begins its calls by the clock.
@@ -293,13 +319,15 @@ struct Paced {
     lane: Lane,
     load: Rc<Load>,
     key: Bytes,
+    slice: u32,
     /// The last number that was acknowledged, and the last that was tried.
     certain: u64,
     tried: u64,
 }
 
 impl Paced {
-    async fn work(mut self) {
+    async fn work(mut self, pace: Pace) {
+        self.lane.runtime.sleep(pace.delay).await;
         let mut due = self.simulation.now();
         for round in 0_u64.. {
             if self.load.is_over.get() {
@@ -311,7 +339,7 @@ impl Paced {
                 Ok(()) => self.load.calls.borrow_mut().push((due, self.simulation.now() - due)),
                 Err(error) => self.load.failed.borrow_mut().push(error.to_string()),
             }
-            due += PERIOD;
+            due += pace.period;
         }
         self.load.working.set(self.load.working.get() - 1);
     }
@@ -319,15 +347,14 @@ impl Paced {
     async fn write(&mut self) -> Result<(), Error> {
         self.tried += 1;
         let value = data::value(&self.key, &self.tried.to_string(), VALUE_BYTES);
-        put(&mut self.lane, self.key.clone(), value).await?;
+        put_in(&mut self.lane, self.slice, self.key.clone(), value).await?;
         self.certain = self.tried;
         Ok(())
     }
 
     async fn read(&mut self) -> Result<(), Error> {
-        let shard = krita_proto::routing::shard_of(&self.key, SHARDS);
         let request = Request::Get(v1::Get { key: self.key.clone(), ..Default::default() });
-        let Response::Get(reply) = self.lane.run(CallKind::Read, shard, request).await? else {
+        let Response::Get(reply) = self.lane.run(CallKind::Read, self.slice, request).await? else {
             unreachable!("the connection matches kinds")
         };
         let name = data::name_of(&self.key, &reply.value).unwrap_or_default();

@@ -19,7 +19,7 @@
 //! - [`contention`]: in [`run_with_contention`], transactions on hot keys, which must finish once the faults stop.
 //! - `scenario`: short runs with wrong clocks and operator actions: [`expiry_watch`], keys with TTLs, locks and
 //!   watchers; [`queries`], indexes, queries, patches and range deletes.
-//! - [`sharding`]: those workloads while shards split and merge.
+//! - [`sharding`]: those workloads while shards split and merge. [`scale`]: automatic sharding as nodes come and go.
 //! - [`operators`]: what people do to clusters, with an outside prober (`probes`) on machines of their own (`site`).
 //! - [`sightings`]: what gossip makes of a cluster; [`joining`]: nodes that come later; [`growth`]: three nodes become
 //!   five and three again; [`failover`]: how long calls wait when a node dies;
@@ -73,6 +73,7 @@ mod probes;
 pub mod process;
 pub mod queries;
 mod rot;
+pub mod scale;
 mod scenario;
 pub mod sharding;
 pub mod shutdown;

@@ -21,6 +21,7 @@ mod moves;
 mod operators;
 mod patches;
 mod queries;
+mod scale;
 mod sharding;
 mod shutdown;
 mod slow_reads;

@@ -1,0 +1,196 @@
+//! Clusters with automatic sharding and default settings, of one-core nodes, without faults unless a scenario says so.
+//! Each public function is a scenario, and panics if a call fails or a write is lost.
+//!
+//! - [`grow_and_shrink`]: nodes join and leave, and the shards follow. `costs` counts what an operation on all shards
+//!   takes at each size.
+//! - [`pauses`]: how long calls wait during a split and a merge.
+//! - [`replication_factor_floats`]: two of five nodes are lost permanently.
+
+mod costs;
+mod world;
+
+use std::time::Duration;
+
+use krita_node::meta::Setting;
+use krita_proto::admin::node_of_replica;
+use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+
+use crate::trace::{self, Heard};
+pub use costs::{Cost, Costs};
+use world::{FOUNDERS, SLICES, World, owners};
+
+/// The keys that are written once, and must be intact after every change.
+const COLD_KEYS: usize = 1_000;
+
+/// The light load: so many clients, and how often each begins a call.
+const CLIENTS: usize = 16;
+const PERIOD: Duration = Duration::from_millis(400);
+
+/// The same for the probes of [`pauses`].
+const PROBES: usize = 6;
+const PROBE_PERIOD: Duration = Duration::from_millis(20);
+
+/// How long the cluster may take to reach a new size, and to finish any other change.
+const RESIZED_WITHIN: Duration = Duration::from_secs(3_600);
+const CHANGED_WITHIN: Duration = Duration::from_secs(180);
+
+/// A cluster has settled once nothing has changed for this long.
+const REST: Duration = Duration::from_secs(10);
+
+/// The most by which a node's share of the data may differ from the mean.
+const IMBALANCE_MAX: f64 = 0.1;
+
+/// Up to this many nodes, whole slices are fine enough to balance the cluster.
+const WHOLE_SLICE_NODES_MAX: usize = 8;
+
+/// Runs a scenario, and prints the nodes' logs, filtered by `RUST_LOG`, if `KRITA_SEED` is set.
+pub fn logged<T>(scenario: impl FnOnce() -> T) -> T {
+    trace::listen(&Heard::default(), krita_tests::seeds::one().is_some(), scenario)
+}
+
+/// A cluster that has settled at one size.
+#[derive(Clone, Debug)]
+pub struct Size {
+    /// The number of nodes.
+    pub nodes: usize,
+    /// The number of shards.
+    pub shards: usize,
+    /// The largest difference between a node's share of the hash ring and the mean, as a fraction of the mean.
+    pub imbalance: f64,
+    /// The simulated time since the previous size.
+    pub took: Duration,
+    /// The longest call of the load in that time.
+    pub longest_call: Duration,
+    /// What the operations on all shards cost.
+    pub costs: Costs,
+}
+
+/// Grows a cluster from three nodes to `nodes` and shrinks it again, under a light load. `report` receives each size.
+pub fn grow_and_shrink(seed: u64, nodes: usize, report: impl Fn(&Size)) {
+    let world = World::form(seed);
+    world.fill(COLD_KEYS);
+    if nodes > WHOLE_SLICE_NODES_MAX {
+        world.set(Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into());
+    }
+    report(&resize(&world, FOUNDERS, || {}));
+    report(&resize(&world, nodes, || (FOUNDERS..nodes).for_each(|_| world.add_node())));
+    let decommission = || {
+        for member in world.state().members.iter().filter(|member| member.node_number as usize > FOUNDERS) {
+            world.change(&Change::Decommission(member.node_number));
+        }
+    };
+    report(&resize(&world, FOUNDERS, decommission));
+}
+
+/// Makes a change under load, and waits until the cluster has settled with so many nodes.
+fn resize(world: &World, nodes: usize, change: impl FnOnce()) -> Size {
+    let (began, load) = (world.now(), world.begin_load(world.new_keys(CLIENTS, HashRange::ALL), PERIOD));
+    change();
+    // Nodes that each hold only a part of the data have two shards per node.
+    let shards = if nodes > FOUNDERS { 2 * nodes } else { nodes };
+    let is_settled = |state: &v1::MetaSnapshot| {
+        (state.members.len(), owners(state).len()) == (nodes, shards)
+            && has_replicas(state, 3)
+            && imbalance(state) <= IMBALANCE_MAX
+    };
+    let (state, settled) =
+        world.await_rest(&format!("{nodes} balanced nodes"), RESIZED_WITHIN, REST, is_settled);
+    world.end_load(&load);
+    world.check_cold_keys(COLD_KEYS);
+    let (took, longest_call) = (settled - began, load.longest(began, world.now()));
+    Size { nodes, shards, imbalance: imbalance(&state), took, longest_call, costs: costs::measure(world) }
+}
+
+fn has_replicas(state: &v1::MetaSnapshot, count: usize) -> bool {
+    owners(state).iter().all(|(shard, _)| state.shards[*shard as usize].replica_ids.len() == count)
+}
+
+fn imbalance(state: &v1::MetaSnapshot) -> f64 {
+    let owners = owners(state);
+    let share = |member: &v1::MetaMember| {
+        let is_held = |shard: u32| {
+            let mut replicas = state.shards[shard as usize].replica_ids.iter();
+            replicas.any(|id| node_of_replica(*id) == member.node_number)
+        };
+        owners.iter().filter(|(shard, _)| is_held(*shard)).map(|(_, range)| range.share()).sum::<f64>()
+    };
+    let shares: Vec<f64> = state.members.iter().map(share).collect();
+    let mean = shares.iter().sum::<f64>() / shares.len() as f64;
+    shares.iter().map(|share| (share / mean - 1.0).abs()).fold(0.0, f64::max)
+}
+
+/// The longest calls of one period, by where their keys are.
+#[derive(Clone, Copy, Debug)]
+pub struct Longest {
+    /// In the range that moves.
+    pub moved: Duration,
+    /// In the rest of the shard that splits, and then takes the range back.
+    pub kept: Duration,
+    /// In another shard.
+    pub elsewhere: Duration,
+}
+
+/// Splits a shard and merges it again. Returns the longest calls before, during the split, and during the merge.
+pub fn pauses(seed: u64) -> [Longest; 3] {
+    let world = World::form(seed);
+    world.set(Setting::AutoShard, 0);
+    world.fill(COLD_KEYS);
+    let before = owners(&world.state());
+    let ((source, range), (_, elsewhere)) = (before[0], before[1]);
+    let position = HashRange::of_slice(range.slices(SLICES).end() / 2, SLICES).first();
+    let (kept, moved) = range.split_at(position).expect("the first shard has many slices");
+    let loads =
+        [moved, kept, elsewhere].map(|range| world.begin_load(world.new_keys(PROBES, range), PROBE_PERIOD));
+    let period = |shards: usize, change: Option<Change>| {
+        let began = world.now();
+        change.iter().for_each(|change| world.change(change));
+        let rest = Duration::from_secs(3);
+        world.await_rest("the transfer ends", CHANGED_WITHIN, rest, |state| owners(state).len() == shards);
+        let [moved, kept, elsewhere] = loads.each_ref().map(|load| load.longest(began, world.now()));
+        Longest { moved, kept, elsewhere }
+    };
+    // The first calls also open their connections.
+    world.run_for(Duration::from_secs(1));
+    let calm = period(FOUNDERS, None);
+    let split = v1::ClusterSplit { shard: source, position: Some(position) };
+    let split = period(FOUNDERS + 1, Some(Change::Split(split)));
+    let merge = v1::ClusterMerge { shard: owners(&world.state())[1].0, neighbour: source };
+    let merge = period(FOUNDERS, Some(Change::Merge(merge)));
+    loads.iter().for_each(|load| world.end_load(load));
+    world.check_cold_keys(COLD_KEYS);
+    [calm, split, merge]
+}
+
+/// With bounds of 3 and 5, a cluster that grows to five nodes gets five replicas. After it has lost two nodes it has
+/// three, and survives the loss of a third node.
+pub fn replication_factor_floats(seed: u64) {
+    const KEYS: usize = COLD_KEYS / 5;
+    let world = World::form(seed);
+    world.fill(KEYS);
+    world.set(Setting::ReplicationFactor, 5);
+    world.set(Setting::ReplicationFactorMin, 3);
+    world.set(Setting::ReplaceAfterMs, 10_000);
+    world.set(Setting::MetaReplaceAfterMs, 10_000);
+    let load = world.begin_load(world.new_keys(CLIENTS, HashRange::ALL), PERIOD);
+    let await_factor = |factor: usize| {
+        let is_reached = |state: &v1::MetaSnapshot| state.members.len() == 5 && has_replicas(state, factor);
+        let rest = Duration::from_secs(3);
+        world.await_rest(&format!("{factor} replicas"), CHANGED_WITHIN, rest, is_reached).0
+    };
+    world.add_node();
+    world.add_node();
+    let state = await_factor(5);
+
+    let lost = [1, 2].map(|offset| state.members[(seed as usize + offset) % 5].clone());
+    lost.iter().for_each(|member| world.kill(member));
+    let state = await_factor(3);
+    world.kill(&state.members[seed as usize % 5]);
+    world.run_for(Duration::from_secs(20));
+    // Shard 0 has a quorum too.
+    world.set(Setting::MovesMax, 32);
+    assert!(has_replicas(&world.state(), 3), "the factor fell below its lower bound");
+    world.end_load(&load);
+    world.check_cold_keys(KEYS);
+}

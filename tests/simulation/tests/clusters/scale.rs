@@ -1,0 +1,48 @@
+//! Clusters with automatic sharding: see `krita_simulation::scale`. `KRITA_LONG=1` grows the cluster to 50 nodes, and
+//! `KRITA_NODES` to any other number.
+
+use std::time::Duration;
+
+use krita_simulation::scale::{self, Costs, Longest, Size};
+use krita_tests::seeds;
+
+/// Calls outside a moved range may take this many times as long as without a transfer.
+const SLOWDOWN_MAX: u32 = 3;
+
+#[test]
+fn shards_follow_the_nodes_and_stay_balanced() {
+    let default = if seeds::environment("KRITA_LONG").is_some() { 50 } else { 5 };
+    let nodes = seeds::environment("KRITA_NODES").map_or(default, |nodes| nodes.parse().expect("a number"));
+    for seed in seeds::chosen(1..2) {
+        let check = |size: &Size| {
+            println!("seed {seed}: {size:.3?}");
+            // The sizing page promises that these grow no faster than the number of shards.
+            let Costs { idle, snapshot, range_check, scan } = size.costs;
+            for cost in [snapshot, range_check, scan] {
+                assert!((size.shards..=5 * size.shards).contains(&(cost.requests as usize)), "{cost:?}");
+                assert!(cost.log_entries <= idle.log_entries + 4 * size.shards as u64, "{cost:?}");
+            }
+        };
+        scale::logged(|| scale::grow_and_shrink(seed, nodes, check));
+    }
+}
+
+#[test]
+fn transfer_pauses_only_its_range_and_briefly() {
+    for seed in seeds::chosen(1..2) {
+        let [calm, split, merge] = scale::logged(|| scale::pauses(seed));
+        println!("seed {seed}: calm {calm:.1?}, split {split:.1?}, merge {merge:.1?}");
+        let normal = calm.moved.max(calm.kept).max(calm.elsewhere);
+        for Longest { moved, kept, elsewhere } in [split, merge] {
+            assert!(moved < Duration::from_secs(1), "seed {seed}: the moved range paused for {moved:?}");
+            assert!(kept.max(elsewhere) <= SLOWDOWN_MAX * normal, "seed {seed}: other ranges were delayed");
+        }
+    }
+}
+
+#[test]
+fn replication_factor_follows_node_health() {
+    for seed in seeds::chosen(1..2) {
+        scale::logged(|| scale::replication_factor_floats(seed));
+    }
+}
