@@ -15,6 +15,7 @@ pub mod native;
 pub mod network;
 pub mod process;
 pub mod python;
+pub mod release;
 pub mod rest;
 pub mod scenarios;
 pub mod seeds;

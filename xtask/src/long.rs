@@ -26,13 +26,15 @@ const WORLDS: [(&str, &[&str], u64); 7] = [
 const LONG_FORMS: [&str; 3] = ["kills::", "python::increments", "storage_soak::"];
 const LONG_FORMS_TAKE: Duration = Duration::from_secs(20 * 60);
 
-/// Runs the tests that `.config/nextest.toml` leaves out, builds with the minimum Rust version and checks the Debian
-/// package. Then runs everything that fits into so many minutes: worlds for half of them, then the long forms,
-/// then planted bugs.
+/// Runs the tests that `.config/nextest.toml` leaves out and a simulated cluster of 50 nodes, builds with the minimum
+/// Rust version and checks the Debian package. Then runs everything that fits into so many minutes: worlds for half of
+/// them, then the long forms, then planted bugs.
 pub(crate) fn run(root: &Path, steps: &mut Steps, minutes: u64) {
     let (began, all) = (now(), Duration::from_secs(60 * minutes));
     let left = || all.saturating_sub(began.elapsed());
     nextest::run(root, steps, &["--workspace", "--ignore-default-filter", "-E", "not default()"]);
+    let mut fifty_nodes = cargo(root, &["test", "--quiet", "-p", "krita-simulation", "scale::shards_follow"]);
+    steps.run("fifty nodes", fifty_nodes.env("KRITA_LONG", "1"));
     minimum_rust::run(root, steps);
     package::lint(root, steps);
     let mut first = fresh_seed();

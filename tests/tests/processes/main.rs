@@ -3,6 +3,7 @@
 //! The programs must have been built before: `cargo xtask test` does so, or `cargo build --workspace --bins`.
 
 mod audit;
+mod auto_sharding;
 mod backups;
 mod bench;
 mod browser;
@@ -40,6 +41,7 @@ mod package;
 mod partial_results;
 mod python;
 mod released;
+mod released_clients;
 mod released_output;
 mod released_strings;
 mod reload;

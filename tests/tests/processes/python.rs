@@ -53,7 +53,7 @@ fn kills() -> usize {
 }
 
 /// Tells a Python program of the cluster, as users tell theirs.
-fn with_cluster<'a>(command: &'a mut Command, cluster: &Cluster) -> &'a mut Command {
+pub(crate) fn with_cluster<'a>(command: &'a mut Command, cluster: &Cluster) -> &'a mut Command {
     command.env("KRITA_HOST", "127.0.0.1").env("KRITA_PORT", cluster.port(1).to_string());
     command.env("KRITA_CLUSTER_NAME", cluster.cluster_name()).env("KRITA_TOKEN", cluster.token());
     command.env("KRITA_TLS_CERT_PATH", cluster.certificates())

@@ -1,0 +1,81 @@
+//! A real cluster with automatic sharding grows from one node to three and five, and shrinks again, under a writer.
+//! The number of shards follows, and no call fails. It takes minutes, because a merge needs a minute of statistics.
+
+#![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use krita_tests::process::{Cluster, Ending, Stopwatch, wait_until};
+use kritaclient::ScanOptions;
+use kritaclient::admin::is_active;
+use kritaclient::blocking::Client;
+
+const LIMIT: Duration = Duration::from_secs(600);
+
+#[test]
+fn shard_count_follows_the_nodes_and_no_call_fails() {
+    let mut cluster = Cluster::start_waiting(1, 5, &[("KRITA_CORES", "1")]);
+    cluster.await_health(LIMIT);
+    let client = Client::connect(cluster.client_options()).expect("it serves");
+    let is_over = AtomicBool::new(false);
+    let written = thread::scope(|scope| {
+        let ending = Ending(&is_over);
+        let writer = scope.spawn(|| write_until(&client, &is_over));
+        await_size(&client, 1, 1);
+        // Five nodes each hold only a part of the data, and then have two shards per node.
+        for (nodes, shards) in [(3, 3), (5, 10)] {
+            cluster.add_node();
+            cluster.add_node();
+            await_size(&client, nodes, shards);
+        }
+        decommission(&cluster, [5, 4]);
+        await_size(&client, 3, 3);
+        for setting in ["replication_factor", "meta_voters"] {
+            cluster.control(1, &["cluster", "set", setting, "1"]).expect(0);
+        }
+        decommission(&cluster, [3, 2]);
+        await_size(&client, 1, 1);
+        drop(ending);
+        writer.join().expect("no call fails")
+    });
+    let found = client.scan(ScanOptions::prefix("written/")).map(|item| item.expect("it serves").key);
+    assert!(found.eq((0..written).map(key)), "the {written} keys differ from those that were written");
+}
+
+fn key(number: u64) -> String {
+    format!("written/{number:09}")
+}
+
+/// Writes a new key and reads an older one, every 10 ms. Returns the number of keys.
+fn write_until(client: &Client, is_over: &AtomicBool) -> u64 {
+    let mut written = 0;
+    let write = || {
+        client.put(key(written), "value").unwrap_or_else(|error| panic!("put {written}: {error}"));
+        let older = client.get(key(written / 2)).unwrap_or_else(|error| panic!("get {written}: {error}"));
+        assert!(older.is_some(), "{} is lost", key(written / 2));
+        written += 1;
+        is_over.load(Ordering::Relaxed).then_some(written)
+    };
+    wait_until("the test ends", 5 * LIMIT, write).unwrap()
+}
+
+fn decommission(cluster: &Cluster, nodes: [u16; 2]) {
+    for node in nodes {
+        cluster.control(1, &["node", "decommission", &format!("node{node}"), "--yes"]).expect(0);
+    }
+}
+
+/// Waits until the cluster has so many members and shards, and no job runs.
+fn await_size(client: &Client, nodes: usize, shards: usize) {
+    let (watch, mut last) = (Stopwatch::start(), None);
+    let reached = wait_until("the cluster has its size", LIMIT, || {
+        let state = client.read_cluster(true).ok()?;
+        let running = state.jobs.iter().filter(|job| is_active(job)).count();
+        last = Some((state.members.len(), client.shards().ok()?.len(), running));
+        (last == Some((nodes, shards, 0))).then_some(())
+    });
+    reached.unwrap_or_else(|error| panic!("{error}: {nodes} nodes; members, shards and jobs are {last:?}"));
+    println!("{nodes} nodes and {shards} shards after {:.0?}", watch.elapsed());
+}

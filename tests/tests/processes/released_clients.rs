@@ -1,0 +1,249 @@
+//! The `kritaclient`, `kritactl` and Python package of the last release without automatic sharding, against a real
+//! cluster whose shards split and merge. They return correct results or a clear refusal, never a wrong answer.
+
+#![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use krita_tests::process::{Answer, Cluster, Ending, TestDirectory, run, wait_until};
+use krita_tests::source::root;
+use krita_tests::{python, release};
+use kritaclient::HashRange;
+use kritaclient::admin::{is_active, job_state, member_name};
+use kritaclient::blocking::Client;
+use serde_json::{Value, json};
+
+use crate::python::with_cluster;
+
+const RELEASE: &str = "68267a6";
+const SLICES: u32 = 64;
+
+/// The clients work until so many splits and merges have completed.
+const TRANSFERS_MIN: usize = 8;
+
+/// The keys that `kritaclient` writes.
+const KEYS: usize = 200;
+
+/// The sum of the accounts in `released_client.py`.
+const TOTAL_BALANCE: i64 = 2_000;
+
+const LIMIT: Duration = Duration::from_secs(120);
+const PYTHON_MAX: Duration = Duration::from_secs(600);
+
+/// The released programs, and the cluster that they use.
+struct Released<'a> {
+    folder: &'a Path,
+    cluster: &'a Cluster,
+    /// The working directory of the programs.
+    files: &'a Path,
+}
+
+#[test]
+fn released_clients_work_while_shards_split_and_merge() {
+    let Some(folder) = release::clients(RELEASE) else { return };
+    let files = TestDirectory::new("released-clients");
+    let mut cluster = Cluster::start_waiting(3, 3, &[("KRITA_CORES", "1")]);
+    cluster.await_health(LIMIT);
+    cluster.control(1, &["cluster", "set", "auto_shard", "0"]).expect(0);
+    let client = Client::connect(cluster.client_options()).expect("it serves");
+
+    let released = Released { folder: &folder, cluster: &cluster, files: files.path() };
+    let (transfers, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let expected = thread::scope(|scope| {
+        let _ending = Ending(&is_over);
+        let resharder = scope.spawn(|| reshard(&client, &transfers, &is_over));
+        let has_enough = || transfers.load(Ordering::Relaxed) >= TRANSFERS_MIN || resharder.is_finished();
+        let expected = released.use_all_clients(has_enough);
+        released.restore(&expected);
+        expected
+    });
+    println!("{} splits and merges", transfers.into_inner());
+    released.check_shard_list(&client);
+
+    cluster.kill(3);
+    let released = Released { folder: &folder, cluster: &cluster, files: files.path() };
+    released.eventually("kritactl node may-stop node2", |answer| answer.code != Some(0));
+    cluster.kill(2);
+    let released = Released { folder: &folder, cluster: &cluster, files: files.path() };
+    released.recover();
+    released.eventually("kritaclient scan cli/", |answer| answer.text() == expected);
+    released.check_rejection();
+}
+
+/// Splits until there are five shards, and then merges and splits in turns.
+fn reshard(client: &Client, transfers: &AtomicUsize, is_over: &AtomicBool) {
+    while !is_over.load(Ordering::Relaxed) {
+        let done = transfers.load(Ordering::Relaxed);
+        // A shard cannot take part in a transfer while one of its replicas moves.
+        let start = || {
+            let shards = client.shards().ok()?;
+            let widest = shards.iter().max_by_key(|shard| shard.hash_range.width())?;
+            match shards.len() < 5 {
+                true => client.split_shard(widest.number, None).ok(),
+                false => client.merge_shard(shards[done % shards.len()].number, None).ok(),
+            }
+        };
+        let number = wait_until("a transfer starts", LIMIT, start).unwrap();
+        let ended = || {
+            client.read_cluster(true).ok()?.jobs.into_iter().find(|job| job.job == number && !is_active(job))
+        };
+        let job = wait_until("the transfer ends", LIMIT, ended).unwrap();
+        assert_eq!(job_state(&job), "done", "{job:?}");
+        transfers.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Creates a file when it is dropped.
+struct StopFile(PathBuf);
+
+impl Drop for StopFile {
+    fn drop(&mut self) {
+        fs::write(&self.0, "").expect("the test's directory is writable");
+    }
+}
+
+impl Released<'_> {
+    fn command(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
+        with_cluster(&mut command, self.cluster).current_dir(self.files);
+        command
+    }
+
+    fn run_with(&self, line: &str, input: &str) -> Answer {
+        let (program, arguments) = line.split_once(' ').expect("a command has arguments");
+        run(self.command(&self.folder.join(program)).args(arguments.split(' ')), input.as_bytes())
+    }
+
+    fn run(&self, line: &str) -> Answer {
+        self.run_with(line, "")
+    }
+
+    /// Repeats a command until its answer is as wanted.
+    fn eventually(&self, line: &str, is_wanted: impl Fn(&Answer) -> bool) -> Answer {
+        let mut last = None;
+        let wanted = wait_until(line, LIMIT, || {
+            last = Some(self.run(line));
+            last.take_if(|answer| is_wanted(answer))
+        });
+        wanted.unwrap_or_else(|error| panic!("{error}: {last:?}"))
+    }
+
+    fn python(&self) -> Command {
+        let mut command = self.command(Path::new("python3"));
+        command.env("PYTHONPATH", self.folder.join("python")).env("PYTHONDONTWRITEBYTECODE", "1");
+        command
+    }
+
+    /// Runs the commands beside the Python program. Returns the listing of `cli/` that the last backup holds.
+    fn use_all_clients(&self, has_enough: impl Fn() -> bool) -> String {
+        let mut program = self.python();
+        let (stop_file, log) = (self.files.join("stop"), self.files.join("python.log"));
+        program.arg(root().join("tests/python/released_client.py")).arg(&stop_file);
+        thread::scope(|scope| {
+            let stop = StopFile(stop_file);
+            let python = scope.spawn(|| python::run(&mut program, &log, PYTHON_MAX));
+            let mut round = 0;
+            let listing = loop {
+                round += 1;
+                let listing = self.write_and_read(round);
+                self.administer();
+                // The second backup is incremental.
+                if (round >= 2 && has_enough()) || python.is_finished() {
+                    break listing;
+                }
+            };
+            drop(stop);
+            let said = python.join().expect("it does not panic").unwrap_or_else(|error| panic!("{error}"));
+            println!("{round} rounds of commands; Python: {said}");
+            listing
+        })
+    }
+
+    /// Overwrites all keys under `cli/`, and returns their listing.
+    fn write_and_read(&self, round: usize) -> String {
+        let key = |number: usize| format!("cli/{number:03}");
+        let puts = |numbers: std::ops::Range<usize>| -> String {
+            let put = |number| json!({ "op": "put", "key": key(number), "value": round.to_string() });
+            numbers.map(|number| format!("{}\n", put(number))).collect()
+        };
+        self.run(&format!("kritaclient put {} {round}", key(0))).expect(0);
+        self.run_with("kritaclient batch --atomic", &puts(1..20)).expect(0);
+        self.run_with("kritaclient batch", &puts(20..KEYS)).expect(0);
+        assert_eq!(
+            self.run(&format!("kritaclient get {}", key(KEYS - 1))).expect(0).text(),
+            round.to_string()
+        );
+        let lines: Vec<String> = (0..KEYS).map(|number| format!("{}\t{round}", key(number))).collect();
+        assert_eq!(self.run("kritaclient scan cli/").expect(0).text(), lines.join("\n"));
+        assert_eq!(self.run("kritaclient export - --prefix cli/").expect(0).text().lines().count(), KEYS);
+        lines.join("\n")
+    }
+
+    fn administer(&self) {
+        self.run("kritactl backup create backups").expect(0);
+        self.run("kritactl verify").expect(0);
+        // These report, correctly, that a new shard lacks replicas or that a leader is changing.
+        for line in ["kritactl status", "kritactl shard list", "kritactl node may-stop node2"] {
+            self.eventually(line, |answer| answer.code == Some(0));
+        }
+        let refused = self.run("kritactl shard move 2 --from node3").expect(1);
+        assert!(refused.stderr.contains("upgrade kritactl"), "{refused:?}");
+    }
+
+    /// Restores the last backup, which was taken while the Python program made payments.
+    fn restore(&self, expected: &str) {
+        for prefix in ["cli/", "account/"] {
+            self.run(&format!("kritaclient delete --prefix {prefix} --yes")).expect(0);
+            assert_eq!(self.run(&format!("kritaclient scan {prefix}")).expect(0).text(), "");
+        }
+        self.run("kritactl backup restore backups --mix").expect(0);
+        assert_eq!(self.run("kritaclient scan cli/").expect(0).text(), expected);
+        let accounts = self.run("kritaclient scan account/").expect(0).text();
+        let balance = |line: &str| line.split_once('\t')?.1.parse::<i64>().ok();
+        assert_eq!(accounts.lines().map(balance).sum::<Option<i64>>(), Some(TOTAL_BALANCE), "{accounts}");
+    }
+
+    /// Each slice is listed with the leader of the shard that owns it.
+    fn check_shard_list(&self, client: &Client) {
+        let state = client.read_cluster(true).expect("it serves");
+        self.eventually("kritactl shard list -o json", |answer| {
+            let shards = client.shards().unwrap_or_default();
+            let expected = (1..=SLICES).map(|slice| {
+                let owner = shards.iter().find(|it| it.hash_range.covers(HashRange::of_slice(slice, SLICES)));
+                json!([slice, owner.and_then(|owner| owner.leader).map(|node| member_name(&state, node))])
+            });
+            let text = answer.text();
+            let rows = text.lines().map(|line| serde_json::from_str::<Value>(line).expect(line));
+            rows.filter(|row| row["shard"] != 0).map(|row| json!([row["shard"], row["leader"]])).eq(expected)
+        });
+    }
+
+    /// The released `kritactl` refuses to recover a data shard by a slice's number. The current one recovers it.
+    fn recover(&self) {
+        let line = "shard recover --lost node2 --lost node3 --accept-data-loss";
+        let is_refused = |answer: &Answer| {
+            answer.code == Some(1)
+                && format!("{}{}", answer.text(), answer.stderr).contains("upgrade kritactl")
+        };
+        self.eventually(&format!("kritactl {line}"), is_refused);
+        self.cluster.control(1, &line.split(' ').collect::<Vec<_>>()).expect(0);
+    }
+
+    fn check_rejection(&self) {
+        self.cluster.control(1, &["cluster", "set", "client_level_min", "2"]).expect(0);
+        let is_rejected = |answer: &Answer| {
+            answer.code == Some(1) && answer.stdout.is_empty() && answer.stderr.contains("client_level_min")
+        };
+        self.eventually("kritaclient get cli/000", is_rejected);
+        let python =
+            run(self.python().args(["-c", "import kritaclient; kritaclient.KritaClient().get('a')"]), &[]);
+        for answer in [self.run("kritaclient scan cli/"), self.run("kritactl status"), python] {
+            assert!(is_rejected(&answer), "{answer:?}");
+        }
+    }
+}
