@@ -201,7 +201,10 @@ impl Released<'_> {
             self.run(&format!("kritaclient delete --prefix {prefix} --yes")).expect(0);
             assert_eq!(self.run(&format!("kritaclient scan {prefix}")).expect(0).text(), "");
         }
-        self.run("kritactl backup restore backups --mix").expect(0);
+        let backups = fs::read_dir(self.files.join("backups")).expect("backups exist").flatten();
+        let names = backups.map(|backup| backup.file_name().to_string_lossy().into_owned());
+        let last = names.filter(|name| !name.starts_with('.')).max().expect("backups exist");
+        self.run(&format!("kritactl backup restore backups/{last} --mix")).expect(0);
         assert_eq!(self.run("kritaclient scan cli/").expect(0).text(), expected);
         let accounts = self.run("kritaclient scan account/").expect(0).text();
         let balance = |line: &str| line.split_once('\t')?.1.parse::<i64>().ok();
