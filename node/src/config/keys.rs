@@ -6,6 +6,7 @@
 use krita_proto::routing::{NAME_BYTES_MAX, TIMEOUT_MS_MAX};
 
 use super::log_level;
+use super::origins::{ORIGINS_MAX, is_origin};
 use crate::base::auth::TokenDigest;
 use crate::identity::MEMBERS_MAX;
 use crate::meta::{FEATURE_MAX, FEATURE_MIN};
@@ -46,6 +47,8 @@ pub enum Kind {
     IpOrAuto,
     /// A list of `host:port`.
     Addresses,
+    /// A list of web origins.
+    Origins,
     /// `true` or `false`.
     Boolean,
     /// A whole number.
@@ -100,7 +103,7 @@ const fn integer(min: u64, max: u64, unit: &'static str) -> Kind {
 
 /// Every key, in the order of the documentation.
 #[rustfmt::skip]
-pub const KEYS: [Key; 45] = [
+pub const KEYS: [Key; 46] = [
     key("cluster_name", Kind::Name, None,
         "Name of the cluster. Nodes and clients that use a different name are rejected."),
     key("node_id", Kind::Name, None,
@@ -139,6 +142,9 @@ pub const KEYS: [Key; 45] = [
         "Disable TLS, and require no token unless one is configured. Use it only for testing on one machine."),
     key("console", Kind::Boolean, Some("true"),
         "Serve the admin console at /ui. The REST API that it uses stays available either way."),
+    key("cors_origins", Kind::Origins, Some(""),
+        "Origins of the web pages that may call the REST API (CORS), such as https://shop.example. Empty: none. In a \
+         variable or flag, separate the origins with commas."),
     key("cores", Kind::IntegerOrAuto { min: 1, max: 1024, unit: "cores" }, Some("auto"),
         "Number of CPU cores to use. auto: all cores available to the process."),
     key("shards", Kind::IntegerOrAuto { min: 1, max: 4096, unit: "shards" }, Some("auto"),
@@ -244,6 +250,7 @@ impl Key {
             Kind::AddressOrAuto => "auto, or host:port".to_owned(),
             Kind::IpOrAuto => "auto, or an IP address".to_owned(),
             Kind::Addresses => format!("list of at most {MEMBERS_MAX} host:port addresses"),
+            Kind::Origins => format!("list of at most {ORIGINS_MAX} origins"),
             Kind::Boolean => "true or false".to_owned(),
             Kind::Integer { min, max, unit } => format!("{min} to {max} ({unit})"),
             Kind::IntegerOrAuto { min, max, unit } => format!("auto, or {min} to {max} ({unit})"),
@@ -258,7 +265,9 @@ impl Key {
     pub(super) fn wanted(&self) -> String {
         let units = "in bytes or with the unit KiB, MiB or GiB";
         match self.kind {
-            Kind::Name | Kind::Secret | Kind::Path | Kind::Addresses => format!("a {}", self.form()),
+            Kind::Name | Kind::Secret | Kind::Path | Kind::Addresses | Kind::Origins => {
+                format!("a {}", self.form())
+            }
             Kind::Bytes { min, max } => format!("{} to {}, {units}", show_bytes(min), show_bytes(max)),
             Kind::BytesOrAuto { min, max } => {
                 format!("auto, or {} to {}, {units}", show_bytes(min), show_bytes(max))
@@ -296,6 +305,16 @@ impl Key {
                     return Err(format!("host:port for each address, but found {other}"));
                 }
                 list.len() <= MEMBERS_MAX
+            }
+            Kind::Origins => {
+                let list = split_addresses(text);
+                if let Some(other) = list.iter().find(|origin| !is_origin(origin)) {
+                    return Err(format!(
+                        "each origin as http(s)://host[:port] in lower case, without a path, a wildcard or a default \
+                         port, but found {other}"
+                    ));
+                }
+                list.len() <= ORIGINS_MAX
             }
             Kind::Boolean => matches!(text, "true" | "false"),
             Kind::Integer { min, max, .. } => within(text.parse().ok(), min, max),

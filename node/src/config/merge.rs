@@ -254,7 +254,11 @@ fn text_of(key: &Key, value: &Value) -> Result<String, String> {
             texts.map(|texts| texts.join(",")).ok_or_else(lines)
         }
         (Kind::Addresses, Value::Object(_)) => Err(lines()),
-        (Kind::Addresses, Value::Null) => Ok(String::new()),
+        (Kind::Origins, Value::Array(items)) => {
+            let texts: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
+            texts.map(|texts| texts.join(",")).ok_or_else(|| key.wanted())
+        }
+        (Kind::Addresses | Kind::Origins, Value::Null) => Ok(String::new()),
         (_, Value::String(text)) => Ok(text.clone()),
         // A name such as 1.10 or 007 would silently become another one.
         (Kind::Name | Kind::Secret | Kind::Digest | Kind::LogLevel | Kind::Path, Value::Number(number)) => {

@@ -10,6 +10,7 @@ mod keys;
 mod log_level;
 mod memory;
 mod merge;
+mod origins;
 mod reference;
 mod running;
 mod syntax;
@@ -66,6 +67,8 @@ pub struct Config {
     pub insecure: bool,
     /// Whether the node serves the admin console.
     pub console: bool,
+    /// The origins of the web pages that may call the REST API.
+    pub cors_origins: Vec<String>,
     /// Cores to use; `None` = as many as the machine gives.
     pub cores: Option<u16>,
     /// Data shards of a new cluster; `None` = it shards automatically.
@@ -365,6 +368,7 @@ fn assemble(values: &Values<'_>, wrong: &mut Wrong<'_>, warnings: &mut Vec<Strin
         checkpoint_after_bytes: values.bytes("checkpoint_after_bytes"),
         scrub_bytes_per_second: values.bytes("scrub_bytes_per_second"),
         console: values.boolean("console"),
+        cors_origins: split_addresses(values.text("cors_origins")),
         wait_for_order: values.boolean("wait_for_order"),
         feature_version_max: values
             .optional("feature_version_max")

@@ -3,11 +3,12 @@
 use super::Config;
 
 /// Keys that count at once. `docs/reference/configuration.md` marks them.
-pub const RUNNING: [&str; 24] = [
+pub const RUNNING: [&str; 25] = [
     "tls_cert_path",
     "token",
     "token_sha256",
     "console",
+    "cors_origins",
     "memtable_bytes",
     "block_cache_bytes",
     "value_cache_bytes",
@@ -61,6 +62,7 @@ impl Config {
             token_digest,
             insecure,
             console,
+            cors_origins,
             cores,
             shards,
             replication_factor,
@@ -95,6 +97,7 @@ impl Config {
             ("tls_cert_path", stays_open && self.tls_cert_path != *tls_cert_path),
             ("token_sha256", stays_open && self.token_digest != *token_digest),
             ("console", self.console != *console),
+            ("cors_origins", self.cors_origins != *cors_origins),
             ("memtable_bytes", self.memtable_bytes != *memtable_bytes),
             ("block_cache_bytes", self.block_cache_bytes != *block_cache_bytes),
             ("value_cache_bytes", self.value_cache_bytes != *value_cache_bytes),
@@ -155,6 +158,7 @@ impl Config {
             tls_cert_path,
             token_digest,
             console: *console,
+            cors_origins: cors_origins.clone(),
             memtable_bytes: *memtable_bytes,
             block_cache_bytes: *block_cache_bytes,
             value_cache_bytes: *value_cache_bytes,

@@ -56,6 +56,11 @@ impl RunningConfig {
         self.config.borrow().request_timeout
     }
 
+    /// Whether any web page may call the REST API.
+    pub(crate) fn has_cors_origins(&self) -> bool {
+        !self.config.borrow().cors_origins.is_empty()
+    }
+
     /// When the node's certificate expires, in seconds since 1970, if that is known.
     pub(crate) fn certificate_expiry(&self) -> Option<u64> {
         self.certificates.borrow().as_ref().and_then(|set| set.expiry)

@@ -32,6 +32,7 @@ use crate::server::idempotency;
 use crate::server::long_polls::{LongPolls, Received};
 use crate::server::monitoring::probes::Probes;
 use crate::server::rest::console::Console;
+use crate::server::rest::cors::Cors;
 use crate::server::survey::Listers;
 
 /// The header (or gRPC metadata) that carries a token without `authorization: Bearer`.
@@ -58,6 +59,7 @@ pub(crate) struct Gateway<R: Runtime> {
     /// Each token's share of the scans in progress.
     scan_shares: ScanShares,
     console: Console,
+    cors: Cors,
     probes: Rc<Probes<R>>,
     backend: Box<dyn Backend>,
     management: Box<dyn Management>,
@@ -86,6 +88,7 @@ impl<R: Runtime> Gateway<R> {
             listers,
             scan_shares: ScanShares::default(),
             console: Console::new(handles.node.input().console, handles.running.clone()),
+            cors: Cors::new(handles.running.clone()),
             probes: Rc::new(Probes::new(handles.runtime.clone())),
             backend: Box::new(backend.clone()),
             management: Box::new(backend),
@@ -268,6 +271,10 @@ impl<R: Runtime> Gateway<R> {
 
     pub(super) fn console(&self) -> &Console {
         &self.console
+    }
+
+    pub(super) fn cors(&self) -> &Cors {
+        &self.cors
     }
 
     pub(super) fn probes(&self) -> &Rc<Probes<R>> {

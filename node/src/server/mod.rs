@@ -34,6 +34,7 @@ mod rest;
 mod scanning;
 mod settling;
 mod slice_view;
+mod snapshots;
 mod survey;
 #[cfg(test)]
 mod testing;

@@ -18,8 +18,9 @@ const NEW_TOKEN: &str = "krita_another_token_of_the_administrator";
 const CONNECTIONS_MAX: usize = 8;
 
 /// Each key with a value that neither the file has nor the default is.
-const CHANGED: [(&str, &str); 23] = [
+const CHANGED: [(&str, &str); 24] = [
     ("console", "false"),
+    ("cors_origins", "https://shop.example"),
     ("tls_cert_path", "other-certs"),
     ("token", NEW_TOKEN),
     ("memtable_bytes", "1MiB"),
@@ -155,6 +156,8 @@ fn each_key_that_is_marked_counts_at_once() {
         assert!(told.contains(name), "{name}: {told}");
     }
     assert_eq!(rest.get("/ui").status, 404, "the console is off");
+    let from_page = rest.call("DELETE", "/v1/kv/none", &[("Origin", "https://shop.example")], b"");
+    assert_eq!(from_page.status, 200, "the origin is allowed");
     memory_is_given_back(&rest);
     let mut get = world.cluster.client_command(1, world.cluster.cluster_name(), NEW_TOKEN, &["get", "s/1/1"]);
     run(&mut get, &[]).expect(0);

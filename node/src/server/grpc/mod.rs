@@ -11,7 +11,9 @@ mod cursor;
 mod data;
 mod framing;
 mod health;
+mod indexes;
 mod reflection;
+mod snapshots;
 mod status;
 mod watch;
 
@@ -141,6 +143,12 @@ async fn answer<R: Runtime>(
         "/krita.v1.Krita/DeleteRange" => data::native(&call, FrameKind::DeleteRange, body).await,
         "/krita.v1.Krita/Patch" => data::patch(&call, body).await,
         "/krita.v1.Krita/ListIndexes" => data::native(&call, FrameKind::ListIndexes, body).await,
+        "/krita.v1.Krita/CreateIndex" => Box::pin(indexes::create(&call, body)).await,
+        "/krita.v1.Krita/DropIndex" => Box::pin(indexes::remove(&call, body)).await,
+        "/krita.v1.Krita/OpenSnapshot" => Box::pin(snapshots::open(&call, body)).await,
+        "/krita.v1.Krita/GetSnapshot" => Box::pin(snapshots::get(&call, body)).await,
+        "/krita.v1.Krita/QuerySnapshot" => Box::pin(snapshots::query(&call, body)).await,
+        "/krita.v1.Krita/CloseSnapshot" => Box::pin(snapshots::close(&call, body)).await,
         "/krita.v1.Krita/Watch" => watch::watch(call, body).await,
         "/grpc.health.v1.Health/Check" => health::check(&call, body).await,
         "/grpc.health.v1.Health/Watch" => health::watch(call, body).await,

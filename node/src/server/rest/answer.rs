@@ -86,6 +86,13 @@ pub(crate) fn with_body(
     response
 }
 
+/// 204.
+pub(crate) fn no_content() -> Response<OutgoingBody> {
+    let mut response = Response::new(OutgoingBody::empty());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response
+}
+
 /// Says that no quorum confirmed an answer, and up to which log entry of its shard it is.
 pub(crate) fn mark_stale(headers: &mut HeaderMap, applied_index: u64) {
     headers.insert("krita-stale", HeaderValue::from_static("true"));

@@ -15,7 +15,7 @@ use super::bodies::batch::{BatchBody, BatchResults, OperationResult, Shard};
 use super::bodies::kv::Version;
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json, require_json};
 use super::refusal::Refusal;
-use super::{Call, answer, conditions};
+use super::{Call, answer, conditions, snapshots};
 use crate::base::failure::Failure;
 use crate::server::batching;
 use crate::server::gateway::Gateway;
@@ -35,8 +35,13 @@ pub(crate) async fn batch<R: Runtime>(
         ..parse_json::<BatchBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire()?
     };
     let operations = Operations::validate(&request)?;
-    let reply = batching::batch(gateway, &call.caller, request, None).await;
-    let reply = reply.map_err(|failure| operations.refusal(failure))?;
+    let reply = match snapshots::named(gateway, call)? {
+        Some(snapshot) => snapshots::batch(gateway, call, snapshot, request).await?,
+        None => {
+            let reply = batching::batch(gateway, &call.caller, request, None).await;
+            reply.map_err(|failure| operations.refusal(failure))?
+        }
+    };
     let results = operations.results(&reply.outcomes);
     let mut response = answer::json(status(results.complete), &results);
     if operations.0.iter().any(|(kind, _)| *kind != ResultKind::Get) {

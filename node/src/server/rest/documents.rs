@@ -48,7 +48,7 @@ const GET: Operation = Operation {
         Answer { status: 200, description: "The value.", content: &[DOCUMENT], has_etag: true },
         NOT_MODIFIED,
     ],
-    errors: &[400, 401, 403, 404, 406, 409, 412, 421, 429, 431, 500, 503, 504],
+    errors: &[400, 401, 403, 404, 406, 409, 410, 412, 421, 429, 431, 500, 503, 504],
     ..GET_KEY
 };
 

@@ -19,7 +19,7 @@ use super::bodies::counter::{AddBody, Added};
 use super::bodies::kv::{Deleted, Item, PutBody, Settled, Version, Written};
 use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::refusal::Refusal;
-use super::{Call, bodies, documents, durations};
+use super::{Call, bodies, documents, durations, snapshots};
 use crate::base::failure::Failure;
 use crate::machine::versions::VERSION_MAX;
 use crate::server::gateway::Gateway;
@@ -69,7 +69,11 @@ pub(super) async fn read<R: Runtime>(
     let key = call.key()?;
     let request =
         v1::Get { key: key.clone(), timeout_ms: call.query.timeout_ms()?, consistency, trace: false };
-    let reply = gateway.execute(&call.caller, &request).await?;
+    let reply = match snapshots::named(gateway, call)? {
+        None => gateway.execute(&call.caller, &request).await?,
+        // Boxed, so that other reads do not carry this large future.
+        Some(snapshot) => Box::pin(snapshots::get(gateway, call, snapshot, request)).await?,
+    };
     // A key may be present at no version below 1.
     let found_version = if reply.found { reply.version } else { 0 };
     read_response(&key, reply, conditions.judge(found_version), form)

@@ -6,7 +6,8 @@
 //!
 //! - `query`, `durations`, `conditions`: what stands in the target and in the headers. `bodies`: the JSON types.
 //! - `unused`: rejects requests that would be partly ignored.
-//! - `kv`, `documents`, `batch`, `scan`, `ranges`, `indexes`, `watch`, `locks`: data. `access`: roles and tokens.
+//! - `kv`, `documents`, `batch`, `scan`, `ranges`, `snapshots`, `indexes`, `watch`, `locks`: data.
+//! - `access`: roles and tokens. `cors`: which web pages may call.
 //! - `management`, `changes`, `dry_run`, `health`, `metrics`, `monitoring`: the cluster.
 //! - `console`: the files of the admin console, which are not in the table.
 //! - `answer`, `refusal`: what goes out. `openapi`: the table as a document.
@@ -47,6 +48,7 @@ mod compaction;
 mod conditions;
 pub(super) mod console;
 mod contention_routes;
+pub(super) mod cors;
 mod documents;
 mod dry_run;
 mod durations;
@@ -71,6 +73,7 @@ mod ranges;
 mod refusal;
 mod routes;
 mod scan;
+mod snapshots;
 mod unused;
 mod watch;
 mod watch_routes;
@@ -131,11 +134,13 @@ pub(crate) async fn serve<R: Runtime>(
     let (head, body) = request.into_parts();
     let mut body = Some(body);
     let origin = origin(&head.extensions);
-    let asked = Asked { method: &head.method, uri: &head.uri, headers: &head.headers, origin };
+    let page = gateway.cors().page(&head.uri, &head.headers);
+    let asked = Asked { method: &head.method, uri: &head.uri, headers: &head.headers, origin, page };
     let mut response = match answer_request(&gateway, asked, &mut body).await {
         Ok(response) => response,
         Err(refusal) => refusal.response(),
     };
+    gateway.cors().add_headers(page, response.headers_mut());
     if head.method == Method::HEAD {
         // HTTP/2 would send it.
         *response.body_mut() = OutgoingBody::empty();
@@ -203,6 +208,7 @@ struct Asked<'a> {
     uri: &'a Uri,
     headers: &'a HeaderMap,
     origin: Origin,
+    page: cors::Page<'a>,
 }
 
 impl Asked<'_> {
@@ -217,20 +223,24 @@ async fn answer_request<R: Runtime>(
     asked: Asked<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
-    let Asked { method, uri, headers, origin } = asked;
+    let Asked { method, uri, headers, origin, page } = asked;
     if let Some(path) = console::file_path(uri.path()) {
         return match origin.is_surplus {
             true => Err(too_many_connections().into()),
             false => gateway.console().serve(method, path, headers),
         };
     }
+    let anonymous = Caller::Anonymous.at(origin);
+    if cors::is_preflight(method, headers) {
+        gateway.auditor().record_if_denied(&anonymous, || asked.event(), page.authorize(method))?;
+        return Ok(cors::preflight_response(headers));
+    }
     let Matched { operation, path_text } = routes::find(uri.path(), method.as_str())?;
     // Whoever asks whether the node is well may do so all the same.
     if origin.is_surplus && operation.access != Access::Open {
         return Err(too_many_connections().into());
     }
-    let anonymous = Caller::Anonymous.at(origin);
-    gateway.auditor().record_if_denied(&anonymous, || asked.event(), refuse_foreign_pages(&asked))?;
+    gateway.auditor().record_if_denied(&anonymous, || asked.event(), page.authorize(method))?;
     let admitted = admit(gateway, operation, headers, origin).await;
     let caller = gateway.auditor().record_if_denied(&anonymous, || asked.event(), admitted)?.at(origin);
     let monitors = gateway.authorizer().authorize_everywhere(&caller, Rights::MONITOR);
@@ -260,6 +270,8 @@ async fn answer_request<R: Runtime>(
         Endpoint::Count => ranges::count(gateway, &call).await,
         Endpoint::DeleteRange => ranges::delete(gateway, &call).await,
         Endpoint::Scan => scan::scan(gateway, &call).await,
+        Endpoint::OpenSnapshot => snapshots::open(gateway, &call).await,
+        Endpoint::CloseSnapshot => snapshots::close(gateway, &call).await,
         Endpoint::Watch => watch::watch(gateway, &call).await,
         Endpoint::Batch => batch::batch(gateway, &call, body).await,
         Endpoint::Settle => kv::settle(gateway, &call).await,
@@ -315,26 +327,6 @@ async fn answer_request<R: Runtime>(
         Endpoint::Ready => health::ready(gateway, &call).await,
         Endpoint::NodeHealth => health::node(gateway, &call).await,
         Endpoint::ClusterHealth => health::cluster(gateway, &call).await,
-    }
-}
-
-/// A browser sends some requests for any page that asks, and without tokens (`--insecure`) this node would obey: what
-/// is no mere reading is refused where the browser says that another site's page is behind it.
-fn refuse_foreign_pages(asked: &Asked<'_>) -> Result<(), Failure> {
-    let Some(origin) = asked.headers.get(header::ORIGIN) else { return Ok(()) };
-    if matches!(*asked.method, Method::GET | Method::HEAD) {
-        return Ok(());
-    }
-    let text = |value: &HeaderValue| value.to_str().ok().map(str::to_owned);
-    let from = text(origin).and_then(|origin| Some(origin.split_once("://")?.1.to_owned()));
-    let host = asked.uri.authority().map(ToString::to_string);
-    let host = host.or_else(|| asked.headers.get(header::HOST).and_then(text));
-    match from.is_some() && from == host {
-        true => Ok(()),
-        false => {
-            let message = "cross-site requests from a browser may not make changes";
-            Err(Failure::new(ErrorCode::PermissionDenied, message))
-        }
     }
 }
 

@@ -197,7 +197,7 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
         409 => {
             "An add is out of bounds or overflows, or the value is not an integer or not JSON. Nothing was applied."
         }
-        410 => "The changes after the starting point are no longer stored, or were never recorded.",
+        410 => "The snapshot has ended, or the changes after the starting point of a watch are not stored.",
         412 => "The condition failed; current_version is the key's current version. Nothing was applied.",
         413 => "The request body is too large.",
         415 => "The request body has an unsupported Content-Type or Content-Encoding.",

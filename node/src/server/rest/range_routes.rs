@@ -7,9 +7,10 @@ use super::bodies::query::{Count, QueryBody, QueryPage, RangeDeleted};
 use super::bodies::scan::Page;
 use super::routes::{
     Access, Answer, CONSISTENCY, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Operation, Parameter,
-    READ_ERRORS, Route, TIMEOUT,
+    Route, TIMEOUT,
 };
 use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
+use super::snapshots::SNAPSHOT;
 use super::watch_routes::query;
 
 pub(super) const ROUTES: &[Route] = &[
@@ -20,9 +21,9 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 const BOUND: Kind = Kind::Text { least: 0, most: KEY_TEXT_MAX };
-const PREFIX: Parameter = query("prefix", BOUND, "Include only keys with this prefix.");
-const START: Parameter = query("start", BOUND, "First key of the range, inclusive.");
-const END: Parameter = query("end", BOUND, "End of the range, exclusive.");
+pub(super) const PREFIX: Parameter = query("prefix", BOUND, "Include only keys with this prefix.");
+pub(super) const START: Parameter = query("start", BOUND, "First key of the range, inclusive.");
+pub(super) const END: Parameter = query("end", BOUND, "End of the range, exclusive.");
 const CURSOR: Parameter = query(
     "cursor",
     Kind::Pattern("^[A-Za-z0-9_-]*$", 0),
@@ -58,6 +59,7 @@ const SCAN: Operation = Operation {
             ..TIMEOUT
         },
         query("reverse", Kind::Switch, "Use descending order. Each page then reads the current state."),
+        SNAPSHOT,
     ],
     body: &[],
     answers: &[Answer {
@@ -66,7 +68,7 @@ const SCAN: Operation = Operation {
         content: &[Content::json::<Page<'_>>(), Content::raw(NDJSON)],
         has_etag: false,
     }],
-    errors: &[400, 401, 403, 406, 421, 429, 431, 500, 503, 504],
+    errors: &[400, 401, 403, 406, 410, 421, 429, 431, 500, 503, 504],
 };
 
 const QUERY: Operation = Operation {
@@ -78,7 +80,7 @@ const QUERY: Operation = Operation {
                   or of an indexed field. Repeat the request with the cursor until that is null. Requires read \
                   permission on the whole range.",
     access: Access::Token,
-    parameters: &[CONSISTENCY, TIMEOUT],
+    parameters: &[CONSISTENCY, TIMEOUT, SNAPSHOT],
     body: &[Content::json::<QueryBody>()],
     answers: &[Answer {
         status: 200,
@@ -86,7 +88,7 @@ const QUERY: Operation = Operation {
         content: &[Content::json::<QueryPage<'_>>()],
         has_etag: false,
     }],
-    errors: &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500, 503, 504],
+    errors: &[400, 401, 403, 408, 410, 413, 415, 421, 429, 431, 500, 503, 504],
 };
 
 const COUNT: Operation = Operation {
@@ -95,14 +97,14 @@ const COUNT: Operation = Operation {
     summary: "Count keys",
     description: "Counts the keys of a range. If that takes more than half of the timeout, the response has the count \
                   so far and a cursor.",
-    parameters: &[PREFIX, START, END, CURSOR, KEY_ENCODING, CONSISTENCY, TIMEOUT],
+    parameters: &[PREFIX, START, END, CURSOR, KEY_ENCODING, CONSISTENCY, TIMEOUT, SNAPSHOT],
     answers: &[Answer {
         status: 200,
         description: "The count.",
         content: &[Content::json::<Count<'_>>()],
         has_etag: false,
     }],
-    errors: READ_ERRORS,
+    errors: &[400, 401, 403, 410, 421, 429, 431, 500, 503, 504],
     ..SCAN
 };
 

@@ -9,7 +9,7 @@ use krita_runtime::Runtime;
 use super::bodies::query::{Count, QueryBody, QueryItem, QueryPage, RangeDeleted};
 use super::kv::parse_json;
 use super::refusal::Refusal;
-use super::{Call, answer};
+use super::{Call, answer, snapshots};
 use crate::base::failure::Failure;
 use crate::server::gateway::Gateway;
 
@@ -28,6 +28,7 @@ pub(super) async fn query<R: Runtime>(
         timeout_ms: call.query.timeout_ms()?,
         ..query
     };
+    let query = snapshots::bind(gateway, call, query)?;
     let reply = match query.output() {
         v1::QueryOutput::Count => execute_steps(gateway, call, query).await?,
         v1::QueryOutput::Values | v1::QueryOutput::Keys => gateway.execute(&call.caller, &query).await?,
@@ -51,6 +52,7 @@ pub(super) async fn count<R: Runtime>(
         timeout_ms: call.query.timeout_ms()?,
         ..Default::default()
     };
+    let query = snapshots::bind(gateway, call, query)?;
     Ok(answer::json(StatusCode::OK, &Count::from_wire(&execute_steps(gateway, call, query).await?)))
 }
 

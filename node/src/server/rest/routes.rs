@@ -11,6 +11,7 @@ use super::bodies::kv::{Deleted, Item, PutBody, Settled, Written};
 use super::expiry_routes::{self, KEEP_TTL, TTL};
 use super::openapi::Document;
 use super::refusal::Refusal;
+use super::snapshots::{self, SNAPSHOT};
 use super::{
     access_routes, contention_routes, documents, feeds, indexes, management_routes, monitoring_routes,
     range_routes, watch_routes,
@@ -30,6 +31,8 @@ pub(crate) enum Endpoint {
     Query,
     Count,
     DeleteRange,
+    OpenSnapshot,
+    CloseSnapshot,
     Watch,
     Batch,
     Settle,
@@ -286,10 +289,10 @@ const VERBOSE: Parameter = Parameter {
 
 /// Statuses that any operation with a token can end with.
 pub(super) const READ_ERRORS: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504];
-const KEY_ERRORS: &[u16] = &[400, 401, 403, 404, 406, 412, 421, 429, 431, 500, 503, 504];
+const KEY_ERRORS: &[u16] = &[400, 401, 403, 404, 406, 410, 412, 421, 429, 431, 500, 503, 504];
 const WRITE_ERRORS: &[u16] = &[400, 401, 403, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
 const BATCH_ERRORS: &[u16] =
-    &[400, 401, 403, 408, 409, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
+    &[400, 401, 403, 408, 409, 410, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
 const SETTLE_ERRORS: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504, 507, 520];
 
 /// The whole of REST.
@@ -297,6 +300,7 @@ pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
     ROUTES
         .iter()
         .chain(range_routes::ROUTES)
+        .chain(snapshots::ROUTES)
         .chain(documents::ROUTES)
         .chain(contention_routes::ROUTES)
         .chain(watch_routes::ROUTES)
@@ -341,7 +345,7 @@ pub(super) const GET_KEY: Operation = Operation {
                   (values up to 4 MiB). If the key expires, the headers Krita-Expires-At-Ms and \
                   Krita-Expires-In-Ms have its deadline.",
     access: Access::Token,
-    parameters: &[KEY, KEY_ENCODING, CONSISTENCY, TIMEOUT, IF_MATCH_GET, IF_NONE_MATCH_GET],
+    parameters: &[KEY, KEY_ENCODING, CONSISTENCY, TIMEOUT, IF_MATCH_GET, IF_NONE_MATCH_GET, SNAPSHOT],
     body: &[],
     answers: &[
         Answer {
@@ -423,7 +427,7 @@ const BATCH: Operation = Operation {
                   transaction across all shards. Otherwise only operations on the same shard are atomic, and each \
                   shard succeeds or fails independently.",
     access: Access::Token,
-    parameters: &[CONSISTENCY, TIMEOUT, IDEMPOTENCY_KEY, REQUEST_ID],
+    parameters: &[CONSISTENCY, SNAPSHOT, TIMEOUT, IDEMPOTENCY_KEY, REQUEST_ID],
     body: &[Content::json::<BatchBody>()],
     answers: &[
         Answer {

@@ -3,7 +3,7 @@
 //! A cursor holds where the next page begins, the scan's name and a mark of the range that it belongs to: any node
 //! takes it, at any time. What the shards hold under the name, so that all pages see each of them as of one log
 //! entry, is bounded in time; without it the scan goes on as of later entries, and the page says so. A reverse
-//! scan pins nothing.
+//! scan pins nothing, and neither does the scan of a snapshot.
 
 use std::rc::Rc;
 
@@ -20,10 +20,11 @@ use super::bodies::kv::Item;
 use super::bodies::scan::{CheckedRange, EndLine, ShardVersion, StreamEnd};
 use super::query::{BASE64_URL, Query};
 use super::refusal::Refusal;
-use super::{Call, answer, bodies, conditions};
+use super::{Call, answer, bodies, conditions, snapshots};
 use crate::base::failure::Failure;
+use crate::machine::command::step::KeyRange;
 use crate::server::gateway::Gateway;
-use crate::server::scanning::{Page, PageSize, ReverseScanner, ScanName, ScanRange, Scanner};
+use crate::server::scanning::{Page, PageSize, QueryScanner, ScanName, ScanRange, Scanner};
 
 /// Keys and values of one page, in bytes, after which it ends early; a single item may exceed it.
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
@@ -118,21 +119,21 @@ struct Listing {
 
 /// Where the pages come from.
 enum Source<R: Runtime> {
-    Forward(Box<Scanner<R>>),
-    Reverse(Box<ReverseScanner<R>>),
+    Shards(Box<Scanner<R>>),
+    Queries(Box<QueryScanner<R>>),
 }
 
 impl<R: Runtime> Source<R> {
     async fn next_page(&mut self, size: PageSize) -> Result<Page, Failure> {
         match self {
-            Self::Forward(scanner) => scanner.next_page(size).await,
-            Self::Reverse(scanner) => scanner.next_page(size).await,
+            Self::Shards(scanner) => scanner.next_page(size).await,
+            Self::Queries(scanner) => scanner.next_page(size).await,
         }
     }
 
     /// Whether a reverse scan may be stale. A forward scan reports that for each shard, in its versions.
     fn is_stale(&self) -> bool {
-        matches!(self, Self::Reverse(scanner) if scanner.is_stale())
+        matches!(self, Self::Queries(scanner) if scanner.is_stale())
     }
 }
 
@@ -144,7 +145,12 @@ pub(crate) async fn scan<R: Runtime>(
     let consistency = call.query.consistency()?;
     let form = conditions::negotiate(call.headers, &[JSON, NDJSON])?;
     let limit = call.query.number("limit", 1, SCAN_ITEMS_MAX as u32)?;
-    let range = Range::of(&call.query)?;
+    let (mut range, snapshot) = (Range::of(&call.query)?, snapshots::named(gateway, call)?);
+    if let Some(snapshot) = &snapshot {
+        // The page's `check_range` must cover only what was read.
+        let narrowed = snapshot.narrow(&KeyRange { start: range.start.clone(), end: range.end.clone() });
+        (range.start, range.end) = (narrowed.start, narrowed.end);
+    }
     let wanted = Listing {
         scan: ScanName {
             id: range.resumed.unwrap_or_else(|| gateway.runtime().random_u64()),
@@ -166,15 +172,20 @@ pub(crate) async fn scan<R: Runtime>(
         limit: if form == JSON { wanted.page_size(0).items_max } else { wanted.limit.unwrap_or(0) },
     };
     let caller = call.caller.clone();
-    let mut source = match wanted.range.direction {
-        Direction::Forward => Source::Forward(Box::new(Scanner::new(gateway, caller, scan)?)),
-        Direction::Reverse => Source::Reverse(Box::new(ReverseScanner::new(gateway, caller, scan))),
+    let reverse = wanted.range.direction == Direction::Reverse;
+    let by_queries = |query: v1::Query| {
+        Source::Queries(Box::new(QueryScanner::new(gateway, caller.clone(), v1::Query { reverse, ..query })))
+    };
+    let mut source = match snapshot {
+        Some(snapshot) => by_queries(snapshot.bind(scan.into_query())),
+        None if reverse => by_queries(scan.into_query()),
+        None => Source::Shards(Box::new(Scanner::new(gateway, caller.clone(), scan)?)),
     };
     // The first page before the answer begins: what refuses the whole scan shall be its status.
     let first = source.next_page(wanted.page_size(0)).await?;
     if form == JSON {
         let response = page(gateway.runtime(), &wanted, &source, &first).await;
-        if let (Source::Forward(scanner), false) = (source, first.more) {
+        if let (Source::Shards(scanner), false) = (source, first.more) {
             scanner.release();
         }
         return Ok(response);

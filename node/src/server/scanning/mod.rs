@@ -10,7 +10,7 @@
 //! goes on from the next key as of a later entry, and says so. Shards are read at different moments, so a key that is
 //! there during the whole scan is found once, and what a single batch wrote to one shard is seen whole or not at all.
 
-mod reverse;
+mod queries;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -28,7 +28,7 @@ use krita_proto::routing::{KEY_BYTES_MAX, RangeDigest};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-pub(crate) use self::reverse::ReverseScanner;
+pub(crate) use self::queries::QueryScanner;
 use crate::access::{Caller, events};
 use crate::base::failure::Failure;
 use crate::base::shares::{ScanMemory, ScanSlot};

@@ -36,6 +36,7 @@ mod patch;
 pub(super) mod query;
 mod rules;
 pub(super) mod scan;
+pub(super) mod snapshots;
 pub(super) mod watch;
 
 /// Parses a request body, which must be a JSON object. The error gives the line and column, followed by `advice`.

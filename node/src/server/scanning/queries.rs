@@ -1,5 +1,5 @@
-//! A scan in descending order, as a sequence of queries without a filter. It pins nothing: each query reads the
-//! current state. To resume, make a new scanner whose range ends at the last key.
+//! A scan as a sequence of queries without a filter, for descending order and for snapshots. It pins nothing: each
+//! query reads the current state, or the snapshot. To resume, make a new scanner for the rest of the range.
 
 use std::rc::Rc;
 
@@ -11,8 +11,8 @@ use crate::access::Caller;
 use crate::base::failure::Failure;
 use crate::server::gateway::Gateway;
 
-/// A running scan in descending order.
-pub(crate) struct ReverseScanner<R: Runtime> {
+/// A running scan by queries.
+pub(crate) struct QueryScanner<R: Runtime> {
     gateway: Rc<Gateway<R>>,
     caller: Caller,
     /// The next request.
@@ -20,19 +20,24 @@ pub(crate) struct ReverseScanner<R: Runtime> {
     is_stale: bool,
 }
 
-impl<R: Runtime> ReverseScanner<R> {
-    /// Begins a scan. Its first page authorizes it.
-    pub(crate) fn new(gateway: &Rc<Gateway<R>>, caller: Caller, range: ScanRange) -> Self {
-        let output = if range.keys_only { v1::QueryOutput::Keys } else { v1::QueryOutput::Values };
-        let query = v1::Query {
-            start: range.start,
-            end: range.end,
-            reverse: true,
+impl ScanRange {
+    /// The query that returns this range in ascending order.
+    pub(crate) fn into_query(self) -> v1::Query {
+        let output = if self.keys_only { v1::QueryOutput::Keys } else { v1::QueryOutput::Values };
+        v1::Query {
+            start: self.start,
+            end: self.end,
             output: output as i32,
-            consistency: range.consistency as i32,
-            timeout_ms: range.timeout_ms,
+            consistency: self.consistency as i32,
+            timeout_ms: self.timeout_ms,
             ..Default::default()
-        };
+        }
+    }
+}
+
+impl<R: Runtime> QueryScanner<R> {
+    /// Begins a scan. Its first page authorizes it.
+    pub(crate) fn new(gateway: &Rc<Gateway<R>>, caller: Caller, query: v1::Query) -> Self {
         Self { gateway: gateway.clone(), caller, query, is_stale: false }
     }
 
