@@ -175,7 +175,7 @@ impl<R: Runtime> Core<R> {
         let patcher = Patcher::new(&handles);
         let idempotency = Rc::new(IdempotencyRecords::new(&handles, replication.disk_space.clone()));
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
-        let transfers = Rc::new(Transfers::new(&handles));
+        let transfers = Rc::new(Transfers::new(&handles, replication.disk_space.clone()));
         let transfer_driver = Rc::new(TransferDriver::new(&handles));
         let cluster = ClusterServices::new(&handles, memory.clone());
         let history = HistoryComponents::prepare(&handles);

@@ -6,8 +6,9 @@
 //!      8    12  position in the journal: log index (8) and ordinal (4)
 //!     20     8  keys sent
 //!     28     8  bytes sent
-//!     36     1  part: 1 = keys, 2 = history, 3 = journal, 4 = sessions, 5 = complete, 6 = idempotency records
-//!     37     -  for keys, history, sessions and records: where that part continues
+//!     36     1  1 if the source has sealed, else 0
+//!     37     1  part: 1 = keys, 2 = history, 3 = journal, 4 = sessions, 5 = complete, 6 = idempotency records
+//!     38     -  for keys, history, sessions and records: where that part continues
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -17,7 +18,7 @@ use crate::machine::ownership::journal::JournalPosition;
 use crate::machine::receipts::RecordKey;
 use crate::machine::sessions::SessionCursor;
 
-const HEADER_BYTES: usize = 37;
+const HEADER_BYTES: usize = 38;
 
 const KEYS: u8 = 1;
 const HISTORY: u8 = 2;
@@ -34,6 +35,8 @@ pub(super) struct Cursor {
     pub(super) journal: JournalPosition,
     pub(super) keys: u64,
     pub(super) bytes: u64,
+    /// The source had sealed the range when it sent the last import.
+    pub(super) is_sealed: bool,
     pub(super) part: Part,
 }
 
@@ -57,7 +60,7 @@ impl Cursor {
     /// The start of a copy, for a leader that has applied its log through `applied`. The copy contains those changes.
     pub(super) fn start(term: Term, applied: Index) -> Self {
         let journal = JournalPosition { index: applied.next().0, ordinal: 0 };
-        Self { term, journal, keys: 0, bytes: 0, part: Part::Keys(Bytes::new()) }
+        Self { term, journal, keys: 0, bytes: 0, is_sealed: false, part: Part::Keys(Bytes::new()) }
     }
 
     /// Whether a forced recovery has discarded entries that the cursor depends on: either changes of the source that
@@ -73,6 +76,7 @@ impl Cursor {
         out.put_u32_le(self.journal.ordinal);
         out.put_u64_le(self.keys);
         out.put_u64_le(self.bytes);
+        out.put_u8(self.is_sealed.into());
         let mut put_part = |number, from: &[u8]| {
             out.put_u8(number);
             out.put_slice(from);
@@ -93,7 +97,7 @@ impl Cursor {
         let mut header = encoded.get(..HEADER_BYTES)?;
         let term = Term(header.get_u64_le());
         let journal = JournalPosition { index: header.get_u64_le(), ordinal: header.get_u32_le() };
-        let (keys, bytes) = (header.get_u64_le(), header.get_u64_le());
+        let (keys, bytes, is_sealed) = (header.get_u64_le(), header.get_u64_le(), header.get_u8() != 0);
         let part = match (header.get_u8(), encoded.slice(HEADER_BYTES..)) {
             (KEYS, from) => Part::Keys(from),
             (HISTORY, from) => Part::History(from),
@@ -103,7 +107,7 @@ impl Cursor {
             (COMPLETE, _) => Part::Complete,
             _ => return None,
         };
-        Some(Self { term, journal, keys, bytes, part })
+        Some(Self { term, journal, keys, bytes, is_sealed, part })
     }
 }
 
@@ -119,7 +123,8 @@ mod tests {
         for part in
             [Part::Keys(from.clone()), Part::History(from), records, Part::Journal, sessions, Part::Complete]
         {
-            let cursor = Cursor { keys: 7, bytes: 900, part, ..Cursor::start(Term(3), Index(41)) };
+            let cursor =
+                Cursor { keys: 7, bytes: 900, is_sealed: true, part, ..Cursor::start(Term(3), Index(41)) };
             let encoded = cursor.encode();
             assert_eq!(Cursor::decode(&encoded), Some(cursor));
             assert!((0..HEADER_BYTES).all(|length| Cursor::decode(&encoded.slice(..length)).is_none()));

@@ -29,6 +29,7 @@ use crate::machine::ownership::Stage;
 use crate::metrics::CoreMetrics;
 use crate::peers::Peers;
 use crate::replica::Replica;
+use crate::replication::disk_space::DiskSpaceMonitor;
 use crate::transfer::leader::Leader;
 use crate::transfer::sender::Sender;
 use crate::transfer::upkeep::Reset;
@@ -61,6 +62,7 @@ pub(crate) struct Transfers<R: Runtime> {
     meta: Rc<MetaView>,
     peers: Rc<Peers<R>>,
     metrics: Rc<CoreMetrics>,
+    disk_space: Rc<DiskSpaceMonitor<R>>,
     /// The shards that have a task.
     working: RefCell<BTreeSet<u32>>,
 }
@@ -73,7 +75,7 @@ enum Work {
 }
 
 impl<R: Runtime> Transfers<R> {
-    pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
+    pub(crate) fn new(handles: &Handles<'_, R>, disk_space: Rc<DiskSpaceMonitor<R>>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),
@@ -83,6 +85,7 @@ impl<R: Runtime> Transfers<R> {
             meta: handles.meta.clone(),
             peers: handles.peers.clone(),
             metrics: handles.metrics.clone(),
+            disk_space,
             working: RefCell::default(),
         }
     }

@@ -343,6 +343,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         let cursor = Cursor {
             keys: cursor.keys.saturating_add(keys),
             bytes: cursor.bytes.saturating_add(bytes),
+            is_sealed: self.sealed_at.is_some(),
             ..cursor
         };
         let (action, puts) = batch.finish(sequence, cursor.encode());

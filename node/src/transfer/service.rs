@@ -19,6 +19,7 @@ use crate::replica::Replica;
 use crate::replica::responder::Responder;
 use crate::replica::transfer::{Drain, TransferRequest};
 use crate::transfer::Transfers;
+use crate::transfer::cursor::Cursor;
 use crate::transfer::leader::{Leader, deposed};
 use crate::transfer::remote::poll_duration;
 
@@ -113,6 +114,7 @@ async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Inst
     let command = command.map_err(|error| Failure::invalid(error.to_string()))?;
     let step = command.transfer().filter(|step| step.shard == leader.shard());
     let step = step.ok_or_else(|| Failure::invalid("the command must be a transfer step for this shard"))?;
+    check_disk_space(leader, &step.action)?;
     let is_take_over = matches!(step.action, TransferAction::TakeOver(_));
     if is_take_over {
         drain(leader, step.id).await?;
@@ -127,6 +129,16 @@ async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Inst
         leader.change(|replica| replica.set_drain(None))?;
     }
     Ok(())
+}
+
+/// Rejects an import like any put while disks are full. After the seal, the range is unavailable until the few
+/// remaining imports are committed, so those may use the reserve.
+fn check_disk_space<R: Runtime>(leader: &Leader<R>, action: &TransferAction) -> Result<(), Failure> {
+    let TransferAction::Import(import) = action else { return Ok(()) };
+    if Cursor::decode(&import.cursor).is_some_and(|cursor| cursor.is_sealed) {
+        return Ok(());
+    }
+    leader.inspect(|replica, _| leader.transfers.disk_space.rejection_of_values(replica))?.map_or(Ok(()), Err)
 }
 
 /// Rejects new range locks and freezes on a target, and waits briefly for the existing ones to end.

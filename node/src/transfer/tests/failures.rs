@@ -1,10 +1,14 @@
-//! Leader changes, cancellations and forced recoveries during a transfer.
+//! Leader changes, cancellations, full disks and forced recoveries during a transfer.
 
+use krita_engine::Headroom;
+use krita_proto::error::ErrorCode;
 use krita_raft::Index;
 
 use super::*;
 use crate::machine::command::transfer::{ImportBatch, TransferAction, TransferId, TransferStep};
+use crate::peers::room::Room;
 use crate::transfer::cursor::Cursor;
+use crate::transfer::remote::Remote;
 
 impl Fixture {
     /// Commits a step that no component has ordered.
@@ -91,6 +95,35 @@ fn a_deposed_leader_does_not_continue_the_cursor_of_its_successor() {
         fixture.shift_from(Cursor::start(Term(term.0 + 1), Index(1_000))).await;
         fixture.sleep(5 * SECOND).await;
         assert!(matches!(fixture.ownership(2).stage(), Stage::Importing(incoming) if incoming.imports == 1));
+    });
+}
+
+#[test]
+fn a_full_target_rejects_imports_before_the_seal() {
+    run(async |fixture| {
+        let cursor = Cursor::start(Term(1), Index(1));
+        let job = fixture.shift_from(cursor.clone()).await;
+        fixture.context.peers.set_own_room(Room { headroom: Headroom::Full, free_bytes: 0 });
+        let (import, puts) = ImportBatch::default().finish(1, cursor.encode());
+        let target = Remote { host: &fixture, shard: 2, id: TransferId(job.0) };
+        assert_eq!(target.commit(2, import, puts).await.unwrap_err().code, ErrorCode::ResourceExhausted);
+    });
+}
+
+#[test]
+fn a_sealed_range_is_handed_over_to_a_full_target() {
+    run(async |fixture| {
+        fixture.fill(100).await;
+        let transaction = fixture.lock(1, moving_key()).await;
+        let job = fixture.shift(1, QUARTER);
+        fixture.wait_until(|| fixture.phase(1) == "waiting for locks").await;
+        fixture.fault.set(Fault::Lost(2));
+        fixture.unlock(1, transaction).await;
+        fixture.wait_until(|| fixture.is_sealed(1)).await;
+        fixture.context.peers.set_own_room(Room { headroom: Headroom::Full, free_bytes: 0 });
+        fixture.fault.set(Fault::None);
+        assert_eq!(fixture.end_of(job).await, JobState::Done);
+        fixture.assert_intact(2).await;
     });
 }
 
