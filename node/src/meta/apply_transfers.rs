@@ -1,9 +1,12 @@
 //! Applies the commands that split and merge shards: starting a transfer, switching the ring, and removing an emptied
 //! shard. Transfers are cancelled and finished like other jobs, in `apply_jobs`.
 
+use std::collections::BTreeSet;
+
 use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange, slice_at};
 
 use crate::meta::job::{JobKind, JobState};
+use crate::meta::map::Shard;
 use crate::meta::refusal::{Effect, Outcome, Refusal};
 use crate::meta::settings::Setting;
 use crate::meta::state::{MetaState, new_job};
@@ -11,6 +14,9 @@ use crate::meta::transfer::{
     PastTransfer, RECENT_TRANSFERS_MAX, StartTransfer, Transfer, TransferKind, TransferPhase, TransferPlan,
 };
 use crate::meta::types::{JOBS_RUNNING_MAX, JobNumber, MAP_SHARDS_MAX, META_SHARD, ShardNumber, Version};
+
+/// A split chooses its target's number among at most this many.
+const NUMBERS_TRIED_MAX: u32 = 64;
 
 impl MetaState {
     /// The transfers that have not ended, by job number.
@@ -41,10 +47,8 @@ impl MetaState {
             TransferPlan::Split { position, node } => {
                 let (_, upper) = self.divide(source, owned, position)?;
                 self.check_receiver(source, node)?;
-                if self.map.next_number().0 as usize >= MAP_SHARDS_MAX {
-                    return Err(Refusal::Full("shard numbers, which are never reused"));
-                }
-                (TransferKind::Split, self.map.next_number(), upper)
+                let full = Refusal::Full("shard numbers, which are never reused");
+                (TransferKind::Split, self.number_for_split().ok_or(full)?, upper)
             }
             TransferPlan::Merge { target, expected } => {
                 self.transferable_range(target, expected)?.join(owned).ok_or(not_adjacent)?;
@@ -66,7 +70,7 @@ impl MetaState {
     pub(super) fn start_transfer(&mut self, at: Version, start: &StartTransfer) -> Outcome {
         let transfer = self.planned_transfer(start)?;
         if let TransferPlan::Split { node, .. } = start.plan {
-            self.map.add_shard(node);
+            self.map.add_shard(transfer.target, node);
         }
         let owned = self.map.range_of(transfer.source).expect("the source owns the range");
         // Keys are spread evenly. The product is below 2^128, and the quotient is at most the source's size.
@@ -195,6 +199,22 @@ impl MetaState {
                 target.is_some_and(|owned| owned.covers(range))
             }
         }
+    }
+
+    /// The lowest unused number that puts a new shard on the cores with the fewest shards; `None` if none is left.
+    ///
+    /// A node derives a shard's core from its number, modulo its cores. Until a merge, no number is skipped.
+    fn number_for_split(&self) -> Option<ShardNumber> {
+        let core_counts: BTreeSet<u32> = self.members().map(|member| member.node.cores).collect();
+        let is_in_use = |shard: &Shard| shard.arc_start.is_some() || shard.transfer.is_some();
+        let sharing = |number: &u32| {
+            let others = self.map.shards().filter(|(_, shard)| is_in_use(shard));
+            let shared =
+                |other: u32| core_counts.iter().filter(|cores| other % *cores == number % *cores).count();
+            others.map(|(other, _)| shared(other.0)).sum::<usize>()
+        };
+        let (first, tried) = (self.map.next_number().0, core_counts.last()?.min(&NUMBERS_TRIED_MAX));
+        (first..(first + tried).min(MAP_SHARDS_MAX as u32)).min_by_key(sharing).map(ShardNumber)
     }
 
     /// The range of a shard that is free to take part in a transfer.

@@ -186,7 +186,7 @@ pub struct ShardMap {
     pub(crate) epoch: u64,
     /// Includes the meta group. All numbers are below `next_number`.
     shards: BTreeMap<ShardNumber, Shard>,
-    /// The number of the next shard that a split creates. Numbers are never reused.
+    /// The lowest number that a split may assign. Numbers are never reused, and a skipped one counts as removed.
     next_number: ShardNumber,
     /// Derived from `shards`.
     ring: Arc<Ring>,
@@ -237,7 +237,7 @@ impl ShardMap {
         self.shards.keys().copied().skip(1)
     }
 
-    /// The number that the next split assigns. This map knows nothing about it, or about higher numbers.
+    /// The lowest number that a split may assign. This map knows nothing about it, or about higher numbers.
     pub fn next_number(&self) -> ShardNumber {
         self.next_number
     }
@@ -281,14 +281,13 @@ impl ShardMap {
     }
 
     /// Adds a shard that owns nothing, with one voter on `node`.
-    pub(crate) fn add_shard(&mut self, node: NodeNumber) -> ShardNumber {
-        let number = self.next_number;
+    pub(crate) fn add_shard(&mut self, number: ShardNumber, node: NodeNumber) {
+        assert!(number >= self.next_number, "numbers are never reused");
         let id = replica_id(number, node, 0);
         let shard = Shard::new(None, vec![Replica { id, role: Role::Voter }], id);
         self.shards.insert(number, Shard { first_node: Some(node), ..shard });
         self.next_number = ShardNumber(number.0 + 1);
         self.epoch += 1;
-        number
     }
 
     /// Reassigns `range`, which must be all or one end of the source's, and adjacent to the target's, if any.

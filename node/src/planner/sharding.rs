@@ -154,27 +154,45 @@ impl<'a> Policy<'_, 'a> {
         let width = |pair: &[(usize, HashRange)]| pair[0].1.width() + pair[1].1.width();
         let mut pairs: Vec<_> = owners.windows(2).filter(|pair| self.is_small(pair)).collect();
         pairs.sort_by_key(|pair| width(pair));
-        let narrowest = pairs.first().map_or(0, |pair| width(pair));
+        let (narrowest, mut emptied) = (pairs.first().map_or(0, |pair| width(pair)), Vec::new());
         // As in `split_widest`, a much wider pair does not overtake one that has to wait.
         for pair in pairs.into_iter().filter(|pair| 2 * width(pair) <= 3 * narrowest) {
-            let (source, target) = match pair[0].1.width() < pair[1].1.width() {
-                true => (pair[0].0, pair[1].0),
-                false => (pair[1].0, pair[0].0),
-            };
             let ready = |place: usize| {
                 let known = self.table.statistics(place).filter(|_| self.table.may_move(place));
                 known.filter(|known| known.measured_ms() >= MERGE_MEASURED_MS)
             };
-            let (Some(known), Some(_)) = (ready(source), ready(target)) else { continue };
+            let (Some(lower), Some(upper)) = (ready(pair[0].0), ready(pair[1].0)) else { continue };
             if self.count <= self.wanted || self.slots == 0 {
                 break;
             }
+            // Replicas do not change cores, so the shard on the emptier cores stays. Otherwise the wider one does.
+            let rank = |(place, range): (usize, HashRange)| {
+                (Reverse(self.sharing_cores(place, &emptied)), range.width())
+            };
+            let (source, target, known) = match rank(pair[0]) < rank(pair[1]) {
+                true => (pair[0].0, pair[1].0, lower),
+                false => (pair[1].0, pair[0].0, upper),
+            };
             let (number, expected) = (self.table.shard_number(target), self.table.shard(target).version);
             let plan = TransferPlan::Merge { target: number, expected };
             if self.table.transfer(source, plan, TransferCause::Idle, known.bytes) {
                 (self.count, self.slots) = (self.count - 1, self.slots - 1);
+                emptied.push(source);
             }
         }
+    }
+
+    /// How many replicas will share a core with those of a shard, once the `emptied` shards are gone.
+    fn sharing_cores(&self, place: usize, emptied: &[usize]) -> usize {
+        let table = &*self.table;
+        let stays =
+            |other: &usize| table.places[*other].footprint.range.is_some() && !emptied.contains(other);
+        let on_node = |at: &u32| {
+            let Some(core) = table.core_of(place, *at) else { return 0 };
+            let held = table.held[*at as usize].iter().map(|other| *other as usize);
+            held.filter(stays).filter(|other| table.core_of(*other, *at) == Some(core)).count()
+        };
+        table.places[place].holders.iter().map(on_node).sum()
     }
 
     /// Whether the shards together are below a quarter of both limits, as far as they are measured.

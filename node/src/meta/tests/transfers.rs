@@ -156,6 +156,25 @@ fn removed_number_is_never_reused() {
 }
 
 #[test]
+fn split_skips_the_numbers_of_crowded_cores() {
+    let mut state = automatic(4);
+    for number in 1..=3 {
+        let expected = state.member(NodeNumber(number)).unwrap().version;
+        let node = NodeDescription { cores: 4, ..description(number) };
+        apply(&mut state, &Command::UpdateMember { number: NodeNumber(number), expected, node }).unwrap();
+    }
+    merge(&mut state, 3, 2).unwrap();
+    complete(&mut state);
+    for (source, position) in [(2, 32), (1, 8)] {
+        split_at(&mut state, source, after(position), 1).unwrap();
+        complete(&mut state);
+    }
+    assert_eq!(layout(&state), [(1, 0), (8, 8), (2, 16), (7, 32), (4, 48)]);
+    assert!(state.map().is_removed(ShardNumber(5)));
+    assert_eq!(MetaState::decode(&state.encode()), Ok(state));
+}
+
+#[test]
 fn shift_moves_the_end_that_adjoins_the_target() {
     let mut state = automatic(3);
     assert!(shift(&mut state, 1, after(5), 3).is_err());

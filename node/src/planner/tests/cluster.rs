@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::meta::tests::{apply, description, formed, join};
 use crate::meta::{
-    Command, Effect, JobKind, JobState, META_SHARD, MemberState, MetaState, NodeNumber, Setting,
+    Command, Effect, JobKind, JobState, META_SHARD, MemberState, MetaState, NodeNumber, Setting, ShardNumber,
 };
 use crate::planner::quota::{Holder, SCALE, shares, zone_replicas_max};
 use crate::planner::{Finding, Input, NodeView, Observed, Plan, Step, plan};
@@ -15,6 +15,8 @@ pub(super) struct Cluster {
     pub(super) observed: Observed,
     pub(super) now_ms: u64,
     pub(super) watched_ms: u64,
+    /// Every node assigns shards to so many cores in turn; `None`: the planner does not know their cores.
+    pub(super) cores: Option<u32>,
 }
 
 /// What settling took.
@@ -41,6 +43,7 @@ impl Cluster {
             observed: Observed::default(),
             now_ms: 1_000_000,
             watched_ms: u64::MAX,
+            cores: None,
         };
         for number in 1..=nodes {
             cluster.describe(number, "", 1);
@@ -102,7 +105,8 @@ impl Cluster {
     pub(super) fn plan(&self) -> Plan {
         let (state, nodes, observed) = (&self.state, &self.views, &self.observed);
         let Self { now_ms, watched_ms, .. } = *self;
-        plan(&Input { state, nodes, observed, now_ms, watched_ms, steps_max: 4096, core_of: None })
+        let core_of = |shard: ShardNumber, _: NodeNumber| self.cores.map(|cores| (shard.0 % cores) as u16);
+        plan(&Input { state, nodes, observed, now_ms, watched_ms, steps_max: 4096, core_of: Some(&core_of) })
     }
 
     /// Plans and carries out, until the plan is silent.

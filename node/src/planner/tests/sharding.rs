@@ -1,6 +1,6 @@
 //! Automatic splits, merges and shifts, and the balance of unequal shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
@@ -38,7 +38,11 @@ struct Model {
 
 impl Model {
     fn new(nodes: u32, cores: u32) -> Self {
-        let mut cluster = Cluster::new(nodes, 64, 3);
+        Self::of(Cluster::new(nodes, 64, 3), cores)
+    }
+
+    fn of(mut cluster: Cluster, cores: u32) -> Self {
+        let nodes = cluster.state.members().count() as u32;
         raise_feature(&mut cluster.state);
         cluster.set(Setting::AutoShard, 1);
         let (keys, causes, findings) = Default::default();
@@ -215,6 +219,16 @@ fn the_shard_count_follows_the_cores_from_one_node_to_five_and_back() {
     model.cluster.set(Setting::ReplicationFactor, 1);
     model.resize(1);
     assert_eq!(model.shards(), 2);
+}
+
+#[test]
+fn merges_leave_a_shard_on_each_core() {
+    for cores in [2, 4] {
+        let model = Model::of(Cluster { cores: Some(cores), ..Cluster::new(1, 64, 3) }, cores);
+        let shards = model.cluster.state.map().ring().shards();
+        let used: BTreeSet<u32> = shards.map(|(shard, _)| shard % cores).collect();
+        assert_eq!([model.shards(), used.len()], [cores as usize; 2]);
+    }
 }
 
 #[test]
