@@ -4,17 +4,34 @@ use krita_net::http::{OutgoingBody, Response, StatusCode};
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
-use super::answer;
+use super::answer::{self, BYTES};
 use super::bodies::error::ErrorBody;
 use super::routes::{Access, Answer, Content, Kind, Location, Operation, Parameter, routes};
 use crate::machine::versions::VERSION_MAX;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(JsonSchema)]
 #[schemars(rename = "Anything")]
 pub(crate) struct Document(#[schemars(with = "Map<String, Value>")] Value);
+
+impl Serialize for Document {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        BytesFirst(&self.0).serialize(serializer)
+    }
+}
+
+/// Lists raw bytes as the first media type. Generated clients send no `Accept` header, and expect the first type.
+struct BytesFirst<'a>(&'a Value);
+
+impl Serialize for BytesFirst<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Value::Object(object) = self.0 else { return self.0.serialize(serializer) };
+        let (bytes, others): (Vec<_>, Vec<_>) = object.iter().partition(|(name, _)| name.as_str() == BYTES);
+        serializer.collect_map(bytes.into_iter().chain(others).map(|(name, value)| (name, BytesFirst(value))))
+    }
+}
 
 /// `GET /v1/openapi.json`.
 pub(crate) fn answer() -> Response<OutgoingBody> {
@@ -47,17 +64,54 @@ impl Schemas {
             let known = schemas.entry(&name).or_insert_with(|| schema.clone());
             assert_eq!(*known, schema, "{name} must have the same schema in requests and responses");
         }
+        name_operations(&mut schemas);
         schemas
     }
 }
 
-/// schemars names Rust's integer types, but code generators know only `int32`, which is their default, and `int64`.
+/// Gives the forms of a batch operation names of their own, such as `PutOperation` for `{"op": "put", ...}` and
+/// `PutFields` for the object in `{"put": {...}}`. Code generators fail on objects that are nested in a union.
+fn name_operations(schemas: &mut Map<String, Value>) {
+    let mut named = Vec::new();
+    for form in schemas["Operation"]["oneOf"].as_array_mut().expect("an enum's schema is a oneOf") {
+        let (name, schema) = match form.pointer("/properties/op/const").and_then(Value::as_str) {
+            Some(operation) => (format!("{}Operation", camel_case(operation)), form),
+            None => {
+                let fields = form["properties"].as_object_mut().and_then(|fields| fields.iter_mut().next());
+                let (operation, fields) = fields.expect("a nested form has one field");
+                (format!("{}Fields", camel_case(operation)), fields)
+            }
+        };
+        let reference = json!({ "$ref": format!("#/components/schemas/{name}") });
+        named.push((name, std::mem::replace(schema, reference)));
+    }
+    for (name, schema) in named {
+        let known = schemas.insert(name, schema);
+        assert!(known.is_none(), "the name of an operation's schema is taken");
+    }
+}
+
+fn camel_case(name: &str) -> String {
+    name.split('_').map(|word| word[..1].to_ascii_uppercase() + &word[1..]).collect()
+}
+
+/// schemars names Rust's integer types, but code generators know only `int32` and `int64`.
 fn use_openapi_integer_format(schema: &mut Schema) {
-    match schema.get("format").and_then(Value::as_str) {
-        Some("uint64") => schema.insert("format".to_owned(), json!("int64")),
-        Some("uint32") => schema.remove("format"),
-        _ => None,
-    };
+    if schema.as_object().is_some_and(is_integer) {
+        let format = integer_format(schema.get("maximum").and_then(Value::as_u64).unwrap_or(u64::MAX));
+        schema.insert("format".to_owned(), json!(format));
+    }
+}
+
+fn is_integer(schema: &Map<String, Value>) -> bool {
+    match schema.get("type") {
+        Some(Value::Array(types)) => types.iter().any(|name| name == "integer"),
+        other => other.is_some_and(|name| name == "integer"),
+    }
+}
+
+fn integer_format(maximum: u64) -> &'static str {
+    if i32::try_from(maximum).is_ok() { "int32" } else { "int64" }
 }
 
 /// Removes the line breaks of a doc comment.
@@ -142,10 +196,9 @@ fn parameter_object(parameter: &Parameter) -> Value {
     let schema = match parameter.kind {
         Kind::Text { least, most } => json!({ "type": "string", "minLength": least, "maxLength": most }),
         Kind::Pattern(pattern, least) => json!({ "type": "string", "pattern": pattern, "minLength": least }),
-        Kind::Number { least, most } if i32::try_from(most).is_err() => {
-            json!({ "type": "integer", "format": "int64", "minimum": least, "maximum": most })
+        Kind::Number { least, most } => {
+            json!({ "type": "integer", "format": integer_format(most.into()), "minimum": least, "maximum": most })
         }
-        Kind::Number { least, most } => json!({ "type": "integer", "minimum": least, "maximum": most }),
         Kind::LargeNumber => {
             json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": VERSION_MAX })
         }
@@ -164,9 +217,13 @@ fn parameter_object(parameter: &Parameter) -> Value {
 
 fn content(content: &[Content], generator: &mut SchemaGenerator) -> Value {
     let media_types = content.iter().map(|Content { media_type, schema }| {
-        // In OpenAPI 3.1, raw bytes have no schema.
-        let object = schema.map_or_else(|| json!({}), |schema| json!({ "schema": schema(generator) }));
-        ((*media_type).to_owned(), object)
+        // Code generators need a schema for raw bytes, and `{}` instead of `true` for any JSON value.
+        let schema = match schema {
+            Some(schema) => Value::Object(schema(generator).ensure_object().clone()),
+            None if *media_type == BYTES => json!({ "type": "string", "format": "binary" }),
+            None => return ((*media_type).to_owned(), json!({})),
+        };
+        ((*media_type).to_owned(), json!({ "schema": schema }))
     });
     Value::Object(media_types.collect())
 }
@@ -255,14 +312,26 @@ mod tests {
         }
     }
 
+    /// Checks every integer below `value`, and returns how many there are.
+    fn check_integers(value: &Value) -> usize {
+        match value {
+            Value::Object(schema) if is_integer(schema) => {
+                let fits_32_bits =
+                    value["maximum"].as_f64().is_some_and(|maximum| maximum <= f64::from(i32::MAX));
+                assert_eq!(value["format"], if fits_32_bits { "int32" } else { "int64" }, "{value}");
+                1
+            }
+            Value::Object(object) => object.values().map(check_integers).sum(),
+            Value::Array(values) => values.iter().map(check_integers).sum(),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => 0,
+        }
+    }
+
     #[test]
-    fn integers_with_64_bits_have_the_format_int64() {
+    fn every_integer_has_a_format_that_holds_its_values() {
         let document = document();
-        let schemas = &document["components"]["schemas"];
-        assert_eq!(schemas["Item"]["properties"]["version"]["format"], "int64");
-        assert_eq!(schemas["PutBody"]["properties"]["if_version"]["format"], "int64");
-        assert_eq!(schemas["Cluster"]["properties"]["log_time_ms"]["format"], "int64");
-        assert!(!document.to_string().contains(r#""format":"uint"#));
+        assert!(check_integers(&document) > 200);
+        assert_eq!(document["components"]["schemas"]["Item"]["properties"]["version"]["format"], "int64");
     }
 
     #[test]

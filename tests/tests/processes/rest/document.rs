@@ -184,6 +184,8 @@ fn every_answer_is_as_it_says(cluster: &Cluster, checker: &Path, directory: &Pat
     command.args(["--exclude-operation-id", "deleteRange"]);
     // Random locks would make the other writes wait for their leases.
     command.args(["--exclude-operation-id", "readForUpdate"]);
+    // Each snapshot would block writes, and stay open.
+    command.args(["--exclude-operation-id", "openSnapshot"]);
     // Its response never ends; `watches` tests it.
     command.args(["--exclude-operation-id", "watch"]);
     command.args(["--phases", "coverage,fuzzing", "--generation-deterministic", "--no-shrink", "--no-color"]);
@@ -215,7 +217,7 @@ negative_data_rejection.expected-statuses = [400, 401, 404, 405, 406, 409, 412, 
 # Headers whose schema is a pattern are drawn cut short (`"1` for `"1"`), against that pattern; and a cursor is
 # opaque: one that is drawn is none. Nor do keys and their encoding, or prefixes and rights, always go together.
 [[operations]]
-include-path-regex = "^/v1/(json|query|count|indexes)"
+include-path-regex = "^/v1/(json|query|count|indexes|snapshots)"
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]

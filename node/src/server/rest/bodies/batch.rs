@@ -311,31 +311,14 @@ pub(crate) struct BatchResults<'a> {
     pub(crate) results: Vec<OperationResult<'a>>,
 }
 
+// A generated client takes the first variant whose required fields are present, so the most specific ones come first.
 #[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
 #[schemars(rename = "Result", deny_unknown_fields)]
 pub(crate) enum OperationResult<'a> {
-    // Also an add that does not return its sum.
-    Put {
+    Failed {
         shard: Shard,
-        version: Version,
-    },
-    // A write or a check in an atomic batch.
-    Committed {
-        /// Shard of the key; 0 for a range check, which covers all shards.
-        shard: u32,
-    },
-    Delete {
-        shard: Shard,
-        existed: bool,
-    },
-    NotFound {
-        shard: Shard,
-        #[schemars(extend("const" = false))]
-        found: bool,
-        version: Version,
-        #[serde(flatten)]
-        stale: Option<Stale>,
+        error: ErrorDetail,
     },
     Found {
         shard: Shard,
@@ -351,9 +334,13 @@ pub(crate) enum OperationResult<'a> {
         #[serde(flatten)]
         stale: Option<Stale>,
     },
-    Failed {
+    NotFound {
         shard: Shard,
-        error: ErrorDetail,
+        #[schemars(extend("const" = false))]
+        found: bool,
+        version: Version,
+        #[serde(flatten)]
+        stale: Option<Stale>,
     },
     Sum {
         shard: Shard,
@@ -365,6 +352,20 @@ pub(crate) enum OperationResult<'a> {
         shard: Shard,
         existed: bool,
         version: Version,
+    },
+    Delete {
+        shard: Shard,
+        existed: bool,
+    },
+    // Also an add that does not return its sum.
+    Put {
+        shard: Shard,
+        version: Version,
+    },
+    // A write or a check in an atomic batch.
+    Committed {
+        /// Shard of the key; 0 for a range check, which covers all shards.
+        shard: u32,
     },
 }
 

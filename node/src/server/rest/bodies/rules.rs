@@ -1,5 +1,7 @@
 //! Schema transforms for the rules that span several fields of a request, which a Rust type cannot express.
 //! `encoding` and `condition` enforce these rules. A field that is null counts as omitted.
+//!
+//! The rules are stated as `not`, which code generators ignore. They would take an `allOf` for inheritance.
 
 use krita_proto::routing::KEY_BYTES_MAX;
 use schemars::Schema;
@@ -60,7 +62,7 @@ pub(super) fn expiry(schema: &mut Schema) {
 
 /// A touch has exactly one of `ttl` and `persist`.
 pub(super) fn touch(schema: &mut Schema) {
-    add_rule(schema, json!({ "oneOf": [has_ttl(), is_true("persist")] }));
+    forbid(schema, json!({ "not": { "oneOf": [has_ttl(), is_true("persist")] } }));
 }
 
 fn has_ttl() -> Value {
@@ -72,18 +74,18 @@ fn is_true(name: &str) -> Value {
 }
 
 fn exactly_one(schema: &mut Schema, name: &str) {
-    add_rule(schema, json!({ "oneOf": [is_set(name), is_set(&format!("{name}_base64"))] }));
+    forbid(schema, json!({ "not": { "oneOf": [is_set(name), is_set(&format!("{name}_base64"))] } }));
 }
 
 fn not_both(schema: &mut Schema, first: Value, second: Value) {
-    add_rule(schema, json!({ "not": { "allOf": [first, second] } }));
+    forbid(schema, json!({ "allOf": [first, second] }));
 }
 
 fn is_set(name: &str) -> Value {
-    json!({ "required": [name], "properties": { name: { "type": ["string", "integer"] } } })
+    json!({ "required": [name], "properties": { name: { "type": ["string", "number"] } } })
 }
 
-fn add_rule(schema: &mut Schema, rule: Value) {
-    let rules = schema.ensure_object().entry("allOf").or_insert_with(|| json!([]));
-    rules.as_array_mut().expect("allOf is an array").push(rule);
+fn forbid(schema: &mut Schema, violation: Value) {
+    let not = schema.ensure_object().entry("not").or_insert_with(|| json!({ "anyOf": [] }));
+    not["anyOf"].as_array_mut().expect("anyOf is an array").push(violation);
 }
