@@ -119,6 +119,41 @@ def test_put_get_delete_through_every_node():
             assert gone.existed and not get(STUB, key).found
 
 
+def test_a_snapshot_is_read_through_every_node():
+    put(STUB, b"grpc/frozen/a", b"1")
+    STUB.Delete(data_pb2.Delete(key=b"grpc/frozen/b"), metadata=AUTHORIZED)
+    snapshot = STUB.OpenSnapshot(service_pb2.SnapshotOpen(prefix=b"grpc/frozen/"), metadata=AUTHORIZED).snapshot
+    put(STUB, b"grpc/frozen/a", b"2")
+    put(STUB, b"grpc/frozen/b", b"2")
+    gets = service_pb2.SnapshotGet(snapshot=snapshot, keys=[b"grpc/frozen/a", b"grpc/frozen/b"])
+    count = service_pb2.SnapshotQuery(snapshot=snapshot, query=data_pb2.Query(output=data_pb2.QUERY_OUTPUT_COUNT))
+    for stub in STUBS:
+        results = stub.GetSnapshot(gets, metadata=AUTHORIZED).results
+        assert [(result.existed, result.value) for result in results] == [(True, b"1"), (False, b"")]
+        page = stub.QuerySnapshot(service_pb2.SnapshotQuery(snapshot=snapshot), metadata=AUTHORIZED)
+        assert [item.value for item in page.items] == [b"1"]
+        assert stub.QuerySnapshot(count, metadata=AUTHORIZED).count == 1
+    STUBS[1].CloseSnapshot(service_pb2.SnapshotClose(snapshot=snapshot), metadata=AUTHORIZED)
+    assert refused(lambda: STUB.GetSnapshot(gets, metadata=AUTHORIZED))[1].reason == "SNAPSHOT_ENDED"
+    gets.snapshot = snapshot[:-4]
+    assert "invalid snapshot token" in refused(lambda: STUB.GetSnapshot(gets, metadata=AUTHORIZED))[2].message
+
+
+def test_an_index_is_created_and_dropped():
+    def names():
+        return [index.name for index in STUB.ListIndexes(data_pb2.ListIndexes(), metadata=AUTHORIZED).indexes]
+
+    def drop(name):
+        return STUB.DropIndex(service_pb2.IndexDrop(name=name), metadata=AUTHORIZED)
+
+    index = service_pb2.IndexCreate(name="by_rank", prefix=b"grpc/ranked/", field=data_pb2.JsonPath(names=["rank"]))
+    STUB.CreateIndex(index, metadata=AUTHORIZED)
+    soon(names, ["by_rank"])
+    assert refused(lambda: drop(""))[0] == grpc.StatusCode.INVALID_ARGUMENT
+    drop("by_rank")
+    soon(names, [])
+
+
 def test_conditions_and_details():
     STUB.Delete(data_pb2.Delete(key=b"grpc/condition"), metadata=AUTHORIZED)
     first = put(STUB, b"grpc/condition", b"1", condition=data_pb2.Condition(if_version=0))
@@ -425,6 +460,8 @@ def test_reflection():
     service = pool.FindServiceByName("krita.v1.Krita")
     assert {method.name for method in service.methods} >= {"Put", "Get", "Delete", "Batch", "Scan", "Status"}
     assert pool.FindMessageTypeByName("krita.v1.GetReply").fields_by_name["version"].number == 3
+    assert "details" in pool.FindMessageTypeByName("google.rpc.Status").fields_by_name
+    assert "reason" in pool.FindMessageTypeByName("google.rpc.ErrorInfo").fields_by_name
     raw = CHANNELS[0].stream_stream("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo")
     # list_services (field 7), an empty text.
     assert b"krita.v1.Krita" in next(raw(iter([b"\x3a\x00"])))

@@ -23,7 +23,7 @@ const WORLDS: [(&str, &[&str], u64); 7] = [
 ];
 
 /// Tests that kill and overwrite for longer if they are told to, and what they take together.
-const LONG_FORMS: [&str; 3] = ["kills::", "python::increments", "storage_soak::"];
+const LONG_FORMS: [&str; 4] = ["grpc::", "kills::", "python::increments", "storage_soak::"];
 const LONG_FORMS_TAKE: Duration = Duration::from_secs(20 * 60);
 
 /// Runs the tests that `.config/nextest.toml` leaves out and a simulated cluster of 50 nodes, builds with the minimum

@@ -6,6 +6,8 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests speak to real processes")]
 
+mod examples;
+
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -59,11 +61,13 @@ fn made_once(name: &str, make: impl FnOnce(&Path) -> Result<(), String>) -> Resu
 
 /// The folder of installed Python packages.
 pub(crate) fn python_packages() -> Result<PathBuf, String> {
-    made_once("python", |folder| {
-        let mut pip = Command::new("python3");
-        pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--target"]);
-        run(pip.arg(folder).args(PYTHON_PACKAGES))
-    })
+    made_once("python", |folder| pip_install(folder, &PYTHON_PACKAGES))
+}
+
+fn pip_install(folder: &Path, packages: &[&str]) -> Result<(), String> {
+    let mut pip = Command::new("python3");
+    pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--target"]);
+    run(pip.arg(folder).args(packages))
 }
 
 /// The folder of installed Node packages.
@@ -145,7 +149,11 @@ fn stock_clients_are_served_and_hostile_ones_disturb_nobody() {
     faults.args(["127.0.0.1", &cluster.port(1).to_string()]);
     drive(&mut cluster, faults);
 
-    match node_packages() {
+    let packages = node_packages();
+    examples::examples_transfer_and_watch(&cluster, packages.as_deref().ok());
+    examples::generated_python_client_works(&mut cluster);
+
+    match packages {
         Err(reason) => println!("SKIP: the client for Node.js cannot be had: {reason}"),
         Ok(packages) => {
             let mut client = Command::new("node");

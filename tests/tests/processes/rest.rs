@@ -9,6 +9,7 @@ mod document;
 mod expiry;
 mod feeds;
 mod queries;
+mod snapshots;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -51,6 +52,7 @@ fn rest_keeps_its_promises() {
         contention::misplaced_options_are_rejected(&nodes);
         queries::documents_are_patched_queried_and_deleted(&nodes);
         queries::an_index_is_created_used_and_dropped(&nodes);
+        snapshots::snapshot_is_read_on_any_node_until_it_is_closed(&nodes);
         bad_input_is_told_and_disturbs_nobody(&nodes);
         strangers_are_refused_and_learn_nothing(&nodes);
         the_cluster_is_shown(&nodes);

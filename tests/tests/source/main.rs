@@ -5,6 +5,7 @@ mod features;
 mod layers;
 mod minimum_rust;
 mod node_layers;
+mod operations;
 mod planted;
 mod python;
 mod tidy;
