@@ -274,6 +274,14 @@ def test_an_add_is_applied_once_and_within_its_bounds() -> None:
     assert (code, info.reason, get(STUB, key).value) == (grpc.StatusCode.OUT_OF_RANGE, "OUT_OF_BOUNDS", b"7")
 
 
+def test_an_idempotency_key_returns_the_first_response() -> None:
+    (key,) = fresh_keys(1)
+    once = [*AUTHORIZED, ("idempotency-key", key.hex())]
+    first = STUB.Add(service_pb2.KeyAdd(key=key, delta=7), metadata=once)
+    assert STUB.Add(service_pb2.KeyAdd(key=key, delta=7), metadata=once) == first
+    assert get(STUB, key).value == b"7"
+
+
 def test_a_transaction_of_adds_is_applied_once_and_settled_by_any_key() -> None:
     keys = fresh_keys(6)
     adds = [operation(add=data_pb2.OperationAdd(key=key, delta=5)) for key in keys]

@@ -24,6 +24,8 @@ use crate::replica::request::ClientRequest;
 use crate::replication::disk_space::DiskSpaceMonitor;
 
 mod sweeper;
+#[cfg(test)]
+mod tests;
 
 use sweeper::Schedule;
 

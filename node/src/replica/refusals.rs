@@ -100,7 +100,7 @@ pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
                  above lowest_unacknowledged; nothing was applied"
         )),
         Outcome::OtherRequest => Failure::invalid(
-            "the request id was already used for a different write: use a new sequence for each write; this write \
+            "the request id was already used for a different write: use a new id for each write; this write \
              was not applied",
         ),
         Outcome::KeyReused => Failure::invalid(

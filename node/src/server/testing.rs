@@ -24,11 +24,13 @@ use crate::base::tenant::Tenant;
 use crate::cluster::readiness::Readiness;
 use crate::context::messages::NodeRequest;
 use crate::context::testing::{TestContext, run_with_config};
+use crate::machine::command::receipt::Receipt;
 use crate::meta::Rights;
 use crate::metrics::{CoreMetrics, Place};
 use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
 use crate::replica::long_poll::LongPoll;
+use crate::replica::receipts::receipt_of;
 use crate::replica::request::ShardRequest;
 use crate::replica::responder::Responder;
 use crate::server::Handles;
@@ -173,6 +175,11 @@ impl TestServer {
         self.backend.cluster.replace(Some(self.context.cluster(nodes)));
     }
 
+    /// Gives the core the metadata of a cluster at the newest feature version.
+    pub(super) fn load_newest_metadata(&self) {
+        self.context.meta.set(state_with_tokens(&[]));
+    }
+
     /// A client with the admin token.
     pub(super) fn admin(&self) -> Caller {
         Caller::Admin(TokenDigest::of(ADMIN_TOKEN)).at(Origin::native(None))
@@ -247,6 +254,11 @@ impl FakeBackend {
     /// The kinds of the shard requests so far.
     pub(super) fn executed(&self) -> Vec<FrameKind> {
         self.requests.borrow().iter().map(|request| request.kind).collect()
+    }
+
+    /// The receipts of the shard requests so far.
+    pub(super) fn receipts(&self) -> Vec<Option<Receipt>> {
+        self.requests.borrow().iter().map(|request| receipt_of(&request.body)).collect()
     }
 
     /// The shard requests of one kind so far.

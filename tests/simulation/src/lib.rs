@@ -20,6 +20,7 @@
 //! - `scenario`: short runs with wrong clocks and operator actions: [`expiry_watch`], keys with TTLs, locks and
 //!   watchers; [`queries`], indexes, queries, patches and range deletes.
 //! - [`sharding`]: those workloads while shards split and merge. [`scale`]: automatic sharding as nodes come and go.
+//! - [`idempotency`]: REST callers that retry with idempotency keys.
 //! - [`operators`]: what people do to clusters, with an outside prober (`probes`) on machines of their own (`site`).
 //! - [`sightings`]: what gossip makes of a cluster; [`joining`]: nodes that come later; [`growth`]: three nodes become
 //!   five and three again; [`failover`]: how long calls wait when a node dies;
@@ -53,6 +54,7 @@ pub mod failover;
 pub mod growth;
 pub mod heat;
 pub mod held_scans;
+pub mod idempotency;
 pub mod installing;
 pub mod isolated_reads;
 pub mod joining;

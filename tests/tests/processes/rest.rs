@@ -34,6 +34,7 @@ fn rest_keeps_its_promises() {
         conditions_are_compare_and_swap(&nodes);
         races_lose_no_increment(&nodes);
         a_retry_applies_once(&nodes);
+        an_idempotency_key_returns_the_first_response(&nodes);
         an_atomic_batch_is_one_by_whatever_key(&nodes);
         handovers_leave_no_outcome_unknown(&nodes);
         scans_page_in_order_under_writes(&nodes);
@@ -174,6 +175,18 @@ fn log_time(node: &Rest) -> u64 {
     node.get("/v1/cluster").expect(200).json()["log_time_ms"].as_u64().expect("a time")
 }
 
+fn an_idempotency_key_returns_the_first_response(nodes: &[Rest]) {
+    let put = |node: &Rest, path: &str, body: &[u8]| node.put(path, &[("Idempotency-Key", "order 7")], body);
+    let first = put(&nodes[0], "/v1/kv/keyed", b"first").expect(200).version();
+    nodes[1].put("/v1/kv/keyed", &[], b"between").expect(200);
+    for node in nodes {
+        assert_eq!(put(node, "/v1/kv/keyed", b"first").expect(200).version(), first);
+    }
+    assert_error(&put(&nodes[1], "/v1/kv/keyed", b"other"), 400, "INVALID_ARGUMENT");
+    assert_error(&put(&nodes[2], "/v1/kv/keyed-elsewhere", b"first"), 400, "INVALID_ARGUMENT");
+    assert_eq!(nodes[2].get("/v1/kv/keyed").expect(200).body, b"between");
+}
+
 fn a_retry_applies_once(nodes: &[Rest]) {
     let id = format!("session=c0ffee, sequence=1, register_until_ms={}", log_time(&nodes[0]) + 20_000);
     let put = |node: &Rest, body: &[u8]| node.put("/v1/kv/once", &[("Krita-Request-Id", &id)], body);
@@ -185,7 +198,7 @@ fn a_retry_applies_once(nodes: &[Rest]) {
     assert_eq!(nodes[2].get("/v1/kv/once").expect(200).body, b"between");
     let unknown = nodes[0].put("/v1/kv/once", &[("Krita-Request-Id", "session=bad, sequence=1")], b"x");
     assert_error(&unknown, 520, "UNKNOWN_OUTCOME");
-    assert_error(&nodes[0].put("/v1/kv/once", &[("Idempotency-Key", "k")], b"x"), 400, "INVALID_ARGUMENT");
+    assert!(String::from_utf8_lossy(&unknown.body).contains("register_until_ms"));
     assert_eq!(nodes[2].get("/v1/kv/once").expect(200).body, b"between");
 
     let id = id.replace("sequence=1", "sequence=2");

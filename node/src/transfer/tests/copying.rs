@@ -5,6 +5,7 @@ use krita_proto::routing::VALUE_BYTES_MAX;
 use super::*;
 use crate::history::export;
 use crate::machine::command::history::HistoryStep;
+use crate::machine::command::receipt::{Receipt, ReceiptId};
 use crate::machine::command::step::KeyRange;
 use crate::machine::command::{Action, Expiry, PutValue, RequestId};
 use crate::machine::spaces::JOURNAL;
@@ -94,6 +95,34 @@ fn a_retry_on_the_target_returns_the_first_outcome() {
         fixture.end_of(fixture.shift(1, QUARTER)).await;
         assert_eq!(fixture.owner(&moving_key()), Some(2));
         assert_eq!(fixture.write_as(request, put(moving_key(), "once")).await, version);
+    });
+}
+
+#[test]
+fn idempotency_records_from_before_and_during_the_copy_move() {
+    run(async |fixture| {
+        let write = async |number: u128, key: Bytes| {
+            let receipt = Receipt { id: ReceiptId(number.to_le_bytes()), digest: 1, retain_ms: 3_600_000 };
+            let request = ClientRequest { receipt: Some(receipt), ..Default::default() };
+            fixture.write_as(request.within(HashRange::of_key(&key)), put(key, "once")).await
+        };
+        // More than a page.
+        let write_all = || {
+            futures_util::future::join_all(
+                (0..600).zip(moving_keys().skip(1)).map(|(number, key)| write(number, key)),
+            )
+        };
+        let before = write_all().await;
+        let transaction = fixture.lock(1, moving_key()).await;
+        let job = fixture.shift(1, QUARTER);
+        fixture.wait_until(|| fixture.phase(1) == "waiting for locks").await;
+        let late = || write(600, moving_keys().nth(1).unwrap());
+        let (during, duplicate) = futures_util::future::join(late(), late()).await;
+        assert_eq!(during, duplicate);
+        fixture.unlock(1, transaction).await;
+        assert_eq!(fixture.end_of(job).await, JobState::Done);
+        assert_eq!(fixture.machine(2, Machine::record_count), 601);
+        assert_eq!((write_all().await, late().await), (before, during));
     });
 }
 

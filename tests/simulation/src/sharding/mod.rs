@@ -14,7 +14,7 @@ use crate::money::Bank;
 use crate::scenario::Harness;
 use crate::trace::{self, Heard};
 use crate::{Counts, Run, Variant, queries};
-pub(crate) use resharder::{Resharder, owning_shards};
+pub(crate) use resharder::{Resharder, owning_shards, set};
 
 /// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
 ///

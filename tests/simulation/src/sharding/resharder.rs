@@ -45,7 +45,7 @@ enum Activity {
 }
 
 impl Resharder {
-    pub(super) fn draw(seed: u64) -> Self {
+    pub(crate) fn draw(seed: u64) -> Self {
         let random = Random::new(seed ^ 0x7370_6c69);
         let (divides_slices, is_automatic) = (random.chance(0.5), random.chance(0.25));
         Self {
@@ -56,7 +56,7 @@ impl Resharder {
         }
     }
 
-    pub(super) fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> Counts {
         self.counts.borrow().clone()
     }
 
@@ -222,7 +222,7 @@ async fn read_state(lane: &mut Lane) -> v1::MetaSnapshot {
     }
 }
 
-async fn set(lane: &mut Lane, setting: Setting, value: u64) {
+pub(crate) async fn set(lane: &mut Lane, setting: Setting, value: u64) {
     while !send(lane, Change::Setting(v1::ClusterSetting { setting: setting.number(), value })).await {
         pause(lane).await;
     }

@@ -12,6 +12,7 @@ mod gossip;
 mod growth;
 mod held_scans;
 mod http;
+mod idempotency;
 mod joining;
 mod limits;
 mod load;

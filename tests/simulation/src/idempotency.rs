@@ -1,0 +1,251 @@
+//! REST callers that retry with idempotency keys under faults, with or without splits and merges.
+//!
+//! A caller sends each request to random nodes until it has a final response, often twice at once, and repeats old
+//! requests. All final responses to one key must be equal, and in the end every counter must have counted each
+//! successful request exactly once.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join;
+use futures_util::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use krita_node::meta::Setting;
+use krita_proto::counter;
+use krita_runtime::{Network as _, timeout};
+
+use crate::Counts;
+use crate::scenario::client::Client;
+use crate::scenario::{Harness, Phase, Running};
+use crate::sharding::{Resharder, set};
+use crate::trace::{self, Heard};
+
+const CALLERS: usize = 4;
+const COUNTERS: usize = 6;
+
+/// Longer than any clock of the scenario is wrong.
+const RETAIN_MS: u64 = 30 * 86_400_000;
+
+/// Runs one seed; shards split and merge if it is odd. `shown`: the nodes' logs go to standard error.
+///
+/// # Errors
+/// Everything that was wrong, as text.
+pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
+    let (heard, resharder) = (Heard::default(), Rc::new(Resharder::draw(seed)));
+    let counts = trace::listen(&heard, shown, || {
+        let mut harness = Harness::new(seed, heard.clone());
+        if seed % 2 == 1 {
+            harness = harness.resharded_by(resharder.clone());
+        }
+        if run_phases(&mut harness).is_continue() {
+            harness.check_cluster();
+        }
+        harness.verdict()
+    });
+    Ok([counts?, resharder.counts()].into_iter().sum())
+}
+
+/// What the callers share.
+struct Ledger {
+    addresses: Vec<String>,
+    /// The sum of the successful requests, by key.
+    expected: RefCell<BTreeMap<String, i64>>,
+    /// Every request so far, with its first final response.
+    history: RefCell<Vec<(Request, Response)>>,
+}
+
+#[derive(Clone, Debug)]
+struct Request {
+    key: String,
+    /// The method and the path.
+    target: String,
+    content_type: &'static str,
+    body: String,
+    /// What it adds to which keys if it succeeds.
+    deltas: Vec<(String, i64)>,
+    /// Whether an add may exceed its bound.
+    is_bounded: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Response {
+    Success(String),
+    /// With its status.
+    Error(u16),
+}
+
+fn run_phases(harness: &mut Harness) -> ControlFlow<()> {
+    let addresses = harness.run.cluster.addresses();
+    let ledger = Rc::new(Ledger { addresses, expected: RefCell::default(), history: RefCell::default() });
+    harness.start();
+    harness.require("the retention cannot be set", |(), client| set_retention(client), ())?;
+    let running = Running::default();
+    for number in 0..CALLERS {
+        harness.spawn(&running, |client| ledger.clone().work(number, client));
+    }
+    harness.run_faults()?;
+    harness.world.phase.set(Phase::Quiet);
+    harness.await_end(&running, "a request gets no final response")?;
+    harness.run.finish_resharding();
+    harness.require("the counters cannot be read", Ledger::check, ledger)
+}
+
+async fn set_retention(mut client: Client) {
+    set(&mut client.worker.lane, Setting::IdempotencyRetainMs, RETAIN_MS).await;
+    client.sleep(Duration::from_secs(1)).await;
+}
+
+impl Ledger {
+    async fn work(self: Rc<Self>, caller: usize, client: Client) {
+        for sequence in 0.. {
+            if client.phase() == Phase::Quiet {
+                return;
+            }
+            let request = self.draw(&client, caller, sequence);
+            let response = self.send_with_duplicate(&client, &request).await;
+            match response {
+                Response::Success(_) => {
+                    client.count("successful requests");
+                    for (key, delta) in &request.deltas {
+                        *self.expected.borrow_mut().entry(key.clone()).or_default() += delta;
+                    }
+                }
+                Response::Error(409) if request.is_bounded => client.count("rejected transfers"),
+                Response::Error(status) => client.violation(format!("status {status} for {request:?}")),
+            }
+            self.history.borrow_mut().push((request, response));
+            if client.random().chance(0.4) {
+                self.repeat_an_old_request(&client).await;
+            }
+            client.pause(0, 150).await;
+        }
+    }
+
+    fn draw(&self, client: &Client, caller: usize, sequence: usize) -> Request {
+        let (random, key) = (client.random(), format!("{caller}-{sequence}"));
+        let first = random.index(COUNTERS);
+        let second = (first + 1 + random.index(COUNTERS - 1)) % COUNTERS;
+        let [a, b] = [first, second].map(|number| format!("counter/{number}"));
+        let request = |target: &str, body: String, deltas| Request {
+            key: key.clone(),
+            target: target.to_owned(),
+            content_type: "application/json",
+            body,
+            deltas,
+            is_bounded: false,
+        };
+        let add = |key: &str, rest: &str| format!(r#"{{"add":{{"key":"{key}","delta":{rest}}}}}"#);
+        let own = format!("caller/{caller}");
+        match random.index(8) {
+            0 | 1 => request(&format!("POST /v1/add/{a}"), r#"{"delta":1}"#.to_owned(), vec![(a, 1)]),
+            2..=4 => {
+                let (debit, credit) = (add(&a, r#"-5,"at_least":0"#), add(&b, "5"));
+                let body = format!(r#"{{"atomic":true,"operations":[{debit},{credit}]}}"#);
+                Request { is_bounded: true, ..request("POST /v1/batch", body, vec![(a, -5), (b, 5)]) }
+            }
+            5 => {
+                let body = format!(r#"{{"operations":[{},{}]}}"#, add(&a, "1"), add(&b, "1"));
+                request("POST /v1/batch", body, vec![(a, 1), (b, 1)])
+            }
+            6 => {
+                // Only the first application can meet the condition.
+                let body = match self.expected.borrow().get(&own) {
+                    Some(value) => format!(r#"{{"value":"{}","if_value":"{value}"}}"#, value + 1),
+                    None => r#"{"value":"1","if_version":0}"#.to_owned(),
+                };
+                request(&format!("PUT /v1/kv/{own}"), body, vec![(own, 1)])
+            }
+            _ if random.chance(0.5) => {
+                let patch = request("PATCH /v1/json/document", format!(r#"{{"by":"{key}"}}"#), Vec::new());
+                Request { content_type: "application/merge-patch+json", ..patch }
+            }
+            _ => {
+                let acquire =
+                    request(&format!("POST /v1/leases/lease/{key}?ttl=30s"), String::new(), Vec::new());
+                Request { content_type: "application/octet-stream", ..acquire }
+            }
+        }
+    }
+
+    async fn send_with_duplicate(&self, client: &Client, request: &Request) -> Response {
+        if client.random().chance(0.5) {
+            return self.send(client, request).await;
+        }
+        client.count("concurrent duplicates");
+        let (first, second) = join(self.send(client, request), self.send(client, request)).await;
+        if first != second {
+            client.violation(format!("{request:?} got {first:?} and {second:?}"));
+        }
+        first
+    }
+
+    async fn repeat_an_old_request(&self, client: &Client) {
+        let (mut request, mut expected) = client.pick(&self.history.borrow()[..]);
+        if client.random().chance(0.2) {
+            let target = format!("POST /v1/add/counter/{}", client.random().index(COUNTERS));
+            let body = r#"{"delta":1000}"#.to_owned();
+            request = Request { target, body, content_type: "application/json", ..request };
+            expected = Response::Error(400);
+            client.count("reused keys");
+        }
+        let response = self.send(client, &request).await;
+        client.count("repeated requests");
+        if response != expected {
+            client.violation(format!("a repetition of {request:?} got {response:?}, not {expected:?}"));
+        }
+    }
+
+    /// Retries until the response is final.
+    async fn send(&self, client: &Client, request: &Request) -> Response {
+        loop {
+            // An impatient caller leaves writes in flight.
+            let patience = Duration::from_millis(client.pick(&[3, 20, 3_000, 3_000]));
+            let attempt = exchange(client, client.pick(&self.addresses), request);
+            match timeout(&client.worker.lane.runtime, patience, attempt).await.ok().flatten() {
+                Some((200, body)) => return Response::Success(body),
+                Some((409, _)) if request.target.contains("/leases/") => {}
+                Some((207 | 429 | 500.., _)) | None => {}
+                Some((status, _)) => return Response::Error(status),
+            }
+            client.count("retries");
+            client.pause(0, 100).await;
+        }
+    }
+
+    async fn check(self: Rc<Self>, mut client: Client) {
+        for _ in 0..40 {
+            self.repeat_an_old_request(&client).await;
+        }
+        for (key, expected) in self.expected.take() {
+            let key = Bytes::from(key);
+            let stored = loop {
+                match client.get(&key).await {
+                    Ok(reply) => break counter::parse(&reply.value),
+                    Err(_) => client.pause(50, 100).await,
+                }
+            };
+            if stored != Some(expected) {
+                client.violation(format!("{key:?} is {stored:?}, but its requests add up to {expected}"));
+            }
+        }
+    }
+}
+
+/// The status and the body; `None` if the connection failed.
+async fn exchange(client: &Client, address: String, request: &Request) -> Option<(u16, String)> {
+    let Request { key, target, content_type, body, .. } = request;
+    let text = format!(
+        "{target} HTTP/1.1\r\nhost: node\r\nidempotency-key: {key}\r\ncontent-type: {content_type}\r\n\
+         content-length: {}\r\nconnection: close\r\n\r\n{body}",
+        body.len()
+    );
+    let mut stream = client.worker.lane.runtime.connect(&address, Duration::from_secs(1)).await.ok()?;
+    stream.write_all(text.as_bytes()).await.ok()?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.ok()?;
+    let (head, body) = response.split_once("\r\n\r\n").filter(|(_, body)| body.ends_with("}\n"))?;
+    Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
+}

@@ -1,0 +1,19 @@
+//! Idempotency keys under faults: see `krita_simulation::idempotency` for what is checked.
+
+use krita_simulation::{Counts, idempotency};
+use krita_tests::seeds;
+
+#[test]
+fn no_request_with_an_idempotency_key_is_applied_twice() {
+    let seeds = seeds::chosen(0..2);
+    let runs = seeds::all(&seeds, ("idempotency::", "KRITA_SEED"), |seed| {
+        idempotency::run(*seed, seeds::one().is_some())
+    });
+    let total: Counts = runs.into_iter().sum();
+    println!("{} seeds: {total}", seeds.len());
+    if seeds.len() >= 2 {
+        for event in ["successful requests", "retries", "concurrent duplicates", "reused keys", "faults"] {
+            assert!(total.get(event) > 0, "the seeds had no {event}");
+        }
+    }
+}
