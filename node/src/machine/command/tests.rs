@@ -193,6 +193,7 @@ fn a_key_may_occur_only_once() {
         step: None,
         request_digest: 0,
         scope: None,
+        receipt: None,
     }
     .encode();
     assert_eq!(WriteCommand::decode(&bytes), Err(CommandError::KeyTwice { operation: 1 }));
