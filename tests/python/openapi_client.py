@@ -20,7 +20,8 @@ def generate(folder):
     (folder / "openapi.json").write_bytes(httpx.get(f"{URL}/v1/openapi.json", verify=TLS, timeout=60).content)
     (folder / "config.yaml").write_text("post_hooks: []")
     options = "--path openapi.json --config config.yaml --meta none --output-path krita_rest --fail-on-warning"
-    subprocess.run([sys.executable, "-m", "openapi_python_client", "generate", *options.split()], cwd=folder, check=True)
+    command = [sys.executable, "-m", "openapi_python_client", "generate", *options.split()]
+    subprocess.run(command, cwd=folder, check=True)
     sys.path.insert(0, str(folder))
 
 

@@ -312,6 +312,14 @@ fn secrets_show_neither_in_errors_nor_in_debug_output() {
 }
 
 #[test]
+fn cors_origins_are_validated() {
+    assert!(accepted("cors_origins: []").cors_origins.is_empty());
+    let config = accepted("cors_origins: [https://a.example, \"http://localhost:5173\"]");
+    assert_eq!(config.cors_origins, ["https://a.example", "http://localhost:5173"]);
+    refused("cors_origins: [https://a.example/]", &["cors_origins", "without a path"]);
+}
+
+#[test]
 fn defaults_stand_within_their_own_bounds() {
     for key in &KEYS {
         if let Some(default) = key.default {
