@@ -15,7 +15,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use krita_runtime::Instant;
 
 use super::monitor::{Active, Monitor};
-use super::{HeaderMap, HttpVersion};
+use super::{HeaderMap, HttpPeer, HttpVersion};
 use crate::connection::FRAME_BYTES_PER_SECOND_MIN;
 use crate::memory::{Lane, MemoryBudget, ReadPace, Reservation, WAIT_MAX};
 
@@ -57,6 +57,7 @@ pub enum BodyError {
 pub(super) struct BodyRules {
     pub(super) monitor: Rc<Monitor>,
     pub(super) budget: MemoryBudget,
+    pub(super) peer: HttpPeer,
     /// Bodies that wait for memory, at most [`WAITING_BODIES_MAX`].
     pub(super) waiting: Cell<u32>,
 }
@@ -73,6 +74,11 @@ pub struct IncomingBody {
 impl IncomingBody {
     pub(super) fn new(inner: hyper::body::Incoming, rules: Rc<BodyRules>) -> Self {
         Self { inner, rules, began: None, received: 0 }
+    }
+
+    /// Where the request came from. As an extension of the request, this would cost three allocations.
+    pub fn peer(&self) -> HttpPeer {
+        self.rules.peer
     }
 
     /// The budget of the core, for what is made of the body.
@@ -265,7 +271,8 @@ impl OutgoingBody {
         Self::new(Content::Whole { bytes, trailers: None })
     }
 
-    /// A body that is complete already, with trailers.
+    /// A body that is complete already, with trailers. Its response has no `Date` and no `Content-Length`: gRPC uses
+    /// neither, and HPACK would encode both for every call.
     pub fn with_trailers(bytes: Bytes, trailers: HeaderMap) -> Self {
         Self::new(Content::Whole { bytes, trailers: Some(trailers) })
     }
@@ -293,6 +300,11 @@ impl OutgoingBody {
             (reservation, pace)
         });
         self.watched = Some(Watched { active, reserved });
+    }
+
+    /// Whether it was created by [`Self::with_trailers`], and has not been sent yet.
+    pub(super) fn has_trailers(&self) -> bool {
+        matches!(self.content, Content::Whole { trailers: Some(_), .. })
     }
 
     /// Bytes that the other side has not accepted yet.
@@ -349,8 +361,8 @@ impl http_body::Body for OutgoingBody {
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
-            Content::Whole { bytes, .. } => SizeHint::with_exact(bytes.len() as u64),
-            Content::Channel(_) => SizeHint::default(),
+            Content::Whole { bytes, trailers: None } => SizeHint::with_exact(bytes.len() as u64),
+            Content::Whole { trailers: Some(_), .. } | Content::Channel(_) => SizeHint::default(),
         }
     }
 }

@@ -26,8 +26,7 @@ use crate::NetRuntime;
 use crate::transport::Transport;
 
 pub use ::http::{
-    Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version,
-    header,
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header,
 };
 
 /// Answers requests. There is one per core. It is called for each request, and many calls run at the same time.
@@ -92,7 +91,7 @@ pub enum HttpEnd {
     Closing,
 }
 
-/// Where a request came from. Stored in the request's extensions.
+/// Where a request came from. See [`IncomingBody::peer`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HttpPeer {
     /// The other side's address, if known.

@@ -122,14 +122,14 @@ impl<R: NetRuntime, S: HttpService> HttpServer<R, S> {
         self.connections.borrow_mut().insert(number, monitor.clone());
         let _listed = Listed { server: self.clone(), number };
 
+        let (address, is_encrypted) = (transport.peer_address(), transport.is_encrypted());
         let rules = Rc::new(BodyRules {
             monitor: monitor.clone(),
             budget: self.memory.clone(),
+            peer: HttpPeer { address, is_encrypted, is_surplus },
             waiting: Cell::new(0),
         });
-        let (address, is_encrypted) = (transport.peer_address(), transport.is_encrypted());
-        let peer = HttpPeer { address, is_encrypted, is_surplus };
-        let calls = Calls { server: self.clone(), rules, peer };
+        let calls = Calls { server: self.clone(), rules };
         let stream = HttpStream {
             transport,
             received,
@@ -323,7 +323,6 @@ impl<R: NetRuntime, F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for
 struct Calls<R: NetRuntime, S: HttpService> {
     server: Rc<HttpServer<R, S>>,
     rules: Rc<BodyRules>,
-    peer: HttpPeer,
 }
 
 type Answer = Pin<Box<dyn Future<Output = Result<Response<OutgoingBody>, Infallible>>>>;
@@ -337,8 +336,7 @@ impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body:
         let server = self.server.clone();
         let mut active = Active::new(self.rules.monitor.clone());
         let content_type = request.headers().get(header::CONTENT_TYPE).cloned();
-        let mut request = request.map(|body| IncomingBody::new(body, self.rules.clone()));
-        request.extensions_mut().insert(self.peer);
+        let request = request.map(|body| IncomingBody::new(body, self.rules.clone()));
         Box::pin(async move {
             active.monitor().clone().room().await;
             let mut response = server.service.call(request).await;
@@ -350,7 +348,9 @@ impl<R: NetRuntime, S: HttpService> hyper::service::Service<Request<hyper::body:
                 let is_done = response.extensions().get::<Done>().is_some();
                 response = server.service.overloaded(content_type.as_ref(), is_done);
             }
-            response.headers_mut().insert(header::DATE, server.date());
+            if !response.body().has_trailers() {
+                response.headers_mut().insert(header::DATE, server.date());
+            }
             if server.is_closing.get() && active.monitor().version == HttpVersion::One {
                 // The connection itself may not have been told yet.
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));

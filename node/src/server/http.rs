@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_net::http::{
-    Extensions, HeaderValue, HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpServer, HttpService,
-    IncomingBody, OutgoingBody, Request, Response, header,
+    HeaderValue, HttpConnection, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody, OutgoingBody,
+    Request, Response, header,
 };
 use krita_runtime::{Runtime, timeout};
 
@@ -55,13 +55,9 @@ impl<R: Runtime> HttpFrontEnd<R> {
 }
 
 /// The origin of an HTTP request.
-pub(super) fn origin(extensions: &Extensions) -> Origin {
-    let peer = extensions.get::<HttpPeer>();
-    Origin {
-        address: peer.and_then(|peer| peer.address),
-        front_end: "http",
-        is_surplus: peer.is_some_and(|peer| peer.is_surplus),
-    }
+pub(super) fn origin(body: &IncomingBody) -> Origin {
+    let peer = body.peer();
+    Origin { address: peer.address, front_end: "http", is_surplus: peer.is_surplus }
 }
 
 struct Service<R: Runtime>(Rc<Gateway<R>>);

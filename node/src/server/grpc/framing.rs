@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use krita_net::http::{
-    BodyError, HeaderMap, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
+    BodyError, HeaderMap, HeaderName, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
 };
 use krita_net::{Lane, MemoryBudget};
 use krita_proto::error::ErrorCode;
@@ -23,7 +23,8 @@ const PREFIX_BYTES: usize = 5;
 /// Longest deadline that is kept; a longer one is as good as none.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
-const MESSAGE_ENCODING: &str = "grpc-encoding";
+const MESSAGE_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// Bytes that are decompressed before others have their turn.
 const SLICE_BYTES: usize = 64 * 1024;
@@ -52,6 +53,9 @@ impl Encoding {
 /// Rejects a content type such as `application/grpc+json`, whose messages would be misread as protobuf.
 pub(super) fn require_protobuf(headers: &HeaderMap) -> Result<(), Status> {
     let content_type = headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    if content_type == CONTENT_TYPE.as_bytes() {
+        return Ok(());
+    }
     let content_type = String::from_utf8_lossy(content_type);
     let media_type = content_type.split(';').next().unwrap_or_default().trim();
     match media_type.split_once('+') {
@@ -64,7 +68,7 @@ pub(super) fn require_protobuf(headers: &HeaderMap) -> Result<(), Status> {
 
 /// The caller's patience: `grpc-timeout`, up to eight digits and a unit.
 pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
-    let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
+    let Some(value) = headers.get(TIMEOUT) else { return Ok(None) };
     let invalid =
         || Failure::invalid("grpc-timeout must be 1 to 8 digits followed by one of H, M, S, m, u, n");
     let text = value.to_str().map_err(|_| invalid())?;

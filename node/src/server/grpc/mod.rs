@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_net::http::{
-    HeaderMap, HeaderValue, IncomingBody, Method, OutgoingBody, Request, Response, StatusCode, Version,
+    HeaderMap, HeaderValue, IncomingBody, Method, OutgoingBody, Request, Response, StatusCode, Uri, Version,
     header,
 };
 use krita_proto::frame::FrameKind;
@@ -50,7 +50,7 @@ const ON_THE_WAY: Duration = Duration::from_millis(50);
 struct Call<R: Runtime> {
     gateway: Rc<Gateway<R>>,
     headers: HeaderMap,
-    path: String,
+    uri: Uri,
     origin: Origin,
     encoding: Encoding,
     /// When the caller stops waiting.
@@ -64,8 +64,7 @@ impl<R: Runtime> Call<R> {
             return Err(too_many_connections().into());
         }
         let admitted = self.gateway.authenticate(&self.headers, self.origin).await;
-        let (anonymous, event) =
-            (Caller::Anonymous.at(self.origin), || AuditEvent::new(self.path.as_str(), ""));
+        let (anonymous, event) = (Caller::Anonymous.at(self.origin), || AuditEvent::new(self.uri.path(), ""));
         let caller = self.gateway.auditor().record_if_denied(&anonymous, event, admitted)?.at(self.origin);
         Ok(idempotency::attach_key(&self.gateway, caller, &self.headers)?)
     }
@@ -111,19 +110,15 @@ pub(crate) async fn serve<R: Runtime>(
         framing::require_protobuf(&head.headers)?;
         let encoding = Encoding::of(&head.headers)?;
         let deadline = framing::timeout(&head.headers)?.map(|timeout| gateway.runtime().now() + timeout);
-        let (path, origin) = (head.uri.path().to_owned(), origin(&head.extensions));
-        let call = Call { gateway, headers: head.headers, path, origin, encoding, deadline };
-        answer(call, head.uri.path(), body).await
+        let call =
+            Call { gateway, headers: head.headers, uri: head.uri, origin: origin(&body), encoding, deadline };
+        answer(call, body).await
     };
     outcome.await.unwrap_or_else(|status: Status| status.trailers_only())
 }
 
-async fn answer<R: Runtime>(
-    call: Call<R>,
-    path: &str,
-    body: IncomingBody,
-) -> Result<Response<OutgoingBody>, Status> {
-    match path {
+async fn answer<R: Runtime>(call: Call<R>, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+    match call.uri.path() {
         "/krita.v1.Krita/Put" => data::native(&call, FrameKind::Put, body).await,
         "/krita.v1.Krita/Get" => data::native(&call, FrameKind::Get, body).await,
         "/krita.v1.Krita/Delete" => data::native(&call, FrameKind::Delete, body).await,

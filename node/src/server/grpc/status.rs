@@ -19,7 +19,7 @@ const DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
 const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
 /// Codes of gRPC that no error of Krita has.
-const CODE_OK: u8 = 0;
+const CODE_OK: &str = "0";
 const CODE_NOT_FOUND: u8 = 5;
 const CODE_UNIMPLEMENTED: u8 = 12;
 
@@ -67,7 +67,9 @@ impl Status {
 
     /// The trailers of a call that went well.
     pub(super) fn ok_trailers() -> HeaderMap {
-        HeaderMap::from_iter([(STATUS, HeaderValue::from(u16::from(CODE_OK)))])
+        let mut trailers = HeaderMap::with_capacity(1);
+        trailers.insert(STATUS, HeaderValue::from_static(CODE_OK));
+        trailers
     }
 
     /// The trailers of a call that began to answer and failed then.

@@ -132,8 +132,8 @@ pub(crate) async fn serve<R: Runtime>(
     request: Request<IncomingBody>,
 ) -> Response<OutgoingBody> {
     let (head, body) = request.into_parts();
+    let origin = origin(&body);
     let mut body = Some(body);
-    let origin = origin(&head.extensions);
     let page = gateway.cors().page(&head.uri, &head.headers);
     let asked = Asked { method: &head.method, uri: &head.uri, headers: &head.headers, origin, page };
     let mut response = match answer_request(&gateway, asked, &mut body).await {
