@@ -180,7 +180,9 @@ impl Released<'_> {
         );
         let lines: Vec<String> = (0..KEYS).map(|number| format!("{}\t{round}", key(number))).collect();
         assert_eq!(self.run("kritaclient scan cli/").expect(0).text(), lines.join("\n"));
-        assert_eq!(self.run("kritaclient export - --prefix cli/").expect(0).text().lines().count(), KEYS);
+        // An export has a header and a trailer.
+        let exported = self.run("kritaclient export - --prefix cli/").expect(0).text();
+        assert_eq!(exported.lines().count(), KEYS + 2, "{exported}");
         lines.join("\n")
     }
 

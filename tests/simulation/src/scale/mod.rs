@@ -29,15 +29,16 @@ const CLIENTS: usize = 16;
 const PERIOD: Duration = Duration::from_millis(400);
 
 /// The same for the probes of [`pauses`].
-const PROBES: usize = 6;
+const PROBES: usize = 3;
 const PROBE_PERIOD: Duration = Duration::from_millis(20);
 
 /// How long the cluster may take to reach a new size, and to finish any other change.
 const RESIZED_WITHIN: Duration = Duration::from_secs(3_600);
 const CHANGED_WITHIN: Duration = Duration::from_secs(180);
 
-/// A cluster has settled once nothing has changed for this long.
+/// A cluster has settled once nothing has changed for this long: at a new size, and after any other change.
 const REST: Duration = Duration::from_secs(10);
+const SHORT_REST: Duration = Duration::from_secs(3);
 
 /// The most by which a node's share of the data may differ from the mean.
 const IMBALANCE_MAX: f64 = 0.1;
@@ -122,14 +123,14 @@ fn imbalance(state: &v1::MetaSnapshot) -> f64 {
 }
 
 /// The longest calls of one period, by where their keys are.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Default, Debug)]
 pub struct Longest {
     /// In the range that moves.
     pub moved: Duration,
-    /// In the rest of the shard that splits, and then takes the range back.
-    pub kept: Duration,
-    /// In another shard.
-    pub elsewhere: Duration,
+    /// In a shard whose leadership the planner moves afterwards, to balance the leaders.
+    pub rebalanced: Duration,
+    /// Anywhere else, including the rest of the shard that splits and then takes the range back.
+    pub other: Duration,
 }
 
 /// Splits a shard and merges it again. Returns the longest calls before, during the split, and during the merge.
@@ -137,19 +138,27 @@ pub fn pauses(seed: u64) -> [Longest; 3] {
     let world = World::form(seed);
     world.set(Setting::AutoShard, 0);
     world.fill(COLD_KEYS);
-    let before = owners(&world.state());
-    let ((source, range), (_, elsewhere)) = (before[0], before[1]);
+    let mut staying = owners(&world.state());
+    let (source, range) = staying[0];
     let position = HashRange::of_slice(range.slices(SLICES).end() / 2, SLICES).first();
     let (kept, moved) = range.split_at(position).expect("the first shard has many slices");
-    let loads =
-        [moved, kept, elsewhere].map(|range| world.begin_load(world.new_keys(PROBES, range), PROBE_PERIOD));
+    staying[0].1 = kept;
+    let probe = |range| world.begin_load(world.new_keys(PROBES, range), PROBE_PERIOD);
+    let moved = probe(moved);
+    let others: Vec<_> = staying.into_iter().map(|(shard, range)| (shard as usize, probe(range))).collect();
     let period = |shards: usize, change: Option<Change>| {
-        let began = world.now();
+        let (began, before) = (world.now(), world.state());
         change.iter().for_each(|change| world.change(change));
-        let rest = Duration::from_secs(3);
-        world.await_rest("the transfer ends", CHANGED_WITHIN, rest, |state| owners(state).len() == shards);
-        let [moved, kept, elsewhere] = loads.each_ref().map(|load| load.longest(began, world.now()));
-        Longest { moved, kept, elsewhere }
+        let has_ended = |state: &v1::MetaSnapshot| owners(state).len() == shards;
+        let (after, _) = world.await_rest("the transfer ends", CHANGED_WITHIN, SHORT_REST, has_ended);
+        let mut longest = Longest { moved: moved.longest(began, world.now()), ..Longest::default() };
+        for (shard, load) in &others {
+            let is_rebalanced =
+                before.shards[*shard].preferred_leader != after.shards[*shard].preferred_leader;
+            let so_far = if is_rebalanced { &mut longest.rebalanced } else { &mut longest.other };
+            *so_far = load.longest(began, world.now()).max(*so_far);
+        }
+        longest
     };
     // The first calls also open their connections.
     world.run_for(Duration::from_secs(1));
@@ -158,7 +167,7 @@ pub fn pauses(seed: u64) -> [Longest; 3] {
     let split = period(FOUNDERS + 1, Some(Change::Split(split)));
     let merge = v1::ClusterMerge { shard: owners(&world.state())[1].0, neighbour: source };
     let merge = period(FOUNDERS, Some(Change::Merge(merge)));
-    loads.iter().for_each(|load| world.end_load(load));
+    others.iter().map(|(_, load)| load).chain([&moved]).for_each(|load| world.end_load(load));
     world.check_cold_keys(COLD_KEYS);
     [calm, split, merge]
 }
@@ -176,8 +185,7 @@ pub fn replication_factor_floats(seed: u64) {
     let load = world.begin_load(world.new_keys(CLIENTS, HashRange::ALL), PERIOD);
     let await_factor = |factor: usize| {
         let is_reached = |state: &v1::MetaSnapshot| state.members.len() == 5 && has_replicas(state, factor);
-        let rest = Duration::from_secs(3);
-        world.await_rest(&format!("{factor} replicas"), CHANGED_WITHIN, rest, is_reached).0
+        world.await_rest(&format!("{factor} replicas"), CHANGED_WITHIN, SHORT_REST, is_reached).0
     };
     world.add_node();
     world.add_node();

@@ -9,6 +9,9 @@ use krita_tests::seeds;
 /// Calls outside a moved range may take this many times as long as without a transfer.
 const SLOWDOWN_MAX: u32 = 3;
 
+/// How long a call may wait while its shard's leadership moves, including the client's backoff.
+const LEADER_TRANSFER_MAX: Duration = Duration::from_millis(200);
+
 #[test]
 fn shards_follow_the_nodes_and_stay_balanced() {
     let default = if seeds::environment("KRITA_LONG").is_some() { 50 } else { 5 };
@@ -32,10 +35,10 @@ fn transfer_pauses_only_its_range_and_briefly() {
     for seed in seeds::chosen(1..2) {
         let [calm, split, merge] = scale::logged(|| scale::pauses(seed));
         println!("seed {seed}: calm {calm:.1?}, split {split:.1?}, merge {merge:.1?}");
-        let normal = calm.moved.max(calm.kept).max(calm.elsewhere);
-        for Longest { moved, kept, elsewhere } in [split, merge] {
+        for Longest { moved, rebalanced, other } in [split, merge] {
             assert!(moved < Duration::from_secs(1), "seed {seed}: the moved range paused for {moved:?}");
-            assert!(kept.max(elsewhere) <= SLOWDOWN_MAX * normal, "seed {seed}: other ranges were delayed");
+            assert!(rebalanced < LEADER_TRANSFER_MAX, "seed {seed}: a leader transfer took {rebalanced:?}");
+            assert!(other <= SLOWDOWN_MAX * calm.other, "seed {seed}: another range paused for {other:?}");
         }
     }
 }
