@@ -31,7 +31,8 @@ pub(crate) fn start(directory: &Path, programs: &Path, options: &Options) -> Res
                 match other {
                     Some(other) => other.servers.another_door(),
                     None => {
-                        let krita = Krita { nodes: 3, shards: Some(options.shards), segment: "64MiB" };
+                        let shards = (!options.auto_shard).then_some(options.shards);
+                        let krita = Krita { nodes: 3, shards, segment: "64MiB" };
                         krita.start(&folder, programs, port, &options.surroundings)?
                     }
                 }

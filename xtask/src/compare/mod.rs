@@ -20,7 +20,7 @@ use clap::{Args, ValueEnum};
 
 use crate::servers::{Bench, Load, Surroundings};
 use clusters::Cluster;
-use rows::Row;
+use rows::{Case, Row};
 use steady::{STRETCH_SECONDS, Steady, Stretch};
 
 /// What is compared, and how.
@@ -80,12 +80,20 @@ pub(crate) struct Options {
     /// How many connections the clients share; one for each client without it.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4096))]
     connections: Option<u32>,
+    /// Repeat each run that has more clients than this over this many shared connections, as a row of its own. REST is
+    /// left out: HTTP/1.1 needs a connection for each request in flight.
+    #[arg(long, value_name = "CONNECTIONS", conflicts_with_all = ["connections", "steady", "hot_keys", "features"],
+        value_parser = clap::value_parser!(u32).range(1..=4096))]
+    also_shared: Option<u32>,
     /// How many keys there are.
     #[arg(long, default_value_t = 100_000)]
     keys: u32,
     /// Into how many shards Krita divides them: each is a Raft group of its own, where etcd and NATS have one for all.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
     shards: u64,
+    /// Run Krita with automatic sharding, its default, instead of --shards.
+    #[arg(long, conflicts_with_all = ["shards", "features"])]
+    auto_shard: bool,
     #[command(flatten)]
     surroundings: Surroundings,
     /// etcd's program.
@@ -245,20 +253,31 @@ fn compare(root: &Path, options: &Options) -> Result<Vec<Row>, String> {
     for round in 1..=options.rounds {
         for operation in &options.operations {
             for clients in &options.clients {
-                for cluster in &loaded.started {
-                    let name = cluster.target.name();
+                for (cluster, connections) in turns(options, &loaded.started, *clients) {
+                    let (target, name) = (cluster.target, cluster.target.name());
                     eprintln!("round {round} of {}: {name} {operation}, {clients} clients", options.rounds);
                     let (count, seconds) = (u64::from(*clients), options.seconds);
-                    let load = Load { operation, clients: count, seconds, ..load(options, cluster) };
+                    let load =
+                        Load { operation, clients: count, connections, seconds, ..load(options, cluster) };
                     let result = loaded.bench.run(&cluster.servers, load)?;
-                    let key = (operation.as_str(), *clients, cluster.target);
-                    rows::add(&mut rows, key, options.value_size, &result)?;
+                    let case = Case { operation: operation.clone(), clients: *clients, connections, target };
+                    rows::add(&mut rows, case, options.value_size, &result)?;
                 }
             }
         }
     }
     loaded.end();
     Ok(rows)
+}
+
+/// The runs for one operation and number of clients: each cluster, with the number of connections that they share.
+fn turns<'a>(options: &Options, clusters: &'a [Cluster], clients: u32) -> Vec<(&'a Cluster, Option<u32>)> {
+    let mut turns: Vec<_> = clusters.iter().map(|cluster| (cluster, options.connections)).collect();
+    if let Some(shared) = options.also_shared.filter(|shared| *shared < clients) {
+        let sharing = clusters.iter().filter(|cluster| cluster.target != Target::KritaRest);
+        turns.extend(sharing.map(|cluster| (cluster, Some(shared))));
+    }
+    turns
 }
 
 fn compare_steadily(root: &Path, options: &Options, minutes: u32) -> Result<Vec<Steady>, String> {

@@ -1,4 +1,4 @@
-//! The rows of a comparison: one for each operation, number of clients and target, with the median of all rounds.
+//! The rows of a comparison: one for each [`Case`], with the median of all rounds.
 
 use serde_json::{Map, Value, json};
 
@@ -17,12 +17,20 @@ const FIGURES: [(&str, &str, usize); 8] = [
     ("server_memory_bytes", "MiB", 0),
 ];
 
+/// What a row measures.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Case {
+    pub(crate) operation: String,
+    pub(crate) clients: u32,
+    /// Connections that the clients share; `None` if each has its own.
+    pub(crate) connections: Option<u32>,
+    pub(crate) target: Target,
+}
+
 /// One row.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Row {
-    operation: String,
-    clients: u32,
-    target: Target,
+    case: Case,
     value_size: u32,
     /// By figure, of every round that had it.
     figures: [Vec<f64>; FIGURES.len()],
@@ -30,21 +38,12 @@ pub(crate) struct Row {
 }
 
 /// Adds a run's result to the row that it belongs to.
-pub(crate) fn add(
-    rows: &mut Vec<Row>,
-    (operation, clients, target): (&str, u32, Target),
-    value_size: u32,
-    result: &Value,
-) -> Result<(), String> {
+pub(crate) fn add(rows: &mut Vec<Row>, case: Case, value_size: u32, result: &Value) -> Result<(), String> {
     if result.get("values_wrong") != Some(&json!(0)) {
-        return Err(format!("{} answered reads wrongly: {result}", target.name()));
+        return Err(format!("{} answered reads wrongly: {result}", case.target.name()));
     }
-    let found = rows
-        .iter()
-        .position(|row| (row.operation.as_str(), row.clients, row.target) == (operation, clients, target));
-    let position = found.unwrap_or_else(|| {
-        let operation = operation.to_owned();
-        rows.push(Row { operation, clients, target, value_size, figures: Default::default(), errors: 0 });
+    let position = rows.iter().position(|row| row.case == case).unwrap_or_else(|| {
+        rows.push(Row { case, value_size, figures: Default::default(), errors: 0 });
         rows.len() - 1
     });
     let row = &mut rows[position];
@@ -61,9 +60,10 @@ pub(crate) fn json(rows: &[Row]) -> Value {
     rows.iter()
         .map(|row| {
             let mut fields = Map::from_iter([
-                ("target".to_owned(), json!(row.target.name())),
-                ("operation".to_owned(), json!(row.operation)),
-                ("clients".to_owned(), json!(row.clients)),
+                ("target".to_owned(), json!(row.case.target.name())),
+                ("operation".to_owned(), json!(row.case.operation)),
+                ("clients".to_owned(), json!(row.case.clients)),
+                ("shared_connections".to_owned(), json!(row.case.connections)),
                 ("value_size".to_owned(), json!(row.value_size)),
                 ("errors".to_owned(), json!(row.errors)),
                 ("rounds".to_owned(), json!(row.figures[0].len())),
@@ -79,9 +79,12 @@ pub(crate) fn json(rows: &[Row]) -> Value {
 /// The rows for people.
 pub(crate) fn print_table(rows: &[Row]) {
     let figures = FIGURES.map(|(_, head, _)| head);
-    let header = [&["operation", "clients", "target"][..], &figures, &["errors"]].concat();
+    let header =
+        [&["operation", "clients", "shared connections", "target"][..], &figures, &["errors"]].concat();
     let cells = rows.iter().map(|row| {
-        let mut cells = vec![row.operation.clone(), row.clients.to_string(), row.target.name().to_owned()];
+        let Case { operation, clients, connections, target } = &row.case;
+        let connections = connections.map_or_else(|| "-".to_owned(), |count| count.to_string());
+        let mut cells = vec![operation.clone(), clients.to_string(), connections, target.name().to_owned()];
         for ((name, _, digits), values) in FIGURES.iter().zip(&row.figures) {
             let figure = median(values).map(|figure| match *name {
                 "server_memory_bytes" => figure / f64::from(1 << 20),
@@ -103,14 +106,31 @@ mod tests {
         json!({ "ops_per_second": rate, "p50_us": 5, "values_wrong": wrong, "errors": { "TIMEOUT": 2 } })
     }
 
+    fn case(target: Target) -> Case {
+        Case { operation: "put".to_owned(), clients: 64, connections: None, target }
+    }
+
+    #[test]
+    fn shared_connections_get_a_row_of_their_own() {
+        let mut rows = Vec::new();
+        for connections in [None, Some(3), None, Some(3)] {
+            add(&mut rows, Case { connections, ..case(Target::KritaGrpc) }, 100, &result(1.0, 0)).unwrap();
+        }
+        let json = json(&rows);
+        assert_eq!(
+            (rows.len(), &json[1]["shared_connections"], &json[1]["rounds"]),
+            (2, &json!(3), &json!(2))
+        );
+    }
+
     #[test]
     fn rows_hold_the_median_and_the_fields_that_are_promised() {
         let mut rows = Vec::new();
         for rate in [30.0, 10.0, 20.0] {
-            add(&mut rows, ("put", 64, Target::Etcd), 100, &result(rate, 0)).unwrap();
+            add(&mut rows, case(Target::Etcd), 100, &result(rate, 0)).unwrap();
         }
-        add(&mut rows, ("put", 64, Target::Krita), 100, &result(7.0, 0)).unwrap();
-        assert!(add(&mut rows, ("put", 64, Target::Krita), 100, &result(7.0, 1)).is_err());
+        add(&mut rows, case(Target::Krita), 100, &result(7.0, 0)).unwrap();
+        assert!(add(&mut rows, case(Target::Krita), 100, &result(7.0, 1)).is_err());
         let json = json(&rows);
         let first = &json[0];
         assert_eq!((&first["target"], &first["operation"]), (&json!("etcd"), &json!("put")));
