@@ -14,8 +14,9 @@ use std::process::Command;
 use crate::process::TestDirectory;
 
 /// Crates whose work counts, and those whose does not although it goes on in between. The others (the standard
-/// library, `bytes`, `prost`, `krita_proto`) work for whoever calls them.
-const NODES: [&str; 4] = ["krita_node::", "krita_engine::", "krita_net::", "krita_raft::"];
+/// library, `bytes`, `prost`, `krita_proto`) work for whoever calls them. Only nodes use hyper, which has a task for
+/// each HTTP/2 request.
+const NODES: [&str; 6] = ["krita_node::", "krita_engine::", "krita_net::", "krita_raft::", "hyper::", "h2::"];
 const OTHERS: [&str; 4] = ["krita_runtime::sim", "krita_simulation::", "krita_tests::", "kritaclient::"];
 
 /// Callers of an allocation that are told apart: more than there are between it and the crate that wants it.

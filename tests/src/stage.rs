@@ -9,12 +9,27 @@ pub enum Work {
     Put,
     /// Each client gets its key again and again.
     Get,
+    /// As [`Self::Put`], over gRPC. Clients are spread over the nodes, which forward what they do not lead.
+    GrpcPut,
+    /// As [`Self::Get`], over gRPC.
+    GrpcGet,
     /// Each client puts two keys of one shard together, by a batch.
     Batch,
     /// The same by a transaction.
     Transaction,
     /// Each client gets two keys of different shards, and puts both by a transaction that checks their versions.
     Transfer,
+}
+
+impl Work {
+    /// The gRPC method that the clients call; `None` if they use the native protocol.
+    pub fn grpc_method(self) -> Option<&'static str> {
+        match self {
+            Self::GrpcPut => Some("/krita.v1.Krita/Put"),
+            Self::GrpcGet => Some("/krita.v1.Krita/Get"),
+            Self::Put | Self::Get | Self::Batch | Self::Transaction | Self::Transfer => None,
+        }
+    }
 }
 
 /// Clients that each have one call under way at a time.

@@ -11,15 +11,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::v1;
+use krita_runtime::Network as _;
 use krita_runtime::sim::{
-    DiskOptions, HostId, Latency, NetworkOptions, Random, Simulation, SimulationOptions,
+    DiskOptions, HostId, Latency, NetworkOptions, Random, SimStream, Simulation, SimulationOptions,
 };
 use kritaclient::RetryPolicy;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
+use prost::Message as _;
 
 use super::client::{ClientOptions, Lane, Shared};
 use super::cluster::{CLUSTER_NAME, Cluster};
+use super::grpc::GrpcClient;
 use super::plan::Plan;
 use krita_tests::data;
 use krita_tests::stage::{Stage, Work};
@@ -66,7 +69,8 @@ pub fn run(stages: &[Stage]) {
                 Lane::new(simulation.runtime(host), simulation.random(), options.clone(), shared.clone());
             let other = data::key_on("other", shard, SHARDS, number / SHARDS as usize);
             let remote = data::key_on("remote", shard % SHARDS + 1, SHARDS, number / SHARDS as usize);
-            Client { lane, shard, key, other, remote, value }
+            let address = options.nodes[number % options.nodes.len()].clone();
+            Client { lane, address, grpc: None, shard, key, other, remote, value }
         })
         .collect();
     // The first one learns the cluster's map for all.
@@ -80,6 +84,10 @@ pub fn run(stages: &[Stage]) {
     }
     simulation.run_for(UPGRADED_WITHIN);
     for stage in stages {
+        if stage.work.grpc_method().is_some() {
+            // The first call opens the connections, and the second completes their setup.
+            clients = run_stage(Stage { calls_each: 2, ..*stage }, &simulation, host, clients);
+        }
         simulation.run_for(REST);
         begin_or_end();
         clients = run_stage(*stage, &simulation, host, clients);
@@ -103,6 +111,9 @@ fn run_stage(stage: Stage, simulation: &Simulation, host: HostId, mut clients: V
 /// One client with a key and a connection to each node of its own.
 struct Client {
     lane: Lane,
+    /// The node that it calls over gRPC, and the connection once it has done so.
+    address: String,
+    grpc: Option<(GrpcClient, SimStream)>,
     shard: u32,
     key: Bytes,
     /// Another one of the same shard.
@@ -122,6 +133,10 @@ impl Client {
                     Request::Put(v1::Put { key, value: self.value.clone(), ..Default::default() }),
                 ),
                 Work::Get => (CallKind::Read, Request::Get(v1::Get { key, ..Default::default() })),
+                Work::GrpcPut | Work::GrpcGet => {
+                    self.call_by_grpc(stage.work).await;
+                    continue;
+                }
                 Work::Batch | Work::Transaction => {
                     let kind = CallKind::Write { condition_is_remembered: true };
                     (kind, self.both(stage.work == Work::Transaction))
@@ -133,6 +148,23 @@ impl Client {
                 Ok(Response::Get(reply)) => assert_eq!(reply.value, self.value),
                 other => panic!("{other:?}"),
             }
+        }
+    }
+
+    async fn call_by_grpc(&mut self, work: Work) {
+        if self.grpc.is_none() {
+            let stream = self.lane.runtime.connect(&self.address, Duration::from_secs(1)).await;
+            self.grpc = Some((GrpcClient::default(), stream.expect("the node listens")));
+        }
+        let (client, stream) = self.grpc.as_mut().expect("it is connected");
+        let (method, key) = (work.grpc_method().expect("it is a gRPC stage"), self.key.clone());
+        if work == Work::GrpcPut {
+            let put = v1::Put { key, value: self.value.clone(), ..Default::default() };
+            client.call(stream, method, &put).await.expect("the put succeeds");
+        } else {
+            let get = v1::Get { key, ..Default::default() };
+            let reply = client.call(stream, method, &get).await.expect("the get succeeds");
+            assert_eq!(v1::GetReply::decode(reply.as_slice()).expect("a valid reply").value, self.value);
         }
     }
 

@@ -52,6 +52,7 @@ pub mod distant_nodes;
 pub mod expiry_watch;
 pub mod failover;
 pub mod growth;
+pub mod grpc;
 pub mod heat;
 pub mod held_scans;
 pub mod idempotency;

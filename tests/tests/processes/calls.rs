@@ -1,10 +1,11 @@
-//! Single gRPC calls to a real node, for their status.
+//! Unary gRPC calls to a real node, for their status.
 
 use std::error::Error;
 use std::time::Duration;
 
+use bytes::Bytes;
 use h2::RecvStream;
-use h2::client::handshake;
+use h2::client::{SendRequest, handshake};
 use http::{HeaderMap, Request, Response, header};
 use krita_tests::process::wait_until;
 use krita_tests::rest::Rest;
@@ -44,25 +45,53 @@ pub(crate) async fn begin(
     method: &str,
     message: &[u8],
 ) -> Result<Response<RecvStream>, Box<dyn Error>> {
-    let socket = TcpStream::connect(("127.0.0.1", to.port())).await?;
-    let connector = TlsConnector::from(to.tls_for(b"h2"));
-    let stream = connector.connect(ServerName::try_from("127.0.0.1")?, socket).await?;
-    let (mut client, connection) = handshake(stream).await?;
-    tokio::spawn(connection);
-    let mut request = Request::post(format!("https://krita{method}"))
-        .header(header::CONTENT_TYPE, "application/grpc")
-        .header(header::TE, "trailers");
-    if !to.token().is_empty() {
-        request = request.header(header::AUTHORIZATION, format!("Bearer {}", to.token()));
-    }
-    let (response, mut body) = client.send_request(request.body(())?, false)?;
-    let length = u32::try_from(message.len())?.to_be_bytes();
-    body.send_data([&[0][..], &length, message].concat().into(), true)?;
-    Ok(response.await?)
+    Channel::open(to).await?.begin(method, message).await
 }
 
 async fn call(to: &Rest, method: &str, message: &[u8]) -> Result<u32, Box<dyn Error>> {
-    let response = begin(to, method, message).await?;
+    Channel::open(to).await?.call(method, message).await
+}
+
+/// A connection for any number of calls.
+pub(crate) struct Channel {
+    client: SendRequest<Bytes>,
+    token: String,
+}
+
+impl Channel {
+    /// Connects to the node of `to`. Calls carry its token.
+    pub(crate) async fn open(to: &Rest) -> Result<Self, Box<dyn Error>> {
+        let socket = TcpStream::connect(("127.0.0.1", to.port())).await?;
+        socket.set_nodelay(true)?;
+        let connector = TlsConnector::from(to.tls_for(b"h2"));
+        let stream = connector.connect(ServerName::try_from("127.0.0.1")?, socket).await?;
+        let (client, connection) = handshake(stream).await?;
+        tokio::spawn(connection);
+        Ok(Self { client, token: to.token().to_owned() })
+    }
+
+    /// Makes one unary call, and returns its status.
+    pub(crate) async fn call(&self, method: &str, message: &[u8]) -> Result<u32, Box<dyn Error>> {
+        let response = self.begin(method, message).await?;
+        final_status(response).await
+    }
+
+    async fn begin(&self, method: &str, message: &[u8]) -> Result<Response<RecvStream>, Box<dyn Error>> {
+        let mut request = Request::post(format!("https://krita{method}"))
+            .header(header::CONTENT_TYPE, "application/grpc")
+            .header(header::TE, "trailers");
+        if !self.token.is_empty() {
+            request = request.header(header::AUTHORIZATION, format!("Bearer {}", self.token));
+        }
+        let mut client = self.client.clone().ready().await?;
+        let (response, mut body) = client.send_request(request.body(())?, false)?;
+        let length = u32::try_from(message.len())?.to_be_bytes();
+        body.send_data([&[0][..], &length, message].concat().into(), true)?;
+        Ok(response.await?)
+    }
+}
+
+async fn final_status(response: Response<RecvStream>) -> Result<u32, Box<dyn Error>> {
     // A call that fails at once has its status among the headers.
     let mut status = status(response.headers());
     let mut body = response.into_body();

@@ -8,10 +8,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use krita_proto::v1;
 use krita_tests::process::{Cluster, Stopwatch};
+use krita_tests::rest::Rest;
 use krita_tests::stage::{Stage, Work};
 use krita_tests::strace::Strace;
 use kritaclient::Client;
+use prost::Message as _;
+
+use crate::calls::Channel;
+
+/// One client's connections.
+struct Connections {
+    native: Client,
+    grpc: Channel,
+}
 
 /// System calls of three real nodes together for each operation.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +44,7 @@ const TURNS: [&str; 6] = ["io_uring_enter", "membarrier", "futex", "clock_nanosl
 /// receive 9.8 to 11.8, 2.42 to 2.65, 2.01 to 2.11 and 2.01 to 2.05; all together 55 to 88, 4.0 to 5.2, 6.4 to 8.0 and
 /// 2.3 to 2.4. One more of any kind but the executor's is noticed, save for single puts. The executor's depend on how
 /// busy the machine is: where it is not, cores sleep more often, hence the wide bounds.
-const CALL_BOUNDS: [(Stage, Calls); 4] = [
+const CALL_BOUNDS: [(Stage, Calls); 6] = [
     (
         Stage { work: Work::Put, clients: 1, calls_each: 60 },
         Calls { network: 17.0, turns: 130.0, others: 1.0 },
@@ -44,6 +55,14 @@ const CALL_BOUNDS: [(Stage, Calls); 4] = [
         Calls { network: 2.6, turns: 12.0, others: 0.5 },
     ),
     (Stage { work: Work::Get, clients: 64, calls_each: 80 }, Calls { network: 2.6, turns: 3.0, others: 0.5 }),
+    (
+        Stage { work: Work::GrpcPut, clients: 64, calls_each: 16 },
+        Calls { network: 6.0, turns: 12.0, others: 0.5 },
+    ),
+    (
+        Stage { work: Work::GrpcGet, clients: 64, calls_each: 40 },
+        Calls { network: 4.5, turns: 8.0, others: 0.5 },
+    ),
 ];
 
 /// What three nodes call besides, whatever they serve: they look at their files for changes, and at their disks. That
@@ -63,10 +82,9 @@ fn system_calls_are_within_bounds() {
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
     let clients_max = CALL_BOUNDS.iter().map(|(stage, _)| stage.clients).max().unwrap_or_default();
     // Each has connections of its own, as programs that know nothing of each other have; the first calls open them.
-    let connecting = join_all((0..clients_max).map(|_| Client::connect(cluster.client_options())));
-    let clients: Result<Vec<Client>, _> = runtime.block_on(connecting).into_iter().collect();
-    let clients = clients.expect("the cluster serves");
-    for work in [Work::Put, Work::Get] {
+    let nodes = [1, 2, 3].into_iter().cycle().take(clients_max);
+    let clients = runtime.block_on(join_all(nodes.map(|node| connect(&cluster, node))));
+    for work in [Work::Put, Work::Get, Work::GrpcGet] {
         runtime.block_on(serve(&clients, Stage { work, clients: clients_max, calls_each: 4 }));
     }
     let mut exceeded = Vec::new();
@@ -120,17 +138,36 @@ impl Calls {
     }
 }
 
+async fn connect(cluster: &Cluster, grpc_node: u16) -> Connections {
+    let native = Client::connect(cluster.client_options()).await.expect("the cluster serves");
+    let grpc = Channel::open(&Rest::of(cluster, grpc_node)).await.expect("the node accepts connections");
+    Connections { native, grpc }
+}
+
 /// Each client works on a key of its own, one operation after the other.
-async fn serve(clients: &[Client], stage: Stage) {
+async fn serve(clients: &[Connections], stage: Stage) {
     let clients = clients.iter().take(stage.clients).enumerate();
     join_all(clients.map(|(number, client)| work(client, format!("key-{number}"), stage))).await;
 }
 
-async fn work(client: &Client, key: String, stage: Stage) {
+async fn work(connections: &Connections, key: String, stage: Stage) {
+    let Connections { native: client, grpc } = connections;
     let value = vec![b'v'; 100];
+    let call = async |message: Vec<u8>| {
+        let method = stage.work.grpc_method().expect("it is a gRPC stage");
+        assert_eq!(grpc.call(method, &message).await.expect("the node responds"), 0);
+    };
     for _ in 0..stage.calls_each {
         match stage.work {
             Work::Put => drop(client.put(key.clone(), value.clone()).await.expect("the cluster serves")),
+            Work::GrpcPut => {
+                let put =
+                    v1::Put { key: key.clone().into(), value: value.clone().into(), ..Default::default() };
+                call(put.encode_to_vec()).await;
+            }
+            Work::GrpcGet => {
+                call(v1::Get { key: key.clone().into(), ..Default::default() }.encode_to_vec()).await
+            }
             Work::Batch | Work::Transaction | Work::Transfer => unreachable!("the stages above have none"),
             Work::Get => {
                 let entry = client.get(key.clone()).await.expect("the cluster serves");

@@ -25,7 +25,7 @@ struct Bound {
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom; those of
 /// allocations have half an allocation. Another seed may give 3 % more for a put and 6 % for a get, and one or two
 /// allocations, and another compiler may need other bounds.
-const BOUNDS: [Bound; 5] = [
+const BOUNDS: [Bound; 7] = [
     Bound {
         stage: Stage { work: Work::Put, clients: 1, calls_each: 100 },
         instructions_max: 228_000.0,
@@ -50,6 +50,16 @@ const BOUNDS: [Bound; 5] = [
         stage: Stage { work: Work::Transfer, clients: 64, calls_each: 4 },
         instructions_max: 486_000.0,
         allocations_max: 193.3,
+    },
+    Bound {
+        stage: Stage { work: Work::GrpcPut, clients: 64, calls_each: 8 },
+        instructions_max: 220_000.0,
+        allocations_max: 80.0,
+    },
+    Bound {
+        stage: Stage { work: Work::GrpcGet, clients: 64, calls_each: 8 },
+        instructions_max: 130_000.0,
+        allocations_max: 50.0,
     },
 ];
 

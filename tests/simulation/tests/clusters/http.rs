@@ -8,6 +8,7 @@ use krita_proto::frame::FrameMessage;
 use krita_proto::v1;
 use krita_runtime::sim::{HostId, SimRuntime, SimStream, Simulation, SimulationOptions};
 use krita_runtime::{Clock, Network, timeout};
+use krita_simulation::grpc::GrpcClient;
 use krita_simulation::process;
 use prost::Message;
 
@@ -31,18 +32,6 @@ fn boot_with(simulation: &Simulation, node: usize, host: HostId, more: &str) {
         address(node),
     );
     process::start_sound(simulation, host, 2, process::config(&text), node as u64);
-}
-
-/// A frame of HTTP/2.
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("short").to_be_bytes();
-    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
-
-/// A header field without compression.
-fn field(name: &str, value: &str) -> Vec<u8> {
-    let length = |text: &str| u8::try_from(text.len()).expect("short");
-    [&[0, length(name)], name.as_bytes(), &[length(value)], value.as_bytes()].concat()
 }
 
 /// Nodes listen soon after their start.
@@ -76,39 +65,7 @@ async fn call<M: Message, A: Message + Default>(
 
 /// The answer's message; none if the call failed.
 async fn call_once<M: Message>(stream: &mut SimStream, method: &str, request: &M) -> Option<Vec<u8>> {
-    let headers = [
-        field(":method", "POST"),
-        field(":scheme", "http"),
-        field(":path", method),
-        field(":authority", "node"),
-        field("content-type", "application/grpc"),
-        field("te", "trailers"),
-    ];
-    let message = request.encode_to_vec();
-    let prefix = [&[0][..], &u32::try_from(message.len()).expect("short").to_be_bytes()].concat();
-    let words = [
-        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
-        frame(4, 0, 0, &[]),
-        frame(1, 4, 1, &headers.concat()),
-        frame(0, 1, 1, &[prefix, message].concat()),
-    ];
-    stream.write_all(&words.concat()).await.ok()?;
-    let mut answer = Vec::new();
-    loop {
-        let mut head = [0; 9];
-        stream.read_exact(&mut head).await.ok()?;
-        let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
-        stream.read_exact(&mut payload).await.ok()?;
-        let (kind, flags, number) = (head[3], head[4], head[8]);
-        match (kind, number) {
-            (0, 1) => answer.extend_from_slice(&payload),
-            // The end of the stream, with headers: trailers. Without a message before, the call has failed.
-            (1, 1) if flags & 1 != 0 => return answer.get(5..).map(<[u8]>::to_vec),
-            // A reset, or the end of the connection.
-            (3 | 7, _) => return None,
-            _ => {}
-        }
-    }
+    GrpcClient::default().call(stream, method, request).await
 }
 
 async fn http1(runtime: &SimRuntime, node: usize, words: &str) -> String {

@@ -1,0 +1,91 @@
+//! A minimal gRPC client for simulated streams: unary calls, one at a time, with messages that fit one HTTP/2 frame.
+
+use futures_util::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use krita_runtime::sim::SimStream;
+use prost::Message;
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+// Frame types and flags (RFC 9113, section 6).
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
+const ACK: u8 = 1;
+const END_STREAM: u8 = 1;
+const END_HEADERS: u8 = 4;
+
+/// Added to the connection's window once: more than any test receives.
+const WINDOW_BYTES: u32 = 1 << 30;
+
+/// HPACK (RFC 7541): `:method: POST`, `:scheme: http`, and the name `:path`.
+const BEFORE_PATH: &[u8] = b"\x83\x86\x04";
+
+/// `:authority`, `content-type` and `te`. The first call adds them to the dynamic table, and later calls index them.
+const FIELDS_LITERAL: &[u8] = b"\x41\x04node\x5f\x10application/grpc\x40\x02te\x08trailers";
+const FIELDS_INDEXED: &[u8] = b"\xc0\xbf\xbe";
+
+/// The client's state of one HTTP/2 connection.
+#[derive(Default, Debug)]
+pub struct GrpcClient {
+    calls: u32,
+}
+
+impl GrpcClient {
+    /// Returns the response's message, or `None` if the call failed. All calls must use the same stream.
+    pub async fn call<M: Message>(
+        &mut self,
+        stream: &mut SimStream,
+        method: &str,
+        request: &M,
+    ) -> Option<Vec<u8>> {
+        let (setup, fields) = match self.calls {
+            0 => {
+                let window = frame(WINDOW_UPDATE, 0, 0, &WINDOW_BYTES.to_be_bytes());
+                ([PREFACE.to_vec(), frame(SETTINGS, 0, 0, &[]), window].concat(), FIELDS_LITERAL)
+            }
+            1 => (frame(SETTINGS, ACK, 0, &[]), FIELDS_INDEXED),
+            _ => (Vec::new(), FIELDS_INDEXED),
+        };
+        let id = 2 * self.calls + 1;
+        self.calls += 1;
+        let mut headers = BEFORE_PATH.to_vec();
+        headers.push(u8::try_from(method.len()).expect("a method's name is short"));
+        headers.extend_from_slice(method.as_bytes());
+        headers.extend_from_slice(fields);
+        let mut message = vec![0];
+        message.extend(u32::try_from(request.encoded_len()).expect("a message is short").to_be_bytes());
+        message.extend(request.encode_to_vec());
+        let frames =
+            [setup, frame(HEADERS, END_HEADERS, id, &headers), frame(DATA, END_STREAM, id, &message)];
+        stream.write_all(&frames.concat()).await.ok()?;
+        receive(stream, id).await
+    }
+}
+
+async fn receive(stream: &mut SimStream, id: u32) -> Option<Vec<u8>> {
+    let mut response = Vec::new();
+    loop {
+        let mut head = [0; 9];
+        stream.read_exact(&mut head).await.ok()?;
+        let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+        stream.read_exact(&mut payload).await.ok()?;
+        let (kind, flags) = (head[3], head[4]);
+        let is_ours = head[5..] == id.to_be_bytes();
+        match kind {
+            DATA if is_ours => response.extend_from_slice(&payload),
+            // The trailers. If no message came before them, the call has failed.
+            HEADERS if is_ours && flags & END_STREAM != 0 => return response.get(5..).map(<[u8]>::to_vec),
+            RST_STREAM if is_ours => return None,
+            GOAWAY => return None,
+            _ => {}
+        }
+    }
+}
+
+fn frame(kind: u8, flags: u8, id: u32, payload: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(payload.len()).expect("a frame is short").to_be_bytes();
+    [&length[1..], &[kind, flags], &id.to_be_bytes(), payload].concat()
+}
