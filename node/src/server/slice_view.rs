@@ -199,6 +199,8 @@ mod tests {
 
     use super::*;
     use crate::access::testing::encode;
+    use crate::meta::tests::formed;
+    use crate::meta::tests::transfers::{resharding_state, split_at};
 
     /// Shard 7 owns the slices 1 to 3, and shard 2 owns slice 4.
     fn ring() -> Ring {
@@ -252,8 +254,13 @@ mod tests {
 
     #[test]
     fn leaders_need_the_voters_of_shards_without_a_range() {
-        let rows = rows_by_slice(&ring(), &[3, 1], vec![leader(0, &[]), leader(2, &[1])]);
-        assert_eq!((&rows[0].needed_nodes[..], &rows[1].needed_nodes[..]), (&[][..], &[1, 3][..]));
+        let mut state = resharding_state(formed(3, 2, 3));
+        split_at(&mut state, 1, 1 << 62, 3).unwrap();
+        let shards = vec![leader(0, &[]), leader(1, &[1]), leader(3, &[3])];
+        let mut status = v1::NodeStatusReply { shards, ..Default::default() };
+        adapt_node_status(state.map(), &mut status);
+        let needed: Vec<_> = status.shards.into_iter().map(|row| (row.shard, row.needed_nodes)).collect();
+        assert_eq!(needed, [(0, vec![]), (1, vec![1, 3])]);
     }
 
     #[test]

@@ -88,12 +88,15 @@ fn text(
         _ => style.doubtful(name),
     };
     let (phase, done, total) = progress(job, transfers);
-    write!(out, "{}  {shown}  {}  {done}/{total}", job.job, what(state, job).0)?;
-    if TransferAim::of(job).is_some() {
-        write!(out, " bytes")?;
+    write!(out, "{}  {shown}  {}", job.job, what(state, job).0)?;
+    match (TransferAim::of(job), total) {
+        (None, _) => write!(out, "  {done}/{total}")?,
+        // A short transfer ends before its size is recorded.
+        (Some(_), 0) => {}
+        (Some(_), _) => write!(out, "  {done}/{total} bytes")?,
     }
     if let Some(phase) = phase {
-        write!(out, ", {phase}")?;
+        write!(out, "  {phase}")?;
     }
     if job.failure.is_empty() { writeln!(out) } else { writeln!(out, "  {}", job.failure) }
 }
