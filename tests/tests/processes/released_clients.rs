@@ -32,6 +32,9 @@ const KEYS: usize = 200;
 /// The sum of the accounts in `released_client.py`.
 const TOTAL_BALANCE: i64 = 2_000;
 
+const MAY_STOP: &str = "kritactl node may-stop node2";
+const UNHEALTHY: i32 = 10;
+
 const LIMIT: Duration = Duration::from_secs(120);
 const PYTHON_MAX: Duration = Duration::from_secs(600);
 
@@ -64,10 +67,11 @@ fn released_clients_work_while_shards_split_and_merge() {
     });
     println!("{} splits and merges", transfers.into_inner());
     released.check_shard_list(&client);
+    released.eventually(MAY_STOP, |answer| answer.code == Some(0));
 
     cluster.kill(3);
     let released = Released { folder: &folder, cluster: &cluster, files: files.path() };
-    released.eventually("kritactl node may-stop node2", |answer| answer.code != Some(0));
+    released.eventually(MAY_STOP, |answer| answer.code == Some(UNHEALTHY));
     cluster.kill(2);
     let released = Released { folder: &folder, cluster: &cluster, files: files.path() };
     released.recover();
@@ -190,9 +194,12 @@ impl Released<'_> {
         self.run("kritactl backup create backups").expect(0);
         self.run("kritactl verify").expect(0);
         // These report, correctly, that a new shard lacks replicas or that a leader is changing.
-        for line in ["kritactl status", "kritactl shard list", "kritactl node may-stop node2"] {
+        for line in ["kritactl status", "kritactl shard list"] {
             self.eventually(line, |answer| answer.code == Some(0));
         }
+        // It refuses while a shard has no hash range, which is nearly always here.
+        let may_stop = self.run(MAY_STOP);
+        assert!(matches!(may_stop.code, Some(0 | UNHEALTHY)), "{may_stop:?}");
         let refused = self.run("kritactl shard move 2 --from node3").expect(1);
         assert!(refused.stderr.contains("upgrade kritactl"), "{refused:?}");
     }
