@@ -194,6 +194,11 @@ mod tests {
     }
 
     #[test]
+    fn command_line_is_consistent() {
+        <Arguments as clap::CommandFactory>::command().debug_assert();
+    }
+
+    #[test]
     fn etcd_requires_endpoints() {
         let parse = |line: &str| Arguments::try_parse_from(line.split(' ')).map(drop);
         assert!(parse("krita-bench watch --target etcd").is_err());

@@ -21,7 +21,7 @@ const VALUE_BYTES: usize = 100;
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 #[derive(clap::Args, Debug)]
-#[group(id = "scans")]
+#[group(id = "short_scans")]
 pub(super) struct Options {
     /// Load this many keys under the prefix.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(10..=99_999_999))]
