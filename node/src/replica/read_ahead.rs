@@ -4,7 +4,7 @@
 //! Usually that is inline and in memory. Otherwise it is read here, and tagged with its version: an earlier entry of
 //! the same window may overwrite the key, and the tag then no longer matches.
 //!
-//! Idempotency records are always read here. An entry that may have changed one drops it, so a duplicate reads it again.
+//! Idempotency records are always read here. An entry drops those that it names, so a duplicate reads them again.
 //!
 //! A touch or a renewal copies the key's slot, so the store holds the slots of those keys for the window.
 //!

@@ -1,7 +1,7 @@
 //! Receipts in requests, and reads of idempotency records.
 //!
-//! The node that serves a request with an idempotency key prepends the receipt to the encoded message, as protobuf field
-//! 1001. It thus survives forwarding, and other requests pay one comparison. A batch that has a receipt but no
+//! The node that serves a request with an idempotency key prepends the receipt to the encoded message, as protobuf
+//! field 1001. It thus survives forwarding, and other requests pay one comparison. A batch that has a receipt but no
 //! operations is a claim.
 
 use bytes::{Bytes, BytesMut};
