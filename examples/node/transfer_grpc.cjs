@@ -1,10 +1,12 @@
 // Moves 5 from one account to another, exactly once per ID. Usage: node transfer_grpc.cjs ID
+const fs = require('node:fs');
 const grpc = require('@grpc/grpc-js');
 const loader = require('@grpc/proto-loader');
 
 const { KRITA_ADDRESS, KRITA_TOKEN, KRITA_PROTOS } = process.env;
 const definition = loader.loadSync('krita/v1/service.proto', { includeDirs: [KRITA_PROTOS] });
-const krita = new (grpc.loadPackageDefinition(definition).krita.v1.Krita)(KRITA_ADDRESS, grpc.credentials.createSsl());
+const tls = grpc.credentials.createSsl(fs.readFileSync(process.env.NODE_EXTRA_CA_CERTS));
+const krita = new (grpc.loadPackageDefinition(definition).krita.v1.Krita)(KRITA_ADDRESS, tls);
 const metadata = new grpc.Metadata();
 metadata.set('token', KRITA_TOKEN);
 metadata.set('idempotency-key', process.argv[2]);
@@ -19,6 +21,7 @@ function transfer(attempt) {
   krita.Batch({ atomic: true, operations }, metadata, { deadline: Date.now() + 10_000 }, (error) => {
     if (!error) return krita.close();
     if (attempt === 10 || !RETRY.includes(grpc.status[error.code])) throw error;
+    console.error(error.message);
     setTimeout(transfer, 1000, attempt + 1);
   });
 }

@@ -1,10 +1,12 @@
 // Prints every account, and then each change. It resumes without a gap after a lost connection.
+const fs = require('node:fs');
 const grpc = require('@grpc/grpc-js');
 const loader = require('@grpc/proto-loader');
 
 const { KRITA_ADDRESS, KRITA_TOKEN, KRITA_PROTOS } = process.env;
 const definition = loader.loadSync('krita/v1/service.proto', { includeDirs: [KRITA_PROTOS], defaults: true });
-const krita = new (grpc.loadPackageDefinition(definition).krita.v1.Krita)(KRITA_ADDRESS, grpc.credentials.createSsl());
+const tls = grpc.credentials.createSsl(fs.readFileSync(process.env.NODE_EXTRA_CA_CERTS));
+const krita = new (grpc.loadPackageDefinition(definition).krita.v1.Krita)(KRITA_ADDRESS, tls);
 const metadata = new grpc.Metadata();
 metadata.set('token', KRITA_TOKEN);
 const RETRY = ['UNAVAILABLE', 'DEADLINE_EXCEEDED', 'RESOURCE_EXHAUSTED'];
@@ -17,6 +19,7 @@ function watch(from) {
   });
   stream.on('error', (error) => {
     if (!RETRY.includes(grpc.status[error.code])) throw error;
+    console.error(error.message);
     setTimeout(watch, 1000, from);
   });
 }
