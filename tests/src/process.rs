@@ -52,7 +52,7 @@ pub struct Cluster {
 static ONE_CLUSTER_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 impl Cluster {
-    /// Lays out, starts and awaits a cluster of this many nodes.
+    /// Lays out, starts and awaits a cluster of this many nodes, in which shard n owns slice n of 64.
     ///
     /// # Panics
     /// If it does not become healthy in time.
@@ -65,12 +65,23 @@ impl Cluster {
     /// # Panics
     /// If it does not become healthy in time.
     pub fn start_in(directory: TestDirectory, nodes: u16, settings: &[(&str, &str)]) -> Self {
-        let mut cluster = Self::lay_out(directory, nodes, nodes, settings);
-        for node in 1..=nodes {
-            cluster.start_node(node);
+        Self::lay_out(directory, nodes, nodes, settings, &["--shards", "64"]).start_all()
+    }
+
+    /// Like [`Cluster::start`], with the default of one shard per core, which split and merge automatically.
+    ///
+    /// # Panics
+    /// If it does not become healthy in time.
+    pub fn start_automatic(nodes: u16) -> Self {
+        Self::lay_out(TestDirectory::new("cluster"), nodes, nodes, &[], &[]).start_all()
+    }
+
+    fn start_all(mut self) -> Self {
+        for node in (1..).take(self.nodes.len()) {
+            self.start_node(node);
         }
-        cluster.await_health(START_MAX);
-        cluster
+        self.await_health(START_MAX);
+        self
     }
 
     /// A cluster of this many nodes with so many empty shards, to which others may be added up to `nodes_max`: see
@@ -96,9 +107,9 @@ impl Cluster {
 
     /// Starts nodes with empty data directories, and waits for nothing.
     pub fn start_waiting(nodes: u16, nodes_max: u16, settings: &[(&str, &str)]) -> Self {
-        let mut cluster = Self::lay_out(TestDirectory::new("empty"), nodes, nodes_max, settings);
+        let mut cluster = Self::lay_out(TestDirectory::new("empty"), nodes, nodes_max, settings, &[]);
         for node in 1..=nodes {
-            // What the demo has made there has more shards.
+            // What the demo has made there has other shards.
             let fresh = cluster.directory.path().join(format!("node{node}/fresh"));
             cluster.set_data_directory(node, fresh);
             cluster.start_node(node);
@@ -113,7 +124,7 @@ impl Cluster {
     pub fn start_on(network: &Network, nodes: u16, shards: u32) -> Self {
         let shards = shards.to_string();
         let mut cluster =
-            Self::lay_out(TestDirectory::new("network"), nodes, nodes, &[("KRITA_SHARDS", &shards)]);
+            Self::lay_out(TestDirectory::new("network"), nodes, nodes, &[("KRITA_SHARDS", &shards)], &[]);
         cluster.hosts = (1..=nodes).map(|node| (network.address(node), network.namespace(node))).collect();
         let hosts: Vec<String> = cluster.hosts.iter().map(|(address, _)| address.clone()).collect();
         let set = certificates::generate(&hosts).expect("certificates can be made");
@@ -135,11 +146,17 @@ impl Cluster {
     }
 
     /// Lays out folders, with ports for this many nodes; starts nothing.
-    fn lay_out(directory: TestDirectory, nodes: u16, nodes_max: u16, settings: &[(&str, &str)]) -> Self {
+    fn lay_out(
+        directory: TestDirectory,
+        nodes: u16,
+        nodes_max: u16,
+        settings: &[(&str, &str)],
+        demo_options: &[&str],
+    ) -> Self {
         // A test that failed leaves nothing behind that another could trip over.
         let alone = ONE_CLUSTER_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         let base_port = free_ports(nodes_max);
-        lay_out(directory.path(), nodes, base_port);
+        lay_out(directory.path(), nodes, base_port, demo_options);
         let configuration = read_text(&directory.path().join("node1/krita.yaml"));
         let cluster_name = configuration
             .lines()
@@ -441,20 +458,20 @@ impl Drop for Cluster {
 
 /// Lets `kritad demo` write folders, certificates and token, load its examples, and stop. Where it gives up, since the
 /// machine is busy with other things, it goes on with what is there.
-fn lay_out(directory: &Path, nodes: u16, base_port: u16) {
-    let made = (0..LAYING_OUT_TRIES).find_map(|_| try_to_lay_out(directory, nodes, base_port).ok());
+fn lay_out(directory: &Path, nodes: u16, base_port: u16, options: &[&str]) {
+    let made = (0..LAYING_OUT_TRIES).find_map(|_| try_to_lay_out(directory, nodes, base_port, options).ok());
     made.unwrap_or_else(|| {
         print_end(&directory.join("demo.log"), 100);
         panic!("the demo does not get ready");
     });
 }
 
-fn try_to_lay_out(directory: &Path, nodes: u16, base_port: u16) -> Result<(), String> {
+fn try_to_lay_out(directory: &Path, nodes: u16, base_port: u16, options: &[&str]) -> Result<(), String> {
     let before = read_text(&directory.join("demo.log")).lines().count();
     let log = directory.join("demo.log");
     let mut command = Command::new(command_path("kritad"));
     command.args(["demo", "--nodes", &nodes.to_string(), "--base-port", &base_port.to_string()]);
-    command.arg("--directory").arg(directory).current_dir(directory).stdin(Stdio::null());
+    command.args(options).arg("--directory").arg(directory).current_dir(directory).stdin(Stdio::null());
     log_to(&mut command, &log);
     let mut demo = command.spawn().expect("kritad starts");
     let ready = wait_until("the demo is ready", START_MAX, || {

@@ -135,6 +135,9 @@ pub struct DemoArguments {
     /// The directory for the demo's configuration and data.
     #[arg(long, value_name = "FOLDER", default_value = ".krita-demo")]
     pub directory: PathBuf,
+    /// Create the cluster with this fixed number of shards [default: shards split and merge automatically].
+    #[arg(long, conflicts_with = "temporary", value_parser = clap::value_parser!(u32).range(1..=1_024))]
+    pub shards: Option<u32>,
     /// Start an empty cluster in a new directory under TMPDIR, and delete it on exit. Without a command, print the
     /// KRITA_* variables that connect to it.
     #[arg(long, conflicts_with = "directory")]

@@ -56,7 +56,8 @@ pub fn run(arguments: &DemoArguments) -> Result<(), Failure> {
     let signals = install_signal_handlers()?;
     let demo = Demo::plan(arguments)?;
     check_ports(&demo.ports, "--port")?;
-    let token = demo.lay_out(SETTINGS)?;
+    let shards = arguments.shards.map(|count| format!("shards: {count}\n")).unwrap_or_default();
+    let token = demo.lay_out(&format!("{SETTINGS}{shards}"))?;
     let mut nodes = Vec::new();
     let result = demo.serve(&mut nodes, &token, &signals, started);
     say("stopping");

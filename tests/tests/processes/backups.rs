@@ -47,7 +47,7 @@ fn part_in(folder: &Path) -> PathBuf {
 
 #[test]
 fn what_is_backed_up_under_load_comes_back_whole() {
-    let (cluster, directory) = (Cluster::start(3), TestDirectory::new("backups"));
+    let (cluster, directory) = (Cluster::start_automatic(3), TestDirectory::new("backups"));
     let client = Client::connect(cluster.client_options()).expect("it serves");
     let folder = directory.path().join("all");
     let filling = |number: u32| (Bytes::from(format!("fill/{number}")), Bytes::from(vec![b'v'; 100]));

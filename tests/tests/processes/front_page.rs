@@ -10,7 +10,7 @@ mod example;
 
 #[test]
 fn the_example_of_the_front_page_runs() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_automatic(3);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
     let ended = runtime.block_on(example::front_page(cluster.client_options()));

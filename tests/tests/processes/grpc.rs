@@ -141,7 +141,7 @@ fn stock_clients_are_served_and_hostile_ones_disturb_nobody() {
     if !is_there("python3") {
         return println!("SKIP: there is no python3");
     }
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_automatic(3);
     let addresses: Vec<String> = cluster.numbers().map(|node| cluster.address(node)).collect();
 
     let mut faults = Command::new("python3");

@@ -82,7 +82,7 @@ fn get(key: &str) -> Request {
 
 #[test]
 fn a_thousand_idle_connections_cost_little_and_each_is_answered() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_automatic(3);
     let native = Native::of(&cluster, 1);
     beside_another_client(&cluster, |other| {
         other.goes_on(200);

@@ -62,7 +62,7 @@ pub(crate) fn with_cluster<'a>(command: &'a mut Command, cluster: &Cluster) -> &
 #[test]
 fn the_packages_own_tests_pass() {
     let Some(python) = with_package() else { return };
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_automatic(3);
     let tests = root().join("clients/python/tests");
     let mut command = Command::new(python);
     command.args(["-m", "pytest", "-p", "no:cacheprovider", "--durations=5"]).arg(&tests);

@@ -9,7 +9,7 @@ const JSON: (&str, &str) = ("Content-Type", "application/json");
 
 #[test]
 fn rest_rejects_what_it_would_misread() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_automatic(1);
     let node = Rest::of(&cluster, 1);
     node.put("/v1/kv/owner", &[], b"bob").expect(200);
     let role = br#"{"grants": [{"prefix": "a/", "rights": ["read"]}]}"#;

@@ -182,7 +182,7 @@ impl World {
 
 #[test]
 fn every_door_asks_for_the_right() {
-    let world = World { cluster: Cluster::start(3) };
+    let world = World { cluster: Cluster::start_automatic(3) };
     for key in ["shop/a", "shop/c", "till/a"] {
         world.cluster.client(1, &["put", key, "v"]).expect(DONE);
     }

@@ -123,7 +123,7 @@ fn bill_once(client: &Client) -> Result<bool> {
 
 #[test]
 fn the_rust_examples_run() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_automatic(1);
     let client = Client::connect(cluster.client_options()).unwrap();
     transfer(&client, 5).unwrap();
     assert_eq!(client.get("acct/bob").unwrap().unwrap().value, "5");

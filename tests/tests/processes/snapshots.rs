@@ -84,7 +84,7 @@ pub(crate) fn with_tellers<T>(client: &Client, body: impl FnOnce(&AtomicU64) -> 
 
 #[test]
 fn every_report_has_every_coin() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_automatic(3);
     let client = Client::connect(cluster.client_options().timeout(PATIENCE)).expect("it serves");
     with_tellers(&client, |transfers| {
         for report in 0..REPORTS {

@@ -27,7 +27,7 @@ const JSON: (&str, &str) = ("Content-Type", "application/json");
 
 #[test]
 fn every_protocol_serves_watches() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_automatic(3);
     let nodes: Vec<Rest> = cluster.numbers().map(|node| Rest::of(&cluster, node)).collect();
     run_scenarios! {
         native_cursor_resumes_a_transaction_on_another_node(&cluster, &nodes);

@@ -15,7 +15,7 @@ const AS_JSON: (&str, &str) = ("Accept", "application/json");
 
 #[test]
 fn rest_serves_ttls_leases_and_waits() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_automatic(3);
     let nodes: Vec<Rest> = cluster.numbers().map(|node| Rest::of(&cluster, node)).collect();
     run_scenarios! {
         every_read_reports_the_deadline(&nodes);
