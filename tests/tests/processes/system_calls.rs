@@ -57,11 +57,11 @@ const CALL_BOUNDS: [(Stage, Calls); 6] = [
     (Stage { work: Work::Get, clients: 64, calls_each: 80 }, Calls { network: 2.6, turns: 3.0, others: 0.5 }),
     (
         Stage { work: Work::GrpcPut, clients: 64, calls_each: 16 },
-        Calls { network: 6.0, turns: 12.0, others: 0.5 },
+        Calls { network: 4.9, turns: 8.0, others: 0.5 },
     ),
     (
         Stage { work: Work::GrpcGet, clients: 64, calls_each: 40 },
-        Calls { network: 4.5, turns: 8.0, others: 0.5 },
+        Calls { network: 3.7, turns: 5.0, others: 0.5 },
     ),
 ];
 

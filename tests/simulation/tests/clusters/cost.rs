@@ -53,13 +53,13 @@ const BOUNDS: [Bound; 7] = [
     },
     Bound {
         stage: Stage { work: Work::GrpcPut, clients: 64, calls_each: 8 },
-        instructions_max: 220_000.0,
-        allocations_max: 80.0,
+        instructions_max: 185_000.0,
+        allocations_max: 50.5,
     },
     Bound {
         stage: Stage { work: Work::GrpcGet, clients: 64, calls_each: 8 },
-        instructions_max: 130_000.0,
-        allocations_max: 50.0,
+        instructions_max: 75_000.0,
+        allocations_max: 18.6,
     },
 ];
 
