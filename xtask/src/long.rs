@@ -12,12 +12,14 @@ use crate::{minimum_rust, nextest, package, planted};
 
 /// Worlds that are drawn from a seed: a name, the test program with what it is to run, and seeds that take about a
 /// minute on two cores.
-const WORLDS: [(&str, &[&str], u64); 7] = [
+const WORLDS: [(&str, &[&str], u64); 9] = [
     ("clusters", &["-p", "krita-simulation", "cluster::"], 40),
     ("moves", &["-p", "krita-simulation", "moves::replicas_move"], 20),
     ("contention", &["-p", "krita-simulation", "contention::"], 60),
     ("expiry and watch", &["-p", "krita-simulation", "expiry_watch::"], 100),
     ("queries", &["-p", "krita-simulation", "queries::"], 150),
+    ("sharding", &["-p", "krita-simulation", "sharding::every"], 60),
+    ("idempotency keys", &["-p", "krita-simulation", "idempotency::"], 100),
     ("groups", &["-p", "krita-raft", "--test", "simulated_group"], 4_000),
     ("storage", &["-p", "krita-engine", "--test", "storage", "model::"], 1_000),
 ];
