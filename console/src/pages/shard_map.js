@@ -36,7 +36,8 @@ export function shardMap(options) {
   const { shards, members, width, measure } = options;
   const rows = groupByNode(shards, members, measure.of);
   const replicas = shards.reduce((sum, shard) => sum + shard.nodes.length, 0);
-  const space = width - LAYOUT.gap - (width < LAYOUT.narrow ? 0 : LAYOUT.text);
+  // The width is 0 until the page has been laid out.
+  const space = Math.max(0, width - LAYOUT.gap - (width < LAYOUT.narrow ? 0 : LAYOUT.text));
   const fitting = Math.floor(Math.sqrt((space * HEIGHT_WANTED) / Math.max(replicas, 1)));
   const pitch = Math.min(PITCH.most, Math.max(PITCH.least, fitting));
   const columns = Math.max(2, Math.floor(space / pitch));
