@@ -125,8 +125,9 @@ fn a_new_leader_sweeps_after_it_applies_its_predecessors_writes() {
         fixture.create_and_build("f").await;
         fixture.write([put(1, 1)]).await;
         fixture.sleep(15 * SECOND).await;
-        join(fixture.write([put(1, 2)]), fixture.elect()).await;
-        assert!(is_sweeping(&fixture));
+        let (outcome, ()) =
+            join(fixture.try_step(vec![put(1, 2)], fixture.decision()), fixture.elect()).await;
+        assert!(outcome.is_err() && is_sweeping(&fixture));
         fixture.assert_exact_after(2 * SECOND).await;
     });
 }

@@ -12,6 +12,7 @@ use krita_json::Path;
 use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Clock as _, Instant, Spawn as _, TaskClass};
 
+use crate::base::failure::Failure;
 use crate::context::testing::{self, TestContext};
 use crate::indexing::Indexer;
 use crate::machine::Outcome;
@@ -135,20 +136,29 @@ impl Fixture {
         self.replica(|replica| replica.raft().status().last.0)
     }
 
-    async fn step(&self, operations: Vec<Operation>, step: Step) -> Outcome {
+    async fn try_step(&self, operations: Vec<Operation>, step: Step) -> Result<Outcome, Failure> {
         let stamp = Stamp { now: self.now(), clock_ms: self.context.clock.now_ms(), feature: QUERY_SINCE };
         let (request, deadline) = (ClientRequest::default(), stamp.now + SECOND);
         let outcome =
             self.replica(|replica| replica.propose_step(stamp, request, operations, step, deadline));
-        outcome.await.expect("the replica answers").expect("the replica leads")
+        outcome.await.expect("the replica answers")
     }
 
-    async fn write(&self, operations: impl IntoIterator<Item = Operation>) {
+    async fn step(&self, operations: Vec<Operation>, step: Step) -> Outcome {
+        self.try_step(operations, step).await.expect("the replica leads")
+    }
+
+    /// A step that applies its operations.
+    fn decision(&self) -> Step {
         self.transactions.update(|count| count + 1);
         let transaction =
             TransactionId { deadline_ms: u64::MAX, number: self.transactions.get(), ..Default::default() };
-        let step = Step::Decide { transaction, others: Vec::new(), above: 0 };
-        assert!(matches!(self.step(operations.into_iter().collect(), step).await, Outcome::Applied(_)));
+        Step::Decide { transaction, others: Vec::new(), above: 0 }
+    }
+
+    async fn write(&self, operations: impl IntoIterator<Item = Operation>) {
+        let outcome = self.step(operations.into_iter().collect(), self.decision()).await;
+        assert!(matches!(outcome, Outcome::Applied(_)));
     }
 
     /// Makes the only replica start a new term, which forgets all that the leader had in memory.
