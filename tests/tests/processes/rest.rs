@@ -579,7 +579,12 @@ fn the_cluster_is_changed(nodes: &[Rest]) {
     post(&nodes[0], "/v1/shards/1/transfer-leader", r#"{"to": "node2"}"#).expect(200);
     let plan = post(&nodes[1], "/v1/cluster/rebalance?dry_run=true", "").expect(200).json();
     assert!(plan["steps"].is_array() && plan["dry_run"] == true, "{plan}");
+    let plan = post(&nodes[1], "/v1/shards/9/merge?dry_run=true", "{}").expect(200).json();
+    assert!(plan["steps"].as_array().is_some_and(|steps| !steps.is_empty()), "{plan}");
     for (path, body, status) in [
+        // The shard is one slice, and the other one is not its neighbor.
+        ("/v1/shards/9/split", "{}", 400),
+        ("/v1/shards/9/merge", r#"{"into": 20}"#, 400),
         ("/v1/nodes/nobody/drain", "", 404),
         // Two nodes cannot hold three replicas of each shard.
         ("/v1/nodes/node3/decommission", "", 400),

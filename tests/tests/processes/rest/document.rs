@@ -177,7 +177,15 @@ fn every_answer_is_as_it_says(cluster: &Cluster, checker: &Path, directory: &Pat
     command.arg("--tls-verify").arg(cluster.certificates().join("ca.crt"));
     command.args(["-H", &format!("Authorization: Bearer {}", cluster.token()), "-n", EXAMPLES]);
     // Drawn at random, these would keep the others from their checks; `the_cluster_is_changed` asks for them.
-    for change in ["drainNode", "decommissionNode", "moveReplica", "rebalance", "putSetting"] {
+    for change in [
+        "drainNode",
+        "decommissionNode",
+        "moveReplica",
+        "splitShard",
+        "mergeShard",
+        "rebalance",
+        "putSetting",
+    ] {
         command.args(["--exclude-operation-id", change]);
     }
     // A random range would delete the keys that other checks read; `queries` tests it.
