@@ -78,7 +78,7 @@ fn replace(path: &Path, content: &[u8]) {
 
 #[test]
 fn a_running_cluster_takes_up_what_changes() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_automatic(3);
     let world = World { token: Mutex::new(cluster.token().to_owned()), calls: AtomicU32::new(0), cluster };
     let ended = AtomicBool::new(false);
     thread::scope(|scope| {

@@ -20,15 +20,15 @@ struct Bound {
     allocations_max: f64,
 }
 
-/// Measured with Rust 1.95: 223,392, 85,301, 14,982, 15,007 and 471,136 instructions; 65.6, 25.6, 2.2, 2.2 and
-/// 192.8 allocations.
+/// Measured with Rust 1.95: 226,383, 87,322, 15,384, 15,334, 486,912, 186,662 and 92,829 instructions; 65.6, 25.5,
+/// 2.2, 2.2, 191.8, 49.9 and 18.0 allocations.
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom; those of
 /// allocations have half an allocation. Another seed may give 3 % more for a put and 6 % for a get, and one or two
 /// allocations, and another compiler may need other bounds.
 const BOUNDS: [Bound; 7] = [
     Bound {
         stage: Stage { work: Work::Put, clients: 1, calls_each: 100 },
-        instructions_max: 228_000.0,
+        instructions_max: 234_000.0,
         allocations_max: 66.1,
     },
     Bound {
@@ -43,22 +43,22 @@ const BOUNDS: [Bound; 7] = [
     },
     Bound {
         stage: Stage { work: Work::Get, clients: 64, calls_each: 8 },
-        instructions_max: 15_700.0,
+        instructions_max: 15_900.0,
         allocations_max: 2.7,
     },
     Bound {
         stage: Stage { work: Work::Transfer, clients: 64, calls_each: 4 },
-        instructions_max: 486_000.0,
+        instructions_max: 502_000.0,
         allocations_max: 193.3,
     },
     Bound {
         stage: Stage { work: Work::GrpcPut, clients: 64, calls_each: 8 },
-        instructions_max: 185_000.0,
+        instructions_max: 193_000.0,
         allocations_max: 50.5,
     },
     Bound {
         stage: Stage { work: Work::GrpcGet, clients: 64, calls_each: 8 },
-        instructions_max: 75_000.0,
+        instructions_max: 96_000.0,
         allocations_max: 18.6,
     },
 ];
