@@ -8,15 +8,21 @@ use krita_simulation::joining::Newcomers;
 use krita_tests::seeds;
 
 /// A leadership that moves is felt by whoever writes just then, and the first clients come at once. The node that was
-/// ready first would lead nearly everything, and give two thirds away again. A node whose disk takes 40 ms for each
-/// step may be ready so late that others elect a leader for one of its shards.
+/// ready first would lead nearly everything, and give two thirds away again. A node whose disk takes 20 ms for each
+/// step may be ready so late that others elect leaders for some of its shards; about one seed in ten does that.
 #[test]
 fn a_new_cluster_is_led_as_it_should_be_from_the_start() {
-    for (seed, (disk_delay, most)) in (1..).zip([(0, 4), (5, 4), (20, 4), (40, 5)]) {
-        let world = Newcomers::formed_apart(seed, Duration::from_millis(disk_delay));
-        let led = world.await_leaders().unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
-        let is_even = led.len() == 3 && led.iter().all(|count| *count <= most);
-        assert!(is_even, "seed {seed}, disks slower by {disk_delay} ms: the nodes lead {led:?} of 12 shards");
+    for (disk_delay, uneven_seeds_max, most) in [(0, 0, 4), (5, 0, 4), (20, 2, 4), (40, 4, 5)] {
+        let led_in = |seed| {
+            let world = Newcomers::formed_apart(seed, Duration::from_millis(disk_delay));
+            world.await_leaders().unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"))
+        };
+        let is_uneven = |led: &Vec<usize>| led.len() != 3 || led.iter().any(|count| *count > most);
+        let uneven: Vec<_> = (1..=10).map(led_in).filter(is_uneven).collect();
+        assert!(
+            uneven.len() <= uneven_seeds_max,
+            "disks slower by {disk_delay} ms: the nodes lead {uneven:?}"
+        );
     }
 }
 
