@@ -50,7 +50,9 @@ struct Released<'a> {
 fn released_clients_work_while_shards_split_and_merge() {
     let Some(folder) = release::clients(RELEASE) else { return };
     let files = TestDirectory::new("released-clients");
-    let mut cluster = Cluster::start_waiting(3, 3, &[("KRITA_CORES", "1")]);
+    // A merged shard stays until its snapshots end, and until then the released `may-stop` rejects its voters.
+    let settings = [("KRITA_CORES", "1"), ("KRITA_SNAPSHOT_TTL_MS", "30000")];
+    let mut cluster = Cluster::start_waiting(3, 3, &settings);
     cluster.await_health(LIMIT);
     cluster.control(1, &["cluster", "set", "auto_shard", "0"]).expect(0);
     let client = Client::connect(cluster.client_options()).expect("it serves");
