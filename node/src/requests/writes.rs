@@ -152,7 +152,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Turns conditions on values into conditions on versions. One that does not hold is answered right here; but
-    /// if the request has a session or a receipt, that must go on record, or a copy that is still on its way might be
+    /// if the request has a session or a receipt, that must be recorded, or a copy that is still in flight might be
     /// applied after its client was told that it was not. Then it becomes a condition that never holds.
     pub(crate) async fn resolve(
         &self,

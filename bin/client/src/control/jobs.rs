@@ -157,6 +157,7 @@ pub(super) fn wait(client: &Client, number: u64, print: &mut Printer<'_>) -> Res
                 return Err(Failure::Interrupted { error, done });
             }
         }
+        // A job has no long poll, and the progress bar needs its state regularly.
         std::thread::sleep(POLL_INTERVAL);
     };
     drop(bar);

@@ -14,7 +14,7 @@ async fn transfer(shard: &Fixture, id: u64, action: TransferAction, puts: Vec<Op
     assert_eq!(shard.step(puts, Step::Transfer(step)).await, Outcome::Finished);
 }
 
-/// Makes the shard give up the whole ring, and import it again with these keys.
+/// Makes the shard release the whole ring, and import it again with these keys.
 async fn import(shard: &Fixture, keys: &[(&'static str, Bytes, KeyState)]) {
     transfer(shard, 1, TransferAction::Reset(None), Vec::new()).await;
     let purge = Purge { round: shard.applied(), next: Bytes::new(), keys: Vec::new() };
