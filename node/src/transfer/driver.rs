@@ -1,7 +1,8 @@
 //! Executes the jobs that split and merge shards, and removes emptied shards. It acts only on the leader of shard 0.
 //!
 //! Each job has its own task, so that no other work delays the change of the map. [`super::plan`] derives every step
-//! from replicated state. A new leader loses only the reason why a job is being cancelled.
+//! from replicated state. A new leader loses only the reason why a job is being cancelled, and for how long a target
+//! has been unavailable.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -119,11 +120,16 @@ impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
     /// Runs until the job has ended, or this node no longer leads.
     async fn take_steps(&self) {
         let mut memory = Memory { failure: None, reported_at: self.driver.runtime.now() };
+        let mut target_seen_at = self.driver.runtime.now();
         while let Some((state, job, transfer)) = self.current() {
             let target = self.remote(transfer.target).inspect().await.ok();
+            if target.is_some() {
+                target_seen_at = self.driver.runtime.now();
+            }
+            let target_silence = self.driver.runtime.now().since(target_seen_at);
             let source = self.remote(transfer.source).inspect().await.ok();
             let (source, target) = (source.as_ref(), target.as_ref());
-            let situation = Situation { state: &state, job: &job, transfer, source, target };
+            let situation = Situation { state: &state, job: &job, transfer, source, target, target_silence };
             if !self.take_step(&situation, &mut memory).await {
                 self.driver.runtime.sleep(RETRY_INTERVAL).await;
             }

@@ -3,6 +3,8 @@
 //! The driver reads the job, then the target, then the source. The map changes after the take-over, which follows the
 //! seal. So only a forced recovery can make a later reading lag behind an earlier one.
 
+use std::time::Duration;
+
 use krita_proto::ring::HashRange;
 
 use crate::machine::command::transfer::{Outgoing, TransferAction, TransferId};
@@ -13,8 +15,12 @@ use crate::meta::{
 use crate::planner::factor;
 use crate::transfer::remote::{Report, share_of};
 
+/// A split is cancelled if its new shard has not responded for this long. While that has fewer than three voters, one
+/// corrupt replica costs it its quorum permanently, although every node is up.
+pub(super) const NEW_SHARD_TIMEOUT: Duration = Duration::from_secs(30);
+
 const NO_SPACE: &str = "a replica of the target shard does not have enough free disk space";
-const TARGET_LOST: &str = "the new shard has lost the majority of its replicas";
+const TARGET_LOST: &str = "the new shard has no quorum: its replicas are down or corrupt";
 const ENDED_BY_SHARD: &str = "a shard cancelled the transfer; its leader's log has the reason";
 
 /// What the driver does next.
@@ -38,6 +44,8 @@ pub(super) struct Situation<'a> {
     pub(super) transfer: Transfer,
     pub(super) source: Option<&'a Report>,
     pub(super) target: Option<&'a Report>,
+    /// The time since the target last responded, or since this driver started.
+    pub(super) target_silence: Duration,
 }
 
 /// How far one shard has come.
@@ -155,7 +163,8 @@ impl Situation<'_> {
         let Some(shard) = self.state.map().shard(self.transfer.target) else { return false };
         let members = shard.voters().filter_map(|voter| self.state.member(voter.node()));
         let live = members.filter(|member| !member.is_down() && member.state != MemberState::Retired).count();
-        self.transfer.kind == TransferKind::Split && 2 * live <= shard.voters().count()
+        self.transfer.kind == TransferKind::Split
+            && (2 * live <= shard.voters().count() || self.target_silence >= NEW_SHARD_TIMEOUT)
     }
 
     /// The range's estimated size, and half as much for the log entries that wait for a checkpoint.

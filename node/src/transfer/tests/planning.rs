@@ -1,5 +1,7 @@
 //! The driver's decisions for a split, whose new group the other tests do not have, and after lost steps.
 
+use std::time::Duration;
+
 use krita_proto::ring::HashRange;
 
 use crate::machine::command::WriteCommand;
@@ -8,7 +10,7 @@ use crate::machine::{KeyVersions, Machine};
 use crate::meta::tests::transfers::{end, resharding_state, split_at};
 use crate::meta::tests::{apply, formed, version_of};
 use crate::meta::{Command, JobNumber, JobState, MetaState, NodeNumber, ShardNumber};
-use crate::transfer::plan::{Next, Situation, is_unused};
+use crate::transfer::plan::{NEW_SHARD_TIMEOUT, Next, Situation, is_unused};
 use crate::transfer::remote::Report;
 
 const JOB: JobNumber = JobNumber(1);
@@ -65,8 +67,18 @@ fn report(owned: Option<HashRange>, actions: &[TransferAction]) -> Report {
 }
 
 fn next(state: &MetaState, source: &[TransferAction], target: Option<&Report>) -> Next {
+    next_after(Duration::ZERO, state, source, target)
+}
+
+fn next_after(
+    target_silence: Duration,
+    state: &MetaState,
+    source: &[TransferAction],
+    target: Option<&Report>,
+) -> Next {
     let (source, (_, transfer)) = (report(Some(HashRange::ALL), source), state.transfers().next().unwrap());
-    Situation { state, job: state.job(JOB).unwrap(), transfer, source: Some(&source), target }.next()
+    Situation { state, job: state.job(JOB).unwrap(), transfer, source: Some(&source), target, target_silence }
+        .next()
 }
 
 #[test]
@@ -102,6 +114,15 @@ fn a_split_whose_only_voter_is_lost_ends_unless_it_has_sealed() {
     assert!(!is_unused(&state, TARGET));
     end(&mut state, JOB, JobState::Cancelled).unwrap();
     assert!(is_unused(&state, TARGET) && !is_unused(&state, SOURCE));
+}
+
+#[test]
+fn a_split_whose_new_shard_stays_unavailable_ends_unless_it_has_sealed() {
+    let state = splitting(3);
+    assert_eq!(next_after(NEW_SHARD_TIMEOUT / 2, &state, &[], None), Next::Wait);
+    assert!(matches!(next_after(NEW_SHARD_TIMEOUT, &state, &[], None), Next::Fail(_)));
+    assert!(matches!(next_after(NEW_SHARD_TIMEOUT, &state, &[offer()], None), Next::Fail(_)));
+    assert_eq!(next_after(NEW_SHARD_TIMEOUT, &state, &[offer(), TransferAction::Seal], None), Next::Wait);
 }
 
 #[test]
