@@ -228,6 +228,7 @@ impl<R: Runtime> StatusReporter<R> {
             }
             reply.problems.extend(replica.lifecycle().stop_reason().map(str::to_owned));
             reply.problems.extend(replica.suspect_problem());
+            reply.problems.extend(replica.ownership_problem());
             if shards {
                 let copies = copies(&self.peers, &gossip, &serving.cluster, replica).unwrap_or_default();
                 reply.shards.push(shard_status(self.runtime.core(), replica, copies));

@@ -42,6 +42,7 @@ pub(crate) enum NewLocks<'a> {
 pub(super) struct TransferLeader {
     drain: Option<Drain>,
     progress: Option<Box<v1::TransferProgress>>,
+    ownership_problem: Option<Box<str>>,
 }
 
 impl<R: Runtime> Replica<R> {
@@ -77,6 +78,15 @@ impl<R: Runtime> Replica<R> {
 
     pub(crate) fn set_transfer_progress(&mut self, progress: Option<v1::TransferProgress>) {
         self.transfer.progress = progress.map(Box::new);
+    }
+
+    /// Why the shard does not own its range in the map, for the node's status.
+    pub(crate) fn ownership_problem(&self) -> Option<String> {
+        self.transfer.ownership_problem.as_deref().map(str::to_owned)
+    }
+
+    pub(crate) fn set_ownership_problem(&mut self, problem: Option<String>) {
+        self.transfer.ownership_problem = problem.map(String::into_boxed_str);
     }
 }
 

@@ -16,13 +16,15 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
 use crate::context::{Handles, Lifecycle, LogClock};
-use crate::machine::command::transfer::TransferId;
+use crate::machine::command::transfer::{TransferAction, TransferId};
+use crate::machine::ownership::Stage;
 use crate::meta::{
     Command, Job, JobKind, JobNumber, JobState, META_SHARD, MetaState, Shard, ShardNumber, Transfer,
     TransferPhase,
 };
 use crate::transfer::RETRY_INTERVAL;
 use crate::transfer::plan::{Next, Situation, is_unused};
+use crate::transfer::recovery::{Conflict, RESET_RETRY_INTERVAL, check_reset};
 use crate::transfer::remote::{Remote, Report};
 
 /// How often a job's progress is recorded in shard 0.
@@ -57,6 +59,8 @@ struct JobDriver<'a, R: Runtime, H> {
 /// What a job's task remembers between rounds.
 struct Memory {
     failure: Option<&'static str>,
+    /// The last obstacle to a reset that was logged.
+    conflict: Option<Conflict>,
     reported_at: Instant,
 }
 
@@ -102,10 +106,14 @@ impl<R: Runtime> TransferDriver<R> {
         let Some(state) = self.leader_state(host) else { return };
         let Some(expected) = state.map().shard(shard).map(|shard| shard.version) else { return };
         let remote = Remote { host, shard: shard.0, id: TransferId::default() };
-        let is_idle = |report: Report| {
-            !report.is_in_use && !report.ownership.is_plain() && report.ownership.range().is_none()
-        };
-        if is_unused(&state, shard) || remote.inspect().await.is_ok_and(is_idle) {
+        let is_unused = is_unused(&state, shard);
+        let is_removable =
+            remote.inspect().await.map_or(is_unused, |Report { ownership, is_in_use, .. }| {
+                // After a forced recovery, the shard may have the only copy of a range, whatever the map says.
+                let has_range = ownership.range().is_some() || matches!(ownership.stage(), Stage::Sealed(_));
+                !has_range && (is_unused || !(is_in_use || ownership.is_plain()))
+            });
+        if is_removable {
             host.try_command(&Command::RemoveShard { shard, expected }).await;
         }
     }
@@ -119,7 +127,7 @@ impl<R: Runtime> TransferDriver<R> {
 impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
     /// Runs until the job has ended, or this node no longer leads.
     async fn take_steps(&self) {
-        let mut memory = Memory { failure: None, reported_at: self.driver.runtime.now() };
+        let mut memory = Memory { failure: None, conflict: None, reported_at: self.driver.runtime.now() };
         let mut target_seen_at = self.driver.runtime.now();
         while let Some((state, job, transfer)) = self.current() {
             let target = self.remote(transfer.target).inspect().await.ok();
@@ -142,6 +150,12 @@ impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
         match situation.next() {
             Next::Wait => {
                 self.report_progress(situation, memory).await;
+                false
+            }
+            Next::Order(shard, TransferAction::Reset(_))
+                if !self.may_reset(situation.state, shard, memory).await =>
+            {
+                self.driver.runtime.sleep(RESET_RETRY_INTERVAL).await;
                 false
             }
             Next::Order(shard, action) => {
@@ -174,6 +188,17 @@ impl<'a, R: Runtime, H: MetaGroup + ShardRequests> JobDriver<'a, R, H> {
                     .await
             }
         }
+    }
+
+    async fn may_reset(&self, state: &MetaState, shard: ShardNumber, memory: &mut Memory) -> bool {
+        let Err(conflict) = check_reset(self.host, state, shard).await else { return true };
+        if memory.conflict.replace(conflict) != Some(conflict) {
+            tracing::warn!(
+                job = self.number.0,
+                "cannot reset shard {shard} to its range in the map: {conflict}"
+            );
+        }
+        false
     }
 
     /// Keeps a long poll open on the target, and changes the map as soon as it has taken over. Never returns.

@@ -12,7 +12,8 @@
 //! | `remote` | | Sends those requests |
 //! | `sender` | The source's leader | Sends the imports, seals, and orders the take-over |
 //! | `export`, `cursor`, `pacing` | | What the sender sends, where it continues, and when |
-//! | `upkeep` | Any leader | Purges leftovers, and follows the map after a forced recovery |
+//! | `upkeep` | Any leader | Purges leftovers |
+//! | `recovery` | Any leader | Follows the map after a forced recovery, if that loses no keys |
 //! | `leader` | | A task's access to the replica, for one term |
 
 use std::cell::RefCell;
@@ -32,7 +33,6 @@ use crate::replica::Replica;
 use crate::replication::disk_space::DiskSpaceMonitor;
 use crate::transfer::leader::Leader;
 use crate::transfer::sender::Sender;
-use crate::transfer::upkeep::Reset;
 
 mod cursor;
 mod driver;
@@ -40,6 +40,7 @@ mod export;
 mod leader;
 mod pacing;
 mod plan;
+mod recovery;
 mod remote;
 mod sender;
 mod service;
@@ -71,7 +72,7 @@ pub(crate) struct Transfers<R: Runtime> {
 enum Work {
     Send(TransferId, Outgoing),
     Purge,
-    Reset(Reset),
+    Reset,
 }
 
 impl<R: Runtime> Transfers<R> {
@@ -115,7 +116,7 @@ impl<R: Runtime> Transfers<R> {
         match work {
             Work::Send(id, outgoing) => Sender::new(&leader, &host, id, outgoing).run().await,
             Work::Purge => upkeep::purge(&leader).await,
-            Work::Reset(reset) => upkeep::reset(&leader, reset).await,
+            Work::Reset => recovery::follow_map(&leader, &host).await,
         }
         self.replicas.with_replica(leader.shard(), |replica| replica.set_transfer_progress(None));
         self.working.borrow_mut().remove(&leader.shard());
@@ -124,8 +125,8 @@ impl<R: Runtime> Transfers<R> {
     /// What the replica's shard needs now; nothing if the replica does not lead it.
     fn work_of(&self, replica: &Replica<R>) -> Option<Work> {
         let ownership = leader::led_machine(replica)?.ownership();
-        if let Some(reset) = self.needed_reset(replica, ownership) {
-            return Some(Work::Reset(reset));
+        if self.needs_reset(replica, ownership) {
+            return Some(Work::Reset);
         }
         if let Stage::Offered(outgoing) | Stage::Sealed(outgoing) = ownership.stage() {
             return Some(Work::Send(ownership.last_transfer(), *outgoing));

@@ -13,6 +13,7 @@ use crate::meta::{
     Job, JobKind, JobState, MemberState, MetaState, ShardNumber, Transfer, TransferKind, TransferPhase,
 };
 use crate::planner::factor;
+use crate::transfer::recovery::is_erased;
 use crate::transfer::remote::{Report, share_of};
 
 /// A split is cancelled if its new shard has not responded for this long. While that has fewer than three voters, one
@@ -79,11 +80,13 @@ impl Situation<'_> {
             Side::NotStarted | Side::Started if is_cancelling => self.order_source(TransferAction::Cancel),
             Side::NotStarted | Side::Started => self.start(source, target),
             // Only the source's log decides, so a cancellation comes too late.
-            Side::Sealed => self.await_take_over(target, self.transfer.source),
+            Side::Sealed => self.await_take_over(target),
             // A forced recovery of shard 0 has discarded the switch.
-            Side::Released => Next::Switch,
-            Side::Cancelled | Side::Ended if !is_cancelling => Next::Fail(ENDED_BY_SHARD),
-            Side::Cancelled | Side::Ended => match target {
+            Side::Released if !self.source_owns_range() => Next::Switch,
+            // Shard 0 has lost later transfers too. Ending the job would remove a new shard that may have the keys.
+            Side::Ended if !self.source_owns_range() => Next::Wait,
+            Side::Released | Side::Cancelled | Side::Ended if !is_cancelling => Next::Fail(ENDED_BY_SHARD),
+            Side::Released | Side::Cancelled | Side::Ended => match target {
                 // A new shard is removed, even if it is unavailable.
                 _ if self.transfer.kind == TransferKind::Split => Next::Finish,
                 Side::Unavailable => Next::Wait,
@@ -113,28 +116,58 @@ impl Situation<'_> {
         }
     }
 
-    /// The source has sealed. If the target can never take over, the range goes to its `owner` in the map.
-    fn await_take_over(&self, target: Side, owner: ShardNumber) -> Next {
+    /// The source has sealed, and the map has not changed. If the target can never take over, the source serves again.
+    fn await_take_over(&self, target: Side) -> Next {
         match target {
+            Side::Unavailable if is_erased(self.state, self.transfer.target) => {
+                self.reset(self.transfer.source)
+            }
+            // It may have taken over already.
             Side::Unavailable | Side::Started => Next::Wait,
             Side::NotStarted => self.order_target(TransferAction::Accept(self.transfer.range)),
-            Side::Sealed | Side::Released | Side::Cancelled | Side::Ended => self.reset(owner),
+            Side::Sealed | Side::Released | Side::Cancelled | Side::Ended => self.reset(self.transfer.source),
         }
     }
 
     fn after_switch(&self, source: Side, target: Side) -> Next {
+        if !self.has_taken_over() {
+            return self.repeat(source, target);
+        }
         match source {
             Side::Unavailable => Next::Wait,
+            Side::Sealed => self.order_source(TransferAction::Release),
             // The source has lost its seal, and serves the range too.
             Side::NotStarted | Side::Started | Side::Cancelled => self.reset(self.transfer.source),
-            Side::Sealed if self.has_taken_over() => self.order_source(TransferAction::Release),
-            Side::Sealed => self.await_take_over(target, self.transfer.target),
-            Side::Released | Side::Ended if target == Side::Unavailable => Next::Wait,
-            Side::Released | Side::Ended if !self.has_taken_over() => self.reset(self.transfer.target),
+            Side::Released | Side::Ended if self.source_owns_range() => self.reset(self.transfer.source),
             // Until then the planner would overestimate the source's size.
             Side::Released | Side::Ended if self.source.is_some_and(Report::is_purging) => Next::Wait,
             Side::Released | Side::Ended => Next::Finish,
         }
+    }
+
+    /// The map has changed, but the target is unavailable or has lost its take-over. The job cannot be cancelled, so
+    /// the range is copied again if the source still has it.
+    fn repeat(&self, source: Side, target: Side) -> Next {
+        let Transfer { range, target: number, .. } = self.transfer;
+        match (source, target) {
+            (Side::Unavailable, _) | (_, Side::Unavailable) => Next::Wait,
+            (Side::Released | Side::Ended, _) => self.reset(number),
+            // The journal is gone, so the imports cannot be brought up to date.
+            (Side::Cancelled, Side::Started) => self.order_target(TransferAction::Abandon),
+            (Side::Cancelled, _) => self.order_source(TransferAction::Reopen),
+            (_, Side::Ended) => self.order_target(TransferAction::Reopen),
+            (_, Side::NotStarted) if self.target.is_some_and(Report::is_purging) => Next::Wait,
+            (_, Side::NotStarted) => self.order_target(TransferAction::Accept(range)),
+            (Side::NotStarted, Side::Started) => {
+                self.order_source(TransferAction::Offer(Outgoing { range, target: number.0 }))
+            }
+            (Side::Started | Side::Sealed, Side::Started)
+            | (_, Side::Sealed | Side::Released | Side::Cancelled) => Next::Wait,
+        }
+    }
+
+    fn source_owns_range(&self) -> bool {
+        self.source.is_some_and(|source| source.ownership.owns(self.transfer.range))
     }
 
     fn side(&self, report: Option<&Report>) -> Side {

@@ -122,7 +122,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         let stage = self.leader.inspect(|replica, machine| {
             let ownership = machine.ownership();
             let is_wanted = ownership.last_transfer() == self.target.id
-                && self.leader.transfers.needed_reset(replica, ownership).is_none();
+                && !self.leader.transfers.needs_reset(replica, ownership);
             let stage = match ownership.stage() {
                 Stage::Offered(_) => SourceStage::Offered,
                 Stage::Sealed(_) => SourceStage::Sealed,
@@ -163,7 +163,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         }
         let cursor = match (self.resume(incoming, &journal_floor)?, stage) {
             (Some(cursor), _) => cursor,
-            (None, SourceStage::Sealed) => self.start()?,
+            (None, SourceStage::Sealed) => return self.abandon().await,
             (None, SourceStage::Offered) => {
                 return self.cancel("a forced recovery has discarded a part of it").await;
             }
@@ -361,6 +361,18 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
             "cancelling a split or merge"
         );
         self.leader.commit(self.target.id, TransferAction::Cancel).await.map(|_| Duration::ZERO)
+    }
+
+    /// Makes the target discard its imports. Copying over them would keep the keys that were deleted since.
+    async fn abandon(&self) -> Result<Duration, Failure> {
+        self.target.commit(self.leader.slice_count()?, TransferAction::Abandon, Vec::new()).await?;
+        let (shard, job) = (self.target.shard, self.target.id.0);
+        tracing::warn!(
+            shard,
+            job,
+            "discarded an imported range, because a forced recovery has lost a part of it"
+        );
+        Ok(RETRY_INTERVAL)
     }
 
     fn exporter(&self) -> Result<Exporter<R>, Failure> {

@@ -6,7 +6,7 @@
 //! ```text
 //! offset  size  field, little-endian; a string has a 2-byte length, a block a 4-byte one; a range is two u64
 //!      0     1  step: 70 = accept, 71 = offer, 72 = import, 73 = trim the journal, 74 = seal, 75 = cancel,
-//!               76 = take over, 77 = release, 78 = abandon, 79 = purge, 80 = reset
+//!               76 = take over, 77 = release, 78 = abandon, 79 = purge, 80 = reset, 81 = reopen
 //!      1     8  transfer id, not 0
 //!      9     4  the shard whose log this is
 //!     13     4  number of slices
@@ -48,7 +48,7 @@ pub const TRANSFER_ITEMS_MAX: usize = OPERATIONS_MAX;
 /// The longest cursor of an import, and the longest position of a purge.
 pub const CURSOR_BYTES_MAX: usize = KEY_BYTES_MAX + 128;
 
-pub(super) const STEPS: RangeInclusive<u8> = ACCEPT..=RESET;
+pub(super) const STEPS: RangeInclusive<u8> = ACCEPT..=REOPEN;
 
 const ACCEPT: u8 = 70;
 const OFFER: u8 = 71;
@@ -61,6 +61,7 @@ const RELEASE: u8 = 77;
 const ABANDON: u8 = 78;
 const PURGE: u8 = 79;
 const RESET: u8 = 80;
+const REOPEN: u8 = 81;
 
 pub(in crate::machine) const RANGE_BYTES: usize = 2 * 8;
 const KEY_STATE_BYTES: usize = 8 + 8 + 4;
@@ -107,6 +108,8 @@ pub enum TransferAction {
     Purge(Purge),
     /// Ends any transfer, and makes the shard own this range. Only for a forced recovery, which may have lost steps.
     Reset(Option<HashRange>),
+    /// Lets a cancelled or abandoned transfer start again. Only for one that the map already contains.
+    Reopen,
 }
 
 /// A range that a source transfers.
@@ -291,6 +294,7 @@ impl TransferStep {
             | TransferAction::Cancel
             | TransferAction::Release
             | TransferAction::Abandon
+            | TransferAction::Reopen
             | TransferAction::Reset(_) => true,
         };
         let is_plain_put =
@@ -327,7 +331,8 @@ impl TransferStep {
             TransferAction::Seal
             | TransferAction::Cancel
             | TransferAction::Release
-            | TransferAction::Abandon => 0,
+            | TransferAction::Abandon
+            | TransferAction::Reopen => 0,
         };
         8 + 4 + 4 + action_bytes
     }
@@ -359,7 +364,8 @@ impl TransferStep {
             TransferAction::Seal
             | TransferAction::Cancel
             | TransferAction::Release
-            | TransferAction::Abandon => {}
+            | TransferAction::Abandon
+            | TransferAction::Reopen => {}
         }
     }
 
@@ -390,6 +396,7 @@ impl TransferStep {
                 keys: take_keys(reader)?,
             }),
             RESET => TransferAction::Reset(take_optional_range(reader)?),
+            REOPEN => TransferAction::Reopen,
             kind => return Err(CommandError::UnknownStep(kind)),
         };
         Ok(Self { id, shard, slice_count, action })
@@ -410,6 +417,7 @@ impl TransferAction {
             Self::Abandon => ABANDON,
             Self::Purge(_) => PURGE,
             Self::Reset(_) => RESET,
+            Self::Reopen => REOPEN,
         }
     }
 }

@@ -60,7 +60,7 @@ struct State {
 /// How far a shard's last transfer has come.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Stage {
-    /// The shard has not taken part in one.
+    /// The shard has not taken part in one, or has reopened it.
     None,
     /// The source owns the range, and journals its changes.
     Offered(Outgoing),

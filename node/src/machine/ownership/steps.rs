@@ -71,6 +71,11 @@ impl Machine {
                 self.reset(step.id, *owned, changes)
             }
             (Ordering::Greater, action) => state.begin(step.id, action),
+            (Ordering::Equal, TransferAction::Accept(_) | TransferAction::Offer(_))
+                if state.stage == Stage::None =>
+            {
+                state.begin(step.id, &step.action)
+            }
             (Ordering::Equal, action) => self.advance(action, puts, changes),
         }
     }
@@ -99,7 +104,9 @@ impl Machine {
                 changes.push(journal::trim(end));
             }
             (TransferAction::Purge(purge), _) => self.purge(purge, changes)?,
+            (TransferAction::Reopen, Stage::Cancelled | Stage::Abandoned) => self.state().stage = Stage::None,
             (TransferAction::Accept(_), Stage::Importing(_) | Stage::TakenOver)
+            | (TransferAction::Reopen, Stage::None)
             | (TransferAction::TakeOver(_), Stage::TakenOver)
             | (TransferAction::Abandon, Stage::Abandoned)
             | (TransferAction::Offer(_), Stage::Offered(_) | Stage::Sealed(_) | Stage::Released)
@@ -116,6 +123,7 @@ impl Machine {
                 | TransferAction::TakeOver(_)
                 | TransferAction::Release
                 | TransferAction::Abandon
+                | TransferAction::Reopen
                 | TransferAction::Reset(_),
                 _,
             ) => return Err(Outcome::Over),
@@ -263,6 +271,7 @@ impl State {
             TransferAction::Import(_)
             | TransferAction::TrimJournal(_)
             | TransferAction::Seal
+            | TransferAction::Reopen
             | TransferAction::TakeOver(_)
             | TransferAction::Release
             | TransferAction::Purge(_)

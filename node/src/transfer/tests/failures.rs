@@ -12,7 +12,7 @@ use crate::transfer::remote::Remote;
 
 impl Fixture {
     /// Commits a step that no component has ordered.
-    async fn force(&self, shard: u32, job: JobNumber, action: TransferAction) {
+    pub(super) async fn force(&self, shard: u32, job: JobNumber, action: TransferAction) {
         let step = Step::Transfer(TransferStep { id: TransferId(job.0), shard, slice_count: 2, action });
         assert_eq!(
             self.step(shard, ClientRequest::default(), Vec::new(), step).await,
@@ -30,7 +30,7 @@ impl Fixture {
     }
 
     /// Gives a shard the term that follows a forced recovery.
-    async fn recover(&self, shard: u32) {
+    pub(super) async fn recover(&self, shard: u32) {
         self.replica(shard, |replica| {
             let (now, last) = (raft_time(self.now()), replica.raft().last_index());
             replica.raft_mut().step_down(now);
@@ -139,21 +139,5 @@ fn a_forced_recovery_of_the_source_cancels_the_copy() {
         assert_eq!(fixture.end_of(job).await, JobState::Failed);
         fixture.assert_intact(1).await;
         fixture.assert_intact(2).await;
-    });
-}
-
-#[test]
-fn recovered_shards_that_lost_a_whole_transfer_follow_the_map() {
-    run(async |fixture| {
-        fixture.meta_led_from.set(fixture.now() + 3_600 * SECOND);
-        let job = fixture.shift(1, QUARTER);
-        let switch = Command::SwitchRing { job, expected: fixture.job(job).version, at_ms: 1 };
-        fixture.change_metadata(|state| apply(state, &switch)).unwrap();
-        fixture.recover(1).await;
-        assert!(fixture.ownership(1).is_plain(), "the driver is responsible while the job runs");
-        fixture.change_metadata(|state| meta::tests::transfers::end(state, job, JobState::Done)).unwrap();
-        fixture.wait_until(|| fixture.owner(&moving_key()).is_none()).await;
-        fixture.recover(2).await;
-        fixture.wait_until(|| fixture.owner(&moving_key()) == Some(2)).await;
     });
 }

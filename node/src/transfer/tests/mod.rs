@@ -42,6 +42,7 @@ mod copying;
 mod failures;
 mod handing_over;
 mod planning;
+mod recovery;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MILLISECOND: Duration = Duration::from_millis(1);

@@ -8,8 +8,8 @@ use crate::machine::command::WriteCommand;
 use crate::machine::command::transfer::{Outgoing, TransferAction, TransferId, TransferStep};
 use crate::machine::{KeyVersions, Machine};
 use crate::meta::tests::transfers::{end, resharding_state, split_at};
-use crate::meta::tests::{apply, formed, version_of};
-use crate::meta::{Command, JobNumber, JobState, MetaState, NodeNumber, ShardNumber};
+use crate::meta::tests::{apply, formed, set_state, version_of};
+use crate::meta::{Command, JobNumber, JobState, MemberState, MetaState, NodeNumber, ShardNumber};
 use crate::transfer::plan::{NEW_SHARD_TIMEOUT, Next, Situation, is_unused};
 use crate::transfer::remote::Report;
 
@@ -126,6 +126,24 @@ fn a_split_whose_new_shard_stays_unavailable_ends_unless_it_has_sealed() {
 }
 
 #[test]
+fn a_sealed_range_returns_to_its_source_once_every_replica_of_the_target_is_retired() {
+    let (mut state, sealed) = (splitting(3), [offer(), TransferAction::Seal]);
+    let down =
+        Command::ReportDown { number: NodeNumber(2), expected: version_of(&state, 2), down_since_ms: 1 };
+    apply(&mut state, &down).unwrap();
+    set_state(&mut state, 2, MemberState::Retired).unwrap();
+    let reset = TransferAction::Reset(Some(HashRange::ALL));
+    assert_eq!(next(&state, &sealed, None), Next::Order(SOURCE, reset.clone()));
+    assert!(matches!(next(&state, &[offer(), TransferAction::Seal, reset], None), Next::Fail(_)));
+}
+
+#[test]
+fn a_split_is_not_cancelled_once_its_source_has_lost_the_range() {
+    let moved_on = [TransferAction::Reset(Some(halves().0))];
+    assert_eq!(next_after(NEW_SHARD_TIMEOUT, &splitting(3), &moved_on, None), Next::Wait);
+}
+
+#[test]
 fn after_the_switch_the_map_decides_about_lost_steps() {
     let (state, (lower, upper)) = (switched(), halves());
     let (owning, importing) = (report(Some(upper), &[]), report(None, &[TransferAction::Accept(upper)]));
@@ -135,6 +153,7 @@ fn after_the_switch_the_map_decides_about_lost_steps() {
         next(&state, &[offer()], Some(&owning)),
         Next::Order(SOURCE, TransferAction::Reset(Some(lower)))
     );
+    assert_eq!(next(&state, &[offer()], None), Next::Wait, "the source may have the only copy");
     assert_eq!(next(&state, &sealed, Some(&importing)), Next::Wait, "the source sends the rest again");
     assert_eq!(next(&state, &sealed, Some(&owning)), Next::Order(SOURCE, TransferAction::Release));
     assert_eq!(

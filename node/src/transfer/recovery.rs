@@ -1,0 +1,178 @@
+//! Makes a shard follow the map after a forced recovery has discarded steps of a transfer. It runs on the shard's
+//! leader once the job has ended; until then the driver orders the reset.
+//!
+//! The map may be what the recovery has damaged, and a reset purges the keys that the shard no longer owns. So
+//! [`check_reset`] first asks the other shards: a reset must neither delete the only copy of a range, nor serve a range
+//! without its keys while another shard has them.
+
+use std::fmt;
+use std::time::Duration;
+
+use krita_proto::ring::HashRange;
+use krita_raft::Term;
+use krita_runtime::Runtime;
+
+use crate::cluster::host::ShardRequests;
+use crate::machine::Outcome;
+use crate::machine::command::transfer::{TransferAction, TransferId};
+use crate::machine::ownership::{Ownership, Stage};
+use crate::meta::{MemberState, MetaState, ShardNumber};
+use crate::replica::Replica;
+use crate::transfer::Transfers;
+use crate::transfer::leader::Leader;
+use crate::transfer::remote::Remote;
+
+/// The pause after a reset that was not possible. A check may send a request to every shard.
+pub(super) const RESET_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a shard must not be reset to its range in the map.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Conflict {
+    /// This shard would have to confirm what it owns.
+    Unavailable(ShardNumber),
+    /// The reset would add a range whose keys this shard has.
+    HeldBy(ShardNumber, HashRange),
+    /// The reset would delete a range that this shard, its owner in the map, does not have.
+    MissingOn(ShardNumber, HashRange),
+}
+
+/// The ranges of which a shard has all keys.
+struct Holding {
+    owned: Option<HashRange>,
+    /// Also includes a sealed range.
+    held: Option<HashRange>,
+}
+
+impl<R: Runtime> Transfers<R> {
+    /// Whether a shard has been recovered, and differs from the map.
+    pub(super) fn needs_reset(&self, replica: &Replica<R>, ownership: &Ownership) -> bool {
+        let shard = ShardNumber(replica.shard());
+        replica.raft().term().follows_recovery(Term(0))
+            && self.meta.state().as_deref().is_some_and(|state| differs(state, shard, ownership))
+    }
+}
+
+/// Runs until the shard agrees with the map, or the term has ended. Meanwhile, the node's status reports the conflict.
+pub(super) async fn follow_map<R: Runtime>(leader: &Leader<R>, host: &impl ShardRequests) {
+    let (shard, mut reported) = (ShardNumber(leader.shard()), None);
+    let report = |conflict: Option<Conflict>| {
+        let problem =
+            conflict.map(|it| format!("shard {shard} cannot follow the map after a forced recovery: {it}"));
+        if let Some(problem) = &problem {
+            tracing::warn!("{problem}");
+        }
+        leader.transfers.replicas.with_replica(shard.0, |replica| replica.set_ownership_problem(problem));
+    };
+    loop {
+        let state = leader.transfers.meta.state().clone();
+        let is_needed =
+            leader.inspect(|replica, machine| leader.transfers.needs_reset(replica, machine.ownership()));
+        let Some(state) = state.filter(|_| is_needed.unwrap_or(false)) else { break };
+        let conflict = check_reset(host, &state, shard).await.err();
+        if conflict != reported {
+            report(conflict);
+            reported = conflict;
+        }
+        // A shard that has seen a later transfer than this map knows ignores the reset.
+        let (id, owned) = (TransferId(state.jobs_numbered), state.map().range_of(shard));
+        if conflict.is_none()
+            && matches!(leader.commit(id, TransferAction::Reset(owned)).await, Ok(Outcome::Finished))
+        {
+            tracing::warn!(
+                shard = shard.0,
+                ?owned,
+                "reset the hash range to the map's after a forced recovery"
+            );
+            break;
+        }
+        leader.rest(RESET_RETRY_INTERVAL).await;
+    }
+    report(None);
+}
+
+/// Checks that a reset of a shard to its range in the map loses no keys that still exist.
+pub(super) async fn check_reset(
+    host: &impl ShardRequests,
+    state: &MetaState,
+    shard: ShardNumber,
+) -> Result<(), Conflict> {
+    let (map, own) = (state.map(), Holding::fetch(host, state, shard).await?);
+    let growing = map.range_of(shard).filter(|wanted| !own.owns(*wanted));
+    for other in map.data_shard_numbers().filter(|other| *other != shard) {
+        let dropped = overlap(own.held, map.range_of(other));
+        if dropped.is_none() && (growing.is_none() || is_erased(state, other)) {
+            continue;
+        }
+        let theirs = Holding::fetch(host, state, other).await?;
+        if let Some(range) = dropped.filter(|range| !theirs.owns(*range)) {
+            return Err(Conflict::MissingOn(other, range));
+        }
+        if let Some(range) = overlap(growing, theirs.held).filter(|range| !own.owns(*range)) {
+            return Err(Conflict::HeldBy(other, range));
+        }
+    }
+    Ok(())
+}
+
+/// Whether every replica of a shard is on a retired node, so that it will never serve again.
+pub(super) fn is_erased(state: &MetaState, shard: ShardNumber) -> bool {
+    let is_retired = |node| state.member(node).is_none_or(|member| member.state == MemberState::Retired);
+    state
+        .map()
+        .shard(shard)
+        .is_some_and(|shard| shard.replicas.iter().all(|replica| is_retired(replica.node())))
+}
+
+/// Compares a shard with any version of the metadata, however old. In that version, each of the shard's transfers has
+/// ended, is running, or has a higher id than every job; only the first case allows a comparison.
+fn differs(state: &MetaState, shard: ShardNumber, ownership: &Ownership) -> bool {
+    let (map, id) = (state.map(), TransferId(state.jobs_numbered));
+    let is_idle = map.shard(shard).is_some_and(|shard| shard.transfer.is_none());
+    (is_idle && id.0 != 0 && ownership.last_transfer() <= id)
+        && (Holding::of(state, shard, ownership).owned != map.range_of(shard)
+            || ownership.stage().moving_range().is_some())
+}
+
+fn overlap(one: Option<HashRange>, other: Option<HashRange>) -> Option<HashRange> {
+    one?.intersection(other?)
+}
+
+impl Holding {
+    async fn fetch(
+        host: &impl ShardRequests,
+        state: &MetaState,
+        shard: ShardNumber,
+    ) -> Result<Self, Conflict> {
+        let report = Remote { host, shard: shard.0, id: TransferId::default() }.inspect().await;
+        Ok(Self::of(state, shard, &report.map_err(|_| Conflict::Unavailable(shard))?.ownership))
+    }
+
+    fn of(state: &MetaState, shard: ShardNumber, ownership: &Ownership) -> Self {
+        let slice_count = state.map().ring().slice_count();
+        let owned = match ownership.is_plain() {
+            true => (shard.0 <= slice_count).then(|| HashRange::of_slice(shard.0, slice_count)),
+            false => ownership.range(),
+        };
+        let Stage::Sealed(sealed) = ownership.stage() else { return Self { owned, held: owned } };
+        Self { owned, held: owned.map_or(Some(sealed.range), |owned| owned.join(sealed.range)) }
+    }
+
+    fn owns(&self, range: HashRange) -> bool {
+        self.owned.is_some_and(|owned| owned.covers(range))
+    }
+}
+
+impl fmt::Display for Conflict {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const ADVICE: &str = "Requests for that range fail, and its keys stay on disk; restore a backup";
+        match self {
+            Self::Unavailable(shard) => write!(out, "shard {shard} is unavailable; start or recover it"),
+            Self::HeldBy(shard, range) => {
+                write!(out, "shard {shard} has the keys of the hash range {range}. {ADVICE}")
+            }
+            Self::MissingOn(shard, range) => {
+                write!(out, "shard {shard} lacks the keys of the hash range {range}. {ADVICE}")
+            }
+        }
+    }
+}
