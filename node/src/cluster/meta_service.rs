@@ -25,9 +25,10 @@ use crate::meta::change_access::AccessChange;
 use crate::meta::permissions::Permissions;
 use crate::meta::{
     Command, Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights,
-    resharding,
+    ShardNumber, TransferKind, resharding,
 };
 use crate::peers::view::View;
+use crate::planner::admission;
 
 /// How many version conflicts end a change.
 const ATTEMPTS_MAX: u32 = 5;
@@ -39,6 +40,9 @@ const FEATURE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a change waits for a read barrier.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a dry run waits for the size of a shard.
+const INSPECT_TIMEOUT_MS: u32 = 1_000;
 
 pub(crate) struct MetaService<R: Runtime> {
     runtime: R,
@@ -94,6 +98,11 @@ impl<R: Runtime> MetaService<R> {
                 reply_of(Effect::Changed)
             }
             MetaChange::Join(_) => self.admit(host, &change).await?,
+            MetaChange::Trial(_) => {
+                let reply = self.commit(host, &change).await?;
+                self.check_disk_space(host, &change).await?;
+                reply
+            }
             change => self.commit(host, &change).await?,
         };
         let local = host.local_state();
@@ -157,6 +166,44 @@ impl<R: Runtime> MetaService<R> {
             }
         }
         Err(last)
+    }
+
+    /// Fails the dry run of a split or a merge whose job would fail for lack of disk space. Such a job waits for an
+    /// unavailable shard, so that is no error here.
+    async fn check_disk_space(
+        &self,
+        host: &(impl MetaGroup + ShardRequests),
+        trial: &MetaChange,
+    ) -> Result<(), Failure> {
+        let Some((_, state)) = host.leader_state() else { return Ok(()) };
+        let Some(Command::StartTransfer(start)) = trial.command(&state, self.clock.now_ms())? else {
+            return Ok(());
+        };
+        let transfer = state.planned_transfer(&start).map_err(|refusal| refused(&refusal))?;
+        let inspect = async |shard: ShardNumber| {
+            let request = v1::Transfer { shard: shard.0, timeout_ms: INSPECT_TIMEOUT_MS, action: None };
+            host.send_request(&request).await.ok()
+        };
+        let free_bytes = match transfer.kind {
+            TransferKind::Split => {
+                admission::free_bytes_for_split(&state, &transfer, &self.meta.observed().free_bytes)
+            }
+            TransferKind::Merge | TransferKind::Shift => {
+                inspect(transfer.target).await.map(|reply| reply.free_bytes)
+            }
+        };
+        let source = inspect(transfer.source).await;
+        let needed_bytes = source.map(|reply| admission::needed_bytes(&state, &transfer, reply.stored_bytes));
+        match free_bytes.zip(needed_bytes).filter(|(free, needed)| free <= needed) {
+            Some((free, needed)) => Err(Failure::new(
+                ErrorCode::ResourceExhausted,
+                format!(
+                    "{}: it needs more than {needed} bytes beyond the reserve, and has {free}",
+                    admission::NO_SPACE
+                ),
+            )),
+            None => Ok(()),
+        }
     }
 
     async fn admit(

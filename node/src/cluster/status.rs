@@ -18,11 +18,11 @@ use crate::context::messages::NodeRequest;
 use crate::context::old_clients::summarize;
 use crate::context::{Handles, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet, RunningConfig, Serving};
 use crate::identity::Member;
-use crate::meta::{META_SHARD, MetaState};
+use crate::meta::{META_SHARD, MetaState, ShardNumber};
 use crate::metrics::CoreMetrics;
 use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
-use crate::planner::factor;
+use crate::planner::{admission, factor};
 use crate::replica::Replica;
 use crate::replica::source::Counters;
 use crate::replication::copies::{Copies, copies, under_replicated};
@@ -231,7 +231,7 @@ impl<R: Runtime> StatusReporter<R> {
             reply.problems.extend(replica.ownership_problem());
             if shards {
                 let copies = copies(&self.peers, &gossip, &serving.cluster, replica).unwrap_or_default();
-                reply.shards.push(shard_status(self.runtime.core(), replica, copies));
+                reply.shards.push(shard_status(self.runtime.core(), &serving.cluster.state, replica, copies));
             }
         }
         reply
@@ -340,7 +340,12 @@ fn election_state(status: &v1::NodeStatusReply) -> String {
     }
 }
 
-fn shard_status<R: Runtime>(core: CoreId, replica: &Replica<R>, copies: Copies) -> v1::ShardStatus {
+fn shard_status<R: Runtime>(
+    core: CoreId,
+    state: &MetaState,
+    replica: &Replica<R>,
+    copies: Copies,
+) -> v1::ShardStatus {
     let status = replica.raft().status();
     let checkpoint = replica.store().checkpoint_meta(replica.engine_shard());
     let load = replica.source().load.rates();
@@ -377,8 +382,15 @@ fn shard_status<R: Runtime>(core: CoreId, replica: &Replica<R>, copies: Copies) 
         data_bytes: replica.store().data_bytes(replica.engine_shard()),
         reads_per_second: load.reads_per_second,
         writes_per_second: load.writes_per_second,
-        transfer: replica.transfer_progress(),
+        transfer: replica.transfer_progress().or_else(|| waiting_transfer(state, replica)),
     }
+}
+
+/// The progress of a transfer that has not started, because its target lacks replicas.
+fn waiting_transfer<R: Runtime>(state: &MetaState, replica: &Replica<R>) -> Option<v1::TransferProgress> {
+    let job =
+        admission::job_without_voters(state, ShardNumber(replica.shard())).filter(|_| replica.is_leader())?;
+    Some(v1::TransferProgress { job: job.0, phase: "waiting for replicas".to_owned(), ..Default::default() })
 }
 
 /// Adds another core's part to a node's status.

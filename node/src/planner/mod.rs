@@ -25,6 +25,7 @@
 //!
 //! What is deliberately absent: time (an argument), I/O, chance. Equal input gives an equal plan.
 
+pub(crate) mod admission;
 mod balance;
 pub mod factor;
 mod footprint;

@@ -5,22 +5,19 @@
 
 use std::time::Duration;
 
-use krita_proto::ring::HashRange;
-
 use crate::machine::command::transfer::{Outgoing, TransferAction, TransferId};
 use crate::machine::ownership::Stage;
 use crate::meta::{
     Job, JobKind, JobState, MemberState, MetaState, ShardNumber, Transfer, TransferKind, TransferPhase,
 };
-use crate::planner::factor;
+use crate::planner::admission::{NO_SPACE, has_voters, needed_bytes};
 use crate::transfer::recovery::is_erased;
-use crate::transfer::remote::{Report, share_of};
+use crate::transfer::remote::Report;
 
 /// A split is cancelled if its new shard has not responded for this long. While that has fewer than three voters, one
 /// corrupt replica costs it its quorum permanently, although every node is up.
 pub(super) const NEW_SHARD_TIMEOUT: Duration = Duration::from_secs(30);
 
-const NO_SPACE: &str = "a replica of the target shard does not have enough free disk space";
 const TARGET_LOST: &str = "the new shard has no quorum: its replicas are down or corrupt";
 const ENDED_BY_SHARD: &str = "a shard cancelled the transfer; its leader's log has the reason";
 
@@ -103,9 +100,10 @@ impl Situation<'_> {
             return if self.is_new_shard_lost() { Next::Fail(TARGET_LOST) } else { Next::Wait };
         };
         let is_purging = source.is_purging() || target.is_purging();
+        let needed_bytes = needed_bytes(self.state, &self.transfer, source.stored_bytes);
         match target_side {
-            Side::NotStarted if is_purging || !self.has_voters() => Next::Wait,
-            Side::NotStarted if target.free_bytes <= self.needed_bytes(source) => Next::Fail(NO_SPACE),
+            Side::NotStarted if is_purging || !has_voters(self.state, &self.transfer) => Next::Wait,
+            Side::NotStarted if target.free_bytes <= needed_bytes => Next::Fail(NO_SPACE),
             Side::NotStarted => self.order_target(TransferAction::Accept(range)),
             Side::Started if target.free_bytes == 0 => Next::Fail(NO_SPACE),
             Side::Started if source_side == Side::NotStarted => {
@@ -185,12 +183,6 @@ impl Situation<'_> {
         self.target.is_some_and(|target| target.has_taken_over(self.transfer.range))
     }
 
-    /// Whether the range would be as safe on the target as it is on the source, or as it needs to be.
-    fn has_voters(&self) -> bool {
-        let voters = |shard| self.state.map().shard(shard).map_or(0, |shard| shard.voters().count());
-        voters(self.transfer.target) >= voters(self.transfer.source).min(factor::target(self.state))
-    }
-
     /// Whether a split's target lacks a quorum. It has nothing that the source lacks, so the split is cancelled.
     fn is_new_shard_lost(&self) -> bool {
         let Some(shard) = self.state.map().shard(self.transfer.target) else { return false };
@@ -198,13 +190,6 @@ impl Situation<'_> {
         let live = members.filter(|member| !member.is_down() && member.state != MemberState::Retired).count();
         self.transfer.kind == TransferKind::Split
             && (2 * live <= shard.voters().count() || self.target_silence >= NEW_SHARD_TIMEOUT)
-    }
-
-    /// The range's estimated size, and half as much for the log entries that wait for a checkpoint.
-    fn needed_bytes(&self, source: &Report) -> u64 {
-        let owned = self.state.map().range_of(self.transfer.source).unwrap_or(HashRange::ALL);
-        let bytes = share_of(source.stored_bytes, self.transfer.range, owned);
-        bytes.saturating_add(bytes / 2)
     }
 
     fn reset(&self, shard: ShardNumber) -> Next {
