@@ -35,6 +35,8 @@
 //! | `expiry` | The sweeper, which deletes expired keys and ends leases |
 //! | `patch` | Resolves JSON merge patches to puts, on the leader |
 //! | `idempotency` | Commits the claims of idempotency keys, finds their outcomes, and deletes old records |
+//! | `divided_batches` | Executes a batch whose slice is divided between shards |
+//! | `snapshot_views` | Finds the node and the core that have the view of a snapshot |
 //! | `indexing` | Builds, cleans, drops and verifies secondary indexes |
 //! | `waiters` | Long polls on one key: waiting for a change, and for a lease |
 //! | `cluster` | Bootstrap, gossip, the metadata service and status reports |
@@ -55,6 +57,7 @@ mod cluster;
 pub mod config;
 mod context;
 mod core;
+mod divided_batches;
 mod expiry;
 mod history;
 mod idempotency;
@@ -76,6 +79,7 @@ mod replica;
 mod replication;
 mod requests;
 mod server;
+mod snapshot_views;
 mod storage;
 mod transaction;
 mod transfer;

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_channel::oneshot;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::Ring;
 use krita_proto::v1;
-use krita_runtime::{Notify, Runtime};
+use krita_runtime::{Instant, Notify, Runtime};
 
 use crate::base::by_shard::ByShard;
 use crate::base::failure::Failure;
@@ -21,6 +22,7 @@ use crate::identity::NodeUuid;
 use crate::peers::cluster::Cluster;
 use crate::peers::replica_notes::ReplicaNotes;
 use crate::replica::Replica;
+use crate::replica::reads::{AsOf, PendingRead, Read};
 use crate::replica::request::ShardRequest;
 
 /// Gives access to a core's replicas once it serves, and reports why it does not serve otherwise.
@@ -110,6 +112,15 @@ impl<R: Runtime> ReplicaSet<R> {
         let result = change(replica);
         self.mark_dirty(replica);
         Some(result)
+    }
+
+    /// Waits until the shard has confirmed and applied everything that was acknowledged before `now`.
+    pub(crate) async fn barrier(&self, shard: u32, now: Instant, deadline: Instant) -> Result<AsOf, Failure> {
+        let (sender, receiver) = oneshot::channel();
+        let read = PendingRead { read: Read::Barrier(sender), deadline };
+        self.with_replica(shard, |replica| replica.read(now, read))
+            .ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
+        receiver.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed")))
     }
 
     /// Whether the node number belongs to a member. Numbers are never reused.

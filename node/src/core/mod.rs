@@ -32,6 +32,7 @@ use crate::core::history::HistoryComponents;
 use crate::core::shard_cores::ShardCores;
 use crate::core::transaction_host::TransactionHost;
 use crate::core::waiter_host::WaiterHost;
+use crate::divided_batches::DividedBatches;
 use crate::expiry::Sweeper;
 use crate::idempotency::IdempotencyRecords;
 use crate::identity::Identity;
@@ -47,6 +48,7 @@ use crate::replica::views::Views;
 use crate::replication::Replication;
 use crate::server::executor::Executor;
 use crate::server::http::HttpFrontEnd;
+use crate::snapshot_views::ViewFinder;
 use crate::storage::open::ReplicaOpener;
 use crate::transaction::TransactionService;
 use crate::transfer::{TransferDriver, Transfers};
@@ -81,6 +83,8 @@ pub(crate) struct Core<R: Runtime> {
     pub(crate) sweeper: Rc<Sweeper<R>>,
     pub(crate) patcher: Patcher<R>,
     pub(crate) idempotency: Rc<IdempotencyRecords<R>>,
+    pub(crate) divided_batches: DividedBatches<R>,
+    pub(crate) view_finder: ViewFinder<R>,
     pub(crate) indexer: Rc<Indexer<R>>,
     pub(crate) transfers: Rc<Transfers<R>>,
     transfer_driver: Rc<TransferDriver<R>>,
@@ -174,6 +178,8 @@ impl<R: Runtime> Core<R> {
         let sweeper = Rc::new(Sweeper::new(&handles));
         let patcher = Patcher::new(&handles);
         let idempotency = Rc::new(IdempotencyRecords::new(&handles, replication.disk_space.clone()));
+        let divided_batches = DividedBatches::new(&handles, idempotency.clone());
+        let view_finder = ViewFinder::new(&handles);
         let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
         let transfers = Rc::new(Transfers::new(&handles, replication.disk_space.clone()));
         let transfer_driver = Rc::new(TransferDriver::new(&handles));
@@ -214,6 +220,8 @@ impl<R: Runtime> Core<R> {
             sweeper,
             patcher,
             idempotency,
+            divided_batches,
+            view_finder,
             indexer,
             transfers,
             transfer_driver,

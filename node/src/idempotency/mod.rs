@@ -23,9 +23,10 @@ use crate::replica::refusals::refusal_of;
 use crate::replica::request::ClientRequest;
 use crate::replication::disk_space::DiskSpaceMonitor;
 
+mod retries;
 mod sweeper;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use sweeper::Schedule;
 

@@ -1,20 +1,23 @@
-//! Claims and sweeps on a real replica.
+//! Claims, retries and sweeps on a real replica.
+
+use krita_proto::v1;
 
 use super::*;
 use crate::access::testing::state_with_tokens;
-use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, run};
+use crate::expiry::tests::{Fixture, SHARD, TIMEOUT, operation, run};
 use crate::machine::command::receipt::ReceiptId;
 use crate::machine::receipts::RECORD_PAGE_ITEMS_MAX;
+use crate::replica::request::{Action, ShardOperation, Write};
 use crate::replication::Replication;
 
-fn records(fixture: &Fixture) -> Rc<IdempotencyRecords<krita_runtime::sim::SimRuntime>> {
+pub(crate) fn records(fixture: &Fixture) -> Rc<IdempotencyRecords<krita_runtime::sim::SimRuntime>> {
     let context = &fixture.context;
     context.meta.set(state_with_tokens(&[]));
     let disk_space = Replication::new(&context.handles(), context.opener.clone()).disk_space;
     Rc::new(IdempotencyRecords::new(&context.handles(), disk_space))
 }
 
-fn receipt(number: usize, digest: u64, retain_ms: u64) -> Receipt {
+pub(crate) fn receipt(number: usize, digest: u64, retain_ms: u64) -> Receipt {
     Receipt { id: ReceiptId((number as u128).to_le_bytes()), digest, retain_ms }
 }
 
@@ -54,5 +57,29 @@ fn a_pass_deletes_the_expired_records_of_an_idle_shard() {
         fixture.pass(1_000).await;
         let count = fixture.replica(|replica| replica.machine().data().unwrap().record_count());
         assert_eq!(count, RECORD_PAGE_ITEMS_MAX as u64 / 2 + 4);
+    });
+}
+
+#[test]
+fn only_a_retry_is_answered_from_its_record() {
+    run(async |fixture| {
+        let (records, deadline) = (records(&fixture), fixture.stamp().now + TIMEOUT);
+        let write = Write {
+            operations: vec![operation("k", Action::Put("1".into()))],
+            request_id: v1::RequestId::default(),
+            is_batch: true,
+            transaction: 0,
+            receipt: Some(Box::new(receipt(1, 1, 60_000))),
+        };
+        let send = |responder| {
+            records.answer_retry(SHARD, ShardOperation::Write(write.clone()), deadline, responder)
+        };
+        let ((responder, first), stamp) = (fixture.responder(), fixture.stamp());
+        let (_, responder) = send(responder).await.expect("the write is new");
+        fixture.replica(|replica| replica.propose(stamp, write.clone(), deadline, responder));
+        let first: v1::BatchReply = first.result().await.unwrap();
+        let (responder, retry) = fixture.responder();
+        assert!(send(responder).await.is_none());
+        assert_eq!(retry.result::<v1::BatchReply>().await.unwrap().results, first.results);
     });
 }

@@ -25,6 +25,7 @@ use crate::replica::request::{ShardOperation, ShardRequest};
 use crate::replica::responder::{ReplySink, Responder};
 use crate::replica::unconfirmed::Unconfirmed;
 use crate::server::backend::Backend as _;
+use crate::snapshot_views::Hop;
 use crate::transaction::settle_write;
 
 /// The answer that a request of another core is owed: it goes back over the mesh.
@@ -58,28 +59,30 @@ impl<R: Runtime> Core<R> {
         if let Some(removed) = self.replication.node_removal.failure() {
             return responder.fail(&removed);
         }
+        if let Some(holder) = request.view_holder() {
+            return self.take_hop(self.view_finder.first_hop(holder, &request), request, responder);
+        }
         let owner = match self.replicas.serving().as_ref() {
             Some(serving) => serving.cluster.core_of(request.shard),
             None => return responder.fail(&self.replicas.not_serving()),
         };
-        if let Some(holder) = request.view_holder() {
-            return self.dispatch_to_view(holder, owner, request, responder);
-        }
-        self.dispatch_to(owner, request, responder);
-    }
-
-    /// Passes the request to a core of this node, or else to another node.
-    #[inline]
-    pub(super) fn dispatch_to(
-        self: &Rc<Self>,
-        core: Option<CoreId>,
-        request: ShardRequest,
-        responder: Responder,
-    ) {
-        match core {
+        match owner {
             Some(core) if core == self.runtime.core() => self.submit(request, responder),
             Some(core) => self.pass_to_core(core, request, responder),
             None => self.pass_to_holder(request, responder),
+        }
+    }
+
+    /// Passes on a request for a snapshot's view.
+    #[cold]
+    fn take_hop(self: &Rc<Self>, hop: Hop, request: ShardRequest, responder: Responder) {
+        match hop {
+            Hop::Core(core) if core == self.runtime.core() => self.submit(request, responder),
+            Hop::Core(core) => self.pass_to_core(core, request, responder),
+            Hop::Node(node) => self.forward(node, request, responder),
+            Hop::AnyReplica => self.pass_to_holder(request, responder),
+            Hop::Released => responder.message(&v1::ScanReply::default()),
+            Hop::Fail(failure) => responder.fail(&failure),
         }
     }
 
@@ -97,8 +100,10 @@ impl<R: Runtime> Core<R> {
 
     /// Hands the request to this core's replica, or on to the node that leads the shard.
     fn submit(self: &Rc<Self>, mut request: ShardRequest, mut responder: Responder) {
-        if request.view_holder().is_some() && !self.find_view(&mut request) {
-            return self.search_next_core(request, responder);
+        if request.view_holder().is_some()
+            && let Some(hop) = self.view_finder.search(&mut request)
+        {
+            return self.take_hop(hop, request, responder);
         }
         if request.slice != request.shard && request.slice != 0 {
             responder = responder.for_slice(request.slice);
@@ -149,11 +154,11 @@ impl<R: Runtime> Core<R> {
             };
         }
         if request.spans_shards {
-            return self.begin_divided_batch(request, deadline, responder);
+            return super::divided_batches::serve(self, request, deadline, responder);
         }
         if request.operation.receipt().is_some() {
             drop(guard);
-            return self.begin_with_receipt(request, deadline, responder);
+            return super::receipts::serve(self, request, deadline, responder);
         }
         match request.operation {
             ShardOperation::Get { key } => {
@@ -387,7 +392,7 @@ impl<R: Runtime> Core<R> {
     }
 
     /// Passes the request to the node that leads the shard.
-    pub(super) fn forward(self: &Rc<Self>, node: u32, request: ShardRequest, responder: Responder) {
+    fn forward(self: &Rc<Self>, node: u32, request: ShardRequest, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
             let _slot = match core.admit_forwarded(&request) {

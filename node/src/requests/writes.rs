@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use futures_channel::oneshot;
 use krita_proto::error::ErrorCode;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
@@ -12,7 +11,7 @@ use crate::machine::command::CONTENTION_SINCE;
 use crate::meta::EXPIRY_SINCE;
 use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
-use crate::replica::reads::{self, AsOf, PendingRead, Read};
+use crate::replica::reads::{self, AsOf};
 use crate::replica::request::{Action, Condition, KeyOperation, Write};
 use crate::replica::responder::Responder;
 
@@ -203,13 +202,7 @@ impl<R: Runtime> Core<R> {
 
     /// Waits until the shard has confirmed and applied everything acknowledged before this call.
     pub(crate) async fn barrier(&self, shard: u32, deadline: Instant) -> Result<AsOf, Failure> {
-        let (sender, receiver) = oneshot::channel();
-        let now = self.runtime.now();
-        let read = PendingRead { read: Read::Barrier(sender), deadline };
-        self.replicas
-            .with_replica(shard, |replica| replica.read(now, read))
-            .ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
-        receiver.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed")))
+        self.replicas.barrier(shard, self.runtime.now(), deadline).await
     }
 }
 

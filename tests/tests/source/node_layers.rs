@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// From the lowest to the highest. `node/src/lib.rs` describes them.
-const LAYERS: [&str; 31] = [
+const LAYERS: [&str; 33] = [
     "base",
     "machine",
     "identity",
@@ -32,6 +32,8 @@ const LAYERS: [&str; 31] = [
     "expiry",
     "patch",
     "idempotency",
+    "divided_batches",
+    "snapshot_views",
     "indexing",
     "waiters",
     "cluster",

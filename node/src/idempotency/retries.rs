@@ -1,0 +1,58 @@
+//! Answers the retry of a request with a receipt, on the leader. A retry gets its recorded outcome before it waits for
+//! a lock, is checked against a full disk, or joins the queue of a lease.
+
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime};
+
+use super::IdempotencyRecords;
+use crate::base::failure::Failure;
+use crate::machine::Outcome;
+use crate::replica::refusals::refusal_of;
+use crate::replica::request::ShardOperation;
+use crate::replica::responder::Responder;
+
+impl<R: Runtime> IdempotencyRecords<R> {
+    /// Responds if an operation with a receipt has a recorded outcome, and otherwise returns it for execution. A
+    /// transaction is returned with its outcome, because its coordinator must release its locks.
+    pub(crate) async fn answer_retry(
+        &self,
+        shard: u32,
+        operation: ShardOperation,
+        deadline: Instant,
+        responder: Responder,
+    ) -> Option<(ShardOperation, Responder)> {
+        let recorded = self.look_up(shard, &operation, deadline).await;
+        match (operation, recorded) {
+            (_, Err(failure)) => responder.fail(&failure),
+            (operation, Ok(None)) => return Some((operation, responder)),
+            (ShardOperation::Transact(mut transaction), Ok(recorded)) => {
+                transaction.recorded = recorded;
+                return Some((ShardOperation::Transact(transaction), responder));
+            }
+            (ShardOperation::Write(write), Ok(Some(outcome))) => {
+                self.replicas
+                    .with_replica(shard, |replica| replica.answer_remembered(&write, responder, &outcome));
+            }
+            (_grant, Ok(Some(Outcome::Applied(results)))) => {
+                let version = results.first().map_or(0, |result| result.version);
+                responder.message(&v1::AcquireReply { acquired: true, version, ..Default::default() });
+            }
+            (_grant, Ok(Some(refused))) => responder.fail(&refusal_of(&refused, 0)),
+        }
+        None
+    }
+
+    async fn look_up(
+        &self,
+        shard: u32,
+        operation: &ShardOperation,
+        deadline: Instant,
+    ) -> Result<Option<Outcome>, Failure> {
+        let (receipt, anchor) = operation.receipt().expect("the router has checked");
+        if matches!(operation, ShardOperation::Round(_)) {
+            // A busy lease is reported without a log entry, so the lookup must see the grants of earlier leaders.
+            self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
+        }
+        self.outcome(shard, &receipt, anchor).await
+    }
+}
