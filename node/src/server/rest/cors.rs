@@ -173,6 +173,7 @@ mod tests {
                 let headers = format!("token: {ADMIN_TOKEN}\r\norigin: {origin}\r\n");
                 let write = server.http_with_headers("DELETE /v1/kv/a", &headers).await;
                 assert!(write.starts_with("HTTP/1.1 403") && write.contains("cors_origins"), "{write}");
+                assert!(write.contains(r#""action":"add the page's origin"#), "{write}");
                 let read = server.http_with_headers("GET /v1/whoami", &headers).await;
                 assert!(!read.contains("access-control") && read.contains("vary: Origin"), "{read}");
             }

@@ -232,7 +232,10 @@ async fn answer_request<R: Runtime>(
     }
     let anonymous = Caller::Anonymous.at(origin);
     if cors::is_preflight(method, headers) {
-        gateway.auditor().record_if_denied(&anonymous, || asked.event(), page.authorize(method))?;
+        gateway
+            .auditor()
+            .record_if_denied(&anonymous, || asked.event(), page.authorize(method))
+            .map_err(Refusal::origin)?;
         return Ok(cors::preflight_response(headers));
     }
     let Matched { operation, path_text } = routes::find(uri.path(), method.as_str())?;
@@ -240,7 +243,10 @@ async fn answer_request<R: Runtime>(
     if origin.is_surplus && operation.access != Access::Open {
         return Err(too_many_connections().into());
     }
-    gateway.auditor().record_if_denied(&anonymous, || asked.event(), page.authorize(method))?;
+    gateway
+        .auditor()
+        .record_if_denied(&anonymous, || asked.event(), page.authorize(method))
+        .map_err(Refusal::origin)?;
     let admitted = admit(gateway, operation, headers, origin).await;
     let caller = gateway.auditor().record_if_denied(&anonymous, || asked.event(), admitted)?.at(origin);
     let monitors = gateway.authorizer().authorize_everywhere(&caller, Rights::MONITOR);

@@ -26,6 +26,8 @@ pub(crate) struct Refusal {
     status: Option<StatusCode>,
     /// What is taken instead: of 405 the methods (`Allow`), of 415 the codings (`Accept-Encoding`).
     instead: Option<&'static str>,
+    /// What the caller should do, where the advice of the table's row would mislead.
+    action: Option<&'static str>,
     is_absent_key: bool,
     /// No quorum confirmed it: as of which entry of its shard it is. 0: it is confirmed.
     stale_at: u64,
@@ -41,6 +43,7 @@ impl From<Failure> for Refusal {
             failure: Box::new(failure),
             status: None,
             instead: None,
+            action: None,
             is_absent_key: false,
             stale_at: 0,
             key: None,
@@ -88,6 +91,11 @@ impl Refusal {
         Self { instead: Some("identity"), ..Self::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message) }
     }
 
+    /// 403: the web page that sent the request may not call the API, whatever its token.
+    pub(crate) fn origin(failure: Failure) -> Self {
+        Self { action: Some("add the page's origin to the setting cors_origins"), ..failure.into() }
+    }
+
     /// 404: the key has no value; `stale_at`: as of this entry of its shard, which no quorum confirmed.
     pub(crate) fn absent_key(stale_at: Option<u64>) -> Self {
         let message = match stale_at {
@@ -115,7 +123,7 @@ impl Refusal {
         let row = failure.code.row();
         let (code, name, action) = match self.is_absent_key {
             true => (0, NOT_FOUND, "check the key, or create it with a put"),
-            false => (failure.code as u32, row.name, row.advice),
+            false => (failure.code as u32, row.name, self.action.unwrap_or(row.advice)),
         };
         let is_condition = failure.code == ErrorCode::ConditionFailed;
         let has_log_time = failure.code == ErrorCode::UnknownOutcome && failure.log_time_ms > 0;
