@@ -278,8 +278,30 @@ def test_an_idempotency_key_returns_the_first_response() -> None:
     (key,) = fresh_keys(1)
     once = [*AUTHORIZED, ("idempotency-key", key.hex())]
     first = STUB.Add(service_pb2.KeyAdd(key=key, delta=7), metadata=once)
-    assert STUB.Add(service_pb2.KeyAdd(key=key, delta=7), metadata=once) == first
+    for stub in STUBS:
+        assert stub.Add(service_pb2.KeyAdd(key=key, delta=7), metadata=once) == first
     assert get(STUB, key).value == b"7"
+    code, _, _ = refused(lambda: STUBS[-1].Add(service_pb2.KeyAdd(key=key, delta=8), metadata=once))
+    assert (code, get(STUB, key).value) == (grpc.StatusCode.INVALID_ARGUMENT, b"7")
+
+
+def test_writes_with_an_idempotency_key_are_not_applied_again() -> None:
+    keys = fresh_keys(6)
+    adds = [operation(add=data_pb2.OperationAdd(key=key, delta=5)) for key in keys[2:]]
+    writes = [
+        ("Put", data_pb2.Put(key=keys[0], value=b"first")),
+        ("Delete", data_pb2.Delete(key=keys[1])),
+        ("Batch", service_pb2.KeyBatch(operations=adds)),
+        ("Batch", service_pb2.KeyBatch(operations=adds, atomic=True)),
+    ]
+    keyed = [(name, request, [*AUTHORIZED, ("idempotency-key", secrets.token_hex(8))]) for name, request in writes]
+    first = [getattr(STUB, name)(request, metadata=once) for name, request, once in keyed]
+    for key in keys[:2]:
+        put(STUB, key, b"later")
+    for stub in STUBS:
+        put_reply, delete_reply, *_ = [getattr(stub, name)(request, metadata=once) for name, request, once in keyed]
+        assert (put_reply.version, delete_reply.existed) == (first[0].version, False)
+    assert [get(STUB, key).value for key in keys] == [b"later"] * 2 + [b"10"] * 4
 
 
 def test_a_transaction_of_adds_is_applied_once_and_settled_by_any_key() -> None:
