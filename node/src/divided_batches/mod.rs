@@ -3,7 +3,8 @@
 //!
 //! A retry gets the outcome of its earlier copy. A new batch of puts and adds runs as a transaction with the same
 //! request id or receipt, because its sender may have no other for the parts. Any other batch fails with `RANGE_MOVED`:
-//! a transaction's outcome does not record whether deleted keys existed.
+//! a transaction's outcome does not record whether deleted keys existed. With a receipt, that failure is recorded, so
+//! that its sender can apply the writes one by one: no copy of the batch is applied later, even after a merge.
 
 use std::rc::Rc;
 
@@ -89,6 +90,10 @@ impl<R: Runtime> DividedBatches<R> {
         }
         if can_transact(write) {
             return self.transact(router, request, write, deadline).await.map(Some);
+        }
+        // Without its gets, a batch may still be a transaction. Its sender separates them first.
+        if write.receipt.is_some() && write.operations.iter().all(KeyOperation::is_write) {
+            return self.records.record_divided(shard, write, deadline).await.map(Some);
         }
         let slice_count = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.slice_count();
         Err(Failure::range_moved(HashRange::of_slice(request.slice, slice_count)))

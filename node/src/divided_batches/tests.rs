@@ -14,6 +14,7 @@ use crate::machine::command::receipt::Receipt;
 use crate::machine::command::step::Step;
 use crate::machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use crate::replica::receipts::receipt_of;
+use crate::replica::refusals::is_divided;
 
 /// Records what it is asked for, and fails it.
 #[derive(Default)]
@@ -109,5 +110,28 @@ fn the_shard_and_not_the_map_decides_what_it_owns() {
         assert!(!router.redispatched.take().remove(0).spans_shards);
         let failure = execute(&fixture, &router, batch([put(3), put(1)], None)).await.unwrap_err();
         assert!(failure.is_redirect());
+    });
+}
+
+#[test]
+fn a_batch_that_was_divided_is_never_applied_as_a_whole() {
+    run(async |fixture| {
+        let request = batch([put(1), delete(3)], Some(receipt(1, 1, 60_000)));
+        assert!(is_divided(&execute(&fixture, &FakeRouter::default(), request.clone()).await.unwrap_err()));
+        own(&fixture, 2, HashRange::ALL).await;
+        let ShardOperation::Write(write) = request.operation else { panic!("not a batch") };
+        let ((responder, delayed), stamp) = (fixture.responder(), fixture.stamp());
+        fixture.replica(|replica| replica.propose(stamp, write, stamp.now + TIMEOUT, responder));
+        assert!(is_divided(&Failure::from_wire(delayed.result::<v1::BatchReply>().await.unwrap_err())));
+    });
+}
+
+#[test]
+fn a_get_does_not_divide_the_writes() {
+    run(async |fixture| {
+        let get = Kind::Get(v1::OperationGet { key: key_in(3), shared: false });
+        let request = batch([put(1), get], Some(receipt(1, 1, 60_000)));
+        let failure = execute(&fixture, &FakeRouter::default(), request).await.unwrap_err();
+        assert!(failure.code == ErrorCode::RangeMoved && !is_divided(&failure));
     });
 }

@@ -19,8 +19,8 @@ use crate::metrics::idempotency::Claim;
 use crate::replica::proposals::Stamp;
 use crate::replica::reads::read_failure;
 use crate::replica::receipts::read_record;
-use crate::replica::refusals::refusal_of;
-use crate::replica::request::ClientRequest;
+use crate::replica::refusals::{DIVIDED, refusal_of};
+use crate::replica::request::{ClientRequest, Write};
 use crate::replication::disk_space::DiskSpaceMonitor;
 
 mod retries;
@@ -98,6 +98,17 @@ impl<R: Runtime> IdempotencyRecords<R> {
         result
     }
 
+    /// Records that a batch is never applied as a whole, unless it already has an outcome. Returns what is recorded.
+    pub(crate) async fn record_divided(
+        &self,
+        shard: u32,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let step = Step::Refuse { operation: DIVIDED, current_version: 0 };
+        self.commit(shard, write.request(), step, deadline).await.map_err(not_recorded)
+    }
+
     async fn commit_claim(
         &self,
         shard: u32,
@@ -109,28 +120,30 @@ impl<R: Runtime> IdempotencyRecords<R> {
         let request = ClientRequest { receipt: Some(receipt), ..ClientRequest::default() };
         let request = request.within(HashRange::at(receipt.claim_position()));
         let step = ReceiptStep::Claim { records_max: self.meta.setting(Setting::IdempotencyRecordsMax) };
-        self.commit(shard, request, step, deadline).await.map_err(|failure| {
-            match failure.code == ErrorCode::UnknownOutcome {
-                // Whatever becomes of the claim, the write has not been sent.
-                true => Failure::unavailable("cannot record the idempotency key now: retry"),
-                false => failure,
-            }
-        })
+        self.commit(shard, request, Step::Receipt(step), deadline).await.map_err(not_recorded)
     }
 
     async fn commit(
         &self,
         shard: u32,
         request: ClientRequest,
-        step: ReceiptStep,
+        step: Step,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
         let stamp =
             Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() };
-        let outcome = self.replicas.with_replica(shard, |replica| {
-            replica.propose_step(stamp, request, Vec::new(), Step::Receipt(step), deadline)
-        });
+        let outcome = self
+            .replicas
+            .with_replica(shard, |replica| replica.propose_step(stamp, request, Vec::new(), step, deadline));
         outcome.ok_or_else(closed)?.await.map_err(|_| closed())?
+    }
+}
+
+/// Whatever becomes of a step that changes no key, the write has not been sent.
+fn not_recorded(failure: Failure) -> Failure {
+    match failure.code == ErrorCode::UnknownOutcome {
+        true => Failure::unavailable("cannot record the idempotency key now: retry"),
+        false => failure,
     }
 }
 

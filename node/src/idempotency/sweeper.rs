@@ -14,6 +14,7 @@ use super::{IdempotencyRecords, closed};
 use crate::base::failure::Failure;
 use crate::machine::Machine;
 use crate::machine::command::receipt::{ReceiptStep, SWEEP_RECORDS_MAX};
+use crate::machine::command::step::Step;
 use crate::machine::command::transfer::TransferId;
 use crate::machine::receipts::{RECORD_PAGE_ITEMS_MAX, Record, RecordKey};
 use crate::meta::Setting;
@@ -100,8 +101,8 @@ impl<R: Runtime> IdempotencyRecords<R> {
         let keys = obsolete.flatten().ok_or_else(closed)?;
         if !keys.is_empty() {
             let count = keys.len();
-            self.commit(shard, ClientRequest::default(), ReceiptStep::Sweep(keys), now + SWEEP_TIMEOUT)
-                .await?;
+            let sweep = Step::Receipt(ReceiptStep::Sweep(keys));
+            self.commit(shard, ClientRequest::default(), sweep, now + SWEEP_TIMEOUT).await?;
             self.metrics.idempotency.count_swept(count);
         }
         Ok(page.next)

@@ -18,6 +18,25 @@ const RANK_OF_ANCHOR: usize = 2 * OPERATIONS_MAX;
 /// All ranks. They are higher than any index, so both fit the same field of an outcome.
 pub const RANKS: std::ops::Range<usize> = OPERATIONS_MAX..3 * OPERATIONS_MAX;
 
+/// Marks the position of a rejected operation in a session as a position in the client's request. Without the mark, it
+/// is one of the [`RANKS`], or else a position among the operations in the anchor's slice.
+pub const IN_REQUEST: u16 = 0x8000;
+
+const _: () = assert!(RANKS.end <= IN_REQUEST as usize);
+
+/// The outcome of a batch that may have run as a transaction, with a failure that names an index among `keys`.
+pub fn with_index<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>, outcome: &Outcome) -> Outcome {
+    let mut outcome = outcome.clone();
+    if let Outcome::ConditionFailed { operation, .. } | Outcome::AddFailed { operation, .. } = &mut outcome {
+        if RANKS.contains(&usize::from(*operation)) {
+            *operation = index_of(anchor, keys, usize::from(*operation)).map_or(0, |index| index as u16);
+        } else if usize::from(*operation & !IN_REQUEST) < OPERATIONS_MAX {
+            *operation &= !IN_REQUEST;
+        }
+    }
+    outcome
+}
+
 /// The index of the key with this rank.
 pub fn index_of<'a>(anchor: u64, keys: impl Iterator<Item = &'a Bytes>, rank: usize) -> Option<usize> {
     ranked(anchor, keys).find_map(|(found, index)| (found == rank).then_some(index))

@@ -595,7 +595,9 @@ impl<R: Runtime> Replica<R> {
 
     /// Answers a write with the outcome of an earlier attempt.
     pub(crate) fn answer_remembered(&mut self, write: &Write, responder: Responder, outcome: &Outcome) {
-        self.answer(responder, AnswerShape::of(write), outcome, Basis::Now);
+        let written = write.operations.iter().filter(|operation| operation.is_write());
+        let outcome = machine::ranks::with_index(write.anchor(), written.map(|write| &write.key), outcome);
+        self.answer(responder, AnswerShape::of(write), &outcome, Basis::Now);
     }
 }
 

@@ -26,6 +26,20 @@ pub(crate) fn was_settled() -> Failure {
     )
 }
 
+/// Like [`SETTLED`], in the idempotency record of a batch whose writes are applied one by one, and never together.
+pub(crate) const DIVIDED: u16 = u16::MAX - 1;
+
+/// The response to every copy of such a batch.
+pub(crate) fn was_divided() -> Failure {
+    let message = "the batch's slice is divided between shards: send each write alone";
+    Failure { operation: DIVIDED.into(), ..Failure::new(ErrorCode::RangeMoved, message) }
+}
+
+/// Whether the failure is [`was_divided`].
+pub(crate) fn is_divided(failure: &Failure) -> bool {
+    failure.code == ErrorCode::RangeMoved && failure.operation == u32::from(DIVIDED)
+}
+
 /// The error of the add at `position`. The shard does not record its key: [`name_add_key`] completes the message.
 pub(crate) fn add_failed(position: usize, error: AddError) -> Failure {
     let operation = u32::try_from(position).unwrap_or(u32::MAX);
@@ -74,6 +88,7 @@ pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
     let failure = match outcome {
         Outcome::Applied(_) => Failure::new(ErrorCode::Internal, "an applied write was reported as rejected"),
         Outcome::ConditionFailed { operation: SETTLED, .. } => was_settled(),
+        Outcome::ConditionFailed { operation: DIVIDED, .. } => was_divided(),
         Outcome::ConditionFailed { operation, current_version } => Failure {
             current_version: *current_version,
             operation: u32::from(*operation),

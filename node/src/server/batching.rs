@@ -1,13 +1,13 @@
 //! Executes a gRPC or REST batch over any keys. An atomic batch is one transaction, and a batch with `lock` is a read
-//! for update (`locking`). Any other batch is split by slice, and each part succeeds or fails alone. Slices never
-//! change, so the parts of a retry have the same keys under the same request id, however shards have split or merged.
+//! for update (`locking`). Any other batch is split by slice (`batch_plan`), and each part succeeds or fails alone.
+//! Slices never change, so a retry has the same writes under the same request id, however shards have split or merged.
 
 use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt as _};
-use krita_proto::batch::{Part, split_by_shard};
+use krita_proto::batch::Part;
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::{HashRange, Ring, slice_of};
@@ -22,6 +22,7 @@ use crate::access::Caller;
 use crate::access::events::of_batch;
 use crate::base::failure::Failure;
 use crate::machine::command::CONTENTION_SINCE;
+use crate::server::batch_plan::{self, Identity, Next, Plan, Record};
 use crate::server::deadline::Deadline;
 use crate::server::gateway::Gateway;
 use crate::server::settling::{atomic_id, session_shard};
@@ -53,7 +54,7 @@ pub(super) async fn batch<R: Runtime>(
         Some(lock) if lock.release => locking::release(gateway, caller, request, lock, limit).await,
         Some(lock) => locking::read_for_update(gateway, caller, request, lock, limit).await,
         None if request.atomic => transact(gateway, caller, request, limit, slice_count).await,
-        None => execute_by_slice(gateway, caller, request, limit, slice_count).await,
+        None => execute_by_slice(gateway, caller, request, limit).await,
     }
 }
 
@@ -156,76 +157,77 @@ fn coordinator(
     slice_of(key.expect("a validated batch has a key or a range"), slice_count)
 }
 
-/// Executes one batch per slice. One that needs no request id is divided further if a shard ends inside its slice.
+/// Executes the parts of a batch that is not atomic, in rounds: a part whose hash range has moved is planned again.
 async fn execute_by_slice<R: Runtime>(
     gateway: &Gateway<R>,
     caller: &Caller,
     request: v1::KeyBatch,
     limit: Option<Duration>,
-    slice_count: u32,
 ) -> Result<v1::KeyBatchReply, Failure> {
-    let v1::KeyBatch { operations, request_id, timeout_ms, consistency, .. } = request;
+    let v1::KeyBatch { ref operations, request_id, timeout_ms, consistency, .. } = request;
     let at_once = if operations.iter().any(is_get) { PARTS_WITH_GETS_AT_ONCE } else { PARTS_AT_ONCE };
-    let mut outcomes = Outcomes::new(operations.len());
-    let by_slice = split_by_shard(operations.iter().cloned(), slice_count, key_of);
-    let mut parts: Vec<(u32, Part<v1::Operation>)> = by_slice.into_iter().collect();
     let deadline = gateway.deadline(timeout_ms, limit);
-    let caller = &idempotency::claim_batch(gateway, caller, &operations, request_id, deadline).await?;
+    let caller = &idempotency::claim_batch(gateway, caller, operations, request_id, deadline).await?;
+    let identity = match caller.idempotency() {
+        Some(_) => Identity::IdempotencyKey,
+        None if request_id.is_some_and(|id| id.session != 0) => Identity::RequestId,
+        None => Identity::None,
+    };
     let falls_back = gateway.backend().reads_fall_back();
-    let send = |batch: v1::Batch, left| async move {
+    let send = |record: Record, batch: v1::Batch, left| async move {
         if batch.consistency != consistency {
             gateway.count_fallback_read();
         }
-        gateway.execute_within(caller, &batch, Some(left)).await
+        let caller = match record {
+            Record::None | Record::OfBatch => caller.clone(),
+            Record::OfWrite => idempotency::for_one_write(caller, key_of(&batch.operations[0])),
+        };
+        gateway.execute_within(&caller, &batch, Some(left)).await
     };
-    let has_id = request_id.is_some_and(|id| id.session != 0) || caller.idempotency().is_some();
+    let (plan, mut outcomes) = (Plan::new(operations, identity), Outcomes::new(operations.len()));
+    let mut parts = plan.parts(&*gateway.ring()?);
     while !parts.is_empty() {
-        let batches =
-            std::mem::take(&mut parts).into_iter().map(|(shard, Part { positions, operations })| {
-                (
-                    positions,
-                    v1::Batch {
-                        shard,
-                        operations,
-                        request_id,
-                        timeout_ms,
-                        consistency,
-                        ..Default::default()
-                    },
-                )
-            });
+        let batches = std::mem::take(&mut parts).into_iter().map(|part| {
+            let batch = batch_for(&request, &part);
+            (part, batch)
+        });
         let mut results =
             Box::pin(send_parts(gateway.runtime(), deadline, Parts { batches, at_once, falls_back }, &send));
         let mut moved = Vec::new();
-        while let Some((slice, positions, result)) = results.next().await {
-            let is_divisible = || !has_id || positions.iter().all(|position| is_get(&operations[*position]));
+        while let Some((part, result)) = results.next().await {
             match result {
-                Ok(reply) => outcomes.insert_reply(slice, &positions, reply),
-                Err(failure) if failure.code == ErrorCode::RangeMoved && is_divisible() => {
-                    moved.push((slice, positions, failure));
+                Ok(reply) => outcomes.insert_reply(part.slice, &part.positions, reply),
+                Err(failure) if failure.code == ErrorCode::RangeMoved => {
+                    match plan.after_move(&part, &failure) {
+                        Next::Send(replacements) => parts.extend(replacements),
+                        Next::Refit => moved.push((part, failure)),
+                        Next::Fail(failure) => outcomes.fail_part(&part, failure),
+                    }
                 }
-                Err(failure) => {
-                    // The error names a position in the slice's part.
-                    let position = positions.get(failure.operation as usize).copied().unwrap_or(0);
-                    let operation = u32::try_from(position).unwrap_or(u32::MAX);
-                    outcomes.insert_error(slice, &positions, &Failure { operation, ..failure });
-                }
+                Err(failure) => outcomes.fail_part(&part, failure),
             }
         }
-        let Some((_, _, failure)) = moved.first() else { break };
+        let Some((_, failure)) = moved.first() else { continue };
         let ring = gateway.ring_after(failure.clone(), deadline).await;
-        for (slice, positions, failure) in moved {
-            let Ok(ring) = &ring else {
-                outcomes.insert_error(slice, &positions, &failure);
-                continue;
-            };
-            let divided = divide(ring, HashRange::ALL, &positions, &operations).into_iter();
-            parts.extend(
-                divided.filter(|(_, part)| !part.positions.is_empty()).map(|(_, part)| (slice, part)),
-            );
+        for (part, _) in moved {
+            match &ring {
+                Ok(ring) => parts.extend(plan.fit(ring, part)),
+                Err(failure) => outcomes.fail_part(&part, failure.clone()),
+            }
         }
     }
     Ok(outcomes.into_reply())
+}
+
+fn batch_for(request: &v1::KeyBatch, part: &batch_plan::Part) -> v1::Batch {
+    v1::Batch {
+        shard: part.slice,
+        operations: part.positions.iter().map(|position| request.operations[*position].clone()).collect(),
+        request_id: request.request_id.filter(|_| part.record == Record::OfBatch),
+        timeout_ms: request.timeout_ms,
+        consistency: request.consistency,
+        ..Default::default()
+    }
 }
 
 /// Divides a hash range by shard, in the order of the ring. Each part has those of the operations at `positions` whose
@@ -256,7 +258,7 @@ pub(super) fn key_of(operation: &v1::Operation) -> &[u8] {
 
 /// The batches for the shards.
 struct Parts<I> {
-    /// Each with the positions of its operations in the request.
+    /// Each with its part of the plan.
     batches: I,
     /// How many are in flight at once.
     at_once: usize,
@@ -264,26 +266,25 @@ struct Parts<I> {
     falls_back: bool,
 }
 
-/// Yields the responses as they arrive, each with its shard and the positions of its operations. A part that has not
-/// started by the deadline fails without being sent.
+/// Yields the responses as they arrive, each with its part. A part that has not started by the deadline fails without
+/// being sent.
 fn send_parts<C: Clock, F: Future<Output = Result<v1::BatchReply, Failure>>>(
     clock: &C,
     deadline: Deadline,
-    parts: Parts<impl Iterator<Item = (Vec<usize>, v1::Batch)>>,
-    send: &impl Fn(v1::Batch, Duration) -> F,
-) -> impl Stream<Item = (u32, Vec<usize>, Result<v1::BatchReply, Failure>)> {
+    parts: Parts<impl Iterator<Item = (batch_plan::Part, v1::Batch)>>,
+    send: &impl Fn(Record, v1::Batch, Duration) -> F,
+) -> impl Stream<Item = (batch_plan::Part, Result<v1::BatchReply, Failure>)> {
     let Parts { batches, at_once, falls_back } = parts;
-    let results = batches.map(move |(positions, mut batch)| async move {
-        let shard = batch.shard;
+    let results = batches.map(move |(part, mut batch)| async move {
         if !deadline.has_time_to_search(clock) && may_fall_back(&batch, falls_back) {
             // No time is left to wait for leaders, so the remaining shards are read from any replica.
             batch.consistency = v1::Consistency::Any as i32;
         }
         let result = match deadline.left(clock) {
-            Ok(left) => send(batch, left).await,
+            Ok(left) => send(part.record, batch, left).await,
             Err(failure) => Err(failure),
         };
-        (shard, positions, result)
+        (part, result)
     });
     stream::iter(results).buffer_unordered(at_once)
 }
@@ -298,7 +299,7 @@ fn may_fall_back(batch: &v1::Batch, by_default: bool) -> bool {
     may && batch.operations.iter().all(is_get)
 }
 
-fn is_get(operation: &v1::Operation) -> bool {
+pub(super) fn is_get(operation: &v1::Operation) -> bool {
     matches!(operation.operation, Some(Kind::Get(_)))
 }
 
@@ -387,6 +388,13 @@ impl Outcomes {
         for position in positions {
             self.outcomes[*position] = v1::KeyOutcome { shard, outcome: outcome.clone(), stale_at: 0 };
         }
+    }
+
+    /// Stores an error that names a position in the part.
+    fn fail_part(&mut self, part: &batch_plan::Part, failure: Failure) {
+        let position = part.positions.get(failure.operation as usize).copied().unwrap_or(0);
+        let operation = u32::try_from(position).unwrap_or(u32::MAX);
+        self.insert_error(part.slice, &part.positions, &Failure { operation, ..failure });
     }
 
     pub(super) fn into_reply(self) -> v1::KeyBatchReply {
@@ -568,7 +576,7 @@ mod tests {
         let host = simulation.add_host("node");
         simulation.block_on(host, async move |runtime| {
             let sent = Cell::new(0);
-            let send = |batch: v1::Batch, left: Duration| {
+            let send = |_: Record, batch: v1::Batch, left: Duration| {
                 sent.set(sent.get() + 1);
                 let (waits, result) = match v1::Consistency::try_from(batch.consistency) {
                     Ok(v1::Consistency::Any) => (Duration::ZERO, Ok(v1::BatchReply::default())),
@@ -584,15 +592,16 @@ mod tests {
                 }
             };
             let consistency = consistency as i32;
+            let part = |slice| batch_plan::Part { slice, positions: Vec::new(), record: Record::None };
             let batches =
-                (1..=64).map(|shard| (vec![], v1::Batch { shard, consistency, ..Default::default() }));
+                (1..=64).map(|shard| (part(shard), v1::Batch { shard, consistency, ..Default::default() }));
             let began = runtime.now();
             let deadline = Deadline::within(&runtime, Duration::from_secs(1));
             let parts = Parts { batches, at_once: 8, falls_back: false };
             let results: Vec<_> = send_parts(&runtime, deadline, parts, &send).collect().await;
             let took = runtime.now().since(began);
             assert!(results.len() == 64 && took < Duration::from_millis(1_100), "{took:?}");
-            (sent.get(), results.iter().filter(|(_, _, result)| result.is_ok()).count())
+            (sent.get(), results.iter().filter(|(_, result)| result.is_ok()).count())
         })
     }
 

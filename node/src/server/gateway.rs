@@ -178,15 +178,19 @@ impl<R: Runtime> Gateway<R> {
     /// After `RANGE_MOVED`: waits a little, and returns the ring by which to plan again.
     ///
     /// # Errors
-    /// `failure` is of another kind, or the deadline is near.
+    /// `failure` is of another kind, or the deadline is near. It is never `RANGE_MOVED`: HTTP clients have no map.
     pub(super) async fn ring_after(
         &self,
         failure: Failure,
         deadline: Deadline,
     ) -> Result<Arc<Ring>, Failure> {
-        let has_time = deadline.left(self.runtime()).is_ok_and(|left| left > 2 * RETRY_INTERVAL);
-        if failure.code != ErrorCode::RangeMoved || !has_time {
+        if failure.code != ErrorCode::RangeMoved {
             return Err(failure);
+        }
+        if !deadline.left(self.runtime()).is_ok_and(|left| left > 2 * RETRY_INTERVAL) {
+            return Err(Failure::unavailable(
+                "a hash range is moving to another shard; nothing was applied: retry",
+            ));
         }
         self.runtime().sleep(RETRY_INTERVAL).await;
         self.ring()

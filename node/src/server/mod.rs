@@ -12,6 +12,7 @@
 
 mod admission;
 pub(crate) mod backend;
+mod batch_plan;
 mod batching;
 mod deadline;
 pub(crate) mod executor;

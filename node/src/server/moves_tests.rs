@@ -134,6 +134,16 @@ fn atomic_batch_is_settled_where_it_was_coordinated() {
 }
 
 #[test]
+fn settle_in_a_divided_slice_must_name_a_key() {
+    run("", async |server| {
+        server.backend.set_ring(split_at(100));
+        let request = v1::Settle { shard: 1, request_id: Some(ID), ..Default::default() };
+        let failure = settle(&server.gateway(), &server.admin(), request, None, None).await.unwrap_err();
+        assert_eq!(failure.code, ErrorCode::InvalidArgument);
+    });
+}
+
+#[test]
 fn range_lock_covers_the_ring_after_a_split() {
     run("", async |server| {
         server.backend.set_ring(one_shard());
@@ -185,7 +195,7 @@ fn scan_fails_if_its_range_keeps_moving() {
     run("", async |server| {
         server.backend.set_ring(one_shard());
         (0..20).for_each(|_| server.backend.respond(&Failure::range_moved(HashRange::ALL).to_wire()));
-        assert_eq!(scanner(&server).next_page(PAGE).await.unwrap_err().code, ErrorCode::RangeMoved);
+        assert_eq!(scanner(&server).next_page(PAGE).await.unwrap_err().code, ErrorCode::Unavailable);
         assert!(server.backend.shards().len() < 10);
     });
 }

@@ -47,7 +47,15 @@ pub(super) async fn settle<R: Runtime>(
     let slice_count = gateway.slice_count()?;
     let id = request.request_id.unwrap_or_default();
     if request.shard != 0 || id.session == 0 || atomic == Some(false) {
-        return gateway.execute_within(caller, &request, limit).await;
+        return gateway.execute_within(caller, &request, limit).await.map_err(|failure| {
+            match failure.code == ErrorCode::RangeMoved {
+                true => Failure::invalid(
+                    "cannot settle by the slice alone: it is divided between shards; set key to the first key that \
+                     the request wrote in this slice",
+                ),
+                false => failure,
+            }
+        });
     }
     check_key(&request.key)?;
     let deadline = gateway.deadline(request.timeout_ms, limit);

@@ -10,7 +10,7 @@ use krita_proto::v1;
 use crate::base::failure::Failure;
 use crate::machine::Outcome;
 use crate::machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
-use crate::machine::ranks::{self, RANKS};
+use crate::machine::ranks::{self, IN_REQUEST, RANKS};
 use crate::replica::command_operation;
 use crate::replica::refusals::{SETTLED, add_failed, was_settled};
 use crate::replica::request::{Action, ClientRequest, KeyOperation};
@@ -26,12 +26,6 @@ use crate::transaction::prepare::{
     split_by_shard,
 };
 use crate::transaction::resolver::READ_WITHIN;
-
-/// Marks the position of a rejected operation in a session as a position in the client's request. Without the mark, it
-/// is one of the [`RANKS`], or else a position among the operations in the anchor's slice.
-pub(super) const IN_REQUEST: u16 = 0x8000;
-
-const _: () = assert!(RANKS.end <= IN_REQUEST as usize);
 
 /// The results of the gets, if the attempt committed.
 pub(super) type AttemptResult = Result<Vec<v1::OperationResult>, AttemptError>;

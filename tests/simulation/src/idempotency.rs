@@ -15,6 +15,7 @@ use futures_util::future::join;
 use futures_util::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use krita_node::meta::Setting;
 use krita_proto::counter;
+use krita_runtime::sim::SimRuntime;
 use krita_runtime::{Network as _, timeout};
 
 use crate::Counts;
@@ -146,6 +147,19 @@ impl Ledger {
                 let body = format!(r#"{{"atomic":true,"operations":[{debit},{credit}]}}"#);
                 Request { is_bounded: true, ..request("POST /v1/batch", body, vec![(a, -5), (b, 5)]) }
             }
+            5 if random.chance(0.5) => {
+                // No transaction can return these results, so in a divided slice the writes are applied one by one.
+                let deltas: Vec<_> = (0..COUNTERS).map(|number| (format!("counter/{number}"), 1)).collect();
+                let adds: Vec<_> =
+                    deltas.iter().map(|(key, _)| add(key, r#"1,"return_value":true"#)).collect();
+                let others =
+                    format!(r#"{{"delete":{{"key":"document"}}}},{{"get":{{"key":"absent/{key}"}}}}"#);
+                request(
+                    "POST /v1/batch",
+                    format!(r#"{{"operations":[{},{others}]}}"#, adds.join(",")),
+                    deltas,
+                )
+            }
             5 => {
                 let body = format!(r#"{{"operations":[{},{}]}}"#, add(&a, "1"), add(&b, "1"));
                 request("POST /v1/batch", body, vec![(a, 1), (b, 1)])
@@ -234,15 +248,22 @@ impl Ledger {
     }
 }
 
-/// The status and the body; `None` if the connection failed.
 async fn exchange(client: &Client, address: String, request: &Request) -> Option<(u16, String)> {
     let Request { key, target, content_type, body, .. } = request;
-    let text = format!(
-        "{target} HTTP/1.1\r\nhost: node\r\nidempotency-key: {key}\r\ncontent-type: {content_type}\r\n\
-         content-length: {}\r\nconnection: close\r\n\r\n{body}",
-        body.len()
-    );
-    let mut stream = client.worker.lane.runtime.connect(&address, Duration::from_secs(1)).await.ok()?;
+    let head = format!("{target} HTTP/1.1\r\nidempotency-key: {key}\r\ncontent-type: {content_type}");
+    send_http(&client.worker.lane.runtime, &address, &head, body).await
+}
+
+/// Returns the status and the body; `None` if the connection failed. `head` has the request line and some headers.
+pub(crate) async fn send_http(
+    runtime: &SimRuntime,
+    address: &str,
+    head: &str,
+    body: &str,
+) -> Option<(u16, String)> {
+    let text =
+        format!("{head}\r\nhost: node\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
+    let mut stream = runtime.connect(address, Duration::from_secs(1)).await.ok()?;
     stream.write_all(text.as_bytes()).await.ok()?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await.ok()?;

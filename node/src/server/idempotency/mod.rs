@@ -113,6 +113,16 @@ pub(super) async fn claim_batch<R: Runtime>(
     Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
 }
 
+/// The caller for the write to `key` of a claimed batch, where each write of a slice is sent alone. Receipts are
+/// stored, so the derivation must never change.
+pub(super) fn for_one_write(caller: &Caller, key: &[u8]) -> Caller {
+    let Some(Idempotency::Claimed(receipt)) = caller.idempotency() else {
+        unreachable!("a batch is claimed before its parts are sent")
+    };
+    let id = hash_to_id(&[&receipt.id.0[..], &receipt.digest.to_le_bytes(), key].concat());
+    caller.with_idempotency(Idempotency::Claimed(Receipt { id, ..*receipt }))
+}
+
 /// The error for a range delete with an idempotency key.
 pub(super) fn not_for_range_deletes() -> Failure {
     Failure::invalid(
@@ -136,7 +146,11 @@ fn key_of(headers: &HeaderMap) -> Result<&str, Failure> {
 
 /// The hash is cryptographic, so that no client can choose a key that collides with another token's.
 fn id_of(token_name: &str, key: &str) -> ReceiptId {
-    let hash = digest(&SHA256, format!("{token_name}\n{key}").as_bytes());
+    hash_to_id(format!("{token_name}\n{key}").as_bytes())
+}
+
+fn hash_to_id(bytes: &[u8]) -> ReceiptId {
+    let hash = digest(&SHA256, bytes);
     ReceiptId(*hash.as_ref().first_chunk().expect("SHA-256 is longer than an id"))
 }
 

@@ -17,6 +17,7 @@ use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
 
 use crate::alone::{Alone, LIMIT, beside_planned_node};
+use crate::idempotency::send_http;
 use crate::plan::Plan;
 
 const PAUSE: Duration = Duration::from_millis(100);
@@ -86,12 +87,7 @@ pub fn batch_is_applied_once_in_a_divided_slice() {
             .map(|quarter| Operation::Put(v1::OperationPut { key: key_in(quarter), ..Default::default() }));
         let (before, after) = (new_id(node, 1).await, new_id(node, 2).await);
         let first = call!(node, Batch -> Batch, batch(&puts, before)).results;
-        let setting = Setting::ClientLevelMin.number();
-        change(node, Change::Setting(v1::ClusterSetting { setting, value: CLIENT_LEVEL_HASH_RANGES.into() }))
-            .await;
-        let position = Some(HashRange::of_slice(4, 4).first());
-        change(node, Change::Split(v1::ClusterSplit { shard: 2, position })).await;
-        await_shards(node, 3).await;
+        divide_second_slice(node).await;
 
         assert_eq!(call!(node, Batch -> Batch, batch(&puts, before)).results, first);
         let second = call!(node, Batch -> Batch, batch(&puts, after)).results;
@@ -103,6 +99,77 @@ pub fn batch_is_applied_once_in_a_divided_slice() {
 
         merge(node, 3, 2, 0).await;
         assert_eq!(call!(node, Batch -> Batch, batch(&puts, after)).results, second);
+    });
+}
+
+/// Every kind of REST batch with an idempotency key is applied once, and repeats its response, whether its slice is
+/// divided at the first attempt or at a retry.
+pub fn keyed_batch_is_applied_once_in_a_divided_slice() {
+    run(async |node| {
+        // Once snapshots work, the feature version allows idempotency keys too.
+        call!(node, Moment -> Moment, v1::Moment { shard: 1, ..Default::default() });
+        let add = json_operation("add", 3, r#","delta":1"#);
+        let batches = [
+            (json_operation("add", 4, r#","delta":1"#), 200),
+            (json_operation("add", 4, r#","delta":1,"return_value":true"#), 200),
+            (json_operation("touch", 4, r#","ttl":"15m""#), 200),
+            (json_operation("delete", 4, ""), 200),
+            (json_operation("patch", 4, r#","json":{"a":1}"#), 200),
+            (json_operation("put", 4, r#","value":"0""#), 200),
+            // This one fails as a whole, and names its second operation.
+            (json_operation("put", 4, r#","value":"0","if_version":1"#), 207),
+        ]
+        .map(|(other, status)| (format!("{add},{other}"), status));
+        let mut sent = Vec::new();
+        for round in 0..3 {
+            match round {
+                1 => divide_second_slice(node).await,
+                2 => merge(node, 3, 2, 0).await,
+                _ => {}
+            }
+            for (operations, status) in &batches {
+                let header = format!("idempotency-key: {}", sent.len());
+                let response = post_batch(node, &header, operations).await;
+                assert_eq!(response.0, *status, "round {round}: {operations}: {response:?}");
+                sent.push((header, operations, response));
+            }
+            for (header, operations, first) in &sent {
+                assert_eq!(&post_batch(node, header, operations).await, first, "round {round}: {operations}");
+            }
+        }
+        let counter = call!(node, Get -> Get, v1::Get { key: key_in(3), ..Default::default() });
+        assert_eq!(counter.value, (3 * (batches.len() - 1)).to_string());
+    });
+}
+
+/// The gets of a REST batch are read from their own shard, at the first attempt and at a retry. Only a new batch that
+/// has a request id and a delete is rejected.
+pub fn batch_with_gets_works_in_a_divided_slice() {
+    run(async |node| {
+        call!(node, Moment -> Moment, v1::Moment { shard: 1, ..Default::default() });
+        let add = json_operation("add", 3, r#","delta":1"#);
+        let [get, delete] = ["get", "delete"].map(|kind| format!("{add},{}", json_operation(kind, 4, "")));
+        let early = [
+            (id_header(node, 1).await, &get),
+            (id_header(node, 2).await, &delete),
+            ("idempotency-key: early".to_owned(), &get),
+        ];
+        for (header, operations) in &early {
+            assert_eq!(post_batch(node, header, operations).await.0, 200);
+        }
+        divide_second_slice(node).await;
+        let late = [(id_header(node, 3).await, &get), ("idempotency-key: late".to_owned(), &get)];
+        for (header, operations) in early.iter().chain(&late).chain(&late) {
+            let (status, body) = post_batch(node, header, operations).await;
+            assert_eq!(status, 200, "{header}: {body}");
+        }
+        let header = id_header(node, 4).await;
+        let (status, body) = post_batch(node, &header, &delete).await;
+        assert!(
+            status == 207 && body.contains("INVALID_ARGUMENT") && body.contains("Idempotency-Key"),
+            "{body}"
+        );
+        assert_eq!(call!(node, Get -> Get, v1::Get { key: key_in(3), ..Default::default() }).value, "5");
     });
 }
 
@@ -157,6 +224,16 @@ async fn change(node: &mut Alone, change: Change) {
     panic!("{request:?} is never accepted");
 }
 
+/// Splits shard 2 between the third and the fourth quarter of the ring.
+async fn divide_second_slice(node: &mut Alone) {
+    let setting = Setting::ClientLevelMin.number();
+    change(node, Change::Setting(v1::ClusterSetting { setting, value: CLIENT_LEVEL_HASH_RANGES.into() }))
+        .await;
+    let position = Some(HashRange::of_slice(4, 4).first());
+    change(node, Change::Split(v1::ClusterSplit { shard: 2, position })).await;
+    await_shards(node, 3).await;
+}
+
 async fn merge(node: &mut Alone, shard: u32, neighbour: u32, ranges: usize) {
     change(node, Change::Merge(v1::ClusterMerge { shard, neighbour })).await;
     await_shards(node, ranges).await;
@@ -186,6 +263,22 @@ async fn new_id(node: &mut Alone, session: u64) -> Option<v1::RequestId> {
         register_until_ms,
         ..Default::default()
     })
+}
+
+async fn id_header(node: &mut Alone, session: u64) -> String {
+    let until_ms = new_id(node, session).await.map_or(0, |id| id.register_until_ms);
+    format!("krita-request-id: session={session}, sequence=1, register_until_ms={until_ms}")
+}
+
+/// An operation on [`key_in`] a quarter. `fields` are its further fields, each after a comma.
+fn json_operation(kind: &str, quarter: u32, fields: &str) -> String {
+    format!(r#"{{"{kind}":{{"key":"{}"{fields}}}}}"#, String::from_utf8_lossy(&key_in(quarter)))
+}
+
+async fn post_batch(node: &Alone, header: &str, operations: &str) -> (u16, String) {
+    let head = format!("POST /v1/batch HTTP/1.1\r\n{header}\r\ncontent-type: application/json");
+    let body = format!(r#"{{"operations":[{operations}]}}"#);
+    send_http(&node.runtime, &node.address, &head, &body).await.expect("the node responds")
 }
 
 /// A key in one quarter of the ring, from 1.

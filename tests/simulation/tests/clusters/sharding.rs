@@ -34,6 +34,16 @@ fn batch_is_applied_once_in_a_divided_slice() {
 }
 
 #[test]
+fn keyed_batch_is_applied_once_in_a_divided_slice() {
+    sharding::scripts::keyed_batch_is_applied_once_in_a_divided_slice();
+}
+
+#[test]
+fn batch_with_gets_works_in_a_divided_slice() {
+    sharding::scripts::batch_with_gets_works_in_a_divided_slice();
+}
+
+#[test]
 fn wait_continues_across_a_merge() {
     sharding::scripts::wait_continues_across_a_merge();
 }
