@@ -8,7 +8,7 @@
 //! - I/O is polled only when the run queues are empty or a timer preempts. [`Spawn::pause`] empties the queues.
 //! - A panic ends one executor, and nobody is told. [`start`](fn@start) makes each core report its end.
 //! - More than 256 timers make it spin and each of them late, and a timer registers itself again each time it is
-//!   polled. [`timers`] uses only two in all.
+//!   polled. [`timers`] uses only one.
 //! - A glommio listener shares its port with other processes, and file sizes are looked up by path. [`network`] and
 //!   [`disk`] use descriptors.
 //!
@@ -48,7 +48,7 @@ pub use start::{JoinError, NodeHandle, NodeOptions, StartError, block_on, start}
 pub use watchdog::CoreHealth;
 
 use network::ListenerRegistry;
-use timers::Timers;
+use timers::{Alarm, Timers};
 use watchdog::CoreBeat;
 
 /// Shares of the core for work that somebody waits for. Glommio's own queue, which also runs a core's main, has this
@@ -80,7 +80,7 @@ pub(crate) struct NodeState {
 
 impl GlommioRuntime {
     /// The handle for this thread's executor, which becomes `core` of `node`.
-    fn new(core: CoreId, node: Arc<NodeState>) -> Self {
+    fn new(core: CoreId, node: Arc<NodeState>, alarm: Alarm) -> Self {
         let executor = ::glommio::executor();
         let foreground = executor.current_task_queue();
         // Never use `Latency::Matters`: with it executors parked for good although work was ready.
@@ -91,7 +91,7 @@ impl GlommioRuntime {
         );
         let beat = Arc::clone(&node.beats[usize::from(core.0)]);
         let timers = Rc::new(Timers::default());
-        timers.start();
+        timers.start(alarm);
         let runtime = Self {
             inner: Rc::new(CoreState {
                 core,

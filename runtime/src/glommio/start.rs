@@ -13,6 +13,7 @@ use ::glommio::{LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement};
 
 use super::network::ListenerRegistry;
 use super::preflight::MEMLOCK_FIX;
+use super::timers::Alarm;
 use super::watchdog::{self, CoreBeat};
 use super::{GlommioMesh, GlommioRuntime, NodeState, helper};
 use crate::CoreId;
@@ -181,8 +182,8 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
     starts: &flume::Sender<Result<(), (CoreId, io::Error)>>,
     main: impl FnOnce(GlommioRuntime) -> Fut,
 ) -> End {
-    let executor = match new_executor(options, placement) {
-        Ok(executor) => executor,
+    let (executor, alarm) = match new_executor(options, placement) {
+        Ok(created) => created,
         Err(error) => {
             let _ = starts.send(Err((core, error)));
             return End::NeverStarted;
@@ -192,7 +193,7 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
     // After a panic, nothing of the executor is used except its destructor.
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         executor.run(async {
-            let runtime = GlommioRuntime::new(core, Arc::clone(node));
+            let runtime = GlommioRuntime::new(core, Arc::clone(node), alarm);
             let _ = starts.send(Ok(()));
             main(runtime).await;
         });
@@ -213,7 +214,7 @@ fn run_core<Fut: Future<Output = ()> + 'static>(
 /// wake-up is wasted only if the thread is descheduled at that very point, and the next one succeeds.
 const PREEMPT_AFTER_MIN: Duration = Duration::from_millis(1);
 
-fn new_executor(options: &NodeOptions, placement: Placement) -> io::Result<LocalExecutor> {
+fn new_executor(options: &NodeOptions, placement: Placement) -> io::Result<(LocalExecutor, Alarm)> {
     let ring_depth = usize::try_from(options.ring_depth).map_err(io::Error::other)?;
     let executor = LocalExecutorBuilder::new(placement)
         .ring_depth(ring_depth)
@@ -223,7 +224,7 @@ fn new_executor(options: &NodeOptions, placement: Placement) -> io::Result<Local
         // These threads must not share the executor's single processor.
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
         .make()?;
-    Ok(executor)
+    Ok((executor, Alarm::new()?))
 }
 
 fn message_of(panic: &(dyn Any + Send)) -> String {
@@ -262,12 +263,12 @@ where
     helper::remember_processors();
     let core = CoreId(0);
     let failed = |source| StartError { core, source };
-    let executor = new_executor(&options, Placement::Unbound).map_err(failed)?;
+    let (executor, alarm) = new_executor(&options, Placement::Unbound).map_err(failed)?;
     let node = new_node(1);
     watchdog::start(&node.beats).map_err(failed)?;
     let _end = EndOnDrop(Arc::clone(&node.beats[0]));
     node.beats[0].begin();
-    Ok(executor.run(async { main(GlommioRuntime::new(core, node)).await }))
+    Ok(executor.run(async { main(GlommioRuntime::new(core, node, alarm)).await }))
 }
 
 /// Marks the core as ended, however it ends.

@@ -1,20 +1,24 @@
-//! The timers of a core: all its sleeps and pauses, run by two glommio timers.
+//! The timers of a core: all its sleeps, run by one timerfd, and all its pauses, run by one glommio timer.
 //!
 //! Glommio 0.12 keeps up to 256 timers exactly. With one more it switches, for good, to a wheel of 1 ms steps, in
 //! which a timer that is due within the current step waits a whole turn (256 ms) while the executor spins. It also
-//! looks at every timer in every round. So it never gets more than two: one for the sleep that is due first, and one
-//! for all pauses.
+//! looks at every timer in every round, and spends two system calls to arm and cancel the first one whenever it parks.
+//! A timerfd stays armed while the core parks and wakes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
+use std::io;
 use std::mem;
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use ::glommio::io::{PollState, PollableFd};
 use ::glommio::timer::Timer;
+use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 
 /// How long a pause takes its task off the run queue. This is just long enough for glommio to register the timer, and
 /// it is over before the executor would find its queues empty and park. In between, the executor polls for I/O.
@@ -33,12 +37,25 @@ pub(crate) struct Timers {
     next_number: Cell<u64>,
     /// The task that runs [`Timers::drive_sleeps`].
     sleep_driver: RefCell<Option<Waker>>,
-    /// When glommio's timer is due; `armed <= every key of sleeping`, unless the driver is about to be woken.
+    /// When the [`Alarm`] is due; `armed <= every key of sleeping`, unless the driver is about to be woken.
     armed: Cell<Option<Instant>>,
+    /// The deadline of the last sleep that was woken.
+    woken_through: Cell<Option<Instant>>,
     /// Woken after the next poll for I/O.
     pausing: RefCell<Vec<Waker>>,
     /// The task that runs [`Timers::drive_pauses`], while it has nothing to do.
     pause_driver: RefCell<Option<Waker>>,
+}
+
+/// The kernel's timer that wakes a core for its first sleep.
+pub(crate) struct Alarm(OwnedFd);
+
+impl Alarm {
+    /// Fails if the process has no file descriptor left.
+    pub(crate) fn new() -> io::Result<Self> {
+        let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
+        Ok(Self(rustix::time::timerfd_create(TimerfdClockId::Monotonic, flags)?))
+    }
 }
 
 impl Timers {
@@ -46,7 +63,7 @@ impl Timers {
     pub(crate) fn sleep(self: &Rc<Self>, duration: Duration) -> Sleep {
         let number = self.next_number.replace(self.next_number.get() + 1);
         let deadline = Instant::now() + duration.min(NEVER);
-        Sleep { timers: Rc::clone(self), key: (deadline, number), registered: false }
+        Sleep { timers: Rc::clone(self), key: (deadline, number), waker: None }
     }
 
     /// Completes after the executor has polled for I/O and run the other ready tasks.
@@ -68,13 +85,14 @@ impl Timers {
     }
 
     /// Starts the two tasks that serve sleeps and pauses as long as the core runs.
-    pub(crate) fn start(self: &Rc<Self>) {
-        ::glommio::spawn_local(Rc::clone(self).drive_sleeps()).detach();
+    pub(crate) fn start(self: &Rc<Self>, alarm: Alarm) {
+        ::glommio::spawn_local(Rc::clone(self).drive_sleeps(alarm)).detach();
         ::glommio::spawn_local(Rc::clone(self).drive_pauses()).detach();
     }
 
-    async fn drive_sleeps(self: Rc<Self>) {
-        let mut timer: Option<Timer> = None;
+    async fn drive_sleeps(self: Rc<Self>, alarm: Alarm) {
+        let timer = PollableFd::new(alarm.0).expect("this task runs on an executor");
+        let mut readiness = PollState::new();
         poll_fn(|context| {
             self.set_sleep_driver(context.waker());
             loop {
@@ -84,18 +102,17 @@ impl Timers {
                 let first = self.sleeping.borrow().first_key_value().map(|((deadline, _), _)| *deadline);
                 let Some(first) = first else {
                     self.armed.set(None);
-                    timer = None;
                     return Poll::<()>::Pending;
                 };
                 let now = Instant::now();
                 // A timer that is set too early does no harm: it only wakes this task once for nothing.
-                if self.armed.get().is_some_and(|armed| now < armed && armed <= first) {
-                    return Poll::Pending;
+                if !self.armed.get().is_some_and(|armed| now < armed && armed <= first) {
+                    self.armed.set(Some(first));
+                    arm(timer.get_ref(), first.saturating_duration_since(now));
                 }
-                self.armed.set(Some(first));
-                let new = timer.insert(Timer::new(first.saturating_duration_since(now)));
-                if Pin::new(new).poll(context).is_pending() {
-                    return Poll::Pending;
+                match timer.poll_readable(context, &mut readiness) {
+                    Poll::Ready(result) => result.expect("a timerfd can be polled"),
+                    Poll::Pending => return Poll::Pending,
                 }
             }
         })
@@ -120,8 +137,10 @@ impl Timers {
 
     fn take_due(&self, now: Instant) -> Option<Waker> {
         let mut sleeping = self.sleeping.borrow_mut();
-        let first = sleeping.first_entry()?;
-        (first.key().0 <= now).then(|| first.remove())
+        let ((deadline, _), waker) =
+            sleeping.first_entry().filter(|first| first.key().0 <= now)?.remove_entry();
+        self.woken_through.set(self.woken_through.get().max(Some(deadline)));
+        Some(waker)
     }
 
     fn set_sleep_driver(&self, waker: &Waker) {
@@ -137,6 +156,14 @@ impl Timers {
             driver.wake_by_ref();
         }
     }
+}
+
+/// Makes a timerfd unreadable until `duration` has passed.
+fn arm(timer: &OwnedFd, duration: Duration) {
+    // Zero would disarm it.
+    let duration = Timespec::try_from(duration.max(Duration::from_nanos(1))).expect("sleeps are bounded");
+    let once = Itimerspec { it_interval: Timespec::default(), it_value: duration };
+    rustix::time::timerfd_settime(timer, TimerfdTimerFlags::empty(), &once).expect("the arguments are valid");
 }
 
 /// Completes once the executor has polled for I/O. Only the timer wakes the task that waits here, and the executor
@@ -162,24 +189,24 @@ async fn wait_one_round(mut pause: Duration) {
 pub(crate) struct Sleep {
     timers: Rc<Timers>,
     key: Key,
-    /// Whether it has been registered; the entry is removed once it is due.
-    registered: bool,
+    /// The waker that was registered. The entry is removed once it is due.
+    waker: Option<Waker>,
 }
 
 impl Future for Sleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        // A connection polls its timeout after every read, so that case touches neither the clock nor the map.
+        let is_registered = self.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker()));
+        if is_registered && self.timers.woken_through.get() < Some(self.key.0) {
+            return Poll::Pending;
+        }
         if self.key.0 <= Instant::now() {
             return Poll::Ready(());
         }
-        let mut sleeping = self.timers.sleeping.borrow_mut();
-        let entry = sleeping.entry(self.key).or_insert_with(|| context.waker().clone());
-        if !entry.will_wake(context.waker()) {
-            *entry = context.waker().clone();
-        }
-        drop(sleeping);
-        self.registered = true;
+        self.timers.sleeping.borrow_mut().insert(self.key, context.waker().clone());
+        self.waker = Some(context.waker().clone());
         if self.timers.armed.get().is_none_or(|armed| self.key.0 < armed) {
             self.timers.wake_sleep_driver();
         }
@@ -189,7 +216,7 @@ impl Future for Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        if self.registered {
+        if self.waker.is_some() {
             self.timers.sleeping.borrow_mut().remove(&self.key);
         }
     }

@@ -36,7 +36,8 @@ struct Calls {
 }
 
 const NETWORK: [&str; 4] = ["sendto", "sendmsg", "recvfrom", "recvmsg"];
-const TURNS: [&str; 6] = ["io_uring_enter", "membarrier", "futex", "clock_nanosleep", "read", "write"];
+const TURNS: [&str; 7] =
+    ["io_uring_enter", "membarrier", "futex", "clock_nanosleep", "timerfd_settime", "read", "write"];
 
 /// How many system calls an operation may cost, with TLS.
 ///
