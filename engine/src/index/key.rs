@@ -17,21 +17,25 @@ const _: () = assert!(size_of::<Key>() == size_of::<Bytes>());
 /// An inline key, or shared bytes if it is long. Sorted by its bytes.
 #[derive(Clone, Debug)]
 pub(super) enum Key {
-    Short { length: u8, bytes: [u8; SHORT_BYTES_MAX] },
+    /// The bytes from `length` on are zero.
+    Short {
+        length: u8,
+        bytes: [u8; SHORT_BYTES_MAX],
+    },
     Long(Bytes),
 }
 
 impl Key {
     /// Copies a key.
     pub(super) fn new(key: &[u8]) -> Self {
-        match u8::try_from(key.len()) {
-            Ok(length) if key.len() <= SHORT_BYTES_MAX => {
-                let mut bytes = [0; SHORT_BYTES_MAX];
-                bytes[..key.len()].copy_from_slice(key);
-                Self::Short { length, bytes }
-            }
-            _ => Self::Long(Bytes::copy_from_slice(key)),
-        }
+        Self::short(key).unwrap_or_else(|| Self::Long(Bytes::copy_from_slice(key)))
+    }
+
+    /// Copies a key, if that needs no allocation.
+    pub(super) fn short(key: &[u8]) -> Option<Self> {
+        let mut bytes = [0; SHORT_BYTES_MAX];
+        bytes.get_mut(..key.len())?.copy_from_slice(key);
+        Some(Self::Short { length: key.len() as u8, bytes })
     }
 
     pub(super) fn as_slice(&self) -> &[u8] {
@@ -75,9 +79,25 @@ impl PartialOrd for Key {
 }
 
 impl Ord for Key {
+    #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
-        self.as_slice().cmp(other.as_slice())
+        match (self, other) {
+            (Self::Short { length, bytes }, Self::Short { length: other_length, bytes: other_bytes }) => {
+                rank(bytes, *length).cmp(&rank(other_bytes, *other_length))
+            }
+            (Self::Long(_), _) | (_, Self::Long(_)) => self.as_slice().cmp(other.as_slice()),
+        }
     }
+}
+
+/// Two integers that sort like the short key, and compare without a call to `memcmp`. Keys whose padded bytes are equal
+/// differ only in trailing zeros, so the length decides.
+#[inline]
+fn rank(bytes: &[u8; SHORT_BYTES_MAX], length: u8) -> (u128, u64) {
+    let first = bytes.first_chunk().expect("a short key has 23 bytes");
+    let last = bytes.last_chunk().expect("a short key has 23 bytes");
+    // The shift drops the one byte that both chunks contain.
+    (u128::from_be_bytes(*first), u64::from_be_bytes(*last) << 8 | u64::from(length))
 }
 
 #[cfg(test)]
@@ -86,8 +106,10 @@ mod tests {
 
     #[test]
     fn keys_of_any_length_keep_their_bytes_and_their_order() {
-        let keys: Vec<Vec<u8>> =
+        let mut keys: Vec<Vec<u8>> =
             (0..60).flat_map(|length| [0, 1, 255].map(|byte| vec![byte; length])).collect();
+        // Keys that differ only in their last byte, at each position.
+        keys.extend((0..26).flat_map(|length| [0, 2].map(|last| [vec![1; length], vec![last]].concat())));
         for one in &keys {
             let key = Key::new(one);
             assert_eq!((key.as_slice(), &key.to_bytes()[..]), (&one[..], &one[..]));

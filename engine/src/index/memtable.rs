@@ -16,7 +16,7 @@
 //! no single call takes long.
 
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::mem::size_of;
 use std::ops::Bound;
 use std::rc::Rc;
@@ -141,7 +141,10 @@ impl Memtable {
 
     /// What this memtable holds for a key now.
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
-        self.state.borrow().newest.get(key).map(|newest| newest.entry.to_entry())
+        let state = self.state.borrow();
+        // Short keys compare faster than slices.
+        let newest = Key::short(key).map_or_else(|| state.newest.get(key), |short| state.newest.get(&short));
+        newest.map(|newest| newest.entry.to_entry())
     }
 
     /// Looks at the next keys: what they mapped to at `moment`, or what they map to now if there is none.
@@ -263,14 +266,16 @@ impl State {
         self.count(key, &entry);
         self.tombstones += usize::from(is_tombstone(&entry));
         let is_large = is_large(&entry);
-        let Some(present) = self.newest.get_mut(key) else {
-            self.bytes += KEY_COST + Key::heap_bytes(key) + heap_bytes(&entry);
-            let key = Key::new(key);
-            if is_large {
-                self.large.insert(key.clone());
+        let present = match self.newest.entry(Key::new(key)) {
+            btree_map::Entry::Occupied(present) => present.into_mut(),
+            btree_map::Entry::Vacant(vacant) => {
+                self.bytes += KEY_COST + Key::heap_bytes(key) + heap_bytes(&entry);
+                if is_large {
+                    self.large.insert(vacant.key().clone());
+                }
+                vacant.insert(Newest { since: now, entry });
+                return;
             }
-            self.newest.insert(key, Newest { since: now, entry });
-            return;
         };
         self.bytes += heap_bytes(&entry);
         let old = std::mem::replace(present, Newest { since: now, entry });
