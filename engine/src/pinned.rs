@@ -47,11 +47,14 @@ impl<R: Runtime> Store<R> {
     /// How short the log is of space that views keep. Up to 1 it is not short; above, writers are slowed down; at 2 the
     /// log has reached its allowed size.
     pub fn space_pressure(&self) -> f64 {
-        let inner = &self.inner;
-        if !inner.reclaiming.borrow().waits_for_views(&inner.epochs) {
-            return 0.0;
-        }
-        inner.compaction.borrow().pressure(inner.used_bytes()).unwrap_or_default()
+        let waits_for_views = self.inner.reclaiming.borrow().waits_for_views(&self.inner.epochs);
+        if waits_for_views { self.garbage_pressure() } else { 0.0 }
+    }
+
+    /// How far the log's garbage collection is behind. At 0 and below it keeps up, and from 1 on it runs without rests
+    /// and writers are slowed down. A bulk delete should slow down before that.
+    pub fn garbage_pressure(&self) -> f64 {
+        self.inner.compaction.borrow().pressure(self.inner.used_bytes()).unwrap_or_default()
     }
 }
 

@@ -12,6 +12,12 @@ const COST_NS_PER_BYTE: u64 = 31;
 /// A slow round is followed by a rest of at most this, so that a transfer also finishes in an overloaded cluster.
 const REST_MAX: Duration = Duration::from_millis(50);
 
+/// When garbage collection is furthest behind, a purge deletes 1 MB of the log per second.
+const GARBAGE_COST_PER_BYTE: Duration = Duration::from_micros(1);
+
+/// The longest rest for garbage collection.
+const GARBAGE_REST_MAX: Duration = Duration::from_secs(1);
+
 /// How long a sender may try to reach the end of the journal.
 const BEHIND_MAX: Duration = Duration::from_secs(600);
 
@@ -26,6 +32,12 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// the cluster is busy, and never uses more than half of a core.
 pub(super) fn rest_after(round: Duration, bytes: u64) -> Duration {
     round.min(REST_MAX).max(Duration::from_nanos(COST_NS_PER_BYTE * bytes).saturating_sub(round))
+}
+
+/// How long to rest after a purge has deleted `bytes` of the log, at the store's garbage `pressure`. A purge that
+/// outruns garbage collection makes it work without rests, which delays all writes.
+pub(super) fn rest_for_garbage(bytes: u64, pressure: f64) -> Duration {
+    GARBAGE_COST_PER_BYTE.mul_f64(bytes as f64 * pressure.clamp(0.0, 1.0)).min(GARBAGE_REST_MAX)
 }
 
 /// Follows a sender that has not reached the end of the journal.
@@ -118,6 +130,13 @@ mod tests {
         assert_eq!(rest_after(ms(3), 1_000), ms(3));
         assert_eq!(rest_after(ms(900), 1_000), REST_MAX);
         assert_eq!(rest_after(ms(96), 16_000_000), ms(400));
+    }
+
+    #[test]
+    fn a_purge_slows_down_as_garbage_collection_falls_behind() {
+        let rests = [-3.0, 0.0, 0.25, 1.0, 7.0].map(|pressure| rest_for_garbage(100_000, pressure));
+        assert_eq!(rests, [0, 0, 25, 100, 100].map(ms));
+        assert_eq!(rest_for_garbage(1 << 30, 1.0), GARBAGE_REST_MAX);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use krita_engine::Slot;
 use krita_proto::keys::successor;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -13,7 +14,7 @@ use crate::machine::ownership::{Ownership, Stage};
 use crate::transfer::RETRY_INTERVAL;
 use crate::transfer::export::page_from;
 use crate::transfer::leader::{Leader, pin};
-use crate::transfer::pacing::rest_after;
+use crate::transfer::pacing::{rest_after, rest_for_garbage};
 use crate::transfer::sender::Phase;
 
 /// Whether the shard has leftovers to delete. One that owns nothing is removed instead, unless it has reopened
@@ -45,12 +46,14 @@ async fn purge_page<R: Runtime>(leader: &Leader<R>) -> Result<Option<Duration>, 
     let progress = v1::TransferProgress { job: id.0, phase, ..Default::default() };
     leader.change(|replica| replica.set_transfer_progress(Some(progress)))?;
     let page = page_from(&view?, &leftovers.next).await?;
-    let keys: Vec<_> =
-        page.items.into_iter().map(|(key, _)| key).filter(|key| !ownership.owns_key(key)).collect();
+    let (keys, slots): (Vec<_>, Vec<_>) =
+        page.items.into_iter().filter(|(key, _)| !ownership.owns_key(key)).unzip();
+    let log_bytes = slots.iter().flat_map(Slot::extents).map(|extent| u64::from(extent.length)).sum();
     let (count, next) = (keys.len(), page.examined_to.as_deref().map(successor).unwrap_or_default());
     let purge = TransferAction::Purge(Purge { round: leftovers.round, next, keys });
     if leader.commit(id, purge).await? == Outcome::Finished {
         leader.transfers.metrics.transfers.count_purged(count);
     }
-    Ok(Some(rest_after(leader.now().since(began), 0)))
+    let pressure = leader.inspect(|replica, _| replica.store().garbage_pressure())?;
+    Ok(Some(rest_after(leader.now().since(began), 0) + rest_for_garbage(log_bytes, pressure)))
 }
