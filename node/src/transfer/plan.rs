@@ -102,8 +102,9 @@ impl Situation<'_> {
         let is_purging = source.is_purging() || target.is_purging();
         let needed_bytes = needed_bytes(self.state, &self.transfer, source.stored_bytes);
         match target_side {
-            Side::NotStarted if is_purging || !has_voters(self.state, &self.transfer) => Next::Wait,
+            Side::NotStarted if is_purging => Next::Wait,
             Side::NotStarted if target.free_bytes <= needed_bytes => Next::Fail(NO_SPACE),
+            Side::NotStarted if !has_voters(self.state, &self.transfer) => Next::Wait,
             Side::NotStarted => self.order_target(TransferAction::Accept(range)),
             Side::Started if target.free_bytes == 0 => Next::Fail(NO_SPACE),
             Side::Started if source_side == Side::NotStarted => {

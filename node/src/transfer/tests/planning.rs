@@ -95,6 +95,7 @@ fn a_split_waits_for_the_replicas_of_its_new_shard() {
 fn a_split_needs_space_for_its_share_of_the_source() {
     let small = Report { free_bytes: 750, ..report(None, &[]) };
     assert!(matches!(next(&splitting(1), &[], Some(&small)), Next::Fail(_)));
+    assert!(matches!(next(&splitting(3), &[], Some(&small)), Next::Fail(_)), "full nodes take no replicas");
 }
 
 #[test]
