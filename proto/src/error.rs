@@ -23,7 +23,7 @@ pub enum ErrorCode {
     Unavailable = 7,
     /// The node is overloaded. Nothing was applied.
     Overloaded = 8,
-    /// The disk is full or the session limit is reached. Nothing was applied.
+    /// The disk is full, or sessions or idempotency keys are at their limit. Nothing was applied.
     ResourceExhausted = 9,
     /// The deadline passed before a read could be served, or before a write was proposed. Nothing was applied.
     DeadlineExceeded = 10,
@@ -83,7 +83,7 @@ pub const ERRORS: [ErrorRow; 21] = [
     row(E::NotLeader,         "NOT_LEADER",         14, 503, 5, true,  "send the request to the leader named in the hint"),
     row(E::Unavailable,       "UNAVAILABLE",        14, 503, 5, true,  "retry; check the cluster with kritaclient health-check --all"),
     row(E::Overloaded,        "OVERLOADED",          8, 429, 5, true,  "reduce the load and retry after the suggested delay"),
-    row(E::ResourceExhausted, "RESOURCE_EXHAUSTED",  8, 507, 5, true,  "free disk space or use fewer sessions, then retry"),
+    row(E::ResourceExhausted, "RESOURCE_EXHAUSTED",  8, 507, 5, true,  "free disk space, sessions or idempotency keys; retry"),
     row(E::DeadlineExceeded,  "DEADLINE_EXCEEDED",   4, 504, 5, true,  "retry, with a longer timeout if needed"),
     row(E::UnknownOutcome,    "UNKNOWN_OUTCOME",     2, 520, 6, false, "the write may have been applied or may still be: settle it to find out"),
     row(E::Corruption,        "CORRUPTION",         15, 500, 1, true,  "retry on another node; check the node's log"),

@@ -1986,7 +1986,7 @@ pub struct ShardStatus {
 pub struct TransferProgress {
     #[prost(uint64, tag = "1")]
     pub job: u64,
-    /// copying, catching up, waiting for indexes, waiting for locks, handing over or purging.
+    /// waiting for replicas, copying, catching up, waiting for indexes, waiting for locks, handing over or purging.
     #[prost(string, tag = "2")]
     pub phase: ::prost::alloc::string::String,
     /// The keys and the bytes that the target has imported. A key that changes meanwhile counts again.

@@ -166,11 +166,11 @@ class Overloaded(UnavailableError):
 
 
 class ResourceExhausted(UnavailableError):
-    """Free disk space or use fewer sessions, then retry."""
+    """Free disk space, sessions or idempotency keys; retry."""
 
     code = 9
     name = "RESOURCE_EXHAUSTED"
-    advice = "free disk space or use fewer sessions, then retry"
+    advice = "free disk space, sessions or idempotency keys; retry"
     retryable = True
     exit_code = 5
 

@@ -263,7 +263,7 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
         431 => "The URL and headers are too large. The response has no body.",
         503 => "The shard has no quorum or no leader, or the node is not ready. Nothing was applied.",
         504 => "The deadline passed before the request was executed. Nothing was applied.",
-        507 => "The disk is full or the session limit is reached. Nothing was applied.",
+        507 => "The disk is full, or sessions or idempotency keys are at their limit. Nothing was applied.",
         520 => {
             "The outcome is unknown: the write may have been applied, or may still be. Resolve it with POST /v1/settle."
         }
