@@ -18,6 +18,7 @@ use super::changes::absent;
 use super::management_routes::{CHANGE_ERRORS, NODE, SHARD_MAX};
 use super::refusal::Refusal;
 use super::routes::{Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter};
+use super::shard_numbers::{self, CLIENT_LEVEL};
 use super::{Call, answer};
 use crate::access::events::of_compaction;
 use crate::base::failure::Failure;
@@ -45,6 +46,7 @@ pub(super) const START: Operation = Operation {
             kind: Kind::Number { least: 0, most: SHARD_MAX },
             description: "Compact only the node's replica of this shard.",
         },
+        CLIENT_LEVEL,
     ],
     body: &[],
     answers: &[Answer {
@@ -107,6 +109,9 @@ async fn serve<R: Runtime>(
         request.shard.filter(|shard| cluster.state.map().shard(ShardNumber(*shard)).is_none())
     {
         return Err(absent(format!("there is no shard {shard}; see /v1/shards")));
+    }
+    if let Some(shard) = request.shard {
+        shard_numbers::check(&*gateway.ring()?, call, shard)?;
     }
     // In a task of its own, so that the request is audited even if the client disconnects.
     let (task, caller, name, described) = (gateway.clone(), call.caller.clone(), node.clone(), described());

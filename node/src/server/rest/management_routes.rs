@@ -11,6 +11,7 @@ use super::dry_run::DRY_RUN;
 use super::routes::{
     Access, Answer, Content, Endpoint, Kind, Location, Operation, Parameter, READ_ERRORS, Route,
 };
+use super::shard_numbers::CLIENT_LEVEL;
 use crate::meta::MAP_SHARDS_MAX;
 
 /// Statuses of what changes the cluster; 404 where the path names what is not there.
@@ -181,7 +182,7 @@ const MOVE: Operation = Operation {
     summary: "Move a replica of a shard",
     description: "Moves a replica from one node to another. With only `to`, adds a replica; with only `from`, removes \
                   one.",
-    parameters: &[SHARD, DRY_RUN],
+    parameters: &[SHARD, CLIENT_LEVEL, DRY_RUN],
     body: &[Content::json::<MoveBody>()],
     ..DRAIN
 };
@@ -200,8 +201,9 @@ const SPLIT: Operation = Operation {
     id: "splitShard",
     summary: "Split a shard",
     description: "Starts a job that moves the upper part of the shard's hash range to a new shard.",
+    parameters: &[SHARD, DRY_RUN],
     body: &[Content::json::<SplitBody>()],
-    ..MOVE
+    ..DRAIN
 };
 
 const MERGE: Operation = Operation {
@@ -210,7 +212,7 @@ const MERGE: Operation = Operation {
     summary: "Merge a shard into an adjacent one",
     description: "Starts a job that moves the shard's hash range to an adjacent shard. The emptied shard is removed.",
     body: &[Content::json::<MergeBody>()],
-    ..MOVE
+    ..SPLIT
 };
 
 const REBALANCE: Operation = Operation {

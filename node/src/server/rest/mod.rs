@@ -73,6 +73,7 @@ mod ranges;
 mod refusal;
 mod routes;
 mod scan;
+mod shard_numbers;
 mod snapshots;
 mod unused;
 mod watch;

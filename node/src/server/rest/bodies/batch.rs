@@ -364,7 +364,7 @@ pub(crate) enum OperationResult<'a> {
     },
     // A write or a check in an atomic batch.
     Committed {
-        /// Shard of the key; 0 for a range check, which covers all shards.
+        /// Slice of the key; 0 for a range check, which covers all slices.
         shard: u32,
     },
 }
@@ -385,7 +385,7 @@ impl<'a> OperationResult<'a> {
     }
 }
 
-// The number of a shard that stores keys.
+// The number of a key's slice. The API calls it a shard, which it is until shards split or merge.
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
 pub(crate) struct Shard(#[schemars(range(min = 1))] pub(crate) u32);

@@ -1,0 +1,58 @@
+//! Rejects an admin request whose shard number may be that of a slice. Any core's front end uses it.
+//!
+//! Batch results and scan pages have slice numbers in their `shard` fields, and `/v1/shards` has shard numbers. A
+//! program of level 1 does not know the difference, so it may pass either to a route that acts on a shard.
+
+use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange, Ring};
+
+use super::Call;
+use super::refusal::Refusal;
+use super::routes::{Kind, Location, Parameter};
+
+pub(super) const CLIENT_LEVEL: Parameter = Parameter {
+    name: "client_level",
+    location: Location::Query,
+    is_required: false,
+    kind: Kind::Number { least: 1, most: CLIENT_LEVEL_HASH_RANGES },
+    description: "2 confirms that the shard number is from /v1/shards, and not a slice number from a batch or a scan. \
+                  Required if the slice with that number belongs to another shard.",
+};
+
+/// Fails if the number is ambiguous, unless the request confirms that it names a shard.
+pub(super) fn check(ring: &Ring, call: &Call<'_>, shard: u32) -> Result<(), Refusal> {
+    let level = call.query.number(CLIENT_LEVEL.name, 1, CLIENT_LEVEL_HASH_RANGES)?;
+    if level == Some(CLIENT_LEVEL_HASH_RANGES) || !is_ambiguous(ring, shard) {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!(
+        "cannot act on shard {shard}: batches and scans report slice {shard} under that number, and another shard \
+         stores it; take the number from /v1/shards, and pass client_level=2"
+    )))
+}
+
+/// Whether there is a slice with this number that the shard with this number does not own completely.
+fn is_ambiguous(ring: &Ring, number: u32) -> bool {
+    let count = ring.slice_count();
+    (1..=count).contains(&number) && ring.owner_of(HashRange::of_slice(number, count)) != Some(number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ambiguous_numbers(ring: &Ring) -> Vec<u32> {
+        (0..=6).filter(|number| is_ambiguous(ring, *number)).collect()
+    }
+
+    #[test]
+    fn no_number_is_ambiguous_in_a_plain_ring() {
+        assert!(ambiguous_numbers(&Ring::plain(4)).is_empty());
+    }
+
+    #[test]
+    fn number_is_ambiguous_if_another_shard_has_keys_of_that_slice() {
+        // Shard 1 has slices 1 and 2, shard 2 has slice 3, and shards 4 and 5 share slice 4.
+        let ring = Ring::new(4, vec![(0, 1), (4 << 61, 2), (6 << 61, 4), (7 << 61, 5)]).unwrap();
+        assert_eq!(ambiguous_numbers(&ring), [2, 3, 4]);
+    }
+}
