@@ -390,7 +390,8 @@ fn shard_status<R: Runtime>(
 fn waiting_transfer<R: Runtime>(state: &MetaState, replica: &Replica<R>) -> Option<v1::TransferProgress> {
     let job =
         admission::job_without_voters(state, ShardNumber(replica.shard())).filter(|_| replica.is_leader())?;
-    Some(v1::TransferProgress { job: job.0, phase: "waiting for replicas".to_owned(), ..Default::default() })
+    let phase = admission::WAITING_FOR_REPLICAS.to_owned();
+    Some(v1::TransferProgress { job: job.0, phase, ..Default::default() })
 }
 
 /// Adds another core's part to a node's status.

@@ -12,6 +12,9 @@ use crate::planner::sharding::portion;
 /// Why a transfer fails if a disk is too full.
 pub(crate) const NO_SPACE: &str = "a replica of the target shard does not have enough free disk space";
 
+/// The phase that is shown for a transfer whose target lacks voters.
+pub(crate) const WAITING_FOR_REPLICAS: &str = "waiting for replicas";
+
 /// Whether the range would be as safe on the target as it is on the source, or as it needs to be.
 pub(crate) fn has_voters(state: &MetaState, transfer: &Transfer) -> bool {
     voters(state, transfer.target) >= needed_voters(state, transfer)
@@ -23,6 +26,12 @@ pub(crate) fn job_without_voters(state: &MetaState, source: ShardNumber) -> Opti
     let (_, transfer) = state.transfers().find(|(job, _)| *job == number)?;
     let is_waiting = transfer.source == source && transfer.phase == TransferPhase::Copying;
     (is_waiting && !has_voters(state, &transfer)).then_some(number)
+}
+
+/// The numbers of all jobs that wait for their targets to have more voters.
+pub(crate) fn jobs_without_voters(state: &MetaState) -> Vec<u64> {
+    let jobs = state.transfers().filter_map(|(_, transfer)| job_without_voters(state, transfer.source));
+    jobs.map(|job| job.0).collect()
 }
 
 /// The range's estimated size, and half as much for the log entries that wait for a checkpoint. Each replica of the
@@ -71,6 +80,12 @@ mod tests {
     fn the_source_reports_a_split_that_waits_for_voters() {
         let waiting = |replicas, shard| job_without_voters(&splitting(replicas).0, ShardNumber(shard));
         assert_eq!([waiting(3, 1), waiting(3, 2), waiting(1, 1)], [Some(JobNumber(1)), None, None]);
+    }
+
+    #[test]
+    fn only_jobs_that_wait_for_voters_are_listed() {
+        assert_eq!(jobs_without_voters(&splitting(3).0), [1]);
+        assert!(jobs_without_voters(&splitting(1).0).is_empty());
     }
 
     #[test]

@@ -9,6 +9,7 @@ use krita_proto::{condition, v1};
 use super::probes::{Liveness, Observation, Report};
 use crate::meta::{META_SHARD, MemberState, MetaState};
 use crate::peers::cluster::Cluster;
+use crate::planner::admission;
 
 /// The cluster as one node sees it.
 pub(crate) struct Overview {
@@ -25,6 +26,8 @@ pub(crate) struct Metadata {
     pub(crate) feature_version: u32,
     /// The members, the jobs and the time of the last backup.
     pub(crate) summary: v1::MetaSnapshot,
+    /// The transfers that wait for replicas.
+    pub(crate) waiting_jobs: Vec<u64>,
     /// As in `NodeStatusReply`; `None` if it is unknown.
     pub(crate) age_ms: Option<u64>,
     /// Whether a majority of the voters of shard 0 may be up.
@@ -94,6 +97,7 @@ impl Overview {
         let metadata = Metadata {
             feature_version: state.feature().0,
             summary: state.to_summary(),
+            waiting_jobs: admission::jobs_without_voters(state),
             age_ms: own_status.map(|status| status.metadata_age_ms).filter(|age_ms| *age_ms != u64::MAX),
             has_quorum: placement.has_meta_quorum,
         };

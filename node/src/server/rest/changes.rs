@@ -24,6 +24,7 @@ use super::shard_numbers;
 use crate::base::audit::AuditEvent;
 use crate::base::failure::Failure;
 use crate::meta::{Member, NodeNumber, Rights};
+use crate::planner::admission;
 use crate::server::gateway::Gateway;
 
 /// Longest body of a change, in bytes.
@@ -157,7 +158,8 @@ pub(crate) async fn jobs<R: Runtime>(
     call: &Call<'_>,
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let state = state(gateway, call).await?;
-    let jobs = state.jobs.iter().map(|job| Job::from_wire(&state, job)).collect();
+    let waiting = waiting_jobs(gateway);
+    let jobs = state.jobs.iter().map(|job| Job::from_wire(&state, &waiting, job)).collect();
     Ok(answer::json(StatusCode::OK, &Jobs { jobs }))
 }
 
@@ -168,7 +170,13 @@ pub(crate) async fn job<R: Runtime>(
 ) -> Result<Response<OutgoingBody>, Refusal> {
     let (number, state) = (u64::from(call.number()?), state(gateway, call).await?);
     let job = state.jobs.iter().find(|job| job.job == number).ok_or_else(|| no_job(number))?;
-    Ok(answer::json(StatusCode::OK, &Job::from_wire(&state, job)))
+    Ok(answer::json(StatusCode::OK, &Job::from_wire(&state, &waiting_jobs(gateway), job)))
+}
+
+/// The transfers that wait for replicas, according to this node's copy of the shard map.
+fn waiting_jobs<R: Runtime>(gateway: &Gateway<R>) -> Vec<u64> {
+    let cluster = gateway.management().cluster();
+    cluster.map(|cluster| admission::jobs_without_voters(&cluster.state)).unwrap_or_default()
 }
 
 /// `DELETE /v1/jobs/{job}`.

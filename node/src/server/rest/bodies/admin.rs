@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::HashRange;
 use crate::meta;
+use crate::planner::admission::WAITING_FOR_REPLICAS;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -166,7 +167,7 @@ struct Transfer {
     source: u32,
     target: u32,
     hash_range: HashRange,
-    /// Copying until the shard map changes, then purging; null once the job has ended.
+    /// Waiting for replicas, then copying until the shard map changes, then purging; null once the job has ended.
     phase: Option<&'static str>,
     reason: &'static str,
 }
@@ -178,8 +179,12 @@ impl From<TransferAim> for Transfer {
 }
 
 impl<'a> Job<'a> {
-    pub(crate) fn from_wire(state: &v1::MetaSnapshot, job: &'a v1::MetaJob) -> Self {
-        let transfer = TransferAim::of(job).map(Transfer::from);
+    /// `waiting_jobs` are the transfers whose targets lack replicas, which `state` does not show.
+    pub(crate) fn from_wire(state: &v1::MetaSnapshot, waiting_jobs: &[u64], job: &'a v1::MetaJob) -> Self {
+        let mut transfer = TransferAim::of(job).map(Transfer::from);
+        if let Some(transfer) = transfer.as_mut().filter(|_| waiting_jobs.contains(&job.job)) {
+            transfer.phase = transfer.phase.and(Some(WAITING_FOR_REPLICAS));
+        }
         let (kind, node, replica) = match JobAim::of(state, job) {
             JobAim::Move { shard, from, to, reason } => {
                 (JobKind::Move, None, Some(ReplicaMove { shard, from, to, reason }))

@@ -101,8 +101,10 @@ impl<'a> ClusterOverview<'a> {
     pub(crate) fn new(cluster_name: &'a str, overview: &'a Overview) -> Self {
         let metadata = overview.metadata.as_ref();
         let summary = metadata.map(|metadata| &metadata.summary);
-        let jobs =
-            summary.into_iter().flat_map(|state| state.jobs.iter().map(|job| Job::from_wire(state, job)));
+        let jobs = metadata.into_iter().flat_map(|metadata| {
+            let (state, waiting_jobs) = (&metadata.summary, &metadata.waiting_jobs);
+            state.jobs.iter().map(move |job| Job::from_wire(state, waiting_jobs, job))
+        });
         let age_ms = metadata.and_then(|metadata| metadata.age_ms);
         let ShardCounts { total, without_leader, under_replicated } = overview.shards;
         Self {
