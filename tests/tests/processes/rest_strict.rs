@@ -20,6 +20,7 @@ fn rest_rejects_what_it_would_misread() {
         arrays_are_not_objects(&node);
         unused_bodies_are_rejected(&node);
         unused_headers_are_rejected(&node);
+        slice_numbers_are_not_shard_numbers(&node);
         rejected_requests_changed_nothing(&node);
         placeholder_bodies_are_accepted(&node);
     }
@@ -54,6 +55,15 @@ fn arrays_are_not_objects(node: &Rest) {
         ("POST /v1/tokens/app/rotate", "[]"),
     ] {
         assert_rejected(node, request, &[JSON], body, "expected a JSON object");
+    }
+}
+
+/// The node has fewer shards than slices, so 64 is the number of a slice, and of no shard.
+fn slice_numbers_are_not_shard_numbers(node: &Rest) {
+    let body = r#"{"to": "node1"}"#;
+    for request in ["POST /v1/shards/64/move", "POST /v1/shards/64/transfer-leader"] {
+        assert_rejected(node, request, &[JSON], body, "pass client_level=2");
+        assert_rejected(node, &format!("{request}?client_level=2"), &[JSON], body, "no such shard");
     }
 }
 
