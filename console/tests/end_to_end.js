@@ -324,6 +324,23 @@ await scenario('every page is accessible, and fits 400 pixels', async () => {
   await page.setViewportSize({ width: 1280, height: 800 });
 });
 
+/** Splits or merges a shard, and returns the row of the job. @param {string} verb @param {number} shard */
+async function reshard(verb, shard) {
+  await open(page, `/shards?shard=${shard}`);
+  await main.locator('.selection').getByRole('button', { name: verb }).click();
+  await see('Move the hash range', dialog.getByRole('group', { name: 'Dry run' }));
+  assert.equal(await shownCommand(), `kritactl shard ${verb.toLowerCase()} ${shard}`);
+  await confirm(verb);
+  await open(page, '/jobs');
+  return main.getByRole('row', { name: `${verb} shard ${shard} into` });
+}
+
+await scenario('a shard is merged after a dry run', async () => {
+  await see('Done', await reshard('Merge', 1));
+  await open(page, '/shards');
+  await see(/25(\.0)?%/, main.getByRole('row', { name: 'Select shard 2' }));
+});
+
 await scenario('a node is drained after a dry run, and the job is cancelled', async () => {
   await open(page, '/node?name=node2');
   await click('Drain');
@@ -346,6 +363,14 @@ await scenario('a dead node is shown in time', async () => {
   await seenWithin(DEAD_NODE_MS_MAX, 'the dead node', { selector: '.health', text: 'node3' });
   await open(page, '/nodes');
   await see(/Unreachable\s*last report/, main.getByRole('row', { name: 'node3' }));
+});
+
+await scenario('a split waits for replicas while a node is dead, and is cancelled', async () => {
+  const job = await reshard('Split', 2);
+  await see('Waiting for replicas', job);
+  await job.getByRole('button').click();
+  await confirm('Cancel job');
+  await see('Cancelled', job);
 });
 
 await scenario(

@@ -60,6 +60,8 @@ function jobsTable(session, name, jobs) {
       jobs.some(isActive) && {
         title: 'Progress',
         cell({ done, total, transfer }) {
+          // The total of a transfer is only raised to the bytes copied, unless the job started with an estimate.
+          if (transfer && done > 0 && done === total) return `${bytes(done)} copied`;
           const format = transfer ? bytes : count;
           return total > 0 ? progress(done / total, `${format(done)} of ${format(total)}`) : UNKNOWN;
         },

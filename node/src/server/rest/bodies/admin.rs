@@ -134,7 +134,8 @@ pub(crate) struct Job<'a> {
     node: Option<String>,
     #[serde(flatten)]
     replica: Option<ReplicaMove>,
-    /// Only for a split, a merge or a shift, whose done and total count bytes.
+    /// Only for a split, a merge or a shift, whose done and total count bytes. Its total equals done if the size is
+    /// unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Transfer")]
     transfer: Option<Transfer>,
