@@ -392,7 +392,7 @@ impl<R: Runtime> ShardIndex<R> {
 
     /// About how many keys there are; keys in several layers count several times.
     pub(crate) fn items_estimate(&self) -> u64 {
-        self.counts().keys_estimate()
+        counts_of(&self.runs).keys_estimate_below(self.memtable_counts())
     }
 
     /// The same for the runs alone.
@@ -411,15 +411,14 @@ impl<R: Runtime> ShardIndex<R> {
             items: run.share_within(run.record().items, range),
             tombstones: run.share_within(run.tombstones(), range),
         });
-        in_memtables.chain(in_runs).fold(Counts::default(), |sum, counts| sum + counts).keys_estimate()
+        in_runs.sum::<Counts>().keys_estimate_below(in_memtables.sum())
     }
 
     /// About how many bytes the keys and values take, in all layers and in the log. Deleted keys are left out.
     pub(crate) fn bytes_estimate(&self) -> u64 {
         let in_log: u64 = self.memtables().map(|memtable| memtable.segments().values().sum::<u64>()).sum();
         let stored = self.memtable_bytes() as u64 + in_log + self.run_bytes() + self.log_bytes_of_runs();
-        let counts = self.counts();
-        stored / counts.puts().max(1) * counts.keys_estimate()
+        stored / self.counts().puts().max(1) * self.items_estimate()
     }
 
     /// Adds up the bytes (keys and regions) to which the slots of all layers point, by segment. This is an upper

@@ -13,6 +13,7 @@
 //! Both triggers need tombstones, so a load without deletes never meets them. The work that they ask for removes its
 //! own cause, so an idle index settles.
 
+use std::iter::Sum;
 use std::ops::Add;
 use std::time::Duration;
 
@@ -55,6 +56,12 @@ impl Counts {
         self.puts().saturating_sub(self.tombstones)
     }
 
+    /// The same for these layers with `newer` ones on top. A tombstone in a memtable hides only a value below it: one
+    /// that it replaced in the memtable is no longer counted.
+    pub(super) fn keys_estimate_below(self, newer: Self) -> u64 {
+        self.keys_estimate().saturating_sub(newer.tombstones) + newer.puts()
+    }
+
     /// Whether these layers have so many tombstones that they should be merged. `log_bytes` returns how much of the log
     /// their values take; it is only called where that decides.
     pub(super) fn is_dense(self, log_bytes: impl FnOnce() -> u64) -> bool {
@@ -76,6 +83,12 @@ impl Add for Counts {
 
     fn add(self, other: Self) -> Self {
         Self { items: self.items + other.items, tombstones: self.tombstones + other.tombstones }
+    }
+}
+
+impl Sum for Counts {
+    fn sum<I: Iterator<Item = Self>>(layers: I) -> Self {
+        layers.fold(Self::default(), Self::add)
     }
 }
 
@@ -122,6 +135,12 @@ mod tests {
 
     fn counts(puts: u64, tombstones: u64) -> Counts {
         Counts { items: puts + tombstones, tombstones }
+    }
+
+    #[test]
+    fn tombstones_do_not_hide_the_values_of_their_own_memtable() {
+        assert_eq!(counts(0, 0).keys_estimate_below(counts(100, 100)), 100);
+        assert_eq!(counts(1_000, 200).keys_estimate_below(counts(50, 100)), 750);
     }
 
     #[test]

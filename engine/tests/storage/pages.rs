@@ -166,6 +166,16 @@ fn data_size_follows_puts_and_deletes() {
 }
 
 #[test]
+fn deleting_half_of_the_keys_of_a_memtable_halves_the_estimates() {
+    let shard = Shard::with_keys(roomy(), 0, 100);
+    shard.put("m", 0..200, 100);
+    let bytes = shard.store.data_bytes(SHARD);
+    shard.delete("m", 0..100);
+    assert_eq!(shard.store.keys_estimate(SHARD), 100);
+    assert!((bytes / 3..bytes).contains(&shard.store.data_bytes(SHARD)));
+}
+
+#[test]
 fn keys_of_a_range_are_estimated_from_runs_and_memtables() {
     let shard = Shard::with_keys(roomy(), 2_000, 100);
     shard.put("m", 0..300, 100);
