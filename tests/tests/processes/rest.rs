@@ -530,6 +530,7 @@ fn the_cluster_is_shown(nodes: &[Rest]) {
     let shards = nodes[1].get("/v1/shards").expect(200).json();
     let shards = shards["shards"].as_array().expect("shards");
     assert_eq!(json!(shards.len()), cluster["shards"]);
+    assert_eq!(cluster["slices"], cluster["shards"], "each shard of this cluster is one slice");
     assert!(shards.iter().all(|shard| shard["nodes"].as_array().map(Vec::len) == Some(3)));
     // A shard may just be led by another node.
     let all_serve = || {

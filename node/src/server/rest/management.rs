@@ -61,7 +61,7 @@ impl MemberState {
 /// `GET /v1/cluster`.
 pub(crate) async fn cluster<R: Runtime>(gateway: &Rc<Gateway<R>>) -> Result<Response<OutgoingBody>, Refusal> {
     let status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
-    Ok(answer::json(StatusCode::OK, &Cluster::from_wire(&status)))
+    Ok(answer::json(StatusCode::OK, &Cluster::from_wire(&status, gateway.slice_count()?)))
 }
 
 /// `GET /v1/shards`.

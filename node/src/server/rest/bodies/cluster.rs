@@ -12,7 +12,10 @@ pub(crate) struct Cluster<'a> {
     cluster_id: String,
     epoch: u64,
     log_time_ms: u64,
+    /// How many entries /v1/shards has.
     shards: u32,
+    /// The number of slices, which the hash formula needs. It never changes.
+    slices: u32,
     members: Vec<ClusterMember<'a>>,
 }
 
@@ -25,7 +28,7 @@ struct ClusterMember<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    pub(crate) fn from_wire(status: &'a v1::ClusterStatusReply) -> Self {
+    pub(crate) fn from_wire(status: &'a v1::ClusterStatusReply, slices: u32) -> Self {
         let members = status.members.iter().map(|member| ClusterMember {
             node_number: member.node_number,
             node_id: &member.node_id,
@@ -37,6 +40,7 @@ impl<'a> Cluster<'a> {
             epoch: status.epoch,
             log_time_ms: status.log_time_ms,
             shards: u32::try_from(status.places().count()).expect("shard numbers have 32 bits"),
+            slices,
             members: members.collect(),
         }
     }
