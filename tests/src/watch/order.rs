@@ -23,13 +23,13 @@ pub(super) fn check(stream: &Stream) -> Result<(), String> {
                 reader.advance(change);
             }
             Event::Resolved(version) => {
+                reader.resolved = reader.resolved.max(*version);
                 if let Some(open) = reader.open_transaction().filter(|open| open.version <= *version) {
                     return Err(format!(
                         "{version} is resolved, but the transaction of {} is open",
                         show(open)
                     ));
                 }
-                reader.resolved = reader.resolved.max(*version);
             }
         }
     }
@@ -46,8 +46,11 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    /// A resolved version also ends the initial state: its last change has no mark if the remaining keys expired.
     fn open_transaction(&self) -> Option<&'a v1::Change> {
-        self.previous.filter(|previous| !previous.ends_transaction)
+        let has_ended =
+            |change: &v1::Change| change.ends_transaction || (change.initial && self.resolved > 0);
+        self.previous.filter(|previous| !has_ended(previous))
     }
 
     fn problem_with(&self, stream: &Stream, change: &v1::Change) -> Option<&'static str> {

@@ -99,6 +99,16 @@ fn broken_transactions_are_caught() {
 }
 
 #[test]
+fn only_a_resolved_version_ends_an_initial_state_without_a_mark() {
+    let put = change(ChangeKind::Put, "a", "1", 10);
+    let initial = Event::Change(v1::Change { initial: true, transaction: 0, ends_transaction: false, ..put });
+    let later = Event::Change(change(ChangeKind::Put, "b", "2", 20));
+    let check = |events| order::check(&Stream { origin: Origin::Initial, events, ..Stream::default() });
+    assert_eq!(check(vec![initial.clone(), Event::Resolved(15), later.clone()]), Ok(()));
+    assert!(check(vec![initial, later]).is_err_and(|problem| problem.contains("interrupts")));
+}
+
+#[test]
 fn invented_changes_are_caught() {
     assert_caught("no write", |it| drop(it.writes.remove(1)));
     assert_caught("no write", |it| (it.change(3).value, it.change(3).value_omitted) = (Bytes::new(), true));
