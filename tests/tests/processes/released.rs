@@ -11,10 +11,13 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use krita_tests::process::{Answer, TestDirectory, command_path, end, free_ports, run, wait_until};
 use krita_tests::source::root;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// Longer than a node needs to start.
 const START_MAX: Duration = Duration::from_secs(60);
+
+/// The release whose data has a role, a token, a setting, a feed and an index.
+const WITH_METADATA: &str = "e307288";
 
 /// Runs `kritad` in a folder that holds all that it needs, until it has answered.
 fn start(folder: &Path, port: u16) -> Child {
@@ -33,10 +36,14 @@ fn start(folder: &Path, port: u16) -> Child {
     node
 }
 
-fn client(folder: &Path, port: u16, arguments: &[&str]) -> std::process::Output {
-    let mut command = Command::new(command_path("kritaclient"));
+fn command(program: &str, folder: &Path, port: u16, arguments: &[&str]) -> Command {
+    let mut command = Command::new(command_path(program));
     command.current_dir(folder).args(["--host", "localhost", "--port", &port.to_string()]).args(arguments);
-    command.output().expect("kritaclient runs")
+    command
+}
+
+fn client(folder: &Path, port: u16, arguments: &[&str]) -> std::process::Output {
+    command("kritaclient", folder, port, arguments).output().expect("kritaclient runs")
 }
 
 /// The lines that stand for what an export holds; `tests/released/README.md` says how.
@@ -58,7 +65,8 @@ fn line_of(item: &Value) -> String {
     };
     let (key, value) = (bytes("key"), bytes("value"));
     let key: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("{key} {} {} {:08x}", item["version"], value.len(), crc32fast::hash(&value))
+    let deadline = item.get("krita_expires_at_ms").map_or_else(String::new, |ms| format!(" {ms}"));
+    format!("{key} {} {} {:08x}{deadline}", item["version"], value.len(), crc32fast::hash(&value))
 }
 
 #[test]
@@ -75,8 +83,10 @@ fn data_of_released_versions_opens_whole() {
             for time in ["first", "second"] {
                 let mut node = start(directory.path(), port);
                 let found = exported(directory.path(), port);
+                let metadata = release.ends_with(WITH_METADATA).then(|| metadata(directory.path(), port));
                 // As a power cut would leave it: what the start has changed must open, too.
                 end(&mut node);
+                metadata.into_iter().for_each(check_metadata);
                 let differing = wanted.lines().zip(&found).find(|(wanted, found)| wanted != found);
                 assert_eq!(differing, None, "{} {state}, {time} start", release.display());
                 assert_eq!(
@@ -89,7 +99,7 @@ fn data_of_released_versions_opens_whole() {
             tried += 1;
         }
     }
-    assert!(tried >= 4, "there is data to open");
+    assert!(tried >= 6, "there is data to open");
 }
 
 fn unpack(archive: &Path, into: &Path) {
@@ -97,9 +107,7 @@ fn unpack(archive: &Path, into: &Path) {
 }
 
 fn control(folder: &Path, port: u16, arguments: &[&str]) -> Answer {
-    let mut command = Command::new(command_path("kritactl"));
-    command.current_dir(folder).args(["--host", "localhost", "--port", &port.to_string()]).args(arguments);
-    run(&mut command, &[])
+    run(&mut command("kritactl", folder, port, arguments), &[])
 }
 
 /// A line of `clean.txt` without its version, which a restore replaces.
@@ -111,10 +119,47 @@ fn without_version(line: &str) -> String {
         .collect()
 }
 
-/// The release's chain of two backups verifies, takes a further incremental backup, and restores.
+/// Uses each piece of the metadata of [`WITH_METADATA`].
+fn metadata(folder: &Path, port: u16) -> [Answer; 5] {
+    let token = fs::read_to_string(folder.join("reader.token")).expect("it is there");
+    let run_client = |arguments: &[&str]| run(&mut command("kritaclient", folder, port, arguments), &[]);
+    // A restored index is built again, and an ordered query waits for that.
+    let by_index = ["query", "account:", "--order-by", "note", "--limit", "1", "--keys-only"];
+    [
+        run_client(&["--token", token.trim(), "get", "account:00001"]),
+        run_client(&["--token", token.trim(), "get", "session"]),
+        run_client(&by_index),
+        control(folder, port, &["feed", "list", "-o", "json"]),
+        control(folder, port, &["cluster", "settings", "-o", "json"]),
+    ]
+}
+
+fn check_metadata([permitted, denied, by_index, feeds, settings]: [Answer; 5]) {
+    permitted.expect(0);
+    denied.expect(4);
+    assert_eq!(by_index.expect(0).text(), "account:00000");
+    let rows = |answer: Answer| -> Vec<Value> {
+        answer.expect(0).text().lines().map(|line| serde_json::from_str(line).expect(line)).collect()
+    };
+    let feeds: Vec<_> = rows(feeds).into_iter().map(|it| json!([it["prefix"], it["retain_ms"]])).collect();
+    assert_eq!(feeds, [json!(["account:", 86_400_000])]);
+    let level = rows(settings).into_iter().find(|it| it["name"] == "client_level_min");
+    assert_eq!(level.expect("it is listed")["value"], 2);
+}
+
 #[test]
 fn backups_of_format_1_are_continued_and_restored() {
-    let release = root().join("tests/released/68267a6");
+    continue_and_restore("68267a6", "backups/2026-12-25T21-43-16Z");
+}
+
+#[test]
+fn backups_of_format_3_are_continued_and_restored() {
+    continue_and_restore(WITH_METADATA, "backups/2026-12-26T23-00-40Z");
+}
+
+/// The release's chain of two backups verifies, takes a further incremental backup, and restores.
+fn continue_and_restore(commit: &str, last_backup: &str) {
+    let release = root().join("tests/released").join(commit);
     let (directory, port) = (TestDirectory::new("released-backups"), free_ports(1));
     let folder = directory.path();
     unpack(&release.join("clean.tar.gz"), folder);
@@ -132,13 +177,15 @@ fn backups_of_format_1_are_continued_and_restored() {
 
     let wanted = fs::read_to_string(release.join("clean.txt")).expect("it is there");
     let wanted: Vec<String> = wanted.lines().map(without_version).collect();
-    for backup in ["backups/2026-12-25T21-43-16Z", created["backup"].as_str().expect("a path")] {
+    for backup in [last_backup, created["backup"].as_str().expect("a path")] {
         fs::remove_dir_all(folder.join("krita-data")).expect("it is there");
         let mut node = start(folder, port);
         let restored = control(folder, port, &["backup", "restore", backup]);
         let found: Vec<String> = exported(folder, port).iter().map(|line| without_version(line)).collect();
+        let metadata = (commit == WITH_METADATA).then(|| metadata(folder, port));
         end(&mut node);
         restored.expect(0);
+        metadata.into_iter().for_each(check_metadata);
         assert!(found == wanted, "{backup} restores {} keys of {}", found.len(), wanted.len());
     }
 }
