@@ -1,7 +1,8 @@
 //! The clients of an earlier release, built from git history once and cached in cargo's target folder.
 //!
 //! `KRITA_RELEASED=FOLDER` names ready-made ones instead. The folder holds `kritaclient`, `kritactl`, and the Python
-//! package with its native module in `python/kritaclient`.
+//! package with its native module in `python/kritaclient`. `KRITA_RELEASED=none` omits the tests that need them, for a
+//! checkout without history.
 
 #![allow(clippy::disallowed_methods, reason = "it builds programs in real folders")]
 
@@ -22,7 +23,7 @@ const BUILD_MAX: Duration = Duration::from_secs(3_000);
 /// If they do not build.
 pub fn clients(commit: &str) -> Option<PathBuf> {
     if let Some(folder) = environment("KRITA_RELEASED") {
-        return Some(folder.into());
+        return (folder != "none").then(|| folder.into());
     }
     let folder = target().join("released").join(commit);
     if folder.exists() {
@@ -40,14 +41,26 @@ pub fn clients(commit: &str) -> Option<PathBuf> {
     }
     step(Command::new("tar").current_dir(&work).arg("-xf").arg(&archive))
         .unwrap_or_else(|error| panic!("{error}"));
+    omit_server(&work).unwrap_or_else(|error| panic!("cannot edit the release's manifest: {error}"));
     let mut build = Command::new("cargo");
-    build.current_dir(&work).args(["build", "--locked", "-p", "krita", "-p", "krita-python"]);
+    build.current_dir(&work).args(["build", "-p", "krita", "-p", "krita-python"]);
+    build.args(["--lib", "--bin", "kritaclient", "--bin", "kritactl"]);
+    build.env("CARGO_INCREMENTAL", "0");
     build.env("CARGO_TARGET_DIR", work.join("target"));
     build.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0").env("CARGO_PROFILE_DEV_DEBUG", "false");
     step(&mut build).unwrap_or_else(|error| panic!("{error}"));
     install(&work, &folder)
         .unwrap_or_else(|error| panic!("cannot install into {}: {error}", folder.display()));
     Some(folder)
+}
+
+/// Removes the server from the package's dependencies, because it takes longer to compile than the clients. The lock
+/// file still fixes every version.
+fn omit_server(work: &Path) -> std::io::Result<()> {
+    let path = work.join("bin/krita/Cargo.toml");
+    let manifest = fs::read_to_string(&path)?;
+    let is_server = |line: &&str| line.starts_with("krita-server") || line.starts_with("krita-runtime");
+    fs::write(path, manifest.lines().filter(|line| !is_server(line)).collect::<Vec<_>>().join("\n"))
 }
 
 /// Moves the clients out of the build, and deletes the rest. The folder appears only when it is complete.

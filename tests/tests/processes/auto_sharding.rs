@@ -1,5 +1,5 @@
 //! A real cluster with automatic sharding grows from one node to three and five, and shrinks again, under a writer.
-//! The number of shards follows, and no call fails. It takes minutes, because a merge needs a minute of statistics.
+//! The number of shards follows, and no call fails.
 
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 
@@ -15,7 +15,29 @@ use kritaclient::blocking::Client;
 const LIMIT: Duration = Duration::from_secs(600);
 
 #[test]
-fn shard_count_follows_the_nodes_and_no_call_fails() {
+fn shard_count_follows_new_nodes() {
+    resize_under_load(|cluster, client| grow(cluster, client, 3, 3));
+}
+
+/// It takes minutes, because a merge needs a minute of statistics.
+#[test]
+fn long_shard_count_follows_growth_and_shrinkage() {
+    resize_under_load(|cluster, client| {
+        grow(cluster, client, 3, 3);
+        // Five nodes each hold only a part of the data, and then have two shards per node.
+        grow(cluster, client, 5, 10);
+        decommission(cluster, [5, 4]);
+        await_size(client, 3, 3);
+        for setting in ["replication_factor", "meta_voters"] {
+            cluster.control(1, &["cluster", "set", setting, "1"]).expect(0);
+        }
+        decommission(cluster, [3, 2]);
+        await_size(client, 1, 1);
+    });
+}
+
+/// Starts one node and a writer, and runs `resize`. No call may fail, and no key may be lost.
+fn resize_under_load(resize: impl FnOnce(&mut Cluster, &Client)) {
     let mut cluster = Cluster::start_waiting(1, 5, &[("KRITA_CORES", "1")]);
     cluster.await_health(LIMIT);
     let client = Client::connect(cluster.client_options()).expect("it serves");
@@ -24,24 +46,19 @@ fn shard_count_follows_the_nodes_and_no_call_fails() {
         let ending = Ending(&is_over);
         let writer = scope.spawn(|| write_until(&client, &is_over));
         await_size(&client, 1, 1);
-        // Five nodes each hold only a part of the data, and then have two shards per node.
-        for (nodes, shards) in [(3, 3), (5, 10)] {
-            cluster.add_node();
-            cluster.add_node();
-            await_size(&client, nodes, shards);
-        }
-        decommission(&cluster, [5, 4]);
-        await_size(&client, 3, 3);
-        for setting in ["replication_factor", "meta_voters"] {
-            cluster.control(1, &["cluster", "set", setting, "1"]).expect(0);
-        }
-        decommission(&cluster, [3, 2]);
-        await_size(&client, 1, 1);
+        resize(&mut cluster, &client);
         drop(ending);
         writer.join().expect("no call fails")
     });
     let found = client.scan(ScanOptions::prefix("written/")).map(|item| item.expect("it serves").key);
     assert!(found.eq((0..written).map(key)), "the {written} keys differ from those that were written");
+}
+
+/// Adds two nodes, and waits for the resulting size.
+fn grow(cluster: &mut Cluster, client: &Client, nodes: usize, shards: usize) {
+    cluster.add_node();
+    cluster.add_node();
+    await_size(client, nodes, shards);
 }
 
 fn key(number: u64) -> String {

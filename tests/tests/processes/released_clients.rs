@@ -23,9 +23,6 @@ use crate::python::with_cluster;
 const RELEASE: &str = "68267a6";
 const SLICES: u32 = 64;
 
-/// The clients work until so many splits and merges have completed.
-const TRANSFERS_MIN: usize = 8;
-
 /// The keys that `kritaclient` writes.
 const KEYS: usize = 200;
 
@@ -49,26 +46,19 @@ struct Released<'a> {
 #[test]
 fn released_clients_work_while_shards_split_and_merge() {
     let Some(folder) = release::clients(RELEASE) else { return };
-    let files = TestDirectory::new("released-clients");
-    // A merged shard stays until its snapshots end, and until then the released `may-stop` rejects its voters.
-    let settings = [("KRITA_CORES", "1"), ("KRITA_SNAPSHOT_TTL_MS", "30000")];
-    let mut cluster = Cluster::start_waiting(3, 3, &settings);
-    cluster.await_health(LIMIT);
-    cluster.control(1, &["cluster", "set", "auto_shard", "0"]).expect(0);
-    let client = Client::connect(cluster.client_options()).expect("it serves");
-
+    let (files, cluster) = (TestDirectory::new("released-clients"), start_cluster());
     let released = Released { folder: &folder, cluster: &cluster, files: files.path() };
-    let (transfers, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let expected = thread::scope(|scope| {
-        let _ending = Ending(&is_over);
-        let resharder = scope.spawn(|| reshard(&client, &transfers, &is_over));
-        let has_enough = || transfers.load(Ordering::Relaxed) >= TRANSFERS_MIN || resharder.is_finished();
-        let expected = released.use_all_clients(has_enough);
-        released.restore(&expected);
-        expected
-    });
-    println!("{} splits and merges", transfers.into_inner());
-    released.check_shard_list(&client);
+    // Two splits and a merge.
+    released.work_during_transfers(3);
+    released.check_rejection();
+}
+
+#[test]
+fn long_released_clients_work_through_transfers_and_node_failures() {
+    let Some(folder) = release::clients(RELEASE) else { return };
+    let (files, mut cluster) = (TestDirectory::new("released-clients"), start_cluster());
+    let released = Released { folder: &folder, cluster: &cluster, files: files.path() };
+    let expected = released.work_during_transfers(8);
     released.eventually(MAY_STOP, |answer| answer.code == Some(0));
 
     cluster.kill(3);
@@ -79,6 +69,15 @@ fn released_clients_work_while_shards_split_and_merge() {
     released.recover();
     released.eventually("kritaclient scan cli/", |answer| answer.text() == expected);
     released.check_rejection();
+}
+
+fn start_cluster() -> Cluster {
+    // A merged shard stays until its snapshots end, and until then the released `may-stop` rejects its voters.
+    let settings = [("KRITA_CORES", "1"), ("KRITA_SNAPSHOT_TTL_MS", "30000")];
+    let cluster = Cluster::start_waiting(3, 3, &settings);
+    cluster.await_health(LIMIT);
+    cluster.control(1, &["cluster", "set", "auto_shard", "0"]).expect(0);
+    cluster
 }
 
 /// Splits until there are five shards, and then merges and splits in turns.
@@ -114,6 +113,23 @@ impl Drop for StopFile {
 }
 
 impl Released<'_> {
+    /// Uses the clients until so many splits and merges have completed. Returns the final listing of `cli/`.
+    fn work_during_transfers(&self, transfers_min: usize) -> String {
+        let client = Client::connect(self.cluster.client_options()).expect("it serves");
+        let (transfers, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let expected = thread::scope(|scope| {
+            let _ending = Ending(&is_over);
+            let resharder = scope.spawn(|| reshard(&client, &transfers, &is_over));
+            let has_enough = || transfers.load(Ordering::Relaxed) >= transfers_min || resharder.is_finished();
+            let expected = self.use_all_clients(has_enough);
+            self.restore(&expected);
+            expected
+        });
+        println!("{} splits and merges", transfers.into_inner());
+        self.check_shard_list(&client);
+        expected
+    }
+
     fn command(&self, program: &Path) -> Command {
         let mut command = Command::new(program);
         with_cluster(&mut command, self.cluster).current_dir(self.files);
