@@ -10,6 +10,8 @@ pub const LOG_TRUNCATED: &str = "log_truncated";
 pub const LOGS_ADDED: &str = "logs_added";
 /// A read found a corrupt value.
 pub const CORRUPT_VALUE_READ: &str = "corrupt_value_read";
+/// A sweep left a page of index entries unchecked, because a value was corrupt. Field: `entries`.
+pub const INDEX_PAGE_SKIPPED: &str = "index_page_skipped";
 /// A step of a transaction or a snapshot was sent to a shard.
 pub const TRANSACTION_STEP_SENT: &str = "transaction_step_sent";
 /// An empty replica was created. Field: `replica`.

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_runtime::Runtime;
 
+use crate::base::events;
 use crate::base::failure::Failure;
 use crate::indexing::Indexer;
 use crate::indexing::builder::COST_PER_KEY;
@@ -74,7 +75,11 @@ pub(super) async fn sweep<R: Runtime>(worker: &Worker<R>) -> Result<(), Failure>
     let count = page.items.len();
     let removal = remove_if_stale(worker, page.items).await;
     // A corrupt value must not stop the sweep. After any other failure, it repeats the page.
-    if removal.as_ref().err().is_none_or(|failure| failure.code == ErrorCode::Corruption) {
+    let is_corrupt = removal.as_ref().is_err_and(|failure| failure.code == ErrorCode::Corruption);
+    if is_corrupt {
+        tracing::warn!(name: events::INDEX_PAGE_SKIPPED, entries = count, "cannot check a page of index entries");
+    }
+    if removal.is_ok() || is_corrupt {
         worker.with_cleaning(|_, cleaning| cleaning.sweep_from = Some(page.next.unwrap_or(range.end)))?;
     }
     let removal = removal?;

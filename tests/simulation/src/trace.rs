@@ -26,6 +26,7 @@ struct Counts {
     conflicts: u64,
     handoffs: u64,
     corruptions: u64,
+    unchecked_index_entries: u64,
     /// How often each replica was opened empty: a second time it would have forgotten.
     opened: BTreeMap<u64, u32>,
     dropped: u64,
@@ -54,6 +55,11 @@ impl Heard {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The index entries that sweeps have skipped because of corrupt values.
+    pub(crate) fn unchecked_index_entries(&self) -> u64 {
+        self.lock().unchecked_index_entries
+    }
+
     pub(crate) fn story(&self) -> Story {
         let counts = self.lock();
         Story {
@@ -79,6 +85,7 @@ impl Counts {
             events::LOG_TRUNCATED => self.conflicts += 1,
             events::LOGS_ADDED => self.handoffs += 1,
             events::CORRUPT_VALUE_READ => self.corruptions += 1,
+            events::INDEX_PAGE_SKIPPED => self.unchecked_index_entries += fields.entries,
             events::REPLICA_CREATED => *self.opened.entry(fields.replica).or_default() += 1,
             events::REPLICA_DELETED => self.dropped += 1,
             events::REMOVAL_MISSED => self.told_removed += 1,
@@ -93,6 +100,7 @@ struct Fields {
     shard: u64,
     term: u64,
     replica: u64,
+    entries: u64,
 }
 
 impl Visit for Fields {
@@ -101,6 +109,7 @@ impl Visit for Fields {
             "shard" => self.shard = value,
             "term" => self.term = value,
             "replica" => self.replica = value,
+            "entries" => self.entries = value,
             _ => {}
         }
     }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::routing::shard_of;
 use krita_tests::expiry::keys::Tolerance;
 
 use super::model::{self, Document, Selection};
@@ -17,6 +18,24 @@ pub(super) struct History {
     last_id: Cell<u64>,
     writes: RefCell<BTreeMap<Bytes, Vec<Write>>>,
     reads: RefCell<Vec<Read>>,
+    freezes: RefCell<Vec<Freeze>>,
+}
+
+/// A request for a snapshot, which locks all documents against writes until each shard has applied its end.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Freeze {
+    pub(super) sent: Duration,
+    /// [`Duration::MAX`] if the request failed.
+    pub(super) granted: Duration,
+}
+
+/// Which keys are always on the same shard.
+#[derive(Clone, Copy)]
+pub(super) enum Layout {
+    /// Those in the same one of so many slices.
+    Slices(u32),
+    /// A shard can end between any two keys.
+    DividedSlices,
 }
 
 /// A write to one key that may have been applied.
@@ -52,7 +71,7 @@ pub(super) struct Read {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Source {
     Current,
-    /// It may have a key after its deadline, because it does not wait for an older lock.
+    /// It does not wait for an older freeze, and no key expires under a freeze from before its deadline.
     Snapshot,
 }
 
@@ -85,11 +104,15 @@ impl History {
         self.reads.borrow_mut().push(read);
     }
 
+    pub(super) fn record_freeze(&self, freeze: Freeze) {
+        self.freezes.borrow_mut().push(freeze);
+    }
+
     /// Returns how many keys the queries had to return, which shows that the check was not vacuous.
-    pub(super) fn check(&self, tolerance: Tolerance) -> Result<u64, String> {
+    pub(super) fn check(&self, tolerance: Tolerance, layout: Layout) -> Result<u64, String> {
         self.check_versions()?;
         let check = |read: &Read| {
-            self.check_read(read, tolerance).map_err(|problem| format!("{problem}\nin {read:?}"))
+            self.check_read(read, tolerance, layout).map_err(|problem| format!("{problem}\nin {read:?}"))
         };
         self.reads.borrow().iter().map(check).sum()
     }
@@ -109,13 +132,17 @@ impl History {
         Ok(())
     }
 
-    fn check_read(&self, read: &Read, tolerance: Tolerance) -> Result<u64, String> {
+    fn check_read(&self, read: &Read, tolerance: Tolerance, layout: Layout) -> Result<u64, String> {
         let (selection, writes) = (&read.selection, self.writes.borrow());
         read.check_order()?;
         let (mut count_min, mut count_max) = (0, 0);
         for key in model::keys().filter(|key| key.starts_with(selection.prefix.as_bytes())) {
             let writes = writes.get(&key).map_or(&[][..], Vec::as_slice);
-            let states = read.possible_states(writes, tolerance);
+            let may_be_frozen = |document, deadline| {
+                self.may_be_frozen(&key, layout, deadline, read.began)
+                    && !self.is_seen_expired(&key, document, deadline, read.began)
+            };
+            let states = read.possible_states(writes, tolerance, may_be_frozen);
             let terms: Vec<Option<u64>> =
                 states.iter().map(|state| state.and_then(|document| selection.term(document))).collect();
             // A key whose term changes can appear twice or not at all.
@@ -140,6 +167,41 @@ impl History {
             return Err(format!("the query found {count} keys, but {count_min} to {count_max} matched"));
         }
         Ok(count_min)
+    }
+
+    /// Whether a freeze from before `deadline` may still lock the key at `now`. A put waits for such a freeze, so a
+    /// later put to the same shard proves that it has ended.
+    fn may_be_frozen(&self, key: &Bytes, layout: Layout, deadline: Duration, now: Duration) -> bool {
+        let writes = self.writes.borrow();
+        let last_put_sent = writes
+            .iter()
+            .filter(|(other, _)| layout.are_together(key, other))
+            .flat_map(|(_, writes)| writes)
+            .filter(|write| write.effect.document().is_some() && write.acknowledged < now)
+            .map(|write| write.sent)
+            .max();
+        self.freezes.borrow().iter().any(|freeze| {
+            freeze.sent <= deadline && last_put_sent.is_none_or(|sent| sent <= freeze.granted.min(deadline))
+        })
+    }
+
+    /// Whether a query between `deadline` and `now` would have returned the document, and so waited for its locks.
+    fn is_seen_expired(&self, key: &Bytes, document: Document, deadline: Duration, now: Duration) -> bool {
+        self.reads.borrow().iter().any(|read| {
+            read.source == Source::Current
+                && (deadline < read.began && read.ended < now)
+                && key.starts_with(read.selection.prefix.as_bytes())
+                && read.selection.term(document).is_some()
+        })
+    }
+}
+
+impl Layout {
+    fn are_together(self, key: &[u8], other: &[u8]) -> bool {
+        match self {
+            Self::Slices(count) => shard_of(key, count) == shard_of(other, count),
+            Self::DividedSlices => key == other,
+        }
     }
 }
 
@@ -178,7 +240,13 @@ impl Read {
     }
 
     /// The states that a key with these writes may have had during the read. `None` is absent. Never empty.
-    fn possible_states(&self, writes: &[Write], tolerance: Tolerance) -> Vec<Option<Document>> {
+    /// `may_be_frozen` says whether a freeze may have kept a document beyond this deadline.
+    fn possible_states(
+        &self,
+        writes: &[Write],
+        tolerance: Tolerance,
+        may_be_frozen: impl Fn(Document, Duration) -> bool,
+    ) -> Vec<Option<Document>> {
         let last_sent =
             writes.iter().filter(|write| write.acknowledged < self.began).map(|write| write.sent).max();
         let is_possible = |write: &&Write| {
@@ -190,7 +258,9 @@ impl Read {
                 Effect::Put(document) => states.push(Some(document)),
                 Effect::PutExpiring(document, ttl) => {
                     let latest = write.acknowledged.saturating_add(ttl).saturating_add(tolerance.late);
-                    if self.began <= latest || self.source == Source::Snapshot {
+                    if self.began <= latest
+                        || self.source == Source::Snapshot && may_be_frozen(document, latest)
+                    {
                         states.push(Some(document));
                     }
                     if self.ended >= (write.sent + ttl).saturating_sub(tolerance.early) {
@@ -202,5 +272,63 @@ impl Read {
             }
         }
         states
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::EXPIRING_PREFIX;
+
+    const EXACT: Tolerance = Tolerance { early: Duration::ZERO, late: Duration::ZERO };
+
+    fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    fn document(id: u64) -> Document {
+        Document::parse(format!("{{\"id\":{id}}}").as_bytes()).expect("it is a document")
+    }
+
+    fn write(history: &History, key: Bytes, sent_ms: u64, effect: Effect) {
+        let write = Write { effect, sent: ms(sent_ms), acknowledged: ms(sent_ms + 10), version: None };
+        history.record_write(key, write);
+    }
+
+    fn read(history: &History, source: Source, began_ms: u64, count: u64) {
+        let mut selection = Selection::all(None);
+        selection.prefix = EXPIRING_PREFIX;
+        let (began, ended) = (ms(began_ms), ms(began_ms + 10));
+        history.record_read(Read { selection, began, ended, found: Found::Count(count), source });
+    }
+
+    /// A key expires by 110 ms, and a snapshot still has it at 500 ms.
+    fn late_snapshot(freeze_sent_ms: u64) -> History {
+        let history = History::default();
+        write(&history, model::key(EXPIRING_PREFIX, 0), 0, Effect::PutExpiring(document(1), ms(100)));
+        history.record_freeze(Freeze { sent: ms(freeze_sent_ms), granted: ms(freeze_sent_ms + 10) });
+        read(&history, Source::Snapshot, 500, 1);
+        history
+    }
+
+    #[test]
+    fn a_snapshot_has_an_expired_key_only_under_an_older_freeze() {
+        assert!(late_snapshot(50).check(EXACT, Layout::Slices(1)).is_ok());
+        assert!(late_snapshot(120).check(EXACT, Layout::Slices(1)).is_err());
+    }
+
+    #[test]
+    fn a_put_to_the_same_shard_proves_that_the_freeze_has_ended() {
+        let history = late_snapshot(50);
+        write(&history, model::key(model::TEMPORARY_PREFIX, 0), 70, Effect::Put(document(2)));
+        assert!(history.check(EXACT, Layout::Slices(1)).is_err());
+        assert!(history.check(EXACT, Layout::DividedSlices).is_ok());
+    }
+
+    #[test]
+    fn a_key_that_a_query_saw_expired_is_in_no_later_snapshot() {
+        let history = late_snapshot(50);
+        read(&history, Source::Current, 200, 0);
+        assert!(history.check(EXACT, Layout::DividedSlices).is_err());
     }
 }

@@ -13,6 +13,7 @@ use super::readers::read_pages;
 use crate::scenario::client::{Client, put, wrap};
 use crate::scenario::{Phase, operator};
 use crate::sharding::owning_shards;
+use crate::trace::Heard;
 
 const BULK_PREFIX: &str = "bulk/";
 
@@ -66,7 +67,7 @@ pub(super) async fn work(mut client: Client) {
 pub(super) async fn build_and_verify(mut client: Client) {
     for index in INDEXES {
         // An index that is built only now has no stale entries, so it shows nothing about cleaning.
-        let mut is_old = index.prefix != BULK_PREFIX && !client.world.has_bad_disk;
+        let mut is_old = index.prefix != BULK_PREFIX;
         loop {
             match find(&mut client, index).await {
                 Some(Some(info)) if info.ready => break,
@@ -84,17 +85,15 @@ pub(super) async fn build_and_verify(mut client: Client) {
     }
 }
 
-/// Waits until no index has a stale entry.
-pub(super) async fn await_clean(mut client: Client) {
-    // A sweep skips a page whose values it cannot read, so that page's stale entries may stay.
-    if client.world.has_bad_disk {
-        return;
-    }
+/// Waits until no index has a stale entry, except on the pages that a sweep skipped because a value was corrupt.
+pub(super) async fn await_clean(events: Heard, mut client: Client) {
     for index in INDEXES {
-        while stale_entries(&mut client, index).await != Some(0) {
+        let is_clean = |stale: u64| stale <= events.unchecked_index_entries();
+        while !stale_entries(&mut client, index).await.is_some_and(is_clean) {
             client.pause(500, 600).await;
         }
     }
+    client.add("index entries skipped as corrupt", events.unchecked_index_entries());
 }
 
 impl Index {

@@ -19,7 +19,7 @@ use std::rc::Rc;
 use crate::scenario::{Harness, Phase, Running};
 use crate::trace::{self, Heard};
 use crate::{Counts, RECOVERS_WITHIN};
-use history::History;
+use history::{History, Layout};
 use patchers::Patchers;
 
 /// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
@@ -36,7 +36,10 @@ pub(crate) fn run_on(mut harness: Harness) -> Result<Counts, String> {
     if run_phases(&mut harness, &history, &patchers).is_continue() {
         harness.check_cluster();
     }
-    let checked = history.check(harness.expiry_tolerance()).and_then(|required| {
+    let divides_slices = harness.run.resharder.as_ref().is_some_and(|it| it.divides_slices());
+    let layout =
+        if divides_slices { Layout::DividedSlices } else { Layout::Slices(harness.world.shard_count) };
+    let checked = history.check(harness.expiry_tolerance(), layout).and_then(|required| {
         harness.world.counts.borrow_mut().add("keys that a query had to return", required);
         patchers.check()
     });
@@ -68,7 +71,7 @@ fn run_phases(harness: &mut Harness, history: &Rc<History>, patchers: &Rc<Patche
     // The indexes are verified by shard number, which must not change meanwhile.
     harness.run.finish_resharding();
     harness.require("an index does not become ready", |(), client| indexes::build_and_verify(client), ())?;
-    harness.require("stale index entries remain", |(), client| indexes::await_clean(client), ())?;
+    harness.require("stale index entries remain", indexes::await_clean, harness.run.heard.clone())?;
     harness.require("the documents cannot be queried", readers::read_final_state, history.clone())?;
     harness.require("the patched document cannot be read", Patchers::read_final_state, patchers.clone())
 }

@@ -3,6 +3,7 @@
 //! On a snapshot, they compare the query with an index, the query without one, its count, and a filtered scan.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::keys::{prefix_end, successor};
@@ -12,7 +13,7 @@ use kritaclient::core::message::{Request, Response};
 use kritaclient::core::query::Pager;
 use kritaclient::{Direction, Error, Query, Record};
 
-use super::history::{Found, History, Item, Read, Source};
+use super::history::{Found, Freeze, History, Item, Read, Source};
 use super::model::{Document, Field, PREFIX, Selection};
 use crate::scenario::Phase;
 use crate::scenario::client::Client;
@@ -98,10 +99,12 @@ async fn compare_on_snapshot(history: &History, client: &mut Client, selection: 
     let (shard, began) = (any_shard(client), client.now());
     let (start, end) = (Bytes::from(PREFIX), prefix_end(PREFIX.as_bytes()));
     let request = Request::Moment(v1::Moment { shard, start, end, ..v1::Moment::default() });
-    let Response::Moment(snapshot) = client.read(shard, request).await.ok()? else {
+    let (response, ended) = (client.read(shard, request).await, client.now());
+    history
+        .record_freeze(Freeze { sent: began, granted: if response.is_ok() { ended } else { Duration::MAX } });
+    let Response::Moment(snapshot) = response.ok()? else {
         panic!("unexpected response to a snapshot request");
     };
-    let ended = client.now();
     // Meanwhile keys expire, entries are cleaned, and indexes are built and dropped.
     if client.random().chance(0.3) {
         client.pause(0, 1_500).await;
