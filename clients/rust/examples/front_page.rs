@@ -28,7 +28,7 @@ pub(crate) async fn front_page(options: Options) -> Result<()> {
         other => panic!("the condition cannot hold: {other:?}"),
     }
 
-    // Atomic per shard; each operation has a result of its own.
+    // A plain batch is not atomic: each operation has its own result. Use a transaction for atomicity.
     for outcome in client.batch(vec![Operation::put("test1", "1"), Operation::put("test2", "2")]).await {
         outcome?;
     }

@@ -125,7 +125,7 @@ Examples:
     /// Wait until a key exists or changes, and print its value.
     #[command(after_help = WAIT_HELP)]
     Wait(WaitArguments),
-    /// Run many operations with one round trip per slice. Atomic per slice, or across all shards with --atomic.
+    /// Run many operations from a file. Some can fail while others are applied, unless you pass --atomic.
     #[command(after_help = "\
 Write one JSON object per line. A JSON array also works, as does a CSV or TSV table with these column names. Each key \
 may appear only once. A put or delete may have a condition:

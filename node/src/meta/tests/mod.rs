@@ -1,6 +1,7 @@
 //! Tests of the meta group's state: what they share.
 
 mod jobs;
+mod manual;
 mod members;
 mod properties;
 mod released_strings;

@@ -424,8 +424,8 @@ const BATCH: Operation = Operation {
     id: "batch",
     summary: "Run a batch or a transaction",
     description: "Runs several operations and returns one result for each. With atomic: true, the batch is a \
-                  transaction across all shards. Otherwise only operations on the same shard are atomic, and each \
-                  shard succeeds or fails independently.",
+                  transaction across all shards. Otherwise it is not atomic: some operations can fail while \
+                  others are applied.",
     access: Access::Token,
     parameters: &[CONSISTENCY, SNAPSHOT, TIMEOUT, IDEMPOTENCY_KEY, REQUEST_ID],
     body: &[Content::json::<BatchBody>()],
