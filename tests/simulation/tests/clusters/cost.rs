@@ -5,9 +5,11 @@
 //! valgrind (Debian's package of that name) it says `SKIP`.
 
 use std::collections::BTreeMap;
+use std::process::Command;
 
 use krita_simulation::cost;
 use krita_tests::callgrind;
+use krita_tests::process::run;
 use krita_tests::stage::{Stage, Work};
 
 /// How many functions that allocate are named.
@@ -20,11 +22,14 @@ struct Bound {
     allocations_max: f64,
 }
 
-/// Measured with Rust 1.95: 226,383, 87,322, 15,384, 15,334, 486,912, 186,662 and 92,829 instructions; 65.6, 25.5,
+/// The start of `rustc --version`, and the architecture, for which the bounds hold.
+const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
+
+/// Measured: 226,383, 87,322, 15,384, 15,334, 486,912, 186,662 and 92,829 instructions; 65.6, 25.5,
 /// 2.2, 2.2, 191.8, 49.9 and 18.0 allocations.
 /// Instruction counts differ slightly between machines, so their bounds have at least 3 % of headroom; those of
 /// allocations have half an allocation. Another seed may give 3 % more for a put and 6 % for a get, and one or two
-/// allocations, and another compiler may need other bounds.
+/// allocations.
 const BOUNDS: [Bound; 7] = [
     Bound {
         stage: Stage { work: Work::Put, clients: 1, calls_each: 100 },
@@ -132,7 +137,16 @@ fn instructions_and_allocations_are_within_bounds() {
             exceeded.push(name);
         }
     }
+    if !exceeded.is_empty() && !is_measured_toolchain() {
+        return println!("SKIP: {exceeded:?} exceed bounds that were measured with {MEASURED_WITH:?}");
+    }
     assert!(exceeded.is_empty(), "out of bounds: {exceeded:?}");
+}
+
+#[allow(clippy::disallowed_methods, reason = "it runs the compiler")]
+fn is_measured_toolchain() -> bool {
+    let version = run(Command::new("rustc").arg("--version"), &[]).expect(0).text();
+    version.starts_with(MEASURED_WITH.0) && std::env::consts::ARCH == MEASURED_WITH.1
 }
 
 fn most(counts: &BTreeMap<String, u64>) -> Vec<(&String, &u64)> {
