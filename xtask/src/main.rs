@@ -16,6 +16,7 @@ mod nextest;
 mod package;
 mod planted;
 mod production;
+mod quick;
 mod servers;
 mod simulate;
 mod steps;

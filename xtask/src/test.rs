@@ -7,7 +7,7 @@ use clap::Args;
 
 use crate::nextest::{self, Test};
 use crate::steps::{Steps, cargo};
-use crate::{changed, long};
+use crate::{changed, long, quick};
 
 /// How many of the slowest tests are named.
 const SLOWEST: usize = 10;
@@ -25,6 +25,9 @@ pub(crate) struct Options {
     /// Test only the crates affected by uncommitted changes (or else by the last commit), without cluster tests.
     #[arg(long)]
     changed: bool,
+    /// Run only the unit tests, some simulator seeds and a real three-node cluster, without the lints.
+    #[arg(long, conflicts_with_all = ["changed", "long"])]
+    quick: bool,
 }
 
 /// Runs all steps and prints a summary; true if all is well. Where the environment says `CI=true`, a test that
@@ -33,8 +36,13 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
     let in_ci = std::env::var("CI").is_ok_and(|value| value == "true");
     let mut steps = Steps::default();
     steps.run("format", &mut cargo(root, &["fmt", "--all", "--check"]));
-    let mut tests =
-        if options.changed { changed::run(root, &mut steps) } else { everything(root, &mut steps) };
+    let mut tests = if options.changed {
+        changed::run(root, &mut steps)
+    } else if options.quick {
+        quick::run(root, &mut steps)
+    } else {
+        everything(root, &mut steps)
+    };
     if options.long {
         long::run(root, &mut steps, options.minutes);
     }
