@@ -1,19 +1,23 @@
-//! Asks git which commit this is. Without git, or in a source archive, the version stands alone.
+//! Reads the commit from git. Without git, or in a source archive, the version is only the release number.
 
 use std::process::Command;
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    let version = env!("CARGO_PKG_VERSION");
-    let version = commit().map_or_else(|| version.to_owned(), |commit| format!("{version} ({commit})"));
+    let release = env!("CARGO_PKG_VERSION");
+    let (version, semver) = match commit().as_deref().and_then(|commit| commit.split_once(' ')) {
+        Some((hash, date)) => (format!("{release} ({hash} {date})"), format!("{release}+{hash}")),
+        None => (release.to_owned(), release.to_owned()),
+    };
     println!("cargo::rustc-env=KRITA_VERSION={version}");
+    println!("cargo::rustc-env=KRITA_SEMVER={semver}");
 }
 
-/// The commit, and its day.
+/// The abbreviated hash and the date of the commit.
 fn commit() -> Option<String> {
-    // An archive may have been unpacked in a repository of something else, which does not know this file.
+    // An archive may have been unpacked inside another repository, which does not track this file.
     git(&["ls-files", "--error-unmatch", "build.rs"])?;
-    // Git writes a line there whenever another commit is checked out or made.
+    // Git appends to this log on every commit and checkout.
     println!("cargo::rerun-if-changed={}", git(&["rev-parse", "--git-path", "logs/HEAD"])?);
     git(&["log", "-1", "--abbrev=10", "--format=%h %cs"])
 }

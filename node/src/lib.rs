@@ -90,7 +90,7 @@ pub use base::addresses::Addresses;
 pub use base::descriptors::Descriptors;
 pub use base::failure::NodeFailure;
 pub use base::{audit, auth};
-pub use config::input::{Certificates, ConsoleFiles, NodeInput, Reload, StopSignal};
+pub use config::input::{Build, Certificates, ConsoleFiles, NodeInput, Reload, StopSignal};
 pub use context::messages::CoreMessage;
 pub use krita_engine::bytes_for_new_logs;
 pub use node::{Claimed, claim_directory, run_core, run_first_core};

@@ -9,10 +9,11 @@ use krita_server::arguments::{InitCommand, InitNode};
 static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator::Allocator;
 
 fn main() -> ExitCode {
+    let build = krita_server::Build { version: krita_version::SEMVER, console: krita_console::FILES };
     let arguments: InitCommand = krita_cli::start::parse(krita_version::VERSION);
     let result = match &arguments.node {
         None => krita_server::init::run(&arguments.init),
-        Some(InitNode::Node(node)) => krita_server::node::run(node, krita_console::FILES),
+        Some(InitNode::Node(node)) => krita_server::node::run(node, build),
     };
     krita_server::finish("init", result)
 }

@@ -9,8 +9,9 @@ static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator
 
 #[cfg(target_os = "linux")]
 fn main() -> ExitCode {
+    let build = krita_server::Build { version: krita_version::SEMVER, console: krita_console::FILES };
     // A wrong usage ends here, with exit code 2.
-    krita_server::kritad(&krita_cli::start::parse(krita_version::VERSION), krita_console::FILES)
+    krita_server::kritad(&krita_cli::start::parse(krita_version::VERSION), build)
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -42,7 +42,7 @@ use arguments::{Arguments, Command};
 use clap::CommandFactory;
 use krita_cli::documents;
 use krita_cli::output::{Output, Printer, Style};
-use krita_node::ConsoleFiles;
+pub use krita_node::Build;
 
 /// Why a command ends without success, for people: what is wrong, and what to do.
 #[derive(Debug)]
@@ -64,11 +64,11 @@ impl std::fmt::Display for Failure {
 impl std::error::Error for Failure {}
 
 /// Does what `kritad` was told.
-pub fn kritad(arguments: &Arguments, console: ConsoleFiles) -> ExitCode {
+pub fn kritad(arguments: &Arguments, build: Build) -> ExitCode {
     let result = match &arguments.command {
         None if arguments.node.check => files::check(&arguments.node),
-        None => node::run(&arguments.node, console),
-        Some(Command::Node(node)) => node::run(node, console),
+        None => node::run(&arguments.node, build),
+        Some(Command::Node(node)) => node::run(node, build),
         Some(Command::Demo(demo)) if demo.temporary => {
             return temporary::run(demo).unwrap_or_else(|failure| finish("kritad", Err(failure)));
         }

@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use krita_node::config::Config;
 use krita_node::{
-    Addresses, ConsoleFiles, CoreMessage, NodeInput, Reload, StopSignal, claim_directory, run_core,
-    run_first_core,
+    Addresses, Build, CoreMessage, NodeInput, Reload, StopSignal, claim_directory, run_core, run_first_core,
 };
 use krita_runtime::glommio::{
     GlommioHandoff, GlommioMesh, GlommioRuntime, NodeOptions, Preflight, Signal, Signals, preflight, signals,
@@ -35,7 +34,7 @@ const STOP_MAX: Duration = Duration::from_secs(9);
 ///
 /// # Errors
 /// It cannot start. A node that fails later ends the process at once.
-pub fn run(arguments: &NodeArguments, console: ConsoleFiles) -> Result<(), Failure> {
+pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     let loaded = load_config(arguments)?;
     let config = loaded.config;
     let verified = VerifiedSet::load(&config, certificates::now())?;
@@ -51,7 +50,7 @@ pub fn run(arguments: &NodeArguments, console: ConsoleFiles) -> Result<(), Failu
     verified.iter().for_each(VerifiedSet::log_defects);
     let options = NodeOptions { cores: cores(&config), ..NodeOptions::default() };
     let machine = preflight(&options).map_err(|error| Failure::new(error.to_string()))?;
-    announce(&config, &options, &machine);
+    announce(build, &config, &options, &machine);
     let random = || {
         getrandom::u64().map_err(|error| {
             Failure::new(format!("cannot get random numbers from the operating system: {error}"))
@@ -69,8 +68,7 @@ pub fn run(arguments: &NodeArguments, console: ConsoleFiles) -> Result<(), Failu
     let (data_directory, outcome) = (config.data_directory.clone(), stop.clone());
     let hint = hint(arguments.config.as_deref(), &config);
     let descriptors = krita_node::Descriptors::new(machine.open_files);
-    let input =
-        NodeInput { config, certificates, boot_id, stop, hint, audit, addresses, descriptors, console };
+    let input = NodeInput { config, certificates, boot_id, stop, hint, audit, addresses, descriptors, build };
     let input = Arc::new(input);
     let written = pid_file.clone();
     let handle = start(options, move |runtime, mesh| {
@@ -115,9 +113,9 @@ fn hint(file: Option<&Path>, config: &Config) -> String {
         .map_or_else(String::new, |folder| format!("{client} --profile {} put hello world", shown(folder)))
 }
 
-fn announce(config: &Config, options: &NodeOptions, machine: &Preflight) {
+fn announce(build: Build, config: &Config, options: &NodeOptions, machine: &Preflight) {
     tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
+        version = build.version,
         cluster = config.cluster_name,
         node = config.node_id,
         address = %config.bind_address,

@@ -119,7 +119,7 @@ impl<R: Runtime> GossipService<R> {
                 address: config.advertised_address.clone(),
                 zone: config.zone.clone(),
                 capacity: u64::from(config.capacity),
-                software_version: env!("CARGO_PKG_VERSION").to_owned(),
+                software_version: self.node.input().build.version.to_owned(),
                 feature_version: config.feature_version_max,
                 boot_id: self.node.input().boot_id,
             },

@@ -181,7 +181,7 @@ impl<R: Runtime> Scraper<R> {
         let uptime = self.runtime.now().since(self.node.started_at());
         sample.add(Id::Cores, &[], u64::from(self.cores));
         sample.add_fraction(Id::Uptime, &[], uptime.as_secs_f64());
-        sample.add(Id::BuildInfo, &[env!("CARGO_PKG_VERSION")], 1);
+        sample.add(Id::BuildInfo, &[self.node.input().build.version], 1);
         sample.add_fraction(Id::ProcessStart, &[], self.node.started_wall().0 as f64 / 1e3);
     }
 

@@ -172,7 +172,7 @@ impl<R: Runtime> StatusReporter<R> {
             state: self.replicas.status().state.clone(),
             cores: u32::from(self.cores),
             uptime_ms: now.since(self.node.started_at()).as_millis() as u64,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: self.node.input().build.version.to_owned(),
             old_clients: self.meta.old_clients().list(),
             old_connections: self.meta.old_clients().count(),
             condition: Some(v1::NodeCondition {

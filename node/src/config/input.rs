@@ -27,6 +27,15 @@ pub struct NodeInput {
     pub addresses: Addresses,
     /// The process's file descriptors.
     pub descriptors: Descriptors,
+    /// What the program contributes.
+    pub build: Build,
+}
+
+/// The parts of a node that come from the program, so that a new commit does not recompile the libraries.
+#[derive(Clone, Copy, Debug)]
+pub struct Build {
+    /// The release and, if it is known, the commit: `0.2.0+3be08e4f2a`.
+    pub version: &'static str,
     /// What the node serves below `/ui`.
     pub console: ConsoleFiles,
 }

@@ -292,6 +292,9 @@ fn input(settings: &str) -> NodeInput {
         audit: Default::default(),
         addresses: Default::default(),
         descriptors: Default::default(),
-        console: &[("index.html", b"<!doctype html>"), ("lib/api.js", b"export {};")],
+        build: crate::Build {
+            version: "1.2.3+0123456789",
+            console: &[("index.html", b"<!doctype html>"), ("lib/api.js", b"export {};")],
+        },
     }
 }

@@ -87,7 +87,7 @@ impl<R: Runtime> Gateway<R> {
             memory: handles.memory.clone(),
             listers,
             scan_shares: ScanShares::default(),
-            console: Console::new(handles.node.input().console, handles.running.clone()),
+            console: Console::new(handles.node.input().build.console, handles.running.clone()),
             cors: Cors::new(handles.running.clone()),
             probes: Rc::new(Probes::new(handles.runtime.clone())),
             backend: Box::new(backend.clone()),

@@ -40,7 +40,8 @@ pub fn start(
         audit: AuditLog::default(),
         addresses: Addresses::default(),
         descriptors: krita_node::Descriptors::default(),
-        console: &[],
+        // A fixed version, because gossip carries it and a release must not change what a seed does.
+        build: krita_node::Build { version: "0.1.0", console: &[] },
     });
     let (world, gave_up): (_, Rc<dyn Fn(CoreId, String)>) = (simulation.clone(), Rc::new(gave_up));
     let main = move |runtime: SimRuntime, mesh: SimMesh<CoreMessage<SimHandoff>>| {

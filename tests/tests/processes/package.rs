@@ -6,7 +6,7 @@
 
 use std::process::Command;
 
-use krita_tests::process::{TestDirectory, command_path, run};
+use krita_tests::process::{Cluster, TestDirectory, command_path, run};
 use krita_tests::source::root;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -90,6 +90,16 @@ fn programs_say_version_and_commit() {
             run(Command::new("git").args(["cat-file", "-e", &known]).current_dir(root()), b"").expect(0);
         }
     }
+}
+
+#[test]
+fn a_node_reports_the_release_and_commit_of_its_program() {
+    let text = run(Command::new(command_path("kritad")).arg("--version"), b"").expect(0).text();
+    let commit = text.split_once('(').and_then(|(_, rest)| rest.split(' ').next());
+    let expected = commit.map_or_else(|| VERSION.to_owned(), |commit| format!("{VERSION}+{commit}"));
+    let listed = Cluster::start_empty(1, 1, 1).control(1, &["node", "list", "-o", "json"]).expect(0).text();
+    let node: serde_json::Value = serde_json::from_str(&listed).expect("it is JSON");
+    assert_eq!(node["version"], expected);
 }
 
 #[test]

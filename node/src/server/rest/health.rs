@@ -23,8 +23,10 @@ pub(crate) fn live<R: Runtime>(
     let mut body = Health { healthy: true, ..Health::default() };
     if call.query.switch("verbose")? {
         let uptime = gateway.runtime().now().since(gateway.node().started_at());
-        body.process =
-            Some(Process { version: env!("CARGO_PKG_VERSION"), uptime_ms: uptime.as_millis() as u64 });
+        body.process = Some(Process {
+            version: gateway.node().input().build.version,
+            uptime_ms: uptime.as_millis() as u64,
+        });
     }
     Ok(respond(&body))
 }
