@@ -1,11 +1,12 @@
-//! How closely a member follows, measured in rounds, which tell a leader when a learner may become a voter.
+//! Measures a member's replication lag in rounds, so that the leader can decide when to promote a learner.
 //!
-//! A voter that lacks much of the log does harm: it counts in every quorum and helps none. So a learner is first
-//! filled in rounds (Ongaro's thesis, section 4.2.1). Each round brings it everything that the log held when the
-//! round began; what comes meanwhile is left to the next one. Rounds become shorter if the member is faster than the
-//! log grows. Once a round took no longer than an election timeout, the change may cause a pause no longer than an
-//! election. Unlike in the thesis, the number of rounds is not limited, as nobody waits for them: a proposal is
-//! refused until the learner is close enough, and whoever proposes decides when to give up.
+//! A voter that lacks much of the log reduces availability: it enlarges the quorum but cannot acknowledge new entries.
+//! So a learner first catches up in rounds (Ongaro's thesis, section 4.2.1). Each round replicates the entries that the
+//! log had when the round began. Rounds get shorter if the member is faster than the log grows. Once a round takes at
+//! most an election timeout, the promotion can stall the group no longer than an election would.
+//!
+//! Unlike in the thesis, the number of rounds is unlimited, because no request waits for them: the leader rejects the
+//! promotion until the learner has caught up, and the caller decides when to stop retrying.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::types::{Index, Time};
 #[derive(Clone, Debug)]
 pub(crate) struct CatchUp {
     rounds: u64,
-    /// The present round: up to where it goes, and when it began.
+    /// The current round's target index and start time.
     round: Option<(Index, Time)>,
     /// How long the last complete round took.
     took: Option<Duration>,
@@ -26,7 +27,7 @@ impl CatchUp {
         CatchUp { rounds: 0, round: Some((last, now)), took: None }
     }
 
-    /// Notes that the member holds everything up to `matched`, of a log that ends at `last`.
+    /// Records that the member has matched up to `matched`, while the leader's log ends at `last`.
     pub(crate) fn observe(&mut self, matched: Index, last: Index, now: Time) {
         if let Some((target, started)) = self.round
             && matched >= target
@@ -38,17 +39,17 @@ impl CatchUp {
         if self.round.is_none() && matched < last {
             self.round = Some((last, now));
         } else if self.round.is_none() {
-            // The next round would have nothing to bring, and so would take no time.
+            // The next round would be empty, and so take no time.
             self.took = Some(Duration::ZERO);
         }
     }
 
-    /// Starts again, since earlier observations no longer hold.
+    /// Discards the earlier measurements, which are no longer valid.
     pub(crate) fn start_over(&mut self, last: Index, now: Time) {
         *self = CatchUp { rounds: self.rounds, ..CatchUp::new(last, now) };
     }
 
-    /// Whether the last round took no longer than `limit`, and neither has the present one so far.
+    /// Whether the last round, and the current one so far, each took at most `limit`.
     pub(crate) fn is_close(&self, now: Time, limit: Duration) -> bool {
         self.took.is_some_and(|took| took <= limit)
             && self.round.is_none_or(|(_, started)| now.since(started) <= limit)
@@ -66,7 +67,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_nanos(10);
 
     #[test]
-    fn a_member_is_close_after_a_short_round() {
+    fn member_is_caught_up_after_short_round() {
         let mut rounds = CatchUp::new(Index(100), Time(0));
         rounds.observe(Index(60), Index(120), Time(20));
         assert!(!rounds.is_close(Time(20), LIMIT));

@@ -8,8 +8,8 @@ use crate::membership::Membership;
 use crate::suspect::Suspicion;
 use crate::types::{HardState, Index, Position, ReplicaId, TermRun};
 
-/// The times by which a replica goes. [`Raft::set_timing`](crate::Raft::set_timing) changes them while it runs; each is
-/// explained at the field of the same name in [`Config`].
+/// The timing settings, which [`Raft::set_timing`](crate::Raft::set_timing) changes at runtime. [`Config`] documents
+/// each field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "explained in Config")]
 pub struct Timing {
@@ -25,51 +25,51 @@ pub struct Timing {
 pub struct Config {
     /// This replica.
     pub id: ReplicaId,
-    /// T: a follower campaigns after a silence of between T and 2 T, chosen at random each time, and keeps its
-    /// promise to a leader for T after it last heard from it.
+    /// T: a follower campaigns after a random time between T and 2 T without a message from its leader. Its promise to
+    /// a leader lasts for T after the leader's last message.
     pub election_timeout: Duration,
     /// How often a leader sends heartbeats when there is nothing else to send. At most half of `election_timeout`.
     pub heartbeat_interval: Duration,
-    /// How long a leader may answer reads alone after a quorum has answered a round, counted from when the round was
-    /// *sent*. `None` turns leases off: every read asks a quorum. Needs `check_quorum`.
+    /// How long a leader may serve reads locally after a quorum has acknowledged a round, counted from when the round
+    /// was *sent*. `None` disables leases, so every read contacts a quorum. Requires `check_quorum`.
     ///
     /// Invariant: `lease + clock_drift_max < election_timeout`.
     pub lease: Option<Duration>,
     /// By how much two nodes' clocks may drift apart within one `election_timeout`.
     pub clock_drift_max: Duration,
-    /// Most bytes of entries in one append; one entry is always allowed.
+    /// Maximum bytes of entries in one append; one entry is always allowed.
     pub append_bytes_max: usize,
-    /// Most appends on their way to one follower.
+    /// Maximum appends in flight to one follower.
     pub inflight_messages_max: usize,
-    /// Most bytes of entries on their way to one follower.
+    /// Maximum bytes of entries in flight to one follower.
     pub inflight_bytes_max: usize,
-    /// Bytes of applied entries kept in memory for followers that are slightly behind. Each group keeps this much and
-    /// goes through it all the time, so a large value does not fit into the processors' caches.
+    /// Bytes of applied entries kept in memory for followers that are slightly behind. Every group constantly cycles
+    /// through this much memory, so a large value overflows the CPU caches.
     pub applied_cache_bytes_max: usize,
     /// Bytes of durable entries kept in memory until they are applied. Entries that are not durable yet are always
     /// kept; they are limited by `proposals_pending_bytes_max` on a leader, and by the leader's in-flight window on a
     /// follower.
     pub entry_cache_bytes_max: usize,
-    /// Most proposed entries that are not committed yet.
+    /// Maximum number of uncommitted proposals.
     pub proposals_pending_max: usize,
-    /// Most bytes of proposed entries that are not committed yet; one entry is always allowed.
+    /// Maximum bytes of uncommitted proposals; one entry is always allowed.
     pub proposals_pending_bytes_max: usize,
-    /// Most reads that are not answered yet.
+    /// Maximum number of pending reads.
     pub reads_pending_max: usize,
     /// The commit index is written together with entries once it has moved by this many.
     pub commit_record_interval: u64,
-    /// An idle group falls silent after this long. `None`: never.
+    /// An idle group quiesces after this long. `None`: never.
     pub quiesce_after: Option<Duration>,
-    /// A leader whose own log writes take longer than this to become durable hands over, or steps down.
+    /// If a leader's own log write takes longer than this, it transfers leadership or steps down.
     pub write_stall_max: Duration,
-    /// Ask before campaigning, so that a replica that was cut off does not disturb the others when it returns.
+    /// Run a pre-vote before campaigning, so that a partitioned replica does not disrupt the group when it returns.
     pub pre_vote: bool,
-    /// A leader that has not heard from a quorum for `election_timeout` steps down.
+    /// A leader steps down if no quorum has responded within `election_timeout`.
     pub check_quorum: bool,
     /// Seed of the election jitter. It is mixed with `id`, so replicas may share it.
     pub jitter_seed: u64,
-    /// Identifies this life of the replica: a random number, chosen at every start. It separates what a replica says
-    /// now from what it said before it lost its memory, so no two lives may share it.
+    /// The boot ID: a random number, chosen at every start. It distinguishes the replica's current messages from those
+    /// sent before a data loss, so it must never repeat.
     pub boot: u64,
 }
 
@@ -100,14 +100,14 @@ impl Config {
         }
     }
 
-    /// The same settings with other times.
+    /// Returns these settings with `timing` replaced.
     #[must_use]
     pub fn with_timing(self, timing: Timing) -> Self {
         let Timing { election_timeout, heartbeat_interval, lease, clock_drift_max } = timing;
         Config { election_timeout, heartbeat_interval, lease, clock_drift_max, ..self }
     }
 
-    /// The longest silence after which each follower campaigns: 2 T.
+    /// The longest time that a follower waits for its leader before it campaigns: 2 T.
     pub fn election_timeout_max(&self) -> Duration {
         self.election_timeout * 2
     }
@@ -160,12 +160,12 @@ pub struct Restored {
     pub last: Index,
     /// The last entry that the state machine has applied; `log_start.index <= applied <= last`.
     pub applied: Index,
-    /// The longest `election_timeout` by which an earlier life of this replica may have gone. A leader's lease may rely
-    /// on it, so votes are refused, including its own, for this long and at least for one maximum election timeout.
+    /// The longest `election_timeout` that this replica may have used before this start. A leader's lease may rely on
+    /// it, so the replica grants no vote, even to itself, for this long and at least for one maximum election timeout.
     /// `None` only if it has certainly never run before.
     pub promised_before: Option<Duration>,
-    /// Set if this replica may have forgotten something that it acknowledged, or a vote: the driver found its storage
-    /// damaged, now or in an earlier life, and no [`Change::Whole`](crate::Change::Whole) has come since.
+    /// Set if this replica may have lost an acknowledged entry or a vote: the driver has found corruption, at this
+    /// start or earlier, and no [`Change::Whole`](crate::Change::Whole) has been reported since.
     pub suspect: Option<Suspicion>,
 }
 
@@ -202,9 +202,9 @@ pub enum ConfigError {
     LeaseWithoutCheckQuorum,
     /// A replica is both learner and voter, there are members but no voters, or there are too many members.
     Configuration,
-    /// The restored state contradicts itself.
+    /// The restored state is inconsistent.
     Restored {
-        /// What does not fit.
+        /// The violated condition.
         problem: &'static str,
     },
 }

@@ -1,31 +1,30 @@
 //! The members of a group, and what a quorum of them is.
 //!
 //! A joint configuration has two sets of voters, and a quorum needs a majority of each: for votes, commits, confirmed
-//! reads and leases alike (Ongaro and Ousterhout 2014, section 6). Everything that counts replicas uses this file, so
-//! that no place can forget the second majority.
+//! reads and leases alike (Ongaro and Ousterhout 2014, section 6). All quorum calculations use this file, so that none
+//! can omit the second majority.
 
 use std::collections::BTreeSet;
 
 use crate::types::ReplicaId;
 
-/// Most voters in one half of a configuration.
+/// Maximum number of voters in one half of a configuration.
 pub const VOTERS_MAX: usize = 31;
-/// Most learners.
+/// Maximum number of learners.
 pub const LEARNERS_MAX: usize = 4096;
 
 /// The members of a group.
 ///
 /// Invariants: no member is in both `learners` and `voters`; `voters` is empty only if all sets are, which means that
-/// nothing is known. A replica that is to join a group starts like that; the entry that makes it a member tells it
-/// who the others are.
+/// the members are unknown. A joining replica starts that way, and learns the members from the entry that adds it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
-    /// Those who vote and count; in a joint configuration, the incoming half.
+    /// The voters; in a joint configuration, the incoming half.
     pub voters: BTreeSet<ReplicaId>,
     /// The outgoing half of a joint configuration; empty otherwise.
     pub voters_outgoing: BTreeSet<ReplicaId>,
-    /// Those who receive the log but neither vote nor count; in a joint configuration, those of the incoming half. A
-    /// learner that is also in the outgoing half votes until the joint phase ends, and is demoted then.
+    /// Replicas that receive the log but neither vote nor count towards quorums. A learner that is also in the outgoing
+    /// half votes until the joint phase ends, and is demoted then.
     pub learners: BTreeSet<ReplicaId>,
 }
 
@@ -139,7 +138,7 @@ impl Configuration {
         self.all_voters().chain(self.learners.iter().copied()).collect()
     }
 
-    /// Whether those for whom `holds` is true are a quorum.
+    /// Whether the voters for which `holds` is true form a quorum.
     pub fn is_quorum(&self, mut holds: impl FnMut(ReplicaId) -> bool) -> bool {
         self.quorum_value(|id| u8::from(holds(id))) == 1
     }
@@ -181,13 +180,13 @@ fn majority_value<T: Ord + Copy>(
 ) -> T {
     let mut rest = voters.iter();
     let first = value_of(*rest.next().expect("a group has at least one voter"));
-    // Sorted in descending order, and kept on the stack: this runs for each answer to each append.
+    // Sorted in descending order, and kept on the stack: this runs for every append response.
     let mut values = [first; VOTERS_MAX];
     for (count, id) in (1..).zip(rest) {
         let value = value_of(*id);
-        let place = values[..count].partition_point(|greater| *greater >= value);
-        values.copy_within(place..count, place + 1);
-        values[place] = value;
+        let slot = values[..count].partition_point(|greater| *greater >= value);
+        values.copy_within(slot..count, slot + 1);
+        values[slot] = value;
     }
     // With k = majority, the k-th highest value has been reached by that many voters.
     values[voters.len() / 2]
@@ -236,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_survives_its_bytes_and_nothing_else_is_one() {
+    fn encoding_round_trips_and_rejects_invalid_bytes() {
         let joint = Configuration {
             voters: ids(&[1, 1 << 40]),
             voters_outgoing: ids(&[1, 7]),
@@ -247,14 +246,14 @@ mod tests {
         for length in 0..bytes.len() {
             assert_eq!(Configuration::decode(&bytes[..length]), None, "cut at {length}");
         }
-        assert_eq!(Configuration::decode(&[0; 6]), None, "an entry names voters");
+        assert_eq!(Configuration::decode(&[0; 6]), None, "an entry must have voters");
         let one = |id: u64| id.to_le_bytes().to_vec();
         let descending = [vec![2, 0], one(2), one(1), vec![0; 4]].concat();
         assert_eq!(Configuration::decode(&descending), None, "ids ascend");
         let both = [vec![1, 0], one(2), vec![0, 0], vec![1, 0], one(2)].concat();
-        assert_eq!(Configuration::decode(&both), None, "a learner is no voter");
-        let crowd: Vec<u8> = (1..=40_u64).flat_map(u64::to_le_bytes).collect();
-        assert_eq!(Configuration::decode(&[vec![40, 0], crowd, vec![0; 4]].concat()), None, "too many");
+        assert_eq!(Configuration::decode(&both), None, "a learner cannot be a voter");
+        let many: Vec<u8> = (1..=40_u64).flat_map(u64::to_le_bytes).collect();
+        assert_eq!(Configuration::decode(&[vec![40, 0], many, vec![0; 4]].concat()), None, "too many");
     }
 
     #[test]

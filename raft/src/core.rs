@@ -1,4 +1,4 @@
-//! What a replica has in every role: log, term, vote, promises, and the outbox from which the next Ready is made.
+//! The state that all roles share: log, term, vote, promises, and the outbox for the next Ready.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,7 +17,7 @@ use crate::types::{
 /// Records that were handed out and may not be durable yet.
 struct Outstanding {
     number: ReadyNumber,
-    /// Once these records are durable, the log is durable up to here. Lowered if a truncation overtakes them.
+    /// Once these records are durable, the log is durable up to here. A truncation lowers it.
     through: Index,
     term: Term,
     vote: Option<ReplicaId>,
@@ -64,24 +64,23 @@ pub(crate) struct Core<P> {
     /// Changed only together with the log.
     memberships: Memberships,
     pub(crate) log: Log<P>,
-    /// The latest time that the driver gave.
+    /// The latest time that the driver has passed in.
     pub(crate) now: Time,
-    /// When this replica last heard from a leader. Outlives changes of term, since it stands for a promise to that
+    /// When the last message from a leader arrived. Survives term changes, because it represents a promise to that
     /// leader.
     pub(crate) heard_at: Option<Time>,
-    /// This replica has just started and refuses votes until then.
+    /// This replica refuses votes until then, to honor promises from before a restart or a timing change.
     pub(crate) votes_refused_until: Time,
     /// Set while a snapshot is being installed: nothing may be appended to the log.
     pub(crate) installing: Option<Position>,
-    /// Set while this replica may have forgotten what it acknowledged.
+    /// Set while this replica may have lost acknowledged data.
     pub(crate) suspect: Option<Suspect>,
     /// How often this replica has become suspect since it started.
     pub(crate) suspicions: u64,
-    /// The greatest [`Marks::doubts`] heard from the leader of this term.
-    pub(crate) doubts_heard: u64,
-    /// For each member that this leader suspects or has suspected, what to tell it: [`Marks::doubts`] and
-    /// [`Marks::heal`].
-    pub(crate) told: BTreeMap<ReplicaId, (u64, Option<Heal>)>,
+    /// The greatest [`Marks::doubts`] received from the leader of this term.
+    pub(crate) doubts_received: u64,
+    /// The [`Marks::doubts`] and [`Marks::heal`] to send to each member that this leader suspects or has suspected.
+    pub(crate) suspect_marks: BTreeMap<ReplicaId, (u64, Option<Heal>)>,
     random: Random,
     term: Term,
     vote: Option<ReplicaId>,
@@ -119,8 +118,8 @@ impl<P: Payload> Core<P> {
             installing: None,
             suspect: None,
             suspicions: 0,
-            doubts_heard: 0,
-            told: BTreeMap::new(),
+            doubts_received: 0,
+            suspect_marks: BTreeMap::new(),
             outbox: Outbox::default(),
             outstanding: VecDeque::new(),
             number: ReadyNumber(0),
@@ -135,12 +134,12 @@ impl<P: Payload> Core<P> {
         self.term
     }
 
-    /// The configuration in force: the newest in the log.
+    /// The configuration in effect: the newest in the log.
     pub(crate) fn configuration(&self) -> &Configuration {
         &self.memberships.current().configuration
     }
 
-    /// The configuration in force, and its entry.
+    /// The configuration in effect, and its entry.
     pub(crate) fn membership(&self) -> &Membership {
         self.memberships.current()
     }
@@ -164,17 +163,17 @@ impl<P: Payload> Core<P> {
         self.vote
     }
 
-    /// Time never goes back, even if a caller's time does.
+    /// Advances the time. An earlier `now` is ignored.
     pub(crate) fn set_now(&mut self, now: Time) {
         self.now = self.now.max(now);
     }
 
-    /// Enters a new term, in which it has not voted yet.
+    /// Enters a new term and clears the vote.
     pub(crate) fn set_term(&mut self, term: Term) {
-        assert!(term > self.term, "the term goes back from {} to {term}", self.term);
+        assert!(term > self.term, "the term must increase, but went from {} to {term}", self.term);
         self.term = term;
         self.vote = None;
-        self.doubts_heard = 0;
+        self.doubts_received = 0;
         if let Some(suspect) = &mut self.suspect {
             suspect.enter_term();
         }
@@ -182,7 +181,7 @@ impl<P: Payload> Core<P> {
 
     /// Votes in the current term, which is possible once.
     pub(crate) fn set_vote(&mut self, candidate: ReplicaId) {
-        assert!(self.vote.is_none_or(|vote| vote == candidate), "a vote is given once in a term");
+        assert!(self.vote.is_none_or(|vote| vote == candidate), "a replica votes at most once per term");
         self.vote = Some(candidate);
     }
 
@@ -200,24 +199,23 @@ impl<P: Payload> Core<P> {
         Position { index: self.log.last(), term: self.log.last_term() }
     }
 
-    /// A moment between one and two election timeouts from now.
+    /// A random time between one and two election timeouts from now.
     pub(crate) fn next_election(&mut self) -> Time {
         let timeout = self.config.election_timeout;
         self.now.after(timeout).after(self.random.below(timeout))
     }
 
-    /// When a candidate tries again after it met another one in its term: after between a quarter and three quarters
-    /// of an election timeout. Each has voted for itself, and the first to try again wins the next term. A candidate
-    /// whose log is behind the other's does not hurry: it cannot win, and its new terms would only disturb the
-    /// other's attempt.
+    /// When a candidate retries after a split vote: in a quarter to three quarters of an election timeout. Each
+    /// candidate has voted for itself, and the first to retry wins the next term. A candidate whose log is behind must
+    /// not retry early: it cannot win, and its new terms would disrupt the other's election.
     pub(crate) fn next_attempt(&mut self) -> Time {
         let timeout = self.config.election_timeout;
         self.now.after(timeout / 4).after(self.random.below(timeout / 2))
     }
 
-    /// A moment within one election timeout from `moment`.
-    pub(crate) fn soon_after(&mut self, moment: Time) -> Time {
-        moment.after(self.random.below(self.config.election_timeout))
+    /// A random time within one election timeout after `start`.
+    pub(crate) fn soon_after(&mut self, start: Time) -> Time {
+        start.after(self.random.below(self.config.election_timeout))
     }
 
     /// Whether a leader may rely on this replica's promise.
@@ -226,14 +224,13 @@ impl<P: Payload> Core<P> {
             || self.heard_at.is_some_and(|heard_at| self.now < heard_at.after(self.config.election_timeout))
     }
 
-    /// Whether this replica's own writes hang.
+    /// Whether this replica's oldest write has been in flight for `write_stall_max`.
     pub(crate) fn write_stalled(&self) -> bool {
         let stalled = |write: &Outstanding| self.now >= write.handed_at.after(self.config.write_stall_max);
         self.outstanding.front().is_some_and(stalled)
     }
 
-    /// Appends to the log. If the entry is a configuration, it is in force from here on; the caller has checked that
-    /// it is valid.
+    /// Appends to the log. A configuration entry takes effect immediately; the caller must have validated it.
     pub(crate) fn append(&mut self, entry: Entry<P>) {
         if entry.kind == EntryKind::Configuration {
             let configuration = Configuration::decode(entry.payload.as_bytes());
@@ -244,8 +241,7 @@ impl<P: Payload> Core<P> {
         self.log.append(entry);
     }
 
-    /// Removes the log's tail. Parts of it that are still on their way to disk no longer count, and configurations in
-    /// it are no longer in force.
+    /// Removes the log's tail. Writes in flight no longer make it durable, and its configurations are reverted.
     pub(crate) fn truncate(&mut self, after: Index) {
         self.log.truncate(after);
         self.clip_outstanding(after);
@@ -270,7 +266,7 @@ impl<P: Payload> Core<P> {
         if self.memberships.reset(membership) {
             self.membership_changed();
         }
-        // An older state may only replace a suspect's damaged one.
+        // These indexes can decrease here, but only when a snapshot replaces a suspect's corrupt state.
         self.handed_apply_through = position.index;
         self.handed_hard_state.commit = self.handed_hard_state.commit.min(position.index);
         if let Some(suspect) = &mut self.suspect {
@@ -308,10 +304,10 @@ impl<P: Payload> Core<P> {
         self.outbox.messages_after.push(message);
     }
 
-    /// Answers a request for a vote, with the life of the candidate that asked.
-    pub(crate) fn answer_vote(&mut self, to: ReplicaId, granted: bool, life: u64) {
+    /// Responds to a vote request, echoing the candidate's boot ID.
+    pub(crate) fn send_vote_reply(&mut self, to: ReplicaId, granted: bool, boot: u64) {
         let mut message = self.message(to, self.term, Body::VoteReply { granted });
-        message.marks.life = life;
+        message.marks.life = boot;
         if granted {
             self.outbox.messages_after.push(message);
         } else {
@@ -319,7 +315,7 @@ impl<P: Payload> Core<P> {
         }
     }
 
-    pub(crate) fn answer_read(&mut self, outcome: ReadOutcome) {
+    pub(crate) fn complete_read(&mut self, outcome: ReadOutcome) {
         self.outbox.reads.push(outcome);
     }
 
@@ -331,8 +327,8 @@ impl<P: Payload> Core<P> {
         self.outbox.snapshots.push(SnapshotNeeded { to });
     }
 
-    /// Withdraws the requests for snapshots: there is nothing good here to send.
-    pub(crate) fn forget_snapshots(&mut self) {
+    /// Cancels the pending snapshot requests, because this replica's state cannot be trusted.
+    pub(crate) fn cancel_snapshots(&mut self) {
         self.outbox.snapshots.clear();
     }
 
@@ -345,7 +341,7 @@ impl<P: Payload> Core<P> {
     fn take_hard_state(&mut self, has_entries: bool) -> Option<HardState> {
         let handed = self.handed_hard_state;
         let current = HardState { term: self.term, vote: self.vote, commit: self.log.commit() };
-        assert!(current.term >= handed.term && current.commit >= handed.commit, "the hard state goes back");
+        assert!(current.term >= handed.term && current.commit >= handed.commit, "the hard state regressed");
         let voted = (current.term, current.vote) != (handed.term, handed.vote);
         let moved = current.commit.0 - handed.commit.0 >= self.config.commit_record_interval;
         if voted || (has_entries && moved) {
@@ -359,7 +355,7 @@ impl<P: Payload> Core<P> {
     pub(crate) fn take_ready(&mut self) -> Option<Ready<P>> {
         let has_entries = self.log.has_unhanded();
         let hard_state = self.take_hard_state(has_entries);
-        // Apply nothing more to a damaged state.
+        // Apply nothing more to a corrupt state.
         let apply_through =
             if self.needs_snapshot() { self.handed_apply_through } else { self.log.apply_through() };
         let applies = apply_through > self.handed_apply_through;

@@ -1,9 +1,8 @@
-//! Elections: asking for votes, and voting.
+//! Elections: campaigning and voting.
 //!
-//! A voter that has heard from a leader supports nobody else for an election timeout, whatever messages arrive,
-//! because that leader may hold a lease that relies on it. The promise forbids its own campaigns too, and outlives
-//! changes of term. The only exception is an election that the leader asked for itself, after it gave up its lease
-//! for the term.
+//! After a message from a leader, a voter supports no other candidate for an election timeout, because that leader's
+//! lease may rely on it. This promise also forbids its own campaigns, and survives term changes. The only exception is
+//! a leadership transfer, before which the leader forfeits its lease for the term.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +14,10 @@ use crate::ready::Change;
 use crate::types::{Payload, Position, ReplicaId, Term};
 
 impl<P: Payload> Raft<P> {
-    /// The election timer has run out.
+    /// Handles the expiry of the election timer.
     pub(crate) fn election_due(&mut self) {
         if self.core.suspect.is_some() {
-            return self.knock();
+            return self.announce_suspicion();
         }
         let core = &mut self.core;
         // Do not campaign while this replica could not lead: it is not a voter, its log is being replaced, or its
@@ -55,8 +54,8 @@ impl<P: Payload> Raft<P> {
         self.count_votes();
     }
 
-    /// Enters a new term and asks for votes. The requests are sent only once term and vote are durable, and its own
-    /// vote counts only then.
+    /// Enters a new term and requests votes. The requests are sent, and the candidate's own vote counts, only once the
+    /// term and vote are durable.
     pub(crate) fn become_candidate(&mut self, transfer: bool) {
         self.leave_role(None);
         let core = &mut self.core;
@@ -87,20 +86,20 @@ impl<P: Payload> Raft<P> {
         self.leave_role(Some(self.core.id()));
         let core = &mut self.core;
         assert!(core.suspect.is_none(), "a suspect does not lead");
-        core.told.clear();
+        core.suspect_marks.clear();
         core.change(Change::BecameLeader { term: core.term() });
         self.role = Role::Leader(Box::new(Leader::new(core)));
         self.core.log.check();
     }
 
-    /// Reports what ends with the current role. `leader` is the known leader from now on.
+    /// Reports the changes that result from leaving the current role. `leader` is the known leader from now on.
     fn leave_role(&mut self, leader: Option<ReplicaId>) {
         let known = self.leader();
         let core = &mut self.core;
         match &mut self.role {
             Role::Leader(leading) => {
                 leading.fail_reads(core);
-                core.told.clear();
+                core.suspect_marks.clear();
                 core.change(Change::LostLeadership { term: self.led_term });
             }
             Role::Follower(_) | Role::Candidate(_) => {}
@@ -135,10 +134,10 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Handles the answer to a request for a vote. It counts only for the life that asked: an earlier life may have
-    /// campaigned in the same term with another log, and forgotten it.
-    pub(crate) fn vote_reply(&mut self, from: ReplicaId, granted: bool, is_real: bool, life: u64) {
-        if is_real && life != self.core.config.boot {
+    /// Handles a vote response. It counts only if it echoes the current boot ID: before a data loss, this replica may
+    /// have campaigned in the same term with another log.
+    pub(crate) fn vote_reply(&mut self, from: ReplicaId, granted: bool, is_real: bool, boot: u64) {
+        if is_real && boot != self.core.config.boot {
             return;
         }
         if let Role::Candidate(candidate) = &mut self.role
@@ -149,9 +148,9 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Answers a candidate that asks whether it could win. Changes nothing here.
+    /// Responds to a pre-vote request, without changing the term or the vote.
     pub(crate) fn pre_vote(&mut self, from: ReplicaId, term: Term, last: Position) {
-        self.hear_candidate(from);
+        self.wake_for_candidate(from);
         let core = &mut self.core;
         // Do not refuse even while a snapshot is being received: its sender may be the leader that died.
         let may_lead = core.log.is_behind_or_equal(last);
@@ -168,25 +167,25 @@ impl<P: Payload> Raft<P> {
         if transfer {
             return false;
         }
-        self.hear_candidate(from);
-        // A leader always hears from itself.
+        self.wake_for_candidate(from);
+        // A leader is always bound by its promise to itself.
         self.core.is_promised() || matches!(self.role, Role::Leader(_))
     }
 
-    /// Answers a request for a vote in the current term, made by `from` in its life `life`.
-    pub(crate) fn vote(&mut self, from: ReplicaId, last: Position, life: u64) {
+    /// Responds to a vote request of the current term. `boot` is the candidate's boot ID.
+    pub(crate) fn vote(&mut self, from: ReplicaId, last: Position, boot: u64) {
         let core = &mut self.core;
         let free = core.suspect.is_none() && core.vote().is_none_or(|vote| vote == from);
         let is_following = matches!(&self.role, Role::Follower(follower) if follower.leader.is_none());
         if free && is_following && core.log.is_behind_or_equal(last) {
             core.set_vote(from);
-            core.answer_vote(from, true, life);
+            core.send_vote_reply(from, true, boot);
             let election_due = core.next_election();
             if let Role::Follower(follower) = &mut self.role {
                 follower.election_due = election_due;
             }
         } else {
-            core.answer_vote(from, false, life);
+            core.send_vote_reply(from, false, boot);
             let may_win = (last.term, last.index) <= (core.log.last_term(), core.log.last());
             if let Role::Candidate(candidate) = &mut self.role
                 && candidate.is_real

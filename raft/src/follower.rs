@@ -1,4 +1,4 @@
-//! The follower: what it accepts from its leader, and how it falls silent together with it.
+//! The follower: handles appends, heartbeats, leadership transfers and quiesce requests from the leader.
 
 use crate::configuration::Configuration;
 use crate::message::{AppendAnswer, Body};
@@ -34,8 +34,8 @@ impl<P: Payload> Append<P> {
 }
 
 impl<P: Payload> Raft<P> {
-    /// Notes a message from the leader of the current term. Returns false if the sender cannot be the leader.
-    pub(crate) fn hear_leader(&mut self, from: ReplicaId, marks: &Marks) -> bool {
+    /// Records a message from the leader of the current term. Returns false if the sender cannot be the leader.
+    pub(crate) fn accept_leader(&mut self, from: ReplicaId, marks: &Marks) -> bool {
         match &self.role {
             // A term cannot have two leaders, so the sender is not what it claims to be.
             Role::Leader(_) => return false,
@@ -44,7 +44,7 @@ impl<P: Payload> Raft<P> {
             Role::Follower(_) | Role::Candidate(_) => self.become_follower(Some(from)),
         }
         self.core.heard_at = Some(self.core.now);
-        self.core.hear_marks(marks);
+        self.core.receive_marks(marks);
         let election_due = self.core.next_election();
         if let Role::Follower(follower) = &mut self.role {
             follower.election_due = election_due;
@@ -54,7 +54,7 @@ impl<P: Payload> Raft<P> {
     }
 
     pub(crate) fn append(&mut self, from: ReplicaId, append: Append<P>, marks: &Marks) {
-        if !append.is_well_formed(self.core.term()) || !self.hear_leader(from, marks) {
+        if !append.is_well_formed(self.core.term()) || !self.accept_leader(from, marks) {
             return;
         }
         let core = &mut self.core;
@@ -63,7 +63,7 @@ impl<P: Payload> Raft<P> {
         }
         let round = append.round;
         if core.needs_snapshot() {
-            // The mark on the answer asks for a snapshot.
+            // The suspect mark on the response requests a snapshot.
             core.send(from, Body::HeartbeatReply { round });
             return;
         }
@@ -76,7 +76,7 @@ impl<P: Payload> Raft<P> {
         let round = append.round;
         let previous = append.previous;
         if previous.index < core.log.commit() {
-            // This is outdated. Committed entries are equal everywhere, so they can be acknowledged at once.
+            // A stale append. Committed entries are equal on all replicas, so acknowledge up to the commit index.
             let matched = core.log.commit();
             core.matches_leader(matched);
             core.send_after(from, Body::AppendReply { round, answer: AppendAnswer::Accepted { matched } });
@@ -109,13 +109,13 @@ impl<P: Payload> Raft<P> {
     }
 
     pub(crate) fn heartbeat(&mut self, from: ReplicaId, commit: Index, round: Round, marks: &Marks) {
-        if !self.hear_leader(from, marks) {
+        if !self.accept_leader(from, marks) {
             return;
         }
         let core = &mut self.core;
         if core.installing.is_none() {
-            // The leader never names more than this replica has acknowledged to it. A suspect may have forgotten
-            // that, and uses what it has acknowledged since.
+            // The leader caps `commit` at what this replica has acknowledged. A suspect may have lost that, so it also
+            // caps it at what it has matched since it became suspect.
             let known = core.suspect.as_ref().map_or(core.log.last(), |suspect| suspect.matched);
             core.log.set_commit(commit.min(known));
         }
@@ -132,14 +132,14 @@ impl<P: Payload> Raft<P> {
     }
 
     pub(crate) fn quiesce(&mut self, from: ReplicaId, last: Position, marks: &Marks) {
-        if !self.hear_leader(from, marks) {
+        if !self.accept_leader(from, marks) {
             return;
         }
         let core = &mut self.core;
         let able = core.installing.is_none() && core.suspect.is_none();
         let agreed = able && core.last_position() == last && core.log.durable() == last.index;
         if agreed {
-            // The leader asks for silence only when everything is committed.
+            // The leader quiesces only when everything is committed.
             core.log.set_commit(last.index);
             if let Role::Follower(follower) = &mut self.role {
                 follower.quiesced = true;
@@ -148,10 +148,10 @@ impl<P: Payload> Raft<P> {
         core.send(from, Body::QuiesceReply { agreed });
     }
 
-    /// Notes that somebody wants to campaign. If the group is silent, that is not the leader's fault: it gets time to
-    /// speak again before anyone here helps to replace it. A removed replica that does not know of its removal wakes
-    /// nobody, since it would do so for ever.
-    pub(crate) fn hear_candidate(&mut self, from: ReplicaId) {
+    /// Wakes a quiesced group when a candidate appears. The leader was not expected to send heartbeats, so it gets an
+    /// election timeout to resume them before this replica votes. A replica that has missed its own removal is ignored,
+    /// because it would wake the group indefinitely.
+    pub(crate) fn wake_for_candidate(&mut self, from: ReplicaId) {
         if !self.core.may_belong(from) {
             return;
         }
@@ -166,7 +166,7 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Starts the election timer of a follower in a silent group. Returns the leader if the group was silent.
+    /// Restarts the election timer of a quiesced follower. Returns the leader if the follower was quiesced.
     pub(crate) fn wake_follower(&mut self) -> Option<ReplicaId> {
         let Role::Follower(follower) = &mut self.role else { return None };
         if !std::mem::take(&mut follower.quiesced) {

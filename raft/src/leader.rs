@@ -1,4 +1,4 @@
-//! The leader: what it knows of the other members, what it sends them, what commits, and which reads it may answer.
+//! The leader: tracks and replicates to the other members, advances the commit index, and confirms reads.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -11,25 +11,25 @@ use crate::rounds::{Reads, Rounds};
 use crate::status::{FollowerStatus, ReplicationMode};
 use crate::types::{Entry, EntryKind, Index, Payload, ReadToken, ReplicaId, Round, Term, Time};
 
-/// What a message may have at most that finds out where the logs agree.
+/// Maximum bytes of entries in a probe, the append that finds where two logs match.
 const PROBE_BYTES_MAX: usize = 4 << 10;
 
-/// Leadership is being handed over.
+/// A leadership transfer in progress.
 pub(crate) struct Transfer {
     pub(crate) to: ReplicaId,
     pub(crate) deadline: Time,
-    /// The target has been told to campaign.
-    pub(crate) told: bool,
+    /// `TimeoutNow` has been sent to the target.
+    pub(crate) timeout_now_sent: bool,
 }
 
-/// How far the leader has come on the way to silence.
-pub(crate) enum Silence {
+/// The leader's progress towards quiescing the group.
+pub(crate) enum Quiescence {
     /// The group is active.
     Awake,
-    /// The leader has asked all members; these have agreed.
-    Asked { agreed: BTreeSet<ReplicaId>, since: Time },
+    /// The leader has asked all members to quiesce; these have agreed.
+    Requested { agreed: BTreeSet<ReplicaId>, since: Time },
     /// All have agreed: there are no heartbeats and no lease.
-    Silent,
+    Quiesced,
 }
 
 /// Whether a leader stays leader.
@@ -52,12 +52,12 @@ pub(crate) struct Leader {
     pending: VecDeque<(Index, usize)>,
     pending_bytes: usize,
     pub(crate) transfer: Option<Transfer>,
-    /// A target was told to campaign in this term. That message may arrive at any time, and voters obey it whatever
-    /// they promised: so there is no lease for the rest of the term.
+    /// `TimeoutNow` was sent in this term. It may arrive at any time, and the resulting election overrides the voters'
+    /// promises, so there is no lease for the rest of the term.
     lease_forfeited: bool,
-    /// It has tried to hand over because it is about to leave the group.
-    pub(crate) gave_way: bool,
-    pub(crate) silence: Silence,
+    /// This leader is being removed or demoted, and has already tried to transfer leadership.
+    pub(crate) tried_transfer: bool,
+    pub(crate) quiescence: Quiescence,
     idle_since: Time,
     heartbeat_due: Time,
 }
@@ -75,12 +75,12 @@ impl Leader {
             pending_bytes: 0,
             transfer: None,
             lease_forfeited: false,
-            gave_way: false,
-            silence: Silence::Awake,
+            tried_transfer: false,
+            quiescence: Quiescence::Awake,
             idle_since: core.now,
             heartbeat_due: core.now.after(core.config.heartbeat_interval),
         };
-        leader.follow_members(core, next);
+        leader.track_members(core, next);
         leader.rounds.start(core.now);
         leader.append(core, EntryKind::TermStart, P::default());
         leader
@@ -130,17 +130,17 @@ impl Leader {
         let alone = core.configuration().is_sole_voter(core.id());
         let leased = self.lease_until(core).is_some_and(|until| core.now < until);
         if self.has_committed_in_term(core) && (alone || leased) {
-            core.answer_read(ReadOutcome::Done { token, index: core.log.commit() });
+            core.complete_read(ReadOutcome::Done { token, index: core.log.commit() });
         } else {
             self.reads.wait(token);
         }
         Ok(())
     }
 
-    /// The index at which a read by lease may be served; `None` if there is no lease, or anything to send or wait for
-    /// first.
+    /// The index at which a lease read may be served; `None` if there is no lease, the group is quiescing, or no entry
+    /// of this term is committed yet.
     pub(crate) fn read_by_lease<P: Payload>(&mut self, core: &Core<P>) -> Option<Index> {
-        let is_awake = matches!(self.silence, Silence::Awake);
+        let is_awake = matches!(self.quiescence, Quiescence::Awake);
         // A sole voter needs no confirmation.
         let is_alone = core.configuration().is_sole_voter(core.id());
         let leased = is_alone || self.lease_until(core).is_some_and(|until| core.now < until);
@@ -158,14 +158,14 @@ impl Leader {
 
     pub(crate) fn lease_until<P: Payload>(&self, core: &Core<P>) -> Option<Time> {
         let lease = core.config.lease?;
-        let silent = matches!(self.silence, Silence::Silent);
-        if silent || self.lease_forfeited || self.transfer.is_some() {
+        let is_quiesced = matches!(self.quiescence, Quiescence::Quiesced);
+        if is_quiesced || self.lease_forfeited || self.transfer.is_some() {
             return None;
         }
         self.rounds.lease_until(self.confirmed_round(core), lease)
     }
 
-    /// The newest round that a quorum has answered.
+    /// The newest round that a quorum has acknowledged.
     fn confirmed_round<P: Payload>(&self, core: &Core<P>) -> Round {
         let newest = self.rounds.newest();
         core.configuration().quorum_value(|id| {
@@ -184,32 +184,32 @@ impl Leader {
         if round > progress.acknowledged && round <= newest {
             progress.acknowledged = round;
             self.confirm(core);
-            self.confirm_doubts(core);
+            self.confirm_heal_index(core);
         }
     }
 
-    /// Answers the reads whose round a quorum has answered.
+    /// Completes the reads whose round a quorum has acknowledged.
     pub(crate) fn confirm<P: Payload>(&mut self, core: &mut Core<P>) {
         let confirmed = self.confirmed_round(core);
         self.rounds.forget_before(confirmed);
         for (token, index) in self.reads.confirmed(confirmed) {
-            core.answer_read(ReadOutcome::Done { token, index });
+            core.complete_read(ReadOutcome::Done { token, index });
         }
     }
 
     pub(crate) fn fail_reads<P: Payload>(&mut self, core: &mut Core<P>) {
         for token in self.reads.take_all() {
-            core.answer_read(ReadOutcome::Failed { token });
+            core.complete_read(ReadOutcome::Failed { token });
         }
     }
 
     // ---- time ----------------------------------------------------------------------------------------------
 
     pub(crate) fn next_tick(&self) -> Time {
-        match self.silence {
-            Silence::Silent => Time::NEVER,
-            Silence::Awake | Silence::Asked { .. } if self.progress.is_empty() => Time::NEVER,
-            Silence::Awake | Silence::Asked { .. } => self.heartbeat_due,
+        match self.quiescence {
+            Quiescence::Quiesced => Time::NEVER,
+            Quiescence::Awake | Quiescence::Requested { .. } if self.progress.is_empty() => Time::NEVER,
+            Quiescence::Awake | Quiescence::Requested { .. } => self.heartbeat_due,
         }
     }
 
@@ -221,18 +221,18 @@ impl Leader {
             self.woke_from_pause(core);
         }
         self.heartbeat_due = core.now.after(core.config.heartbeat_interval);
-        self.watch_members(core);
-        if core.config.check_quorum && !self.hears_quorum(core) {
+        self.update_members(core);
+        if core.config.check_quorum && !self.has_recent_quorum(core) {
             return Standing::StepsDown;
         }
         if self.check_transfer(core) == Standing::StepsDown {
             return Standing::StepsDown;
         }
-        if self.may_fall_silent(core) {
-            self.ask_for_silence(core);
+        if self.may_quiesce(core) {
+            self.request_quiescence(core);
         } else {
-            if matches!(self.silence, Silence::Asked { .. }) {
-                self.silence = Silence::Awake;
+            if matches!(self.quiescence, Quiescence::Requested { .. }) {
+                self.quiescence = Quiescence::Awake;
                 self.idle_since = core.now;
             }
             self.beat(core, true);
@@ -240,8 +240,8 @@ impl Leader {
         Standing::Leads
     }
 
-    /// The process was evidently stopped. The clock still tells the truth about the lease, but the others are not to
-    /// blame for the silence, and get an election timeout to be heard.
+    /// Recovers from a process pause. The followers could not be heard during it, so they get a new election timeout
+    /// before check-quorum fails. The clock kept running, so the pause has not extended the lease.
     fn woke_from_pause<P: Payload>(&mut self, core: &mut Core<P>) {
         self.rounds.void();
         for progress in self.progress.values_mut() {
@@ -249,7 +249,7 @@ impl Leader {
         }
     }
 
-    /// Others that were to answer within the old times are not to blame for having done so.
+    /// Restarts the check-quorum period, because the followers were responding according to the old timing.
     pub(crate) fn timing_changed<P: Payload>(&mut self, core: &Core<P>) {
         self.heartbeat_due = self.heartbeat_due.min(core.now.after(core.config.heartbeat_interval));
         for progress in self.progress.values_mut() {
@@ -257,7 +257,7 @@ impl Leader {
         }
     }
 
-    fn hears_quorum<P: Payload>(&self, core: &Core<P>) -> bool {
+    fn has_recent_quorum<P: Payload>(&self, core: &Core<P>) -> bool {
         core.configuration().is_quorum(|id| {
             id == core.id()
                 || self
@@ -283,23 +283,23 @@ impl Leader {
         self.confirm(core);
     }
 
-    /// Does what is due before a Ready is made: a round for the reads that came since the last one, and appends.
+    /// Sends what is due before a Ready is built: a round for new reads, and appends.
     pub(crate) fn flush<P: Payload>(&mut self, core: &mut Core<P>) {
         if self.reads.want_round() && self.has_committed_in_term(core) {
             self.beat(core, false);
         }
-        let mut behind = Bound::Unbounded;
-        while let Some(id) = self.next_due(core, behind) {
+        let mut after = Bound::Unbounded;
+        while let Some(id) = self.next_due(core, after) {
             self.replicate(core, id);
-            behind = Bound::Excluded(id);
+            after = Bound::Excluded(id);
         }
     }
 
     // ---- replication ---------------------------------------------------------------------------------------
 
-    /// The next member after `behind` to which an append may be sent now.
-    fn next_due<P: Payload>(&self, core: &Core<P>, behind: Bound<ReplicaId>) -> Option<ReplicaId> {
-        let mut others = self.progress.range((behind, Bound::Unbounded));
+    /// The next member after `after` to which an append may be sent now.
+    fn next_due<P: Payload>(&self, core: &Core<P>, after: Bound<ReplicaId>) -> Option<ReplicaId> {
+        let mut others = self.progress.range((after, Bound::Unbounded));
         others.find(|(_, progress)| progress.is_due(core.log.last(), &core.config)).map(|(id, _)| *id)
     }
 
@@ -322,7 +322,7 @@ impl Leader {
             return false;
         }
         let entries = match core.log.slice(next, core.config.append_bytes_max) {
-            // It goes out again with each heartbeat that is answered first: what is long comes once the logs agree.
+            // A probe is resent after every heartbeat response, so large entries wait until the logs match.
             Some(entries)
                 if progress.mode == ReplicationMode::Probe
                     && entries.iter().map(Entry::cost).sum::<usize>() > PROBE_BYTES_MAX =>
@@ -367,7 +367,7 @@ impl Leader {
             return;
         }
         let Some(entries) = entries else {
-            // It will be requested again after the follower's next answer.
+            // The load is retried after the follower's next response.
             let next = progress.matched.next();
             progress.probe(next);
             progress.waiting = true;
@@ -416,7 +416,7 @@ impl Leader {
                     return Standing::Leads;
                 }
                 let next = match progress.mode {
-                    // Something was lost on the way. What was acknowledged still holds.
+                    // An append was lost. Resume after the last acknowledged entry.
                     ReplicationMode::Pipeline => progress.matched.next(),
                     ReplicationMode::Probe | ReplicationMode::Snapshot => {
                         core.log.last_at_most(hint_index, hint_term).index.next().min(rejected_index)
@@ -443,8 +443,8 @@ impl Leader {
                 if core.log.term_of(progress.next.previous()).is_some() {
                     self.send_append(core, from, Vec::new());
                 } else {
-                    // The log no longer has even the next entry, so no append can ask. What was sent may still be
-                    // acknowledged before the next heartbeat is answered; if not, a snapshot is needed.
+                    // The log has been compacted past `next`, so an empty append is impossible. The entries in flight
+                    // may still be acknowledged before the next heartbeat response; if not, a snapshot is needed.
                     progress.probe(progress.matched.next());
                     progress.waiting = true;
                 }
@@ -460,23 +460,23 @@ impl Leader {
         if core.log.commit() == core.log.last() {
             return;
         }
-        let held = core.configuration().quorum_value(|id| {
+        let replicated = core.configuration().quorum_value(|id| {
             if id == core.id() {
                 core.log.durable()
             } else {
                 self.progress.get(&id).map_or(Index(0), Progress::matched_counted)
             }
         });
-        if held > core.log.commit() && core.log.term_of(held) == Some(core.term()) {
-            core.log.set_commit(held);
-            while self.pending.front().is_some_and(|(index, _)| *index <= held) {
+        if replicated > core.log.commit() && core.log.term_of(replicated) == Some(core.term()) {
+            core.log.set_commit(replicated);
+            while self.pending.front().is_some_and(|(index, _)| *index <= replicated) {
                 self.pending_bytes -= self.pending.pop_front().map_or(0, |(_, bytes)| bytes);
             }
-            self.confirm_doubts(core);
+            self.confirm_heal_index(core);
         }
     }
 
-    /// Messages on their way to `peer` may be lost.
+    /// Falls back to probing, because messages in flight to `peer` may be lost.
     pub(crate) fn peer_unreachable(&mut self, peer: ReplicaId) {
         if let Some(progress) = self.progress.get_mut(&peer)
             && progress.mode == ReplicationMode::Pipeline
@@ -486,8 +486,8 @@ impl Leader {
         }
     }
 
-    /// A snapshot was installed up to this index, or has failed. Either way, the follower is asked what it holds
-    /// before the next one is sent: it may have received this one although the answer was lost.
+    /// Handles the end of a snapshot transfer: installed up to an index, or failed. Either way, the leader probes
+    /// before it sends another, because the follower may have installed a snapshot whose response was lost.
     pub(crate) fn snapshot_done<P: Payload>(
         &mut self,
         core: &Core<P>,
@@ -503,7 +503,7 @@ impl Leader {
             if installed.is_some() {
                 progress.snapshot_round = newest;
             }
-            // If it failed, do not retry at once, but after the follower's next answer.
+            // After a failure, wait for the follower's next response before retrying.
             progress.waiting = installed.is_none();
         }
     }
@@ -513,12 +513,12 @@ impl Leader {
     pub(crate) fn transfer<P: Payload>(&mut self, core: &mut Core<P>, to: ReplicaId) -> Standing {
         self.wake(core);
         let deadline = core.now.after(core.config.election_timeout);
-        self.transfer = Some(Transfer { to, deadline, told: false });
+        self.transfer = Some(Transfer { to, deadline, timeout_now_sent: false });
         self.check_transfer(core)
     }
 
-    /// Tells the target to campaign once it holds the whole log, and gives up at the deadline. A leader whose own
-    /// writes hang starts a transfer by itself, and steps down if that does not work.
+    /// Sends `TimeoutNow` once the target has the whole log, and aborts the transfer at its deadline. A leader whose
+    /// own writes stall starts a transfer itself, and steps down if that fails.
     fn check_transfer<P: Payload>(&mut self, core: &mut Core<P>) -> Standing {
         let stalled = core.write_stalled();
         if self.transfer.as_ref().is_some_and(|transfer| core.now >= transfer.deadline) {
@@ -530,16 +530,16 @@ impl Leader {
         if stalled && self.transfer.is_none() {
             let Some(to) = self.best_successor(core) else { return Standing::StepsDown };
             let deadline = core.now.after(core.config.election_timeout);
-            self.transfer = Some(Transfer { to, deadline, told: false });
+            self.transfer = Some(Transfer { to, deadline, timeout_now_sent: false });
         }
         if let Some(transfer) = &mut self.transfer
-            && !transfer.told
+            && !transfer.timeout_now_sent
             && self
                 .progress
                 .get(&transfer.to)
                 .is_some_and(|target| target.matched_counted() == core.log.last())
         {
-            transfer.told = true;
+            transfer.timeout_now_sent = true;
             self.lease_forfeited = true;
             core.send(transfer.to, Body::TimeoutNow);
         }
@@ -556,22 +556,21 @@ impl Leader {
     /// The other voter that holds most of the log, and is neither suspect nor about to leave.
     pub(crate) fn best_successor<P: Payload>(&self, core: &Core<P>) -> Option<ReplicaId> {
         let able =
-            |id, progress: &Progress| core.configuration().voters.contains(id) && progress.doubted.is_none();
+            |id, progress: &Progress| core.configuration().voters.contains(id) && progress.suspect.is_none();
         let voters = self.progress.iter().filter(|(id, progress)| able(*id, progress));
         voters.max_by_key(|(_, progress)| (progress.matched, progress.heard_at)).map(|(id, _)| *id)
     }
 
-    // ---- silence -------------------------------------------------------------------------------------------
+    // ---- quiescence ----------------------------------------------------------------------------------------
 
-    /// Whether everything is replicated everywhere, committed and applied, and nobody has wanted anything for long
-    /// enough.
-    fn may_fall_silent<P: Payload>(&self, core: &Core<P>) -> bool {
+    /// Whether everything is replicated to all members, committed and applied, and the group has been idle long enough.
+    fn may_quiesce<P: Payload>(&self, core: &Core<P>) -> bool {
         let Some(quiesce_after) = core.config.quiesce_after else { return false };
         let last = core.log.last();
-        let long_enough = match &self.silence {
-            // The request was not answered for too long: speak again, and start over.
-            Silence::Asked { since, .. } => core.now < since.after(core.config.election_timeout),
-            Silence::Awake | Silence::Silent => core.now >= self.idle_since.after(quiesce_after),
+        let long_enough = match &self.quiescence {
+            // If the members do not all agree within an election timeout, resume heartbeats and start over.
+            Quiescence::Requested { since, .. } => core.now < since.after(core.config.election_timeout),
+            Quiescence::Awake | Quiescence::Quiesced => core.now >= self.idle_since.after(quiesce_after),
         };
         long_enough
             && self.transfer.is_none()
@@ -582,9 +581,9 @@ impl Leader {
             && self.progress.values().all(|progress| progress.matched_counted() == last)
     }
 
-    fn ask_for_silence<P: Payload>(&mut self, core: &mut Core<P>) {
-        if !matches!(self.silence, Silence::Asked { .. }) {
-            self.silence = Silence::Asked { agreed: BTreeSet::new(), since: core.now };
+    fn request_quiescence<P: Payload>(&mut self, core: &mut Core<P>) {
+        if !matches!(self.quiescence, Quiescence::Requested { .. }) {
+            self.quiescence = Quiescence::Requested { agreed: BTreeSet::new(), since: core.now };
         }
         let last = core.last_position();
         for id in self.progress.keys() {
@@ -595,33 +594,33 @@ impl Leader {
     pub(crate) fn quiesce_reply<P: Payload>(&mut self, core: &mut Core<P>, from: ReplicaId, agrees: bool) {
         let Some(progress) = self.progress.get_mut(&from) else { return };
         progress.heard_at = core.now;
-        let Silence::Asked { agreed, .. } = &mut self.silence else { return };
+        let Quiescence::Requested { agreed, .. } = &mut self.quiescence else { return };
         if !agrees {
             self.idle_since = core.now;
-            self.speak(core);
+            self.resume_heartbeats(core);
             return;
         }
         agreed.insert(from);
         if self.progress.keys().all(|id| agreed.contains(id)) {
-            self.silence = Silence::Silent;
+            self.quiescence = Quiescence::Quiesced;
             self.rounds.void();
         }
     }
 
-    /// Ends the silence, or the attempt to fall silent.
+    /// Resumes heartbeats if the group is quiesced or quiescing.
     pub(crate) fn wake<P: Payload>(&mut self, core: &mut Core<P>) {
-        match self.silence {
-            Silence::Awake => {}
-            Silence::Asked { .. } | Silence::Silent => {
+        match self.quiescence {
+            Quiescence::Awake => {}
+            Quiescence::Requested { .. } | Quiescence::Quiesced => {
                 self.idle_since = core.now;
-                self.speak(core);
+                self.resume_heartbeats(core);
             }
         }
     }
 
-    fn speak<P: Payload>(&mut self, core: &mut Core<P>) {
-        self.silence = Silence::Awake;
-        // Nobody was expected to speak in the meantime.
+    fn resume_heartbeats<P: Payload>(&mut self, core: &mut Core<P>) {
+        self.quiescence = Quiescence::Awake;
+        // The followers had no heartbeats to respond to in the meantime.
         for progress in self.progress.values_mut() {
             progress.heard_at = core.now;
         }
@@ -637,7 +636,7 @@ impl Leader {
             mode: progress.mode,
             inflight: progress.inflight(),
             heard_at: progress.heard_at,
-            suspect: progress.doubted.is_some(),
+            suspect: progress.suspect.is_some(),
             is_member: progress.departing.is_none(),
             is_caught_up: self.is_caught_up(core, progress),
             catch_up_rounds: progress.catch_up.rounds(),

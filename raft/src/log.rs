@@ -1,10 +1,10 @@
-//! What a replica keeps of its log in memory: the terms of all of it, and its newest entries.
+//! The in-memory part of a replica's log: the terms of all entries, and a window of the newest entries.
 //!
 //! ```text
 //!   start        window start           durable      handed      last
 //!     |               |                    |            |          |
 //!  ---+---------------+--------------------+------------+----------+
-//!  gone | on disk only | memory and disk   | on its way | not yet
+//!  gone | on disk only | memory and disk   | in flight  | not yet
 //!       |              |                   | to disk    | handed out
 //! ```
 //!
@@ -39,7 +39,7 @@ pub(crate) struct Log<P> {
     truncate_after: Option<Index>,
 }
 
-/// Where a log starts from.
+/// The state from which a log is built.
 pub(crate) struct LogStart {
     pub(crate) start: Position,
     pub(crate) runs: Vec<TermRun>,
@@ -94,7 +94,7 @@ impl<P: Payload> Log<P> {
         self.applied
     }
 
-    /// The last entry that may be applied: never ahead of this replica's own disk, whatever the others hold.
+    /// The last entry that may be applied: never ahead of this replica's own disk, even if a quorum has more.
     pub(crate) fn apply_through(&self) -> Index {
         self.commit.min(self.durable)
     }
@@ -119,7 +119,7 @@ impl<P: Payload> Log<P> {
         self.term_of(position.index) == Some(position.term)
     }
 
-    /// Whether a log that ends at `other` reaches at least as far as this one, so that its owner may lead.
+    /// Whether a log that ends at `other` is at least as up to date as this one, so that its replica may lead.
     pub(crate) fn is_behind_or_equal(&self, other: Position) -> bool {
         (other.term, other.index) >= (self.last_term(), self.last)
     }
@@ -183,12 +183,12 @@ impl<P: Payload> Log<P> {
         let skip = self.window.len().saturating_sub(unhanded);
         let entries: Vec<Entry<P>> = self.window.range(skip..).cloned().collect();
         debug_assert!(entries.first().is_none_or(|entry| entry.index == self.handed.next()));
-        assert_eq!(entries.len() as u64, self.last.0 - self.handed.0, "what is not handed out is in memory");
+        assert_eq!(entries.len() as u64, self.last.0 - self.handed.0, "unwritten entries must be in memory");
         self.handed = self.last;
         (self.truncate_after.take(), entries)
     }
 
-    /// Notes that everything handed out up to `through`, and not truncated since, is durable.
+    /// Records that everything handed out up to `through`, and not truncated since, is durable.
     pub(crate) fn set_durable(&mut self, through: Index) {
         assert!(through <= self.handed, "only what was handed out can be durable");
         self.durable = self.durable.max(through);
@@ -215,7 +215,7 @@ impl<P: Payload> Log<P> {
     }
 
     pub(crate) fn set_applied(&mut self, applied: Index) {
-        assert!(applied >= self.applied, "applied goes back from {} to {applied}", self.applied);
+        assert!(applied >= self.applied, "applied regressed from {} to {applied}", self.applied);
         assert!(applied <= self.apply_through(), "applied {applied} runs ahead of {}", self.apply_through());
         self.applied = applied;
         self.evict();
@@ -256,7 +256,7 @@ impl<P: Payload> Log<P> {
             "the log is truncated before {first}, but applied only to {}",
             self.applied
         );
-        let term = self.term_of(index).expect("what is applied is in the log");
+        let term = self.term_of(index).expect("applied entries are in the log");
         self.start = Position { index, term };
         while self.runs.get(1).is_some_and(|run| run.first <= first) {
             self.runs.pop_front();
@@ -272,7 +272,7 @@ impl<P: Payload> Log<P> {
         self.check();
     }
 
-    /// Replaces the whole log with a snapshot. The caller knows that nothing of value is dropped.
+    /// Replaces the whole log with a snapshot. The caller must have checked that this is safe.
     pub(crate) fn reset(&mut self, position: Position) {
         let index = position.index;
         *self = Log::new(LogStart {
@@ -292,7 +292,10 @@ impl<P: Payload> Log<P> {
         assert!(self.applied <= self.apply_through(), "applied is ahead of what may be applied");
         assert!(self.commit <= self.last, "commit is beyond the log's end");
         assert!(self.durable <= self.handed && self.handed <= self.last, "durable <= handed <= last");
-        assert!(self.window_start() <= self.durable.next(), "what is not durable is in memory");
+        assert!(
+            self.window_start() <= self.durable.next(),
+            "entries must stay in memory until they are durable"
+        );
         let first_run = self.runs.front().map_or(self.last.next(), |run| run.first);
         assert_eq!(first_run, self.start.index.next(), "the terms of the whole log are known");
     }
@@ -325,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_are_known_by_runs() {
+    fn term_lookup_uses_runs() {
         let log = sample();
         let terms: Vec<u64> =
             (0..=6).map(|index| log.term_of(Index(index)).map_or(99, |term| term.0)).collect();
@@ -344,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncation_takes_back_what_was_durable_and_is_told_once() {
+    fn truncation_lowers_durable_index_and_is_reported_once() {
         let mut log = sample();
         log.take_unhanded();
         log.set_durable(Index(6));
@@ -359,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_is_bounded_but_keeps_what_is_not_durable() {
+    fn window_evicts_only_durable_entries() {
         let mut log = sample();
         log.take_unhanded();
         assert_eq!(log.window_start(), Index(1));
@@ -370,12 +373,12 @@ mod tests {
         assert_eq!(log.slice(Index(5), 1000).map(|entries| entries.len()), Some(2));
         log.set_commit(Index(6));
         log.set_applied(Index(5));
-        assert_eq!(log.window_start(), Index(6), "less is kept of what is applied");
+        assert_eq!(log.window_start(), Index(6), "applied entries have a smaller limit");
         log.check();
     }
 
     #[test]
-    fn only_what_was_not_handed_out_is_taken_however_much_the_window_holds() {
+    fn each_entry_is_handed_out_once() {
         let mut log = sample();
         assert_eq!(log.take_unhanded().1.len(), 6);
         assert_eq!(log.take_unhanded(), (None, Vec::new()));
@@ -392,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_goes_behind_what_is_applied() {
+    fn compaction_drops_applied_prefix() {
         let mut log = sample();
         log.take_unhanded();
         log.set_durable(Index(6));

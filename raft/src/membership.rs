@@ -1,24 +1,23 @@
-//! Which configuration is in force, which entry set it, and which ones came before. A configuration is in force from
-//! when its entry is appended, for as long as that entry stays in the log.
+//! The history of configurations in the log. A configuration is in effect from when its entry is appended until the
+//! entry is superseded or truncated.
 //!
 //! A replica uses the newest configuration in its log, committed or not (Ongaro's thesis, section 4.1). If it waited
-//! for the commit, a leader could count by one configuration while the next leader is elected by another that has no
-//! voter in common with it. The price is that an entry that is cut off takes its configuration with it. So the
-//! earlier ones are kept, back to that of the last applied entry.
+//! for the commit, one leader could commit under one configuration while the next is elected under another that shares
+//! no voter with it. As a consequence, truncating an entry reverts its configuration, so the earlier ones are retained,
+//! back to that of the last applied entry.
 
 use std::collections::VecDeque;
 
 use crate::configuration::Configuration;
 use crate::types::{Index, Position, ReplicaId};
 
-/// A configuration, and the entry that set it. The two never occur together again, so a change names the entry to say
-/// which configuration it is meant for.
+/// A configuration, and the entry that set it. The entry's position is unique, so a change uses it to identify the
+/// configuration that it expects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     /// The members.
     pub configuration: Configuration,
-    /// The entry that set it. The default stands for the configuration with which a group was created, or with which
-    /// a replica starts that is to join.
+    /// The entry that set it. The default value marks the initial configuration of a new group or a joining replica.
     pub set_by: Position,
 }
 
@@ -56,7 +55,7 @@ impl Membership {
     }
 }
 
-/// The memberships of a log, from that of the last applied entry to the one in force.
+/// The memberships of a log, from that of the last applied entry to the one in effect.
 ///
 /// Invariants: never empty; `set_by.index` strictly ascends; the first one is at or below the applied index.
 pub(crate) struct Memberships {
@@ -70,9 +69,9 @@ impl Memberships {
         Memberships { known }
     }
 
-    /// The one in force.
+    /// The one in effect.
     pub(crate) fn current(&self) -> &Membership {
-        self.known.back().expect("there is always one")
+        self.known.back().expect("the list is never empty")
     }
 
     /// The membership as of the entry at `index`, which must not be below the applied index.
@@ -87,7 +86,7 @@ impl Memberships {
         self.known.push_back(membership);
     }
 
-    /// The log's tail is cut off. Returns whether another membership is in force now.
+    /// Reverts the memberships set after `after`. Returns whether the current one changed.
     pub(crate) fn truncate(&mut self, after: Index) -> bool {
         let before = self.known.len();
         while self.known.len() > 1 && self.current().set_by.index > after {
@@ -96,14 +95,14 @@ impl Memberships {
         self.known.len() != before
     }
 
-    /// Forgets memberships that ended before `applied`; nobody asks for them again.
+    /// Drops the memberships that were superseded at or before `applied`.
     pub(crate) fn applied(&mut self, applied: Index) {
         while self.known.get(1).is_some_and(|next| next.set_by.index <= applied) {
             self.known.pop_front();
         }
     }
 
-    /// A snapshot has replaced the log. Returns whether another membership is in force now.
+    /// Replaces all memberships with that of a snapshot. Returns whether the current one changed.
     pub(crate) fn reset(&mut self, membership: Membership) -> bool {
         let differs = *self.current() != membership;
         self.known.clear();
@@ -117,14 +116,14 @@ impl Memberships {
         self.known.range(after.saturating_sub(1)..).map(|membership| &membership.configuration)
     }
 
-    /// Whether the group may need `id` as leader: it votes, or would vote if entries that may be uncommitted were cut
-    /// off. A replica that holds the entry of its own removal may be the only one that has it, and so the only one
-    /// that can lead; it does not count itself (Ongaro's thesis, section 4.2.2).
+    /// Whether the group may need `id` as leader: it is a voter, or would be if uncommitted entries were truncated. A
+    /// replica may be the only one that has the entry of its own removal, and so the only one that can be elected. It
+    /// then leads without counting itself (Ongaro's thesis, section 4.2.2).
     pub(crate) fn may_lead(&self, id: ReplicaId, commit: Index) -> bool {
         self.possible(commit).any(|configuration| configuration.is_voter(id))
     }
 
-    /// Whether `id` belongs to the group, or would belong to it if entries that may be uncommitted were cut off.
+    /// Whether `id` is a member, or would be if uncommitted entries were truncated.
     pub(crate) fn may_belong(&self, id: ReplicaId, commit: Index) -> bool {
         self.possible(commit).any(|configuration| configuration.is_member(id))
     }
@@ -141,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_is_in_force_and_goes_with_its_entry() {
+    fn truncation_reverts_to_previous_membership() {
         let mut known = Memberships::new(membership(0, &[1]), vec![membership(4, &[1, 2])]);
         known.append(membership(7, &[2]));
         assert_eq!(known.current(), &membership(7, &[2]));
@@ -155,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_membership_survives_its_bytes_and_nothing_else_is_one() {
+    fn encoding_round_trips_and_rejects_invalid_bytes() {
         for membership in [membership(0, &[1, 1 << 40]), membership(9, &[3]), Membership::default()] {
             let bytes = membership.encode();
             assert_eq!(Membership::decode(&bytes), Some(membership));
@@ -166,6 +165,6 @@ mod tests {
             assert_eq!(Membership::decode(&[&bytes[..], &[0]].concat()), None);
         }
         let padded = [membership(0, &[1]).encode(), vec![0; 16]].concat();
-        assert_eq!(Membership::decode(&padded), None, "there is one way to write it");
+        assert_eq!(Membership::decode(&padded), None, "the encoding must be canonical");
     }
 }

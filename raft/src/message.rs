@@ -17,7 +17,7 @@ pub struct Message<P> {
     pub term: Term,
     /// The content.
     pub body: Body<P>,
-    /// Marks that exist because replicas may forget.
+    /// The fields used for recovery from data loss.
     pub marks: Marks,
 }
 
@@ -31,9 +31,9 @@ pub enum Body<P> {
         /// Term of that entry.
         last_term: Term,
     },
-    /// The answer to a [`Body::PreVote`].
+    /// The response to a [`Body::PreVote`].
     PreVoteReply {
-        /// If granted, the message has the term that was asked for; if refused, the voter's own.
+        /// If granted, the message carries the requested term; otherwise, the voter's own.
         granted: bool,
     },
     /// "Vote for me."
@@ -42,11 +42,11 @@ pub enum Body<P> {
         last_index: Index,
         /// Term of that entry.
         last_term: Term,
-        /// The leader asked for this election and has given up its lease for the rest of the term, so voters need not
-        /// keep their promise.
+        /// This election is a leadership transfer. The leader has forfeited its lease for the rest of the term, so
+        /// voters are released from their promises.
         transfer: bool,
     },
-    /// The answer to a [`Body::Vote`]; sent only once the vote is durable.
+    /// The response to a [`Body::Vote`]; sent only once the vote is durable.
     VoteReply {
         /// Whether the vote was given.
         granted: bool,
@@ -64,41 +64,41 @@ pub enum Body<P> {
         /// The leader's newest round when this was sent.
         round: Round,
     },
-    /// The answer to a [`Body::Append`].
+    /// The response to a [`Body::Append`].
     AppendReply {
         /// The round of the append.
         round: Round,
         /// The result.
         answer: AppendAnswer,
     },
-    /// "I lead." It proves nothing about the log, but carries the commit index.
+    /// Asserts leadership and carries the commit index. It does not check the follower's log.
     Heartbeat {
         /// The lower of the leader's commit index and what this follower has acknowledged.
         commit: Index,
         /// The round of this heartbeat.
         round: Round,
     },
-    /// The answer to a [`Body::Heartbeat`]: "I follow you in your term". With a higher term and round 0, it tells an
-    /// outdated leader that it no longer leads.
+    /// The response to a [`Body::Heartbeat`], which confirms the leader's term. With a higher term and round 0, it
+    /// makes a stale leader step down.
     HeartbeatReply {
         /// The round of the heartbeat.
         round: Round,
     },
     /// The leader asks the receiver to campaign at once.
     TimeoutNow,
-    /// The leader asks to fall silent: everything is replicated, committed and applied.
+    /// The leader proposes to quiesce: everything is replicated, committed and applied.
     Quiesce {
         /// Last index of the leader's log.
         last_index: Index,
         /// Term of that entry.
         last_term: Term,
     },
-    /// The answer to a [`Body::Quiesce`].
+    /// The response to a [`Body::Quiesce`].
     QuiesceReply {
         /// Whether the follower has stopped its election timer.
         agreed: bool,
     },
-    /// Ends the silence of an idle group at the receiver.
+    /// Wakes the receiver if it is quiesced.
     Wake,
 }
 

@@ -1,14 +1,14 @@
-//! What a leader knows of one other member, and how much it may send to it.
+//! The leader's replication state and flow control for one other member.
 
 use std::collections::VecDeque;
 
 use crate::catch_up::CatchUp;
 use crate::config::Config;
-use crate::healer::Doubted;
+use crate::healer::SuspectProgress;
 use crate::status::ReplicationMode;
 use crate::types::{Index, Round, Time};
 
-/// A member that was removed still receives entries for a moment, so that it learns of its removal.
+/// A removed member briefly continues to receive entries, so that it learns of its removal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Departing {
     /// The entry that removed it.
@@ -24,26 +24,26 @@ pub(crate) struct Progress {
     /// The next entry to send to it.
     pub(crate) next: Index,
     pub(crate) mode: ReplicationMode,
-    /// In `Probe`: an append is on its way, and the next one waits for an answer to it or to a heartbeat.
+    /// In `Probe`: an append is in flight, and the next one waits for an append or heartbeat response.
     pub(crate) waiting: bool,
     /// Old entries for it are being read from disk; nothing else is sent in the meantime.
     pub(crate) loading: bool,
-    /// The newest round that it has answered.
+    /// The newest round that it has acknowledged.
     pub(crate) acknowledged: Round,
-    /// When the leader last heard from it, in this term.
+    /// When its last response arrived, in this term.
     pub(crate) heard_at: Time,
-    /// How often it was found to be suspect, or to be whole again, in this term.
+    /// How often it has become suspect or been healed in this term; see `Marks::doubts`.
     pub(crate) doubts: u64,
-    /// Set if it is suspect, and so does not count.
-    pub(crate) doubted: Option<Doubted>,
-    /// It can ask for a snapshot only in answers to rounds after this one: older answers ask for one that it has
-    /// received since.
+    /// Set while it is suspect, and so does not count towards quorums.
+    pub(crate) suspect: Option<SuspectProgress>,
+    /// Only responses to rounds after this one can request a snapshot. Earlier ones refer to a snapshot that the member
+    /// has since installed.
     pub(crate) snapshot_round: Round,
-    /// How closely it follows.
+    /// Its replication lag.
     pub(crate) catch_up: CatchUp,
-    /// Set if it is no longer a member, and is still being told so.
+    /// Set if it has been removed and still receives entries.
     pub(crate) departing: Option<Departing>,
-    /// In `Pipeline`: last index and bytes of each append on its way.
+    /// In `Pipeline`: last index and bytes of each append in flight.
     inflight: VecDeque<(Index, usize)>,
     inflight_bytes: usize,
 }
@@ -59,7 +59,7 @@ impl Progress {
             acknowledged: Round(0),
             heard_at: now,
             doubts: 0,
-            doubted: None,
+            suspect: None,
             snapshot_round: Round(0),
             catch_up: CatchUp::new(next, now),
             departing: None,
@@ -74,30 +74,30 @@ impl Progress {
 
     /// The part of `matched` that counts towards a quorum.
     pub(crate) fn matched_counted(&self) -> Index {
-        if self.doubted.is_some() { Index(0) } else { self.matched }
+        if self.suspect.is_some() { Index(0) } else { self.matched }
     }
 
     /// The value of `acknowledged` that counts towards a quorum.
     pub(crate) fn acknowledged_counted(&self) -> Round {
-        if self.doubted.is_some() { Round(0) } else { self.acknowledged }
+        if self.suspect.is_some() { Round(0) } else { self.acknowledged }
     }
 
     /// Whether there is something to append for it, up to `last`, and its mode and window allow that now.
     pub(crate) fn is_due(&self, last: Index, config: &Config) -> bool {
         let is_ready = match self.mode {
             ReplicationMode::Probe => !self.waiting && self.matched < last,
-            ReplicationMode::Pipeline => self.next <= last && self.has_room(config),
+            ReplicationMode::Pipeline => self.next <= last && self.has_capacity(config),
             ReplicationMode::Snapshot => false,
         };
         is_ready && !self.loading
     }
 
-    /// Whether the window of a pipelined member has room for another append.
-    fn has_room(&self, config: &Config) -> bool {
+    /// Whether the window of a pipelined member allows another append.
+    fn has_capacity(&self, config: &Config) -> bool {
         self.inflight.len() < config.inflight_messages_max && self.inflight_bytes < config.inflight_bytes_max
     }
 
-    /// Notes that an append up to `through` was sent.
+    /// Records that an append up to `through` was sent.
     pub(crate) fn sent(&mut self, through: Index, bytes: usize) {
         match self.mode {
             ReplicationMode::Probe => self.waiting = true,
@@ -108,11 +108,11 @@ impl Progress {
                     self.inflight_bytes += bytes;
                 }
             }
-            ReplicationMode::Snapshot => unreachable!("nothing is appended while a snapshot is on its way"),
+            ReplicationMode::Snapshot => unreachable!("nothing is appended while a snapshot is in flight"),
         }
     }
 
-    /// Notes that the member acknowledged everything up to `matched`.
+    /// Records that the member acknowledged everything up to `matched`.
     pub(crate) fn accepted(&mut self, matched: Index) {
         self.matched = self.matched.max(matched);
         while self.inflight.front().is_some_and(|(through, _)| *through <= matched) {
@@ -135,7 +135,7 @@ impl Progress {
         self.inflight_bytes = 0;
     }
 
-    /// Notes that the log no longer has what it needs: nothing more is sent until the snapshot has arrived or failed.
+    /// Stops sending appends until a snapshot has been installed or has failed.
     pub(crate) fn snapshot(&mut self) {
         self.probe(self.next);
         self.mode = ReplicationMode::Snapshot;

@@ -1,4 +1,4 @@
-//! One replica: the functions that the driver calls, and how they reach the present role.
+//! [`Raft`]: the functions that the driver calls, and their dispatch to the current role.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use crate::config::{Config, ConfigError, Restored, Timing};
 use crate::configuration::Configuration;
 use crate::core::Core;
 use crate::follower::Append;
-use crate::leader::{Leader, Silence, Standing};
+use crate::leader::{Leader, Quiescence, Standing};
 use crate::log::{Log, LogStart};
 use crate::membership::{Membership, Memberships};
 use crate::message::{Body, Message};
@@ -35,14 +35,14 @@ pub(crate) enum Role {
 pub(crate) struct Follower {
     pub(crate) leader: Option<ReplicaId>,
     pub(crate) election_due: Time,
-    /// The group is silent: no election timer runs.
+    /// The group is quiesced: no election timer runs.
     pub(crate) quiesced: bool,
 }
 
 pub(crate) struct Candidate {
     pub(crate) votes: BTreeMap<ReplicaId, bool>,
     pub(crate) election_due: Time,
-    /// Whether it has entered a new term and asks for votes; otherwise it only asks whether it could win.
+    /// True in an election, and false in a pre-vote.
     pub(crate) is_real: bool,
 }
 
@@ -55,7 +55,7 @@ impl<P: Payload> Raft<P> {
         let mut hard_state = restored.hard_state;
         let mut commit = hard_state.commit.max(restored.applied).min(restored.last);
         if restored.suspect.is_some() {
-            // Entries after that may have been cut off by a truncation that was since forgotten.
+            // The recorded commit index may cover entries of an old leader, whose truncation was lost.
             commit = restored.applied;
         }
         hard_state.commit = hard_state.commit.min(commit);
@@ -85,7 +85,7 @@ impl<P: Payload> Raft<P> {
             core.votes_refused_until = now.after(core.config.election_timeout_max().max(promised));
         }
         let election_due = if sole || core.suspect.is_some() {
-            // Due at once, to campaign or to knock.
+            // Due immediately: a sole voter campaigns, and a suspect announces itself.
             now
         } else if restored.promised_before.is_some() {
             core.soon_after(core.votes_refused_until)
@@ -96,10 +96,10 @@ impl<P: Payload> Raft<P> {
         Ok(Raft { core, role, led_term: Term(0) })
     }
 
-    /// Goes by other times from now on. What was promised by the old ones is kept.
+    /// Changes the timing. Promises made under the old timing still hold.
     ///
     /// # Errors
-    /// The times do not fit each other; nothing has changed.
+    /// If the new timing is invalid; nothing changes then.
     pub fn set_timing(&mut self, now: Time, timing: Timing) -> Result<(), ConfigError> {
         let config = self.core.config.clone().with_timing(timing);
         config.validate()?;
@@ -137,7 +137,7 @@ impl<P: Payload> Raft<P> {
                 let standing = leader.tick(&mut self.core);
                 self.keep_or_step_down(standing);
             }
-            // This process was evidently stopped, and messages that the leader sent meanwhile may still be unread.
+            // The process was paused, so messages from the leader may still be queued. Do not campaign yet.
             Role::Follower(follower) if follower.leader.is_some() && self.core.now.since(due) > paused => {
                 follower.election_due = self.core.next_election();
             }
@@ -145,7 +145,7 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// When [`Raft::tick`] next has something to do; [`Time::NEVER`] in a silent group.
+    /// When [`Raft::tick`] next has something to do; [`Time::NEVER`] in a quiesced group.
     pub fn next_tick(&self) -> Time {
         match &self.role {
             Role::Follower(follower) if follower.quiesced => Time::NEVER,
@@ -156,32 +156,32 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Handles a message. Ignores messages that are malformed, meant for another replica, or from a non-member where
-    /// only members may speak.
+    /// Handles a message. Ignores one that is malformed, is addressed to another replica, or comes from a non-member
+    /// although only members may send it.
     pub fn step(&mut self, now: Time, message: Message<P>) {
         self.core.set_now(now);
         if message.to != self.core.id() || message.from == self.core.id() || message.term > Term::MAX {
             return;
         }
-        if self.settle_term(&message) {
+        if self.check_term(&message) {
             self.dispatch(message);
         }
     }
 
-    /// Enters a higher term, or answers a lower one. Returns false if that is all the message needs.
-    fn settle_term(&mut self, message: &Message<P>) -> bool {
+    /// Enters a higher term, or responds to a lower one. Returns false if the message needs no further handling.
+    fn check_term(&mut self, message: &Message<P>) -> bool {
         let (from, term) = (message.from, message.term);
         match &message.body {
             Body::PreVote { .. } => return true,
             // It was granted for the term in which this replica would campaign.
             Body::PreVoteReply { granted: true } => return term == self.core.term().next(),
-            // Even in the current term, which this replica may have entered without hearing of the candidate.
+            // Promises also apply in the current term, which this replica may have entered through another message.
             Body::Vote { transfer, .. } if term >= self.core.term() && self.ignores_vote(from, *transfer) => {
                 return false;
             }
-            // These come from a leader or candidate, possibly by a configuration that has not arrived here yet.
+            // The sender may be a leader or candidate under a configuration that this replica does not have yet.
             Body::Vote { .. } | Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. } => {}
-            // Removed replicas do not decide which term it is.
+            // A removed replica must not raise the term.
             Body::PreVoteReply { .. }
             | Body::VoteReply { .. }
             | Body::AppendReply { .. }
@@ -197,21 +197,21 @@ impl<P: Payload> Raft<P> {
         if term > self.core.term() {
             self.enter_term(term);
         } else if term < self.core.term() {
-            self.answer_old_term(from, &message.body);
+            self.reject_stale_term(from, &message.body);
             return false;
         }
         true
     }
 
-    /// Tells a leader or candidate of an old term about the newer one. It might never learn of it otherwise, since
+    /// Reports the current term to a stale leader or candidate. It might never learn the term otherwise, because
     /// pre-votes do not change terms.
-    fn answer_old_term(&mut self, from: ReplicaId, body: &Body<P>) {
+    fn reject_stale_term(&mut self, from: ReplicaId, body: &Body<P>) {
         match body {
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. } => {
                 self.core.send(from, Body::HeartbeatReply { round: Round(0) });
             }
             Body::Vote { .. } => self.core.send(from, Body::VoteReply { granted: false }),
-            // This probably comes from a suspect that has forgotten its term.
+            // The sender is probably a suspect that has lost its term.
             Body::Wake => {
                 if let Role::Leader(leader) = &mut self.role
                     && self.core.may_belong(from)
@@ -246,14 +246,14 @@ impl<P: Payload> Raft<P> {
                 self.append(from, Append { previous, commit, entries, round }, &marks);
             }
             (Body::AppendReply { round, answer }, Role::Leader(leader)) => {
-                if leader.hear_marks(core, from, &marks, round) {
+                if leader.receive_marks(core, from, &marks, round) {
                     let standing = leader.append_reply(core, from, round, answer);
                     self.keep_or_step_down(standing);
                 }
             }
             (Body::Heartbeat { commit, round }, _) => self.heartbeat(from, commit, round, &marks),
             (Body::HeartbeatReply { round }, Role::Leader(leader)) => {
-                if leader.hear_marks(core, from, &marks, round) {
+                if leader.receive_marks(core, from, &marks, round) {
                     leader.heartbeat_reply(core, from, round);
                 }
             }
@@ -262,7 +262,7 @@ impl<P: Payload> Raft<P> {
                 self.quiesce(from, Position { index, term: last_term }, &marks);
             }
             (Body::QuiesceReply { agreed }, Role::Leader(leader)) => {
-                if leader.hear_marks(core, from, &marks, Round(0)) {
+                if leader.receive_marks(core, from, &marks, Round(0)) {
                     leader.quiesce_reply(core, from, agreed);
                 }
             }
@@ -271,7 +271,7 @@ impl<P: Payload> Raft<P> {
             (Body::Wake, Role::Follower(_)) => {
                 self.wake_follower();
             }
-            // Answers to a leader that this replica no longer is.
+            // Stale responses: this replica is no longer the leader.
             (Body::AppendReply { .. } | Body::HeartbeatReply { .. } | Body::QuiesceReply { .. }, _) => {}
             (Body::Wake, Role::Candidate(_)) => {}
         }
@@ -295,9 +295,9 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Asks for a linearizable read. The answer comes in [`Ready::reads`]: at once if there is a lease, otherwise
-    /// after a quorum has answered a round that started after this call. The lease is judged by `now`, which must be
-    /// fresh.
+    /// Requests a linearizable read. The outcome appears in [`Ready::reads`]: immediately under a lease, otherwise
+    /// after a quorum has acknowledged a round that started after this call. The lease is checked against `now`, which
+    /// must be current.
     pub fn read(&mut self, now: Time, token: ReadToken) -> Result<(), ReadError> {
         self.core.set_now(now);
         let leader = self.leader();
@@ -307,9 +307,8 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// A shortcut for [`Raft::read`]: if this replica leads with a lease and owes nobody a message, the read is
-    /// linearizable once the state machine has applied the returned index. If it returns `None`, use [`Raft::read`].
-    /// `now` must be fresh.
+    /// A fast path for [`Raft::read`]: if this replica is an active leader with a lease, the read is linearizable once
+    /// the state machine has applied the returned index. On `None`, use [`Raft::read`]. `now` must be current.
     pub fn read_by_lease(&mut self, now: Time) -> Option<Index> {
         self.core.set_now(now);
         match &mut self.role {
@@ -318,8 +317,8 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Hands leadership to `to` once that replica holds the whole log. Until then proposals are refused, and there is
-    /// no lease. Gives up after an election timeout; [`Ready::changes`] shows whether it worked.
+    /// Transfers leadership to `to` once that replica has the whole log. Meanwhile proposals are rejected, and there is
+    /// no lease. The transfer is aborted after an election timeout; [`Ready::changes`] shows whether it succeeded.
     pub fn transfer_leadership(&mut self, now: Time, to: ReplicaId) -> Result<(), TransferError> {
         self.core.set_now(now);
         let leader = self.leader();
@@ -328,7 +327,7 @@ impl<P: Payload> Raft<P> {
         if to == self.core.id() || !self.core.configuration().voters.contains(&to) {
             return Err(TransferError::NotAnotherVoter);
         }
-        if leading.doubts(to) {
+        if leading.is_suspect(to) {
             return Err(TransferError::Suspect);
         }
         if leading.transfer.is_some() {
@@ -358,7 +357,7 @@ impl<P: Payload> Raft<P> {
         Ok(())
     }
 
-    /// Gives up leadership at once, if this replica leads.
+    /// Steps down immediately, if this replica is the leader.
     pub fn step_down(&mut self, now: Time) {
         self.core.set_now(now);
         if matches!(self.role, Role::Leader(_)) {
@@ -366,9 +365,9 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Call this when this replica's data was found damaged: from now on it does not count, until a leader has healed
-    /// it and [`Change::Whole`](crate::Change::Whole) says so. A leader asks its best follower to campaign and steps
-    /// down. The driver must also make the suspicion durable before it starts to install a snapshot; see
+    /// Reports that this replica's data is corrupt or lost. The replica does not count towards quorums until a leader
+    /// has healed it ([`Change::Whole`](crate::Change::Whole)). If it leads, it asks its best follower to campaign and
+    /// steps down. The driver must persist the suspicion before it starts to install a snapshot; see
     /// [`Restored::suspect`].
     pub fn become_suspect(&mut self, now: Time, suspicion: Suspicion) {
         self.core.set_now(now);
@@ -381,21 +380,21 @@ impl<P: Payload> Raft<P> {
             Role::Candidate(_) => self.become_follower(None),
             Role::Follower(_) => {}
         }
-        self.knock();
+        self.announce_suspicion();
     }
 
-    /// Everything to do since the last call, or `None`. Call this once in each turn of the driver's loop: what
-    /// several calls of other functions caused then takes one append per follower and one round of heartbeats.
+    /// The work that has accumulated since the last call, or `None`. Call this once per iteration of the driver's loop,
+    /// so that all events of the iteration share one append per follower and one round of heartbeats.
     pub fn ready(&mut self) -> Option<Ready<P>> {
         if let Role::Leader(leader) = &mut self.role {
-            let standing = leader.settle_configuration(&mut self.core);
+            let standing = leader.advance_configuration(&mut self.core);
             leader.flush(&mut self.core);
             self.keep_or_step_down(standing);
         }
         self.core.take_ready()
     }
 
-    /// Tells that the records of this Ready, and of all earlier ones, are durable.
+    /// Reports that the records of this Ready, and of all earlier ones, are durable.
     pub fn durable(&mut self, now: Time, ready: ReadyNumber) {
         self.core.set_now(now);
         self.core.set_durable(ready);
@@ -421,12 +420,12 @@ impl<P: Payload> Raft<P> {
         self.core.log.last()
     }
 
-    /// Tells that the state machine has applied everything up to `index`, which is at most [`Ready::apply_through`].
+    /// Reports that the state machine has applied everything up to `index`, which is at most [`Ready::apply_through`].
     pub fn applied(&mut self, index: Index) {
         self.core.set_applied(index);
     }
 
-    /// Answers a [`LogLoad`](crate::LogLoad) with entries read from the log. Late answers are ignored.
+    /// Completes a [`LogLoad`](crate::LogLoad) with the entries read from disk. Stale results are ignored.
     pub fn log_loaded(&mut self, now: Time, to: ReplicaId, entries: Vec<Entry<P>>) {
         self.core.set_now(now);
         if let Role::Leader(leader) = &mut self.role {
@@ -434,7 +433,7 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// A [`LogLoad`](crate::LogLoad) could not be answered. It is requested again after the follower's next answer.
+    /// Reports a failed [`LogLoad`](crate::LogLoad). The leader retries after the follower's next response.
     pub fn log_load_failed(&mut self, now: Time, to: ReplicaId) {
         self.core.set_now(now);
         if let Role::Leader(leader) = &mut self.role {
@@ -450,7 +449,7 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// The snapshot did not arrive. It is requested again after the follower's next answer.
+    /// Reports a failed snapshot transfer. The leader retries after the follower's next response.
     pub fn snapshot_failed(&mut self, now: Time, to: ReplicaId) {
         self.core.set_now(now);
         if let Role::Leader(leader) = &mut self.role {
@@ -459,19 +458,19 @@ impl<P: Payload> Raft<P> {
     }
 
     /// For the receiver: whether to install this snapshot. False if it is old, or if the log has its last entry
-    /// already (everything up to there is then known to be committed). A suspect whose state is damaged accepts any
+    /// already (everything up to there is then known to be committed). A suspect whose state is corrupt accepts any
     /// snapshot, even one older than what it holds; its suspicion must be durable by then. True freezes the log until
     /// [`Raft::snapshot_installed`] or [`Raft::snapshot_abandoned`], so that nothing is appended that the
     /// installation would drop. Records of earlier Readies must be written before the snapshot is.
     pub fn snapshot_begin(&mut self, now: Time, meta: &SnapshotMeta) -> bool {
         self.core.set_now(now);
         let position = meta.position;
-        let is_damaged = self.core.needs_snapshot();
-        if self.core.installing.is_some() || (position.index <= self.core.log.commit() && !is_damaged) {
+        let is_corrupt = self.core.needs_snapshot();
+        if self.core.installing.is_some() || (position.index <= self.core.log.commit() && !is_corrupt) {
             return false;
         }
         let leads = matches!(self.role, Role::Leader(_));
-        if self.core.log.contains(position) && !is_damaged {
+        if self.core.log.contains(position) && !is_corrupt {
             if !leads {
                 self.core.log.set_commit(position.index);
             }
@@ -483,7 +482,7 @@ impl<P: Payload> Raft<P> {
         if position.term > self.core.term() {
             self.enter_term(position.term);
         } else if matches!(self.role, Role::Candidate(_)) {
-            // It asked for votes with another log and another configuration.
+            // Its vote requests describe the log and the configuration that the snapshot replaces.
             self.become_follower(None);
         }
         self.core.installing = Some(position);
@@ -512,7 +511,7 @@ impl<P: Payload> Raft<P> {
         self.core.log.truncate_before(first);
     }
 
-    /// The connection to `peer` broke, or `peer` cannot be reached: messages on their way may be lost.
+    /// The connection to `peer` broke, or `peer` cannot be reached: messages in flight may be lost.
     pub fn peer_unreachable(&mut self, now: Time, peer: ReplicaId) {
         self.core.set_now(now);
         if let Role::Leader(leader) = &mut self.role {
@@ -520,7 +519,7 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Ends the silence of an idle group: a leader speaks again, and a follower asks it to.
+    /// Wakes a quiesced group: a leader resumes heartbeats, and a follower asks its leader to.
     pub fn wake(&mut self, now: Time) {
         self.core.set_now(now);
         if let Role::Leader(leader) = &mut self.role {
@@ -530,8 +529,8 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// The core that holds `peer` is dead or has restarted. If `peer` led a silent group, the election timer starts;
-    /// nothing else changes.
+    /// Reports that the core of `peer` has died or restarted. This only starts the election timer, if `peer` led a
+    /// quiesced group.
     pub fn peer_core_died(&mut self, now: Time, peer: ReplicaId) {
         self.core.set_now(now);
         if self.leader() == Some(peer) {
@@ -548,14 +547,14 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// What this replica knows.
+    /// A copy of this replica's state.
     pub fn status(&self) -> Status {
         let core = &self.core;
         let (role, quiesced) = match &self.role {
             Role::Follower(follower) => (RoleKind::Follower, follower.quiesced),
             Role::Candidate(candidate) if candidate.is_real => (RoleKind::Candidate, false),
             Role::Candidate(_) => (RoleKind::PreCandidate, false),
-            Role::Leader(leader) => (RoleKind::Leader, matches!(leader.silence, Silence::Silent)),
+            Role::Leader(leader) => (RoleKind::Leader, matches!(leader.quiescence, Quiescence::Quiesced)),
         };
         let leader = match &self.role {
             Role::Leader(leader) => Some(leader),
@@ -587,7 +586,7 @@ impl<P: Payload> Raft<P> {
         self.core.configuration()
     }
 
-    /// The configuration in force, and the entry that set it, which a change of configuration has to name.
+    /// The configuration in effect, and the entry that set it, which a configuration change must name.
     pub fn membership(&self) -> &Membership {
         self.core.membership()
     }
@@ -618,8 +617,8 @@ impl<P: Payload> Raft<P> {
 }
 
 fn validate_restored(restored: &Restored) -> Result<(), ConfigError> {
-    let behind = &restored.memberships_behind;
-    let are_well_formed = behind.iter().all(|one| one.configuration.is_well_formed());
+    let later = &restored.memberships_behind;
+    let are_well_formed = later.iter().all(|one| one.configuration.is_well_formed());
     if !restored.membership.configuration.is_well_formed() || !are_well_formed {
         return Err(ConfigError::Configuration);
     }
@@ -629,7 +628,7 @@ fn validate_restored(restored: &Restored) -> Result<(), ConfigError> {
         return problem("the membership must be that of the last applied entry");
     }
     let mut set_by = restored.applied;
-    for membership in behind {
+    for membership in later {
         if membership.set_by.index <= set_by || membership.set_by.index > restored.last {
             return problem("later memberships must be in log order");
         }

@@ -1,4 +1,4 @@
-//! [`Ready`]: everything that a replica wants done, in which order, and what must be durable first. This is the whole
+//! [`Ready`]: the work that a replica hands to the driver, its order, and what must be durable first. This is the whole
 //! I/O contract.
 
 use std::fmt;
@@ -7,23 +7,21 @@ use crate::membership::Membership;
 use crate::message::Message;
 use crate::types::{Entry, HardState, Index, Position, ReadToken, ReadyNumber, ReplicaId, Term};
 
-/// What a replica wants done since the last call of [`Raft::ready`](crate::Raft::ready).
+/// The work that has accumulated since the last call of [`Raft::ready`](crate::Raft::ready).
 ///
 /// The driver
 ///
-/// 1. sends `messages`, at once if it likes: this is safe BEFORE anything here is durable;
-/// 2. writes the records in this order, as one unit of which a crash leaves all or nothing: `hard_state`,
-///    `truncate_after`, `entries`;
+/// 1. sends `messages`, which is safe BEFORE anything here is durable;
+/// 2. writes the records atomically, in this order: `hard_state`, `truncate_after`, `entries`;
 /// 3. once these and the records of every earlier Ready are durable, sends `messages_after` and calls
 ///    [`Raft::durable`](crate::Raft::durable) with `number`;
-/// 4. applies entries up to `apply_through` whenever it likes, and reports that with
-///    [`Raft::applied`](crate::Raft::applied);
-/// 5. does the rest (`reads`, `log_loads`, `snapshots`, `changes`) whenever it likes, in order.
+/// 4. applies entries up to `apply_through` at any time, and reports that with [`Raft::applied`](crate::Raft::applied);
+/// 5. handles the rest (`reads`, `log_loads`, `snapshots`, `changes`) at any time, in order.
 ///
 /// Several Readies may be outstanding. Their records are written in the order of their numbers.
 #[derive(Clone, Debug)]
 pub struct Ready<P> {
-    /// Which Ready this is.
+    /// The sequence number of this Ready.
     pub number: ReadyNumber,
     /// If set, write it. Term and vote must be DURABLE BEFORE `messages_after` are sent. The commit index is only
     /// included for a quicker start, and need not be durable.
@@ -83,9 +81,9 @@ pub enum ReadOutcome {
 pub struct LogLoad {
     /// The follower that will get them.
     pub to: ReplicaId,
-    /// First index wanted.
+    /// The first index to read.
     pub from: Index,
-    /// Last index wanted. Fewer entries will do, but at least one.
+    /// The last index to read. The driver may return fewer entries, but at least one.
     pub through: Index,
     /// Stop before this many bytes, but return at least one entry.
     pub bytes_max: usize,
@@ -115,28 +113,27 @@ pub enum Change {
         /// Its term.
         term: Term,
     },
-    /// This replica no longer leads. Proposals of `term` that are not applied yet may still be applied or not: the
-    /// term of the entry applied at their index will tell.
+    /// This replica no longer leads. The outcome of its unapplied proposals of `term` is unknown until their indexes
+    /// are applied: a proposal succeeded if the entry at its index has this term.
     LostLeadership {
         /// The term in which it led.
         term: Term,
     },
     /// A leader became known, or none is known any more.
     LeaderKnown {
-        /// The term in question.
+        /// The current term.
         term: Term,
         /// The leader.
         leader: Option<ReplicaId>,
     },
-    /// Another configuration is in force here; see [`Raft::membership`](crate::Raft::membership). Its entry was
-    /// appended, or that of a later one was cut off, or a snapshot was installed. It is not necessarily committed.
+    /// The configuration in effect has changed; see [`Raft::membership`](crate::Raft::membership). The cause is an
+    /// append, a truncation or a snapshot, so the configuration is not necessarily committed.
     Membership {
         /// The entry that set it.
         set_by: Position,
     },
-    /// This replica was suspect and is now whole again; everything needed for that is durable here. The driver may
-    /// durably clear the suspicion whenever it likes: a replica that starts as a suspect without need just heals once
-    /// more.
+    /// This replica has been healed durably, and is no longer suspect. The driver may clear the persisted suspicion at
+    /// any time: if it crashes first, the replica is just healed again.
     Whole {
         /// The term in which it was healed.
         term: Term,
@@ -146,33 +143,33 @@ pub enum Change {
 /// Why a proposal was refused. It is certain that it will never be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposeError {
-    /// Ask the leader, if there is a known one.
+    /// This replica is not the leader; retry on the leader, if one is known.
     NotLeader {
         /// The leader.
         leader: Option<ReplicaId>,
     },
     /// Too many proposals are uncommitted; try again when some have committed.
     TooMuchPending,
-    /// Leadership is being handed over; ask the new leader in a moment.
+    /// Leadership is being transferred; retry shortly on the new leader.
     Transferring,
 }
 
 /// Why a read was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadError {
-    /// Ask the leader, if there is a known one.
+    /// This replica is not the leader; retry on the leader, if one is known.
     NotLeader {
         /// The leader.
         leader: Option<ReplicaId>,
     },
-    /// Too many reads are unanswered.
+    /// Too many reads are pending.
     TooMuchPending,
 }
 
-/// Why leadership cannot be handed over.
+/// Why leadership cannot be transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransferError {
-    /// Ask the leader, if there is a known one.
+    /// This replica is not the leader; retry on the leader, if one is known.
     NotLeader {
         /// The leader.
         leader: Option<ReplicaId>,
@@ -192,9 +189,9 @@ pub enum CampaignError {
     AlreadyLeader,
     /// It is not a voter.
     NotVoter,
-    /// It has heard from a leader, or has started, too recently: a leader's lease may rely on it.
+    /// It started, or received a message from a leader, too recently: a leader's lease may rely on it.
     Promised,
-    /// It is suspect: it may have forgotten what it acknowledged, or voted.
+    /// It is suspect: it may have lost acknowledged entries or a vote.
     Suspect,
 }
 

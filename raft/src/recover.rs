@@ -1,13 +1,12 @@
-//! Going on without a quorum: an operator may order this when most of a group is lost for ever and nothing else
-//! helps.
+//! Forced recovery: an operator's last resort when a majority of a group is permanently lost.
 //!
-//! One replica declares itself the whole group: it appends a configuration with itself as the only member, in a term
-//! that no other can have reached, and elects itself. From then on its log counts, committed or not. Entries that
-//! only the lost replicas held are gone, even if they had been acknowledged.
+//! One replica appends a configuration with itself as the only member, in a term that no other replica can have
+//! reached, and elects itself. Its whole log is then committed. Entries that only the lost replicas had are gone, even
+//! if they were acknowledged.
 //!
-//! This is safe unless the lost replicas return. If enough of them came back, they would be a quorum of the old
-//! configuration, and would go on separately. So before the driver calls this, it must make sure that nobody will
-//! ever listen to them again. If a late message gets through nonetheless, the distance in terms makes it outdated.
+//! This is safe unless the lost replicas return. Enough of them would form a quorum of the old configuration and cause
+//! a split brain, so the driver must first fence them permanently. A late message that gets through anyway is stale
+//! because of the gap in terms.
 
 use crate::configuration::Configuration;
 use crate::raft::{Raft, Role};
@@ -25,15 +24,15 @@ impl Term {
 }
 
 impl<P: Payload> Raft<P> {
-    /// Makes this replica its whole group, whatever the others say. Returns the index of the entry that does it; the
-    /// replica leads once that is durable. `recover.rs` says what this loses, and what the driver must have done
-    /// before.
+    /// Makes this replica the only member of its group, without a quorum. Returns the index of the configuration entry;
+    /// the replica leads once that is durable. `recover.rs` explains what this loses, and what the driver must do
+    /// first.
     ///
     /// The entry's index is above `beyond`, and the entries in between are empty. So indexes that the lost replicas
     /// may have given out are not used for anything else.
     ///
     /// # Errors
-    /// If it leads, if a leader may rely on it, or if it may have forgotten what it acknowledged itself.
+    /// If this replica is the leader or is suspect, if a lease may rely on it, or if it is installing a snapshot.
     pub fn recover_alone(&mut self, now: Time, beyond: Index) -> Result<Index, CampaignError> {
         self.core.set_now(now);
         if matches!(self.role, Role::Leader(_)) {

@@ -1,20 +1,20 @@
 //! Heartbeat rounds, on which both leases and confirmed reads are based.
 //!
-//! A round starts at one moment of the leader's clock. Everything that is sent until the next round starts carries
-//! its number, and an answer proves that its sender still followed the leader at some moment after the round's start.
-//! So when a quorum has answered round r or a later one,
+//! Everything that the leader sends from the start of one round until the next carries the round's number. A response
+//! proves that its sender still followed the leader after the round started. So when a quorum has acknowledged round r
+//! or a later one,
 //!
 //! - no other leader was elected before round r started, so reads that arrived before that may be served;
-//! - each voter of the quorum heard from the leader after the start, and supports nobody else for an election timeout
-//!   from then on. So the leader may answer alone until start + lease. Counting from when an *answer* arrives would
-//!   claim time that no voter has promised.
+//! - each voter of the quorum received a message after the start, and supports no other candidate for an election
+//!   timeout from then on. So the leader may serve reads locally until start + lease. Counting from the arrival of a
+//!   *response* would claim time that no voter has promised.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::types::{Index, ReadToken, Round, Time};
 
-/// Most rounds that are remembered. A quorum that is more rounds behind gives no lease.
+/// Maximum number of rounds whose start time is retained. A quorum that lags further gives no lease.
 const ROUNDS_MAX: usize = 64;
 
 /// The rounds of one leader.
@@ -22,7 +22,7 @@ pub(crate) struct Rounds {
     newest: Round,
     /// When each round started, oldest first.
     started: VecDeque<(Round, Time)>,
-    /// Rounds up to this one give no lease, since the leader was silent or paused after them.
+    /// Rounds up to this one give no lease, since the leader was quiesced or paused after them.
     void_through: Round,
 }
 
@@ -44,7 +44,7 @@ impl Rounds {
         self.newest
     }
 
-    /// The end of the lease, if a quorum has answered `confirmed`.
+    /// The end of the lease, if a quorum has acknowledged `confirmed`.
     pub(crate) fn lease_until(&self, confirmed: Round, lease: Duration) -> Option<Time> {
         if confirmed <= self.void_through {
             return None;
@@ -66,13 +66,12 @@ impl Rounds {
     }
 }
 
-/// Reads that wait for a quorum's confirmation, grouped by round: while one round is on its way, new reads wait
+/// Reads that wait for a quorum's confirmation, grouped by round: while one round is in flight, new reads wait
 /// together for the next.
 pub(crate) struct Reads {
     /// Reads that arrived since the last round started.
     waiting: Vec<ReadToken>,
-    /// Reads that wait for a quorum's answers, with their round and the index at which they read, in the order of
-    /// rounds.
+    /// Reads that wait for a quorum, with their round and their read index, in the order of rounds.
     confirming: VecDeque<(Round, Index, Vec<ReadToken>)>,
     count: usize,
 }
@@ -96,14 +95,14 @@ impl Reads {
         !self.waiting.is_empty() && self.confirming.is_empty()
     }
 
-    /// Notes that a round has started. All reads that arrived before it read at `commit` once it is confirmed.
+    /// Assigns the waiting reads to a new round. They are served at `commit` once it is confirmed.
     pub(crate) fn round_started(&mut self, round: Round, commit: Index) {
         if !self.waiting.is_empty() {
             self.confirming.push_back((round, commit, std::mem::take(&mut self.waiting)));
         }
     }
 
-    /// Returns the reads that may be served now that a quorum has answered `round` or a later one, each with the
+    /// Returns the reads that may be served now that a quorum has acknowledged `round` or a later one, each with the
     /// index that must be applied first.
     pub(crate) fn confirmed(&mut self, round: Round) -> Vec<(ReadToken, Index)> {
         let mut done = Vec::new();
@@ -116,7 +115,7 @@ impl Reads {
         done
     }
 
-    /// Takes all unanswered reads, to fail them.
+    /// Takes all pending reads, to fail them.
     pub(crate) fn take_all(&mut self) -> Vec<ReadToken> {
         self.count = 0;
         let mut tokens: Vec<ReadToken> =

@@ -1,4 +1,4 @@
-//! [`Status`]: a copy of what a replica knows, for operators, metrics and tests.
+//! [`Status`]: a copy of a replica's state, for operators, metrics and tests.
 
 use crate::suspect::SuspectStatus;
 use crate::types::{Index, Position, ReplicaId, Term, Time};
@@ -8,15 +8,15 @@ use crate::types::{Index, Position, ReplicaId, Term, Time};
 pub enum RoleKind {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks whether it could win.
+    /// Runs a pre-vote.
     PreCandidate,
-    /// Asks for votes.
+    /// Requests votes.
     Candidate,
     /// Leads.
     Leader,
 }
 
-/// What a replica knows.
+/// A replica's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// The replica.
@@ -25,7 +25,7 @@ pub struct Status {
     pub role: RoleKind,
     /// Its term.
     pub term: Term,
-    /// For whom it voted in this term.
+    /// Its vote in this term.
     pub vote: Option<ReplicaId>,
     /// The leader as far as it knows, which may be itself.
     pub leader: Option<ReplicaId>,
@@ -41,15 +41,15 @@ pub struct Status {
     pub commit: Index,
     /// Applied index.
     pub applied: Index,
-    /// The group is silent.
+    /// The group is quiesced.
     pub quiesced: bool,
     /// The end of a leader's lease: until then, reads need no quorum. `None` if there is no lease.
     pub lease_until: Option<Time>,
-    /// The replica to which leadership is being handed over.
+    /// The target of a leadership transfer in progress.
     pub transferring_to: Option<ReplicaId>,
-    /// The entry that set the configuration in force; the default for the first one.
+    /// The entry that set the configuration in effect; the default for the first one.
     pub configuration_set_by: Position,
-    /// Set while this replica may have forgotten what it acknowledged.
+    /// Set while this replica may have lost acknowledged data.
     pub suspect: Option<SuspectStatus>,
     /// What a leader knows of the other members; empty for other roles.
     pub followers: Vec<FollowerStatus>,
@@ -66,15 +66,15 @@ pub struct FollowerStatus {
     pub next: Index,
     /// How entries are sent to it.
     pub mode: ReplicationMode,
-    /// Appends on their way.
+    /// Appends in flight.
     pub inflight: usize,
-    /// When the leader last heard from it.
+    /// When its last response arrived.
     pub heard_at: Time,
-    /// It says that it may have forgotten what it acknowledged, so it does not count.
+    /// It has reported that it may have lost acknowledged data, so it does not count towards quorums.
     pub suspect: bool,
-    /// False if it was removed and is still being told so.
+    /// False if it has been removed, and receives entries only to learn of that.
     pub is_member: bool,
-    /// It follows closely enough to become a voter; see
+    /// It has caught up enough to become a voter; see
     /// [`Raft::propose_configuration`](crate::Raft::propose_configuration).
     pub is_caught_up: bool,
     /// Rounds of catching up that it has completed under this leader.
@@ -88,6 +88,6 @@ pub enum ReplicationMode {
     Probe,
     /// Appends follow each other without waiting.
     Pipeline,
-    /// A snapshot is on its way; nothing else is sent.
+    /// A snapshot is in flight; nothing else is sent.
     Snapshot,
 }

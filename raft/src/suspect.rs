@@ -1,133 +1,129 @@
-//! Suspects: replicas that may have forgotten what they acknowledged, and how they become whole again.
+//! Suspects: replicas that may have lost acknowledged data, and how a leader heals them.
 //!
-//! Every quorum relies on a promise: a replica that acknowledged an entry has it, and one that gave a vote remembers
-//! it. A disk that loses or damages a part of the log breaks that promise. The remedy follows Alagappan et al.,
-//! "Protocol-Aware Recovery for Consensus-Based Storage" (FAST '18): such a replica does not count until the group
-//! has given back what mattered.
+//! Every quorum assumes that a replica retains the entries that it acknowledged and the votes that it granted. A disk
+//! that loses or corrupts part of the log breaks that assumption. The remedy follows Alagappan et al., "Protocol-Aware
+//! Recovery for Consensus-Based Storage" (FAST '18): such a replica does not count towards quorums until the group has
+//! restored what it may have lost.
 //!
 //! # The rules
 //!
-//! When the driver finds the damage, it durably marks the replica as suspect
+//! When the driver detects the loss, it durably marks the replica as suspect
 //! ([`Restored::suspect`](crate::Restored::suspect), [`Raft::become_suspect`](crate::Raft::become_suspect)). From
 //! then on
 //!
-//! 1. the replica does not campaign, not even if asked to; it grants no vote; it does not lead, so it serves no read;
-//! 2. it marks all its messages ([`SuspectMark`]); and if nobody speaks to it, it *knocks*, so that a silent leader
-//!    wakes;
-//! 3. it regards only those entries as committed that it has applied, or that the leader of its term has since shown
-//!    it to hold;
-//! 4. if its state is damaged ([`Suspicion::NeedsSnapshot`]), it appends and applies nothing until a snapshot has
-//!    replaced log and state, even an older one.
+//! 1. the replica does not campaign, even on request; it grants no vote; it does not lead, so it serves no read;
+//! 2. it marks all its messages ([`SuspectMark`]); if it receives nothing, it sends [`Body::Wake`] to the voters, so
+//!    that a quiesced leader learns of the suspicion;
+//! 3. it treats an entry as committed only if it has applied the entry, or has since matched it with the leader of its
+//!    current term;
+//! 4. if its state is corrupt ([`Suspicion::NeedsSnapshot`]), it appends and applies nothing until a snapshot, even an
+//!    older one, has replaced its log and state.
 //!
 //! A leader that learns of the suspicion
 //!
-//! 5. forgets what it knew of the replica's log, and finds out again what it holds;
-//! 6. does not count it for commits or for rounds, and so neither for reads nor for leases; does not hand over to it,
-//!    and does not fall silent. (Check-quorum does count it: that is about who can be reached, not who can be
-//!    trusted.)
-//! 7. *confirms*: it waits until an entry of its own term is committed, and until every other voter that is not
-//!    suspect has answered, in its term, a round that began after it had learned of the last suspicion. In a group
-//!    whose members have changed, those voters and itself must also hold an entry that it appended after that. The
-//!    suspects must be fewer than a majority in each half of the configuration. Then it tells each of them its commit
-//!    index as [`Heal::through`].
+//! 5. resets the replica's progress, and probes its log again;
+//! 6. does not count it for commits or rounds, and so not for reads or leases; does not transfer leadership to it; and
+//!    does not quiesce. (Check-quorum does count it, because that tests reachability, not trust.)
+//! 7. *confirms*: it waits until an entry of its own term is committed, and until every other healthy voter has
+//!    acknowledged, in its term, a round that began after it learned of the last suspicion. If the membership has ever
+//!    changed, those voters and the leader must also have an entry that it appended after that. The suspects must be
+//!    fewer than a majority in each half of the configuration. Then it sends each suspect its commit index as
+//!    [`Heal::through`].
 //!
-//! The suspect is whole when, in that leader's term, its log is durable and equal to the leader's up to that index,
-//! and the term is durable together with a vote: if it has not voted in this term, it votes for that leader. Then
-//! [`Change::Whole`] is reported.
+//! The suspect is healed when, in that leader's term, its log is durable and matches the leader's up to that index, and
+//! the term is durable together with a vote: if it has not voted in this term, it votes for that leader. It then
+//! reports [`Change::Whole`].
 //!
 //! # Why nothing committed is lost
 //!
-//! Let R be the suspect, L the leader that heals it in term T, and C the index up to which R is told to hold L's log.
-//! R is still bound by what it did before it forgot; as a suspect it does nothing that could bind it further. Suppose
-//! first that R is the only suspect.
+//! Let R be the suspect, L the leader that heals it in term T, and C the index up to which R must match L's log. R is
+//! still bound by what it did before the loss; as a suspect it does nothing that binds it further. Suppose first that R
+//! is the only suspect.
 //!
-//! *Votes.* R may have forgotten that it voted for some Y in a term above T. Then Y was a candidate in that term. Its
-//! request was sent only once that term was durable at Y, which was before R forgot, and so before L learned of the
-//! suspicion. Y is a voter other than R, so after that it answered a round of L in term T, which is impossible from a
-//! higher term. So there was no such vote. In T itself R now has a vote, for L or the one that it remembered, and
-//! gives no other; and it ignores lower terms.
+//! *Votes.* Suppose R has lost its vote for some candidate Y in a term above T. Y sent its request only once that term
+//! was durable at Y, which was before R's loss, and so before L learned of the suspicion. Y is a voter other than R, so
+//! it later acknowledged a round of L in term T, which is impossible from a higher term. So there was no such vote. In
+//! T itself, R now has a vote, for L or the one that it retained, and grants no other. It ignores lower terms.
 //!
-//! *Candidacies.* R may have forgotten that it campaigned in a term above T. Later it may enter that term again, with
-//! another log, while its old request for votes, or answers that grant it, are still on their way. These name the
-//! life of R that asked ([`Marks::life`]), and R counts no vote that another of its lives asked for. If R had won
-//! back then, a majority of the voters would have been in that term, and would not have answered in T.
+//! *Candidacies.* R may have lost the record that it campaigned in a term above T. It may later enter that term again,
+//! with another log, while its old vote requests or their responses are still in flight. These carry R's boot ID
+//! ([`Marks::life`]), and R counts no vote that was requested under another one. If R had won that earlier election, a
+//! majority of the voters would have been in that term, and would not have responded in T.
 //!
-//! *Entries.* R may have forgotten an entry e that it acknowledged to a leader K of term k. If that acknowledgement
-//! helped, or will help, to commit e, then e is at or below C in the log of L, and R gets it back:
+//! *Entries.* R may have lost an entry e that it acknowledged to a leader K of term k. If that acknowledgement helped,
+//! or will help, to commit e, then e is at or below C in the log of L, and R gets it back:
 //!
-//! - k > T: K would have had to answer in T afterwards, which is impossible, as shown above. So there was no such K.
-//! - k < T: K has answered in T, so it no longer leads, and whatever it has committed, it committed before that. All
-//!   of it is in the log of L, by the usual argument: the quorum of e and the quorum that elected L share a voter. If
-//!   that voter is R, then R voted after it had acknowledged e and before it forgot, since suspects do not vote. L
-//!   has committed an entry of its own term, so all of it is at or below C.
+//! - k > T: K would have had to respond in T afterwards, which is impossible, as shown above. So there was no such K.
+//! - k < T: K has responded in T, so it no longer leads and commits nothing more. All that it committed is in the log
+//!   of L, by the usual argument: the quorum of e and the quorum that elected L share a voter. If that voter is R, then
+//!   R voted after it acknowledged e and before the loss, since suspects do not vote. L has committed an entry of its
+//!   own term, so all of it is at or below C.
 //! - k = T: K is L. Whatever L counted before it learned of the suspicion is covered by C, which is read later. But
-//!   messages that R sent before it forgot may arrive after that. They must not count, since they speak of entries
-//!   that R has lost. So the leader numbers what it learns ([`Marks::doubts`]) and sends the number with every
-//!   message to R, which repeats it. An answer with an older number was given before R heard the new one, and is
-//!   ignored. Once R is whole, the same holds for what it said as a suspect.
+//!   messages that R sent before the loss may arrive after that. They must not count, since they acknowledge entries
+//!   that R has lost. So the leader counts R's changes of status ([`Marks::doubts`]), and sends the count with every
+//!   message to R, which echoes it. The leader ignores a response with an older count. Once R is healed, the same rule
+//!   discards the messages that it sent as a suspect.
 //!
-//! The answers in T need not be durable where they were given. If a voter forgets T in an ordinary crash, it still
-//! does not lead or campaign in an earlier term again: it does not repeat the requests that it made there.
+//! The responses in T need not be durable at their senders. A voter that loses T in an ordinary crash still does not
+//! lead or campaign in an earlier term again: it does not repeat the requests that it made there.
 //!
-//! Acknowledgements that L counts *before* it learns of the suspicion do no harm: it is as if R had forgotten later.
+//! Acknowledgements that L counts *before* it learns of the suspicion are harmless: it is as if the loss came later.
 //!
-//! *Leases and reads.* If R gave K a promise before it forgot, it can break that promise only once it is whole. By
-//! then K has answered in T and no longer leads; or K is L, which does not count R's earlier answers, and from which
-//! R has heard since.
+//! *Leases and reads.* If R made a promise to K before the loss, it can break that promise only once it is healed. By
+//! then K has responded in T and no longer leads; or K is L, which does not count R's earlier responses, and to which R
+//! has made a new promise since.
 //!
-//! *What R itself commits.* The commit index in R's hard state may be newer than its log: the entry at that index may
-//! come from an old leader, if R has forgotten its truncation. A heartbeat on its way may also name an index that R
-//! acknowledged before it forgot. This is the reason for rule 3. Once R is whole, its log is right up to C, and no
+//! *What R itself commits.* The commit index in R's hard state may be newer than its log: if R has lost a truncation,
+//! the entry at that index may come from an old leader. A heartbeat in flight may also carry an index that R
+//! acknowledged before the loss. This is the reason for rule 3. Once R is healed, its log is correct up to C, and no
 //! such index is above C.
 //!
-//! # More than one
+//! # Several suspects
 //!
-//! L does not wait for answers of other suspect voters. They would prove little, because such a voter may have
-//! forgotten that it was Y or K. But then it no longer is: it neither leads nor campaigns, and the candidacy of an
-//! old life does not count in a new one. If it had *won* an election above T, it would have been elected by a
-//! majority. The suspects are fewer than that, so one voter of that majority is whole: it would have been in the
-//! higher term when L learned of the last suspicion, and would not have answered in T afterwards. This is why the
-//! suspects must be fewer than a majority. In a group of five, two may be suspect at once, and the same confirmation
-//! heals both. If a majority is suspect, something may be lost that nobody can name. Then nobody is healed and
-//! nothing commits, which is visible, and an operator must decide.
+//! L does not wait for responses from other suspect voters. They would prove little, because such a voter may have lost
+//! the record that it was Y or K. But then it no longer acts as one: it neither leads nor campaigns, and votes
+//! requested under an old boot ID do not count. If it had *won* an election above T, a majority would have elected it.
+//! The suspects are fewer than that, so one voter of that majority is healthy: it would have been in the higher term
+//! when L learned of the last suspicion, and would not have responded in T afterwards. This is why the suspects must be
+//! fewer than a majority. In a group of five, two may be suspect at once, and the same confirmation heals both. If a
+//! majority is suspect, committed entries may be lost without a trace. Then no suspect is healed and nothing commits,
+//! which is visible, and an operator must decide.
 //!
 //! # When the members change
 //!
-//! So far, Y and K were voters, and L asks all voters. But with another configuration than L's, a replica may
-//! campaign or lead that L does not ask: one that was promoted by an entry which L does not have, or one that L has
-//! removed and that does not know it yet. So in a group whose members have ever changed, the voters' answers must
-//! show one more thing: that they hold an entry e that L appended after it had learned of the last suspicion. If
-//! nobody proposes one, L appends an empty entry.
+//! So far, Y and K were voters, and L waits for all voters. But under another configuration than L's, a replica that L
+//! does not wait for may campaign or lead: one that was promoted by an entry that L lacks, or one that has missed its
+//! removal. So if the membership has ever changed, the voters must also have an entry e that L appended after it
+//! learned of the last suspicion. If there is no such proposal, L appends an empty entry.
 //!
 //! - A candidate Y above T, from before L learned of R, does not hold e, since it no longer accepts entries in T. It
-//!   can never win either, with R's forgotten vote or without it. It needs a majority of the configuration in force
+//!   can never win either, with R's lost vote or without it. It needs a majority of the configuration in effect
 //!   at L, or of the old half of that, or else it lacks a committed configuration. Each such majority has a voter
-//!   that is whole, holds e, and so refuses Y.
+//!   that is healthy, holds e, and so refuses Y.
 //! - A leader K above T, from before that time, would have been elected by such a majority, and one of its voters
 //!   would not have accepted e in T afterwards. So there was none.
 //! - For a leader of a term below T, see *Entries* above: whatever it may ever commit with acknowledgements from
-//!   before L was elected is in the log of L, at or below C, even if L does not ask that leader. A lease that relies
-//!   on R's promise had ended when L, or a leader between them, was elected, because voters other than R had waited.
+//!   before L was elected is in the log of L, at or below C, even if L does not wait for that leader. A lease that
+//!   relies on R's promise had ended when L, or a leader between them, was elected, because other voters waited.
 //!
-//! A joint configuration commits and elects by majorities of both halves, but before it was entered, a majority of
-//! one half was enough. So the limit on suspects holds in each half, and all voters of both are asked. A suspect is
-//! not promoted, but it may be removed; if the others are enough to commit that, this solves the problem too. The id
-//! of a removed replica does not come back. If it does within a term nonetheless, the leader still knows its number
-//! of doubts.
+//! A joint configuration commits and elects by majorities of both halves, but before it was entered, a majority of one
+//! half was enough. So the limit on suspects applies to each half, and L waits for the voters of both. A suspect cannot
+//! be promoted, but it can be removed, if the others are enough to commit that. The ID of a removed replica is never
+//! reused. If it returns within a term anyway, the leader still has its [`Marks::doubts`].
 //!
-//! # What happens meanwhile
+//! # Other cases
 //!
-//! - *The leader changes while R heals.* What the old leader said no longer counts once its term is over. The next
-//!   one learns of R from R's first answer, and confirms again. R stays marked.
-//! - *R crashes while it heals.* The mark is durable. R comes back with another nonce, even if only its process died,
-//!   because what it acknowledged to the leader may be gone with more of its disk. The leader starts over. A [`Heal`]
-//!   that is still on its way names the old nonce and is ignored.
-//! - *R is whole, and crashes before the driver has cleared the mark.* It heals once more, which costs only time.
-//! - *R becomes suspect while it runs, with acknowledgements from before still waiting for its disk.* They are
-//!   treated as what they are: said before.
+//! - *The leader changes while R heals.* The old leader's heal index is void once its term is over. The next leader
+//!   learns of the suspicion from R's first response, and confirms again. R stays marked.
+//! - *R crashes while it heals.* The mark is durable. R restarts with another nonce, even if only its process died,
+//!   because it may have lost more of what it acknowledged. The leader starts over. A [`Heal`] in flight carries the
+//!   old nonce and is ignored.
+//! - *R is healed, and crashes before the driver has cleared the mark.* It is healed again, which costs only time.
+//! - *R becomes suspect at runtime, while earlier acknowledgements wait for its disk.* They count as messages sent
+//!   before the loss.
 //! - *There is no leader.* The others elect one without R, if they are a majority. In a group of two, or if another
-//!   one is down, they wait, unless there was a leader all along.
-//! - *A group of one.* Nobody can heal it. [`SuspectStatus::can_heal`] says so, and it stays suspect.
+//!   replica is down, the group stays without a leader.
+//! - *A group of one.* No leader can heal it, so it stays suspect ([`SuspectStatus::can_heal`]).
 
 use std::fmt;
 
@@ -137,49 +133,49 @@ use crate::raft::Raft;
 use crate::ready::Change;
 use crate::types::{Index, Payload, ReplicaId};
 
-/// What is wrong with a suspect, which decides what it needs to become whole.
+/// What a suspect has lost, which decides how it is healed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suspicion {
-    /// It may have forgotten entries, votes and terms. What is left of its log and state is good.
+    /// It may have lost entries, votes and terms. The rest of its log and state is intact.
     Forgetful,
-    /// Its state or its log is damaged: nothing is applied or appended until a snapshot has replaced both.
+    /// Its state or its log is corrupt: nothing is applied or appended until a snapshot has replaced both.
     NeedsSnapshot,
 }
 
-/// Marks on a message that exist because replicas may forget. In a healthy group they are all empty.
+/// The fields of a message that are used for recovery from data loss.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
-    /// In a request for a vote: the life of the candidate ([`Config::boot`](crate::Config::boot)). In the answer: the
-    /// life that asked. Otherwise 0.
+    /// In a vote request: the candidate's boot ID ([`Config::boot`](crate::Config::boot)). The response echoes it.
+    /// Otherwise 0.
     pub life: u64,
-    /// In a leader's message: how often the leader has learned, in its term, that the receiver is suspect or is no
-    /// longer. In an answer: the greatest such number that the sender has heard in this term.
+    /// In a leader's message: how often, in its term, it has seen the receiver become suspect or be healed. In a
+    /// response: the greatest such count that the sender has received in this term.
     pub doubts: u64,
     /// Set if the sender is suspect.
     pub suspect: Option<SuspectMark>,
-    /// Set if the receiver is suspect: what the leader says it needs to become whole.
+    /// Set if the receiver is suspect and the leader has confirmed what it needs to be healed.
     pub heal: Option<Heal>,
 }
 
-/// How a suspect identifies itself.
+/// The mark that a suspect puts on its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SuspectMark {
-    /// Identifies this suspicion. No other suspicion of this replica has the same number, in any of its lives.
+    /// Identifies this suspicion. It is unique for this replica, also across restarts.
     pub nonce: u64,
     /// See [`Suspicion::NeedsSnapshot`].
     pub needs_snapshot: bool,
 }
 
-/// What a suspect must hold durably to be whole: a part of the log of the leader that says so, in that leader's term.
+/// The prefix of the leader's log that a suspect must store durably, in that leader's term, to be healed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heal {
-    /// The suspicion that this answers.
+    /// The [`SuspectMark::nonce`] of the suspicion to heal.
     pub nonce: u64,
     /// Everything that was ever committed with this replica's help is at or below this index.
     pub through: Index,
 }
 
-/// What a suspect knows of its own condition.
+/// A suspect's own view of its condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SuspectStatus {
     /// What is wrong.
@@ -187,7 +183,7 @@ pub struct SuspectStatus {
     /// How much of the log it must hold, according to the leader of this term; `None` if no leader has confirmed that
     /// yet.
     pub heal_through: Option<Index>,
-    /// False in a group of one: nobody can heal it, and what is lost stays lost.
+    /// False in a group of one, which has no other replica to restore the data from.
     pub can_heal: bool,
 }
 
@@ -200,7 +196,7 @@ impl fmt::Display for Suspicion {
     }
 }
 
-/// What a suspect knows.
+/// The state of a replica while it is suspect.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Suspect {
     suspicion: Suspicion,
@@ -213,13 +209,13 @@ pub(crate) struct Suspect {
 }
 
 impl Suspect {
-    /// Forgets what an earlier leader said: nobody else may know of its term.
+    /// Discards the progress made under the previous leader, which is valid only in its term.
     pub(crate) fn enter_term(&mut self) {
         self.matched = Index(0);
         self.heal_through = None;
     }
 
-    /// Notes that a snapshot has replaced log and state.
+    /// Records that a snapshot has replaced log and state.
     pub(crate) fn replaced(&mut self, index: Index) {
         self.suspicion = Suspicion::Forgetful;
         self.matched = index;
@@ -227,13 +223,13 @@ impl Suspect {
 }
 
 impl<P: Payload> Core<P> {
-    /// Becomes suspect, perhaps once more.
+    /// Starts a new suspicion, even if this replica is already suspect.
     pub(crate) fn suspect(&mut self, suspicion: Suspicion) {
         self.suspicions += 1;
-        self.forget_snapshots();
-        let is_damaged = self.needs_snapshot() || suspicion == Suspicion::NeedsSnapshot;
+        self.cancel_snapshots();
+        let is_corrupt = self.needs_snapshot() || suspicion == Suspicion::NeedsSnapshot;
         self.suspect = Some(Suspect {
-            suspicion: if is_damaged { Suspicion::NeedsSnapshot } else { Suspicion::Forgetful },
+            suspicion: if is_corrupt { Suspicion::NeedsSnapshot } else { Suspicion::Forgetful },
             nonce: nonce(self.config.boot, self.suspicions),
             matched: Index(0),
             heal_through: None,
@@ -245,7 +241,7 @@ impl<P: Payload> Core<P> {
         self.suspect.is_some_and(|suspect| suspect.suspicion == Suspicion::NeedsSnapshot)
     }
 
-    /// A suspect's timer reminds it to knock, unless there is nobody to hear it.
+    /// Whether the election timer runs. A suspect uses it to announce itself, unless it is the only voter.
     pub(crate) fn has_election_timer(&self) -> bool {
         match self.suspect {
             Some(_) => !self.configuration().is_sole_voter(self.id()),
@@ -253,16 +249,16 @@ impl<P: Payload> Core<P> {
         }
     }
 
-    /// Notes that this term's leader has shown its log to equal this one up to `index`.
+    /// Records that this log matches that of this term's leader up to `index`.
     pub(crate) fn matches_leader(&mut self, index: Index) {
         if let Some(suspect) = &mut self.suspect {
             suspect.matched = suspect.matched.max(index);
         }
     }
 
-    /// Reads the marks on a message from this term's leader.
-    pub(crate) fn hear_marks(&mut self, marks: &Marks) {
-        self.doubts_heard = self.doubts_heard.max(marks.doubts);
+    /// Processes the marks on a message from this term's leader.
+    pub(crate) fn receive_marks(&mut self, marks: &Marks) {
+        self.doubts_received = self.doubts_received.max(marks.doubts);
         if let Some(suspect) = &mut self.suspect
             && let Some(heal) = marks.heal
             && heal.nonce == suspect.nonce
@@ -273,7 +269,7 @@ impl<P: Payload> Core<P> {
 
     /// The marks for a message.
     pub(crate) fn marks(&self, to: ReplicaId, body: &Body<P>) -> Marks {
-        let (doubts, heal) = self.told.get(&to).copied().unwrap_or((self.doubts_heard, None));
+        let (doubts, heal) = self.suspect_marks.get(&to).copied().unwrap_or((self.doubts_received, None));
         let mark = |suspect: &Suspect| SuspectMark {
             nonce: suspect.nonce,
             needs_snapshot: suspect.suspicion == Suspicion::NeedsSnapshot,
@@ -296,8 +292,8 @@ impl<P: Payload> Core<P> {
 }
 
 impl<P: Payload> Raft<P> {
-    /// Makes a suspect heard: the leader, even of a silent group, then speaks to it and learns of the suspicion.
-    pub(crate) fn knock(&mut self) {
+    /// Wakes the other voters, so that even a quiesced leader contacts this suspect and learns of the suspicion.
+    pub(crate) fn announce_suspicion(&mut self) {
         self.become_follower(None);
         let core = &mut self.core;
         let others: Vec<ReplicaId> =
@@ -307,8 +303,8 @@ impl<P: Payload> Raft<P> {
         }
     }
 
-    /// Becomes whole if everything needed is durable here: the log, as far as the leader said, and the term together
-    /// with a vote, so that no second vote can be given in it.
+    /// Clears the suspicion once the log is durable up to the heal index, and the term is durable together with a vote,
+    /// so that this replica cannot vote twice in it.
     pub(crate) fn try_to_heal(&mut self) {
         let Some(leader) = self.leader() else { return };
         let core = &mut self.core;
@@ -329,7 +325,7 @@ impl<P: Payload> Raft<P> {
     }
 }
 
-/// A name for the `count`-th suspicion of a life. It is as unlikely to be repeated as the life's own number.
+/// The nonce of the `count`-th suspicion since the start. It is as unlikely to repeat as the boot ID.
 fn nonce(boot: u64, count: u64) -> u64 {
     let mut mixed = boot ^ count.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93);

@@ -46,8 +46,8 @@ number! {
 }
 
 impl Term {
-    /// No message of a higher term counts: one mad number would else be the last term that there is. An election each
-    /// nanosecond would take a century to get there.
+    /// Messages with a higher term are ignored, so that one corrupt value cannot exhaust the terms. An election every
+    /// nanosecond would take a century to reach it.
     pub const MAX: Term = Term(1 << 62);
 
     /// The term after this one.
@@ -82,7 +82,7 @@ impl ReadyNumber {
     }
 }
 
-/// A moment on the node's monotonic clock, in nanoseconds. The clock must keep running while the machine is
+/// An instant on the node's monotonic clock, in nanoseconds. The clock must keep running while the machine is
 /// suspended, since leases are measured with it. Its zero is arbitrary, and times of two nodes are never compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
@@ -91,20 +91,19 @@ impl Time {
     /// The end of time: nothing is ever due then.
     pub const NEVER: Time = Time(u64::MAX);
 
-    /// This moment plus `duration`, but at most [`Time::NEVER`].
+    /// This instant plus `duration`, but at most [`Time::NEVER`].
     pub fn after(self, duration: Duration) -> Time {
         Time(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
 
-    /// How long ago `earlier` was; zero if it is later than this moment.
+    /// How long ago `earlier` was; zero if it is later than this instant.
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// The content of an entry. The protocol copies it, so copies should be cheap, like those of a shared buffer, and
-/// needs its length. It does not look into commands; only configurations are written and read by the protocol itself.
-/// The default value is the empty payload.
+/// The content of an entry. The protocol clones it, so clones should be cheap, as with a shared buffer. Commands are
+/// opaque; the protocol reads and writes only configurations. The default value is the empty payload.
 pub trait Payload: Clone + Default {
     /// Its length in bytes.
     fn length(&self) -> usize;
@@ -144,7 +143,7 @@ pub enum EntryKind {
     Configuration,
 }
 
-/// One entry of the log. Its (index, term) identifies it in the whole group for ever.
+/// One entry of the log. Its (index, term) identifies it uniquely within the group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry<P> {
     /// The term of the leader that appended it.
@@ -157,7 +156,7 @@ pub struct Entry<P> {
     pub payload: P,
 }
 
-/// What an entry counts in the budgets besides its payload, so that empty entries are not free.
+/// The bytes that an entry adds to its payload in all byte limits, so that empty entries are not free.
 pub(crate) const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 impl<P: Payload> Entry<P> {
@@ -166,7 +165,7 @@ impl<P: Payload> Entry<P> {
         Position { index: self.index, term: self.term }
     }
 
-    /// What this entry counts in every budget of bytes: its payload and a fixed overhead.
+    /// The size of this entry for all byte limits: its payload and a fixed overhead.
     pub fn cost(&self) -> usize {
         self.payload.length() + ENTRY_OVERHEAD_BYTES
     }
@@ -179,7 +178,7 @@ impl<P: Payload> Entry<P> {
 pub struct HardState {
     /// The newest term in which this replica has taken part.
     pub term: Term,
-    /// For whom it voted in that term.
+    /// Its vote in that term.
     pub vote: Option<ReplicaId>,
     /// An index that is known to be committed. It is written lazily, so it is usually lower than the real one.
     pub commit: Index,

@@ -1,5 +1,5 @@
-//! Single messages in the wrong order, at the wrong time, or from impossible senders; and a group between two
-//! configurations. Scripts cannot show these, since their links keep the order.
+//! Tests with single messages that are reordered, late or from invalid senders, and of joint configurations. The
+//! scripts cannot cover these, because their links preserve order.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ fn append(previous: (u64, u64), entries: Vec<Entry<Vec<u8>>>) -> Body<Vec<u8>> {
 }
 
 /// Makes everything durable at once. Returns the messages sent.
-fn settle(raft: &mut Raft<Vec<u8>>, now: Time) -> Vec<Message<Vec<u8>>> {
+fn drain(raft: &mut Raft<Vec<u8>>, now: Time) -> Vec<Message<Vec<u8>>> {
     let mut sent = Vec::new();
     while let Some(ready) = raft.ready() {
         raft.durable(now, ready.number);
@@ -54,7 +54,7 @@ fn grants(sent: &[Message<Vec<u8>>]) -> bool {
 }
 
 #[test]
-fn a_promise_holds_in_a_term_that_was_entered_by_other_means() {
+fn promise_survives_term_change() {
     let mut voter = three(2);
     let vote = || message(3, 2, 5, Body::Vote { last_index: Index(0), last_term: Term(0), transfer: false });
     voter.step(Time(0), message(1, 2, 1, Body::Heartbeat { commit: Index(0), round: Round(1) }));
@@ -62,13 +62,13 @@ fn a_promise_holds_in_a_term_that_was_entered_by_other_means() {
     voter.step(Time(1), message(3, 2, 5, Body::PreVoteReply { granted: false }));
     assert_eq!(voter.status().term, Term(5));
     voter.step(Time(900 * MILLISECOND), vote());
-    assert!(!grants(&settle(&mut voter, Time(900 * MILLISECOND))), "leader 1 may hold a lease");
+    assert!(!grants(&drain(&mut voter, Time(900 * MILLISECOND))), "leader 1 may hold a lease");
     voter.step(Time(1000 * MILLISECOND), vote());
-    assert!(grants(&settle(&mut voter, Time(1000 * MILLISECOND))));
+    assert!(grants(&drain(&mut voter, Time(1000 * MILLISECOND))));
 }
 
 #[test]
-fn a_promise_outlives_the_times_by_which_it_was_given() {
+fn promise_survives_timing_change() {
     let shorter = Timing {
         election_timeout: Duration::from_millis(200),
         heartbeat_interval: Duration::from_millis(50),
@@ -79,15 +79,15 @@ fn a_promise_outlives_the_times_by_which_it_was_given() {
     let voted_at = |voter: &mut Raft<Vec<u8>>, milliseconds: u64| {
         let now = Time(milliseconds * MILLISECOND);
         voter.step(now, vote());
-        grants(&settle(voter, now))
+        grants(&drain(voter, now))
     };
     let mut voter = three(2);
     voter.step(Time(0), message(1, 2, 1, Body::Heartbeat { commit: Index(0), round: Round(1) }));
-    voter.set_timing(Time(1), shorter).expect("they fit each other");
+    voter.set_timing(Time(1), shorter).expect("valid timing");
     assert!(!voted_at(&mut voter, 900), "leader 1 may hold a lease");
     assert!(voted_at(&mut voter, 1000));
 
-    // The same if the times change with a restart.
+    // The same if the timing changes across a restart.
     let earlier =
         Restored { promised_before: Some(Duration::from_secs(1)), ..Restored::first_start(plain()) };
     let config = Config::new(ReplicaId(2)).with_timing(shorter);
@@ -97,7 +97,7 @@ fn a_promise_outlives_the_times_by_which_it_was_given() {
 }
 
 #[test]
-fn times_that_do_not_fit_are_refused_and_others_count_at_once() {
+fn set_timing_validates_and_applies_immediately() {
     let mut leader = leader(plain());
     let mut timing = Timing {
         election_timeout: Duration::from_millis(200),
@@ -109,17 +109,17 @@ fn times_that_do_not_fit_are_refused_and_others_count_at_once() {
     assert_eq!(leader.set_timing(Time(0), timing), Err(ConfigError::LeaseTooLong));
     assert_eq!(leader.next_tick(), due);
     timing.lease = Some(Duration::from_millis(100));
-    leader.set_timing(Time(0), timing).expect("they fit each other");
+    leader.set_timing(Time(0), timing).expect("valid timing");
     assert_eq!(leader.next_tick(), Time(50 * MILLISECOND));
 }
 
 #[test]
-fn a_vote_that_the_leader_asked_for_is_heeded_at_once() {
+fn transfer_vote_overrides_promise() {
     let mut voter = three(2);
     voter.step(Time(0), message(1, 2, 1, Body::Heartbeat { commit: Index(0), round: Round(1) }));
     let vote = Body::Vote { last_index: Index(0), last_term: Term(0), transfer: true };
     voter.step(Time(1), message(3, 2, 2, vote));
-    assert!(grants(&settle(&mut voter, Time(1))));
+    assert!(grants(&drain(&mut voter, Time(1))));
 }
 
 #[test]
@@ -134,12 +134,12 @@ fn malformed_appends_change_nothing() {
         let mut follower = three(2);
         follower.step(Time(0), message(1, 2, 2, body));
         assert_eq!(follower.status().last, Index(0), "{what}");
-        assert!(settle(&mut follower, Time(0)).is_empty(), "{what} is answered");
+        assert!(drain(&mut follower, Time(0)).is_empty(), "{what} got a response");
     }
 }
 
 #[test]
-fn what_is_meant_for_another_replica_is_ignored() {
+fn misaddressed_messages_are_ignored() {
     let mut follower = three(2);
     follower.step(Time(0), message(1, 7, 9, append((0, 0), vec![entry(1, 9)])));
     follower.step(Time(0), message(2, 2, 9, append((0, 0), vec![entry(1, 9)])));
@@ -147,20 +147,20 @@ fn what_is_meant_for_another_replica_is_ignored() {
 }
 
 #[test]
-fn a_mad_term_is_not_the_last_one() {
+fn term_above_maximum_is_ignored() {
     let mut raft = three(1);
-    let mad = Body::Heartbeat { commit: Index(0), round: Round(1) };
-    raft.step(Time(0), message(2, 1, u64::MAX, mad));
-    assert_eq!(settle(&mut raft, Time(0)), [], "it is ignored");
+    let heartbeat = Body::Heartbeat { commit: Index(0), round: Round(1) };
+    raft.step(Time(0), message(2, 1, u64::MAX, heartbeat));
+    assert_eq!(drain(&mut raft, Time(0)), [], "the message must be ignored");
     let later = raft.next_tick();
     raft.tick(later);
     let asked =
         |message: &Message<Vec<u8>>| matches!(message.body, Body::PreVote { .. }) && message.term == Term(1);
-    assert_eq!(settle(&mut raft, later).iter().filter(|message| asked(message)).count(), 2);
+    assert_eq!(drain(&mut raft, later).iter().filter(|message| asked(message)).count(), 2);
 }
 
 #[test]
-fn a_late_append_does_not_cut_off_what_followed_it() {
+fn stale_append_does_not_truncate() {
     let mut follower = three(2);
     follower.step(Time(0), message(1, 2, 1, append((0, 0), vec![entry(1, 1), entry(2, 1)])));
     follower.step(Time(0), message(1, 2, 1, append((0, 0), vec![entry(1, 1)])));
@@ -168,7 +168,7 @@ fn a_late_append_does_not_cut_off_what_followed_it() {
 }
 
 #[test]
-fn a_truncation_overtakes_a_write_that_is_still_on_its_way() {
+fn truncation_overrides_write_in_flight() {
     let mut follower = three(2);
     follower.step(Time(0), message(1, 2, 1, append((0, 0), vec![entry(1, 1), entry(2, 1)])));
     let first = follower.ready().expect("entries to write");
@@ -176,7 +176,7 @@ fn a_truncation_overtakes_a_write_that_is_still_on_its_way() {
     let second = follower.ready().expect("a truncation and an entry to write");
     assert_eq!((second.truncate_after, second.entries.len()), (Some(Index(1)), 1));
     follower.durable(Time(1), first.number);
-    assert_eq!(follower.status().durable, Index(1), "the write's second entry is not the log's any more");
+    assert_eq!(follower.status().durable, Index(1), "the write's second entry was truncated");
     follower.durable(Time(2), second.number);
     assert_eq!(follower.status().durable, Index(2));
 }
@@ -185,13 +185,13 @@ fn a_truncation_overtakes_a_write_that_is_still_on_its_way() {
 fn leader(configuration: Configuration) -> Raft<Vec<u8>> {
     let others: Vec<u64> = configuration.all_voters().map(|id| id.0).filter(|id| *id != 1).collect();
     let mut raft = replica(1, configuration);
-    raft.campaign(Time(0)).expect("nobody is promised anything");
-    settle(&mut raft, Time(0));
+    raft.campaign(Time(0)).expect("no promise is active");
+    drain(&mut raft, Time(0));
     for granted in [Body::PreVoteReply { granted: true }, Body::VoteReply { granted: true }] {
         for from in &others {
             raft.step(Time(0), message(*from, 1, 1, granted.clone()));
         }
-        settle(&mut raft, Time(0));
+        drain(&mut raft, Time(0));
     }
     assert_eq!(raft.status().role, RoleKind::Leader);
     raft
@@ -203,7 +203,7 @@ fn accepted(from: u64, matched: u64) -> Message<Vec<u8>> {
 }
 
 #[test]
-fn a_joint_group_commits_and_leases_by_two_majorities() {
+fn joint_commit_and_lease_need_both_majorities() {
     let mut joint = Configuration::new([1, 2, 3].map(ReplicaId), []);
     joint.voters_outgoing = [1, 4, 5].map(ReplicaId).into();
     let mut raft = leader(joint);
@@ -220,7 +220,7 @@ fn a_joint_group_commits_and_leases_by_two_majorities() {
 }
 
 #[test]
-fn acknowledgements_of_what_was_never_sent_are_ignored() {
+fn invalid_acknowledgements_are_ignored() {
     let mut raft = leader(Configuration::new([1, 2, 3].map(ReplicaId), []));
     raft.step(Time(1), message(2, 1, 1, Body::HeartbeatReply { round: Round(1000) }));
     raft.step(Time(1), accepted(9, 1));
@@ -245,7 +245,7 @@ fn proposals_and_reads_are_bounded() {
     assert_eq!(raft.propose(Time(0), vec![3]), Err(ProposeError::TooMuchPending));
     assert!(raft.read(Time(0), ReadToken(1)).is_ok());
     assert_eq!(raft.read(Time(0), ReadToken(2)), Err(ReadError::TooMuchPending));
-    settle(&mut raft, Time(0));
+    drain(&mut raft, Time(0));
     assert!(raft.propose(Time(0), vec![4]).is_ok());
     assert!(raft.read(Time(0), ReadToken(3)).is_ok());
 }
@@ -275,11 +275,11 @@ fn unsafe_settings_and_contradictory_state_are_refused() {
 }
 
 #[test]
-fn a_snapshot_never_replaces_a_log_that_holds_it() {
+fn snapshot_does_not_replace_matching_log() {
     let configuration = Configuration::new((1..=3).map(ReplicaId), []);
     let mut follower = three(2);
     follower.step(Time(0), message(1, 2, 1, append((0, 0), vec![entry(1, 1), entry(2, 1), entry(3, 1)])));
-    settle(&mut follower, Time(0));
+    drain(&mut follower, Time(0));
     let position = Position { index: Index(2), term: Term(1) };
     let meta = SnapshotMeta { position, membership: Membership::first(configuration) };
     assert!(!follower.snapshot_begin(Time(1), &meta), "entry 3 is acknowledged and must stay");

@@ -1,4 +1,4 @@
-//! Golden scripts: one group, driven by one event per line, told as a story.
+//! Golden scripts: each drives one group with one event per line, and records what happens.
 //!
 //! A script in `tests/scripts` is a sequence of `> command` lines, each followed by what then happens. Replicas are
 //! numbers. Each has its own clock, and a disk that writes at once unless it is held. Messages wait on their links
@@ -12,16 +12,16 @@
 //! | `elect 1` | its clock passes its election timer, then all messages are delivered |
 //! | `expire 1` | its clock passes its election timer |
 //! | `propose 1 text`, `read 1 7`, `transfer 1 2`, `campaign 1`, `step_down 1`, `wake 1`, `core_died 2 1` | calls |
-//! | `recover 1` | an operator's order: it becomes its whole group |
+//! | `recover 1` | forced recovery: it becomes the only member |
 //! | `deliver`, `deliver 1->2`, `drop 1->2` | delivers all messages, or those on one link; or drops them |
-//! | `cut 1 2`, `heal` | messages between two are lost from now on; no longer |
-//! | `hold 1`, `durable 1`, `release 1` | its disk stops; completes what waits; is fast again |
+//! | `cut 1 2`, `heal` | partitions two replicas; ends all partitions |
+//! | `hold 1`, `durable 1`, `release 1` | stalls its disk; completes the pending writes; ends the stall |
 //! | `forget 3 after=2 votes`, `forget 3 all`, `forget 3 state` | while down, its disk loses this: it is suspect |
-//! | `suspect 2 memory`, `suspect 2 state` | while running, it finds that its memory or its state is damaged |
-//! | `crash 3`, `restart 3`, `checkpoint 1`, `snapshot 1->3` | as they say; a checkpoint drops the log before it |
-//! | `checkpoint 1 3`, `snapshot 1->3 unheard` | keeps this many entries; the sender does not learn of its arrival |
-//! | `join 4` | a new replica that knows nobody |
-//! | `change 1 add=4`, `change 1 promote=4 remove=1,2 demote=3 [expected=5@1]` | it is asked to change the members |
+//! | `suspect 2 memory`, `suspect 2 state` | while running, it detects lost entries or a corrupt state |
+//! | `crash 3`, `restart 3`, `checkpoint 1`, `snapshot 1->3` | a checkpoint also compacts the log |
+//! | `checkpoint 1 3`, `snapshot 1->3 unheard` | retains this many entries; loses the snapshot's response |
+//! | `join 4` | a new replica with an empty configuration |
+//! | `change 1 add=4`, `change 1 promote=4 remove=1,2 demote=3 [expected=5@1]` | proposes a membership change |
 //! | `status` | one line for each replica |
 // A test runner must read and write its scripts.
 #![allow(clippy::disallowed_methods)]
@@ -32,49 +32,49 @@ mod story;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use story::Story;
+use story::ScriptedGroup;
 
 /// Returns the script again, with what happens now after each command.
 fn run(script: &str) -> String {
-    let mut story = Story::default();
-    let mut told = String::new();
+    let mut story = ScriptedGroup::default();
+    let mut output = String::new();
     for line in script.lines() {
         if let Some(command) = line.strip_prefix("> ") {
-            writeln!(told, "{line}").unwrap();
+            writeln!(output, "{line}").unwrap();
             for event in story.command(command) {
-                writeln!(told, "  {event}").unwrap();
+                writeln!(output, "  {event}").unwrap();
             }
         } else if !line.starts_with("  ") {
-            writeln!(told, "{line}").unwrap();
+            writeln!(output, "{line}").unwrap();
         }
     }
-    told
+    output
 }
 
 #[test]
-fn every_script_tells_its_story() {
+fn scripts_match_recorded_output() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let mut paths: Vec<_> = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
-    assert!(paths.len() >= 15, "the scripts are gone");
+    assert!(paths.len() >= 15, "scripts are missing");
     let mut differing = Vec::new();
     for path in paths {
         let name = path.file_stem().unwrap().to_string_lossy().into_owned();
         let script = std::fs::read_to_string(&path).unwrap();
         let run = std::panic::catch_unwind(|| run(&script));
-        let Ok(told) = run else {
+        let Ok(output) = run else {
             differing.push(name);
             continue;
         };
-        if told == script {
+        if output == script {
             continue;
         }
         if std::env::var_os("KRITA_REWRITE").is_some() {
-            std::fs::write(&path, told).unwrap();
+            std::fs::write(&path, output).unwrap();
             continue;
         }
         for (expected, found) in
-            script.lines().zip(told.lines()).filter(|(expected, found)| expected != found).take(5)
+            script.lines().zip(output.lines()).filter(|(expected, found)| expected != found).take(5)
         {
             eprintln!("{name}: expected `{expected}`, found `{found}`");
         }
@@ -90,7 +90,7 @@ fn every_script_tells_its_story() {
 /// configuration, in which they and any one of the others are a majority.
 #[test]
 fn two_removed_replicas_elect_no_leader() {
-    let mut story = Story::default();
+    let mut story = ScriptedGroup::default();
     let mut run = |commands: &str| -> Vec<String> {
         commands.split(';').flat_map(|command| story.command(command.trim())).collect()
     };

@@ -3,13 +3,13 @@
 //! drift.
 //!
 //! Checked during the whole run: election safety, leader completeness, state-machine safety, that committed entries
-//! are durable on a quorum, and that reads and writes of a register are linearizable. Checked at the end: log
-//! matching, and that the healed group agrees and serves.
+//! are durable on a quorum, and that reads and writes of a register are linearizable. Checked at the end: log matching,
+//! and that the group converges and serves requests once the faults stop.
 //!
-//! In some worlds replicas also lose their memory (`world/amnesia.rs`), or the members change (`world/members.rs`).
-//! Then it is also checked that there is one sequence of configurations, in which quorums of neighbours overlap.
+//! Some runs also lose durable data (`world/amnesia.rs`) or change the membership (`world/members.rs`). They also check
+//! that there is a single sequence of configurations, in which consecutive quorums overlap.
 //!
-//! A failing seed prints the command that replays it. `KRITA_SEED=n` runs only that seed and prints its story to
+//! A failing seed prints the command that replays it. `KRITA_SEED=n` runs only that seed and prints its trace to
 //! standard error; `KRITA_SEEDS=n` runs the first n, `KRITA_SEEDS=a..b` that range.
 
 mod common;
@@ -29,8 +29,8 @@ fn seeds(ordinary: u64) -> std::ops::Range<u64> {
     }
 }
 
-/// Later seeds that have once found an error, in the group or in the checks.
-const FAILED_ONCE: [u64; 6] = [3_864, 5_073, 5_550, 6_970, 12_810, 15_031];
+/// Regression seeds, which each once found a bug in Raft or in the checks.
+const REGRESSION_SEEDS: [u64; 6] = [3_864, 5_073, 5_550, 6_970, 12_810, 15_031];
 
 /// Runs the seeds that the environment requests, or the first ones. Returns what happened if there were several.
 fn run(test: &str, ordinary: u64, world: fn(u64, bool) -> World) -> Option<(u64, Totals)> {
@@ -42,7 +42,7 @@ fn run(test: &str, ordinary: u64, world: fn(u64, bool) -> World) -> Option<(u64,
     let range = seeds(ordinary);
     let seeds = range.end - range.start;
     let mut totals = Totals::default();
-    for seed in range.chain(FAILED_ONCE) {
+    for seed in range.chain(REGRESSION_SEEDS) {
         let run = std::panic::catch_unwind(|| world(seed, false).run());
         match run {
             Ok(of_seed) => totals.add(&of_seed),
@@ -60,26 +60,28 @@ fn run(test: &str, ordinary: u64, world: fn(u64, bool) -> World) -> Option<(u64,
 }
 
 #[test]
-fn the_group_is_safe_in_every_seed() {
-    let run = run("the_group_is_safe_in_every_seed", 200, World::new);
+fn safe_under_faults() {
+    let run = run("safe_under_faults", 200, World::new);
     let Some((seeds, totals)) = run else { return };
-    // If nothing happens in a world, it proves nothing.
+    // Check that the runs exercised every feature.
     assert!(totals.elections > seeds && totals.crashes > seeds && totals.reads_done > seeds * 10);
-    assert!(totals.snapshots > seeds / 10 && totals.truncations > seeds / 20 && totals.silences > seeds / 20);
+    assert!(
+        totals.snapshots > seeds / 10 && totals.truncations > seeds / 20 && totals.quiescences > seeds / 20
+    );
     assert!(totals.reads_leased > seeds && totals.transfers > seeds / 10 && totals.log_loads > seeds / 10);
 }
 
 #[test]
-fn a_group_whose_members_forget_is_safe_in_every_seed() {
-    let run = run("a_group_whose_members_forget_is_safe_in_every_seed", 150, World::forgetful);
+fn safe_under_data_loss() {
+    let run = run("safe_under_data_loss", 150, World::forgetful);
     let Some((seeds, totals)) = run else { return };
-    assert!(totals.elections > seeds && totals.reads_done > seeds * 10 && totals.silences > seeds / 20);
-    assert!(totals.amnesias > seeds / 2 && totals.damages > seeds / 10 && totals.healed > seeds / 2);
+    assert!(totals.elections > seeds && totals.reads_done > seeds * 10 && totals.quiescences > seeds / 20);
+    assert!(totals.data_losses > seeds / 2 && totals.corruptions > seeds / 10 && totals.healed > seeds / 2);
 }
 
 #[test]
-fn a_group_whose_members_change_is_safe_in_every_seed() {
-    let run = run("a_group_whose_members_change_is_safe_in_every_seed", 200, World::changing);
+fn safe_under_membership_changes() {
+    let run = run("safe_under_membership_changes", 200, World::changing);
     let Some((seeds, totals)) = run else { return };
     assert!(totals.elections > seeds && totals.reads_done > seeds * 10 && totals.crashes > seeds);
     assert!(totals.joins > seeds && totals.changes > seeds * 5 && totals.changes_over > seeds / 2);

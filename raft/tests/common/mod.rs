@@ -46,7 +46,7 @@ impl Machine {
 
 /// The membership set by a configuration entry.
 pub(crate) fn membership_of(entry: &Entry<Vec<u8>>) -> Membership {
-    let configuration = Configuration::decode(&entry.payload).expect("what is in the log is well-formed");
+    let configuration = Configuration::decode(&entry.payload).expect("log entries are well-formed");
     Membership { configuration, set_by: entry.position() }
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct Disk {
     /// A checkpoint; `start.index <= checkpoint.applied`.
     pub(crate) checkpoint: Machine,
     pub(crate) has_run: bool,
-    /// Set for a replica that may have forgotten something.
+    /// Set for a replica that may have lost data.
     pub(crate) suspect: Option<Suspicion>,
 }
 
@@ -100,8 +100,8 @@ impl Disk {
     }
 
     pub(crate) fn restored(&self) -> Restored {
-        let behind = self.entries.iter().filter(|entry| entry.index > self.checkpoint.applied);
-        let configurations = behind.filter(|entry| entry.kind == EntryKind::Configuration);
+        let unapplied = self.entries.iter().filter(|entry| entry.index > self.checkpoint.applied);
+        let configurations = unapplied.filter(|entry| entry.kind == EntryKind::Configuration);
         Restored {
             hard_state: self.hard_state,
             membership: self.checkpoint.membership.clone(),
@@ -116,7 +116,7 @@ impl Disk {
     }
 }
 
-/// Records on their way to the disk, and the messages to send once they are there.
+/// Records in flight to the disk, and the messages to send once they are durable.
 pub(crate) struct Write {
     pub(crate) number: ReadyNumber,
     pub(crate) hard_state: Option<HardState>,
@@ -142,7 +142,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// `configuration` is the one with which the replica was created. It counts if the disk has nothing newer.
+    /// `configuration` is the one with which the replica was created. It applies if the disk has nothing newer.
     pub(crate) fn start(config: Config, configuration: Configuration, mut disk: Disk, now: Time) -> Self {
         let id = config.id;
         if disk.checkpoint.membership == Membership::default() {
@@ -179,7 +179,7 @@ impl Replica {
             assert!(hard_state.commit >= before.commit || self.disk.suspect.is_some());
             assert!(
                 hard_state.term > before.term || before.vote.is_none() || hard_state.vote == before.vote,
-                "a vote is given once in a term"
+                "a replica votes at most once per term"
             );
             self.disk.hard_state = hard_state;
         }
@@ -194,7 +194,7 @@ impl Replica {
         Some(write)
     }
 
-    /// The disk as it will be once everything on its way has arrived.
+    /// The disk as it will be once all writes in flight have completed.
     pub(crate) fn disk_soon(&self) -> Disk {
         let mut disk = self.disk.clone();
         for write in &self.writes {
@@ -214,7 +214,7 @@ impl Replica {
         }
         while self.machine.applied < self.apply_through {
             let index = self.machine.applied.next();
-            let entry = self.disk.entry(index).expect("only what is durable here is applied").clone();
+            let entry = self.disk.entry(index).expect("applied entries are durable").clone();
             self.machine.apply(&entry);
             applied.push(entry);
         }
@@ -234,7 +234,7 @@ impl Replica {
         let first = Index((self.machine.applied.0 + 1).saturating_sub(keep).max(self.disk.start.index.0 + 1));
         let before = first.previous();
         if before > self.disk.start.index {
-            let term = self.disk.entry(before).expect("what is applied is in the log").term;
+            let term = self.disk.entry(before).expect("applied entries are in the log").term;
             let drop = (before.0 - self.disk.start.index.0) as usize;
             self.disk.entries.drain(..drop);
             self.disk.start = Position { index: before, term };
@@ -254,14 +254,14 @@ impl Replica {
         self.machine = machine;
     }
 
-    /// Clears the mark durably, once this replica is whole again.
-    pub(crate) fn trusted(&mut self) {
+    /// Durably clears the suspect mark, if this replica has been healed.
+    pub(crate) fn clear_suspect_mark(&mut self) {
         if self.raft.status().suspect.is_none() {
             self.disk.suspect = None;
         }
     }
 
-    /// The entries for a [`LogLoad`] from the log on disk or on its way there.
+    /// Reads the entries for a [`LogLoad`] from the disk.
     pub(crate) fn load(&self, load: &LogLoad) -> Vec<Entry<Vec<u8>>> {
         let mut bytes = 0;
         let mut entries = Vec::new();

@@ -10,7 +10,7 @@ use crate::common::{Disk, Machine, Replica, Write, membership_of};
 type Link = (u64, u64);
 
 #[derive(Default)]
-pub(crate) struct Story {
+pub(crate) struct ScriptedGroup {
     base: Option<Config>,
     configuration: Configuration,
     replicas: BTreeMap<u64, Replica>,
@@ -21,7 +21,7 @@ pub(crate) struct Story {
     links: BTreeMap<Link, VecDeque<Message<Vec<u8>>>>,
     snapshots: BTreeMap<Link, Machine>,
     events: Vec<String>,
-    lives: u64,
+    boots: u64,
 }
 
 fn number(word: &str) -> u64 {
@@ -40,7 +40,7 @@ fn link(word: &str) -> Link {
     (number(from), number(to))
 }
 
-impl Story {
+impl ScriptedGroup {
     pub(crate) fn command(&mut self, line: &str) -> Vec<String> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (command, words) = words.split_first().expect("a command");
@@ -59,7 +59,7 @@ impl Story {
                 let dropped = self.links.remove(&link(word)).unwrap_or_default();
                 dropped
                     .iter()
-                    .for_each(|message| self.events.push(format!("lost: {}", tell_message(message))));
+                    .for_each(|message| self.events.push(format!("lost: {}", describe_message(message))));
             }
             ("cut", [one, other]) => {
                 self.cut.extend([(number(one), number(other)), (number(other), number(one))]);
@@ -75,7 +75,7 @@ impl Story {
                 self.pump(number(id));
             }
             ("crash", [id]) => {
-                let replica = self.replicas.remove(&number(id)).expect("it runs");
+                let replica = self.replicas.remove(&number(id)).expect("the replica is running");
                 self.crashed.insert(number(id), replica.disk);
             }
             ("restart", [id]) => self.restart(number(id)),
@@ -104,7 +104,7 @@ impl Story {
     }
 
     fn group(&mut self, voters: u64, options: &[&str]) {
-        *self = Story::default();
+        *self = ScriptedGroup::default();
         let mut base = Config::new(ReplicaId(0));
         base.quiesce_after = None;
         let mut learners = 0;
@@ -135,19 +135,19 @@ impl Story {
     fn restart(&mut self, id: u64) {
         let mut config = self.base.clone().expect("the script begins with a group");
         config.id = ReplicaId(id);
-        self.lives += 1;
-        config.boot = self.lives;
-        let disk = self.crashed.remove(&id).expect("it is down");
-        let is_founder = self.configuration.is_member(ReplicaId(id));
-        let first = if is_founder { self.configuration.clone() } else { Configuration::default() };
+        self.boots += 1;
+        config.boot = self.boots;
+        let disk = self.crashed.remove(&id).expect("the replica is down");
+        let is_initial_member = self.configuration.is_member(ReplicaId(id));
+        let first = if is_initial_member { self.configuration.clone() } else { Configuration::default() };
         let replica = Replica::start(config, first, disk, self.clocks[&id]);
         self.replicas.insert(id, replica);
         self.pump(id);
     }
 
-    /// A replica that is down loses a part of its disk, and knows it.
+    /// Makes a crashed replica lose part of its disk, and marks it as suspect.
     fn forget(&mut self, id: u64, losses: &[&str]) {
-        let disk = self.crashed.get_mut(&id).expect("it is down");
+        let disk = self.crashed.get_mut(&id).expect("the replica is down");
         disk.suspect = Some(Suspicion::Forgetful);
         for loss in losses {
             match loss.split_once('=') {
@@ -179,7 +179,7 @@ impl Story {
 
     fn call(&mut self, call: &str, id: u64, arguments: &[&str]) {
         let now = self.clocks[&id];
-        let raft = &mut self.replicas.get_mut(&id).expect("it runs").raft;
+        let raft = &mut self.replicas.get_mut(&id).expect("the replica is running").raft;
         let problem = match (call, arguments) {
             ("propose", [text]) => match raft.propose(now, text.as_bytes().to_vec()) {
                 Ok((term, index)) => {
@@ -230,7 +230,7 @@ impl Story {
     /// Proposes a change of the members.
     fn change(&mut self, id: u64, parts: &[&str]) {
         let now = self.clocks[&id];
-        let raft = &mut self.replicas.get_mut(&id).expect("it runs").raft;
+        let raft = &mut self.replicas.get_mut(&id).expect("the replica is running").raft;
         let mut change = ConfigurationChange::default();
         let mut expected = raft.membership().set_by;
         for part in parts {
@@ -264,13 +264,13 @@ impl Story {
             }
             links.into_iter().for_each(|link| self.deliver(link));
         }
-        panic!("the group never stops talking");
+        panic!("messages are still in flight after 100 rounds");
     }
 
     fn deliver(&mut self, link: Link) {
         for message in self.links.remove(&link).unwrap_or_default() {
             let Some(replica) = self.replicas.get_mut(&link.1) else { continue };
-            self.events.push(tell_message(&message));
+            self.events.push(describe_message(&message));
             replica.raft.step(self.clocks[&link.1], message);
             self.pump(link.1);
         }
@@ -297,7 +297,7 @@ impl Story {
                     Change::Whole { term } => format!("{id} is whole again in term {term}"),
                     Change::Membership { .. } => {
                         let configuration = self.replicas[&id].raft.configuration();
-                        format!("{id} goes by {}", tell_members(configuration))
+                        format!("{id} goes by {}", describe_members(configuration))
                     }
                     Change::LeaderKnown { term, leader: None } => {
                         format!("{id} knows no leader in term {term}")
@@ -314,7 +314,7 @@ impl Story {
             }
             let replica = self.replicas.get_mut(&id).unwrap();
             if ready.changes.iter().any(|change| matches!(change, Change::Whole { .. })) {
-                replica.trusted();
+                replica.clear_suspect_mark();
             }
             replica.take_records(&mut ready);
             self.send(ready.messages);
@@ -349,7 +349,7 @@ impl Story {
             let Some(replica) = self.replicas.get_mut(&id) else { return };
             let Some(front) = replica.writes.front() else { break };
             if held && front.has_records() {
-                self.events.push(tell_write(id, front));
+                self.events.push(describe_write(id, front));
             }
             let write = replica.complete_write().unwrap();
             replica.raft.durable(now, write.number);
@@ -363,12 +363,12 @@ impl Story {
     fn apply(&mut self, id: u64) {
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         for entry in replica.apply() {
-            self.events.push(format!("{id} applies {}", tell_entry(&entry)));
+            self.events.push(format!("{id} applies {}", describe_entry(&entry)));
         }
     }
 
-    fn snapshot(&mut self, (from, to): Link, is_heard: bool) {
-        let machine = self.snapshots.remove(&(from, to)).expect("a snapshot was asked for");
+    fn snapshot(&mut self, (from, to): Link, is_acknowledged: bool) {
+        let machine = self.snapshots.remove(&(from, to)).expect("a snapshot was requested");
         let (now, position) = (self.clocks[&to], machine.position());
         let meta = machine.meta();
         let receiver = self.replicas.get_mut(&to).unwrap();
@@ -378,7 +378,7 @@ impl Story {
             self.replicas.get_mut(&to).unwrap().install(machine, now);
             self.events.push(format!("{to} installs the snapshot of {}", position.index));
             let sender = &mut self.replicas.get_mut(&from).unwrap().raft;
-            if is_heard {
+            if is_acknowledged {
                 sender.snapshot_sent(sender_now, ReplicaId(to), position.index);
             } else {
                 sender.snapshot_failed(sender_now, ReplicaId(to));
@@ -404,7 +404,7 @@ impl Story {
                 line += " silent";
             }
             if status.configuration_set_by != Position::default() {
-                line += &format!(" members {}", tell_members(replica.raft.configuration()));
+                line += &format!(" members {}", describe_members(replica.raft.configuration()));
             }
             if let Some(until) = status.lease_until {
                 let left = until.since(self.clocks[id]);
@@ -428,28 +428,30 @@ impl Story {
     }
 }
 
-fn tell_entry(entry: &Entry<Vec<u8>>) -> String {
+fn describe_entry(entry: &Entry<Vec<u8>>) -> String {
     let what = match entry.kind {
         EntryKind::Command => String::from_utf8_lossy(&entry.payload).into_owned(),
         EntryKind::TermStart => "start of term".to_string(),
-        EntryKind::Configuration => format!("members {}", tell_members(&membership_of(entry).configuration)),
+        EntryKind::Configuration => {
+            format!("members {}", describe_members(&membership_of(entry).configuration))
+        }
     };
     format!("{}@{} {what}", entry.index, entry.term)
 }
 
-fn tell_members(configuration: &Configuration) -> String {
+fn describe_members(configuration: &Configuration) -> String {
     let list = |ids: &BTreeSet<ReplicaId>| ids.iter().map(|id| id.to_string()).collect::<Vec<_>>().join(" ");
-    let mut told = list(&configuration.voters);
+    let mut text = list(&configuration.voters);
     if configuration.is_joint() {
-        told += &format!(" jointly with {}", list(&configuration.voters_outgoing));
+        text += &format!(" jointly with {}", list(&configuration.voters_outgoing));
     }
     if !configuration.learners.is_empty() {
-        told += &format!(", learning {}", list(&configuration.learners));
+        text += &format!(", learning {}", list(&configuration.learners));
     }
-    if configuration.voters.is_empty() { "unknown".to_string() } else { told }
+    if configuration.voters.is_empty() { "unknown".to_string() } else { text }
 }
 
-fn tell_write(id: u64, write: &Write) -> String {
+fn describe_write(id: u64, write: &Write) -> String {
     let mut line = format!("{id} has on disk:");
     if let Some(HardState { term, vote, .. }) = write.hard_state {
         line += &format!(" term {term}");
@@ -459,12 +461,12 @@ fn tell_write(id: u64, write: &Write) -> String {
         line += &format!(" nothing after {after}");
     }
     for entry in &write.entries {
-        line += &format!(" [{}]", tell_entry(entry));
+        line += &format!(" [{}]", describe_entry(entry));
     }
     line
 }
 
-fn tell_message(message: &Message<Vec<u8>>) -> String {
+fn describe_message(message: &Message<Vec<u8>>) -> String {
     let body = match &message.body {
         Body::PreVote { last_index, last_term } => {
             format!("could I win? my log ends at {last_index}@{last_term}")
@@ -478,7 +480,8 @@ fn tell_message(message: &Message<Vec<u8>>) -> String {
         Body::VoteReply { granted: true } => "my vote".to_string(),
         Body::VoteReply { granted: false } => "no vote".to_string(),
         Body::Append { previous_index, previous_term, commit, entries, .. } => {
-            let entries: String = entries.iter().map(|entry| format!(" [{}]", tell_entry(entry))).collect();
+            let entries: String =
+                entries.iter().map(|entry| format!(" [{}]", describe_entry(entry))).collect();
             let entries = if entries.is_empty() { " nothing".to_string() } else { entries };
             format!("append after {previous_index}@{previous_term}:{entries}, commit {commit}")
         }

@@ -1,7 +1,6 @@
-//! Worlds in which replicas lose their memory. One that crashed may come back with an older disk, a shorter log,
-//! another hard state, a damaged state machine or nothing at all, and knows that it may have forgotten something. One
-//! that is running may find its state damaged. These are always a minority. They use a random generator of their own,
-//! so that the other worlds stay as they are.
+//! Data loss faults. A crashed replica may restart as a suspect with an older disk image, a shorter log, another hard
+//! state, a corrupt state machine or an empty disk. A running replica may detect that its state is corrupt. Suspects
+//! are always a minority. These faults use a separate random generator, so that they do not change the other runs.
 
 use std::collections::BTreeSet;
 
@@ -11,24 +10,24 @@ use super::chance::Random;
 use super::{Event, MILLISECOND, Node, World};
 use crate::common::Disk;
 
-/// The state of such a world.
-pub(super) struct Amnesia {
+/// The state of the data loss faults.
+pub(super) struct DataLoss {
     chance: Random,
-    /// These will certainly have lost their memory when they restart.
+    /// These replicas lose data at their next restart.
     forgetting: BTreeSet<ReplicaId>,
-    /// Messages from these take long, and arrive after the sender has forgotten them.
-    slow_to_be_heard: BTreeSet<ReplicaId>,
+    /// Messages from these replicas are delayed, so that they arrive after the sender's data loss.
+    delayed_senders: BTreeSet<ReplicaId>,
 }
 
-/// A step of a plot against the group, designed to make a lost memory matter.
-pub(super) enum Plot {
-    /// It crashes and comes back a moment later without its memory.
+/// A step of a fault scenario that is designed to make a data loss matter.
+pub(super) enum Scenario {
+    /// The replica crashes, and restarts shortly with data loss.
     Forget,
-    /// The same, and from then on it only hears from this replica.
+    /// Like `Forget`, and the replica is then partitioned from all replicas but `to`.
     Defect { to: ReplicaId },
-    /// It crashes for a longer time.
-    Fall,
-    /// It is cut off from everybody.
+    /// The replica crashes and stays down for two seconds.
+    Crash,
+    /// The replica is partitioned from all others.
     Isolate,
     /// All links work again, and all disks are fast.
     End,
@@ -38,16 +37,16 @@ pub(super) enum Plot {
 const PAST_MAX: usize = 6;
 
 impl World {
-    /// A world in which replicas lose their memory.
+    /// A world with data loss faults.
     pub(crate) fn forgetful(seed: u64, verbose: bool) -> Self {
         let mut world = World::new(seed, verbose);
         let chance = Random(seed.wrapping_mul(0xa076_1d64_78bd_642f));
         world.amnesia =
-            Some(Amnesia { chance, forgetting: BTreeSet::new(), slow_to_be_heard: BTreeSet::new() });
+            Some(DataLoss { chance, forgetting: BTreeSet::new(), delayed_senders: BTreeSet::new() });
         world
     }
 
-    /// Sometimes keeps the present state of the disk, which may come back later.
+    /// Sometimes saves an image of the disk, to which a later fault may revert.
     pub(super) fn remember(&mut self, id: ReplicaId) {
         let Some(amnesia) = &mut self.amnesia else { return };
         if self.healed || !amnesia.chance.chance(1) {
@@ -61,17 +60,19 @@ impl World {
         }
     }
 
-    /// Whether one more replica may forget without a majority of voters having done so.
+    /// Whether the suspects would still be a minority of the voters if `id` became one.
     fn may_be_suspect(&self, id: ReplicaId) -> bool {
         let suspects = |other: &&ReplicaId| **other != id && self.nodes[*other].disk().suspect.is_some();
         let may = |half: &BTreeSet<ReplicaId>| {
             let others = half.iter().filter(suspects).count();
             !half.contains(&id) || others < half.len().saturating_sub(1) / 2
         };
-        self.in_force().iter().all(|present| may(&present.voters) && may(&present.voters_outgoing))
+        self.configurations_in_effect()
+            .iter()
+            .all(|current| may(&current.voters) && may(&current.voters_outgoing))
     }
 
-    /// Lets a restarting replica lose some of what it had, by chance.
+    /// Randomly makes a restarting replica lose data.
     pub(super) fn may_forget(&mut self, id: ReplicaId) {
         let allowed = self.may_be_suspect(id);
         let Some(amnesia) = self.amnesia.as_mut().filter(|_| !self.healed && allowed) else { return };
@@ -80,7 +81,7 @@ impl World {
             return;
         }
         let node = self.nodes.get_mut(&id).unwrap();
-        node.ghost.get_or_insert(node.disk.clone());
+        node.disk_before_loss.get_or_insert(node.disk.clone());
         let hard_states = [node.disk.hard_state, HardState::default()];
         let disk = &mut node.disk;
         disk.suspect = Some(disk.suspect.unwrap_or(Suspicion::Forgetful));
@@ -105,14 +106,14 @@ impl World {
                 disk.hard_state = hard_states[chance.below(2) as usize];
             }
         }
-        self.totals.amnesias += 1;
-        let told = format!("{id} has lost its memory: {:?} {:?}", disk.suspect, disk.hard_state);
-        let told = format!("{told}, log {}..={}", disk.start.index, disk.last());
-        self.say(|| told);
+        self.totals.data_losses += 1;
+        let text = format!("{id} has lost data: {:?} {:?}", disk.suspect, disk.hard_state);
+        let text = format!("{text}, log {}..={}", disk.start.index, disk.last());
+        self.trace(|| text);
     }
 
-    /// Lets a running replica, usually the leader, find its state damaged, by chance.
-    pub(super) fn may_be_damaged(&mut self, id: ReplicaId) {
+    /// Randomly makes a running replica, usually the leader, detect corruption.
+    pub(super) fn may_corrupt(&mut self, id: ReplicaId) {
         let allowed = self.may_be_suspect(id);
         let now = self.clock(id);
         let Some(amnesia) = self.amnesia.as_mut().filter(|_| !self.healed && allowed) else { return };
@@ -121,8 +122,8 @@ impl World {
         self.pump(id);
         let node = self.nodes.get_mut(&id).unwrap();
         let Some(replica) = node.replica.as_mut().filter(|_| happens) else { return };
-        // What is on its way to the disk may still be acknowledged.
-        node.ghost.get_or_insert(replica.disk_soon());
+        // Writes in flight may still be acknowledged.
+        node.disk_before_loss.get_or_insert(replica.disk_soon());
         let suspicion = if all { Suspicion::NeedsSnapshot } else { Suspicion::Forgetful };
         let suspicion = if replica.disk.suspect == Some(Suspicion::NeedsSnapshot) {
             Suspicion::NeedsSnapshot
@@ -138,13 +139,13 @@ impl World {
         }
         replica.disk.suspect = Some(suspicion);
         replica.raft.become_suspect(now, suspicion);
-        self.totals.damages += 1;
-        self.say(|| format!("{id} finds itself damaged: {suspicion:?}"));
+        self.totals.corruptions += 1;
+        self.trace(|| format!("{id} detects corruption: {suspicion:?}"));
         self.pump(id);
     }
 
-    /// Sometimes begins a plot against the leader.
-    pub(super) fn may_plot(&mut self) {
+    /// Sometimes starts a fault scenario that targets the leader.
+    pub(super) fn may_start_scenario(&mut self) {
         let leads = |node: &Node| {
             node.replica.as_ref().is_some_and(|replica| replica.raft.status().role == RoleKind::Leader)
         };
@@ -162,19 +163,18 @@ impl World {
         let others: Vec<ReplicaId> = others[first..].iter().chain(&others[..first]).copied().collect();
         let victims = &others[..others.len() / 2];
         match chance.chance(60) {
-            true => self.plot_by_slow_disks(leader, victims),
-            false => self.plot_by_transfer(leader, victims, others[others.len() - 1]),
+            true => self.slow_disk_scenario(leader, victims),
+            false => self.transfer_scenario(leader, victims, others[others.len() - 1]),
         }
     }
 
-    /// The other disks are slow, so entries commit with the help of the victims. Then the victims forget, and the
-    /// leader is gone.
-    fn plot_by_slow_disks(&mut self, leader: ReplicaId, victims: &[ReplicaId]) {
-        self.say(|| format!("a plot by slow disks against {leader}, {victims:?} will forget"));
-        let Some(Amnesia { chance, slow_to_be_heard, .. }) = &mut self.amnesia else { return };
+    /// The other disks are slow, so commits depend on the victims. Then the victims lose data, and the leader may fail.
+    fn slow_disk_scenario(&mut self, leader: ReplicaId, victims: &[ReplicaId]) {
+        self.trace(|| format!("slow disk scenario: leader {leader}, {victims:?} will lose data"));
+        let Some(DataLoss { chance, delayed_senders, .. }) = &mut self.amnesia else { return };
         let slow_leader = chance.chance(40);
         if chance.chance(50) {
-            slow_to_be_heard.extend(victims);
+            delayed_senders.extend(victims);
         }
         for (id, node) in &mut self.nodes {
             let is_slow = !victims.contains(id) && (*id != leader || slow_leader);
@@ -182,41 +182,41 @@ impl World {
         }
         let forget = 50 + chance.below(700);
         let fate = forget + chance.below(900);
-        let (falls, is_cut) = (chance.chance(50), chance.chance(50));
+        let (crashes, is_cut) = (chance.chance(50), chance.chance(50));
         for victim in victims {
-            self.at(forget * MILLISECOND, *victim, Event::Plot(Plot::Forget));
+            self.at(forget * MILLISECOND, *victim, Event::Scenario(Scenario::Forget));
         }
-        if falls {
-            self.at(fate * MILLISECOND, leader, Event::Plot(Plot::Fall));
+        if crashes {
+            self.at(fate * MILLISECOND, leader, Event::Scenario(Scenario::Crash));
         } else if is_cut {
-            self.at(fate * MILLISECOND, leader, Event::Plot(Plot::Isolate));
+            self.at(fate * MILLISECOND, leader, Event::Scenario(Scenario::Isolate));
         }
-        self.at(3000 * MILLISECOND, leader, Event::Plot(Plot::End));
+        self.at(3000 * MILLISECOND, leader, Event::Scenario(Scenario::End));
     }
 
-    /// The leader hands over but does not learn that it worked. Then the victims, who did learn it, forget it, and
-    /// hear only from the old leader.
-    fn plot_by_transfer(&mut self, leader: ReplicaId, victims: &[ReplicaId], heir: ReplicaId) {
-        self.say(|| format!("a plot by transfer from {leader} to {heir}, {victims:?} will forget"));
+    /// The leader transfers leadership but does not learn that it succeeded. Then the victims lose the new term, and
+    /// can reach only the old leader.
+    fn transfer_scenario(&mut self, leader: ReplicaId, victims: &[ReplicaId], successor: ReplicaId) {
+        self.trace(|| format!("transfer scenario: {leader} to {successor}, {victims:?} will lose data"));
         let now = self.clock(leader);
         for node in self.nodes.values_mut() {
             node.write_time = MILLISECOND;
         }
         if let Some(replica) = &mut self.nodes.get_mut(&leader).unwrap().replica {
-            let _ = replica.raft.transfer_leadership(now, heir);
+            let _ = replica.raft.transfer_leadership(now, successor);
         }
         self.pump(leader);
-        let Some(Amnesia { chance, .. }) = &mut self.amnesia else { return };
+        let Some(DataLoss { chance, .. }) = &mut self.amnesia else { return };
         let isolate = chance.below(1 + 2 * self.delay_max / MILLISECOND);
         let defect = isolate + 50 + chance.below(300);
-        self.at(isolate * MILLISECOND, leader, Event::Plot(Plot::Isolate));
+        self.at(isolate * MILLISECOND, leader, Event::Scenario(Scenario::Isolate));
         for victim in victims {
-            self.at(defect * MILLISECOND, *victim, Event::Plot(Plot::Defect { to: leader }));
+            self.at(defect * MILLISECOND, *victim, Event::Scenario(Scenario::Defect { to: leader }));
         }
-        self.at((defect + 2000) * MILLISECOND, leader, Event::Plot(Plot::End));
+        self.at((defect + 2000) * MILLISECOND, leader, Event::Scenario(Scenario::End));
     }
 
-    /// Just before everything heals, a follower loses its memory. Its leader, which stays, must learn of that.
+    /// Just before the faults stop, makes a follower lose data. Its leader stays in place, and must detect the loss.
     pub(super) fn forget_last(&mut self) {
         let follows = |node: &Node| {
             node.replica.as_ref().is_some_and(|replica| replica.raft.status().role == RoleKind::Follower)
@@ -233,35 +233,35 @@ impl World {
         self.may_forget(victim);
     }
 
-    /// Carries out a step of a plot.
-    pub(super) fn plot(&mut self, id: ReplicaId, plot: Plot) {
+    /// Executes one step of a scenario.
+    pub(super) fn run_scenario_step(&mut self, id: ReplicaId, run_scenario_step: Scenario) {
         if self.healed {
             return;
         }
         let others: Vec<ReplicaId> = self.nodes.keys().copied().filter(|other| *other != id).collect();
-        match plot {
-            Plot::Forget | Plot::Defect { .. } => {
+        match run_scenario_step {
+            Scenario::Forget | Scenario::Defect { .. } => {
                 let Some(amnesia) = &mut self.amnesia else { return };
                 amnesia.forgetting.insert(id);
-                amnesia.slow_to_be_heard.remove(&id);
+                amnesia.delayed_senders.remove(&id);
                 let restart = 1 + amnesia.chance.below(8);
                 self.crash(id);
                 self.at(restart * MILLISECOND, id, Event::Restart);
-                if let Plot::Defect { to } = plot {
+                if let Scenario::Defect { to } = run_scenario_step {
                     self.cut.extend(others.into_iter().flat_map(|other| [(id, other), (other, id)]));
                     self.cut.remove(&(id, to));
                     self.cut.remove(&(to, id));
                 }
             }
-            Plot::Fall => {
+            Scenario::Crash => {
                 self.crash(id);
                 self.at(2000 * MILLISECOND, id, Event::Restart);
             }
-            Plot::Isolate => {
+            Scenario::Isolate => {
                 self.cut.extend(others.into_iter().flat_map(|other| [(id, other), (other, id)]));
             }
-            Plot::End => {
-                self.say(|| "the plot is over".to_string());
+            Scenario::End => {
+                self.trace(|| "the scenario ends".to_string());
                 self.cut.clear();
                 for node in self.nodes.values_mut() {
                     node.write_time = MILLISECOND;
@@ -273,19 +273,19 @@ impl World {
     /// How much longer than usual a message takes.
     pub(super) fn lag(&mut self, from: ReplicaId) -> u64 {
         let amnesia = self.amnesia.as_mut().filter(|_| !self.healed);
-        let amnesia = amnesia.filter(|amnesia| amnesia.slow_to_be_heard.contains(&from));
+        let amnesia = amnesia.filter(|amnesia| amnesia.delayed_senders.contains(&from));
         amnesia.map_or(0, |amnesia| amnesia.chance.below(600) * MILLISECOND)
     }
 
-    /// Notes that a suspect is whole again: from now on only what is on its disk counts.
-    pub(super) fn is_whole(&mut self, id: ReplicaId) {
+    /// Records that a suspect has been healed: from now on, the durability check uses its actual disk.
+    pub(super) fn record_healed(&mut self, id: ReplicaId) {
         self.totals.healed += 1;
         let Some(amnesia) = &mut self.amnesia else { return };
         let delay = amnesia.chance.below(300) * MILLISECOND;
         let node = self.nodes.get_mut(&id).unwrap();
-        node.ghost = None;
+        node.disk_before_loss = None;
         let life = node.life;
         self.checks.durability_again();
-        self.at(delay, id, Event::Trusted { life });
+        self.at(delay, id, Event::ClearSuspectMark { life });
     }
 }

@@ -1,4 +1,4 @@
-//! What must hold in every run.
+//! The invariants that every run checks.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,13 @@ use crate::common::{Machine, Replica, membership_of};
 #[derive(Default)]
 pub(crate) struct Checks {
     /// The newest configuration that any replica has applied.
-    present: Configuration,
-    /// The configurations by one of which the last committed entry was counted.
+    current: Configuration,
+    /// The last committed entry was committed under one of these configurations.
     counted_by: Vec<Configuration>,
     leaders: BTreeMap<Term, ReplicaId>,
     /// The terms of all entries that any replica has regarded as committed, by index from 1.
     committed: Vec<Term>,
-    /// The term in which each was first regarded as committed, which is not before the one that committed it;
-    /// ascending.
+    /// The term in which each entry was first seen as committed, at or after the term that committed it; ascending.
     committed_in: Vec<Term>,
     /// Up to where each replica's commit index was compared.
     commit_checked: BTreeMap<ReplicaId, Index>,
@@ -25,25 +24,25 @@ pub(crate) struct Checks {
     durable_checked: usize,
     /// The payload of every applied command, by index.
     applied: BTreeMap<Index, Entry<Vec<u8>>>,
-    /// When each operation was answered, and the highest index that it showed; both ascend.
+    /// The completion time of each operation, and the highest index observed by then; both ascend.
     shown: Vec<(u64, Index)>,
     healed_at: u64,
     last_write: u64,
 }
 
 impl Checks {
-    pub(crate) fn new(founded: &Configuration) -> Self {
-        Checks { present: founded.clone(), counted_by: vec![founded.clone()], ..Checks::default() }
+    pub(crate) fn new(initial: &Configuration) -> Self {
+        Checks { current: initial.clone(), counted_by: vec![initial.clone()], ..Checks::default() }
     }
 
     /// Election safety and leader completeness: a leader has everything that earlier terms have committed. A replica
-    /// that was paused may learn late that it had won an earlier term than the present one.
+    /// that was paused may learn late that it had won an earlier term than the current one.
     pub(crate) fn elected(&mut self, term: Term, id: ReplicaId, raft: &Raft<Vec<u8>>) {
         let earlier = self.leaders.insert(term, id);
         assert!(earlier.is_none_or(|earlier| earlier == id), "{earlier:?} and {id} both lead term {term}");
         let status = raft.status();
         let committed_before = self.committed_in.partition_point(|known_in| *known_in < term) as u64;
-        assert!(status.last.0 >= committed_before, "leader {id} of term {term} lacks what is committed");
+        assert!(status.last.0 >= committed_before, "leader {id} of term {term} lacks committed entries");
         for index in status.first.0..=committed_before {
             let found = raft.term_of(Index(index));
             assert_eq!(
@@ -60,7 +59,7 @@ impl Checks {
         assert!(status.applied <= status.commit && status.commit <= status.last);
         let checked = self.commit_checked.insert(status.id, status.commit).unwrap_or(Index(0));
         for index in status.first.max(checked.next()).0..=status.commit.0 {
-            let term = raft.term_of(Index(index)).expect("what is committed is in the log");
+            let term = raft.term_of(Index(index)).expect("committed entries are in the log");
             match self.committed.get(index as usize - 1) {
                 Some(known) => assert_eq!(*known, term, "{} commits another entry at {index}", status.id),
                 None => {
@@ -69,10 +68,8 @@ impl Checks {
                     let known_in =
                         self.committed_in.last().map_or(status.term, |last| status.term.max(*last));
                     self.committed_in.push(known_in);
-                    // The configuration in force when this was counted: as of then, or a later one, which has been in
-                    // the log since.
-                    let as_of =
-                        raft.membership_as_of(status.commit).expect("it is not below what is applied");
+                    // The entry was committed under the configuration as of the commit index, or under a later one.
+                    let as_of = raft.membership_as_of(status.commit).expect("applied <= commit");
                     self.counted_by = vec![as_of.configuration.clone(), raft.configuration().clone()];
                 }
             }
@@ -88,12 +85,12 @@ impl Checks {
             let (index, term) = (Index(position as u64 + 1), self.committed[position]);
             let held = |counted: &Configuration| counted.is_quorum(|id| holds(id, index, term));
             let held = self.counted_by.iter().any(held);
-            assert!(held, "entry {index} of term {term} is called committed, but is not durable on a quorum");
+            assert!(held, "entry {index} of term {term} is committed, but is not durable on a quorum");
         }
         self.durable_checked = self.committed.len();
     }
 
-    /// Checks all committed entries again, since somebody has lost something.
+    /// Makes the next durability check cover all committed entries again, after a data loss.
     pub(crate) fn durability_again(&mut self) {
         self.durable_checked = 0;
     }
@@ -111,29 +108,29 @@ impl Checks {
 
     /// Checks that the quorums of the new configuration overlap with those of the old one.
     fn reconfigured(&mut self, next: Configuration) {
-        let present = &self.present;
-        let follows = match present.is_joint() {
-            true => next == present.left(),
-            false if next.is_joint() => next.voters_outgoing == present.voters,
-            false => next.voters == present.voters,
+        let current = &self.current;
+        let follows = match current.is_joint() {
+            true => next == current.left(),
+            false if next.is_joint() => next.voters_outgoing == current.voters,
+            false => next.voters == current.voters,
         };
-        assert!(follows, "{next:?} follows {present:?}");
-        self.present = next;
+        assert!(follows, "{next:?} follows {current:?}");
+        self.current = next;
     }
 
-    /// The configurations by one of which the last committed entry was counted.
+    /// The last committed entry was committed under one of these configurations.
     pub(crate) fn counted_by(&self) -> &[Configuration] {
         &self.counted_by
     }
 
     /// The group's newest configuration that any replica has applied.
-    pub(crate) fn present(&self) -> &Configuration {
-        &self.present
+    pub(crate) fn current(&self) -> &Configuration {
+        &self.current
     }
 
-    /// The highest index shown by any operation that was answered before `moment`.
-    fn shown_before(&self, moment: u64) -> Index {
-        let after = self.shown.partition_point(|(answered, _)| *answered < moment);
+    /// The highest index observed by any operation that completed before `time`.
+    fn shown_before(&self, time: u64) -> Index {
+        let after = self.shown.partition_point(|(answered, _)| *answered < time);
         after.checked_sub(1).map_or(Index(0), |position| self.shown[position].1)
     }
 
@@ -145,7 +142,10 @@ impl Checks {
     /// Checks that a write takes effect after everything that had ended when it began.
     pub(crate) fn write_acknowledged(&mut self, index: Index, begun: u64, now: u64) {
         let seen = self.shown_before(begun);
-        assert!(index > seen, "a write at {index} was ordered before {seen}, which was over when it began");
+        assert!(
+            index > seen,
+            "a write at {index} was ordered before {seen}, which completed before it began"
+        );
         self.show(index, now);
         self.last_write = self.last_write.max(begun);
     }
@@ -165,7 +165,7 @@ impl Checks {
         self.healed_at = now;
     }
 
-    /// Checks log matching, and that the healed group serves and agrees.
+    /// Checks log matching, and that the group has converged and accepts writes after the faults.
     pub(crate) fn finished<'a>(&self, replicas: impl Iterator<Item = &'a Replica>, now: u64) {
         let replicas: Vec<&Replica> = replicas.collect();
         for (position, one) in replicas.iter().enumerate() {
@@ -174,12 +174,12 @@ impl Checks {
                     log_matching(one, other);
                 }
                 let (left, right) = (&one.machine, &other.machine);
-                // A replica that was removed may never be healed.
-                let is_damaged = |replica: &Replica| replica.disk.suspect.is_some();
-                if left.applied == right.applied && !is_damaged(one) && !is_damaged(other) {
+                // A removed replica may stay suspect.
+                let is_suspect = |replica: &Replica| replica.disk.suspect.is_some();
+                if left.applied == right.applied && !is_suspect(one) && !is_suspect(other) {
                     let state = |machine: &Machine| (machine.digest, machine.register, machine.applied_term);
                     assert_eq!(state(left), state(right), "{} and {} differ in state", one.id, other.id);
-                    // A replica that has just joined does not know the founders.
+                    // A replica that has just joined does not know the initial configuration.
                     let is_known = |machine: &Machine| !machine.membership.configuration.voters.is_empty();
                     assert!(
                         !is_known(left) || !is_known(right) || left.membership == right.membership,
@@ -192,8 +192,8 @@ impl Checks {
         }
         let half = (self.healed_at + now) / 2;
         assert!(self.last_write > half, "the healed group takes no writes");
-        assert!(!self.present.is_joint(), "the group stays between two configurations: {:?}", self.present);
-        let is_member = |replica: &&Replica| self.present.is_member(replica.id);
+        assert!(!self.current.is_joint(), "the group is stuck in a joint configuration: {:?}", self.current);
+        let is_member = |replica: &&Replica| self.current.is_member(replica.id);
         let replicas: Vec<&Replica> = replicas.into_iter().filter(is_member).collect();
         let greatest = replicas.iter().map(|replica| replica.machine.applied).max();
         for replica in &replicas {

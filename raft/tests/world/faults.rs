@@ -1,5 +1,4 @@
-//! What goes wrong in the simulated world: crashes, pauses, cut links, slow disks, and unnecessary orders by
-//! operators.
+//! The basic faults: crashes, pauses, partitions, slow disks, and unnecessary operator commands.
 
 use krita_raft::*;
 
@@ -28,8 +27,8 @@ impl World {
         let delay = (50 + self.random.below(self.fault_interval)) * MILLISECOND;
         self.at(delay, ReplicaId(1), Event::Fault);
         let id = self.pick();
-        self.may_be_damaged(id);
-        self.may_plot();
+        self.may_corrupt(id);
+        self.may_start_scenario();
         let until = (100 + self.random.below(4000)) * MILLISECOND;
         match self.random.below(20) {
             10 => self.crash_all_but(id),
@@ -46,15 +45,15 @@ impl World {
                 }
             }
             3 => {
-                self.say(|| format!("{id} is paused for {} ms", until / MILLISECOND));
+                self.trace(|| format!("{id} is paused for {} ms", until / MILLISECOND));
                 self.nodes.get_mut(&id).unwrap().paused_until = self.now + until;
                 if until > 1000 * MILLISECOND {
-                    self.tell_core_died(id);
+                    self.report_core_died(id);
                 }
             }
             4 | 5 => self.cut_links(id),
             6 | 13..16 => {
-                self.say(|| "links are whole".to_string());
+                self.trace(|| "all links are restored".to_string());
                 self.cut.clear();
             }
             7 => {
@@ -86,7 +85,7 @@ impl World {
 
     /// Cuts off `id`, usually the leader, and restarts all others at once, so that none remembers its promises.
     pub(super) fn crash_all_but(&mut self, id: ReplicaId) {
-        self.say(|| format!("{id} is cut off and all others crash"));
+        self.trace(|| format!("{id} is cut off and all others crash"));
         for other in self.nodes.keys().copied().filter(|other| *other != id).collect::<Vec<_>>() {
             self.cut.insert((id, other));
             self.cut.insert((other, id));
@@ -96,28 +95,28 @@ impl World {
         }
     }
 
-    /// Cuts the link between `id`, usually the leader, and one other replica. Later nobody can reach `id`, though it
-    /// can still reach some.
+    /// Cuts the link between `id`, usually the leader, and one other replica. Later `id` stops receiving from all
+    /// replicas, but can still send to some.
     fn bridge(&mut self, id: ReplicaId) {
         let other = ReplicaId(1 + self.random.below(self.nodes.len() as u64));
         if other == id {
             return;
         }
-        self.say(|| format!("{id} and {other} are cut from each other, and soon all from {id}"));
+        self.trace(|| format!("{id} and {other} are cut from each other, and soon all from {id}"));
         self.cut.insert((id, other));
         self.cut.insert((other, id));
         let delay = (1000 + self.random.below(1200)) * MILLISECOND;
-        self.at(delay, id, Event::Deafen);
+        self.at(delay, id, Event::CutInbound);
     }
 
     /// Cuts a replica off, or cuts some links in one direction or both.
     fn cut_links(&mut self, id: ReplicaId) {
         let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
-        let whole = self.random.chance(60);
+        let isolate = self.random.chance(60);
         for other in ids.iter().copied().filter(|other| *other != id) {
-            if whole || self.random.chance(50) {
+            if isolate || self.random.chance(50) {
                 self.cut.insert((id, other));
-                if whole || self.random.chance(60) {
+                if isolate || self.random.chance(60) {
                     self.cut.insert((other, id));
                 }
                 // The two cores notice it.
@@ -125,6 +124,6 @@ impl World {
                 self.at(1000 * MILLISECOND, id, Event::CoreDied { peer: other });
             }
         }
-        self.say(|| format!("cut: {:?}", self.cut));
+        self.trace(|| format!("cut: {:?}", self.cut));
     }
 }

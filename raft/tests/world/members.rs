@@ -1,7 +1,6 @@
-//! Worlds in which the members change. Somebody asks the leader for random changes: with new replicas, several at
-//! once, removing the leader itself, or based on an outdated view; and often something goes wrong right then. Removed
-//! replicas keep running with what they have, and are restarted with it. These worlds use a random generator of their
-//! own, so that the others stay as they are.
+//! Random membership changes: adding replicas, changing several at once, removing the leader, or using a stale view. A
+//! fault often follows immediately. Removed replicas keep running, and restart with their old data. These changes use a
+//! separate random generator, so that they do not change the other runs.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +10,13 @@ use super::chance::Random;
 use super::{Event, MILLISECOND, Node, World};
 use crate::common::Disk;
 
-/// Most replicas that ever exist in a world.
+/// Maximum number of replicas that a run ever creates.
 const NODES_MAX: usize = 14;
 
-/// Most voters that a change aims for.
-const VOTERS_WISHED: usize = 5;
+/// Maximum number of voters that a change aims for.
+const VOTERS_TARGET: usize = 5;
 
-/// The state of such a world.
+/// The state of the membership changes.
 pub(super) struct Changes {
     chance: Random,
     interval: u64,
@@ -26,7 +25,7 @@ pub(super) struct Changes {
 }
 
 impl World {
-    /// A world in which the members change. In every third one, replicas lose their memory too.
+    /// A world with membership changes. One in three also has data loss faults.
     pub(crate) fn changing(seed: u64, verbose: bool) -> Self {
         let mut chance = Random(seed.wrapping_mul(0x8ebc_6af0_9c88_c6e3));
         let mut world = match chance.chance(33) {
@@ -39,26 +38,25 @@ impl World {
         world
     }
 
-    /// The configurations that any replica uses, or will use after a restart, and those by which entries were last
-    /// counted.
-    pub(super) fn in_force(&self) -> Vec<Configuration> {
+    /// The configurations that any replica uses or will use after a restart, and those of the last commit.
+    pub(super) fn configurations_in_effect(&self) -> Vec<Configuration> {
         let replicas = self.nodes.values().filter_map(|node| node.replica.as_ref());
-        let present = replicas.map(|replica| replica.raft.configuration().clone());
+        let current = replicas.map(|replica| replica.raft.configuration().clone());
         let on_disk = self.nodes.values().map(|node| node.disk().configuration());
-        present.chain(on_disk).chain(self.checks.counted_by().iter().cloned()).collect()
+        current.chain(on_disk).chain(self.checks.counted_by().iter().cloned()).collect()
     }
 
-    /// Whether the replicas that have lost their memory would be a minority of the new voters. Without a leader that
-    /// warns it of them, a group could otherwise not elect one.
-    fn may_follow(&self, present: &Configuration, change: &ConfigurationChange) -> bool {
+    /// Whether the suspects would be a minority of the new voters. The leader may not know of them yet, and otherwise
+    /// the group could not elect another leader.
+    fn may_follow(&self, current: &Configuration, change: &ConfigurationChange) -> bool {
         let goes = |id: &&ReplicaId| !change.remove.contains(id) && !change.demote.contains(id);
         let voters: Vec<ReplicaId> =
-            present.voters.iter().filter(goes).chain(&change.promote).copied().collect();
+            current.voters.iter().filter(goes).chain(&change.promote).copied().collect();
         let suspects = voters.iter().filter(|id| self.nodes[*id].disk().suspect.is_some()).count();
         suspects <= voters.len().saturating_sub(1) / 2
     }
 
-    /// Asks a replica that claims to lead for a change.
+    /// Proposes a change on every replica that considers itself the leader.
     pub(super) fn change_members(&mut self) {
         let Some(changes) = self.changes.as_mut().filter(|_| !self.healed) else { return };
         let delay = 20 + changes.chance.below(changes.interval * 2);
@@ -70,11 +68,11 @@ impl World {
         let leaders: Vec<ReplicaId> =
             self.nodes.iter().filter(|(_, node)| leads(node)).map(|(id, _)| *id).collect();
         for leader in leaders {
-            self.ask_for_change(leader);
+            self.propose_change(leader);
         }
     }
 
-    fn ask_for_change(&mut self, leader: ReplicaId) {
+    fn propose_change(&mut self, leader: ReplicaId) {
         let now = self.clock(leader);
         let Some(replica) = &self.nodes[&leader].replica else { return };
         let (membership, status) = (replica.raft.membership().clone(), replica.raft.status());
@@ -92,7 +90,7 @@ impl World {
         if chance.chance(30) {
             changes.remembered = membership.set_by;
         }
-        let (trouble, kind) = (chance.chance(35), chance.below(4));
+        let (inject_fault, kind) = (chance.chance(35), chance.below(4));
         if joins {
             self.join(fresh);
         }
@@ -104,28 +102,28 @@ impl World {
             Ok((_, index)) => {
                 assert_eq!(expected, membership.set_by, "a stale view changed the configuration");
                 self.totals.changes += 1;
-                self.say(|| format!("{leader} changes the members at {index}: {change:?}"));
-                if trouble {
-                    self.trouble(leader, kind);
+                self.trace(|| format!("{leader} changes the members at {index}: {change:?}"));
+                if inject_fault {
+                    self.inject_fault(leader, kind);
                 }
             }
-            Err(error) => self.say(|| format!("{leader} does not change the members: {error}")),
+            Err(error) => self.trace(|| format!("{leader} does not change the members: {error}")),
         }
         self.pump(leader);
     }
 
-    /// A running replica that knows nobody and was never a member.
+    /// A running replica that has an empty configuration and was never a member.
     fn spare(&self, configuration: &Configuration) -> Option<ReplicaId> {
-        let knows_nobody = |node: &Node| {
+        let is_unconfigured = |node: &Node| {
             node.replica.as_ref().is_some_and(|replica| {
                 replica.raft.configuration().voters.is_empty() && replica.raft.status().last == Index(0)
             })
         };
-        let mut spare = self.nodes.iter().filter(|(_, node)| knows_nobody(node)).map(|(id, _)| *id);
+        let mut spare = self.nodes.iter().filter(|(_, node)| is_unconfigured(node)).map(|(id, _)| *id);
         spare.find(|id| !configuration.is_member(*id))
     }
 
-    /// Starts a new replica that knows nobody.
+    /// Starts a new replica with an empty configuration.
     fn join(&mut self, id: ReplicaId) {
         let Some(changes) = &mut self.changes else { return };
         let chance = &mut changes.chance;
@@ -141,17 +139,17 @@ impl World {
         self.at(MILLISECOND, id, Event::Tick);
     }
 
-    /// Lets something go wrong soon after the change began.
-    fn trouble(&mut self, leader: ReplicaId, kind: u64) {
+    /// Injects a fault right after a change was proposed.
+    fn inject_fault(&mut self, leader: ReplicaId, kind: u64) {
         let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
         let Some(changes) = &mut self.changes else { return };
         let chance = &mut changes.chance;
         let later = (500 + chance.below(3000)) * MILLISECOND;
         match kind {
             0 => {
-                // Its entry may have reached somebody, or not.
-                let speaks = chance.chance(60);
-                if speaks {
+                // The leader may or may not send the entry before it crashes.
+                let sends = chance.chance(60);
+                if sends {
                     self.pump(leader);
                 }
                 self.crash(leader);
@@ -161,14 +159,14 @@ impl World {
                 self.pump(leader);
                 let others = ids.into_iter().filter(|other| *other != leader);
                 self.cut.extend(others.flat_map(|other| [(leader, other), (other, leader)]));
-                self.at(later, leader, Event::Join);
+                self.at(later, leader, Event::Reconnect);
             }
             2 => {
                 // Two random halves.
-                let camp: BTreeSet<ReplicaId> = ids.iter().copied().filter(|_| chance.chance(50)).collect();
-                self.say(|| format!("{camp:?} are cut from the others"));
+                let side: BTreeSet<ReplicaId> = ids.iter().copied().filter(|_| chance.chance(50)).collect();
+                self.trace(|| format!("{side:?} are cut from the others"));
                 for one in &ids {
-                    for other in ids.iter().filter(|other| camp.contains(one) != camp.contains(other)) {
+                    for other in ids.iter().filter(|other| side.contains(one) != side.contains(other)) {
                         self.cut.insert((*one, *other));
                     }
                 }
@@ -186,21 +184,21 @@ impl World {
 fn draw_change(
     chance: &mut Random,
     leader: ReplicaId,
-    present: &Configuration,
+    current: &Configuration,
     status: &Status,
 ) -> ConfigurationChange {
     let mut change = ConfigurationChange::default();
     let close = |id: &ReplicaId| status.followers.iter().any(|one| one.id == *id && one.is_caught_up);
-    for learner in &present.learners {
+    for learner in &current.learners {
         if close(learner) && chance.chance(70) {
             change.promote.insert(*learner);
         } else if chance.chance(5) {
             change.remove.insert(*learner);
         }
     }
-    let voters = present.voters.len() + change.promote.len();
-    let too_many = voters.saturating_sub(VOTERS_WISHED);
-    for voter in &present.voters {
+    let voters = current.voters.len() + change.promote.len();
+    let too_many = voters.saturating_sub(VOTERS_TARGET);
+    for voter in &current.voters {
         let goes = change.remove.len() < too_many || chance.chance(10);
         let leads = *voter == leader;
         if goes && (!leads || chance.chance(50)) && change.remove.len() + change.demote.len() + 1 < voters {

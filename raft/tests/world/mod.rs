@@ -15,14 +15,14 @@ use std::time::Duration;
 use krita_raft::*;
 
 use crate::common::{Disk, Machine, Replica};
-use amnesia::{Amnesia, Plot};
+use amnesia::{DataLoss, Scenario};
 use chance::Random;
 use checks::Checks;
 use members::Changes;
 pub(crate) use totals::Totals;
 
 const MILLISECOND: u64 = 1_000_000;
-/// How long faults occur, and how long the healed group then has to agree.
+/// How long faults occur, and how long the group then has to converge.
 const FAULTY: u64 = 30_000 * MILLISECOND;
 const HEALED: u64 = 8_000 * MILLISECOND;
 /// The same if the window holds only one message: there may be hundreds of entries that could not commit before.
@@ -31,7 +31,7 @@ const HEALED_SLOWLY: u64 = 20_000 * MILLISECOND;
 enum Event {
     Deliver(Message<Vec<u8>>),
     Tick,
-    /// The oldest write of this life of the replica has reached its disk.
+    /// The replica's oldest write has completed. Ignored if the replica has restarted since.
     WriteDone {
         life: u64,
     },
@@ -49,7 +49,7 @@ enum Event {
         from: ReplicaId,
         machine: Machine,
     },
-    SnapshotAnswer {
+    SnapshotResponse {
         from: ReplicaId,
         installed: Option<Index>,
     },
@@ -59,16 +59,16 @@ enum Event {
     Client,
     Fault,
     Restart,
-    /// This replica receives nothing any more.
-    Deafen,
-    Plot(Plot),
-    /// Clears the mark of a suspect that is whole again.
-    Trusted {
+    /// This replica stops receiving messages.
+    CutInbound,
+    Scenario(Scenario),
+    /// Clears the mark of a suspect that has been healed.
+    ClearSuspectMark {
         life: u64,
     },
     /// The links of this replica work again.
-    Join,
-    /// Somebody wants to change the members.
+    Reconnect,
+    /// Proposes a membership change.
     Change,
 }
 
@@ -86,10 +86,10 @@ struct Node {
     proposals: Vec<(Term, Index, u64)>,
     reads: BTreeMap<ReadToken, u64>,
     reads_ready: Vec<(ReadToken, Index)>,
-    /// If it leads, it crashes with one of the first acknowledgements: what it has committed by then must last.
-    falls_with_a_reply: bool,
-    /// For a suspect: what it had when it was last whole, on which somebody may still rely.
-    ghost: Option<Disk>,
+    /// As leader, it crashes on one of the first acknowledgements. Whatever it has committed by then must survive.
+    crashes_on_reply: bool,
+    /// For a suspect: its disk before the loss, on which earlier commits may rely.
+    disk_before_loss: Option<Disk>,
     /// Earlier states of its disk.
     past: VecDeque<Disk>,
 }
@@ -115,13 +115,13 @@ pub(crate) struct World {
     next_token: u64,
     checks: Checks,
     totals: Totals,
-    /// Set in worlds with short reigns.
+    /// Set if leaders fail soon after their election; see `reigns.rs`.
     short_reigns: Option<Random>,
-    /// Set in worlds in which replicas lose their memory.
-    amnesia: Option<Amnesia>,
+    /// Set if replicas lose data.
+    amnesia: Option<DataLoss>,
     /// Set in worlds in which the members change.
     changes: Option<Changes>,
-    lives: u64,
+    boots: u64,
 }
 
 impl World {
@@ -149,7 +149,7 @@ impl World {
             short_reigns,
             amnesia: None,
             changes: None,
-            lives: 0,
+            boots: 0,
             verbose,
             now: 0,
             sequence: 0,
@@ -198,8 +198,8 @@ impl World {
             let Some((id, event)) = self.events.remove(&key) else { continue };
             self.now = self.now.max(time);
             let paused_until = self.nodes[&id].paused_until;
-            let is_outside = event.is_outside();
-            if paused_until > self.now && !is_outside {
+            let is_external = event.is_external();
+            if paused_until > self.now && !is_external {
                 let delay = paused_until - self.now;
                 self.at(delay, id, event);
                 continue;
@@ -215,7 +215,7 @@ impl World {
         self.finish()
     }
 
-    fn say(&self, text: impl FnOnce() -> String) {
+    fn trace(&self, text: impl FnOnce() -> String) {
         if self.verbose {
             eprintln!("{:>9.3} ms  {}", self.now as f64 / MILLISECOND as f64, text());
         }
@@ -237,14 +237,15 @@ impl World {
         let now = self.clock(id);
         let mut config = self.base.clone();
         config.id = id;
-        self.lives += 1;
-        config.boot = self.lives;
-        let is_founder = self.configuration.is_member(id);
-        let configuration = if is_founder { self.configuration.clone() } else { Configuration::default() };
+        self.boots += 1;
+        config.boot = self.boots;
+        let is_initial_member = self.configuration.is_member(id);
+        let configuration =
+            if is_initial_member { self.configuration.clone() } else { Configuration::default() };
         let node = self.nodes.get_mut(&id).unwrap();
-        if node.disk.suspect.is_some() && node.ghost.is_none() {
-            // It was whole, but its driver had not recorded that.
-            node.ghost = Some(node.disk.clone());
+        if node.disk.suspect.is_some() && node.disk_before_loss.is_none() {
+            // It was healed, but crashed before its driver cleared the mark.
+            node.disk_before_loss = Some(node.disk.clone());
         }
         let replica = Replica::start(config, configuration, std::mem::take(&mut node.disk), now);
         node.replica = Some(replica);
@@ -260,12 +261,12 @@ impl World {
         node.reads.clear();
         node.reads_ready.clear();
         self.totals.crashes += 1;
-        self.say(|| format!("{id} crashes"));
-        self.tell_core_died(id);
+        self.trace(|| format!("{id} crashes"));
+        self.report_core_died(id);
     }
 
     /// After a while, the others learn that the core of `id` is gone or has restarted.
-    fn tell_core_died(&mut self, id: ReplicaId) {
+    fn report_core_died(&mut self, id: ReplicaId) {
         let others: Vec<ReplicaId> = self.nodes.keys().copied().filter(|other| *other != id).collect();
         for other in others {
             let delay = (500 + self.random.below(1500)) * MILLISECOND;
@@ -278,9 +279,9 @@ impl World {
             Event::Client => return self.client(),
             Event::Fault => return self.fault(),
             Event::Change => return self.change_members(),
-            Event::Plot(plot) => return self.plot(id, plot),
-            Event::Join => return self.cut.retain(|(from, to)| *from != id && *to != id),
-            Event::Deafen => {
+            Event::Scenario(run_scenario_step) => return self.run_scenario_step(id, run_scenario_step),
+            Event::Reconnect => return self.cut.retain(|(from, to)| *from != id && *to != id),
+            Event::CutInbound => {
                 if !self.healed {
                     let others = self.nodes.keys().copied().filter(|other| *other != id);
                     self.cut.extend(others.map(|other| (other, id)));
@@ -289,10 +290,10 @@ impl World {
             }
             Event::Restart => {
                 if self.nodes[&id].replica.is_none() {
-                    self.say(|| format!("{id} restarts"));
+                    self.trace(|| format!("{id} restarts"));
                     self.may_forget(id);
                     self.start(id);
-                    self.tell_core_died(id);
+                    self.report_core_died(id);
                 }
                 return;
             }
@@ -302,24 +303,24 @@ impl World {
                 self.remember(id);
             }
             Event::Deliver(_)
-            | Event::Trusted { .. }
+            | Event::ClearSuspectMark { .. }
             | Event::WriteDone { .. }
             | Event::Loaded { .. }
             | Event::Snapshot { .. }
             | Event::Install { .. }
-            | Event::SnapshotAnswer { .. }
+            | Event::SnapshotResponse { .. }
             | Event::CoreDied { .. } => {}
         }
         let now = self.clock(id);
         let node = self.nodes.get_mut(&id).unwrap();
-        let this_life = node.life;
+        let current_life = node.life;
         let Some(replica) = &mut node.replica else { return };
         match event {
             Event::Deliver(message) => {
                 let is_reply = reigns::is_acknowledgement(&message);
                 replica.raft.step(now, message);
                 if is_reply && replica.raft.status().role == RoleKind::Leader {
-                    self.may_fall(id);
+                    self.may_crash_leader(id);
                 }
             }
             Event::Tick => {
@@ -331,14 +332,14 @@ impl World {
                     self.apply(id);
                 }
             }
-            Event::WriteDone { life } if life == this_life => {
-                let write = replica.complete_write().expect("a write was on its way");
+            Event::WriteDone { life } if life == current_life => {
+                let write = replica.complete_write().expect("a write was in flight");
                 replica.raft.durable(now, write.number);
                 node.write_busy = false;
                 self.send(write.messages_after);
                 self.next_write(id);
             }
-            Event::Loaded { life, to, entries } if life == this_life => {
+            Event::Loaded { life, to, entries } if life == current_life => {
                 if entries.is_empty() {
                     replica.raft.log_load_failed(now, to);
                 } else {
@@ -347,32 +348,32 @@ impl World {
             }
             Event::Snapshot { from, machine } => {
                 if replica.raft.snapshot_begin(now, &machine.meta()) {
-                    self.at(20 * MILLISECOND, id, Event::Install { life: this_life, from, machine });
+                    self.at(20 * MILLISECOND, id, Event::Install { life: current_life, from, machine });
                 } else {
-                    self.at(self.delay_max, from, Event::SnapshotAnswer { from: id, installed: None });
+                    self.at(self.delay_max, from, Event::SnapshotResponse { from: id, installed: None });
                 }
             }
-            Event::Install { life, from, machine } if life == this_life => self.install(id, from, machine),
-            Event::SnapshotAnswer { from, installed: Some(index) } => {
+            Event::Install { life, from, machine } if life == current_life => self.install(id, from, machine),
+            Event::SnapshotResponse { from, installed: Some(index) } => {
                 replica.raft.snapshot_sent(now, from, index)
             }
-            Event::SnapshotAnswer { from, installed: None } => replica.raft.snapshot_failed(now, from),
+            Event::SnapshotResponse { from, installed: None } => replica.raft.snapshot_failed(now, from),
             Event::CoreDied { peer } => {
                 replica.raft.peer_core_died(now, peer);
                 replica.raft.peer_unreachable(now, peer);
             }
-            Event::Trusted { life } if life == this_life => replica.trusted(),
-            Event::Trusted { .. }
+            Event::ClearSuspectMark { life } if life == current_life => replica.clear_suspect_mark(),
+            Event::ClearSuspectMark { .. }
             | Event::WriteDone { .. }
             | Event::Loaded { .. }
             | Event::Install { .. } => {}
             Event::Client
             | Event::Fault
             | Event::Change
-            | Event::Plot(_)
+            | Event::Scenario(_)
             | Event::Restart
-            | Event::Deafen
-            | Event::Join => unreachable!("handled above"),
+            | Event::CutInbound
+            | Event::Reconnect => unreachable!("handled above"),
         }
     }
 
@@ -386,16 +387,16 @@ impl World {
         }
         if self.random.chance(10) {
             replica.raft.snapshot_abandoned(now);
-            return self.at(MILLISECOND, from, Event::SnapshotAnswer { from: id, installed: None });
+            return self.at(MILLISECOND, from, Event::SnapshotResponse { from: id, installed: None });
         }
         let index = machine.applied;
         replica.install(machine, now);
         self.totals.snapshots += 1;
-        self.say(|| format!("{id} installs a snapshot of {index}"));
-        self.at(self.delay_max, from, Event::SnapshotAnswer { from: id, installed: Some(index) });
+        self.trace(|| format!("{id} installs a snapshot of {index}"));
+        self.at(self.delay_max, from, Event::SnapshotResponse { from: id, installed: Some(index) });
     }
 
-    /// Does what the replica wants done.
+    /// Handles all of the replica's Readies.
     fn pump(&mut self, id: ReplicaId) {
         loop {
             let node = self.nodes.get_mut(&id).unwrap();
@@ -403,7 +404,7 @@ impl World {
             let was_quiet = replica.raft.status().quiesced;
             let Some(mut ready) = replica.raft.ready() else {
                 if was_quiet && replica.raft.status().role == RoleKind::Leader {
-                    self.totals.silences += 1;
+                    self.totals.quiescences += 1;
                 }
                 return;
             };
@@ -416,7 +417,7 @@ impl World {
                     self.checks.elected(*term, id, &replica.raft);
                 }
             }
-            let whole = ready.changes.iter().any(|change| matches!(change, Change::Whole { .. }));
+            let is_healed = ready.changes.iter().any(|change| matches!(change, Change::Whole { .. }));
             let elected = ready.changes.iter().any(|change| matches!(change, Change::BecameLeader { .. }));
             self.checks.committed(&replica.raft);
             for outcome in &ready.reads {
@@ -431,20 +432,20 @@ impl World {
                 ready.log_loads.iter().map(|load| (load.to, replica.load(load))).collect();
             if self.amnesia.is_some() && !ready.snapshots.is_empty() && replica.disk.checkpoint.applied.0 == 0
             {
-                // A damaged replica needs a snapshot even if the log is complete, so there may be none yet.
+                // A corrupt replica needs a snapshot even if the log is complete, so there may be none yet.
                 replica.checkpoint(20);
             }
             let machine = replica.disk.checkpoint.clone();
             if self.verbose {
                 for change in &ready.changes {
-                    self.say(|| format!("{id} {change:?}"));
+                    self.trace(|| format!("{id} {change:?}"));
                 }
             }
             if elected {
                 self.begin_reign(id);
             }
-            if whole {
-                self.is_whole(id);
+            if is_healed {
+                self.record_healed(id);
             }
             self.send(ready.messages);
             for (to, entries) in loads {
@@ -455,14 +456,14 @@ impl World {
             for needed in ready.snapshots {
                 let lost = self.cut.contains(&(id, needed.to)) || machine.applied == Index(0);
                 if lost {
-                    let failed = Event::SnapshotAnswer { from: needed.to, installed: None };
+                    let failed = Event::SnapshotResponse { from: needed.to, installed: None };
                     self.at(200 * MILLISECOND, id, failed);
                 } else {
                     let machine = machine.clone();
                     let delay = self.random.below(300) * MILLISECOND;
                     self.at(delay, needed.to, Event::Snapshot { from: id, machine });
                     // If the answer to a snapshot is lost, the snapshot fails after a while.
-                    let failed = Event::SnapshotAnswer { from: needed.to, installed: None };
+                    let failed = Event::SnapshotResponse { from: needed.to, installed: None };
                     self.at(1500 * MILLISECOND, id, failed);
                 }
             }
@@ -508,7 +509,7 @@ impl World {
             for _ in 0..copies {
                 let mut delay = self.random.below(self.delay_max);
                 if self.loss > 0 && self.random.chance(1) {
-                    // A message that comes very late, when nobody waits for anything any more.
+                    // A very late message, which arrives after all timeouts have expired.
                     delay += self.random.below(4_000) * MILLISECOND;
                 }
                 delay += self.lag(message.from);
@@ -541,8 +542,7 @@ impl World {
                 self.checks.read_done(machine.register, begun, self.now);
             }
         }
-        // At the end, a follower that forgot must be served from the log, so that no snapshot hides an error of the
-        // leader.
+        // After the faults, a suspect must catch up from the log, so that no snapshot hides a bug in the leader.
         let serves_from_log =
             self.amnesia.is_some() && self.healed && replica.disk.checkpoint.applied > Index(0);
         if self.random.chance(2) && !serves_from_log {
@@ -606,7 +606,7 @@ impl World {
     fn heal(&mut self) {
         self.now = self.now.max(FAULTY);
         self.forget_last();
-        self.say(|| "all is healed".to_string());
+        self.trace(|| "all is healed".to_string());
         self.healed = true;
         self.idle = false;
         self.cut.clear();
@@ -619,7 +619,7 @@ impl World {
             if node.replica.is_none() {
                 self.start(id);
             }
-            self.tell_core_died(id);
+            self.report_core_died(id);
         }
         self.checks.healed_at(self.now);
     }
@@ -630,11 +630,11 @@ impl World {
             self.apply(*id);
         }
         for node in self.nodes.values() {
-            self.say(|| format!("{:?}", node.replica.as_ref().map(|replica| replica.raft.status())));
+            self.trace(|| format!("{:?}", node.replica.as_ref().map(|replica| replica.raft.status())));
         }
         let replicas = self.nodes.values().filter_map(|node| node.replica.as_ref());
         self.checks.finished(replicas, self.end());
-        self.totals.changes_over += u64::from(*self.checks.present() != self.configuration);
+        self.totals.changes_over += u64::from(*self.checks.current() != self.configuration);
         self.totals
     }
 }
@@ -653,8 +653,8 @@ impl Node {
             proposals: Vec::new(),
             reads: BTreeMap::new(),
             reads_ready: Vec::new(),
-            falls_with_a_reply: false,
-            ghost: None,
+            crashes_on_reply: false,
+            disk_before_loss: None,
             past: VecDeque::new(),
         }
     }
@@ -664,6 +664,6 @@ impl Node {
     }
 
     fn holds(&self, index: Index, term: Term) -> bool {
-        self.ghost.as_ref().unwrap_or(self.disk()).holds(index, term)
+        self.disk_before_loss.as_ref().unwrap_or(self.disk()).holds(index, term)
     }
 }

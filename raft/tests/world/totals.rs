@@ -10,11 +10,11 @@ pub(crate) struct Totals {
     pub(crate) reads_leased: u64,
     pub(crate) snapshots: u64,
     pub(crate) truncations: u64,
-    pub(crate) silences: u64,
+    pub(crate) quiescences: u64,
     pub(crate) transfers: u64,
     pub(crate) log_loads: u64,
-    pub(crate) amnesias: u64,
-    pub(crate) damages: u64,
+    pub(crate) data_losses: u64,
+    pub(crate) corruptions: u64,
     pub(crate) healed: u64,
     pub(crate) changes: u64,
     pub(crate) changes_over: u64,
@@ -30,11 +30,11 @@ impl Totals {
         self.reads_leased += other.reads_leased;
         self.snapshots += other.snapshots;
         self.truncations += other.truncations;
-        self.silences += other.silences;
+        self.quiescences += other.quiescences;
         self.transfers += other.transfers;
         self.log_loads += other.log_loads;
-        self.amnesias += other.amnesias;
-        self.damages += other.damages;
+        self.data_losses += other.data_losses;
+        self.corruptions += other.corruptions;
         self.healed += other.healed;
         self.changes += other.changes;
         self.changes_over += other.changes_over;
