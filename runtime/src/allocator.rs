@@ -1,8 +1,8 @@
-//! The allocator of Krita's programs: [mimalloc](https://github.com/microsoft/mimalloc), called in its fastest way.
+//! The allocator of Krita's programs: [mimalloc](https://github.com/microsoft/mimalloc), called through its fast path.
 //!
-//! The crate `mimalloc` always asks for aligned memory, even if any memory will do. In mimalloc 3, such requests only
-//! use memory that happens to be free: they never look for blocks of the right size that were returned in the
-//! meantime, but take a larger one. That is slower, and the memory is seldom still in the processor's cache.
+//! The `mimalloc` crate always calls the aligned functions, even if the default alignment is enough. In mimalloc 3,
+//! those use a block of the right size only if one is immediately free: they do not collect recently freed blocks, but
+//! take a larger one. That is slower, and the memory is rarely still in the CPU cache.
 
 use std::alloc::{GlobalAlloc, Layout};
 
@@ -12,12 +12,12 @@ use libmimalloc_sys as mi;
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Allocator;
 
-/// Memory of at least this size is aligned to this, as `malloc` promises.
-const ALIGNED: usize = 16;
+/// The alignment that `malloc` guarantees for blocks of at least this size.
+const MALLOC_ALIGNMENT: usize = 16;
 
-/// Whether any memory of this layout's size has the alignment that it asks for.
-fn is_plain(layout: Layout) -> bool {
-    layout.align() <= ALIGNED && layout.align() <= layout.size()
+/// Whether plain `malloc` guarantees this layout's alignment.
+fn has_default_alignment(layout: Layout) -> bool {
+    layout.align() <= MALLOC_ALIGNMENT && layout.align() <= layout.size()
 }
 
 // SAFETY: mimalloc returns null or memory with at least the requested size and alignment, and does not touch it until
@@ -27,7 +27,7 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: both take any size, and any alignment that a layout can have.
         unsafe {
-            match is_plain(layout) {
+            match has_default_alignment(layout) {
                 true => mi::mi_malloc(layout.size()).cast(),
                 false => mi::mi_malloc_aligned(layout.size(), layout.align()).cast(),
             }
@@ -37,7 +37,7 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as above.
         unsafe {
-            match is_plain(layout) {
+            match has_default_alignment(layout) {
                 true => mi::mi_zalloc(layout.size()).cast(),
                 false => mi::mi_zalloc_aligned(layout.size(), layout.align()).cast(),
             }
@@ -45,7 +45,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, _: Layout) {
-        // SAFETY: the caller returns memory that came from here.
+        // SAFETY: the caller passes memory that this allocator returned.
         unsafe { mi::mi_free(pointer.cast()) }
     }
 
@@ -53,7 +53,7 @@ unsafe impl GlobalAlloc for Allocator {
         // SAFETY: the caller passes memory that came from here. Whatever the size, the new block is aligned like the
         // old one; `mi_realloc` may only be used if the new size guarantees that too.
         unsafe {
-            match is_plain(layout) && layout.align() <= size {
+            match has_default_alignment(layout) && layout.align() <= size {
                 true => mi::mi_realloc(pointer.cast(), size).cast(),
                 false => mi::mi_realloc_aligned(pointer.cast(), size, layout.align()).cast(),
             }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_as_large_and_as_aligned_as_the_layout_says() {
+    fn allocations_satisfy_size_and_alignment() {
         let layouts = (0..=13)
             .flat_map(|shift| (1..200).chain([999, 5_000, 100_000]).map(move |size| (size, 1 << shift)));
         for (size, align) in layouts {

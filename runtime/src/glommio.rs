@@ -1,4 +1,4 @@
-//! The real machine: one glommio executor per core, over io_uring.
+//! The production runtime: one glommio executor per core, over io_uring.
 //!
 //! Only this module uses glommio, clocks, threads, files and sockets directly. It also hides problems of glommio 0.12
 //! from callers:
@@ -6,7 +6,7 @@
 //! - An executor may park although tasks are ready: an event between its poll and its first task is mistaken for
 //!   idleness. [`watchdog`] wakes every core from outside, and reports stalls.
 //! - I/O is polled only when the run queues are empty or a timer preempts. [`Spawn::pause`] empties the queues.
-//! - A panic ends one executor, and nobody is told. [`start`](fn@start) makes each core report its end.
+//! - A panic ends one executor silently. [`start`](fn@start) makes each core report its exit.
 //! - More than 256 timers make it spin and each of them late, and a timer registers itself again each time it is
 //!   polled. [`timers`] uses only one.
 //! - A glommio listener shares its port with other processes, and file sizes are looked up by path. [`network`] and
@@ -51,8 +51,8 @@ use network::ListenerRegistry;
 use timers::{Alarm, Timers};
 use watchdog::CoreBeat;
 
-/// Shares of the core for work that somebody waits for. Glommio's own queue, which also runs a core's main, has this
-/// many; the background queue gets a tenth.
+/// The CPU shares of the background queue: a tenth of those of glommio's default queue, which runs a core's main and
+/// the foreground tasks.
 const BACKGROUND_SHARES: usize = 100;
 
 /// The handle of one core. Cheap to clone; must stay on its core.
@@ -65,7 +65,7 @@ struct CoreState {
     core: CoreId,
     foreground: TaskQueueHandle,
     background: TaskQueueHandle,
-    random: random::Source,
+    random: random::KernelRandom,
     timers: Rc<Timers>,
     names: RefCell<BTreeMap<&'static str, u32>>,
     node: Arc<NodeState>,
@@ -83,7 +83,7 @@ impl GlommioRuntime {
     fn new(core: CoreId, node: Arc<NodeState>, alarm: Alarm) -> Self {
         let executor = ::glommio::executor();
         let foreground = executor.current_task_queue();
-        // Never use `Latency::Matters`: with it executors parked for good although work was ready.
+        // Never use `Latency::Matters`: with it executors parked permanently although work was ready.
         let background = executor.create_task_queue(
             Shares::Static(BACKGROUND_SHARES),
             Latency::NotImportant,
@@ -97,7 +97,7 @@ impl GlommioRuntime {
                 core,
                 foreground,
                 background,
-                random: random::Source::new(),
+                random: random::KernelRandom::new(),
                 timers,
                 names: RefCell::new(BTreeMap::new()),
                 node,
@@ -108,7 +108,8 @@ impl GlommioRuntime {
         runtime
     }
 
-    /// Futures come boxed, so that the executor's part is compiled once and not for each of a hundred kinds of them.
+    /// Takes a boxed future, so that the executor's code is compiled once, not for each of about a hundred future
+    /// types.
     fn start(&self, class: TaskClass, name: &'static str, mut future: Pin<Box<dyn Future<Output = ()>>>) {
         let index = self.name_index(name);
         let beat = Arc::clone(self.beat());

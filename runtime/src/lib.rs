@@ -1,10 +1,10 @@
 //! The interface between Krita and the machine it runs on.
 //!
-//! Everything above this crate is ordinary async code, generic over one trait, [`Runtime`]. It combines everything
-//! that a core may ask of the world: a [`Clock`], a [`Disk`], a [`Network`], the [`Mesh`] to the other cores of its
-//! node, random numbers ([`Rng`]) and tasks ([`Spawn`]). There are two implementations:
+//! Everything above this crate is ordinary async code, generic over one trait, [`Runtime`]. It combines all of a core's
+//! access to the outside world: a [`Clock`], a [`Disk`], a [`Network`], the [`Mesh`] to the other cores of its node,
+//! random numbers ([`Rng`]) and tasks ([`Spawn`]). There are two implementations:
 //!
-//! - [`mod@glommio`]: the real machine. One executor per core over io_uring.
+//! - [`mod@glommio`]: production. One executor per core over io_uring.
 //! - [`sim`]: a seeded simulator. A whole cluster, with faulty disks and networks, on one thread in virtual
 //!   time; the same seed replays the same run.
 //!
@@ -58,7 +58,7 @@ impl fmt::Display for CoreId {
     }
 }
 
-/// Everything that a core may ask of the world. Cheap to clone; belongs to one core.
+/// All of a core's access to the outside world. Cheap to clone; belongs to one core.
 pub trait Runtime: Clock + Disk + Network + Rng + Spawn + Clone + 'static {
     /// The endpoint of this core on a mesh of messages `M`.
     type Mesh<M: Send + 'static>: Mesh<M>;
@@ -66,11 +66,11 @@ pub trait Runtime: Clock + Disk + Network + Rng + Spawn + Clone + 'static {
     /// Which core of the node this is.
     fn core(&self) -> CoreId;
 
-    /// What this core's executor has counted since it started.
+    /// The statistics of this core's executor since it started.
     fn core_figures(&self) -> CoreFigures;
 }
 
-/// What a core's executor counts. Everything is 0 where nothing is measured.
+/// The statistics of a core's executor. All are 0 in the simulator.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct CoreFigures {
     /// Time spent running tasks.
@@ -79,11 +79,11 @@ pub struct CoreFigures {
     pub task_polls: u64,
     /// How often the core did not answer its watchdog in time.
     pub stalls: u64,
-    /// The longest time that it took to answer.
+    /// The longest stall.
     pub stall_longest: Duration,
 }
 
-/// Time. Two clocks: one to measure with, one to show to people.
+/// Two clocks: a monotonic one for durations, and a wall clock.
 pub trait Clock {
     /// Monotonic time since an arbitrary origin of this process, on a clock that runs through suspend
     /// (`CLOCK_BOOTTIME`): leases depend on that.
@@ -96,7 +96,7 @@ pub trait Clock {
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + 'static;
 }
 
-/// Random numbers: from the system on the real machine, from the seed in the simulator.
+/// Random numbers: from the system in production, from the seed in the simulator.
 pub trait Rng {
     /// A uniformly distributed number.
     fn random_u64(&self) -> u64;
@@ -156,7 +156,7 @@ pub trait Disk {
     /// directory. After a crash the file has either the old or the new content.
     fn replace_small_file(&self, path: &Path, content: &[u8]) -> impl Future<Output = io::Result<()>>;
 
-    /// Takes an exclusive lock on a directory for the life of the process; a second holder gets
+    /// Takes an exclusive lock on a directory for the lifetime of the process; a second holder gets
     /// `WouldBlock`.
     fn lock_directory(&self, path: &Path) -> impl Future<Output = io::Result<()>>;
 
@@ -164,9 +164,9 @@ pub trait Disk {
     fn available_bytes(&self, path: &Path) -> impl Future<Output = io::Result<u64>>;
 }
 
-/// Whether an error means that a directory can never be flushed by us. This may happen with parent directories: they
-/// may not be ours to open, or be on a read-only file system such as squashfs. What we create below does not depend
-/// on it.
+/// Whether an error means that this process can never flush the directory. That happens with parent directories, which
+/// may be inaccessible or on a read-only file system such as squashfs. The durability of what Krita creates below them
+/// does not depend on that flush.
 pub fn takes_no_flush(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
     matches!(error.kind(), InvalidInput | PermissionDenied | ReadOnlyFilesystem | Unsupported)
@@ -218,7 +218,7 @@ pub trait Network {
     type Stream: Stream;
     /// A listening socket.
     type Listener: Listener<Stream = Self::Stream>;
-    /// A connected stream on its way to another core.
+    /// A connected stream in transit to another core.
     type Handoff: Send + 'static;
 
     /// Listens on `address`. All cores of a node that listen on one address share one socket, and each accepts a part
@@ -243,7 +243,7 @@ pub trait Listener: 'static {
     /// The next connection.
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>>;
 
-    /// The address on which it listens; if port 0 was asked for, with the real port.
+    /// The bound address, with the actual port if port 0 was requested.
     fn local_address(&self) -> SocketAddr;
 }
 
@@ -252,7 +252,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {
     /// The address of the other end.
     fn peer_address(&self) -> Option<SocketAddr>;
 
-    /// Lets the other end leave unread for so long what was sent, where the system would end the connection sooner.
+    /// Sets how long the peer may leave sent data unread before the connection fails, in place of the default.
     fn bear_stalls(&self, _longest: Duration) {}
 }
 

@@ -2,9 +2,9 @@
 //!
 //! A [`Simulation`] holds hosts, each with a disk, clocks and an address. [`Simulation::boot`] starts a node on a
 //! host, with any number of cores; [`Simulation::spawn_on`] starts a client or a script. They run on [`SimRuntime`],
-//! the simulator's [`crate::Runtime`], which behaves like a machine, but an unkind one. The seed decides which ready
-//! task runs next, how long everything takes, how bytes are split into reads and writes, and what a crash leaves of
-//! unflushed sectors. The same seed replays the same run; [`Simulation::trace_hash`] tells whether it did.
+//! the simulator's [`crate::Runtime`], which behaves like a worst-case machine. The seed decides which ready task runs
+//! next, how long everything takes, how bytes are split into reads and writes, and which unflushed sectors survive a
+//! crash. The same seed replays the same run; compare [`Simulation::trace_hash`] to verify that.
 //!
 //! Time is virtual: it jumps from event to event. Each poll of a task takes a little of it
 //! ([`SimulationOptions::poll_time`]), so that a core can be busy.
@@ -42,7 +42,7 @@
 //! assert_eq!(&answer, b"pong");
 //! ```
 //!
-//! # Faults of disks
+//! # Disk faults
 //!
 //! Each fault can be requested ([`DiskControl`], on one host, now). Where the table says so, it can also happen by
 //! chance, as decided by the seed ([`DiskFaultOptions`], in [`DiskOptions::faults`] for all hosts, or by
@@ -66,18 +66,20 @@
 //! | hung disk | [`DiskControl::hang_for`], [`DiskControl::hang`] | yes |
 //! | read-only directory | [`DiskControl::set_read_only`] | |
 //!
-//! Damage to stored data ([`DiskControl::damage_at_random`] lets the seed choose a place) affects both the cache and
-//! the platter, and can be done under a running node. Direct I/O has no cache that could hide it.
+//! Corruption of stored data ([`DiskControl::damage_at_random`] lets the seed choose the location) affects both the
+//! cache and the medium, and can be injected under a running node. Direct I/O has no cache that could hide it.
 //!
 //! As with a real kernel, a killed process keeps its locks until the disk has finished all its operations: if the
 //! disk hangs, a restarted process finds the directory locked.
 //!
-//! # Map
+//! # Modules
 //!
-//! `world` has the shared state and the event loop; `executor` tasks and cores; `host` processes, clocks and crashes;
-//! `network` connections and links, `stream` what processes see of them; `storage` what is on a disk and what a crash
-//! leaves, `disk` the operations, `faults` how they fail, `write_fault` how writes go wrong, `rot` damage to stored
-//! data; `mesh` messages between cores; `runtime` the trait; [`control`] the faults on request.
+//! - `world`: the shared state and the event loop.
+//! - `executor`: tasks and cores. `host`: processes, clocks and crashes. `mesh`: messages between cores.
+//! - `network`: links and connections. `stream`: the socket API on top of them.
+//! - `storage`: a disk's content, and what survives a crash. `disk`: the file API on top of it.
+//! - `faults`: failed operations. `write_fault`: silently wrong writes. `rot`: corruption of stored data.
+//! - `runtime`: the implementation of the trait. [`control`]: the faults that a test requests.
 
 pub mod control;
 mod disk;
@@ -120,7 +122,7 @@ pub use storage::{AfterFailedSync, ReadFault};
 pub use stream::{SimHandoff, SimListener, SimStream};
 pub use write_fault::WriteFault;
 
-/// Simulated time after which [`Simulation::block_on`] gives up.
+/// Simulated time after which [`Simulation::block_on`] panics.
 const BLOCK_ON_LIMIT: Duration = Duration::from_secs(3600);
 
 /// A machine in the simulation, for a node or a client.
@@ -129,8 +131,8 @@ pub struct HostId(pub u16);
 
 /// A simulated world. The seed decides everything in it.
 ///
-/// A clone is another handle to the same world, for scripts that break things from inside it. The world ends when the
-/// first handle is dropped; clones do not matter.
+/// A clone is another handle to the same world, for scripts that inject faults from inside it. The world ends when the
+/// original handle is dropped, even if clones remain.
 pub struct Simulation {
     world: Rc<World>,
     ends_world: bool,
@@ -163,7 +165,7 @@ impl Simulation {
 
     /// Adds a host with an empty disk. Its name resolves to its address; the first host has 10.0.0.1.
     pub fn add_host(&self, name: &str) -> HostId {
-        assert!(self.world.host_named(name).is_none(), "there is a host {name} already");
+        assert!(self.world.host_named(name).is_none(), "host {name} already exists");
         let id = HostId(self.world.hosts.borrow().len() as u16);
         let host = Rc::new(Host::new(&self.world, id, name));
         self.world.hosts.borrow_mut().push(host);
@@ -259,7 +261,7 @@ impl Simulation {
         processes.iter().any(|process| process.kind == ProcessKind::Node)
     }
 
-    /// SIGSTOP: the host's tasks do not run; time goes on, timers come due, bytes arrive.
+    /// SIGSTOP: the host's tasks do not run; time advances, timers expire, bytes arrive.
     pub fn pause(&self, host: HostId) {
         self.world.host(host).paused.set(true);
     }
@@ -311,7 +313,7 @@ impl Simulation {
         DiskControl { world: Rc::clone(&self.world), host: self.world.host(host) }
     }
 
-    /// What has happened so far.
+    /// The counters of this simulation so far.
     pub fn statistics(&self) -> Statistics {
         self.world.statistics()
     }

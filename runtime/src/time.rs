@@ -1,4 +1,4 @@
-//! The two kinds of time that [`crate::Clock`] returns: an instant for measuring, and a wall time to show.
+//! The two kinds of time that [`crate::Clock`] returns: an instant for measuring, and a wall time for display.
 
 use std::fmt;
 use std::ops::{Add, Sub};

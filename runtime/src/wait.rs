@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::Clock;
 
-/// Wakes one waiting task of this core. If nobody waits, one notification is kept, so a task that checks its queue
+/// Wakes one waiting task of this core. If no task waits, one notification is stored, so a task that checks its queue
 /// and then waits misses nothing.
 #[derive(Clone, Default)]
 pub struct Notify {

@@ -1,4 +1,4 @@
-//! The real machine, on real io_uring: files, sockets, cores, limits.
+//! Tests of the production runtime on real io_uring: files, sockets, cores and resource limits.
 #![cfg(feature = "glommio")]
 #![allow(missing_docs)]
 
@@ -85,7 +85,7 @@ fn pattern(seed: u8, index: usize) -> u8 {
 }
 
 #[test]
-fn a_file_returns_what_was_written_at_any_alignment() {
+fn unaligned_reads_return_written_data() {
     let directory = Directory::new("round-trip");
     run(|runtime| async move {
         let path = directory.0.join("data");
@@ -127,7 +127,7 @@ fn a_file_whose_length_is_not_aligned_can_be_read() {
 }
 
 #[test]
-fn durable_writes_set_the_flags_that_make_them_so() {
+fn durable_writes_use_o_dsync_and_o_direct() {
     let directory = Directory::new("flags");
     run(|runtime| async move {
         let path = directory.0.join("data");
@@ -146,7 +146,7 @@ fn durable_writes_set_the_flags_that_make_them_so() {
 }
 
 #[test]
-fn a_write_whose_caller_goes_away_still_ends() {
+fn dropped_write_still_completes() {
     let directory = Directory::new("abandoned");
     run(|runtime| async move {
         let path = directory.0.join("data");
@@ -163,7 +163,7 @@ fn a_write_whose_caller_goes_away_still_ends() {
         while reader.length().await.unwrap() < 32 * BLOCK_SIZE as u64 {
             runtime.sleep(Duration::from_millis(1)).await;
         }
-        // For a moment, the length may be ahead of an earlier block.
+        // The file length may briefly cover an earlier block whose write has not completed.
         for position in 0..32_u64 {
             let expected: Vec<u8> = (0..BLOCK_SIZE).map(|index| pattern(position as u8, index)).collect();
             while reader.read_at(position * BLOCK_SIZE as u64, BLOCK_SIZE).await.unwrap() != expected {
@@ -174,7 +174,7 @@ fn a_write_whose_caller_goes_away_still_ends() {
 }
 
 #[test]
-fn directories_are_made_listed_and_emptied() {
+fn directory_operations_work() {
     let directory = Directory::new("directories");
     run(|runtime| async move {
         let deep = directory.0.join("a/b/c");
@@ -199,7 +199,7 @@ fn directories_are_made_listed_and_emptied() {
 }
 
 #[test]
-fn a_small_file_is_replaced_whole() {
+fn small_file_replacement_round_trips() {
     let directory = Directory::new("small");
     run(|runtime| async move {
         let path = directory.0.join("identity");
@@ -215,7 +215,7 @@ fn a_small_file_is_replaced_whole() {
 }
 
 #[test]
-fn a_directory_is_locked_once() {
+fn directory_lock_is_exclusive() {
     let directory = Directory::new("lock");
     run(|runtime| async move {
         runtime.lock_directory(&directory.0).await.unwrap();
@@ -396,7 +396,7 @@ fn names_are_resolved() {
 }
 
 #[test]
-fn the_mesh_keeps_each_senders_order_and_gives_back_what_is_too_much() {
+fn mesh_preserves_order_under_backpressure() {
     const MESSAGES: u64 = 100_000;
     let options = NodeOptions { mesh_queue_length: 64, ..two_cores() };
     let main = |runtime: GlommioRuntime, mesh: GlommioMesh<u64>| async move {
@@ -414,7 +414,7 @@ fn the_mesh_keeps_each_senders_order_and_gives_back_what_is_too_much() {
                     pausing.pause().await;
                 }
             }
-            assert!(full > 0, "a queue of 64 is full at times");
+            assert!(full > 0, "a queue of 64 must sometimes be full");
             sent.send(()).unwrap();
         });
         for expected in 0..MESSAGES {
@@ -448,7 +448,7 @@ fn a_full_queue_gives_the_message_back() {
 }
 
 #[test]
-fn time_passes_and_limits_hold() {
+fn sleeps_timeouts_and_clocks_work() {
     run(|runtime| async move {
         let before = runtime.now();
         let never = timeout(&runtime, Duration::from_millis(50), std::future::pending::<()>()).await;
@@ -466,7 +466,7 @@ fn time_passes_and_limits_hold() {
 
 /// With more than 256 timers, glommio's own are late by a quarter of a second, and the executor spins meanwhile.
 #[test]
-fn sleeps_are_exact_beside_thousands_of_others() {
+fn sleeps_stay_precise_with_thousands_of_timers() {
     run(|runtime| async move {
         for number in 0..5000_u64 {
             let long = runtime.sleep(Duration::from_secs(60) + Duration::from_micros(number));
@@ -496,17 +496,17 @@ fn sleeps_are_exact_beside_thousands_of_others() {
 }
 
 #[test]
-fn a_panic_is_told_with_its_core() {
+fn join_reports_panic_and_core() {
     let main = |runtime: GlommioRuntime, _: GlommioMesh<()>| async move {
         if runtime.core() == CoreId(1) {
-            runtime.spawn(TaskClass::Background, "doomed", async { panic!("as ordered") });
+            runtime.spawn(TaskClass::Background, "doomed", async { panic!("injected panic") });
         }
-        // The other core waits for ever.
+        // The other core waits indefinitely.
         std::future::pending::<()>().await;
     };
     let error = start(two_cores(), main).unwrap().join().unwrap_err();
     assert_eq!(error.core, CoreId(1));
-    assert!(error.to_string().contains("as ordered"), "{error}");
+    assert!(error.to_string().contains("injected panic"), "{error}");
 }
 
 /// If an executor's preempt timer fires before anything has run, the executor mistakes that for idleness and sleeps.
@@ -529,7 +529,7 @@ fn a_core_that_sleeps_before_its_first_task_is_woken() {
 fn a_stalled_core_is_noticed() {
     run(|runtime| async move {
         runtime.sleep(Duration::from_millis(300)).await;
-        // A busy machine adds a stall of its own, or keeps who notices them from running: not every time.
+        // A busy machine may add a stall, or delay the watchdog so that it misses one. So allow several attempts.
         let mut seen = Vec::new();
         for _ in 0..10 {
             let before = runtime.health()[0];
@@ -543,7 +543,7 @@ fn a_stalled_core_is_noticed() {
             }
             seen.push(after.stalls - before.stalls);
         }
-        panic!("one stall was counted so often: {seen:?}");
+        panic!("one stall was never counted exactly once: {seen:?}");
     });
 }
 
@@ -562,7 +562,7 @@ fn signals_arrive() {
 }
 
 #[test]
-fn preflight_passes_here_and_says_what_is_missing_elsewhere() {
+fn preflight_reports_insufficient_limits() {
     const CHILD: &str = "KRITA_TEST_PREFLIGHT_CHILD";
     if std::env::var_os(CHILD).is_some() {
         match preflight(&NodeOptions::default()) {
@@ -577,7 +577,7 @@ fn preflight_passes_here_and_says_what_is_missing_elsewhere() {
 
     let refused = |limits: &str| {
         let own = std::env::current_exe().unwrap();
-        let test = "preflight_passes_here_and_says_what_is_missing_elsewhere";
+        let test = "preflight_reports_insufficient_limits";
         let script = format!("{limits} && exec {} --exact {test} --nocapture", own.display());
         let output = Command::new("sh").arg("-c").arg(script).env(CHILD, "1").output().unwrap();
         String::from_utf8(output.stdout).unwrap()
@@ -594,7 +594,7 @@ fn preflight_passes_here_and_says_what_is_missing_elsewhere() {
 }
 
 #[test]
-fn many_tasks_of_both_classes_go_on_under_load() {
+fn both_task_classes_progress_under_load() {
     let finished = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&finished);
     let main = move |runtime: GlommioRuntime, mesh: GlommioMesh<u64>| {

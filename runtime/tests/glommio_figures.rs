@@ -1,5 +1,5 @@
-//! Measures what the real machine costs, for people to read: `cargo test -p krita-runtime --test glommio_figures --
-//! --ignored --nocapture --test-threads=1`. Nothing is asserted, since machines differ.
+//! Microbenchmarks of the production runtime. They assert nothing, since machines differ. Run them with
+//! `cargo test -p krita-runtime --test glommio_figures -- --ignored --nocapture --test-threads=1`.
 #![cfg(feature = "glommio")]
 #![allow(missing_docs)]
 
@@ -18,30 +18,30 @@ fn two_cores() -> NodeOptions {
     NodeOptions { cores: 2, ..NodeOptions::default() }
 }
 
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     let mut usage = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the kernel fills the structure, which has room.
+    // SAFETY: `usage` is a valid timespec for the kernel to fill.
     unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &mut usage) };
     Duration::new(usage.tv_sec.unsigned_abs(), u32::try_from(usage.tv_nsec).unwrap_or(0))
 }
 
 #[test]
-#[ignore = "figures for people, not a check (issue 2)"]
-fn an_idle_node() {
+#[ignore = "a benchmark that asserts nothing"]
+fn idle_cpu_usage() {
     let main = |runtime: GlommioRuntime, _: GlommioMesh<()>| async move {
         runtime.sleep(Duration::from_secs(1)).await;
-        let (before, began) = (processor_time(), runtime.now());
+        let (before, began) = (cpu_time(), runtime.now());
         runtime.sleep(Duration::from_secs(8)).await;
         if runtime.core() == CoreId(0) {
-            let share = (processor_time() - before).as_secs_f64() / runtime.now().since(began).as_secs_f64();
-            println!("idle node of 2 cores: {:.3} % of one processor", share * 100.0);
+            let share = (cpu_time() - before).as_secs_f64() / runtime.now().since(began).as_secs_f64();
+            println!("idle node of 2 cores: {:.3} % of one CPU", share * 100.0);
         }
     };
     start(two_cores(), main).unwrap().join().unwrap();
 }
 
 #[test]
-#[ignore = "figures for people, not a check (issue 2)"]
+#[ignore = "a benchmark that asserts nothing"]
 fn clock_random_pause_and_spawn() {
     block_on(NodeOptions::default(), |runtime| async move {
         let per_call = |name: &str, count: u32, began| {
@@ -89,7 +89,7 @@ fn clock_random_pause_and_spawn() {
 }
 
 #[test]
-#[ignore = "figures for people, not a check (issue 2)"]
+#[ignore = "a benchmark that asserts nothing"]
 fn mesh_round_trips() {
     let main = |runtime: GlommioRuntime, mesh: GlommioMesh<u32>| async move {
         const ROUNDS: u32 = 20_000;
@@ -126,7 +126,7 @@ fn mesh_round_trips() {
 }
 
 #[test]
-#[ignore = "figures for people, not a check (issue 2)"]
+#[ignore = "a benchmark that asserts nothing"]
 fn durable_writes() {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("figures");
     let file_path = path.clone();
@@ -154,8 +154,8 @@ fn durable_writes() {
 
 /// Measures round trips on one core while `work` slices of 100 us run there, each followed by a pause.
 #[test]
-#[ignore = "figures for people, not a check (issue 2)"]
-fn round_trips_beside_work() {
+#[ignore = "a benchmark that asserts nothing"]
+fn round_trips_under_cpu_load() {
     for work in [None, Some(TaskClass::Background), Some(TaskClass::Foreground)] {
         block_on(NodeOptions::default(), |runtime| async move {
             let listener = runtime.listen(([127, 0, 0, 1], 0).into()).await.unwrap();

@@ -1,4 +1,4 @@
-//! The clocks of the real machine: boot time for measuring, wall time to show.
+//! The system clocks: boot time for measuring durations, and wall time for display.
 
 use crate::{Instant, WallTime};
 

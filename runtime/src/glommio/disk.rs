@@ -1,4 +1,4 @@
-//! Files on the real machine: data by direct I/O through the ring, metadata on the helper thread.
+//! File I/O: data by direct I/O through io_uring, and metadata on the helper thread.
 //!
 //! Every data operation runs in a task of its own, so that it finishes even if its caller is dropped: the kernel
 //! needs its buffer, and the file its descriptor. (Glommio would keep the buffer too, but it cancels the operation,
@@ -60,7 +60,7 @@ impl File for GlommioFile {
     fn buffer(&self, length: usize) -> GlommioBuffer {
         assert!(length > 0 && length.is_multiple_of(BLOCK_SIZE), "buffer of {length} bytes is not aligned");
         let buffer = self.file.alloc_dma_buffer(length);
-        assert_eq!(buffer.len(), length, "a buffer has the length asked for");
+        assert_eq!(buffer.len(), length, "a buffer has the requested length");
         GlommioBuffer(buffer)
     }
 
@@ -72,7 +72,7 @@ impl File for GlommioFile {
         assert!(position.is_multiple_of(BLOCK_SIZE as u64), "position {position} is not aligned");
         assert!(buffer.len().is_multiple_of(BLOCK_SIZE), "{} bytes are not aligned", buffer.len());
         let file = Rc::clone(&self.file);
-        to_the_end(async move {
+        run_to_completion(async move {
             let length = buffer.len();
             let written = file.write_at(buffer.0, position).await.map_err(io_error)?;
             if written == length {
@@ -86,12 +86,12 @@ impl File for GlommioFile {
 
     fn read_at(&self, position: u64, length: usize) -> impl Future<Output = io::Result<Bytes>> + 'static {
         let file = Rc::clone(&self.file);
-        to_the_end(async move { read_clamped(&file, position, length).await })
+        run_to_completion(async move { read_clamped(&file, position, length).await })
     }
 
     fn sync_data(&self) -> impl Future<Output = io::Result<()>> + 'static {
         let file = Rc::clone(&self.file);
-        to_the_end(async move { file.fdatasync().await.map_err(io_error) })
+        run_to_completion(async move { file.fdatasync().await.map_err(io_error) })
     }
 
     fn length(&self) -> impl Future<Output = io::Result<u64>> + 'static {
@@ -130,8 +130,10 @@ impl std::error::Error for FileError {
     }
 }
 
-/// Runs an operation as a task that goes on even if its caller is dropped.
-async fn to_the_end<T: 'static>(operation: impl Future<Output = io::Result<T>> + 'static) -> io::Result<T> {
+/// Runs an operation as a task that continues even if its caller is dropped.
+async fn run_to_completion<T: 'static>(
+    operation: impl Future<Output = io::Result<T>> + 'static,
+) -> io::Result<T> {
     match ::glommio::spawn_local(operation).detach().await {
         Some(result) => result,
         None => Err(io::Error::other("the core shut down during a file operation")),
@@ -166,18 +168,18 @@ async fn read_clamped(file: &DmaFile, position: u64, length: usize) -> io::Resul
 
 /// The bytes `from..to` of the file, as far as a read that began at `start` has them.
 fn within(read: &ReadResult, start: u64, from: u64, to: u64) -> &[u8] {
-    let brought = read.len() as u64;
-    let first = (from - start).min(brought);
-    let last = (to - start).min(brought);
+    let available = read.len() as u64;
+    let first = (from - start).min(available);
+    let last = (to - start).min(available);
     // Both fit: they are at most the length of a slice.
     &read[first as usize..last as usize]
 }
 
-/// The length of an open file, looked up by descriptor, since a path may name another file by now. Answered from
-/// memory.
+/// The length of an open file, looked up by descriptor because the path may name another file by now. `fstat` does not
+/// access the disk.
 fn length_of(descriptor: RawFd) -> io::Result<u64> {
     let mut status = MaybeUninit::<libc::stat>::uninit();
-    // SAFETY: the kernel fills the structure, which has room, and keeps no reference to it.
+    // SAFETY: `status` is large enough, and the kernel keeps no reference to it.
     if unsafe { libc::fstat(descriptor, status.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }
@@ -197,7 +199,7 @@ impl Disk for GlommioRuntime {
         }
         let path = path.to_path_buf();
         // In a task of its own, because an open that is cancelled halfway would lose its descriptor.
-        to_the_end(async move {
+        run_to_completion(async move {
             Ok(GlommioFile { file: Rc::new(glommio.dma_open(&path).await.map_err(io_error)?) })
         })
         .await
@@ -301,7 +303,7 @@ fn lock_directory(path: &Path) -> io::Result<()> {
 fn available_bytes(path: &Path) -> io::Result<u64> {
     let path = std::ffi::CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)?;
     let mut status = MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: the path ends in a zero byte; the kernel fills the structure, which has room.
+    // SAFETY: the path is NUL-terminated, and `status` is large enough.
     if unsafe { libc::statvfs(path.as_ptr(), status.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }

@@ -9,7 +9,7 @@ use futures_channel::oneshot;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Most jobs that may wait for a thread. Further ones fail: the disk or the resolver hangs.
+/// Maximum number of queued jobs. A full queue means that the disk or the resolver hangs, so further jobs fail.
 const JOBS_MAX: usize = 1024;
 
 static FILES: OnceLock<Helper> = OnceLock::new();
@@ -41,7 +41,7 @@ impl Helper {
     ) -> io::Result<T> {
         let (sender, receiver) = oneshot::channel();
         let job: Job = Box::new(move || {
-            // The caller may have given up in the meantime; then the work is not started.
+            // Skip the work if the caller has dropped its future.
             if !sender.is_canceled() {
                 let _ = sender.send(work());
             }
@@ -65,11 +65,11 @@ pub(crate) async fn names<T: Send + 'static>(
     NAMES.get_or_init(|| Helper::start("krita-names")).run(work).await
 }
 
-/// The processors that this process was given, recorded before any executor is pinned.
+/// The process's CPU affinity, recorded before any executor is pinned.
 static PROCESSORS: OnceLock<libc::cpu_set_t> = OnceLock::new();
 
-/// Records the calling thread's processors, for the helper threads to run on. Call it before pinning.
-pub(crate) fn remember_processors() {
+/// Records the calling thread's CPU affinity for the helper threads. Call it before pinning.
+pub(crate) fn record_affinity() {
     PROCESSORS.get_or_init(|| {
         // SAFETY: `cpu_set_t` is a plain bit set, for which all zeroes is a valid value, and the kernel fills it
         // within the given size. On failure it stays empty, which `unpin_thread` takes as "change nothing".
@@ -81,7 +81,7 @@ pub(crate) fn remember_processors() {
     });
 }
 
-/// A thread that was started by a pinned executor inherits its single processor, and would compete with it there.
+/// Restores the process's CPU affinity. A thread spawned by a pinned executor would otherwise compete for its CPU.
 pub(crate) fn unpin_thread() {
     if let Some(set) = PROCESSORS.get() {
         // SAFETY: the kernel reads the set within its size. It refuses an empty or outdated set, and then the thread
@@ -92,7 +92,7 @@ pub(crate) fn unpin_thread() {
     }
 }
 
-/// The processors that this process may use, by number.
+/// The CPUs that this process may use, by number.
 pub(crate) fn processors() -> Vec<usize> {
     let Some(set) = PROCESSORS.get() else { return Vec::new() };
     // SAFETY: `CPU_ISSET` reads the bit of a processor below the size of the set.

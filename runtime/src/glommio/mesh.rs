@@ -1,4 +1,4 @@
-//! The mesh on the real machine: one bounded queue per core, to which every core may send messages.
+//! The mesh in production: one bounded queue per core, to which every core may send messages.
 
 use std::sync::Arc;
 

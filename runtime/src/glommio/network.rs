@@ -1,7 +1,7 @@
-//! The network on the real machine: TCP, with readiness reported by the ring.
+//! TCP networking, with readiness reported by io_uring.
 //!
-//! Accepting and connecting wait for readiness and then make the system call at once. So a caller may give up at any
-//! time, and no connection is lost in between.
+//! Accept and connect wait for readiness and then make the system call synchronously. So they are cancel-safe: dropping
+//! the future loses no connection.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,14 +22,14 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use super::{GlommioRuntime, helper};
 use crate::{Clock, Instant, Listener, Network, Stream, timeout};
 
-/// Most connections that may wait to be accepted; the kernel lowers it to `net.core.somaxconn`.
+/// The listen backlog; the kernel caps it at `net.core.somaxconn`.
 const BACKLOG: i32 = 1024;
 
-/// A connection ends if sent data stays unacknowledged for this long, or unread by a peer that has no room for more,
-/// unless [`Stream::bear_stalls`] says otherwise.
+/// `TCP_USER_TIMEOUT`: a connection fails if data stays unacknowledged, or the peer's window stays full, for this long.
+/// [`Stream::bear_stalls`] overrides it.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
 
-/// A silent connection is probed after this long, and given up after this many more probes.
+/// TCP keepalive: the idle time before the first probe, the interval, and the number of probes.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(5);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(2);
 const KEEPALIVE_PROBES: u32 = 3;
@@ -44,8 +44,8 @@ pub(crate) struct ListenerRegistry {
 }
 
 impl ListenerRegistry {
-    /// The socket for `address`: the one that another core has bound, or a new one. `turn` tells sockets apart whose
-    /// port the system chooses: the first listen of every core on port 0 means one socket, the second another.
+    /// The socket for `address`: the one that another core has bound, or a new one. `turn` distinguishes sockets on
+    /// port 0: the n-th such listen of every core shares one socket.
     fn socket(&self, address: SocketAddr, turn: u32) -> io::Result<Arc<TcpListener>> {
         let mut sockets = self.sockets.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         if let Some(socket) = sockets.get(&(address, turn)).and_then(Weak::upgrade) {
@@ -89,7 +89,7 @@ impl Listener for GlommioListener {
             match self.listener.get_ref().accept() {
                 Ok((stream, peer)) => match prepare(&stream) {
                     Ok(()) => return Ok(GlommioStream::new(stream, Some(peer))),
-                    // The peer has left already.
+                    // The peer has already disconnected.
                     Err(error) => tracing::debug!(%peer, %error, "an accepted connection failed immediately"),
                 },
                 Err(error) => match error.kind() {
@@ -115,7 +115,7 @@ fn out_of_descriptors(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOBUFS | libc::ENOMEM))
 }
 
-/// Makes the stream send without delay, and notice a dead peer within [`UNACKNOWLEDGED_MAX`], whether busy or silent.
+/// Disables Nagle's algorithm, and sets the timeouts that detect a dead peer on a busy or idle connection.
 fn prepare(stream: &StdStream) -> io::Result<()> {
     stream.set_nonblocking(true)?;
     stream.set_nodelay(true)?;
@@ -194,7 +194,7 @@ impl AsyncWrite for GlommioStream {
     }
 }
 
-/// A connection on its way to another core. Dropping it closes the connection.
+/// A connection in transit to another core. Dropping it closes the connection.
 pub struct GlommioHandoff {
     descriptor: OwnedFd,
     peer: Option<SocketAddr>,
@@ -222,7 +222,7 @@ impl Network for GlommioRuntime {
 
     async fn connect(&self, address: &str, limit: Duration) -> io::Result<GlommioStream> {
         let connected = timeout(self, limit, connect(self, address, self.now() + limit)).await;
-        connected.unwrap_or_else(|_| Err(too_slow(address, limit)))
+        connected.unwrap_or_else(|_| Err(connect_timeout_error(address, limit)))
     }
 
     fn detach(&self, stream: GlommioStream) -> GlommioHandoff {
@@ -237,7 +237,7 @@ impl Network for GlommioRuntime {
     }
 }
 
-fn too_slow(address: impl fmt::Display, limit: Duration) -> io::Error {
+fn connect_timeout_error(address: impl fmt::Display, limit: Duration) -> io::Error {
     let message = format!("connecting to {address} timed out after {limit:?}");
     io::Error::new(io::ErrorKind::TimedOut, message)
 }
@@ -257,14 +257,14 @@ async fn connect(clock: &impl Clock, address: &str, deadline: Instant) -> io::Re
             format!("{address} does not resolve to an IP address"),
         ));
     }
-    first_of(clock, &addresses, deadline, connect_to).await
+    connect_to_first(clock, &addresses, deadline, connect_to).await
 }
 
 /// Tries one address after the other, in the resolver's order. Returns the first connection, or the last error.
 ///
-/// Each has its part of the time that is left: behind a firewall that drops one family, the addresses of that family
-/// are silent, and must not hide the others.
-async fn first_of<T, F: Future<Output = io::Result<T>>>(
+/// Each address gets an equal share of the remaining time. A firewall may drop all packets of one address family, and
+/// those addresses must not use up the whole timeout.
+async fn connect_to_first<T, F: Future<Output = io::Result<T>>>(
     clock: &impl Clock,
     addresses: &[SocketAddr],
     deadline: Instant,
@@ -276,7 +276,7 @@ async fn first_of<T, F: Future<Output = io::Result<T>>>(
         match timeout(clock, part, connect(*address)).await {
             Ok(Ok(connected)) => return Ok(connected),
             Ok(Err(error)) => last = error,
-            Err(_) => last = too_slow(address, part),
+            Err(_) => last = connect_timeout_error(address, part),
         }
     }
     Err(last)
@@ -310,7 +310,7 @@ mod tests {
     use crate::sim::{Simulation, SimulationOptions};
 
     #[test]
-    fn a_silent_address_does_not_hide_the_others_of_its_name() {
+    fn connect_falls_back_after_unresponsive_address() {
         let simulation = Simulation::new(1, SimulationOptions::default());
         let host = simulation.add_host("node");
         let addresses = ["[2001:db8::1]:1", "[2001:db8::2]:1", "192.0.2.1:1"];
@@ -324,9 +324,12 @@ mod tests {
             };
             let until = |limit| runtime.now() + Duration::from_secs(limit);
             let (deadline, silent) = (until(3), &addresses[..2]);
-            assert_eq!(first_of(&runtime, &addresses, deadline, connect).await.unwrap(), addresses[2]);
+            assert_eq!(
+                connect_to_first(&runtime, &addresses, deadline, connect).await.unwrap(),
+                addresses[2]
+            );
             assert!(runtime.now() < deadline);
-            let error = first_of(&runtime, silent, until(3), connect).await.unwrap_err();
+            let error = connect_to_first(&runtime, silent, until(3), connect).await.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         });
     }

@@ -1,4 +1,4 @@
-//! Checks what the machine must allow before a core can start, and says how to fix what is missing.
+//! Checks the kernel features and resource limits that a core needs, and explains how to fix what is missing.
 //!
 //! Without these checks, a refused start would only report "Operation not permitted".
 
@@ -12,9 +12,9 @@ use super::signals::ignore_write_signals;
 #[cfg(not(target_env = "gnu"))]
 compile_error!("kritad requires glibc: build for a *-linux-gnu target. musl (Alpine) is not supported");
 
-/// `IORING_FEAT_NATIVE_WORKERS`, of Linux 5.12: what a ring cannot do at once is done by threads of the process itself.
-/// Distributions bring such things into older kernels, so that a version says little. Single operations are tried by
-/// glommio.
+/// `IORING_FEAT_NATIVE_WORKERS` (Linux 5.12): io_uring runs blocking operations on threads of the process itself.
+/// Distributions backport io_uring, so this flag is more reliable than the kernel version. Glommio probes the
+/// individual operations.
 const FEATURES_NEEDED: u32 = 1 << 9;
 
 /// With fewer open files a node could not serve: it needs segments, connections and rings.
@@ -30,13 +30,13 @@ const MEMLOCK_PER_RING_ENTRY: u64 = 384;
 /// Each executor registers its I/O memory with three rings, and each registration counts.
 const MEMLOCK_PER_IO_BYTE: u64 = 3;
 
-/// A buffer that lies in a huge page counts as the whole page.
+/// A buffer in a huge page counts as the whole page.
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 /// The bit of CAP_IPC_LOCK, which lifts the limit of locked memory.
 const CAP_IPC_LOCK: u32 = 14;
 
-/// How more memory may be locked, or less is needed.
+/// The advice that is printed when the locked memory limit is too low.
 pub(super) const MEMLOCK_FIX: &str = "\
     use fewer cores (KRITA_CORES=4), or raise the limit, which all processes of this user share. systemd: \
     LimitMEMLOCK=infinity in the unit. Docker, Podman: --ulimit memlock=-1:-1 (if rootless, raise the user's limit on \
@@ -59,7 +59,7 @@ pub struct Preflight {
 /// Why no core can start here. The message says what to do about it.
 #[derive(Debug)]
 pub enum PreflightError {
-    /// The kernel's io_uring lacks something.
+    /// The kernel's io_uring lacks a required feature.
     Kernel {
         /// Its release.
         release: String,
@@ -71,7 +71,7 @@ pub enum PreflightError {
     },
     /// io_uring is refused, most likely by a container's seccomp profile.
     UringRefused {
-        /// What the kernel answered.
+        /// The kernel's error.
         source: io::Error,
     },
     /// Too little memory may be locked.
@@ -90,7 +90,7 @@ pub enum PreflightError {
     System {
         /// What was attempted.
         action: &'static str,
-        /// What the kernel answered.
+        /// The kernel's error.
         source: io::Error,
     },
 }
@@ -144,12 +144,12 @@ impl std::error::Error for PreflightError {
     }
 }
 
-/// Checks that a node with these options can start, raises the soft limits of locked memory and open files to
-/// the hard ones, and ignores SIGPIPE and SIGXFSZ. What the process makes from now on is its user's alone: files have
-/// mode 0600, folders 0700. Call it before anything else, and before [`super::start`].
+/// Checks that a node with these options can start, raises the soft limits of locked memory and open files to the hard
+/// ones, and ignores SIGPIPE and SIGXFSZ. Also sets the umask, so that new files have mode 0600 and new directories
+/// 0700. Call it first, before [`super::start`].
 pub fn preflight(options: &NodeOptions) -> Result<Preflight, PreflightError> {
     ignore_write_signals().map_err(system("ignore SIGPIPE and SIGXFSZ"))?;
-    // SAFETY: it changes what modes new files get, and cannot fail.
+    // SAFETY: `umask` takes no pointers and cannot fail.
     unsafe { libc::umask(0o077) };
     let kernel =
         fs::read_to_string("/proc/sys/kernel/osrelease").map_err(system("read the kernel version"))?;
@@ -163,12 +163,12 @@ pub fn preflight(options: &NodeOptions) -> Result<Preflight, PreflightError> {
     let are_rings_charged = are_rings_charged(options).map_err(system("try the limit of locked memory"))?;
     let memlock_needed = memlock_needed(options, are_rings_charged);
     // The capability lifts the kernel's limit, but glommio checks its own minimum nonetheless.
-    let needed_here = if may_lock_any() { MEMLOCK_MIN } else { memlock_needed };
+    let needed_here = if has_ipc_lock() { MEMLOCK_MIN } else { memlock_needed };
     if memlock < needed_here {
         return Err(PreflightError::Memlock { limit: memlock, needed: needed_here });
     }
-    if !may_lock_any() && memlock < memlock_needed_at_most(options, memlock_needed) {
-        refuse_huge_pages();
+    if !has_ipc_lock() && memlock < memlock_needed_at_most(options, memlock_needed) {
+        disable_huge_pages();
     }
     Ok(Preflight {
         kernel,
@@ -194,16 +194,16 @@ fn memlock_needed(options: &NodeOptions, are_rings_charged: bool) -> u64 {
     per_core.saturating_mul(u64::from(options.cores)).max(MEMLOCK_MIN)
 }
 
-/// The same if the I/O memory of every core lies in a huge page, which only the allocator knows.
+/// The upper bound, which applies if the allocator puts every core's I/O memory in a huge page.
 fn memlock_needed_at_most(options: &NodeOptions, memlock_needed: u64) -> u64 {
     let huge_pages = u64::from(options.cores).saturating_mul(MEMLOCK_PER_IO_BYTE * HUGE_PAGE_BYTES);
     memlock_needed.saturating_add(huge_pages)
 }
 
-/// From now on no memory of this process comes in huge pages: a buffer that a ring locks would count as its whole page.
-/// A kernel that does not know this has no such pages, either.
-fn refuse_huge_pages() {
-    // SAFETY: it takes numbers alone, and changes how memory is given, not what is in it.
+/// Disables transparent huge pages for this process, because a locked buffer would count as its whole huge page. Errors
+/// are ignored: a kernel without this option has no such pages.
+fn disable_huge_pages() {
+    // SAFETY: the call takes only integers, and does not change the content of memory.
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
 }
 
@@ -211,7 +211,7 @@ fn check_uring(release: &str) -> Result<(), PreflightError> {
     let source = match try_uring(1) {
         Ok(features) if features & FEATURES_NEEDED == FEATURES_NEEDED => return Ok(()),
         Ok(_) => return Err(PreflightError::Kernel { release: release.to_owned() }),
-        Err(source) if source.raw_os_error() == Some(libc::ENOSYS) && !is_filtered() => {
+        Err(source) if source.raw_os_error() == Some(libc::ENOSYS) && !has_seccomp_filter() => {
             return Err(PreflightError::Kernel { release: release.to_owned() });
         }
         Err(source) => source,
@@ -226,8 +226,8 @@ fn check_uring(release: &str) -> Result<(), PreflightError> {
     }
 }
 
-/// Whether the kernel counts the rings themselves against the limit of locked memory: those before 5.12 and some newer
-/// ones do. Tried with a limit of nothing.
+/// Whether the kernel charges the rings themselves to the locked memory limit, as kernels before 5.12 and some newer
+/// ones do. Tests this by creating a ring under a limit of zero.
 fn are_rings_charged(options: &NodeOptions) -> io::Result<bool> {
     let limit = limit_of(libc::RLIMIT_MEMLOCK)?;
     set_limit(libc::RLIMIT_MEMLOCK, &libc::rlimit { rlim_cur: 0, ..limit })?;
@@ -236,9 +236,9 @@ fn are_rings_charged(options: &NodeOptions) -> io::Result<bool> {
     Ok(tried.is_err())
 }
 
-/// Sets up a ring, and closes it again. Returns the features that the kernel tells of.
+/// Creates and closes a ring. Returns the kernel's feature flags.
 fn try_uring(entries: u32) -> io::Result<u32> {
-    /// The size of `struct io_uring_params` in words, which the kernel's interface fixes, and the place of `features`.
+    /// The size of `struct io_uring_params` and the offset of its `features`, in 32-bit words. Both are kernel ABI.
     const PARAMETERS: usize = 120 / 4;
     const FEATURES: usize = 20 / 4;
     let mut parameters = [0_u32; PARAMETERS];
@@ -276,17 +276,17 @@ fn set_limit(resource: libc::__rlimit_resource_t, limit: &libc::rlimit) -> io::R
 }
 
 /// Whether the process has CAP_IPC_LOCK.
-fn may_lock_any() -> bool {
+fn has_ipc_lock() -> bool {
     let capabilities = status_of("CapEff:").and_then(|text| u64::from_str_radix(&text, 16).ok());
     capabilities.is_some_and(|capabilities| capabilities >> CAP_IPC_LOCK & 1 == 1)
 }
 
-/// Whether somebody chose which system calls this process may use, as containers do.
-fn is_filtered() -> bool {
+/// Whether a seccomp filter is active, as in most containers.
+fn has_seccomp_filter() -> bool {
     status_of("Seccomp:").is_some_and(|mode| mode != "0")
 }
 
-/// What the kernel says of this process under a name.
+/// The value of a field in `/proc/self/status`.
 fn status_of(name: &str) -> Option<String> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     status.lines().find_map(|line| line.strip_prefix(name)).map(|text| text.trim().to_owned())
@@ -299,16 +299,16 @@ mod tests {
     #[test]
     fn locked_memory_grows_with_cores_depth_and_io_memory() {
         let cores = |cores| NodeOptions { cores, ..NodeOptions::default() };
-        assert!(memlock_needed(&cores(1), false) >= MEMLOCK_MIN, "glommio asks for that");
+        assert!(memlock_needed(&cores(1), false) >= MEMLOCK_MIN, "glommio requires this minimum");
         assert_eq!(memlock_needed(&cores(2), true), 2 * (1024 * MEMLOCK_PER_RING_ENTRY + 3 * (64 << 10)));
         assert_eq!(memlock_needed(&cores(32), false), 32 * 3 * (64 << 10));
         assert_eq!(memlock_needed_at_most(&cores(2), 1), 2 * 3 * (2 << 20) + 1);
     }
 
     #[test]
-    fn the_limit_is_as_it_was_after_it_was_tried() {
+    fn ring_probe_restores_memlock_limit() {
         let before = limit_of(libc::RLIMIT_MEMLOCK).unwrap();
-        let _either_is_right = are_rings_charged(&NodeOptions::default()).unwrap();
+        let _charged = are_rings_charged(&NodeOptions::default()).unwrap();
         let after = limit_of(libc::RLIMIT_MEMLOCK).unwrap();
         assert_eq!((before.rlim_cur, before.rlim_max), (after.rlim_cur, after.rlim_max));
     }

@@ -1,4 +1,4 @@
-//! Random numbers of a core: the kernel's, fetched a page at a time.
+//! A core's random numbers, fetched from the kernel in batches.
 
 use std::cell::RefCell;
 
@@ -6,7 +6,7 @@ use std::cell::RefCell;
 const NUMBERS: usize = 64;
 
 /// The kernel's random numbers, buffered. Each is as hard to guess as one from a new call.
-pub(crate) struct Source {
+pub(crate) struct KernelRandom {
     buffer: RefCell<Buffer>,
 }
 
@@ -16,7 +16,7 @@ struct Buffer {
     left: usize,
 }
 
-impl Source {
+impl KernelRandom {
     pub(crate) fn new() -> Self {
         Self { buffer: RefCell::new(Buffer { bytes: [0; NUMBERS * 8], left: 0 }) }
     }

@@ -1,4 +1,4 @@
-//! Signals to the process, in a form for which a core can wait.
+//! Delivers the process's signals to a queue that a core can await.
 
 use std::io::{self, Read as _};
 use std::os::fd::{AsRawFd, IntoRawFd};
@@ -9,11 +9,11 @@ use std::thread;
 /// The signals that are handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Signal {
-    /// SIGTERM: drain and end.
+    /// SIGTERM: drain and exit.
     Terminate,
     /// SIGINT: the same, from a keyboard.
     Interrupt,
-    /// SIGHUP: read the configuration and the certificates again.
+    /// SIGHUP: reload the configuration and the certificates.
     Hangup,
 }
 
@@ -39,7 +39,7 @@ impl Signals {
     }
 }
 
-/// Most signals that may wait to be received; further ones would tell nothing new.
+/// Maximum number of queued signals. Further ones are redundant, and are dropped.
 const PENDING_MAX: usize = 16;
 
 /// Where the handler writes; -1 until there is a pipe.
@@ -68,7 +68,7 @@ pub fn signals() -> io::Result<Signals> {
     Ok(existing.insert(Signals { receiver }).clone())
 }
 
-/// The thread that passes signals from the handler, which may do almost nothing, to the queue, which wakes a core.
+/// Forwards signals from the handler's pipe to the queue. Waking a core is not async-signal-safe.
 fn forward(mut pipe: io::PipeReader, sender: &flume::Sender<Signal>) {
     let mut number = [0];
     while pipe.read_exact(&mut number).is_ok() {
@@ -78,12 +78,12 @@ fn forward(mut pipe: io::PipeReader, sender: &flume::Sender<Signal>) {
             libc::SIGHUP => Signal::Hangup,
             _ => continue,
         };
-        // If the queue is full, enough signals wait already, and one more tells nothing new.
+        // If the queue is full, this signal is redundant.
         let _ = sender.try_send(signal);
     }
 }
 
-/// Runs in the middle of whatever the interrupted thread was doing, so it may only call `write`.
+/// The signal handler. It may call only async-signal-safe functions, such as `write`.
 extern "C" fn handle(signal: libc::c_int) {
     let number = signal.to_le_bytes()[0];
     // SAFETY: `write` is allowed in a handler; it reads one byte, which exists throughout the call. The interrupted

@@ -23,10 +23,10 @@ use crate::CoreId;
 pub struct NodeOptions {
     /// Executors to start, each on a thread of its own; at least 1.
     pub cores: u16,
-    /// Pin core N to the Nth processor that the process may use. Use this on a dedicated machine: next to other busy
-    /// processes, a pinned executor waits for its processor while another one is free.
+    /// Pin core N to the Nth CPU that the process may use. Use this on a dedicated machine: next to other busy
+    /// processes, a pinned executor waits for its CPU while another one is free.
     pub pin: bool,
-    /// Entries in each core's submission rings. With 1,000 connections, 1,024 entries ran half again as fast as 128.
+    /// Entries in each core's submission rings. With 1,000 connections, 1,024 entries were 1.5 times as fast as 128.
     pub ring_depth: u32,
     /// Bytes of registered I/O memory per core; direct I/O beyond it takes ordinary memory.
     pub io_memory: usize,
@@ -67,7 +67,7 @@ impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "cannot start {}: {}", self.core, self.source)?;
         match self.source.raw_os_error() {
-            // Other processes of this user may have locked some, too.
+            // Other processes of this user count against the same limit.
             Some(libc::ENOMEM) => write!(f, ". Too little memory may be locked. Fix: {MEMLOCK_FIX}"),
             _ => Ok(()),
         }
@@ -119,7 +119,7 @@ where
     Fut: Future<Output = ()> + 'static,
 {
     assert!(options.cores > 0, "a node has at least one core");
-    helper::remember_processors();
+    helper::record_affinity();
     let node = new_node(options.cores);
     let first = |source| StartError { core: CoreId(0), source };
     watchdog::start(&node.beats).map_err(first)?;
@@ -138,7 +138,7 @@ where
             let end =
                 run_core(core, &core_options, placement, &core_node, &starts, |runtime| main(runtime, mesh));
             core_node.beats[usize::from(core.0)].end();
-            // There may be nobody left who waits for it.
+            // The node handle may have been dropped.
             let _ = ends.send((core, end));
         });
         threads.push(thread.map_err(|source| abandon(&node, core, source))?);
@@ -221,7 +221,7 @@ fn new_executor(options: &NodeOptions, placement: Placement) -> io::Result<(Loca
         .io_memory(options.io_memory)
         .spin_before_park(options.spin_before_park)
         .preempt_timer(options.preempt_after.max(PREEMPT_AFTER_MIN))
-        // These threads must not share the executor's single processor.
+        // These threads must not share the executor's single CPU.
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
         .make()?;
     Ok((executor, Alarm::new()?))
@@ -237,7 +237,7 @@ fn message_of(panic: &(dyn Any + Send)) -> String {
 
 impl NodeHandle {
     /// Waits until the main of every core has ended. If a core panics, this returns an error at once, since the
-    /// others may wait for that core for ever.
+    /// others may wait for that core indefinitely.
     pub fn join(self) -> Result<(), JoinError> {
         for _ in 0..self.threads.len() {
             match self.ends.recv() {
@@ -260,7 +260,7 @@ where
     F: FnOnce(GlommioRuntime) -> Fut,
     Fut: Future<Output = T>,
 {
-    helper::remember_processors();
+    helper::record_affinity();
     let core = CoreId(0);
     let failed = |source| StartError { core, source };
     let (executor, alarm) = new_executor(&options, Placement::Unbound).map_err(failed)?;

@@ -1,9 +1,9 @@
 //! The timers of a core: all its sleeps, run by one timerfd, and all its pauses, run by one glommio timer.
 //!
-//! Glommio 0.12 keeps up to 256 timers exactly. With one more it switches, for good, to a wheel of 1 ms steps, in
-//! which a timer that is due within the current step waits a whole turn (256 ms) while the executor spins. It also
-//! looks at every timer in every round, and spends two system calls to arm and cancel the first one whenever it parks.
-//! A timerfd stays armed while the core parks and wakes.
+//! Glommio 0.12 is precise for up to 256 timers. With one more it switches permanently to a timer wheel with 1 ms
+//! steps, in which a timer that is due within the current step waits a whole rotation (256 ms) while the executor
+//! spins. It also scans every timer in every round, and makes two system calls to arm and cancel the first one whenever
+//! it parks. A timerfd stays armed while the core parks and wakes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -24,13 +24,13 @@ use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, 
 /// it is over before the executor would find its queues empty and park. In between, the executor polls for I/O.
 const PAUSE: Duration = Duration::from_nanos(200);
 
-/// Stands for "never" if a duration is beyond the clock's range; thirty years is close enough.
+/// Longer sleeps are capped at this, so that the deadline cannot overflow.
 const NEVER: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// The number makes equal deadlines unique.
 type Key = (Instant, u64);
 
-/// Everything that waits for time on one core.
+/// All pending sleeps and pauses of one core.
 #[derive(Default)]
 pub(crate) struct Timers {
     sleeping: RefCell<BTreeMap<Key, Waker>>,
@@ -47,7 +47,7 @@ pub(crate) struct Timers {
     pause_driver: RefCell<Option<Waker>>,
 }
 
-/// The kernel's timer that wakes a core for its first sleep.
+/// The timerfd that wakes a core at its earliest deadline.
 pub(crate) struct Alarm(OwnedFd);
 
 impl Alarm {
@@ -105,7 +105,7 @@ impl Timers {
                     return Poll::<()>::Pending;
                 };
                 let now = Instant::now();
-                // A timer that is set too early does no harm: it only wakes this task once for nothing.
+                // A timer that fires too early only causes a spurious wake-up.
                 if !self.armed.get().is_some_and(|armed| now < armed && armed <= first) {
                     self.armed.set(Some(first));
                     arm(timer.get_ref(), first.saturating_duration_since(now));
@@ -178,9 +178,9 @@ async fn wait_one_round(mut pause: Duration) {
             poll.map(drop)
         })
         .await;
-        // If it was ready at once, the pause was over before the executor checked the timer. Once, this may be
-        // chance: the thread was off its processor. But the allocator can be in a state in which creating a timer
-        // always takes longer than the pause, and then the same pause would never end.
+        // If the timer was ready at its first poll, the executor has not polled for I/O. Usually the thread was just
+        // descheduled. But the allocator can reach a state in which creating a timer always takes longer than the
+        // pause, so retrying with the same pause would loop forever.
         pause *= 2;
     }
 }
@@ -228,7 +228,7 @@ mod tests {
     use ::glommio::LocalExecutorBuilder;
 
     #[test]
-    fn a_pause_that_is_over_too_soon_is_made_longer() {
+    fn too_short_pause_is_lengthened() {
         let executor = LocalExecutorBuilder::default().make().expect("io_uring works where these tests run");
         // No timer can be created and checked within a nanosecond.
         executor.run(wait_one_round(Duration::from_nanos(1)));

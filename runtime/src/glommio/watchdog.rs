@@ -1,8 +1,8 @@
-//! The watchdog: a thread that wakes every core from outside, and reports which one stalls and in which task.
+//! The watchdog: a thread that periodically wakes every core, and reports which core stalls in which task.
 //!
-//! Glommio may park an executor while tasks are ready, and then only an event from outside wakes it. A wake through a
-//! foreign waker is such an event. The beat is slow while a core is idle, since nothing can be stuck there, and fast
-//! while it works or has not answered.
+//! Glommio may park an executor while tasks are ready, and then only an external event wakes it, such as a wake from
+//! another thread. The watchdog sends these *beats* slowly while all cores are idle, since nothing can be stuck then,
+//! and quickly while a core is busy or has not responded.
 //!
 //! An executor may even park before anything has run, when there is no waker yet. Then a signal ends its sleep.
 
@@ -16,31 +16,31 @@ use std::time::Duration;
 use super::{clock, helper, signals};
 use crate::{CoreId, Instant};
 
-/// The beat while every core is idle.
+/// The interval between beats while every core is idle.
 const BEAT_IDLE: Duration = Duration::from_millis(100);
 
-/// The beat while a core works. A wrongly parked core stays parked for no longer than this.
+/// The interval between beats while a core is busy. It bounds how long a core stays wrongly parked.
 const BEAT_BUSY: Duration = Duration::from_millis(20);
 
-/// If an answer takes longer, it is reported and counted as a stall.
+/// A core that takes longer to respond is logged and counted as stalled.
 const STALL: Duration = Duration::from_millis(200);
 
 /// A core counts as working after this many polls of spawned tasks between two beats.
 const BUSY_POLLS: u64 = 8;
 
-/// No task of ours is being polled.
+/// The value of `current` while no spawned task is being polled.
 const NO_TASK: u32 = u32::MAX;
 
 /// What a core and the watchdog share.
 pub(crate) struct CoreBeat {
     core: CoreId,
-    /// Wakes the answering task. It stays here when used: if a wake was received but the task has not run yet,
-    /// another one must follow, since the executor may have parked between the two.
+    /// Wakes the responding task. It is not consumed by a wake, because the executor may park between the wake and the
+    /// task's poll, and then needs another one.
     waker: Mutex<Option<Waker>>,
     /// The thread that runs the executor; 0 before it starts.
     thread: AtomicI32,
-    /// Beats that were requested and answered: `answered <= asked <= answered + 1`.
-    asked: AtomicU64,
+    /// Beats that were requested and answered: `answered <= requested <= answered + 1`.
+    requested: AtomicU64,
     answered: AtomicU64,
     /// Polls of spawned tasks so far.
     polls: AtomicU64,
@@ -52,7 +52,7 @@ pub(crate) struct CoreBeat {
     stall_longest_us: AtomicU64,
 }
 
-/// How one core has done since the start.
+/// The stall statistics of one core since it started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CoreHealth {
     /// Which core.
@@ -61,7 +61,7 @@ pub struct CoreHealth {
     pub beats: u64,
     /// How often it took longer than 200 ms to answer one.
     pub stalls: u64,
-    /// The longest time that it took to answer, if longer than that.
+    /// The longest stall; zero if there was none.
     pub stall_longest: Duration,
 }
 
@@ -71,7 +71,7 @@ impl CoreBeat {
             core,
             waker: Mutex::new(None),
             thread: AtomicI32::new(0),
-            asked: AtomicU64::new(0),
+            requested: AtomicU64::new(0),
             answered: AtomicU64::new(0),
             polls: AtomicU64::new(0),
             current: AtomicU32::new(NO_TASK),
@@ -88,7 +88,7 @@ impl CoreBeat {
         u32::try_from(names.len() - 1).expect("task names are literals: there are not that many")
     }
 
-    /// Notes that a task is being polled. Returns the task that was polled before, for [`CoreBeat::leave`].
+    /// Records that a task is being polled. Returns the task that was polled before, for [`CoreBeat::leave`].
     pub(crate) fn enter(&self, name: u32) -> u32 {
         // Only the core itself writes this, so no read-modify-write is needed.
         self.polls.store(self.polls.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
@@ -101,12 +101,12 @@ impl CoreBeat {
         self.current.store(before, Ordering::Relaxed);
     }
 
-    /// The calling thread is about to run the core's executor.
+    /// Registers the calling thread, which is about to run the core's executor.
     pub(crate) fn begin(&self) {
         self.thread.store(signals::own_thread(), Ordering::Release);
     }
 
-    /// Notes that the core has ended, so that the watchdog leaves it alone.
+    /// Records that the core has ended, so that the watchdog stops watching it.
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::Release);
         *self.waker() = None;
@@ -136,7 +136,7 @@ impl CoreBeat {
 pub(crate) async fn answer(beat: Arc<CoreBeat>) {
     poll_fn(|context| {
         *beat.waker() = Some(context.waker().clone());
-        beat.answered.store(beat.asked.load(Ordering::Acquire), Ordering::Release);
+        beat.answered.store(beat.requested.load(Ordering::Acquire), Ordering::Release);
         Poll::<()>::Pending
     })
     .await;
@@ -145,7 +145,7 @@ pub(crate) async fn answer(beat: Arc<CoreBeat>) {
 /// What the watchdog remembers of a core from one beat to the next.
 struct Watched {
     beat: Arc<CoreBeat>,
-    asked_at: Instant,
+    requested_at: Instant,
     polls: u64,
     warned: bool,
 }
@@ -155,7 +155,7 @@ pub(crate) fn start(beats: &[Arc<CoreBeat>]) -> std::io::Result<()> {
     signals::allow_interrupts()?;
     let mut cores: Vec<Watched> = beats
         .iter()
-        .map(|beat| Watched { beat: Arc::clone(beat), asked_at: clock::now(), polls: 0, warned: false })
+        .map(|beat| Watched { beat: Arc::clone(beat), requested_at: clock::now(), polls: 0, warned: false })
         .collect();
     thread::Builder::new().name("krita-watchdog".into()).spawn(move || {
         helper::unpin_thread();
@@ -178,32 +178,32 @@ impl Watched {
     /// Requests a beat, or wakes the core again if it has not answered. Returns whether to visit it again soon.
     fn visit(&mut self) -> bool {
         let now = clock::now();
-        let asked = self.beat.asked.load(Ordering::Relaxed);
-        let owed = self.beat.answered.load(Ordering::Acquire) < asked;
-        if owed {
-            self.chase(now.since(self.asked_at));
+        let requested = self.beat.requested.load(Ordering::Relaxed);
+        let is_overdue = self.beat.answered.load(Ordering::Acquire) < requested;
+        if is_overdue {
+            self.record_stall(now.since(self.requested_at));
         } else {
             if self.warned {
                 let duration = Duration::from_micros(self.beat.stall_longest_us.load(Ordering::Relaxed));
                 tracing::warn!(core = %self.beat.core, longest = ?duration, "a stalled core has resumed");
                 self.warned = false;
             }
-            self.asked_at = now;
-            self.beat.asked.store(asked + 1, Ordering::Release);
+            self.requested_at = now;
+            self.beat.requested.store(requested + 1, Ordering::Release);
         }
         // Wake it in either case: a wrongly parked executor needs this.
         match (self.beat.waker().as_ref(), self.beat.thread.load(Ordering::Acquire)) {
             (Some(waker), _) => waker.wake_by_ref(),
-            (None, thread) if owed && thread != 0 => signals::interrupt(thread),
+            (None, thread) if is_overdue && thread != 0 => signals::interrupt(thread),
             (None, _) => {}
         }
         let polls = self.beat.polls.load(Ordering::Relaxed);
         let worked = polls - self.polls > BUSY_POLLS;
         self.polls = polls;
-        owed || worked
+        is_overdue || worked
     }
 
-    fn chase(&mut self, waiting: Duration) {
+    fn record_stall(&mut self, waiting: Duration) {
         if waiting < STALL {
             return;
         }

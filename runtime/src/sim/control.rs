@@ -24,8 +24,8 @@ pub struct NetworkControl {
 }
 
 impl NetworkControl {
-    /// Cuts two hosts off from each other. Bytes on their way are held until [`Self::heal`]. If they wait too long,
-    /// the connection breaks at the side that sent them.
+    /// Partitions two hosts. Bytes in flight are held until [`Self::heal`]. If they wait too long, the connection
+    /// breaks at the sender's end.
     pub fn partition(&self, a: HostId, b: HostId) {
         self.partition_one_way(a, b);
         self.partition_one_way(b, a);
@@ -146,7 +146,7 @@ impl DiskControl {
     }
 
     /// The next `count` flushes (of files or directories) fail. After a file's flush has failed, the seed decides for
-    /// each part of the data whether it is durable, will be later, or never will be although reads still show it.
+    /// each block whether it is durable now, becomes durable later, or never does although reads still return it.
     pub fn fail_syncs(&self, count: u32) {
         self.disk().faults.borrow_mut().failing_syncs = count;
     }
@@ -156,8 +156,8 @@ impl DiskControl {
         self.disk().faults.borrow_mut().after_failed_sync = after;
     }
 
-    /// Makes reads fail that touch certain bytes of a file, in whole blocks. Lasts through crashes, but ends with the
-    /// file.
+    /// Fails the reads of every block that overlaps `bytes`. The fault survives crashes, and ends when the file is
+    /// removed.
     pub fn fail_reads_of(&self, path: impl AsRef<Path>, bytes: Range<u64>, fault: ReadFault) {
         self.inode(path.as_ref()).make_unreadable(bytes, fault);
     }
@@ -199,7 +199,7 @@ impl DiskControl {
         self.disk().storage.borrow_mut().capacity_bytes = bytes;
     }
 
-    /// From now on, acknowledges flushes and durable writes without making anything durable; or ends that.
+    /// While `lying` is true, flushes and durable writes succeed without making anything durable.
     pub fn lie_about_syncs(&self, lying: bool) {
         self.disk().faults.borrow_mut().lying = lying;
     }
@@ -210,18 +210,18 @@ impl DiskControl {
         self.disk().faults.borrow_mut().next_writes.push((path.map(normalize), fault));
     }
 
-    /// The next write succeeds but is forgotten.
+    /// The next write succeeds but is lost.
     pub fn lose_next_write(&self) {
         self.strike_next_write(None, WriteFault::Lost);
     }
 
-    /// The next write succeeds, but goes to a place `blocks` blocks away in the same file.
+    /// The next write succeeds, but lands `blocks` blocks away in the same file.
     pub fn misdirect_next_write(&self, blocks: i64) {
         self.strike_next_write(None, WriteFault::MovedBy(blocks));
     }
 
-    /// Flips one bit of a file everywhere: in the cache, on the platter, and in writes on their way. Works at rest
-    /// and under a running node. Panics if the file has no such byte.
+    /// Flips one bit of a file everywhere: in the cache, on the medium, and in unflushed writes. Works at rest and
+    /// under a running node. Panics if the file has no such byte.
     pub fn flip_bit(&self, path: impl AsRef<Path>, offset: u64, bit: u8) {
         self.flip(path.as_ref(), offset, 1 << bit);
     }
@@ -263,18 +263,18 @@ impl DiskControl {
         self.world.count(|statistics| statistics.misplaced_blocks += u64::from(changed));
     }
 
-    /// Damages some file that [`DiskFaultOptions::spares`] does not exclude, chosen by the seed. `None` if the damage
-    /// would change no file.
+    /// Corrupts a file that the seed chooses among those that [`DiskFaultOptions::spares`] does not exclude. `None` if
+    /// nothing changed.
     pub fn damage_at_random(&self, damage: Damage) -> Option<Damaged> {
         self.disk().damage(&self.world, damage)
     }
 
-    /// Replaces bytes of a file in the cache and on the platter, and extends the file if necessary.
+    /// Replaces bytes of a file in the cache and on the medium, and extends the file if necessary.
     pub fn overwrite(&self, path: impl AsRef<Path>, offset: u64, bytes: &[u8]) {
         self.inode(path.as_ref()).overwrite(offset, bytes);
     }
 
-    /// Shortens a file in the cache and on the platter.
+    /// Shortens a file in the cache and on the medium.
     pub fn truncate(&self, path: impl AsRef<Path>, length: u64) {
         let inode = self.inode(path.as_ref());
         let is_shorter = u64::from(length < inode.length());
@@ -306,8 +306,8 @@ impl DiskControl {
         Some(inode.read_durable().to_vec())
     }
 
-    /// Bytes taken by files. A removed file still takes its space until nobody has it open and its directory was
-    /// flushed, since a crash may bring it back until then.
+    /// Bytes used by files. A removed file uses space until it is closed and its directory is flushed, since a crash
+    /// may restore it until then.
     pub fn used_bytes(&self) -> u64 {
         self.disk().storage.borrow().used_bytes()
     }

@@ -1,5 +1,5 @@
-//! Disks as processes see them: operations take time, overlap, hang, and end with the power. [`super::faults`] and
-//! [`super::write_fault`] say how they fail.
+//! The simulated file API: operations take time, overlap, hang, and are interrupted by power loss. [`super::faults`]
+//! and [`super::write_fault`] decide how they fail.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +33,7 @@ pub(crate) struct DiskState {
     pub(crate) options: RefCell<DiskOptions>,
     pub(crate) faults: RefCell<DiskFaults>,
     pub(crate) random: Random,
-    /// Random decisions about faults that happen by chance, which most disks do not have.
+    /// A separate generator for random faults, so that enabling them does not change other decisions.
     pub(crate) chance: Random,
     /// Counts crashes: an operation from before a crash has no effect after it.
     pub(crate) generation: Cell<u64>,
@@ -47,32 +47,32 @@ pub(crate) struct DiskState {
 /// Which process has locked which directory.
 #[derive(Default)]
 struct Locks {
-    /// Lock holders. A dead process stays one while the device still has operations of it.
+    /// The process that holds each lock. A dead process keeps its locks while it has operations in flight.
     holders: BTreeMap<PathBuf, u64>,
-    /// How many operations the device has of each process.
+    /// The number of operations in flight, by process.
     in_flight: BTreeMap<u64, u64>,
-    /// Processes that died while the device had operations of them.
-    departed: BTreeSet<u64>,
+    /// Dead processes that still have operations in flight.
+    dead: BTreeSet<u64>,
 }
 
 impl Locks {
-    /// Notes that a process has died. The kernel releases its locks once its last operation has ended.
-    fn depart(&mut self, process: u64) {
+    /// Records that a process has died. The kernel releases its locks once its last operation has ended.
+    fn process_died(&mut self, process: u64) {
         match self.in_flight.contains_key(&process) {
             true => {
-                self.departed.insert(process);
+                self.dead.insert(process);
             }
             false => self.holders.retain(|_, holder| *holder != process),
         }
     }
 
-    /// Notes that an operation of a process has ended.
-    fn land(&mut self, process: u64) {
+    /// Records that an operation of a process has ended.
+    fn operation_ended(&mut self, process: u64) {
         let Some(count) = self.in_flight.get_mut(&process) else { return };
         *count -= 1;
         if *count == 0 {
             self.in_flight.remove(&process);
-            if self.departed.remove(&process) {
+            if self.dead.remove(&process) {
                 self.holders.retain(|_, holder| *holder != process);
             }
         }
@@ -93,7 +93,7 @@ pub(crate) enum Work {
 impl DiskState {
     pub(crate) fn new(random: Random, options: DiskOptions) -> Self {
         Self {
-            chance: random.aside(1),
+            chance: random.fork_without_draw(1),
             storage: RefCell::new(Storage::new(options.capacity_bytes)),
             options: RefCell::new(options),
             faults: RefCell::default(),
@@ -126,9 +126,9 @@ impl DiskState {
         });
     }
 
-    /// Releases the locks of a dead process as soon as the device has no more operations of it.
+    /// Releases the locks of a dead process as soon as it has no operations in flight.
     pub(crate) fn unlock(&self, process: u64) {
-        self.locks.borrow_mut().depart(process);
+        self.locks.borrow_mut().process_died(process);
     }
 
     /// From now on nothing completes. Returns the number of this hang.
@@ -140,7 +140,7 @@ impl DiskState {
         faults.hangs
     }
 
-    /// Hangs for a while, unless somebody ends that earlier.
+    /// Hangs for `duration` nanoseconds, unless [`Self::unhang`] is called earlier.
     pub(crate) fn hang_for(self: &Rc<Self>, world: &World, duration: u64) {
         let (disk, hang) = (Rc::clone(self), self.hang(world));
         world.after(duration, move |world| {
@@ -239,10 +239,10 @@ impl DiskAccess {
         let host = Rc::clone(&self.process.host);
         let generation = host.disk.generation.get();
         let completed = Rc::clone(&operation);
-        let at_the_device = AtTheDevice::new(&self.process);
+        let guard = OperationGuard::new(&self.process);
         let completion = move |world: &Rc<World>| {
             // Dropped at the end, or when the completion is dropped without having run.
-            let _at_the_device = at_the_device;
+            let _guard = guard;
             let disk = &host.disk;
             if disk.generation.get() != generation {
                 return;
@@ -267,7 +267,7 @@ impl DiskAccess {
             }
         };
         let host = Rc::clone(&self.process.host);
-        if self.disk().wants(|chances| chances.hang, None) && !self.disk().faults.borrow().hanging {
+        if self.disk().draws_fault(|chances| chances.hang, None) && !self.disk().faults.borrow().hanging {
             let time = self.disk().options.borrow().faults.hang_time;
             self.process.host.disk.hang_for(&self.world, self.disk().chance.latency(time));
         }
@@ -290,7 +290,7 @@ impl DiskAccess {
         outcome
     }
 
-    /// An operation on names.
+    /// Runs a metadata operation.
     async fn change<T: 'static>(
         &self,
         action: impl FnOnce(&DiskState, &World) -> io::Result<T> + 'static,
@@ -308,7 +308,7 @@ impl DiskAccess {
                 let found = disk.storage.borrow().file(&path);
                 match found {
                     Err(error) if error.kind() == io::ErrorKind::NotFound && options.create => {
-                        disk.check_names(world, path.parent())?;
+                        disk.check_writable(world, path.parent())?;
                         disk.storage.borrow_mut().create_file(&path)
                     }
                     found => {
@@ -326,9 +326,9 @@ impl DiskAccess {
             if disk.storage.borrow().check_directory(&path).is_ok() {
                 return Ok(());
             }
-            let is_there = |ancestor: &&Path| disk.storage.borrow().check_directory(ancestor).is_ok();
-            let nearest = path.ancestors().skip(1).find(is_there);
-            disk.check_names(world, nearest)?;
+            let exists = |ancestor: &&Path| disk.storage.borrow().check_directory(ancestor).is_ok();
+            let nearest = path.ancestors().skip(1).find(exists);
+            disk.check_writable(world, nearest)?;
             disk.storage.borrow_mut().create_directory(&path)
         })
         .await
@@ -340,7 +340,7 @@ impl DiskAccess {
 
     pub(crate) async fn rename(&self, from: PathBuf, to: PathBuf) -> io::Result<()> {
         self.change(move |disk, world| {
-            disk.check_names(world, from.parent().into_iter().chain(to.parent()))?;
+            disk.check_writable(world, from.parent().into_iter().chain(to.parent()))?;
             disk.storage.borrow_mut().rename(&from, &to)
         })
         .await
@@ -348,7 +348,7 @@ impl DiskAccess {
 
     pub(crate) async fn remove_file(&self, path: PathBuf) -> io::Result<()> {
         self.change(move |disk, world| {
-            disk.check_names(world, path.parent())?;
+            disk.check_writable(world, path.parent())?;
             disk.storage.borrow_mut().remove(&path)
         })
         .await
@@ -396,11 +396,11 @@ impl DiskAccess {
     pub(crate) async fn replace_small_file(&self, path: PathBuf, content: Vec<u8>) -> io::Result<()> {
         let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
         name.push(TEMPORARY_SUFFIX);
-        let beside = path.with_file_name(name);
-        let created = beside.clone();
+        let temporary = path.with_file_name(name);
+        let created = temporary.clone();
         let inode = self
             .change(move |disk, world| {
-                disk.check_names(world, created.parent())?;
+                disk.check_writable(world, created.parent())?;
                 disk.storage.borrow_mut().create_file(&created)
             })
             .await?;
@@ -409,7 +409,7 @@ impl DiskAccess {
         }
         self.sync(inode).await?;
         let directory = path.parent().unwrap_or(Path::new("/")).to_owned();
-        self.rename(beside, path).await?;
+        self.rename(temporary, path).await?;
         self.sync_directory(directory).await
     }
 
@@ -423,11 +423,11 @@ impl DiskAccess {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
             let file = path.join(LOCK_FILE);
-            let is_there = disk.storage.borrow().file(&file).is_ok();
-            match is_there {
+            let exists = disk.storage.borrow().file(&file).is_ok();
+            match exists {
                 true => disk.check_opening(world, true)?,
                 false => {
-                    disk.check_names(world, [&*path])?;
+                    disk.check_writable(world, [&*path])?;
                     disk.storage.borrow_mut().create_file(&file)?;
                 }
             }
@@ -448,7 +448,7 @@ impl DiskAccess {
         let write = Write { inode, position, bytes: Rc::new(bytes) };
         self.disk().writing.borrow_mut().insert(id, write.clone());
         let host = Rc::clone(&self.process.host);
-        let listed = Listed { host, id };
+        let listed = WriteGuard { host, id };
         let work = if durable { Work::DurableWrite } else { Work::Write };
         self.operate(work, move |disk, world| {
             // The device has finished the write, whatever the result.
@@ -477,30 +477,30 @@ impl DiskAccess {
 }
 
 /// Removes a write from the device's list once its completion has run or is dropped.
-struct Listed {
+struct WriteGuard {
     host: Rc<super::host::Host>,
     id: u64,
 }
 
-impl Drop for Listed {
+impl Drop for WriteGuard {
     fn drop(&mut self) {
         self.host.disk.writing.borrow_mut().remove(&self.id);
     }
 }
 
-/// Counts an operation of the device until its completion has run or is dropped.
-struct AtTheDevice(Rc<Process>);
+/// Counts an operation as in flight until its completion has run or is dropped.
+struct OperationGuard(Rc<Process>);
 
-impl AtTheDevice {
+impl OperationGuard {
     fn new(process: &Rc<Process>) -> Self {
         *process.host.disk.locks.borrow_mut().in_flight.entry(process.id).or_default() += 1;
         Self(Rc::clone(process))
     }
 }
 
-impl Drop for AtTheDevice {
+impl Drop for OperationGuard {
     fn drop(&mut self) {
-        self.0.host.disk.locks.borrow_mut().land(self.0.id);
+        self.0.host.disk.locks.borrow_mut().operation_ended(self.0.id);
     }
 }
 

@@ -1,5 +1,5 @@
 //! Tasks and cores. A core polls one of its ready tasks at a time, chosen by the seed. Each poll takes a little
-//! simulated time, in which the other cores go on.
+//! simulated time, during which the other cores run.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -19,7 +19,7 @@ use crate::{CoreId, TaskClass};
 const BACKGROUND_SHARE: u64 = 8;
 
 /// How many of the last polled tasks are remembered for the report of a failure.
-const LATELY_POLLED_MAX: usize = 12;
+const RECENTLY_POLLED_MAX: usize = 12;
 
 /// One core of a process.
 pub(crate) struct Core {
@@ -85,7 +85,7 @@ impl Core {
     }
 }
 
-/// A task's slot, and how many tasks the slot had before, so that an outdated waker wakes nobody.
+/// A task's slot and the slot's generation, so that a stale waker cannot wake a later task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TaskId {
     index: u32,
@@ -130,8 +130,8 @@ impl Wake for TaskHeader {
     }
 }
 
-/// Wakers and destructors cannot reach the world, so they leave messages for it here. Wakers must be `Send` by type,
-/// hence the lock; nobody ever waits for it.
+/// Wakers and destructors cannot reach the world, so they queue woken tasks and dropped handoffs here. The lock is
+/// never contended; it exists only because wakers must be `Send`.
 #[derive(Default)]
 pub(crate) struct WokenList {
     lists: Mutex<(Vec<TaskId>, Vec<u64>)>,
@@ -158,7 +158,7 @@ pub(crate) struct Executor {
     free: RefCell<Vec<u32>>,
     random: Random,
     pub(crate) woken: Arc<WokenList>,
-    lately: RefCell<VecDeque<(Rc<Core>, &'static str)>>,
+    recent: RefCell<VecDeque<(Rc<Core>, &'static str)>>,
 }
 
 impl Executor {
@@ -168,38 +168,38 @@ impl Executor {
             free: RefCell::default(),
             random,
             woken: Arc::default(),
-            lately: RefCell::default(),
+            recent: RefCell::default(),
         }
     }
 
-    pub(crate) fn lately_polled(&self) -> String {
+    pub(crate) fn recently_polled(&self) -> String {
         let describe = |(core, name): &(Rc<Core>, &'static str)| {
             format!("{}/{}/{name}", core.process.host.name, core.id)
         };
-        self.lately.borrow().iter().map(describe).collect::<Vec<_>>().join(", ")
+        self.recent.borrow().iter().map(describe).collect::<Vec<_>>().join(", ")
     }
 
-    /// Drops all tasks for which `condition` is true. Their destructors may call back.
+    /// Drops all tasks for which `condition` is true. Their destructors may call back into the executor.
     pub(crate) fn drop_tasks(&self, condition: impl Fn(&Core) -> bool) {
-        let mut doomed = Vec::new();
+        let mut dropped_tasks = Vec::new();
         let mut slots = self.slots.borrow_mut();
         for (index, slot) in slots.iter_mut().enumerate() {
             if slot.task.as_ref().is_some_and(|task| condition(&task.core)) {
-                doomed.extend(slot.task.take());
+                dropped_tasks.extend(slot.task.take());
                 slot.generation += 1;
                 self.free.borrow_mut().push(index as u32);
             }
         }
         drop(slots);
-        for task in &doomed {
+        for task in &dropped_tasks {
             task.core.forget_tasks();
         }
-        drop(doomed);
+        drop(dropped_tasks);
     }
 
     /// Called at the end of the world: tasks and the world refer to each other, and this breaks the cycle.
     pub(crate) fn clear(&self) {
-        self.lately.borrow_mut().clear();
+        self.recent.borrow_mut().clear();
         let slots = std::mem::take(&mut *self.slots.borrow_mut());
         if std::thread::panicking() {
             // A destructor that panics now would abort the process before the first panic is reported.
@@ -322,10 +322,10 @@ impl World {
     }
 
     fn remember(&self, core: &Rc<Core>, name: &'static str) {
-        let mut lately = self.executor.lately.borrow_mut();
-        if lately.len() == LATELY_POLLED_MAX {
-            lately.pop_front();
+        let mut recent = self.executor.recent.borrow_mut();
+        if recent.len() == RECENTLY_POLLED_MAX {
+            recent.pop_front();
         }
-        lately.push_back((Rc::clone(core), name));
+        recent.push_back((Rc::clone(core), name));
     }
 }

@@ -17,7 +17,7 @@ use crate::BLOCK_SIZE;
 pub(crate) struct DiskFaults {
     pub(crate) delay: u64,
     pub(crate) hanging: bool,
-    /// Counts hangs, so that the end of one does not end a later one.
+    /// Counts hangs, so that the timer of an earlier hang does not end a later one.
     pub(crate) hangs: u64,
     pub(crate) failing_reads: u32,
     pub(crate) failing_writes: u32,
@@ -25,7 +25,7 @@ pub(crate) struct DiskFaults {
     pub(crate) after_failed_sync: AfterFailedSync,
     pub(crate) failing: bool,
     pub(crate) lying: bool,
-    /// Faults for the next writes: each write takes the first one that is meant for its file, or for any.
+    /// Faults for the next writes: each write consumes the first one that targets its file, or any file.
     pub(crate) next_writes: Vec<(Option<PathBuf>, WriteFault)>,
     /// The whole file system is read-only.
     pub(crate) read_only: bool,
@@ -56,7 +56,7 @@ pub(crate) fn input_output_error() -> io::Error {
 }
 
 /// The errors that devices, drivers and file systems return for a bad sector: `EIO`, `ENODATA`, `EBADMSG`, `EILSEQ`,
-/// `EUCLEAN` and `EREMOTEIO`. Each place always returns the same one.
+/// `EUCLEAN` and `EREMOTEIO`. Each block always returns the same one.
 fn unreadable_error(position: u64) -> io::Error {
     const NUMBERS: [i32; 6] = [5, 61, 74, 84, 117, 121];
     let number = NUMBERS[(position / BLOCK_SIZE as u64) as usize % NUMBERS.len()];
@@ -75,7 +75,7 @@ fn forbidden_error() -> io::Error {
 
 impl DiskState {
     /// Whether a fault happens to this file by chance. Draws no random number if the chance is zero.
-    pub(crate) fn wants(&self, of: impl Fn(&DiskFaultOptions) -> f64, inode: Option<&Inode>) -> bool {
+    pub(crate) fn draws_fault(&self, of: impl Fn(&DiskFaultOptions) -> f64, inode: Option<&Inode>) -> bool {
         let chance = of(&self.options.borrow().faults);
         if chance <= 0.0 {
             return false;
@@ -94,23 +94,23 @@ impl DiskState {
             Work::DirectorySync => statistics.directory_syncs += 1,
             Work::Directory => {}
         });
-        let asked = self.take_countdown(work);
+        let requested = self.take_countdown(work);
         let is_change = matches!(work, Work::Write | Work::DurableWrite | Work::Sync | Work::DirectorySync);
         if is_change && self.faults.borrow().read_only {
             world.count(|statistics| statistics.read_only_refusals += 1);
             return Err(Refusal::ReadOnly);
         }
-        let by_chance = !asked
+        let by_chance = !requested
             && match work {
-                Work::Read => self.wants(|chances| chances.failed_read, inode),
-                Work::Write | Work::DurableWrite => self.wants(|chances| chances.failed_write, inode),
-                Work::Sync | Work::DirectorySync => self.wants(|chances| chances.failed_sync, inode),
+                Work::Read => self.draws_fault(|chances| chances.failed_read, inode),
+                Work::Write | Work::DurableWrite => self.draws_fault(|chances| chances.failed_write, inode),
+                Work::Sync | Work::DirectorySync => self.draws_fault(|chances| chances.failed_sync, inode),
                 Work::Directory => false,
             };
-        if by_chance && is_change && self.wants(|chances| chances.read_only_after_failure, inode) {
+        if by_chance && is_change && self.draws_fault(|chances| chances.read_only_after_failure, inode) {
             self.faults.borrow_mut().read_only = true;
         }
-        if !asked && !by_chance {
+        if !requested && !by_chance {
             return Ok(());
         }
         world.count(|statistics| match work {
@@ -140,8 +140,8 @@ impl DiskState {
         faults.failing || counted
     }
 
-    /// Whether names in these directories may change now.
-    pub(crate) fn check_names<'a>(
+    /// Fails if one of these directories, or the file system, is read-only.
+    pub(crate) fn check_writable<'a>(
         &self,
         world: &World,
         directories: impl IntoIterator<Item = &'a Path>,
@@ -158,15 +158,15 @@ impl DiskState {
         Err(error)
     }
 
-    /// Whether a file may be opened like this.
+    /// Fails if a file is opened for writing on a read-only file system.
     pub(crate) fn check_opening(&self, world: &World, for_writing: bool) -> io::Result<()> {
         match for_writing {
-            true => self.check_names(world, []),
+            true => self.check_writable(world, []),
             false => Ok(()),
         }
     }
 
-    /// Whether these bytes can be read, by the state of their blocks and by chance.
+    /// Fails if one of these blocks is unreadable. May first make the first block unreadable, by chance.
     pub(crate) fn check_readable(
         &self,
         world: &World,
@@ -174,7 +174,7 @@ impl DiskState {
         position: u64,
         length: usize,
     ) -> io::Result<()> {
-        if self.wants(|chances| chances.unreadable_block, Some(inode)) && position < inode.length() {
+        if self.draws_fault(|chances| chances.unreadable_block, Some(inode)) && position < inode.length() {
             let start = position - position % BLOCK_SIZE as u64;
             inode.make_unreadable(start..start + 1, ReadFault::UntilWritten);
         }

@@ -122,7 +122,7 @@ impl Host {
     }
 
     pub(crate) fn set_drift(&self, now: u64, ppm: i32) {
-        assert!(ppm.abs() < 500_000, "a clock that runs at less than half or more than 1.5 times its rate");
+        assert!(ppm.abs() < 500_000, "clock drift must be less than 50%");
         let local = self.clock.get().read(now);
         self.clock.set(HostClock { at: now, local, ppm: i64::from(ppm) });
     }
@@ -142,14 +142,14 @@ impl Host {
 }
 
 impl World {
-    /// Creates a process. It can do nothing until it has cores.
+    /// Creates a process with `cores` cores and no tasks, and powers the host on.
     pub(crate) fn start_process(
         self: &Rc<Self>,
         host: &Rc<Host>,
         kind: ProcessKind,
         cores: u16,
     ) -> Rc<Process> {
-        assert!(cores > 0, "a process without cores");
+        assert!(cores > 0, "a process must have at least one core");
         let was_off = !host.powered.replace(true);
         let process = Rc::new(Process {
             id: self.next_identifier(),
@@ -179,17 +179,17 @@ impl World {
         self.executor.drop_tasks(|other| std::ptr::eq(other, &**core));
         if process.cores.borrow().iter().all(|core| !core.running.get()) && process.alive.get() {
             self.close_connections(process);
-            self.bury(process);
+            self.reap(process);
         }
     }
 
-    /// Kills all processes of a host. The kernel lives on, and closes what they left open.
+    /// Kills all processes of a host. The kernel keeps running, and closes their connections.
     pub(crate) fn kill_host(self: &Rc<Self>, host: &Rc<Host>) {
         self.count(|statistics| statistics.kills += 1);
         let processes = host.processes.borrow().clone();
         for process in &processes {
             self.close_connections(process);
-            self.bury(process);
+            self.reap(process);
         }
         self.executor.drop_tasks(|core| Rc::ptr_eq(&core.process.host, host) && !core.process.alive.get());
         host.paused.set(false);
@@ -203,16 +203,16 @@ impl World {
         host.powered.set(false);
         for process in &processes {
             self.abandon_connections(process, options.reset_chance);
-            self.bury(process);
+            self.reap(process);
         }
         host.disk.crash(self, options);
         self.executor.drop_tasks(|core| Rc::ptr_eq(&core.process.host, host));
         host.paused.set(false);
     }
 
-    /// Marks a process as dead and frees what it held on the host. Its tasks may exist for a moment more, but nothing
-    /// that they do has an effect.
-    fn bury(&self, process: &Rc<Process>) {
+    /// Marks a process as dead and frees its resources on the host. Its tasks may briefly still exist, but have no
+    /// effect.
+    fn reap(&self, process: &Rc<Process>) {
         let host = &process.host;
         process.alive.set(false);
         host.processes.borrow_mut().retain(|other| !Rc::ptr_eq(other, process));

@@ -28,7 +28,7 @@ struct Shared<M> {
 
 struct Queue<M> {
     arrived: RefCell<VecDeque<M>>,
-    /// How many messages have arrived or are on their way.
+    /// How many messages have arrived or are in flight.
     occupied: Cell<usize>,
     waker: RefCell<Option<Waker>>,
 }

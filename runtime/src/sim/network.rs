@@ -101,7 +101,7 @@ pub(crate) struct Half {
     unacknowledged: usize,
     window: usize,
     last_arrival: u64,
-    /// Since when a cut link has held up our bytes or their acknowledgements.
+    /// When a cut link began to block this end's bytes or their acknowledgements.
     stalled_since: Option<u64>,
     /// A reset will reach this end as soon as the network allows.
     reset_pending: bool,
@@ -179,7 +179,7 @@ impl Connection {
     }
 
     /// How many bytes fit into the pipe that leads away from `side`.
-    pub(crate) fn room(&self, side: Side) -> usize {
+    pub(crate) fn free_space(&self, side: Side) -> usize {
         self.with(side, |here, there| {
             let kept = there.received_bytes.max(here.unacknowledged);
             here.window.saturating_sub(here.in_flight_bytes + kept)
@@ -239,7 +239,7 @@ impl World {
         connection
     }
 
-    /// Puts bytes into the pipe that leads away from `side`, which must have room for them.
+    /// Puts bytes into the pipe that leads away from `side`, which must have space for them.
     pub(crate) fn send_bytes(self: &Rc<Self>, connection: &Rc<Connection>, side: Side, bytes: Bytes) {
         let network = &self.network;
         let reset = network.random.chance(network.options.borrow().reset_chance);
@@ -346,7 +346,7 @@ impl World {
         }
     }
 
-    /// The end opposite to `side` no longer exists, and answers everything with a reset.
+    /// Sends a reset to `side`, because the opposite end no longer exists.
     pub(crate) fn send_reset_to(self: &Rc<Self>, connection: &Rc<Connection>, side: Side) {
         let delay = self.network.delay(connection.end(side.other()).host, connection.end(side).host);
         let connection = Rc::clone(connection);
@@ -366,7 +366,7 @@ impl World {
         }
     }
 
-    /// Resets both ends at once, after a random part of what is on its way has arrived.
+    /// Resets both ends at once, after a random part of the bytes in flight has arrived.
     pub(crate) fn reset_now(&self, connection: &Connection) {
         for side in Side::BOTH {
             connection.with(side, |here, there| {
@@ -391,7 +391,7 @@ impl World {
         }
     }
 
-    /// Holds up the pipe of `side` from now on, if it is not held up already. The pipe breaks if that lasts too long.
+    /// Marks the pipe of `side` as stalled, unless it already is. The connection breaks if the stall lasts too long.
     fn stall(self: &Rc<Self>, connection: &Rc<Connection>, side: Side) {
         let now = self.now();
         let first = connection.with(side, |here, _| {
@@ -402,9 +402,9 @@ impl World {
         if !first {
             return;
         }
-        let patience = self.network.random.latency(self.network.options.borrow().break_after);
+        let timeout = self.network.random.latency(self.network.options.borrow().break_after);
         let connection = Rc::clone(connection);
-        self.after(patience, move |world| {
+        self.after(timeout, move |world| {
             let broken = connection
                 .with(side, |here, _| here.stalled_since == Some(now) && here.fail(io::ErrorKind::TimedOut));
             if broken {
@@ -413,7 +413,7 @@ impl World {
         });
     }
 
-    /// Links have healed, or a host has come back: everything that waited for them moves on.
+    /// Resumes the stalled connections after a link has healed or a host has restarted.
     pub(crate) fn network_changed(self: &Rc<Self>) {
         let connections: Vec<_> = self.network.connections.borrow().values().cloned().collect();
         for connection in connections {

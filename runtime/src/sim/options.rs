@@ -84,7 +84,7 @@ pub struct NetworkOptions {
     pub loopback_latency: Latency,
     /// Time that a stream needs per byte, in nanoseconds: 1 is 8 Gbit/s.
     pub nanoseconds_per_byte: u64,
-    /// How many bytes may be on their way or unread in one direction of a stream: chosen for each stream between this
+    /// How many bytes may be in flight or unread in one direction of a stream: chosen for each stream between this
     /// and the maximum. A full window blocks the writer.
     pub window_bytes_min: usize,
     /// The upper bound of the window.
@@ -99,9 +99,9 @@ pub struct NetworkOptions {
     pub retransmission: Latency,
     /// Chance per write that the connection is reset after a part of its bytes.
     pub reset_chance: f64,
-    /// How long a peer may be unreachable, with bytes on their way to it, before the connection breaks.
+    /// How long a peer may be unreachable, with bytes in flight to it, before the connection breaks.
     pub break_after: Latency,
-    /// How often a connect without an answer is repeated, within its time limit.
+    /// The interval at which an unanswered connect is retried, within its timeout.
     pub connect_retry: Duration,
     /// How many connections may wait on one core to be accepted.
     pub backlog_max: usize,
@@ -166,12 +166,12 @@ impl Default for DiskOptions {
 /// [`CrashOptions`] says what power cuts do.
 #[derive(Clone, Debug)]
 pub struct DiskFaultOptions {
-    /// Per write: it is acknowledged but forgotten.
+    /// Per write: it is acknowledged but lost.
     pub lost_write: f64,
     /// Per write: it is acknowledged but goes to other blocks, of the same file or another.
     pub misdirected_write: f64,
-    /// Per write: it is done twice. The second time is either in the same place after [`Self::duplicate_delay`], over
-    /// whatever was written there in the meantime, or at once in another place.
+    /// Per write: it is applied twice. The duplicate goes either to the same offset after [`Self::duplicate_delay`],
+    /// overwriting newer data, or immediately to another offset.
     pub duplicated_write: f64,
     /// How much later a write is done for the second time.
     pub duplicate_delay: Latency,
@@ -187,15 +187,15 @@ pub struct DiskFaultOptions {
     pub failed_read: f64,
     /// Per read: its first block cannot be read any more until it is written.
     pub unreadable_block: f64,
-    /// Per operation: a bit of some file flips.
+    /// Per operation: a bit of a random file flips.
     pub flipped_bit: f64,
-    /// Per operation: a block of some file becomes zeros.
+    /// Per operation: a block of a random file becomes zeros.
     pub zeroed_block: f64,
-    /// Per operation: a block of some file gets the content of another block, from the same file or another.
+    /// Per operation: a block of a random file gets the content of another block, from the same file or another.
     pub misplaced_block: f64,
-    /// Per operation: some file loses its end.
+    /// Per operation: a random file is truncated.
     pub truncated_file: f64,
-    /// Per operation: some file is deleted.
+    /// Per operation: a random file is deleted.
     pub deleted_file: f64,
     /// Per operation: the disk hangs for [`Self::hang_time`].
     pub hang: f64,

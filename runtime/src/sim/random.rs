@@ -24,14 +24,14 @@ impl Random {
         Self { state: Cell::new(state) }
     }
 
-    /// A new generator that is independent of this one. `label` tells forks of the same state apart.
+    /// A new generator that is independent of this one. `label` distinguishes forks of the same state.
     pub fn fork(&self, label: u64) -> Self {
         Self::new(self.next() ^ mix(label))
     }
 
     /// A new generator like [`Self::fork`]'s, but without drawing from this one. So a new feature can get random
     /// numbers of its own and leave all others as they were. The same state and label give the same generator.
-    pub(crate) fn aside(&self, label: u64) -> Self {
+    pub(crate) fn fork_without_draw(&self, label: u64) -> Self {
         let state = self.state.get();
         Self::new(mix(state[0] ^ state[3].rotate_left(17)) ^ mix(label))
     }
@@ -53,7 +53,7 @@ impl Random {
 
     /// A number from 0 to `bound`, exclusive. `bound` must not be zero.
     pub fn below(&self, bound: u64) -> u64 {
-        assert!(bound > 0, "there is no number below zero");
+        assert!(bound > 0, "the bound must be positive");
         // The high half of a 128-bit product: no division, and a bias too small to matter here.
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
     }
@@ -65,7 +65,7 @@ impl Random {
 
     /// A number from `low` to `high`, both inclusive.
     pub fn between(&self, low: u64, high: u64) -> u64 {
-        assert!(low <= high, "an empty range");
+        assert!(low <= high, "the range must not be empty");
         match (high - low).checked_add(1) {
             Some(width) => low + self.below(width),
             None => self.next(),
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_fixes_the_draws() {
+    fn same_seed_gives_same_numbers() {
         let draws = |seed| (0..8).map(|_| Random::new(seed).next()).collect::<Vec<_>>();
         assert_eq!(draws(7), draws(7));
         assert_ne!(draws(7), draws(8));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_hold() {
+    fn draws_stay_in_range() {
         let random = Random::new(3);
         let latency = Latency::micros(10, 500);
         for _ in 0..10_000 {

@@ -1,4 +1,4 @@
-//! Damage to stored files in a random place: the seed chooses the file and the place.
+//! Bit rot: corrupts stored files. The seed chooses the file and the offset.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -9,10 +9,10 @@ use super::storage::Inode;
 use super::world::World;
 use crate::BLOCK_SIZE;
 
-/// How often to choose another block if one holds only zeros, where damage would mostly be harmless.
+/// Maximum draws to find a block that is not all zeros, since corrupting an unused block is mostly harmless.
 const DRAWS_MAX: usize = 16;
 
-/// A kind of damage to a stored file.
+/// A kind of corruption to a stored file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Damage {
     /// One bit is flipped.
@@ -43,28 +43,28 @@ impl Damage {
     }
 }
 
-/// Damage that was done.
+/// A corruption that was injected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damaged {
     /// What was done.
     pub damage: Damage,
     /// The file.
     pub path: PathBuf,
-    /// The first damaged byte, or the new length of a truncated file.
+    /// The first corrupt byte, or the new length of a truncated file.
     pub offset: u64,
 }
 
 impl DiskState {
-    /// Lets damage happen during an operation, if the seed decides so.
+    /// Injects corruption during an operation, by chance.
     pub(crate) fn rot(&self, world: &World) {
         for damage in Damage::ALL {
-            if self.wants(|chances| damage.chance(chances), None) {
+            if self.draws_fault(|chances| damage.chance(chances), None) {
                 self.damage(world, damage);
             }
         }
     }
 
-    /// Damages some file that is not excluded. `None` if this kind of damage would change no file.
+    /// Corrupts a random file that is not excluded. `None` if nothing changed.
     pub(crate) fn damage(&self, world: &World, damage: Damage) -> Option<Damaged> {
         let (path, inode) = self.draw_file(|inode| inode.block_count() > 0 && inode.length() > 0)?;
         let offset = match damage {
@@ -87,10 +87,10 @@ impl DiskState {
                 inode.patch(block, BLOCK_SIZE, |index, _| content(index)).then_some(block)?
             }
             Damage::TruncatedFile => {
-                // Half of the time at the end of a block, where a cut is hardest to notice.
+                // Half of the time, truncate at a block boundary, where it is hardest to detect.
                 let length = self.chance.below(inode.length());
-                let is_whole = self.chance.chance(0.5);
-                let length = if is_whole { length - length % BLOCK_SIZE as u64 } else { length };
+                let is_aligned = self.chance.chance(0.5);
+                let length = if is_aligned { length - length % BLOCK_SIZE as u64 } else { length };
                 inode.truncate(length);
                 length
             }

@@ -63,7 +63,7 @@ impl Runtime for SimRuntime {
     }
 
     fn core_figures(&self) -> CoreFigures {
-        // Virtual time stands still while a task runs, so there is nothing to measure.
+        // Virtual time does not advance while a task runs, so there is nothing to measure.
         CoreFigures::default()
     }
 }
@@ -217,7 +217,7 @@ impl Drop for Sleep {
         {
             timer.cancelled.set(true);
             timer.waker.borrow_mut().take();
-            self.world.events.note_cancelled();
+            self.world.events.record_cancelled();
         }
     }
 }

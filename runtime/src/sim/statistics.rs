@@ -1,4 +1,4 @@
-//! Counters that tell a test whether its simulation has really seen what the test is about.
+//! Counters with which a test verifies that its simulation exercised the faults that it is about.
 
 /// What has happened in a simulation so far.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -51,11 +51,11 @@ pub struct Statistics {
     pub torn_writes: u64,
     /// Directory changes that a crash lost.
     pub lost_directory_changes: u64,
-    /// Writes that a disk acknowledged but forgot, and that would have changed something.
+    /// Writes that a disk acknowledged but lost, and that would have changed something.
     pub forgotten_writes: u64,
     /// Writes that went to other blocks than they should have.
     pub misdirected_writes: u64,
-    /// Writes that were done a second time, and changed something by that.
+    /// Duplicated writes that changed something.
     pub duplicated_writes: u64,
     /// Writes that failed because of a fault.
     pub failed_writes: u64,
@@ -69,7 +69,7 @@ pub struct Statistics {
     pub zeroed_blocks: u64,
     /// Blocks that got the content of another block.
     pub misplaced_blocks: u64,
-    /// Files that lost their end.
+    /// Files that were truncated.
     pub truncated_files: u64,
     /// Files that a test or chance has deleted.
     pub deleted_files: u64,

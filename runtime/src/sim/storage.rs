@@ -1,5 +1,5 @@
-//! The content of a disk: names and files, both as processes see them and as they are on the platter. A crash keeps,
-//! loses or tears the difference sector by sector. No time passes here.
+//! The content of a disk: names and files, both as processes see them and as they are stored on the medium. A crash
+//! keeps, loses or tears the difference sector by sector. No time passes here.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ type Block = Rc<[u8; BLOCK_SIZE]>;
 pub(crate) struct Storage {
     /// Names as processes see them.
     current: BTreeMap<PathBuf, Entry>,
-    /// Names on the platter.
+    /// Names on the medium.
     durable: BTreeMap<PathBuf, Entry>,
     /// Changes of names that are in `current` but not in `durable`, in order.
     changes: Vec<Change>,
@@ -102,7 +102,7 @@ pub(crate) struct CrashReport {
 
 /// What happens to one file's unflushed writes in a crash.
 #[derive(Clone, Copy)]
-enum Fate {
+enum CrashOutcome {
     LoseAll,
     KeepAll,
     /// Each write is kept or lost as a whole.
@@ -292,7 +292,7 @@ impl Storage {
         }
     }
 
-    /// Loses power. Old handles become useless, since the survivors are new files.
+    /// Simulates a power loss. Surviving files get new inodes, so old handles no longer affect them.
     pub(crate) fn crash(&mut self, random: &Random, options: CrashOptions) -> CrashReport {
         let mut report = CrashReport::default();
         let prefix_only = random.chance(0.5);
@@ -378,7 +378,7 @@ impl Inode {
         read_blocks(&content.blocks, content.length, position, length)
     }
 
-    /// The whole file as it is on the platter.
+    /// The whole file as it is on the medium.
     pub(crate) fn read_durable(&self) -> Bytes {
         let content = self.content.borrow();
         let length = content.durable_length;
@@ -440,8 +440,8 @@ impl Inode {
         }
     }
 
-    /// Makes one write durable that ends at `end`, and earlier writes to the same blocks. The file's length becomes
-    /// durable only as far as needed to read the write back, as open(2) says of O_DSYNC.
+    /// Makes one write, which ends at `end`, and earlier writes to the same blocks durable. The file's length becomes
+    /// durable only as far as needed to read the write back, as open(2) specifies for O_DSYNC.
     pub(crate) fn sync_write(&self, write: u64, end: u64) {
         let mut content = self.content.borrow_mut();
         let content = &mut *content;
@@ -459,8 +459,7 @@ impl Inode {
         }
     }
 
-    /// A flush fails. The seed decides: some blocks never become durable, although the cache still shows them; the
-    /// others are durable now or with a later flush.
+    /// Applies the effect of a failed flush to the writes up to `mark`; see [`AfterFailedSync`].
     pub(crate) fn fail_sync(&self, mark: u64, random: &Random, after: AfterFailedSync) {
         match after {
             AfterFailedSync::BySeed => self.fail_sync_by_seed(mark, random),
@@ -534,15 +533,15 @@ fn read_blocks(blocks: &BTreeMap<u64, Block>, file_length: u64, position: u64, l
 impl Content {
     /// What is left of the file after a crash.
     fn survive(&self, random: &Random, survival: Survival, report: &mut CrashReport) -> Self {
-        let fate = match survival {
-            Survival::All => Fate::KeepAll,
-            Survival::Nothing => Fate::LoseAll,
+        let outcome = match survival {
+            Survival::All => CrashOutcome::KeepAll,
+            Survival::Nothing => CrashOutcome::LoseAll,
             Survival::Random => match random.below(6) {
-                0 => Fate::LoseAll,
-                1 => Fate::KeepAll,
-                2 => Fate::PerWrite,
-                3 => Fate::Prefix,
-                _ => Fate::PerSector,
+                0 => CrashOutcome::LoseAll,
+                1 => CrashOutcome::KeepAll,
+                2 => CrashOutcome::PerWrite,
+                3 => CrashOutcome::Prefix,
+                _ => CrashOutcome::PerSector,
             },
         };
         // For each unflushed write: how many sectors it has, how many are kept, and the first lost one if its fate is
@@ -552,20 +551,23 @@ impl Content {
             tallies.entry(version.write).or_default().sectors += SECTORS_PER_BLOCK as u64;
         }
         for tally in tallies.values_mut() {
-            tally.limit = match fate {
-                Fate::LoseAll => 0,
-                Fate::KeepAll | Fate::PerSector => tally.sectors,
-                Fate::PerWrite => tally.sectors * random.below(2),
-                Fate::Prefix => random.between(0, tally.sectors),
+            tally.limit = match outcome {
+                CrashOutcome::LoseAll => 0,
+                CrashOutcome::KeepAll | CrashOutcome::PerSector => tally.sectors,
+                CrashOutcome::PerWrite => tally.sectors * random.below(2),
+                CrashOutcome::Prefix => random.between(0, tally.sectors),
             };
         }
         let mut blocks = self.durable_blocks.clone();
         for (number, versions) in &self.pending {
             let mut block = blocks.get(number).map_or([0; BLOCK_SIZE], |block| **block);
             for sector in 0..SECTORS_PER_BLOCK {
-                let last = match fate {
-                    Fate::PerSector => random.index(versions.len() + 1),
-                    Fate::LoseAll | Fate::KeepAll | Fate::PerWrite | Fate::Prefix => versions.len(),
+                let last = match outcome {
+                    CrashOutcome::PerSector => random.index(versions.len() + 1),
+                    CrashOutcome::LoseAll
+                    | CrashOutcome::KeepAll
+                    | CrashOutcome::PerWrite
+                    | CrashOutcome::Prefix => versions.len(),
                 };
                 for version in &versions[..last] {
                     let Some(tally) = tallies.get_mut(&version.write) else { continue };
@@ -582,10 +584,10 @@ impl Content {
             report.lost_writes += u64::from(tally.kept == 0);
             report.torn_writes += u64::from(tally.kept > 0 && tally.kept < tally.sectors);
         }
-        let length = match fate {
-            Fate::LoseAll => self.durable_length,
-            Fate::KeepAll => self.length,
-            Fate::PerWrite | Fate::Prefix | Fate::PerSector => {
+        let length = match outcome {
+            CrashOutcome::LoseAll => self.durable_length,
+            CrashOutcome::KeepAll => self.length,
+            CrashOutcome::PerWrite | CrashOutcome::Prefix | CrashOutcome::PerSector => {
                 match random.index(self.pending_lengths.len() + 1) {
                     0 => self.durable_length,
                     chosen => self.pending_lengths[chosen - 1].1,

@@ -103,7 +103,7 @@ impl AsyncRead for SimStream {
 impl AsyncWrite for SimStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let connection = self.connection()?;
-        let room = connection.room(self.side);
+        let free_space = connection.free_space(self.side);
         let network = &self.world.network;
         let ready = connection.with(self.side, |here, _| {
             if let Some(error) = here.error {
@@ -112,11 +112,11 @@ impl AsyncWrite for SimStream {
             if here.finished {
                 return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
             }
-            if room == 0 && !bytes.is_empty() {
+            if free_space == 0 && !bytes.is_empty() {
                 here.write_waker = Some(context.waker().clone());
                 return Poll::Pending;
             }
-            Poll::Ready(Ok(bytes.len().min(room)))
+            Poll::Ready(Ok(bytes.len().min(free_space)))
         });
         let mut length = match ready {
             Poll::Ready(Ok(0)) | Poll::Ready(Err(_)) | Poll::Pending => return ready,
@@ -164,7 +164,7 @@ impl Drop for SimStream {
     }
 }
 
-/// A stream on its way between two cores. Dropping it closes the connection.
+/// A stream in transit between two cores. Dropping it closes the connection.
 pub struct SimHandoff {
     id: u64,
     attached: bool,
@@ -241,15 +241,15 @@ struct Attempt {
     from: HostId,
     to: HostId,
     target: SocketAddr,
-    /// Nobody waits for the result any more, or it has arrived.
-    over: Cell<bool>,
+    /// The attempt has completed or was cancelled.
+    is_over: Cell<bool>,
     outcome: RefCell<Option<io::Result<SimStream>>>,
     waker: RefCell<Option<Waker>>,
 }
 
 impl Attempt {
     fn conclude(&self, outcome: io::Result<SimStream>) {
-        self.over.set(true);
+        self.is_over.set(true);
         *self.outcome.borrow_mut() = Some(outcome);
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
@@ -258,11 +258,11 @@ impl Attempt {
 }
 
 /// Ends the attempt when the future that waits for it is dropped.
-struct GiveUp(Rc<Attempt>);
+struct CancelOnDrop(Rc<Attempt>);
 
-impl Drop for GiveUp {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        self.0.over.set(true);
+        self.0.is_over.set(true);
     }
 }
 
@@ -329,18 +329,18 @@ impl World {
         let mut limit = std::pin::pin!(self.sleep(&process.host, timeout));
         let own = target.ip().is_loopback() || target.ip() == process.host.address;
         let to = if own { Some(Rc::clone(&process.host)) } else { self.host_at(target.ip()) };
-        let attempt = GiveUp(Rc::new(Attempt {
+        let attempt = CancelOnDrop(Rc::new(Attempt {
             from: process.host.id,
             to: to.as_ref().map_or(process.host.id, |host| host.id),
             process,
             target,
-            over: Cell::new(false),
+            is_over: Cell::new(false),
             outcome: RefCell::default(),
             waker: RefCell::default(),
         }));
         if to.is_some() {
-            // If nobody has the address, packets are sent but nothing comes back.
-            self.knock(&attempt.0, 0);
+            // Without a host at the address, the attempt just times out.
+            self.send_syn(&attempt.0, 0);
         }
         poll_fn(|context| {
             if let Some(outcome) = attempt.0.outcome.borrow_mut().take() {
@@ -367,20 +367,20 @@ impl World {
         Ok(SocketAddr::new(ip.ok_or_else(unknown)?, port))
     }
 
-    /// Sends the first packet after `wait`.
-    fn knock(self: &Rc<Self>, attempt: &Rc<Attempt>, wait: u64) {
+    /// Sends the SYN after `wait`.
+    fn send_syn(self: &Rc<Self>, attempt: &Rc<Attempt>, wait: u64) {
         let delay = wait + self.network.delay(attempt.from, attempt.to);
         let attempt = Rc::clone(attempt);
         self.after(delay, move |world| {
-            if attempt.over.get() {
+            if attempt.is_over.get() {
                 return;
             }
             if !world.reachable(attempt.from, attempt.to) {
-                return world.knock(&attempt, world.connect_retry());
+                return world.send_syn(&attempt, world.connect_retry());
             }
             match world.admit(&attempt) {
                 Ok(Some(connection)) => world.answer(&attempt, Ok(connection), 0),
-                Ok(None) => world.knock(&attempt, world.connect_retry()),
+                Ok(None) => world.send_syn(&attempt, world.connect_retry()),
                 Err(error) => world.answer(&attempt, Err(error), 0),
             }
         });
@@ -415,7 +415,7 @@ impl World {
         Ok(Some(connection))
     }
 
-    /// Sends the target's answer after `wait`.
+    /// Sends the target's SYN-ACK or refusal after `wait`.
     fn answer(
         self: &Rc<Self>,
         attempt: &Rc<Attempt>,
@@ -425,18 +425,18 @@ impl World {
         let delay = wait + self.network.delay(attempt.to, attempt.from);
         let attempt = Rc::clone(attempt);
         self.after(delay, move |world| {
-            let wanted = !attempt.over.get() && attempt.process.alive.get();
-            if wanted && !world.reachable(attempt.to, attempt.from) {
+            let is_awaited = !attempt.is_over.get() && attempt.process.alive.get();
+            if is_awaited && !world.reachable(attempt.to, attempt.from) {
                 return world.answer(&attempt, answer, world.connect_retry());
             }
             match answer {
-                Ok(connection) if wanted => {
+                Ok(connection) if is_awaited => {
                     let stream = SimStream::new(world, &attempt.process, connection, Side::Client);
                     attempt.conclude(Ok(stream));
                 }
                 // The client has gone, so its kernel resets the connection.
                 Ok(connection) => world.close_end(&connection, Side::Client),
-                Err(error) if wanted => attempt.conclude(Err(error.into())),
+                Err(error) if is_awaited => attempt.conclude(Err(error.into())),
                 Err(_) => {}
             }
         });

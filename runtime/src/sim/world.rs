@@ -98,7 +98,7 @@ impl World {
     }
 
     pub(crate) fn schedule(&self, time: u64, event: Event) {
-        assert!(time >= self.now(), "an event in the past");
+        assert!(time >= self.now(), "an event must not be scheduled in the past");
         self.events.push(time, event);
     }
 
@@ -136,7 +136,7 @@ impl World {
     pub(crate) fn run(self: &Rc<Self>, end: u64, mut finished: impl FnMut() -> bool) -> bool {
         assert!(!self.running.replace(true), "the simulation was run from inside one of its own tasks");
         let reset = ResetOnDrop(self);
-        let held = loop {
+        let is_finished = loop {
             if finished() {
                 break true;
             }
@@ -147,7 +147,7 @@ impl World {
             }
         };
         drop(reset);
-        held
+        is_finished
     }
 
     /// Handles the next event, if one is due by `end`.
@@ -179,7 +179,7 @@ impl World {
         true
     }
 
-    /// Handles what wakers and dropped handoffs have left.
+    /// Processes the woken tasks and the dropped handoffs.
     pub(crate) fn collect(self: &Rc<Self>) {
         loop {
             let (tasks, handoffs) = self.executor.woken.take();
@@ -195,7 +195,7 @@ impl World {
         }
     }
 
-    /// Ends the world. Tasks and the world refer to each other, and this separates them.
+    /// Ends the world, and breaks the reference cycles between it and its tasks.
     pub(crate) fn end(&self) {
         for host in self.hosts.borrow().iter() {
             for process in std::mem::take(&mut *host.processes.borrow_mut()) {
@@ -218,7 +218,7 @@ impl World {
                 "livelock: {events} events at {:.9} s (seed {}); last polled tasks: {}",
                 self.now() as f64 / 1e9,
                 self.seed,
-                self.executor.lately_polled()
+                self.executor.recently_polled()
             );
         }
     }
@@ -233,7 +233,7 @@ impl Drop for ResetOnDrop<'_> {
                 "simulation with seed {} failed at {:.6} s; last polled tasks: {}",
                 self.0.seed,
                 self.0.now() as f64 / 1e9,
-                self.0.executor.lately_polled()
+                self.0.executor.recently_polled()
             );
         }
         self.0.running.set(false);
@@ -301,8 +301,8 @@ impl EventQueue {
         heap.pop().map(|Reverse(entry)| (entry.time, entry.event))
     }
 
-    /// Notes that a timer in the queue was cancelled, and removes such timers when there are too many.
-    pub(crate) fn note_cancelled(&self) {
+    /// Records that a timer in the queue was cancelled, and removes such timers when there are too many.
+    pub(crate) fn record_cancelled(&self) {
         let cancelled = self.cancelled.get() + 1;
         self.cancelled.set(cancelled);
         let mut heap = self.heap.borrow_mut();
@@ -314,7 +314,7 @@ impl EventQueue {
         }
     }
 
-    /// Forgets everything, at the end of the world.
+    /// Drops all events, when the world ends.
     pub(crate) fn clear(&self) {
         let heap = std::mem::take(&mut *self.heap.borrow_mut());
         drop(heap);

@@ -1,5 +1,5 @@
-//! Writes that a device acknowledges but does wrongly: lost, misdirected, or done twice. A test requests them one by
-//! one, or the seed decides.
+//! Silent write faults: the device acknowledges a write, but loses, misdirects or duplicates it. A test requests them
+//! one by one, or the seed decides.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,33 +16,33 @@ use crate::BLOCK_SIZE;
 /// What goes wrong with a write that is acknowledged nonetheless.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WriteFault {
-    /// It is forgotten.
+    /// The write is lost.
     Lost,
-    /// It goes to a place this many blocks away in the same file.
+    /// The write lands this many blocks away in the same file.
     MovedBy(i64),
-    /// It goes to this file, from this block on, up to the end of that file.
+    /// The write lands in this file at this block, clipped to the file's length.
     MovedTo(PathBuf, u64),
-    /// It is done, and once more after this time, over whatever was written there in the meantime.
+    /// The write is applied, and applied again after this time, overwriting newer data.
     RepeatedAfter(Duration),
-    /// It is done, and also written to this file, from this block on, up to the end of that file.
+    /// The write is applied, and also lands in this file at this block, clipped to the file's length.
     RepeatedAt(PathBuf, u64),
 }
 
-/// A [`WriteFault`] at the moment when it takes effect.
-enum Fate {
+/// A [`WriteFault`] with its target resolved.
+enum ResolvedFault {
     Lost,
-    Moved(Place),
+    Moved(WriteTarget),
     RepeatedAfter(u64),
-    RepeatedAt(Place),
+    RepeatedAt(WriteTarget),
 }
 
-/// Another place that a write reaches.
-struct Place {
+/// The wrong location at which a write lands.
+struct WriteTarget {
     inode: Rc<Inode>,
     position: u64,
 }
 
-/// A write that is on its way.
+/// A write in flight.
 #[derive(Clone)]
 pub(crate) struct Write {
     pub(crate) inode: Rc<Inode>,
@@ -76,12 +76,12 @@ fn land(inode: &Inode, position: u64, bytes: &[u8], is_durable: bool) {
     }
 }
 
-impl Place {
-    /// Writes what fits into the file, directly to the platter, since a device knows nothing of the cache. Returns
-    /// whether it changed anything.
-    fn take(&self, bytes: &[u8]) -> bool {
-        let room = self.inode.length().saturating_sub(self.position);
-        let part = &bytes[..bytes.len().min(usize::try_from(room).unwrap_or(usize::MAX))];
+impl WriteTarget {
+    /// Writes the bytes that fit into the file, durably, because the device bypasses the cache. Returns whether
+    /// anything changed.
+    fn write(&self, bytes: &[u8]) -> bool {
+        let free_space = self.inode.length().saturating_sub(self.position);
+        let part = &bytes[..bytes.len().min(usize::try_from(free_space).unwrap_or(usize::MAX))];
         let changed = differs(&self.inode, self.position, part);
         land(&self.inode, self.position, part, true);
         changed
@@ -89,7 +89,7 @@ impl Place {
 }
 
 impl DiskState {
-    /// Completes a write at the device, in whatever way.
+    /// Completes a write at the device, with any fault that applies to it.
     pub(crate) fn complete_write(
         self: &Rc<Self>,
         world: &Rc<World>,
@@ -98,27 +98,27 @@ impl DiskState {
     ) -> io::Result<()> {
         if let Err(refusal) = self.admit(world, work, Some(&write.inode)) {
             if matches!(refusal, Refusal::Failure) {
-                self.leave_a_mixture(write);
+                self.tear_write(write);
             }
             return Err(refusal.into());
         }
         self.storage.borrow().check_space(&write.inode, write.position, write.bytes.len())?;
         let is_durable = work == Work::DurableWrite && !self.faults.borrow().lying;
-        match self.fate_of(write) {
+        match self.fault_for(write) {
             None => write.land(is_durable),
-            Some(Fate::Lost) => {
+            Some(ResolvedFault::Lost) => {
                 world.count(|statistics| statistics.forgotten_writes += u64::from(write.matters()));
             }
-            Some(Fate::Moved(place)) => {
-                let counted = write.matters() | place.take(&write.bytes);
+            Some(ResolvedFault::Moved(target)) => {
+                let counted = write.matters() | target.write(&write.bytes);
                 world.count(|statistics| statistics.misdirected_writes += u64::from(counted));
             }
-            Some(Fate::RepeatedAt(place)) => {
+            Some(ResolvedFault::RepeatedAt(target)) => {
                 write.land(is_durable);
-                let counted = place.take(&write.bytes);
+                let counted = target.write(&write.bytes);
                 world.count(|statistics| statistics.duplicated_writes += u64::from(counted));
             }
-            Some(Fate::RepeatedAfter(delay)) => {
+            Some(ResolvedFault::RepeatedAfter(delay)) => {
                 write.land(is_durable);
                 self.repeat_after(world, delay, write.clone());
             }
@@ -127,7 +127,7 @@ impl DiskState {
     }
 
     /// Leaves what a failed write may leave: any mixture of old and new sectors. Sometimes the file has grown.
-    fn leave_a_mixture(&self, write: &Write) {
+    fn tear_write(&self, write: &Write) {
         let part = self.random.index(write.bytes.len() / SECTOR_SIZE + 1) * SECTOR_SIZE;
         let (inode, position) = (&write.inode, write.position);
         if part > 0 && self.storage.borrow().check_space(inode, position, part).is_ok() {
@@ -146,34 +146,34 @@ impl DiskState {
     }
 
     /// The fault for this write: the one that a test requested, or else what the seed decides.
-    fn fate_of(&self, write: &Write) -> Option<Fate> {
+    fn fault_for(&self, write: &Write) -> Option<ResolvedFault> {
         if let Some(fault) = self.take_next_write(&write.inode) {
             return Some(match fault {
-                WriteFault::Lost => Fate::Lost,
+                WriteFault::Lost => ResolvedFault::Lost,
                 WriteFault::MovedBy(blocks) => {
                     let position = write.position.saturating_add_signed(blocks * BLOCK_SIZE as i64);
-                    Fate::Moved(Place { inode: Rc::clone(&write.inode), position })
+                    ResolvedFault::Moved(WriteTarget { inode: Rc::clone(&write.inode), position })
                 }
-                WriteFault::MovedTo(path, block) => Fate::Moved(self.place(&path, block)),
-                WriteFault::RepeatedAfter(delay) => Fate::RepeatedAfter(nanoseconds(delay)),
-                WriteFault::RepeatedAt(path, block) => Fate::RepeatedAt(self.place(&path, block)),
+                WriteFault::MovedTo(path, block) => ResolvedFault::Moved(self.target(&path, block)),
+                WriteFault::RepeatedAfter(delay) => ResolvedFault::RepeatedAfter(nanoseconds(delay)),
+                WriteFault::RepeatedAt(path, block) => ResolvedFault::RepeatedAt(self.target(&path, block)),
             });
         }
         let inode = Some(&*write.inode);
-        if self.wants(|chances| chances.lost_write, inode) {
-            return Some(Fate::Lost);
+        if self.draws_fault(|chances| chances.lost_write, inode) {
+            return Some(ResolvedFault::Lost);
         }
-        if self.wants(|chances| chances.misdirected_write, inode) {
-            return self.draw_place(write).map(Fate::Moved);
+        if self.draws_fault(|chances| chances.misdirected_write, inode) {
+            return self.draw_target(write).map(ResolvedFault::Moved);
         }
-        if !self.wants(|chances| chances.duplicated_write, inode) {
+        if !self.draws_fault(|chances| chances.duplicated_write, inode) {
             return None;
         }
         if self.chance.chance(0.5) {
-            return self.draw_place(write).map(Fate::RepeatedAt);
+            return self.draw_target(write).map(ResolvedFault::RepeatedAt);
         }
         let delay = self.options.borrow().faults.duplicate_delay;
-        Some(Fate::RepeatedAfter(self.chance.latency(delay)))
+        Some(ResolvedFault::RepeatedAfter(self.chance.latency(delay)))
     }
 
     fn take_next_write(&self, inode: &Inode) -> Option<WriteFault> {
@@ -183,20 +183,20 @@ impl DiskState {
         }
         let storage = self.storage.borrow();
         let path = storage.path_of(inode);
-        let meant = |wanted: &Option<PathBuf>| wanted.is_none() || wanted.as_ref() == path;
-        let first = faults.next_writes.iter().position(|(wanted, _)| meant(wanted))?;
+        let applies = |only_path: &Option<PathBuf>| only_path.is_none() || only_path.as_ref() == path;
+        let first = faults.next_writes.iter().position(|(only_path, _)| applies(only_path))?;
         Some(faults.next_writes.remove(first).1)
     }
 
     /// Panics if there is no such file, since the test that requested it is wrong.
-    fn place(&self, path: &Path, block: u64) -> Place {
+    fn target(&self, path: &Path, block: u64) -> WriteTarget {
         let found = self.storage.borrow().file(&normalize(path));
         let inode = found.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        Place { inode, position: block * BLOCK_SIZE as u64 }
+        WriteTarget { inode, position: block * BLOCK_SIZE as u64 }
     }
 
-    /// Another place for a write, half of the time in its own file.
-    fn draw_place(&self, write: &Write) -> Option<Place> {
+    /// A random wrong location for a write, half of the time in its own file.
+    fn draw_target(&self, write: &Write) -> Option<WriteTarget> {
         let storage = self.storage.borrow();
         let spares = self.options.borrow().faults.spares;
         let mut files: Vec<&Rc<Inode>> = storage
@@ -214,6 +214,6 @@ impl DiskState {
         let block = self.chance.below(inode.length().div_ceil(BLOCK_SIZE as u64));
         let position = block * BLOCK_SIZE as u64;
         let is_elsewhere = !Rc::ptr_eq(inode, &write.inode) || position != write.position;
-        is_elsewhere.then(|| Place { inode: Rc::clone(inode), position })
+        is_elsewhere.then(|| WriteTarget { inode: Rc::clone(inode), position })
     }
 }

@@ -1,4 +1,4 @@
-//! The simulated executor, clocks and mesh; and a small cluster under load that is replayed.
+//! The simulated executor, clocks and mesh, and the replay of a small cluster under load.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -21,7 +21,7 @@ fn new(seed: u64) -> (Simulation, HostId) {
 }
 
 #[test]
-fn the_order_of_tasks_is_the_seeds() {
+fn seed_determines_task_order() {
     let order = |seed| {
         let (simulation, host) = new(seed);
         let order = Rc::new(RefCell::new(Vec::new()));
@@ -38,7 +38,7 @@ fn the_order_of_tasks_is_the_seeds() {
 }
 
 #[test]
-fn sleeping_takes_the_time_it_says_on_a_clock_of_its_own() {
+fn sleep_follows_host_clock_drift() {
     let (simulation, host) = new(1);
     simulation.set_clock_drift(host, -100_000);
     let (first, slept) = simulation.block_on(host, |runtime| async move {
@@ -65,7 +65,7 @@ fn wall_clocks_step() {
 }
 
 #[test]
-fn a_paused_host_stands_still_and_then_catches_up() {
+fn paused_host_runs_no_tasks_until_resumed() {
     let (simulation, host) = new(1);
     let ticks = Rc::new(Cell::new(0));
     let count = ticks.clone();
@@ -77,7 +77,7 @@ fn a_paused_host_stands_still_and_then_catches_up() {
                 runtime.sleep(Duration::from_millis(10)).await;
                 count.set(count.get() + 1);
                 let late = runtime.now().since(start) > Duration::from_secs(5);
-                assert!(!late || count.get() < 200, "it sees the time it lost");
+                assert!(!late || count.get() < 200, "the clock must include the pause");
             }
         }
     });
@@ -136,7 +136,7 @@ fn a_host_may_be_crashed_from_inside_itself() {
     simulation.spawn_on(host, move |runtime| async move {
         script.crash(host);
         runtime.sleep(Duration::from_millis(1)).await;
-        unreachable!("it is dead");
+        unreachable!("the host has crashed");
     });
     simulation.run_for(Duration::from_secs(1));
     assert_eq!(simulation.statistics().crashes, 1);
@@ -199,7 +199,7 @@ fn mesh_messages_keep_each_senders_order_and_queues_are_bounded() {
 }
 
 #[test]
-fn a_message_for_a_core_that_has_ended_comes_back() {
+fn send_to_ended_core_fails() {
     let (simulation, host) = new(1);
     let refused = Rc::new(Cell::new(false));
     let seen = refused.clone();
@@ -218,7 +218,7 @@ fn a_message_for_a_core_that_has_ended_comes_back() {
 
 #[test]
 #[should_panic(expected = "livelock")]
-fn spinning_without_time_is_a_livelock() {
+fn busy_loop_with_zero_poll_time_is_a_livelock() {
     let options = SimulationOptions { poll_time: Latency::ZERO, ..SimulationOptions::default() };
     let simulation = Simulation::new(1, options);
     let host = simulation.add_host("node1");
@@ -230,7 +230,7 @@ fn spinning_without_time_is_a_livelock() {
 }
 
 #[test]
-fn spinning_with_time_does_not_freeze_the_others() {
+fn busy_loop_does_not_starve_other_tasks() {
     let (simulation, host) = new(1);
     simulation.spawn_on(host, |runtime| async move {
         loop {
@@ -330,7 +330,7 @@ fn a_seed_replays_its_run_and_others_differ() {
 }
 
 #[test]
-fn a_world_that_ends_leaves_nothing_behind() {
+fn dropping_simulation_frees_its_tasks() {
     let held = Rc::new(());
     let (simulation, host) = new(1);
     let (script, inside) = (simulation.clone(), held.clone());
@@ -352,7 +352,7 @@ fn a_minute_of_load_takes_seconds() {
 }
 
 #[test]
-fn a_notification_is_kept_for_a_later_wait_but_only_one() {
+fn notify_stores_one_notification() {
     let (simulation, host) = new(1);
     simulation.block_on(host, |runtime| async move {
         let notify = Notify::new();

@@ -43,7 +43,7 @@ fn survive(directory_changes: Survival, unsynced_sectors: Survival) -> CrashOpti
 }
 
 #[test]
-fn reads_see_writes_and_end_with_the_file() {
+fn reads_return_writes_and_stop_at_end_of_file() {
     let (simulation, host) = new(1);
     simulation.block_on(host, |runtime| async move {
         let file = create(&runtime, options(), 0, 0).await;
@@ -72,7 +72,7 @@ fn misaligned_and_forbidden_writes_are_errors() {
 }
 
 #[test]
-fn what_was_synced_survives_every_crash_and_what_was_not_tears() {
+fn crash_preserves_synced_data_and_tears_unsynced() {
     let (mut torn, mut lost, mut kept) = (0, 0, 0);
     for seed in 0..200 {
         let (simulation, host) = new(seed);
@@ -115,7 +115,7 @@ fn a_durable_write_needs_no_sync() {
 }
 
 #[test]
-fn a_durable_write_can_be_read_back_though_the_file_grew_without_a_sync() {
+fn durable_write_persists_the_length_it_needs() {
     let mut shorter = 0;
     for seed in 0..50 {
         let (simulation, host) = new(seed);
@@ -130,11 +130,11 @@ fn a_durable_write_can_be_read_back_though_the_file_grew_without_a_sync() {
         assert_eq!(content[2 * BLOCK_SIZE..4 * BLOCK_SIZE], vec![9; 2 * BLOCK_SIZE]);
         shorter += u32::from(content.len() < 8 * BLOCK_SIZE);
     }
-    assert!((1..50).contains(&shorter), "nothing holds the rest of the length: {shorter}");
+    assert!((1..50).contains(&shorter), "the length beyond the write is not durable: {shorter}");
 }
 
 #[test]
-fn a_write_in_flight_may_tear_even_if_it_would_have_been_durable() {
+fn durable_write_in_flight_may_tear() {
     let mut torn = 0;
     for seed in 0..100 {
         let (simulation, host) = new(seed);
@@ -156,7 +156,7 @@ fn a_write_in_flight_may_tear_even_if_it_would_have_been_durable() {
 }
 
 #[test]
-fn names_survive_only_a_directory_sync() {
+fn new_file_may_be_lost_without_directory_sync() {
     let (mut lost, mut kept) = (0, 0);
     for seed in 0..100 {
         let (simulation, host) = new(seed);
@@ -182,7 +182,7 @@ fn names_survive_only_a_directory_sync() {
 }
 
 #[test]
-fn a_rename_is_atomic_and_a_removal_can_come_back() {
+fn unsynced_rename_is_atomic_across_crash() {
     for seed in 0..100 {
         let (simulation, host) = new(seed);
         simulation.block_on(host, |runtime| async move {
@@ -281,7 +281,7 @@ fn a_kill_keeps_what_was_written() {
 }
 
 #[test]
-fn a_full_disk_refuses_growth_and_takes_overwrites() {
+fn full_disk_rejects_growth_but_allows_overwrites() {
     let (simulation, host) = new(1);
     simulation.disk(host).set_capacity(Some(4 * BLOCK_SIZE as u64));
     simulation.block_on(host, |runtime| async move {
@@ -290,8 +290,7 @@ fn a_full_disk_refuses_growth_and_takes_overwrites() {
         assert_eq!(write(&file, 3, 2, 1).await.unwrap_err().kind(), ErrorKind::StorageFull);
         write(&file, 0, 3, 2).await.unwrap();
         runtime.remove_file(Path::new(FILE)).await.unwrap();
-        // An open file keeps its space. A removed file that nobody has open, and that no crash can bring back, takes
-        // none.
+        // A removed file frees its space once it is closed and its removal is durable.
         drop(file);
         runtime.sync_directory(Path::new("/data")).await.unwrap();
         assert_eq!(runtime.available_bytes(Path::new("/data")).await.unwrap(), 4 * BLOCK_SIZE as u64);
@@ -299,7 +298,7 @@ fn a_full_disk_refuses_growth_and_takes_overwrites() {
 }
 
 #[test]
-fn errors_come_when_asked_for() {
+fn injected_errors_fail_operations() {
     let (simulation, host) = new(1);
     let disk = simulation.disk(host);
     simulation.block_on(host, |runtime| async move {
@@ -323,7 +322,7 @@ fn errors_come_when_asked_for() {
 }
 
 #[test]
-fn a_failed_sync_is_not_mended_by_the_next() {
+fn retried_sync_may_still_lose_data() {
     let mut lost = 0;
     for seed in 0..100 {
         let (simulation, host) = new(seed);
@@ -335,7 +334,7 @@ fn a_failed_sync_is_not_mended_by_the_next() {
             disk.fail_syncs(1);
             assert!(file.sync_data().await.is_err());
             file.sync_data().await.unwrap();
-            assert_eq!(file.read_at(0, 1).await.unwrap()[0], 2, "the cache goes on showing it");
+            assert_eq!(file.read_at(0, 1).await.unwrap()[0], 2, "reads still return the cached write");
         });
         simulation.crash(host);
         lost += u32::from(simulation.disk(host).read(FILE).unwrap()[0] == 1);
@@ -344,7 +343,7 @@ fn a_failed_sync_is_not_mended_by_the_next() {
 }
 
 #[test]
-fn lying_lost_and_misdirected_writes() {
+fn silent_write_faults_take_effect() {
     let (simulation, host) = new(1);
     let disk = simulation.disk(host);
     disk.set_crash_options(survive(Survival::All, Survival::Nothing));
@@ -364,13 +363,13 @@ fn lying_lost_and_misdirected_writes() {
         disk.lie_about_syncs(false);
     });
     simulation.crash(host);
-    let firsts: Vec<u8> =
+    let first_bytes: Vec<u8> =
         simulation.disk(host).read(FILE).unwrap().chunks(BLOCK_SIZE).map(|block| block[0]).collect();
-    assert_eq!(firsts, [1, 1, 1, 3]);
+    assert_eq!(first_bytes, [1, 1, 1, 3]);
 }
 
 #[test]
-fn rot_and_truncation_outlive_a_crash() {
+fn corruption_and_truncation_survive_crash() {
     let (simulation, host) = new(1);
     simulation.block_on(host, |runtime| async move {
         create(&runtime, options(), 3, 1).await;
@@ -419,7 +418,7 @@ fn dropped_operations_are_counted() {
 }
 
 #[test]
-fn writes_overlap_and_a_sync_covers_what_was_complete_when_it_began() {
+fn sync_covers_completed_concurrent_writes() {
     let (simulation, host) = new(5);
     simulation.block_on(host, |runtime| async move {
         let file = create(&runtime, options(), 64, 1).await;

@@ -1,5 +1,5 @@
-//! The simulated disk's faults, requested one by one and left to the seed: each does what it says, each is counted if
-//! it made a difference, and faults that are off change nothing.
+//! The simulated disk's faults, both requested and random. Each has its documented effect and is counted if it changed
+//! anything. Disabled faults change nothing.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -47,7 +47,7 @@ async fn create(runtime: &SimRuntime, path: &str, options: OpenOptions, blocks: 
 }
 
 /// The first byte of each block of a file.
-fn firsts(simulation: &Simulation, host: HostId, path: &str) -> Vec<u8> {
+fn first_bytes(simulation: &Simulation, host: HostId, path: &str) -> Vec<u8> {
     simulation.disk(host).read(path).unwrap().chunks(BLOCK_SIZE).map(|block| block[0]).collect()
 }
 
@@ -77,13 +77,13 @@ fn a_lost_write_is_acknowledged_and_counted_if_it_mattered() {
         write(&file, 1, 1, 1).await.unwrap();
         write(&file, 2, 1, 9).await.unwrap();
     });
-    assert_eq!(statistics.forgotten_writes, 1, "the second wrote what was there");
+    assert_eq!(statistics.forgotten_writes, 1, "the second lost write changed nothing");
     simulation.crash(host);
-    assert_eq!(firsts(&simulation, host, FILE), [1, 1, 9, 1, 1, 1, 1, 1]);
+    assert_eq!(first_bytes(&simulation, host, FILE), [1, 1, 9, 1, 1, 1, 1, 1]);
 }
 
 #[test]
-fn a_write_lands_in_another_file_and_never_makes_it_longer() {
+fn misdirected_write_does_not_extend_its_target() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let statistics = run(&simulation, host, move |_, file| async move {
@@ -92,12 +92,12 @@ fn a_write_lands_in_another_file_and_never_makes_it_longer() {
     });
     assert_eq!(statistics.misdirected_writes, 1);
     simulation.crash(host);
-    assert_eq!(firsts(&simulation, host, FILE), [1; 8]);
-    assert_eq!(firsts(&simulation, host, OTHER), [2, 2, 2, 2, 2, 2, 9, 9]);
+    assert_eq!(first_bytes(&simulation, host, FILE), [1; 8]);
+    assert_eq!(first_bytes(&simulation, host, OTHER), [2, 2, 2, 2, 2, 2, 9, 9]);
 }
 
 #[test]
-fn a_repeated_write_undoes_what_came_after_it() {
+fn duplicated_write_overwrites_newer_data() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let statistics = run(&simulation, host, move |_, file| async move {
@@ -106,16 +106,16 @@ fn a_repeated_write_undoes_what_came_after_it() {
         write(&file, 0, 2, 9).await.unwrap();
         write(&file, 1, 1, 8).await.unwrap();
     });
-    assert_eq!(statistics.duplicated_writes, 1, "the late one is yet to come");
-    assert_eq!(firsts(&simulation, host, FILE)[..3], [9, 8, 1]);
-    assert_eq!(firsts(&simulation, host, OTHER)[..3], [2, 8, 2]);
+    assert_eq!(statistics.duplicated_writes, 1, "the delayed duplicate is still pending");
+    assert_eq!(first_bytes(&simulation, host, FILE)[..3], [9, 8, 1]);
+    assert_eq!(first_bytes(&simulation, host, OTHER)[..3], [2, 8, 2]);
     simulation.run_for(Duration::from_secs(6));
-    assert_eq!(firsts(&simulation, host, FILE)[..3], [9, 9, 1]);
+    assert_eq!(first_bytes(&simulation, host, FILE)[..3], [9, 9, 1]);
     assert_eq!(simulation.statistics().duplicated_writes, 2);
 }
 
 #[test]
-fn damage_at_rest_hits_cache_and_platter_and_makes_nothing_durable() {
+fn corruption_affects_cache_and_medium_without_flushing() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let touched = disk.clone();
@@ -132,13 +132,13 @@ fn damage_at_rest_hits_cache_and_platter_and_makes_nothing_durable() {
         assert_eq!(file.read_at(3 * BLOCK, 3).await.unwrap()[..], [1, 0, 1]);
     });
     let durable = disk.read_durable(FILE).unwrap();
-    assert_eq!(durable[16..19], [1, 0xfe, 1], "the unflushed write is still that");
+    assert_eq!(durable[16..19], [1, 0xfe, 1], "the unflushed write must not become durable");
     assert_eq!(durable[2 * BLOCK_SIZE..][..2], [0, 0]);
     let statistics = simulation.statistics();
     let counted = (statistics.flipped_bits, statistics.zeroed_blocks, statistics.misplaced_blocks);
     assert_eq!(counted, (2, 1, 1));
     disk.zero_block(FILE, 2);
-    assert_eq!(simulation.statistics().zeroed_blocks, 1, "it was zeros already");
+    assert_eq!(simulation.statistics().zeroed_blocks, 1, "the block was already zero");
     disk.truncate(FILE, BLOCK);
     disk.remove(FILE);
     let statistics = simulation.statistics();
@@ -146,7 +146,7 @@ fn damage_at_rest_hits_cache_and_platter_and_makes_nothing_durable() {
 }
 
 #[test]
-fn reads_of_a_range_fail_once_until_written_or_for_ever() {
+fn read_faults_last_as_configured() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let statistics = run(&simulation, host, move |runtime, file| async move {
@@ -157,7 +157,10 @@ fn reads_of_a_range_fail_once_until_written_or_for_ever() {
         disk.fail_reads_of(FILE, 0..1, ReadFault::Once);
         disk.fail_reads_of(FILE, BLOCK..2 * BLOCK, ReadFault::UntilWritten);
         disk.fail_reads_of(FILE, 2 * BLOCK..4 * BLOCK, ReadFault::Forever);
-        assert!(runtime.read_small_file(Path::new(FILE), 1 << 20).await.is_err(), "it reads all of it");
+        assert!(
+            runtime.read_small_file(Path::new(FILE), 1 << 20).await.is_err(),
+            "the read covers the bad blocks"
+        );
         assert!(!fails(0).await && fails(1).await && fails(2).await && fails(3).await && !fails(4).await);
         write(&file, 1, 2, 7).await.unwrap();
         assert!(!fails(1).await && fails(2).await);
@@ -174,7 +177,7 @@ fn reads_of_a_range_fail_once_until_written_or_for_ever() {
 }
 
 #[test]
-fn what_a_failed_flush_covered_is_kept_forgotten_or_reverted() {
+fn failed_flush_keeps_loses_or_reverts_data() {
     let cases = [
         (AfterFailedSync::Kept, 9, 9),
         (AfterFailedSync::Forgotten, 9, 1),
@@ -192,15 +195,15 @@ fn what_a_failed_flush_covered_is_kept_forgotten_or_reverted() {
             assert_eq!(file.read_at(0, 1).await.unwrap()[0], seen, "{after:?}");
             file.sync_data().await.unwrap();
         });
-        let platter = simulation.disk(host).read_durable(FILE).unwrap();
-        assert_eq!(platter[0], durable, "{after:?}");
+        let durable_content = simulation.disk(host).read_durable(FILE).unwrap();
+        assert_eq!(durable_content[0], durable, "{after:?}");
         assert_eq!(simulation.statistics().failed_syncs, 1);
         assert_eq!(simulation.disk(host).used_bytes(), 2 * BLOCK);
     }
 }
 
 #[test]
-fn a_full_disk_takes_no_new_file_and_says_what_is_left() {
+fn full_disk_rejects_new_files_and_reports_free_space() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let statistics = run(&simulation, host, move |runtime, file| async move {
@@ -251,7 +254,7 @@ fn a_slow_disk_is_slower_by_its_factor_and_a_hang_ends() {
 }
 
 #[test]
-fn names_of_a_read_only_directory_do_not_change_and_its_files_do() {
+fn read_only_directory_allows_only_writes_to_existing_files() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     let statistics = run(&simulation, host, move |runtime, file| async move {
@@ -273,7 +276,7 @@ fn names_of_a_read_only_directory_do_not_change_and_its_files_do() {
 }
 
 #[test]
-fn a_read_only_file_system_refuses_every_change_until_the_power_goes() {
+fn read_only_file_system_rejects_changes_until_crash() {
     let (simulation, host) = healthy(1);
     let disk = simulation.disk(host);
     run(&simulation, host, move |runtime, file| async move {
@@ -310,7 +313,7 @@ fn a_killed_process_keeps_its_lock_until_its_writes_have_landed() {
         let attempt = |runtime: SimRuntime| async move { runtime.lock_directory(Path::new("/data")).await };
         simulation.block_on(host, attempt)
     };
-    assert!(lock().is_ok(), "what it had asked of the disk has ended");
+    assert!(lock().is_ok(), "the dead process has no operations in flight");
     simulation.kill(host);
 
     for seed in 0..20 {
@@ -330,11 +333,11 @@ fn a_killed_process_keeps_its_lock_until_its_writes_have_landed() {
         let attempt = |runtime: SimRuntime| async move { runtime.lock_directory(Path::new("/data")).await };
         let outcome = simulation.block_on(host, attempt);
         assert_eq!(outcome.unwrap_err().kind(), ErrorKind::WouldBlock, "its write is in flight");
-        assert!(!firsts(&simulation, host, FILE).contains(&9));
+        assert!(!first_bytes(&simulation, host, FILE).contains(&9));
         simulation.run_for(Duration::from_secs(3));
         simulation.block_on(host, attempt).unwrap();
-        let content = firsts(&simulation, host, FILE);
-        assert!(content == [9; 8] || content == [1; 8], "landed whole or dropped whole");
+        let content = first_bytes(&simulation, host, FILE);
+        assert!(content == [9; 8] || content == [1; 8], "the write is applied completely or not at all");
     }
 }
 
@@ -364,14 +367,14 @@ fn by_chance(faults: &DiskFaultOptions, counter: impl Fn(&Statistics) -> u64) ->
     (0..3)
         .map(|number| {
             let (statistics, trace) = seed(number);
-            assert_eq!((statistics, trace), seed(number), "the same seed, the same run");
+            assert_eq!((statistics, trace), seed(number), "a seed must replay its run");
             counter(&statistics)
         })
         .sum()
 }
 
 #[test]
-fn each_fault_comes_by_chance_about_as_often_as_it_should() {
+fn random_faults_match_their_probability() {
     let none = DiskFaultOptions::default;
     let rare = |faults: DiskFaultOptions, counter: &dyn Fn(&Statistics) -> u64| by_chance(&faults, counter);
     // Three seeds make 1,200 writes, 1,200 reads, 1,200 flushes and 4,800 operations.
@@ -388,12 +391,12 @@ fn each_fault_comes_by_chance_about_as_often_as_it_should() {
         rare(DiskFaultOptions { misplaced_block: 0.025, ..none() }, &|counts| counts.misplaced_blocks),
     ];
     for (number, count) in counts.into_iter().enumerate() {
-        assert!((40..240).contains(&count), "fault {number} came {count} times: {counts:?}");
+        assert!((40..240).contains(&count), "fault {number} occurred {count} times: {counts:?}");
     }
 }
 
 #[test]
-fn some_faults_come_once_and_for_all() {
+fn random_hangs_and_permanent_faults_occur() {
     let none = DiskFaultOptions::default;
     let hang_time = Latency::millis(1_000, 2_000);
     assert!(by_chance(&DiskFaultOptions { hang: 0.01, hang_time, ..none() }, |counts| counts.hangs) > 20);
@@ -427,12 +430,12 @@ fn spared_files_are_not_hit() {
         work(runtime, file).await;
     });
     let expected: Vec<u8> = (392..400_u64).map(|round| 3 + (round % 200) as u8).collect();
-    assert_eq!(firsts(&simulation, host, FILE), expected);
+    assert_eq!(first_bytes(&simulation, host, FILE), expected);
     assert_ne!(disk.read(OTHER).unwrap(), vec![2; 8 * BLOCK_SIZE]);
 }
 
 #[test]
-fn damage_somewhere_says_where() {
+fn random_corruption_reports_its_file() {
     for seed in 0..20 {
         for damage in Damage::ALL {
             let (simulation, host) = healthy(seed);
@@ -441,7 +444,7 @@ fn damage_somewhere_says_where() {
             let before = [FILE, OTHER].map(|path| disk.read(path));
             let damaged = disk.damage_at_random(damage);
             let after = [FILE, OTHER].map(|path| disk.read(path));
-            // If a block gets the content of an equal one, it is not damaged.
+            // Replacing a block with an identical one is not corruption.
             assert_eq!(damaged.is_some(), before != after, "{damage:?}");
             let Some(damaged) = damaged else { continue };
             assert_eq!(damaged.damage, damage);
@@ -450,11 +453,11 @@ fn damage_somewhere_says_where() {
         }
     }
     let (simulation, host) = healthy(1);
-    assert_eq!(simulation.disk(host).damage_at_random(Damage::FlippedBit), None, "there is nothing");
+    assert_eq!(simulation.disk(host).damage_at_random(Damage::FlippedBit), None, "the disk has no files");
 }
 
 #[test]
-fn faults_that_are_off_change_nothing() {
+fn random_faults_do_not_change_scheduling() {
     let trace = |touch: bool| {
         let (simulation, host) = healthy(9);
         if touch {
@@ -473,5 +476,5 @@ fn faults_that_are_off_change_nothing() {
         assert_eq!(seen.get(), 1);
         (simulation.now(), simulation.trace_hash())
     };
-    assert_eq!(trace(false), trace(true), "what is drawn for faults is drawn aside");
+    assert_eq!(trace(false), trace(true), "faults must use a separate generator");
 }

@@ -1,4 +1,4 @@
-//! The simulated world: hosts, disks and networks with their faults; and the same seed replays the same run.
+//! Tests of the simulator: hosts, disks and networks with their faults, and deterministic replay.
 
 mod cluster;
 mod disk;

@@ -1,4 +1,4 @@
-//! The simulated network: streams that arrive in pieces, cut links, resets, listeners.
+//! The simulated network: short reads and writes, partitions, resets and listeners.
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
@@ -51,7 +51,7 @@ async fn exchange(stream: &mut SimStream, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 #[test]
-fn bytes_arrive_whole_in_order_and_in_pieces() {
+fn stream_preserves_bytes_across_short_reads_and_writes() {
     for seed in 0..10 {
         let (simulation, server, client) = new(seed);
         boot_echo(&simulation, server);
@@ -96,7 +96,7 @@ fn a_full_window_blocks_the_writer() {
 }
 
 #[test]
-fn connecting_fails_as_it_should() {
+fn connect_errors_match_their_cause() {
     let (simulation, server, client) = new(1);
     simulation.boot(server, 1, |runtime, _: NoMesh| async move {
         runtime.sleep(Duration::from_secs(1000)).await;
@@ -123,7 +123,7 @@ fn connecting_fails_as_it_should() {
 }
 
 #[test]
-fn one_address_one_process() {
+fn listening_address_is_exclusive_to_its_process() {
     let (simulation, server, client) = new(1);
     let accepted = Rc::new(RefCell::new(vec![0; 3]));
     let counts = accepted.clone();
@@ -181,7 +181,7 @@ fn cores_that_ask_for_any_port_share_one() {
 }
 
 #[test]
-fn a_partition_holds_bytes_and_lets_them_go_when_healed() {
+fn partition_delays_bytes_until_healed() {
     let (simulation, server, client) = new(3);
     boot_echo(&simulation, server);
     let network = simulation.network();
@@ -200,7 +200,7 @@ fn a_partition_holds_bytes_and_lets_them_go_when_healed() {
 }
 
 #[test]
-fn a_long_partition_breaks_the_end_that_sent_and_hangs_the_other() {
+fn long_partition_times_out_only_the_sender() {
     let (simulation, server, client) = new(3);
     let network = simulation.network();
     let outcome = Rc::new(RefCell::new(None));
@@ -226,35 +226,35 @@ fn a_long_partition_breaks_the_end_that_sent_and_hangs_the_other() {
     });
     assert_eq!(simulation.statistics().breaks, 1);
     simulation.run_for(Duration::from_secs(600));
-    assert_eq!(*outcome.borrow(), None, "nobody has told the server");
+    assert_eq!(*outcome.borrow(), None, "the server must not notice the break");
 }
 
 #[test]
 fn a_one_way_partition_lets_the_other_way_through() {
     let (simulation, server, client) = new(4);
     let network = simulation.network();
-    let heard = Rc::new(Cell::new(false));
-    let server_heard = heard.clone();
+    let received = Rc::new(Cell::new(false));
+    let server_received = received.clone();
     simulation.boot(server, 1, move |runtime, _: NoMesh| {
-        let heard = server_heard.clone();
+        let received = server_received.clone();
         async move {
             let listener = runtime.listen("0.0.0.0:80".parse().unwrap()).await.unwrap();
             let mut stream = listener.accept().await.unwrap();
             let mut bytes = [0; 5];
             stream.read_exact(&mut bytes).await.unwrap();
-            heard.set(true);
+            received.set(true);
             stream.write_all(b"reply").await.unwrap();
             runtime.sleep(Duration::from_secs(100)).await;
         }
     });
     simulation.run_for(Duration::from_millis(1));
-    let saw_heard = heard.clone();
+    let saw_received = received.clone();
     simulation.block_on(client, move |runtime| async move {
         let mut stream = runtime.connect("server:80", LIMIT).await.unwrap();
         network.partition_one_way(server, client);
         stream.write_all(b"hello").await.unwrap();
         assert!(timeout(&runtime, Duration::from_secs(2), stream.read(&mut [0; 5])).await.is_err());
-        assert!(saw_heard.get());
+        assert!(saw_received.get());
         network.heal(server, client);
         let mut bytes = [0; 5];
         stream.read_exact(&mut bytes).await.unwrap();
@@ -304,7 +304,7 @@ fn resets_cut_frames_in_the_middle() {
 }
 
 #[test]
-fn a_test_can_reset_what_it_likes() {
+fn reset_connections_resets_both_ends() {
     let (simulation, server, client) = new(1);
     boot_echo(&simulation, server);
     let network = simulation.network();
@@ -349,7 +349,7 @@ fn a_crash_of_the_peer_is_a_reset_or_silence() {
 }
 
 #[test]
-fn a_kill_closes_what_was_open() {
+fn kill_closes_connections() {
     let (simulation, server, client) = new(2);
     boot_echo(&simulation, server);
     let script = simulation.clone();
@@ -396,7 +396,7 @@ fn a_stream_moves_between_cores() {
 }
 
 #[test]
-fn a_dropped_listener_and_unread_bytes_reset() {
+fn close_with_unread_bytes_resets_and_closed_port_refuses() {
     let (simulation, server, client) = new(2);
     simulation.boot(server, 1, |runtime, _: NoMesh| async move {
         let listener = runtime.listen("0.0.0.0:80".parse().unwrap()).await.unwrap();

@@ -1,5 +1,5 @@
-//! What can happen to a file although nobody writes to it: bytes change, blocks become unreadable, ends and names
-//! disappear. It affects the cache and the platter alike, and does not change which data is durable.
+//! Corruption of files at rest: changed bytes, unreadable blocks, truncation and deletion. It affects the cache and the
+//! medium alike.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use super::{BLOCK_SIZE, Change, Entry, Inode, Storage};
 pub enum ReadFault {
     /// Only the next read fails.
     Once,
-    /// Reads fail until the block is written, when the device replaces it with another one.
+    /// Reads fail until the block is written, when the device remaps it.
     UntilWritten,
     /// Reads always fail.
     Forever,
@@ -36,9 +36,8 @@ impl Inode {
         self.sync(mark);
     }
 
-    /// Changes the file's bytes from `offset` on everywhere: in the cache, on the platter, and in writes on their
-    /// way. `change` gets a byte and its place in the range. Returns whether any byte that can be read now has
-    /// changed.
+    /// Changes the file's bytes from `offset` on everywhere: in the cache, on the medium, and in unflushed writes.
+    /// `change` gets each byte and its index in the range. Returns whether any readable byte has changed.
     pub(crate) fn patch(&self, offset: u64, length: usize, change: impl Fn(usize, u8) -> u8) -> bool {
         let mut content = self.content.borrow_mut();
         let content = &mut *content;
@@ -70,7 +69,7 @@ impl Inode {
         changed
     }
 
-    /// Cuts or extends the file, durably.
+    /// Truncates or extends the file, durably.
     pub(crate) fn truncate(&self, length: u64) {
         let mut content = self.content.borrow_mut();
         let content = &mut *content;
