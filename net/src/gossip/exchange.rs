@@ -1,5 +1,5 @@
-//! Finding other nodes and telling them everything: seeds, full exchanges page by page, and another look at nodes
-//! that are gone.
+//! Discovery and anti-entropy: contacts seeds, retries dead nodes, and exchanges the full member table page by page.
+//! Also dispatches incoming messages to their handlers.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use krita_runtime::Instant;
 use super::member::{NodeUuid, Record, State};
 use super::message::{Body, Destination, Page};
 use super::news::Via;
-use super::probing::answer_to;
+use super::probing::reply_to;
 use super::wire::RECORDS_MAX;
 use super::{Event, Gossip};
 
@@ -22,17 +22,17 @@ const SEEDS_AT_ONCE: usize = 16;
 #[derive(Clone, Debug)]
 pub(super) struct Exchange {
     with: NodeUuid,
-    /// The sequence number of the present page.
+    /// The sequence number of the request in flight.
     sequence: u64,
-    /// The next page wanted of the other node's records.
+    /// The next page to request from the peer; `None` once all have arrived.
     wanted: Option<Page>,
-    /// The present page of this node's own records.
-    told: Option<Page>,
-    /// The page after the present one.
-    told_next: Option<Page>,
+    /// The page of this node's own records that is being sent; `None` once all are sent.
+    sending: Option<Page>,
+    /// The page that follows `sending`.
+    sending_next: Option<Page>,
     deadline: Instant,
     tries: u32,
-    /// Whether it has found nodes that were not known.
+    /// Whether this exchange has discovered new nodes.
     found: bool,
 }
 
@@ -47,61 +47,61 @@ impl Exchange {
 }
 
 impl Gossip {
-    /// Does what a message asks for, and answers it. Records of `first` are included in the answer.
-    pub(super) fn act_on(&mut self, sender: &Record, body: Body, first: &[NodeUuid]) {
+    /// Handles a message's body. The response includes the records of the nodes in `corrections`.
+    pub(super) fn handle_body(&mut self, sender: &Record, body: Body, corrections: &[NodeUuid]) {
         match body {
-            Body::Ping { sequence, target } => self.on_ping(sender, sequence, target, first),
+            Body::Ping { sequence, target } => self.on_ping(sender, sequence, target, corrections),
             Body::Doubt { sequence, subject, incarnation } => {
-                self.on_doubt(sender, sequence, subject, incarnation, first);
+                self.on_doubt(sender, sequence, subject, incarnation, corrections);
             }
             Body::Exchange { sequence, records, wanted } => {
                 self.learn_page(&records);
                 if let Some(page) = wanted {
                     let (records, next) = self.page(page);
                     let next = next.and_then(|page| page.after);
-                    self.send(answer_to(sender), Body::ExchangeReply { sequence, records, next }, first);
+                    self.send(reply_to(sender), Body::ExchangeReply { sequence, records, next }, corrections);
                 } else {
                     let body = Body::ExchangeReply { sequence, records: Vec::new(), next: None };
-                    self.send(answer_to(sender), body, first);
+                    self.send(reply_to(sender), body, corrections);
                 }
             }
-            Body::News => self.set_right(sender, first),
+            Body::News => self.send_corrections(sender, corrections),
             Body::Ack { sequence, on_behalf_of } => {
                 self.on_ack(sender, sequence, on_behalf_of);
-                self.set_right(sender, first);
+                self.send_corrections(sender, corrections);
             }
             Body::PingFor { sequence, target, address } => {
                 self.on_ping_for(sender, sequence, target, address);
-                self.set_right(sender, first);
+                self.send_corrections(sender, corrections);
             }
             Body::Nack { sequence } => {
                 self.on_nack(sender, sequence);
-                self.set_right(sender, first);
+                self.send_corrections(sender, corrections);
             }
             Body::NotHere { sequence } => {
                 self.on_not_here(sender, sequence);
-                self.set_right(sender, first);
+                self.send_corrections(sender, corrections);
             }
             Body::ExchangeReply { sequence, records, next } => {
                 self.on_exchange_reply(sender, sequence, &records, next);
-                self.set_right(sender, first);
+                self.send_corrections(sender, corrections);
             }
             Body::DoubtReply { sequence, subject, incarnation, concurs } => {
                 self.on_doubt_reply(sender, sequence, subject, incarnation, concurs);
-                self.set_right(sender, first);
+                self.send_corrections(sender, corrections);
             }
         }
     }
 
-    /// Corrects a sender that would get no answer otherwise: at most one message for each of its own.
-    fn set_right(&mut self, sender: &Record, first: &[NodeUuid]) {
+    /// Sends corrections to a sender whose message gets no other response: at most one message per message received.
+    fn send_corrections(&mut self, sender: &Record, corrections: &[NodeUuid]) {
         let accused = self.table.get(sender.uuid).is_some_and(|member| member.state != sender.state);
-        if accused || !first.is_empty() {
-            self.send(answer_to(sender), Body::News, first);
+        if accused || !corrections.is_empty() {
+            self.send(reply_to(sender), Body::News, corrections);
         }
     }
 
-    /// Tries seeds where nobody answers, and nodes that are thought dead.
+    /// Drops expired members, and retries seeds and dead nodes.
     pub(super) fn tick_reconnect(&mut self) {
         if self.now < self.next_reconnect {
             return;
@@ -112,7 +112,7 @@ impl Gossip {
         for uuid in self.table.forget(self.now, &self.options) {
             self.news.remove(uuid);
             self.vitals_news.remove(uuid);
-            self.note(Event::Forgotten { uuid });
+            self.push_event(Event::Forgotten { uuid });
         }
         if self.own.state != State::Alive {
             return;
@@ -121,18 +121,18 @@ impl Gossip {
             for _ in 0..self.seeds.len().min(SEEDS_AT_ONCE) {
                 let address = self.seeds[self.next_seed % self.seeds.len()].clone();
                 self.next_seed = self.next_seed.wrapping_add(1);
-                self.look_at(address);
+                self.ping_address(address);
             }
         }
         let lost = self.lost_address();
         if let Some(address) = lost {
-            self.look_at(address);
+            self.ping_address(address);
         }
     }
 
-    /// A random address at which there should be a node but none is known.
+    /// A random address of a dead node or a seed, at which no live member is known.
     fn lost_address(&mut self) -> Option<String> {
-        let there = |address: &str| {
+        let has_member = |address: &str| {
             self.table.iter().any(|member| !member.state.is_gone() && member.profile.address == address)
         };
         let dead = self.table.iter().filter(|member| member.state == State::Dead);
@@ -140,22 +140,21 @@ impl Gossip {
         let own = &self.own.profile.address;
         let seeds = if self.table.nodes() > 1 { &self.seeds[..] } else { &[] };
         let mut lost: Vec<&String> =
-            dead.chain(seeds).filter(|address| *address != own && !there(address)).collect();
+            dead.chain(seeds).filter(|address| *address != own && !has_member(address)).collect();
         self.random.choose(&mut lost, 1);
         lost.pop().cloned()
     }
 
     /// Pings whichever node has this address.
-    fn look_at(&mut self, address: String) {
+    fn ping_address(&mut self, address: String) {
         let sequence = self.next_sequence();
         self.send(Destination { address, node: None }, Body::Ping { sequence, target: None }, &[]);
     }
 
-    /// Plans an exchange, after contact with a node that was unknown or gone: it may know others that are not known
-    /// here.
+    /// Starts an exchange with a node that was unknown or gone, because it may know more members.
     pub(super) fn exchange_soon_with(&mut self, uuid: NodeUuid) {
         if self.own.state == State::Alive && self.exchange.is_none() {
-            // The very first contact need not wait; later ones must not follow each other too closely.
+            // The first exchange starts immediately; later ones are rate-limited.
             let pause = self.options.join_interval;
             if self.exchange_ended.is_none_or(|ended| self.now.since(ended) >= pause) {
                 self.begin_exchange(uuid);
@@ -193,8 +192,8 @@ impl Gossip {
             with,
             sequence: 0,
             wanted: all,
-            told: all,
-            told_next: None,
+            sending: all,
+            sending_next: None,
             deadline: self.now,
             tries: 0,
             found: false,
@@ -202,16 +201,16 @@ impl Gossip {
         self.send_page();
     }
 
-    /// Sends the present page, for the first time or again.
+    /// Sends the current page, for the first time or again.
     fn send_page(&mut self) {
         let sequence = self.next_sequence();
         let Some(exchange) = &self.exchange else { return };
         let (with, wanted) = (exchange.with, exchange.wanted);
-        let (records, told_next) = exchange.told.map_or((Vec::new(), None), |page| self.page(page));
-        let deadline = self.now + self.health.stretch(self.options.exchange_timeout);
+        let (records, sending_next) = exchange.sending.map_or((Vec::new(), None), |page| self.page(page));
+        let deadline = self.now + self.health.scale(self.options.exchange_timeout);
         if let Some(exchange) = &mut self.exchange {
             exchange.sequence = sequence;
-            exchange.told_next = told_next;
+            exchange.sending_next = sending_next;
             exchange.deadline = deadline;
         }
         self.send_to(with, Body::Exchange { sequence, records, wanted }, &[]);
@@ -224,19 +223,19 @@ impl Gossip {
         records: &[Record],
         next: Option<NodeUuid>,
     ) {
-        let of_this = |it: &Exchange| it.sequence == sequence && it.with == sender.uuid;
-        if !self.exchange.as_ref().is_some_and(of_this) {
+        let is_current = |it: &Exchange| it.sequence == sequence && it.with == sender.uuid;
+        if !self.exchange.as_ref().is_some_and(is_current) {
             return;
         }
         let found = self.learn_page(records);
         let Some(exchange) = &mut self.exchange else { return };
         exchange.found |= found;
         exchange.tries = 0;
-        exchange.told = exchange.told_next;
-        // Pages must only go forward, or this might never end.
+        exchange.sending = exchange.sending_next;
+        // The cursor must advance, or a faulty peer could make the exchange endless.
         let forward = next.filter(|next| exchange.wanted.is_some_and(|page| page.after < Some(*next)));
         exchange.wanted = forward.map(|next| Page { after: Some(next) });
-        if exchange.wanted.is_some() || exchange.told.is_some() {
+        if exchange.wanted.is_some() || exchange.sending.is_some() {
             self.send_page();
         } else {
             let found = exchange.found;
@@ -253,10 +252,10 @@ impl Gossip {
         } else {
             self.options.exchange_interval_for(self.table.nodes())
         };
-        self.next_exchange = self.after_about(interval);
+        self.next_exchange = self.after_jittered(interval);
     }
 
-    /// Learns the records of a page. Returns true if they show nodes that were not known to be there.
+    /// Merges the records of a page. Returns true if the number of live members has grown.
     fn learn_page(&mut self, records: &[Record]) -> bool {
         let before = self.table.nodes();
         for record in records {
@@ -268,15 +267,15 @@ impl Gossip {
     /// A page of all records, and where the next one starts.
     fn page(&self, page: Page) -> (Vec<Record>, Option<Page>) {
         let mut records: Vec<Record> = Vec::new();
-        let mut room = self.options.exchange_bytes_max;
-        for member in self.table.behind(page.after) {
+        let mut bytes_left = self.options.exchange_bytes_max;
+        for member in self.table.after(page.after) {
             let Some(record) = self.record_of(member.uuid) else { continue };
             let bytes = record.bytes_max();
-            if (bytes > room && !records.is_empty()) || records.len() >= RECORDS_MAX {
+            if (bytes > bytes_left && !records.is_empty()) || records.len() >= RECORDS_MAX {
                 let last = records.last().map(|record| record.uuid);
                 return (records, Some(Page { after: last }));
             }
-            room = room.saturating_sub(bytes);
+            bytes_left = bytes_left.saturating_sub(bytes);
             records.push(record);
         }
         (records, None)

@@ -1,12 +1,12 @@
-//! How well this node itself is doing, as far as it can tell from the others (Lifeguard's local health multiplier).
+//! Lifeguard's local health multiplier: this node's estimate of its own slowness.
 //!
-//! A slow node receives answers late and thinks that everybody else is dead. But some things should always arrive in
-//! time: the answers of helpers, and its own ticks. If they do not, the fault is its own, and it asks more slowly and
-//! waits longer.
+//! A slow node processes responses late, and would conclude that all other nodes are dead. But some events should
+//! always be on time: the responses of helpers, and its own ticks. If they are not, the node assumes that it is at
+//! fault, so it probes less often and waits longer.
 
 use std::time::Duration;
 
-/// 0 means well. Each point adds the full length of this node's time limits once more.
+/// A score of 0 is healthy. This node's timeouts are multiplied by 1 + the score.
 #[derive(Clone, Debug)]
 pub(super) struct LocalHealth {
     score: u32,
@@ -22,15 +22,15 @@ impl LocalHealth {
         self.score
     }
 
-    pub(super) fn better(&mut self) {
+    pub(super) fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
-    pub(super) fn worse(&mut self, by: u32) {
+    pub(super) fn degrade(&mut self, by: u32) {
         self.score = self.score.saturating_add(by).min(self.max);
     }
 
-    pub(super) fn stretch(&self, time: Duration) -> Duration {
+    pub(super) fn scale(&self, time: Duration) -> Duration {
         time * (self.score + 1)
     }
 }

@@ -1,8 +1,8 @@
-//! What is known of a node, and which of two records counts.
+//! Member records, and how they are merged.
 //!
-//! A [`Record`] is sent between nodes; a [`Member`] is what a node keeps. Of two records of one node, the one with
-//! the higher incarnation counts, and within one incarnation the one with the higher [`State`]. This is the join of a
-//! lattice, so it does not matter in which order or how often records arrive.
+//! A [`Record`] is sent between nodes; a [`Member`] is what a node stores. Of two records of one node, the one with the
+//! higher incarnation wins, and within one incarnation the one with the higher [`State`]. This is the join of a
+//! lattice, so the order and the number of arrivals do not matter.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use krita_runtime::Instant;
 
-/// 16 random bytes that identify one data directory for ever.
+/// 16 random bytes that permanently identify one data directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeUuid(pub [u8; 16]);
 
@@ -26,11 +26,11 @@ impl fmt::Display for NodeUuid {
     }
 }
 
-/// 16 random bytes that identify one cluster for ever.
+/// 16 random bytes that permanently identify one cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClusterId(pub [u8; 16]);
 
-/// What a node says about itself, and does not change within one incarnation.
+/// A node's description of itself. It is constant within one incarnation.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Profile {
     /// Its name. At most [`NAME_BYTES_MAX`].
@@ -43,7 +43,7 @@ pub struct Profile {
     pub zone: String,
     /// How much it can hold, relative to other nodes.
     pub capacity: u64,
-    /// For people to read. At most [`NAME_BYTES_MAX`].
+    /// The release that it runs, for display. At most [`NAME_BYTES_MAX`].
     pub software_version: String,
     /// The highest feature version that it understands.
     pub feature_version: u32,
@@ -58,7 +58,7 @@ pub const NAME_BYTES_MAX: usize = 255;
 pub const ADDRESS_BYTES_MAX: usize = 300;
 
 impl Profile {
-    /// Whether it can be sent.
+    /// Checks that the fields are within the limits of the wire format.
     pub fn check(&self) -> Result<(), &'static str> {
         let names = [&self.node_id, &self.zone, &self.software_version];
         if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
@@ -71,10 +71,10 @@ impl Profile {
     }
 }
 
-/// How a node judges its own health.
+/// A node's own assessment of its health.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub enum Health {
-    /// All is well.
+    /// It is healthy.
     #[default]
     Well,
     /// It works, but something needs attention.
@@ -83,14 +83,14 @@ pub enum Health {
     Failing,
 }
 
-/// What changes all the time. These are hints; nothing depends on them.
+/// A node's frequently changing metrics. They are only hints; correctness does not depend on them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Vitals {
     /// How busy it is, in thousandths of its capacity; may exceed 1000.
     pub load_per_mille: u32,
     /// How many bytes its logs hold.
     pub stored_bytes: u64,
-    /// How it judges its own health.
+    /// Its own assessment of its health.
     pub health: Health,
     /// The epoch of the shard map that it follows.
     pub shard_map_epoch: u64,
@@ -98,7 +98,7 @@ pub struct Vitals {
     pub settings_epoch: u64,
 }
 
-/// Vitals with their age: of two, the one with the higher (incarnation, sequence) counts.
+/// Versioned vitals: the higher (incarnation, sequence) wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct StampedVitals {
     /// The node's incarnation when it published them.
@@ -109,33 +109,33 @@ pub struct StampedVitals {
     pub vitals: Vitals,
 }
 
-/// The state of a node in the eyes of the cluster. The order is that of [`Record`]s within one incarnation.
+/// A node's state according to gossip. Within one incarnation, a later variant overrides an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum State {
-    /// It answers, as far as anybody knows.
+    /// It is believed to be running.
     Alive,
-    /// Somebody could not reach it. It has time to contradict.
+    /// A probe of it has failed. It has time to refute the suspicion.
     Suspect,
-    /// It did not contradict in time.
+    /// It did not refute a suspicion in time.
     Dead,
-    /// It said itself that it is leaving.
+    /// It announced that it is leaving.
     Left,
 }
 
 impl State {
-    /// Whether it is dead or left, so that nobody probes it any more.
+    /// Whether it is dead or has left, and so is no longer probed.
     pub const fn is_gone(self) -> bool {
         matches!(self, Self::Dead | Self::Left)
     }
 }
 
-/// The highest incarnation that a peer may claim, so that a node can always go above it.
+/// The highest incarnation that a peer may claim, so that raising it cannot overflow.
 pub const INCARNATION_MAX: u64 = 1 << 62;
 
-/// Most accusers in a record.
+/// Maximum number of accusers in a record.
 pub const ACCUSERS_MAX: usize = 8;
 
-/// What nodes tell each other about a node.
+/// The state of one node, as it is sent to others.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
     /// The node that it describes.
@@ -155,7 +155,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// The most bytes that it can take in a message.
+    /// An upper bound of its encoded size.
     pub(super) fn bytes_max(&self) -> usize {
         // Fixed parts: a uuid, six numbers of the profile and record, the vitals, tags and lengths.
         const FIXED: usize = 18 + 11 * 4 + 6 * 2 + 9 + 2 + 11 * 5 + 6 + 4 * 4 + 12;
@@ -175,7 +175,7 @@ pub struct VitalsNews {
 }
 
 impl VitalsNews {
-    /// The most bytes that it can take in a message.
+    /// An upper bound of its encoded size.
     pub(super) const BYTES_MAX: usize = 18 + 11 * 4 + 6 * 2 + 6;
 }
 
@@ -194,19 +194,19 @@ pub struct Member {
     pub vitals: StampedVitals,
     /// When this node last received a message from it.
     pub heard_at: Option<Instant>,
-    /// Since when it has been dead or left, if it is.
+    /// When it died or left, if it has.
     pub gone_at: Option<Instant>,
-    /// Since when only other nodes have had answers from it, but not this one.
+    /// Since when it has responded to this node's probes only through helpers.
     pub unreached_since: Option<Instant>,
 }
 
-/// What a record has changed.
+/// What merging a record has changed.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Change {
     /// The node's state before; `None` if it was unknown.
     pub(super) before: Option<State>,
     /// Whether its incarnation or state has changed.
-    pub(super) standing: bool,
+    pub(super) status: bool,
     pub(super) profile: bool,
     pub(super) vitals: bool,
     /// The record is older than what is known already.
@@ -227,21 +227,21 @@ impl Member {
         }
     }
 
-    /// Adopts what is newer. It does not matter in which order or how often records arrive.
+    /// Merges a record. The order and the number of arrivals do not matter.
     pub(super) fn merge(&mut self, now: Instant, record: &Record) -> Change {
         debug_assert_eq!(self.uuid, record.uuid);
         let mut change = Change { before: Some(self.state), ..Change::default() };
-        let (known, told) = ((self.incarnation, self.state), (record.incarnation, record.state));
+        let (known, received) = ((self.incarnation, self.state), (record.incarnation, record.state));
         let gone_at = record.state.is_gone().then(|| now - record.gone_for);
-        change.stale = told < known;
-        if told > known {
-            change.standing = true;
+        change.stale = received < known;
+        if received > known {
+            change.status = true;
             self.state = record.state;
             self.gone_at = gone_at;
-        } else if told == known {
+        } else if received == known {
             self.gone_at = self.gone_at.min(gone_at);
         }
-        // A node has one profile in each incarnation. Should two differ nonetheless, everybody adopts the same one.
+        // A node has one profile per incarnation. If two differ anyway, all nodes choose the greater one.
         let newer = record.incarnation > self.incarnation;
         if newer || (record.incarnation == self.incarnation && record.profile > self.profile) {
             change.profile = record.profile != self.profile;
@@ -261,7 +261,7 @@ impl Member {
         newer
     }
 
-    /// What this node tells others about it.
+    /// The record to send for this member.
     pub(super) fn record(&self, now: Instant, accusers: Vec<NodeUuid>) -> Record {
         Record {
             uuid: self.uuid,

@@ -17,84 +17,84 @@ pub struct Message {
     pub news: Vec<Record>,
     /// New vitals, passed on, of nodes that the receiver probably knows.
     pub vitals: Vec<VitalsNews>,
-    /// The request or answer.
+    /// The request or response.
     pub body: Body,
 }
 
-/// The request or answer in a message. `sequence` is the number that the asker gave it.
+/// The request or response in a message. `sequence` matches a response to its request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Body {
     /// None; the message only carries news.
     News,
-    /// "Are you there?"
+    /// A probe.
     Ping {
-        /// The answer repeats it.
+        /// The response echoes it.
         sequence: u64,
-        /// The node that is meant; `None` means whichever has this address.
+        /// The intended receiver; `None` for any node at this address.
         target: Option<NodeUuid>,
     },
-    /// "Yes."
+    /// The response to a ping.
     Ack {
-        /// That of the ping.
+        /// The ping's sequence number.
         sequence: u64,
-        /// If a helper sends this: the node that answered the helper.
+        /// Set if a helper forwards this ack: the node that responded to the helper.
         on_behalf_of: Option<NodeUuid>,
     },
-    /// "Ping that node for me."
+    /// Asks a helper to ping a node (SWIM's ping-req).
     PingFor {
-        /// The answer repeats it.
+        /// The response echoes it.
         sequence: u64,
         /// The node to ping.
         target: NodeUuid,
-        /// Its supposed address.
+        /// Its last known address.
         address: String,
     },
-    /// A helper's answer, in time: "It does not answer me either."
+    /// A helper's report that the target has not responded to it either.
     Nack {
-        /// That of the request.
+        /// The request's sequence number.
         sequence: u64,
     },
-    /// The sender tells that it now has this address, not the node that was meant.
+    /// The response to a ping that was meant for another node: the sender has that address now.
     NotHere {
-        /// That of the ping.
+        /// The ping's sequence number.
         sequence: u64,
     },
     /// A page of all records, in exchange for another page.
     Exchange {
-        /// The answer repeats it.
+        /// The response echoes it.
         sequence: u64,
-        /// A page of what the sender knows.
+        /// A page of the sender's records.
         records: Vec<Record>,
-        /// The page that it wants in return.
+        /// The page that the sender requests in return.
         wanted: Option<Page>,
     },
-    /// The page that was wanted.
+    /// The requested page.
     ExchangeReply {
-        /// That of the request.
+        /// The request's sequence number.
         sequence: u64,
         /// The page.
         records: Vec<Record>,
         /// Where the next page starts, if there are more records.
         next: Option<NodeUuid>,
     },
-    /// "I am about to declare this node dead. Is it gone for you, too?"
+    /// Asks a witness whether it agrees that a suspect is dead.
     Doubt {
-        /// The answer repeats it.
+        /// The response echoes it.
         sequence: u64,
-        /// The node in doubt.
+        /// The suspect.
         subject: NodeUuid,
         /// Its incarnation.
         incarnation: u64,
     },
-    /// A witness's answer.
+    /// A witness's response.
     DoubtReply {
-        /// That of the request.
+        /// The request's sequence number.
         sequence: u64,
-        /// The node in doubt.
+        /// The suspect.
         subject: NodeUuid,
         /// Its incarnation.
         incarnation: u64,
-        /// Whether the witness has suspected it for a while, too, and has not heard from it since.
+        /// Whether the witness also considers it gone, or has suspected it for a while without a message from it.
         concurs: bool,
     },
 }
@@ -111,7 +111,7 @@ pub struct Page {
 pub struct Destination {
     /// The address at which to reach it.
     pub address: String,
-    /// The node that is meant; `None` means whichever has this address.
+    /// The intended receiver; `None` for any node at this address.
     pub node: Option<NodeUuid>,
 }
 

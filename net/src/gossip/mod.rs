@@ -1,58 +1,56 @@
-//! Finds out which nodes exist and how they are doing: SWIM with suspicion, incarnations, indirect probes and
-//! Lifeguard, as a pure state machine.
+//! Membership discovery and failure detection: SWIM with suspicion, incarnations, indirect probes and Lifeguard, as a
+//! pure state machine.
 //!
 //! [`Gossip`] does no I/O and has no clock. Messages come in through [`Gossip::step`], and time through
 //! [`Gossip::tick`] (due at [`Gossip::next_tick`]). [`Gossip::take_messages`] returns the messages to send, and
-//! [`Gossip::take_events`] what was noticed. Randomness comes from a seed. Everything that it holds is bounded.
+//! [`Gossip::take_events`] the membership events. Randomness comes from a seed. All state is bounded.
 //!
 //! **Gossip proposes; only Raft decides.** Nothing here grants membership, moves a lease or counts for a commit.
-//! Gossip finds nodes, spreads addresses, load and health, and reports who does not answer.
+//! Gossip finds nodes, spreads addresses, load and health, and reports unresponsive nodes.
 //!
 //! # How it works
 //!
-//! - *Probes.* Five times a second a node pings another. The pings alternate between the next alive node on the ring
-//!   of uuids and the next one of a shuffled round (SWIM §4.3). On the ring every node has one that always watches
-//!   it, so a death is noticed within a time that does not depend on luck. Without an answer, three helpers are asked
-//!   to ping the node, and to answer with a nack if they cannot reach it either. Without any answer the node is
-//!   *suspect*.
-//! - *Suspicion.* A suspect is told first (Lifeguard's buddy system), and contradicts by raising its *incarnation*,
-//!   which only it may do. It has a long time to do so while only one node cannot reach it, and less with each other
-//!   node that finds the same on its own. Some of those who hear of a suspicion check at once.
-//! - *Doubt.* When that time is over, the suspect is not declared dead yet: witnesses are asked first. A witness that
-//!   knows better says so in its answer; two must have suspected the node for a while and heard nothing from it
-//!   since. So a node that hears nothing at all cannot declare everybody else dead, because it finds no witness.
-//!   (This is our own addition: it costs one round trip, and a wrong verdict needs three nodes to miss the same
-//!   contradiction.)
-//! - *Local health.* Failed probes without nacks from the helpers, being suspected, and late ticks make this node's
-//!   own time limits longer, up to nine times. A late tick also gives everybody else that much more time, since
-//!   messages may be waiting in the inbox.
-//! - *News* travels on all messages, each item at most lambda · log n times, the least sent ones first. While there
-//!   is any, three random nodes also get a message of their own every 100 ms. A node that passes on an outdated
-//!   accusation is corrected.
-//! - *Full exchange*, page by page: with the first node that answers, after contact with a node that was thought dead
-//!   or was unknown, and now and then with any node. Dead nodes and seeds that do not answer are tried again each
-//!   second, so that the parts of a healed partition find each other.
-//! - *The gone* are remembered for [`Options::remember_gone`], counted from their death wherever the news of it
-//!   arrives. So old news does not bring them back, and they are not remembered for ever. Left (which a node says
-//!   itself) outranks dead.
-//! - A node is its uuid. A wiped node with its old name and address is a new node. The old one no longer answers
-//!   there ([`Body::NotHere`]), and dies.
+//! - *Probes.* Five times a second a node pings another. The pings alternate between the next alive node on the ring of
+//!   UUIDs and the next one of a shuffled round (SWIM §4.3). The ring gives every node a constant monitor, so the
+//!   detection time does not depend on luck. If the target does not respond, the node asks three *helpers* to ping it,
+//!   which return a nack if they cannot reach it either. If no ack arrives, the target is *suspect*.
+//! - *Suspicion.* The suspect is notified first (Lifeguard's buddy system), and *refutes* the suspicion by raising its
+//!   *incarnation*, which only it may do. The timeout for that is long while only one node accuses it, and shrinks with
+//!   each independent accusation. A few of the nodes that learn of a suspicion probe the suspect immediately.
+//! - *Witnesses.* When the timeout expires, the node first asks witnesses ([`Body::Doubt`]). A witness with a newer
+//!   record returns it. To declare the suspect dead, two witnesses must have suspected it for a while without a message
+//!   from it. So a node that receives nothing cannot quickly declare all others dead; it decides alone only after a
+//!   much longer timeout. This costs one round trip, and a false positive needs three nodes to miss the same
+//!   refutation.
+//! - *Local health.* Failed probes without nacks from the helpers, being suspected, and late ticks lengthen this node's
+//!   own timeouts, up to nine times. A late tick also postpones all deadlines by its delay, since responses may be
+//!   waiting in the inbox.
+//! - *News* is piggybacked on all messages, each item at most lambda · log n times, the least sent ones first. While
+//!   there is any, three random nodes also get a dedicated message every 100 ms. A node that forwards a stale
+//!   accusation is sent the newer record.
+//! - *Full exchange* (anti-entropy), page by page: with the first node that responds, after contact with a node that
+//!   was unknown or considered dead, and periodically with a random node. Dead nodes and unresponsive seeds are retried
+//!   each second, so that the sides of a healed partition find each other.
+//! - *Tombstones.* A node that is *gone* (dead or left) is retained for [`Options::remember_gone`], which every node
+//!   counts from the time of death. So stale news does not resurrect it, and its record eventually expires everywhere.
+//!   Left, which only the node itself announces, overrides dead.
+//! - *Identity.* A node is identified by its UUID. A wiped node with its old name and address is a new node. It
+//!   responds to pings for the old one with [`Body::NotHere`], so the old one is declared dead.
 //!
 //! Each node sends the same number of messages whatever the size of the cluster, and each message has a limited size.
 //! Exchanges and published vitals become rarer as the cluster grows.
 //!
-//! # On connections
+//! # Transport
 //!
-//! A message is one one-way frame on a connection to the node. It is answered by another message, not by the
-//! connection. A message is lost if there is no connection, if the queue is full, or if the connection breaks; this
-//! is all that the state machine assumes of its transport. TCP and TLS repeat lost packets themselves, so a lost
-//! packet only makes a message late, and a broken connection loses it. A driver opens connections when messages need
-//! them and keeps a limited number, closing those unused for longest.
+//! A message is a single one-way frame on a connection to the node, and a response is a separate message. A message is
+//! lost if there is no connection, if the queue is full, or if the connection breaks; the state machine assumes nothing
+//! else of its transport. TCP retransmits lost packets, so packet loss only delays a message. A driver opens
+//! connections on demand and keeps a limited number, closing the least recently used.
 //!
 //! # Sources
 //!
-//! Das, Gupta, Motivala: SWIM (DSN 2002), §3 and §4. Dadgar, Phillips, Currey: Lifeguard (2017). The ring, the doubt,
-//! and counting late ticks against oneself are our own.
+//! Das, Gupta, Motivala: SWIM (DSN 2002), §3 and §4. Dadgar, Phillips, Currey: Lifeguard (2017). The ring, the
+//! witnesses, and counting late ticks against local health are Krita's additions.
 //!
 //! # Example
 //!
@@ -64,14 +62,14 @@
 //!     let profile = Profile { node_id: name.into(), address: format!("{name}:8080"), ..Profile::default() };
 //!     let cluster = Cluster { name: "demo".into(), id: None };
 //!     let start = Start { cluster, uuid: NodeUuid([byte; 16]), profile, incarnation: 1, seed: u64::from(byte) };
-//!     Gossip::new(Instant::from_nanoseconds(0), Options::default(), start).expect("the profile is fit")
+//!     Gossip::new(Instant::from_nanoseconds(0), Options::default(), start).expect("a valid profile")
 //! };
 //! let (mut one, mut two) = (node("one", 1), node("two", 2));
 //! two.join(vec!["one:8080".into()]);
 //! let now = two.next_tick();
 //! two.tick(now);
 //! for outgoing in two.take_messages() {
-//!     one.step(now, NodeUuid([2; 16]), outgoing.message).expect("of the same cluster");
+//!     one.step(now, NodeUuid([2; 16]), outgoing.message).expect("the same cluster");
 //! }
 //! assert_eq!(one.members().next().map(|member| member.state), Some(State::Alive));
 //! ```
@@ -113,10 +111,10 @@ use rumours::Rumours;
 use suspicion::Suspicion;
 use table::Table;
 
-/// Most messages that may wait to be taken; further ones are dropped, as if lost on the way.
+/// Maximum number of queued messages; further ones are dropped, as if the network had lost them.
 const OUTGOING_MAX: usize = 4096;
 
-/// Most events that may wait to be taken. After that the oldest is dropped, and [`Event::Missed`] reports it.
+/// Maximum number of queued events. Beyond it the oldest is dropped, and [`Event::Missed`] reports that.
 const EVENTS_MAX: usize = 8192;
 
 /// The cluster to which a node belongs.
@@ -124,8 +122,7 @@ const EVENTS_MAX: usize = 8192;
 pub struct Cluster {
     /// Its name.
     pub name: Arc<str>,
-    /// Its id, or `None` if this node does not know it yet. It then adopts that of the first node from which it
-    /// hears.
+    /// Its ID, or `None` if this node does not know it yet. It then adopts the first ID that it receives.
     pub id: Option<ClusterId>,
 }
 
@@ -136,12 +133,12 @@ pub struct Start {
     pub cluster: Cluster,
     /// The node's uuid.
     pub uuid: NodeUuid,
-    /// What the node says about itself.
+    /// The node's description of itself.
     pub profile: Profile,
-    /// At least 1. Should be higher than in earlier lives (a wall clock will do), but need not be: a node that hears
-    /// of an earlier life goes above it.
+    /// At least 1. Should be higher than before the last restart (a wall clock will do), but need not be: a node that
+    /// receives a record from an earlier boot raises its incarnation above it.
     pub incarnation: u64,
-    /// A random number, different for each node and life.
+    /// A random number, different for each node and boot.
     pub seed: u64,
 }
 
@@ -165,7 +162,7 @@ pub enum Refusal {
     },
 }
 
-/// What was noticed. These are hints; no decision depends on them.
+/// A change that gossip has observed. Events are only hints; correctness does not depend on them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// A node that was not known, or no longer known.
@@ -175,7 +172,7 @@ pub enum Event {
         /// Another node with the same name, the newest if there are several: it was wiped, reformatted or misnamed.
         namesake: Option<NodeUuid>,
     },
-    /// Somebody cannot reach a node.
+    /// A node has become suspect.
     Suspected {
         /// The node.
         uuid: NodeUuid,
@@ -187,12 +184,12 @@ pub enum Event {
         /// Its state before.
         before: State,
     },
-    /// A node did not contradict in time.
+    /// A node was declared dead.
     Died {
         /// The node.
         uuid: NodeUuid,
     },
-    /// A node said that it is leaving.
+    /// A node announced that it is leaving.
     Left {
         /// The node.
         uuid: NodeUuid,
@@ -204,22 +201,22 @@ pub enum Event {
         /// Whether the profile is new.
         profile: bool,
     },
-    /// A node has been gone for so long that everything about it was forgotten.
+    /// The record of a node that is gone has expired.
     Forgotten {
         /// The node.
         uuid: NodeUuid,
     },
-    /// This node did not know its cluster's id, and has learned it from the first node that answered.
+    /// This node did not know its cluster's id, and has learned it from the first node that responded.
     ClusterFound {
         /// The id.
         id: ClusterId,
     },
-    /// This node was called suspect, dead or left, or heard of an earlier life of its own, and contradicted.
+    /// This node has refuted a record that called it suspect, dead or left, or that came from an earlier boot.
     Contradicted {
         /// The state that was claimed.
         state: State,
     },
-    /// Events were not taken in time and are lost: look at all members again.
+    /// The event queue overflowed: read all members again.
     Missed,
 }
 
@@ -228,30 +225,30 @@ pub enum Event {
 pub struct Counters {
     /// Probes started.
     pub probes: u64,
-    /// Probes without an answer.
+    /// Probes without a response.
     pub probes_failed: u64,
     /// Suspicions raised by this node.
     pub accusations: u64,
     /// Nodes that this node declared dead.
     pub verdicts: u64,
-    /// How often this node contradicted what was said about it.
+    /// How often this node refuted a record about itself.
     pub contradictions: u64,
     /// Messages refused because of their cluster or sender.
     pub refused: u64,
     /// Records refused because the table was full or the node had been gone for too long.
     pub records_refused: u64,
-    /// Messages dropped because nobody took them.
+    /// Messages dropped because the outgoing queue was full.
     pub dropped: u64,
     /// Ticks that came late.
     pub late_ticks: u64,
 }
 
-/// What one node knows of the cluster. See the [module](self).
+/// One node's gossip state machine. See the [module](self).
 #[derive(Clone, Debug)]
 pub struct Gossip {
     options: Options,
     cluster: Cluster,
-    /// Never goes back.
+    /// Never decreases.
     now: Instant,
     random: Random,
     /// This node's own record; its state is alive or left. Its incarnation only grows.
@@ -269,7 +266,7 @@ pub struct Gossip {
     /// Has exactly the members that are suspect.
     suspicions: BTreeMap<NodeUuid, Suspicion>,
     exchange: Option<Exchange>,
-    /// When the last one ended.
+    /// When the last exchange ended.
     exchange_ended: Option<Instant>,
     seeds: Vec<String>,
     last_sequence: u64,
@@ -322,7 +319,7 @@ impl Gossip {
             exchange: None,
             exchange_ended: None,
             seeds: Vec::new(),
-            // Answers to an earlier life must not match.
+            // Start at a random number, so that responses from before a restart do not match.
             last_sequence: random.next() >> 16,
             probe_on_ring: false,
             next_probe: now + offset,
@@ -344,7 +341,7 @@ impl Gossip {
     ///
     /// # Errors
     ///
-    /// If it belongs to another cluster, or does not come from its sender. Nothing of it was used.
+    /// If it belongs to another cluster, or does not come from its claimed sender. The message has no effect then.
     pub fn step(&mut self, now: Instant, from: NodeUuid, message: Message) -> Result<(), Refusal> {
         self.now = self.now.max(now);
         if let Err(refusal) = self.admit(from, &message) {
@@ -353,28 +350,28 @@ impl Gossip {
         }
         let Message { sender, news, vitals, body, .. } = message;
         let mut corrections = Vec::new();
-        let contact = self.hear_sender(&sender, &mut corrections);
+        let contact = self.learn_sender(&sender, &mut corrections);
         for record in &news {
             self.learn(record, news::Via::News, &mut corrections);
         }
         for news in &vitals {
             self.learn_vitals(news);
         }
-        self.act_on(&sender, body, &corrections);
+        self.handle_body(&sender, body, &corrections);
         if contact {
             self.exchange_soon_with(sender.uuid);
         }
         Ok(())
     }
 
-    /// Does what is due. Call it at [`Gossip::next_tick`]: calling it late is noticed, and calling it early does
-    /// nothing.
+    /// Runs the timers that are due. Call it at [`Gossip::next_tick`]: a late call lowers local health, and an early
+    /// one does nothing.
     pub fn tick(&mut self, now: Instant) {
         let late = now.since(self.next_tick());
         self.now = self.now.max(now);
         if late > self.options.late_after {
             self.counters.late_ticks += 1;
-            self.health.worse(1);
+            self.health.degrade(1);
             self.postpone(late);
         }
         self.tick_reconnect();
@@ -413,13 +410,12 @@ impl Gossip {
         std::mem::take(&mut self.outgoing)
     }
 
-    /// What was noticed, in order.
+    /// The events since the last call, in order.
     pub fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.events).into()
     }
 
-    /// Sets addresses at which to look for other nodes: at once, and again while nobody answers there. They replace
-    /// earlier ones.
+    /// Replaces the seed addresses. They are contacted immediately, and retried while no member is known there.
     pub fn join(&mut self, seeds: Vec<String>) {
         self.seeds = seeds;
         self.seeds.retain(|seed| *seed != self.own.profile.address);
@@ -427,26 +423,26 @@ impl Gossip {
         self.next_reconnect = self.now;
     }
 
-    /// Sets how this node is doing. It is published later: often in a small cluster, rarely in a large one.
+    /// Sets this node's vitals. They are published later: often in a small cluster, rarely in a large one.
     pub fn set_vitals(&mut self, now: Instant, vitals: Vitals) {
         self.now = self.now.max(now);
         if self.unpublished.is_none() {
-            // A timer that is set now cannot have been due earlier.
+            // An overdue timer would make the next tick look late.
             self.next_vitals = self.next_vitals.max(self.now);
         }
         self.unpublished = (vitals != self.own.vitals.vitals).then_some(vitals);
     }
 
-    /// This node is about to stop, for good or for a while. Tells the others, so that they need not find out.
+    /// Announces that this node is about to stop, so that the others need not detect a failure.
     pub fn leave(&mut self, now: Instant) {
         self.now = self.now.max(now);
         if self.own.state == State::Alive {
             self.own.state = State::Left;
-            self.tell_of_myself();
+            self.announce_self();
         }
     }
 
-    /// Whether it has told as many nodes as it will.
+    /// Whether this node has finished announcing that it is leaving.
     pub fn has_left(&self) -> bool {
         self.own.state == State::Left && (self.table.nodes() == 1 || !self.news.contains(self.own.uuid))
     }
@@ -461,7 +457,7 @@ impl Gossip {
         self.table.get(uuid)
     }
 
-    /// What this node says about itself.
+    /// This node's own record.
     pub fn own(&self) -> &Record {
         &self.own
     }
@@ -493,12 +489,12 @@ impl Gossip {
         }
         if let (None, Some(id)) = (self.cluster.id, message.cluster_id) {
             self.cluster.id = Some(id);
-            self.note(Event::ClusterFound { id });
+            self.push_event(Event::ClusterFound { id });
         }
         Ok(())
     }
 
-    /// Gives others more time to answer, since this node was not there to receive their answers.
+    /// Extends all deadlines by `late`, because this node could not process responses during that time.
     fn postpone(&mut self, late: Duration) {
         let now = self.now;
         self.probes.values_mut().for_each(|probe| probe.postpone(late));
@@ -508,7 +504,7 @@ impl Gossip {
         }
     }
 
-    fn note(&mut self, event: Event) {
+    fn push_event(&mut self, event: Event) {
         if self.events.len() >= EVENTS_MAX {
             self.events.pop_front();
             if self.events.front() != Some(&Event::Missed) {
@@ -527,5 +523,5 @@ impl Gossip {
 
 /// A random part of a duration.
 fn jitter(random: &mut Random, time: Duration) -> Duration {
-    time / 1024 * u32::try_from(random.below(1025)).expect("it is small")
+    time / 1024 * u32::try_from(random.below(1025)).expect("at most 1024")
 }

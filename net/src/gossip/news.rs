@@ -1,13 +1,14 @@
-//! Learning what others say, passing it on, and contradicting what is wrong about this node.
+//! Dissemination: merges incoming records, piggybacks them on outgoing messages, and refutes false ones about this
+//! node.
 
 use super::member::{INCARNATION_MAX, NodeUuid, Record, StampedVitals, State, VitalsNews};
 use super::message::{Body, Destination, Message, Outgoing};
 use super::{Event, Gossip, OUTGOING_MAX};
 
-/// Most records that are sent to correct somebody.
+/// Maximum number of corrections in one response.
 const CORRECTIONS_MAX: usize = 8;
 
-/// How often news from an exchange is sent on: the node that had it has told others already.
+/// How often a record from an exchange is retransmitted. The peer has already spread it.
 const TIMES_AFTER_EXCHANGE: u32 = 2;
 
 /// How a record arrived.
@@ -15,35 +16,34 @@ const TIMES_AFTER_EXCHANGE: u32 = 2;
 pub(super) enum Via {
     /// As the sender's own record.
     Sender,
-    /// Passed on by another node, or found out here.
+    /// Forwarded by another node, or produced by this node's own failure detection.
     News,
     /// In a page of an exchange.
     Exchange,
 }
 
 impl Gossip {
-    /// Learns what the sender says about itself. Returns true if this is contact with a node that was unknown or
-    /// gone.
-    pub(super) fn hear_sender(&mut self, sender: &Record, corrections: &mut Vec<NodeUuid>) -> bool {
+    /// Merges the sender's own record. Returns true if the sender was unknown or gone, and is now alive.
+    pub(super) fn learn_sender(&mut self, sender: &Record, corrections: &mut Vec<NodeUuid>) -> bool {
         let before = self.table.get(sender.uuid).map(|member| member.state);
         self.learn(sender, Via::Sender, corrections);
-        self.heard(sender.uuid);
+        self.record_contact(sender.uuid);
         let after = self.table.get(sender.uuid).map(|member| member.state);
         before.is_none_or(State::is_gone) && after == Some(State::Alive)
     }
 
-    /// Notes that this node was alive just now.
-    pub(super) fn heard(&mut self, uuid: NodeUuid) {
-        self.table.heard(uuid, self.now);
+    /// Records evidence that the node `uuid` is alive now.
+    pub(super) fn record_contact(&mut self, uuid: NodeUuid) {
+        self.table.record_contact(uuid, self.now);
         if let Some(suspicion) = self.suspicions.get_mut(&uuid) {
-            suspicion.heard();
+            suspicion.record_contact();
         }
     }
 
-    /// Learns a record. If its sender should know better, the node is added to `corrections`.
+    /// Merges a record. If the sender needs the newer record, its node is added to `corrections`.
     pub(super) fn learn(&mut self, record: &Record, via: Via, corrections: &mut Vec<NodeUuid>) {
         if record.uuid == self.own.uuid {
-            self.hear_of_myself(record);
+            self.refute_if_needed(record);
             return;
         }
         let merged = self.table.merge(self.now, record, &self.options, &mut self.random);
@@ -53,52 +53,52 @@ impl Gossip {
         };
         let member = self.table.get(record.uuid).expect("it was merged");
         let (uuid, state) = (member.uuid, member.state);
-        // The sender thinks worse of a node than is true, or does not know what is said about itself.
+        // The sender has a stale accusation, or has not seen a newer record about itself.
         let wrong = change.stale && (record.state != State::Alive || via == Via::Sender);
         if wrong && corrections.len() < CORRECTIONS_MAX {
             corrections.push(uuid);
         }
-        let confirmed = self.upkeep_suspicion(record, via);
+        let confirmed = self.update_suspicion(record, via);
         let unknown_and_gone = change.before.is_none() && state.is_gone();
-        if (change.standing || change.profile || confirmed) && !unknown_and_gone {
+        if (change.status || change.profile || confirmed) && !unknown_and_gone {
             let times = self.options.retransmissions(self.table.nodes());
             let sent = if via == Via::Exchange { times.saturating_sub(TIMES_AFTER_EXCHANGE) } else { 0 };
-            self.pass_on(uuid, sent);
+            self.enqueue_news(uuid, sent);
         } else if change.vitals && via != Via::Exchange && !state.is_gone() {
             self.vitals_news.add(uuid, 0, &mut self.random);
         }
-        if change.standing {
-            self.note_standing(uuid, change.before, state);
+        if change.status {
+            self.push_status_events(uuid, change.before, state);
         }
         let known = change.before.is_some();
         if known && (change.profile || change.vitals) {
-            self.note(Event::Updated { uuid, profile: change.profile });
+            self.push_event(Event::Updated { uuid, profile: change.profile });
         }
     }
 
-    fn note_standing(&mut self, uuid: NodeUuid, before: Option<State>, state: State) {
+    fn push_status_events(&mut self, uuid: NodeUuid, before: Option<State>, state: State) {
         match (before, state) {
             (None, State::Dead | State::Left) => {}
             (None, State::Alive | State::Suspect) => {
                 let namesake = self.namesake(uuid);
-                self.note(Event::Joined { uuid, namesake });
+                self.push_event(Event::Joined { uuid, namesake });
                 if state == State::Suspect {
-                    self.note(Event::Suspected { uuid });
+                    self.push_event(Event::Suspected { uuid });
                 }
             }
             (Some(State::Alive), State::Alive) => {}
-            (Some(before), State::Alive) => self.note(Event::AliveAgain { uuid, before }),
+            (Some(before), State::Alive) => self.push_event(Event::AliveAgain { uuid, before }),
             (Some(State::Suspect), State::Suspect) => {}
             (Some(before), State::Suspect) => {
                 if before.is_gone() {
-                    self.note(Event::AliveAgain { uuid, before });
+                    self.push_event(Event::AliveAgain { uuid, before });
                 }
-                self.note(Event::Suspected { uuid });
+                self.push_event(Event::Suspected { uuid });
             }
             (Some(State::Dead), State::Dead) => {}
-            (Some(_), State::Dead) => self.note(Event::Died { uuid }),
+            (Some(_), State::Dead) => self.push_event(Event::Died { uuid }),
             (Some(State::Left), State::Left) => {}
-            (Some(_), State::Left) => self.note(Event::Left { uuid }),
+            (Some(_), State::Left) => self.push_event(Event::Left { uuid }),
         }
     }
 
@@ -113,43 +113,44 @@ impl Gossip {
     pub(super) fn learn_vitals(&mut self, news: &VitalsNews) {
         if news.uuid != self.own.uuid && self.table.merge_vitals(news) {
             self.vitals_news.add(news.uuid, 0, &mut self.random);
-            self.note(Event::Updated { uuid: news.uuid, profile: false });
+            self.push_event(Event::Updated { uuid: news.uuid, profile: false });
         }
     }
 
-    /// Contradicts what is wrong, by going above its incarnation.
-    fn hear_of_myself(&mut self, record: &Record) {
-        let same_life = record.profile.boot_id == self.own.profile.boot_id;
-        let said = (record.incarnation, record.state);
-        let so = (self.own.incarnation, self.own.state);
-        let nothing_new = if same_life { said <= so } else { record.incarnation < self.own.incarnation };
+    /// Refutes a false record about this node by raising the incarnation above it.
+    fn refute_if_needed(&mut self, record: &Record) {
+        let same_boot = record.profile.boot_id == self.own.profile.boot_id;
+        let claimed = (record.incarnation, record.state);
+        let actual = (self.own.incarnation, self.own.state);
+        let nothing_new =
+            if same_boot { claimed <= actual } else { record.incarnation < self.own.incarnation };
         if nothing_new {
             return;
         }
         self.counters.contradictions += 1;
-        if matches!(record.state, State::Suspect | State::Dead) && same_life {
-            self.health.worse(1);
+        if matches!(record.state, State::Suspect | State::Dead) && same_boot {
+            self.health.degrade(1);
         }
-        self.note(Event::Contradicted { state: record.state });
+        self.push_event(Event::Contradicted { state: record.state });
         self.raise_incarnation(record.incarnation);
     }
 
-    /// Raises this node's incarnation above the given one, and tells everybody.
+    /// Raises this node's incarnation above the given one, and announces it.
     pub(super) fn raise_incarnation(&mut self, above: u64) {
         debug_assert!(above <= INCARNATION_MAX + 1);
         self.own.incarnation = self.own.incarnation.max(above.saturating_add(1));
-        // Vitals of an earlier life must not outrank those of this one.
+        // Vitals from an earlier boot must not override the current ones.
         self.own.vitals = StampedVitals { incarnation: self.own.incarnation, sequence: 0, ..self.own.vitals };
-        self.tell_of_myself();
+        self.announce_self();
     }
 
-    pub(super) fn tell_of_myself(&mut self) {
-        self.pass_on(self.own.uuid, 0);
+    pub(super) fn announce_self(&mut self) {
+        self.enqueue_news(self.own.uuid, 0);
     }
 
-    fn pass_on(&mut self, uuid: NodeUuid, sent: u32) {
+    fn enqueue_news(&mut self, uuid: NodeUuid, sent: u32) {
         if self.news.is_empty() {
-            // A timer that is set now cannot have been due earlier.
+            // An overdue timer would make the next tick look late.
             self.next_news = self.next_news.max(self.now);
         }
         self.news.add(uuid, sent, &mut self.random);
@@ -167,7 +168,7 @@ impl Gossip {
         }
     }
 
-    /// While there is news, sends some random nodes a message of their own.
+    /// While there is news, sends dedicated messages to a few random nodes.
     pub(super) fn tick_news(&mut self) {
         if self.now < self.next_news || self.news.is_empty() {
             return;
@@ -188,15 +189,15 @@ impl Gossip {
         Some(Destination { address: member.profile.address.clone(), node: Some(uuid) })
     }
 
-    pub(super) fn send_to(&mut self, uuid: NodeUuid, body: Body, first: &[NodeUuid]) {
+    pub(super) fn send_to(&mut self, uuid: NodeUuid, body: Body, corrections: &[NodeUuid]) {
         if let Some(to) = self.destination(uuid) {
-            self.send(to, body, first);
+            self.send(to, body, corrections);
         }
     }
 
-    /// Sends a message with as much news as fits. It always includes news about `first`, and about the receiver if it
-    /// is not thought alive, since it must be the first to know (Lifeguard's buddy system).
-    pub(super) fn send(&mut self, to: Destination, body: Body, first: &[NodeUuid]) {
+    /// Sends a message with as much news as fits. It always includes the records of `corrections`, and the receiver's
+    /// own record if that is not alive, so that the receiver can refute it (Lifeguard's buddy system).
+    pub(super) fn send(&mut self, to: Destination, body: Body, corrections: &[NodeUuid]) {
         if self.outgoing.len() >= OUTGOING_MAX {
             self.counters.dropped += 1;
             return;
@@ -204,7 +205,7 @@ impl Gossip {
         // A page fills its message by itself.
         let has_page = matches!(body, Body::Exchange { .. } | Body::ExchangeReply { .. });
         let accused = to.node.filter(|uuid| self.table.get(*uuid).is_some_and(|it| it.state != State::Alive));
-        let forced: Vec<NodeUuid> = accused.into_iter().chain(first.iter().copied()).collect();
+        let forced: Vec<NodeUuid> = accused.into_iter().chain(corrections.iter().copied()).collect();
         let news = self.pick_news(to.node, &forced, has_page);
         let vitals = if has_page { Vec::new() } else { self.pick_vitals(to.node) };
         self.outgoing.push(Outgoing {
@@ -223,37 +224,37 @@ impl Gossip {
     fn pick_news(&mut self, to: Option<NodeUuid>, forced: &[NodeUuid], forced_only: bool) -> Vec<Record> {
         let times_max = self.options.retransmissions(self.table.nodes());
         let mut records: Vec<Record> = Vec::new();
-        let mut told = vec![];
+        let mut included = vec![];
         for uuid in forced.iter().copied() {
-            if !told.contains(&uuid)
+            if !included.contains(&uuid)
                 && let Some(record) = self.record_of(uuid)
             {
-                told.push(uuid);
+                included.push(uuid);
                 records.push(record);
             }
         }
         if !forced_only {
-            let mut room = self.options.news_bytes_max;
+            let mut bytes_left = self.options.news_bytes_max;
             for uuid in self.news.iter() {
                 if uuid == self.own.uuid {
                     // It is in every message anyway.
-                    told.push(uuid);
+                    included.push(uuid);
                     continue;
                 }
-                if told.contains(&uuid) || Some(uuid) == to {
+                if included.contains(&uuid) || Some(uuid) == to {
                     continue;
                 }
                 let Some(record) = self.record_of(uuid) else { continue };
                 let bytes = record.bytes_max();
-                if bytes > room {
+                if bytes > bytes_left {
                     break;
                 }
-                room -= bytes;
-                told.push(uuid);
+                bytes_left -= bytes;
+                included.push(uuid);
                 records.push(record);
             }
         }
-        for uuid in told {
+        for uuid in included {
             self.news.sent(uuid, times_max);
         }
         records
@@ -271,7 +272,7 @@ impl Gossip {
         picked.into_iter().filter_map(vitals_of).collect()
     }
 
-    /// What this node tells others about a member.
+    /// The record to send for a member.
     pub(super) fn record_of(&self, uuid: NodeUuid) -> Option<Record> {
         let accusers = self.suspicions.get(&uuid).map(|suspicion| suspicion.accusers().to_vec());
         Some(self.table.get(uuid)?.record(self.now, accusers.unwrap_or_default()))

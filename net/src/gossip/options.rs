@@ -1,15 +1,15 @@
-//! The protocol's times and limits, and how they depend on the size of the cluster.
+//! The protocol's timeouts and limits, and how they depend on the size of the cluster.
 
 use std::time::Duration;
 
-/// Times and limits. The defaults keep the module's promises for 3 to 100 nodes.
+/// Timeouts and limits. The defaults are tuned for 3 to 100 nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Options {
     /// Time between two probes. Every other probe goes to the next node of the ring.
     pub probe_interval: Duration,
-    /// Helpers are asked after this long without an answer. `<= probe_timeout`.
+    /// Helpers are asked after this long without a response. `<= probe_timeout`.
     pub direct_timeout: Duration,
-    /// The target is suspected after this long without an answer, direct or through a helper.
+    /// The target is suspected after this long without a response, direct or through a helper.
     pub probe_timeout: Duration,
     /// How many helpers are asked.
     pub helpers: usize,
@@ -17,12 +17,12 @@ pub struct Options {
     pub news_interval: Duration,
     /// How many nodes a round of news reaches.
     pub fanout: usize,
-    /// How soon a suspect that several nodes cannot reach may be declared dead, in clusters of up to 100 nodes. `<=
-    /// suspicion_max`.
+    /// The suspicion timeout if several nodes accuse the suspect, in clusters of fewer than 100 nodes. At most
+    /// `suspicion_max`.
     pub suspicion_min: Duration,
-    /// The same if only one node cannot reach it.
+    /// The suspicion timeout if only one node accuses the suspect.
     pub suspicion_max: Duration,
-    /// With this many confirmations the time is shortest.
+    /// The number of confirmations at which the suspicion timeout reaches its minimum.
     pub confirmations: usize,
     /// Time between two rounds of asking witnesses.
     pub doubt_interval: Duration,
@@ -30,29 +30,29 @@ pub struct Options {
     pub doubt_fanout: usize,
     /// How many witnesses must agree, or all of them if there are fewer.
     pub witnesses: usize,
-    /// The worst score that a node may give its own health. Its time limits are multiplied by 1 + the score.
+    /// The worst local health score. This node's timeouts are multiplied by 1 + the score.
     pub health_max: u32,
-    /// A tick that is late by more than this gives everybody else that much more time.
+    /// A tick that is later than this lowers local health, and postpones all deadlines by its delay.
     pub late_after: Duration,
     /// Shortest time between two full exchanges.
     pub exchange_interval: Duration,
-    /// The same for each member, so that the load does not grow with their number.
+    /// The time between exchanges per member, so that a node's load does not grow with the cluster.
     pub exchange_interval_per_member: Duration,
-    /// A page is requested again after this long without an answer.
+    /// A page is requested again after this long without a response.
     pub exchange_timeout: Duration,
     /// How many bytes of records go into one page.
     pub exchange_bytes_max: usize,
     /// Time between two attempts to join, and between exchanges as long as these find unknown nodes.
     pub join_interval: Duration,
-    /// Time between two attempts to reach a dead node or a seed that does not answer.
+    /// Time between two attempts to reach a dead node or a seed that does not respond.
     pub reconnect_interval: Duration,
     /// Shortest time between two publications of a node's vitals.
     pub vitals_interval: Duration,
-    /// The same for each member, so that the rate of the whole cluster stays the same.
+    /// The time between publications per member, so that the rate of the whole cluster stays constant.
     pub vitals_interval_per_member: Duration,
-    /// How long a dead or left node is remembered, so that old news does not bring it back.
+    /// How long the record of a dead or left node is retained, so that stale news does not resurrect it.
     pub remember_gone: Duration,
-    /// Most nodes in the table, including those that are gone. Further ones are refused.
+    /// Maximum number of nodes in the table, including those that are gone. Further ones are refused.
     pub members_max: usize,
     /// How many bytes of news go into one message.
     pub news_bytes_max: usize,
@@ -94,8 +94,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// How often each node sends on a piece of news in a cluster of this size: lambda · log n, with lambda = 4 and
-    /// one round more in case of bad luck.
+    /// How often each node retransmits an item of news in a cluster of this size: lambda · log n, with lambda = 4 and
+    /// one more step as a margin.
     pub fn retransmissions(&self, nodes: usize) -> u32 {
         4 + 4 * (nodes.max(1).ilog10() + 1)
     }
@@ -105,8 +105,8 @@ impl Options {
         if nodes < 3 { 0 } else { ((nodes - 2) / 2).clamp(1, self.confirmations) }
     }
 
-    /// After how long a suspect may be declared dead if this many other nodes cannot reach it either (Lifeguard,
-    /// section on local health aware suspicion: the time falls with the logarithm of the confirmations).
+    /// The suspicion timeout after this many independent confirmations. It falls with their logarithm (Lifeguard's
+    /// local health aware suspicion).
     pub(super) fn suspicion_timeout(&self, nodes: usize, confirmations: usize) -> Duration {
         let (min, max) = (self.suspicion_min_for(nodes), self.suspicion_max_for(nodes));
         let needed = self.confirmations_for(nodes);
@@ -118,7 +118,7 @@ impl Options {
         (max - Duration::from_secs_f64(spared)).max(min)
     }
 
-    /// With more than 100 nodes it grows, as news needs more time.
+    /// The minimum suspicion timeout. It grows from 100 nodes on, because news takes longer to spread.
     pub(super) fn suspicion_min_for(&self, nodes: usize) -> Duration {
         self.suspicion_min
             + self.suspicion_min / 8 * (nodes / 100).checked_ilog2().map_or(0, |doublings| doublings + 1)

@@ -1,4 +1,4 @@
-//! Probes: a ping, then helpers, then a suspicion; and pings on behalf of others.
+//! Failure detection: a direct ping, then indirect pings through helpers, then a suspicion. Also the helper's side.
 
 use std::time::Duration;
 
@@ -9,22 +9,22 @@ use super::message::{Body, Destination};
 use super::news::Via;
 use super::{Gossip, jitter};
 
-/// Most probes under way.
+/// Maximum number of probes in flight.
 pub(super) const PROBES_MAX: usize = 64;
 
-/// Most pings on behalf of others under way.
+/// Maximum number of pings in flight on behalf of other nodes.
 pub(super) const RELAYS_MAX: usize = 256;
 
-/// A probe under way.
+/// A probe in flight.
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
     target: NodeUuid,
     /// When to ask helpers; `None` if they have been asked.
     helpers_at: Option<Instant>,
-    /// When the probe has failed.
+    /// When the probe fails.
     deadline: Instant,
-    /// Helpers that were asked and have not answered.
-    silent: Vec<NodeUuid>,
+    /// Helpers that have not sent a nack yet.
+    pending_helpers: Vec<NodeUuid>,
     /// Whether there were any helpers to ask.
     had_helpers: bool,
 }
@@ -43,12 +43,12 @@ impl Probe {
 /// A ping on behalf of another node.
 #[derive(Clone, Debug)]
 pub(super) struct Relay {
-    asker: NodeUuid,
-    asker_sequence: u64,
+    requester: NodeUuid,
+    requester_sequence: u64,
     target: NodeUuid,
-    /// When to tell the asker that there is no answer; `None` if it has been told.
+    /// When to send a nack to the requester; `None` once it is sent.
     nack_at: Option<Instant>,
-    /// When to forget it.
+    /// When the relay expires.
     deadline: Instant,
 }
 
@@ -59,7 +59,7 @@ impl Relay {
 }
 
 impl Gossip {
-    /// Starts probes that are due, and ends those whose time is over.
+    /// Advances the probes and relays that are due, and starts the next probe.
     pub(super) fn tick_probes(&mut self) {
         let now = self.now;
         let due: Vec<u64> = self.probes.iter().filter(|(_, it)| it.due() <= now).map(|it| *it.0).collect();
@@ -71,7 +71,7 @@ impl Gossip {
             self.advance_relay(sequence);
         }
         if now >= self.next_probe {
-            self.next_probe = now + self.health.stretch(self.options.probe_interval);
+            self.next_probe = now + self.health.scale(self.options.probe_interval);
             self.probe_next();
         }
     }
@@ -88,8 +88,8 @@ impl Gossip {
         }
     }
 
-    /// Pings a member, unless it is being probed already or there are too many probes. Returns whether it is being
-    /// probed now.
+    /// Pings a member, unless it is being probed already or there are too many probes. Returns whether a probe was
+    /// started.
     pub(super) fn start_probe(&mut self, target: NodeUuid) -> bool {
         if self.probes.len() >= PROBES_MAX || self.probes.values().any(|probe| probe.target == target) {
             return false;
@@ -97,9 +97,9 @@ impl Gossip {
         let sequence = self.next_sequence();
         let probe = Probe {
             target,
-            helpers_at: Some(self.now + self.health.stretch(self.options.direct_timeout)),
-            deadline: self.now + self.health.stretch(self.options.probe_timeout),
-            silent: Vec::new(),
+            helpers_at: Some(self.now + self.health.scale(self.options.direct_timeout)),
+            deadline: self.now + self.health.scale(self.options.probe_timeout),
+            pending_helpers: Vec::new(),
             had_helpers: false,
         };
         self.probes.insert(sequence, probe);
@@ -125,7 +125,7 @@ impl Gossip {
             }
             if let Some(probe) = self.probes.get_mut(&sequence) {
                 probe.had_helpers = !helpers.is_empty();
-                probe.silent = helpers;
+                probe.pending_helpers = helpers;
             }
         }
     }
@@ -133,13 +133,13 @@ impl Gossip {
     fn fail_probe(&mut self, sequence: u64) {
         let Some(probe) = self.probes.remove(&sequence) else { return };
         self.counters.probes_failed += 1;
-        // Helpers that at least reported having no answer show that this node receives messages well.
-        let missed = if probe.had_helpers { probe.silent.len() } else { 1 };
-        self.health.worse(u32::try_from(missed).unwrap_or(u32::MAX));
+        // A nack shows that this node receives messages, so only missing nacks count against its health.
+        let missed = if probe.had_helpers { probe.pending_helpers.len() } else { 1 };
+        self.health.degrade(u32::try_from(missed).unwrap_or(u32::MAX));
         self.accuse(probe.target);
     }
 
-    /// Tells the others that this node cannot reach the target, and the target first of all.
+    /// Marks the target as suspect, spreads that, and notifies the target immediately.
     fn accuse(&mut self, target: NodeUuid) {
         let Some(member) = self.table.get(target).filter(|member| !member.state.is_gone()) else { return };
         let mut record = member.record(self.now, Vec::new());
@@ -150,37 +150,37 @@ impl Gossip {
         self.send_to(target, Body::News, &[]);
     }
 
-    /// Answers a ping, if this is the node that was meant.
+    /// Responds to a ping: with an ack if it was meant for this node.
     pub(super) fn on_ping(
         &mut self,
         sender: &Record,
         sequence: u64,
         target: Option<NodeUuid>,
-        first: &[NodeUuid],
+        corrections: &[NodeUuid],
     ) {
         let body = if target.is_none_or(|target| target == self.own.uuid) {
             Body::Ack { sequence, on_behalf_of: None }
         } else {
             Body::NotHere { sequence }
         };
-        self.send(answer_to(sender), body, first);
+        self.send(reply_to(sender), body, corrections);
     }
 
     pub(super) fn on_ack(&mut self, sender: &Record, sequence: u64, on_behalf_of: Option<NodeUuid>) {
         let answered = on_behalf_of.unwrap_or(sender.uuid);
         if self.probes.get(&sequence).is_some_and(|probe| probe.target == answered) {
             self.probes.remove(&sequence);
-            self.health.better();
-            self.heard(answered);
+            self.health.improve();
+            self.record_contact(answered);
             self.table.reached(answered, on_behalf_of.is_none(), self.now);
         } else if on_behalf_of.is_none()
             && self.relays.get(&sequence).is_some_and(|relay| relay.target == sender.uuid)
             && let Some(relay) = self.relays.remove(&sequence)
         {
-            let Relay { asker, asker_sequence, target, .. } = relay;
-            let body = Body::Ack { sequence: asker_sequence, on_behalf_of: Some(target) };
-            // The asker may suspect the target, so include the target's own record.
-            self.send_to(asker, body, &[target]);
+            let Relay { requester, requester_sequence, target, .. } = relay;
+            let body = Body::Ack { sequence: requester_sequence, on_behalf_of: Some(target) };
+            // The requester may suspect the target, so include the target's own record.
+            self.send_to(requester, body, &[target]);
         }
     }
 
@@ -191,8 +191,8 @@ impl Gossip {
         }
         let own_sequence = self.next_sequence();
         let relay = Relay {
-            asker: sender.uuid,
-            asker_sequence: sequence,
+            requester: sender.uuid,
+            requester_sequence: sequence,
             target,
             nack_at: Some(self.now + self.options.direct_timeout * 2 / 3),
             deadline: self.now + self.options.probe_timeout,
@@ -204,52 +204,52 @@ impl Gossip {
 
     fn advance_relay(&mut self, sequence: u64) {
         let Some(relay) = self.relays.get_mut(&sequence) else { return };
-        let (asker, asker_sequence) = (relay.asker, relay.asker_sequence);
+        let (requester, requester_sequence) = (relay.requester, relay.requester_sequence);
         let nack = relay.nack_at.take().is_some();
         if relay.deadline <= self.now {
             self.relays.remove(&sequence);
         }
         if nack {
-            self.send_to(asker, Body::Nack { sequence: asker_sequence }, &[]);
+            self.send_to(requester, Body::Nack { sequence: requester_sequence }, &[]);
         }
     }
 
     pub(super) fn on_nack(&mut self, sender: &Record, sequence: u64) {
         if let Some(probe) = self.probes.get_mut(&sequence) {
-            probe.silent.retain(|helper| *helper != sender.uuid);
+            probe.pending_helpers.retain(|helper| *helper != sender.uuid);
         }
     }
 
-    /// Another node has the target's supposed address, so there is no need to wait for the target.
+    /// Another node has the target's last known address, so accuse the target without waiting for the deadline.
     pub(super) fn on_not_here(&mut self, sender: &Record, sequence: u64) {
-        let lives_there = |target| {
+        let has_same_address = |target| {
             let member = self.table.get(target);
             member.is_some_and(|member| member.profile.address == sender.profile.address)
         };
         let target = self.probes.get(&sequence).map(|probe| probe.target);
-        if let Some(target) = target.filter(|target| lives_there(*target)) {
+        if let Some(target) = target.filter(|target| has_same_address(*target)) {
             self.probes.remove(&sequence);
             self.accuse(target);
         }
     }
 
-    /// Some of the nodes that hear of a suspicion soon probe the suspect themselves, to confirm or refute it. Their
-    /// number is limited, so that the suspect's load stays the same in a large cluster.
-    pub(super) fn look_for_oneself(&mut self, suspect: NodeUuid) {
-        const LOOKERS: usize = 6;
+    /// Probes a new suspect with a probability that makes about six nodes do so, to confirm or refute the suspicion. So
+    /// the suspect's load does not grow with the cluster.
+    pub(super) fn maybe_probe_suspect(&mut self, suspect: NodeUuid) {
+        const PROBERS: usize = 6;
         let others = self.table.nodes().saturating_sub(2);
-        if self.own.state == State::Alive && self.random.below(others.max(1)) < LOOKERS {
+        if self.own.state == State::Alive && self.random.below(others.max(1)) < PROBERS {
             self.start_probe(suspect);
         }
     }
 
-    /// When to repeat something that happens at about this interval.
-    pub(super) fn after_about(&mut self, interval: Duration) -> Instant {
+    /// The time after `interval`, with a jitter of 25% in either direction.
+    pub(super) fn after_jittered(&mut self, interval: Duration) -> Instant {
         self.now + interval * 3 / 4 + jitter(&mut self.random, interval / 2)
     }
 }
 
-/// The receiver of an answer.
-pub(super) fn answer_to(sender: &Record) -> Destination {
+/// The destination of a response to `sender`.
+pub(super) fn reply_to(sender: &Record) -> Destination {
     Destination { address: sender.profile.address.clone(), node: Some(sender.uuid) }
 }

@@ -1,5 +1,4 @@
-//! Random choices by seed: SplitMix64 (Steele, Lea and Flood 2014). It is random who is probed and told, but a run
-//! can be replayed.
+//! A seeded generator, so that the choice of peers can be replayed: SplitMix64 (Steele, Lea and Flood 2014).
 
 /// A generator that depends only on its seed.
 #[derive(Clone, Debug)]
@@ -18,12 +17,12 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`, or 0 if `bound` is 0. The bias is far too small to matter for whom to ask.
+    /// A number below `bound`, or 0 if `bound` is 0. The modulo bias is negligible here.
     pub(super) fn below(&mut self, bound: usize) -> usize {
         if bound == 0 {
             return 0;
         }
-        usize::try_from(self.next() % bound as u64).expect("it is below a usize")
+        usize::try_from(self.next() % bound as u64).expect("the bound is a usize")
     }
 
     /// Moves `count` random elements to the front and drops the rest.

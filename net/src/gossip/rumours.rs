@@ -1,12 +1,12 @@
-//! News that is still to be passed on: one entry for each node, so it cannot outgrow the table. The news that was
-//! sent least often goes first, and is dropped once it was sent often enough.
+//! The retransmission queue for news. It has at most one entry per node, so it cannot outgrow the member table. The
+//! least sent entry goes first, and is dropped after enough transmissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::member::NodeUuid;
 use super::random::Random;
 
-/// News of one kind. It only stores which nodes they are about; the content is what is known when a message is sent.
+/// A queue for one kind of news. It stores only UUIDs; the content is looked up when a message is sent.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Rumours {
     sent: BTreeMap<NodeUuid, Key>,
@@ -32,7 +32,7 @@ impl Rumours {
         }
     }
 
-    /// Notes that it was sent once more, and forgets it after `times_max` times.
+    /// Counts one transmission, and drops the entry after `times_max`.
     pub(super) fn sent(&mut self, about: NodeUuid, times_max: u32) {
         let Some(&(sent, tie)) = self.sent.get(&about) else { return };
         self.remove(about);

@@ -1,4 +1,4 @@
-//! From a suspicion to a verdict: first time to contradict, then witnesses.
+//! Suspicions: a suspect gets time to refute, then witnesses are asked, and then it is declared dead.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use super::Gossip;
 use super::member::{ACCUSERS_MAX, NodeUuid, Record, State};
 use super::message::Body;
 use super::news::Via;
-use super::probing::answer_to;
+use super::probing::reply_to;
 
-/// By how much a node's own poor health may lengthen the time after which it decides alone.
-const LONE_STRETCH_MAX: u32 = 3;
+/// The largest factor by which poor local health lengthens the wait for witnesses that do not respond.
+const UNWITNESSED_SCALE_MAX: u32 = 3;
 
 /// A member that is suspect.
 #[derive(Clone, Debug)]
@@ -21,14 +21,14 @@ pub(super) struct Suspicion {
     since: Instant,
     /// The nodes that could not reach it. At most [`ACCUSERS_MAX`], each once.
     accusers: Vec<NodeUuid>,
-    /// This node's own health score when the suspicion began: what this node's own trouble caused is not held against
-    /// the suspect.
+    /// This node's health score when the suspicion began. It lengthens the timeouts, so that this node's own slowness
+    /// does not count against the suspect.
     health: u32,
     /// Witnesses are not asked before this time.
     next_at: Instant,
-    /// The sequence number of the questions; 0 if nobody was asked yet.
+    /// The sequence number of the requests to witnesses; 0 before the first.
     sequence: u64,
-    /// Witnesses that agree that it is gone, since it was last heard from.
+    /// The witnesses that have agreed since the suspect's last message.
     concurring: Vec<NodeUuid>,
     /// When a witness last disagreed.
     denied_at: Option<Instant>,
@@ -39,11 +39,11 @@ impl Suspicion {
         &self.accusers
     }
 
-    pub(super) fn heard(&mut self) {
+    pub(super) fn record_contact(&mut self) {
         self.concurring.clear();
     }
 
-    /// Does not count time in which this node was not there.
+    /// Discounts the time during which this node was stalled.
     pub(super) fn postpone(&mut self, now: Instant, late: Duration) {
         self.since = (self.since + late).min(now);
         self.next_at = self.next_at + late;
@@ -53,7 +53,7 @@ impl Suspicion {
 impl Gossip {
     /// Adjusts the suspicions after a record was merged, so that they match the members' states. Returns true if
     /// another node confirms one.
-    pub(super) fn upkeep_suspicion(&mut self, record: &Record, via: Via) -> bool {
+    pub(super) fn update_suspicion(&mut self, record: &Record, via: Via) -> bool {
         let uuid = record.uuid;
         let Some(member) = self.table.get(uuid).filter(|member| member.state == State::Suspect) else {
             self.suspicions.remove(&uuid);
@@ -77,7 +77,7 @@ impl Gossip {
         if record.incarnation != incarnation || record.state != State::Suspect {
             return false;
         }
-        let suspicion = self.suspicions.get_mut(&uuid).expect("it was there or has been made");
+        let suspicion = self.suspicions.get_mut(&uuid).expect("the suspicion exists or was just inserted");
         let mut confirmed = false;
         for accuser in record.accusers.iter().filter(|accuser| **accuser != uuid) {
             if suspicion.accusers.len() < ACCUSERS_MAX && !suspicion.accusers.contains(accuser) {
@@ -86,13 +86,13 @@ impl Gossip {
             }
         }
         if !known && via != Via::Sender && !record.accusers.contains(&self.own.uuid) {
-            self.look_for_oneself(uuid);
+            self.maybe_probe_suspect(uuid);
         }
         confirmed
     }
 
-    /// When a suspect may be doubted: after its time is over, and not soon after it was heard from.
-    fn doubt_at(&self, uuid: NodeUuid, suspicion: &Suspicion) -> Instant {
+    /// When to ask witnesses: after the suspicion timeout, and not soon after a message from the suspect.
+    fn witnesses_due(&self, uuid: NodeUuid, suspicion: &Suspicion) -> Instant {
         let nodes = self.table.nodes();
         let confirmations = suspicion.accusers.len().saturating_sub(1);
         let after = suspicion.since + self.options.suspicion_timeout(nodes, confirmations);
@@ -100,33 +100,33 @@ impl Gossip {
         heard_at.map_or(after, |heard_at| after.max(heard_at + self.options.suspicion_min_for(nodes)))
     }
 
-    /// When something has to be done about a suspicion.
+    /// When a suspicion's next timer expires.
     pub(super) fn suspicion_due(&self, uuid: NodeUuid, suspicion: &Suspicion) -> Instant {
-        self.doubt_at(uuid, suspicion).max(suspicion.next_at)
+        self.witnesses_due(uuid, suspicion).max(suspicion.next_at)
     }
 
-    /// Asks witnesses about suspects whose time is over.
+    /// Asks witnesses about the suspects whose timeout has expired.
     pub(super) fn tick_suspicions(&mut self) {
         let due = self.suspicions.iter().filter(|(uuid, it)| self.suspicion_due(**uuid, it) <= self.now);
         let due: Vec<NodeUuid> = due.map(|(uuid, _)| *uuid).collect();
         for uuid in due {
-            self.doubt(uuid);
+            self.ask_witnesses(uuid);
         }
     }
 
-    fn doubt(&mut self, subject: NodeUuid) {
+    fn ask_witnesses(&mut self, subject: NodeUuid) {
         let mut others = self.table.in_states(&[State::Alive, State::Suspect]);
         others.retain(|uuid| *uuid != subject);
         let nodes = self.table.nodes();
         let Some(suspicion) = self.suspicions.get(&subject) else { return };
-        // If there is nobody to ask, or no answer, this node decides alone, and takes its time.
-        let (patience, stretch) = if others.is_empty() {
+        // If there are no witnesses, or none responds, this node decides alone after a longer timeout.
+        let (timeout, factor) = if others.is_empty() {
             (self.options.suspicion_min_for(nodes), suspicion.health + 1)
         } else {
-            (self.options.suspicion_max_for(nodes), (suspicion.health + 1).min(LONE_STRETCH_MAX))
+            (self.options.suspicion_max_for(nodes), (suspicion.health + 1).min(UNWITNESSED_SCALE_MAX))
         };
         let quiet_since = suspicion.denied_at.map_or(suspicion.since, |denied| denied.max(suspicion.since));
-        let alone_at = quiet_since + patience * stretch;
+        let alone_at = quiet_since + timeout * factor;
         if self.now >= alone_at {
             self.declare_dead(subject);
             return;
@@ -134,7 +134,7 @@ impl Gossip {
         let incarnation = suspicion.incarnation;
         let next_at = if others.is_empty() { alone_at } else { self.now + self.options.doubt_interval };
         let sequence = if suspicion.sequence == 0 { self.next_sequence() } else { suspicion.sequence };
-        let suspicion = self.suspicions.get_mut(&subject).expect("it was there");
+        let suspicion = self.suspicions.get_mut(&subject).expect("the suspicion was found above");
         suspicion.next_at = next_at;
         suspicion.sequence = sequence;
         self.random.choose(&mut others, self.options.doubt_fanout);
@@ -144,18 +144,18 @@ impl Gossip {
         self.start_probe(subject);
     }
 
-    /// Answers as a witness.
+    /// Responds as a witness.
     pub(super) fn on_doubt(
         &mut self,
         sender: &Record,
         sequence: u64,
         subject: NodeUuid,
         incarnation: u64,
-        first: &[NodeUuid],
+        corrections: &[NodeUuid],
     ) {
         if subject == self.own.uuid {
-            // The record in the question has been contradicted already, as the answer shows.
-            self.send(answer_to(sender), Body::News, first);
+            // This node is the suspect. Its own record in the response refutes the suspicion.
+            self.send(reply_to(sender), Body::News, corrections);
             return;
         }
         let found_gone = self.table.get(subject).is_some_and(|member| match member.state {
@@ -163,12 +163,12 @@ impl Gossip {
             State::Alive => false,
             State::Suspect => self.suspicions.get(&subject).is_some_and(|suspicion| {
                 let for_long = self.now.since(suspicion.since) * 2 >= self.options.suspicion_min;
-                let heard = member.heard_at.is_some_and(|heard_at| heard_at >= suspicion.since);
-                suspicion.incarnation >= incarnation && for_long && !heard
+                let has_contact = member.heard_at.is_some_and(|heard_at| heard_at >= suspicion.since);
+                suspicion.incarnation >= incarnation && for_long && !has_contact
             }),
         });
         let body = Body::DoubtReply { sequence, subject, incarnation, concurs: found_gone };
-        self.send(answer_to(sender), body, first);
+        self.send(reply_to(sender), body, corrections);
     }
 
     pub(super) fn on_doubt_reply(
@@ -194,7 +194,7 @@ impl Gossip {
             suspicion.concurring.push(sender.uuid);
         }
         let concurring = suspicion.concurring.len();
-        let over = self.suspicions.get(&subject).is_some_and(|it| self.doubt_at(subject, it) <= now);
+        let over = self.suspicions.get(&subject).is_some_and(|it| self.witnesses_due(subject, it) <= now);
         if concurring >= witnesses && over && self.own.state == State::Alive {
             self.declare_dead(subject);
         }

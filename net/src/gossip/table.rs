@@ -1,4 +1,4 @@
-//! The members that a node knows, without itself, and the order in which it probes them.
+//! The member table, which excludes this node, and the probe order.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -35,7 +35,7 @@ impl Table {
     }
 
     /// The members after this one.
-    pub(super) fn behind(&self, after: Option<NodeUuid>) -> impl Iterator<Item = &Member> {
+    pub(super) fn after(&self, after: Option<NodeUuid>) -> impl Iterator<Item = &Member> {
         let from = after.map_or(Unbounded, Excluded);
         self.members.range((from, Unbounded)).map(|(_, member)| member)
     }
@@ -91,13 +91,13 @@ impl Table {
         if !gone {
             self.schedule(record.uuid, random);
         }
-        Some(Change { before: None, standing: true, profile: true, vitals: true, stale: false })
+        Some(Change { before: None, status: true, profile: true, vitals: true, stale: false })
     }
 
-    /// Puts a member that is there, perhaps again, at a random place in the order.
+    /// Counts a new or returning member, and inserts it at a random position in the probe order.
     fn schedule(&mut self, uuid: NodeUuid, random: &mut Random) {
         self.present += 1;
-        // It may still be there if it was gone only for a short time.
+        // It may still be in the order if it was gone only briefly.
         if !self.order.contains(&uuid) {
             let at = random.below(self.order.len() + 1);
             self.order.insert(at, uuid);
@@ -111,7 +111,7 @@ impl Table {
         true
     }
 
-    /// Forgets nodes that have been gone for longer than they are remembered.
+    /// Removes the members that have been gone for `remember_gone`, and returns them.
     pub(super) fn forget(&mut self, now: Instant, options: &Options) -> Vec<NodeUuid> {
         let expired = |member: &&Member| {
             member.gone_at.is_some_and(|gone_at| now.since(gone_at) >= options.remember_gone)
@@ -128,14 +128,14 @@ impl Table {
         self.members.get_mut(&news.uuid).is_some_and(|member| member.merge_vitals(news.vitals))
     }
 
-    /// Notes that there was a message from it.
-    pub(super) fn heard(&mut self, uuid: NodeUuid, now: Instant) {
+    /// Records the time of a member's last message.
+    pub(super) fn record_contact(&mut self, uuid: NodeUuid, now: Instant) {
         if let Some(member) = self.members.get_mut(&uuid) {
             member.heard_at = Some(now);
         }
     }
 
-    /// Notes that a probe of it was answered, to this node itself or only to a helper.
+    /// Records a successful probe, and whether the ack came directly or through a helper.
     pub(super) fn reached(&mut self, uuid: NodeUuid, directly: bool, now: Instant) {
         if let Some(member) = self.members.get_mut(&uuid) {
             member.unreached_since = (!directly).then(|| member.unreached_since.unwrap_or(now));
@@ -160,12 +160,12 @@ impl Table {
         None
     }
 
-    /// The next alive member on the ring of uuids, so that each node has one that always watches it.
+    /// The next alive member on the ring of UUIDs. Probing it gives every node a constant monitor.
     pub(super) fn next_on_ring(&self) -> Option<NodeUuid> {
-        let behind = self.members.range((Excluded(self.me), Unbounded));
+        let after = self.members.range((Excluded(self.me), Unbounded));
         let from_start = self.members.range(..self.me);
         let alive = |member: &&Member| member.state == State::Alive;
-        behind.chain(from_start).map(|(_, member)| member).find(alive).map(|member| member.uuid)
+        after.chain(from_start).map(|(_, member)| member).find(alive).map(|member| member.uuid)
     }
 }
 
@@ -180,7 +180,7 @@ mod tests {
     fn record(random: &mut Random) -> Record {
         let states = [State::Alive, State::Suspect, State::Dead, State::Left];
         Record {
-            uuid: NodeUuid([1 + u8::try_from(random.below(12)).expect("few"); 16]),
+            uuid: NodeUuid([1 + u8::try_from(random.below(12)).expect("fits a byte"); 16]),
             incarnation: random.next() % 4,
             state: states[random.below(4)],
             profile: Arc::new(Profile { address: "a:1".into(), ..Profile::default() }),
@@ -192,15 +192,15 @@ mod tests {
 
     fn check(table: &Table) {
         let present = table.members.values().filter(|member| !member.state.is_gone()).count();
-        assert_eq!(present, table.present, "the count is of those that are not gone");
+        assert_eq!(present, table.present, "`present` counts the members that are not gone");
         for member in table.members.values().filter(|member| !member.state.is_gone()) {
             let times = table.order.iter().filter(|uuid| **uuid == member.uuid).count();
-            assert_eq!(times, 1, "each has its turn once");
+            assert_eq!(times, 1, "each member is in the probe order once");
         }
     }
 
     #[test]
-    fn each_has_its_turn_once_a_round() {
+    fn every_member_is_probed_once_per_round() {
         for seed in 0..200 {
             let mut random = Random::new(seed);
             let mut table = Table::new(NodeUuid([0; 16]));
@@ -208,8 +208,8 @@ mod tests {
                 Options { members_max: 8, remember_gone: Duration::from_secs(60), ..Options::default() };
             for second in 0..200 {
                 let now = Instant::from_nanoseconds(second * 1_000_000_000);
-                let told = record(&mut random);
-                table.merge(now, &told, &options, &mut random);
+                let received = record(&mut random);
+                table.merge(now, &received, &options, &mut random);
                 if random.below(4) == 0 {
                     table.next_in_turn(&mut random);
                 }
@@ -219,7 +219,7 @@ mod tests {
                 assert!(table.members.len() <= options.members_max, "seed {seed}: the table is bounded");
                 check(&table);
             }
-            // One full round, whatever came before.
+            // Two rounds' worth of probes include one full round, from any starting position.
             let all = table.nodes() - 1;
             let mut seen: Vec<NodeUuid> = Vec::new();
             for _ in 0..all * 2 {
@@ -228,7 +228,7 @@ mod tests {
             let wanted = table.in_states(&[State::Alive, State::Suspect]);
             assert!(
                 wanted.iter().all(|uuid| seen.contains(uuid)),
-                "seed {seed}: everybody within two rounds"
+                "seed {seed}: every member is probed within two rounds"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Unit tests of the state machine: the sizes on which it relies, and its times.
+//! Unit tests of the size bounds and timeouts on which the protocol relies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn largest() -> Record {
 }
 
 #[test]
-fn a_record_takes_no_more_than_is_reckoned() {
+fn encoded_sizes_stay_within_bounds() {
     let record = largest();
     let tag_and_length = 1 + 2;
     assert!(record.wire_bytes() + tag_and_length <= record.bytes_max());
@@ -57,7 +57,7 @@ fn a_record_takes_no_more_than_is_reckoned() {
 }
 
 #[test]
-fn suspicions_are_shorter_the_more_confirm_them() {
+fn suspicion_timeout_falls_with_confirmations() {
     let options = Options::default();
     for nodes in [2, 3, 4, 5, 8, 20, 100, 500, 4096] {
         let needed = options.confirmations_for(nodes);

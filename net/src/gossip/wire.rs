@@ -19,10 +19,10 @@ pub const RECORDS_MAX: usize = 1024;
 /// Longest cluster name, in bytes.
 const CLUSTER_NAME_BYTES_MAX: usize = 255;
 
-/// The longest time for which a gone node may be remembered.
+/// The largest accepted time since a node died or left.
 const GONE_MS_MAX: u64 = 400 * 24 * 3600 * 1000;
 
-/// A message that no node of this version sends.
+/// An invalid message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("invalid gossip message: {0}")]
 pub struct Unfit(pub &'static str);

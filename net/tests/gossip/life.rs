@@ -1,5 +1,4 @@
-//! Nodes that restart, are wiped, leave and are forgotten; clusters that must not mix; and random sequences of all
-//! this.
+//! Node lifecycles: restarts, wipes, departures and expiry; the isolation of clusters; and random sequences of faults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use crate::seeds;
 use crate::world::{World, ms, secs};
 
 #[test]
-fn a_restarted_node_is_itself_again() {
+fn restarted_node_rejoins_with_its_identity() {
     for seed in seeds(3) {
         for nodes in [2, 3, 10] {
             for pause in [ms(10), secs(2), secs(15)] {
@@ -27,7 +26,7 @@ fn a_restarted_node_is_itself_again() {
                 let boot_id = world.gossip(1).own().profile.boot_id;
                 let uuid = world.nodes[1].uuid;
                 let is_new = |world: &World, by: usize| {
-                    let gossip = world.nodes[by].gossip.as_ref().expect("it runs");
+                    let gossip = world.nodes[by].gossip.as_ref().expect("the node is running");
                     by == 1 || gossip.member(uuid).is_some_and(|member| member.profile.boot_id == boot_id)
                 };
                 let back = |world: &World| {
@@ -36,15 +35,18 @@ fn a_restarted_node_is_itself_again() {
                 let took = world.until(secs(5), back);
                 assert!(took.is_some(), "KRITA_SEED={seed}: {nodes} nodes, {pause:?}");
                 world.run(secs(20));
-                assert!(back(&world), "KRITA_SEED={seed}: {nodes} nodes, {pause:?}: it stays");
-                assert_eq!(world.wronged, [], "KRITA_SEED={seed}: {nodes} nodes, {pause:?}");
+                assert!(
+                    back(&world),
+                    "KRITA_SEED={seed}: {nodes} nodes, {pause:?}: the state must be stable"
+                );
+                assert_eq!(world.false_positives, [], "KRITA_SEED={seed}: {nodes} nodes, {pause:?}");
             }
         }
     }
 }
 
 #[test]
-fn a_wiped_node_is_another_one() {
+fn wiped_node_joins_as_new_member() {
     for seed in seeds(3) {
         for pause in [ms(0), secs(1), secs(10)] {
             let mut world = World::formed(seed, 5);
@@ -58,46 +60,46 @@ fn a_wiped_node_is_another_one() {
             let took = world.until(secs(6), settled);
             assert!(took.is_some(), "KRITA_SEED={seed}: after {pause:?}");
             world.run(secs(30));
-            assert!(settled(&world), "KRITA_SEED={seed}: after {pause:?}: it stays so");
-            assert_eq!(world.wronged, [], "KRITA_SEED={seed}: after {pause:?}");
+            assert!(settled(&world), "KRITA_SEED={seed}: after {pause:?}: the state must be stable");
+            assert_eq!(world.false_positives, [], "KRITA_SEED={seed}: after {pause:?}");
             let joined = Event::Joined { uuid: new_uuid, namesake: Some(old_uuid) };
-            assert!(
-                world.noticed.iter().any(|noticed| noticed.event == joined),
-                "the name is seen to be taken"
-            );
+            assert!(world.events.iter().any(|it| it.event == joined), "the event reports the reused name");
         }
     }
 }
 
 #[test]
-fn who_leaves_is_not_mourned() {
+fn departed_node_is_not_suspected() {
     for seed in seeds(3) {
         for nodes in [2, 3, 10, 50] {
             let mut world = World::formed(seed, nodes);
             let began = world.now;
             world.with(1, |now, gossip| gossip.leave(now));
-            let told = world.until(secs(3), |world| {
+            let announced = world.until(secs(3), |world| {
                 world.nodes[1].gossip.as_ref().is_some_and(Gossip::has_left)
                     && world.all_think(1, State::Left)
             });
-            assert!(told.is_some(), "KRITA_SEED={seed}: {nodes} nodes");
+            assert!(announced.is_some(), "KRITA_SEED={seed}: {nodes} nodes");
             world.kill(1);
             world.run(secs(20));
-            assert!(world.all_think(1, State::Left), "KRITA_SEED={seed}: {nodes} nodes: it stays left");
-            let mourned = world.noticed.iter().filter(|noticed| noticed.at >= began);
-            let mut mourned =
-                mourned.filter(|it| matches!(it.event, Event::Died { .. } | Event::Suspected { .. }));
-            assert!(mourned.next().is_none(), "KRITA_SEED={seed}: {nodes} nodes");
+            assert!(
+                world.all_think(1, State::Left),
+                "KRITA_SEED={seed}: {nodes} nodes: the node must stay left"
+            );
+            let failures = world.events.iter().filter(|it| it.at >= began);
+            let mut failures =
+                failures.filter(|it| matches!(it.event, Event::Died { .. } | Event::Suspected { .. }));
+            assert!(failures.next().is_none(), "KRITA_SEED={seed}: {nodes} nodes");
             let seeds = vec![world.address(0)];
             world.boot(1, seeds, 1);
             let took = world.until(secs(5), World::all_know_all);
-            assert!(took.is_some(), "KRITA_SEED={seed}: {nodes} nodes: it comes again");
+            assert!(took.is_some(), "KRITA_SEED={seed}: {nodes} nodes: the node must rejoin");
         }
     }
 }
 
 #[test]
-fn the_dead_are_forgotten_everywhere_at_their_time() {
+fn dead_node_is_forgotten_everywhere_after_retention() {
     for seed in seeds(2) {
         let mut world = World::new(seed);
         world.options.remember_gone = secs(40);
@@ -108,17 +110,21 @@ fn the_dead_are_forgotten_everywhere_at_their_time() {
         world.run(secs(10));
         world.kill(3);
         world.run(secs(25));
-        // A new node now hears of the death, and must not start counting its time again.
+        // A new node learns of the death now, and must count the retention from the time of death.
         let seeds = vec![world.address(1)];
         let late = world.start(seeds);
         world.run(secs(5));
-        assert_eq!(world.state(3, late), Some(State::Dead), "KRITA_SEED={seed}: it is told");
+        assert_eq!(
+            world.state(3, late),
+            Some(State::Dead),
+            "KRITA_SEED={seed}: the new node learns of the death"
+        );
         let forgotten = |world: &World| world.running().iter().all(|by| world.state(3, *by).is_none());
-        assert!(!forgotten(&world), "KRITA_SEED={seed}: not yet");
+        assert!(!forgotten(&world), "KRITA_SEED={seed}: the record expired too early");
         world.run(secs(20));
-        assert!(forgotten(&world), "KRITA_SEED={seed}: by all");
+        assert!(forgotten(&world), "KRITA_SEED={seed}: the record must expire everywhere");
         world.run(secs(60));
-        assert!(forgotten(&world), "KRITA_SEED={seed}: for good");
+        assert!(forgotten(&world), "KRITA_SEED={seed}: the record must not return");
     }
 }
 
@@ -137,7 +143,7 @@ fn clusters_of_one_name_do_not_mix() {
         let seeds = (0..6).map(|it| world.address(it)).collect();
         let undecided = world.start(seeds);
         world.run(secs(30));
-        let taken = world.gossip(undecided).cluster().id.expect("it has found one");
+        let taken = world.gossip(undecided).cluster().id.expect("the node has adopted a cluster ID");
         for by in 0..6 {
             for of in (0..6).filter(|of| *of != by) {
                 let known = world.state(of, by) == Some(State::Alive);
@@ -157,7 +163,7 @@ fn lone(uuid: u8, now: Instant) -> Gossip {
         incarnation: 1,
         seed: u64::from(uuid),
     };
-    Gossip::new(now, Options::default(), start).expect("a fit profile")
+    Gossip::new(now, Options::default(), start).expect("a valid profile")
 }
 
 fn profile(uuid: u8) -> Profile {
@@ -188,7 +194,7 @@ fn message(from: u8, news: Vec<Record>) -> Message {
 }
 
 #[test]
-fn strangers_are_refused_and_change_nothing() {
+fn foreign_messages_are_rejected() {
     let now = Instant::from_nanoseconds(0);
     let mut gossip = lone(1, now);
     let mut other_name = message(2, vec![]);
@@ -207,53 +213,59 @@ fn strangers_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn old_news_do_not_raise_the_dead() {
+fn old_news_is_ignored() {
     let now = Instant::from_nanoseconds(0);
     let mut gossip = lone(1, now);
     let from = NodeUuid([2; 16]);
-    let mut tell = |record: Record| {
-        gossip.step(now, from, message(2, vec![record])).expect("it is taken in");
-        let member = gossip.member(NodeUuid([3; 16])).expect("it is known");
+    let mut receive = |record: Record| {
+        gossip.step(now, from, message(2, vec![record])).expect("the message is accepted");
+        let member = gossip.member(NodeUuid([3; 16])).expect("the member is known");
         (member.incarnation, member.state)
     };
-    assert_eq!(tell(record(3, 5, State::Alive)), (5, State::Alive));
-    assert_eq!(tell(record(3, 5, State::Suspect)), (5, State::Suspect));
-    assert_eq!(tell(record(3, 5, State::Alive)), (5, State::Suspect), "only the suspect contradicts");
-    assert_eq!(tell(record(3, 6, State::Alive)), (6, State::Alive), "by a higher incarnation");
-    assert_eq!(tell(record(3, 5, State::Dead)), (6, State::Alive), "that is over");
-    assert_eq!(tell(record(3, 6, State::Dead)), (6, State::Dead));
-    assert_eq!(tell(record(3, 6, State::Suspect)), (6, State::Dead));
-    assert_eq!(tell(record(3, 4, State::Alive)), (6, State::Dead));
-    assert_eq!(tell(record(3, 6, State::Left)), (6, State::Left), "it went by itself");
-    assert_eq!(tell(record(3, 6, State::Dead)), (6, State::Left));
-    assert_eq!(tell(record(3, 7, State::Alive)), (7, State::Alive), "it has started again");
+    assert_eq!(receive(record(3, 5, State::Alive)), (5, State::Alive));
+    assert_eq!(receive(record(3, 5, State::Suspect)), (5, State::Suspect));
+    assert_eq!(
+        receive(record(3, 5, State::Alive)),
+        (5, State::Suspect),
+        "the same incarnation does not refute"
+    );
+    assert_eq!(receive(record(3, 6, State::Alive)), (6, State::Alive), "a higher incarnation refutes");
+    assert_eq!(receive(record(3, 5, State::Dead)), (6, State::Alive), "a stale death is ignored");
+    assert_eq!(receive(record(3, 6, State::Dead)), (6, State::Dead));
+    assert_eq!(receive(record(3, 6, State::Suspect)), (6, State::Dead));
+    assert_eq!(receive(record(3, 4, State::Alive)), (6, State::Dead));
+    assert_eq!(receive(record(3, 6, State::Left)), (6, State::Left), "left overrides dead");
+    assert_eq!(receive(record(3, 6, State::Dead)), (6, State::Left));
+    assert_eq!(receive(record(3, 7, State::Alive)), (7, State::Alive), "a restart overrides left");
 }
 
 #[test]
-fn whoever_is_called_dead_contradicts() {
+fn node_refutes_false_records_about_itself() {
     let now = Instant::from_nanoseconds(0);
     let mut gossip = lone(1, now);
     let from = NodeUuid([2; 16]);
     for (called, incarnation) in [(State::Suspect, 1), (State::Dead, 5), (State::Left, 9)] {
         let before = gossip.own().incarnation;
-        gossip.step(now, from, message(2, vec![record(1, incarnation, called)])).expect("it is taken in");
+        gossip
+            .step(now, from, message(2, vec![record(1, incarnation, called)]))
+            .expect("the message is accepted");
         assert_eq!(gossip.own().incarnation, incarnation.max(before) + 1);
         assert_eq!(gossip.own().state, State::Alive);
     }
     let before = gossip.own().incarnation;
-    gossip.step(now, from, message(2, vec![record(1, 3, State::Dead)])).expect("it is taken in");
-    assert_eq!(gossip.own().incarnation, before, "that was contradicted before");
-    // An earlier life with the same incarnation as this one.
+    gossip.step(now, from, message(2, vec![record(1, 3, State::Dead)])).expect("the message is accepted");
+    assert_eq!(gossip.own().incarnation, before, "a stale record needs no refutation");
+    // An earlier boot with the same incarnation as this one.
     let mut earlier = record(1, before, State::Alive);
     earlier.profile = Arc::new(Profile { boot_id: 77, ..profile(1) });
-    gossip.step(now, from, message(2, vec![earlier])).expect("it is taken in");
+    gossip.step(now, from, message(2, vec![earlier])).expect("the message is accepted");
     assert_eq!(gossip.own().incarnation, before + 1);
 }
 
-/// Random kills, restarts, new nodes, leaves, partitions, losses and delays; then quiet, and all must agree on the
-/// truth.
+/// Injects random kills, restarts, new nodes, departures, partitions, losses and delays. Once the faults stop, every
+/// node must have the correct state of every other.
 #[test]
-fn after_any_life_all_agree_on_the_truth() {
+fn views_converge_after_random_faults() {
     for seed in seeds(10) {
         let mut world = World::new(seed);
         let nodes = 2 + world.random.below(12) as usize;
@@ -264,7 +276,7 @@ fn after_any_life_all_agree_on_the_truth() {
             world.run(pause);
         }
         for _ in 0..40 {
-            one_thing(&mut world);
+            inject_random_fault(&mut world);
             let pause = ms(world.random.below(4000));
             world.run(pause);
         }
@@ -273,10 +285,10 @@ fn after_any_life_all_agree_on_the_truth() {
         if world.running().is_empty() {
             continue;
         }
-        // Nodes that know nobody any more are told an address.
-        let somebody = world.address(world.running()[0]);
+        // Give every node a live seed, in case it knows no running member.
+        let contact = world.address(world.running()[0]);
         for node in world.running() {
-            let seeds = vec![somebody.clone()];
+            let seeds = vec![contact.clone()];
             world.with(node, |_, gossip| gossip.join(seeds));
         }
         world.run(secs(60));
@@ -292,7 +304,7 @@ fn after_any_life_all_agree_on_the_truth() {
     }
 }
 
-fn one_thing(world: &mut World) {
+fn inject_random_fault(world: &mut World) {
     let count = world.nodes.len() as u64;
     let node = world.random.below(count) as usize;
     let runs = world.nodes[node].gossip.is_some();
@@ -304,8 +316,8 @@ fn one_thing(world: &mut World) {
             world.kill(node);
         }
         0..=3 if !runs => {
-            let somebody = world.random.below(count) as usize;
-            let seeds = vec![world.address(somebody)];
+            let contact = world.random.below(count) as usize;
+            let seeds = vec![world.address(contact)];
             world.boot(node, seeds, 1);
         }
         4 if world.nodes.len() < 25 => {
@@ -314,7 +326,7 @@ fn one_thing(world: &mut World) {
         }
         5 => {
             let side: Vec<usize> = (0..world.nodes.len()).filter(|_| world.random.chance(400)).collect();
-            world.part(&side);
+            world.partition(&side);
         }
         6 => world.cut.clear(),
         7 => world.loss = world.random.below(300),

@@ -1,5 +1,5 @@
-//! Gossip in a simulated world: how fast it finds nodes and notices deaths, and which nodes it must never declare
-//! dead.
+//! Gossip in a simulated network: how quickly it discovers nodes and detects failures, and that it avoids false
+//! positives.
 //!
 //! `KRITA_SEED=n` replays one seed of every test, `KRITA_SEEDS=n` or `a..b` runs many; `KRITA_LONG=1` keeps losing
 //! messages for an hour.
@@ -28,7 +28,7 @@ fn seeds(usual: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn who_knows_one_knows_all() {
+fn chain_of_seeds_discovers_all_nodes() {
     for seed in seeds(2) {
         for nodes in [2, 3, 10, 40, 100] {
             let mut world = World::new(seed);
@@ -44,13 +44,13 @@ fn who_knows_one_knows_all() {
 }
 
 #[test]
-fn a_newcomer_knows_all_and_is_known_by_all() {
+fn new_node_joins_despite_unreachable_seeds() {
     for seed in seeds(2) {
         for nodes in [3, 30, 100] {
             let mut world = World::formed(seed, nodes);
             // Most of its seeds do not answer.
             let known = world.random.below(nodes as u64) as usize;
-            let mut seeds: Vec<String> = (0..10).map(|it| format!("nobody-{it}:1")).collect();
+            let mut seeds: Vec<String> = (0..10).map(|it| format!("unused-{it}:1")).collect();
             seeds.push(world.address(known));
             world.start(seeds);
             let took = world.until(secs(5), World::all_know_all);
@@ -60,7 +60,7 @@ fn a_newcomer_knows_all_and_is_known_by_all() {
 }
 
 #[test]
-fn a_kill_is_seen_by_all_in_time() {
+fn killed_node_is_detected_in_time() {
     for nodes in [3, 4, 5, 7, 10, 20, 50, 100] {
         let (mut suspected_max, mut dead_max) = (ms(0), ms(0));
         for seed in seeds(3) {
@@ -77,7 +77,7 @@ fn a_kill_is_seen_by_all_in_time() {
             let dead = suspected + dead;
             assert!(suspected <= secs(2), "KRITA_SEED={seed}: {nodes} nodes suspect after {suspected:?}");
             assert!(dead <= secs(5), "KRITA_SEED={seed}: {nodes} nodes declare dead after {dead:?}");
-            assert_eq!(world.wronged, [], "KRITA_SEED={seed}");
+            assert_eq!(world.false_positives, [], "KRITA_SEED={seed}");
             suspected_max = suspected_max.max(suspected);
             dead_max = dead_max.max(dead);
         }
@@ -88,7 +88,7 @@ fn a_kill_is_seen_by_all_in_time() {
 }
 
 #[test]
-fn many_deaths_at_once_are_seen() {
+fn simultaneous_failures_are_detected() {
     for seed in seeds(3) {
         let mut world = World::formed(seed, 20);
         let dead: Vec<usize> = (0..6).map(|it| it * 3).collect();
@@ -97,12 +97,12 @@ fn many_deaths_at_once_are_seen() {
         let took = world.until(secs(20), seen);
         println!("seed {seed}: 6 of 20 are dead for all after {took:?}");
         assert!(took.is_some(), "KRITA_SEED={seed}");
-        assert_eq!(world.wronged, [], "KRITA_SEED={seed}");
+        assert_eq!(world.false_positives, [], "KRITA_SEED={seed}");
     }
 }
 
 #[test]
-fn lost_messages_kill_nobody() {
+fn message_loss_causes_no_false_positives() {
     let time = secs(if std::env::var_os("KRITA_LONG").is_some() { 3600 } else { 150 });
     for (loss, nodes, count) in
         [(50, 3, 4), (50, 10, 2), (300, 3, 4), (300, 5, 3), (300, 10, 2), (300, 30, 1)]
@@ -110,7 +110,7 @@ fn lost_messages_kill_nobody() {
         let (mut accusations, mut seconds) = (0, 0);
         for seed in seeds(count) {
             let mut world = World::new(seed);
-            (world.loss, world.through_bytes) = (loss, false);
+            (world.loss, world.encode_messages) = (loss, false);
             for node in 0..nodes {
                 let seeds = if node == 0 { vec![] } else { vec![world.address(0)] };
                 world.start(seeds);
@@ -123,58 +123,58 @@ fn lost_messages_kill_nobody() {
             assert!(joined.is_some(), "KRITA_SEED={seed}: {nodes} nodes find each other");
             world.run(time);
             seconds += time.as_secs();
-            assert_eq!(world.wronged, [], "KRITA_SEED={seed}: {nodes} nodes at {loss} per mille");
+            assert_eq!(world.false_positives, [], "KRITA_SEED={seed}: {nodes} nodes at {loss} per mille");
             accusations += (0..nodes).map(|node| world.gossip(node).counters().accusations).sum::<u64>();
         }
         println!("{nodes} nodes, {loss} per mille lost, {seconds} s: {accusations} accusations, no death");
     }
 }
 
-/// If a node wrongly declares others dead, it is the slow one itself.
+/// Slow nodes may be declared dead, but they must not cause the death of a healthy one.
 #[test]
-fn the_slow_do_not_bury_the_others() {
+fn slow_nodes_do_not_declare_healthy_ones_dead() {
     let kinds = [
         Slowness::Inbox(ms(400), ms(2000)),
         Slowness::Inbox(secs(3), secs(8)),
-        Slowness::Stutters { stands: secs(3), runs: ms(60) },
-        Slowness::Stutters { stands: secs(9), runs: ms(200) },
-        Slowness::Stutters { stands: secs(40), runs: secs(10) },
+        Slowness::Stutters { pause: secs(3), runs: ms(60) },
+        Slowness::Stutters { pause: secs(9), runs: ms(200) },
+        Slowness::Stutters { pause: secs(40), runs: secs(10) },
     ];
     for seed in seeds(1) {
         for nodes in [3, 5, 20] {
             for kind in kinds {
                 let mut world = World::formed(seed, nodes);
-                world.through_bytes = false;
+                world.encode_messages = false;
                 let slow = nodes.div_ceil(5);
                 (0..slow).for_each(|node| world.nodes[node].slowness = kind);
                 world.run(secs(120));
-                let buried = world.wronged.iter().find(|(_, _, dead)| *dead >= slow);
-                assert_eq!(buried, None, "KRITA_SEED={seed}: {nodes} nodes, {slow} slow: {kind:?}");
+                let false_positive = world.false_positives.iter().find(|(_, _, dead)| *dead >= slow);
+                assert_eq!(false_positive, None, "KRITA_SEED={seed}: {nodes} nodes, {slow} slow: {kind:?}");
             }
         }
     }
 }
 
 #[test]
-fn a_node_with_a_fifth_of_a_core_lives() {
+fn cpu_starved_node_is_not_declared_dead() {
     for seed in seeds(2) {
         for nodes in [3, 5, 20] {
             let mut world = World::formed(seed, nodes);
-            world.nodes[1].slowness = Slowness::Stutters { stands: ms(400), runs: ms(100) };
+            world.nodes[1].slowness = Slowness::Stutters { pause: ms(400), runs: ms(100) };
             world.run(secs(300));
-            assert_eq!(world.wronged, [], "KRITA_SEED={seed}: {nodes} nodes");
+            assert_eq!(world.false_positives, [], "KRITA_SEED={seed}: {nodes} nodes");
         }
     }
 }
 
 #[test]
-fn a_slow_network_kills_nobody() {
+fn slow_network_causes_no_false_positives() {
     for seed in seeds(2) {
         for nodes in [3, 10] {
             let mut world = World::formed(seed, nodes);
-            (world.delay, world.loss, world.through_bytes) = ((ms(150), ms(250)), 50, false);
+            (world.delay, world.loss, world.encode_messages) = ((ms(150), ms(250)), 50, false);
             world.run(secs(200));
-            assert_eq!(world.wronged, [], "KRITA_SEED={seed}: {nodes} nodes");
+            assert_eq!(world.false_positives, [], "KRITA_SEED={seed}: {nodes} nodes");
             world.kill(0);
             let took = world.until(secs(20), |world| world.all_think(0, State::Dead));
             println!("seed {seed}: {nodes} nodes at 200 ms: dead after {took:?}");
@@ -186,7 +186,7 @@ fn a_slow_network_kills_nobody() {
 /// Messages and bytes per node and second.
 fn load(nodes: usize) -> (f64, f64) {
     let mut world = World::new(1);
-    world.through_bytes = false;
+    world.encode_messages = false;
     for node in 0..nodes {
         let seeds = if node == 0 { vec![] } else { vec![world.address(0)] };
         world.start(seeds);
@@ -212,7 +212,7 @@ fn load(nodes: usize) -> (f64, f64) {
         "{nodes} nodes: formed in {formed:?}; {messages:.1} messages, {bytes:.0} bytes per node and second"
     );
     assert!(largest <= 40 * 1024, "the largest message has {largest} bytes");
-    assert_eq!(world.wronged, []);
+    assert_eq!(world.false_positives, []);
     (messages, bytes)
 }
 
@@ -229,38 +229,38 @@ fn the_load_of_a_node_does_not_grow_with_the_cluster() {
 }
 
 #[test]
-fn nobody_is_alone_with_a_broken_link() {
+fn helpers_mask_a_broken_link() {
     for seed in seeds(3) {
         for nodes in [3, 4, 10] {
             let mut world = World::formed(seed, nodes);
-            // Two nodes that do not hear each other; and if there are more, one that does not hear a third.
+            // Cut the link between 0 and 1 in both directions and, if there are more nodes, from 2 to 0.
             world.cut = [(0, 1), (1, 0)].into();
             if nodes > 3 {
                 world.cut.insert((2, 0));
             }
-            world.noticed.clear();
+            world.events.clear();
             world.run(secs(120));
-            assert_eq!(world.wronged, [], "KRITA_SEED={seed}: {nodes} nodes");
+            assert_eq!(world.false_positives, [], "KRITA_SEED={seed}: {nodes} nodes");
             // Helpers can reach the nodes that the broken link cannot.
-            let mut suspected = world.noticed.iter().filter(|it| matches!(it.event, Event::Suspected { .. }));
+            let mut suspected = world.events.iter().filter(|it| matches!(it.event, Event::Suspected { .. }));
             assert!(suspected.next().is_none(), "KRITA_SEED={seed}: {nodes} nodes");
         }
     }
 }
 
-/// A single node hears nobody. Two can confirm each other, but still lack a second witness.
+/// A single partitioned node has no witness. In a partition of two, each still lacks a second witness.
 #[test]
-fn the_few_find_no_witnesses() {
+fn small_partition_lacks_witnesses() {
     for seed in seeds(3) {
         for side in [vec![0], vec![0, 1]] {
             let mut world = World::formed(seed, 5);
-            world.part(&side);
+            world.partition(&side);
             world.run(secs(10));
             let others = || (0..5).filter(|node| !side.contains(node));
-            let mourned = |by: usize| side.iter().all(|of| world.state(*of, by) == Some(State::Dead));
-            assert!(others().all(mourned), "KRITA_SEED={seed}: the many mourn {side:?}");
-            let by_few = world.wronged.iter().find(|(_, by, _)| side.contains(by));
-            assert_eq!(by_few, None, "KRITA_SEED={seed}: {side:?} have no witness");
+            let has_declared = |by: usize| side.iter().all(|of| world.state(*of, by) == Some(State::Dead));
+            assert!(others().all(has_declared), "KRITA_SEED={seed}: the majority must declare {side:?} dead");
+            let by_minority = world.false_positives.iter().find(|(_, by, _)| side.contains(by));
+            assert_eq!(by_minority, None, "KRITA_SEED={seed}: {side:?} have no witness");
             world.cut.clear();
             let took = world.until(secs(5), World::all_know_all);
             assert!(took.is_some(), "KRITA_SEED={seed}: {side:?} are back");
@@ -269,27 +269,30 @@ fn the_few_find_no_witnesses() {
 }
 
 #[test]
-fn a_healed_partition_finds_itself() {
+fn healed_partition_reconnects() {
     for seed in seeds(2) {
         for nodes in [4, 10, 50] {
             let mut world = World::formed(seed, nodes);
             let side: Vec<usize> = (0..nodes / 2).collect();
-            world.part(&side);
-            let parted = |world: &World| {
+            world.partition(&side);
+            let partitioned = |world: &World| {
                 let apart = |by: &usize, of: &usize| side.contains(by) != side.contains(of);
                 let dead = |by: &usize, of: &usize| world.state(*of, *by) == Some(State::Dead);
                 let all = world.running();
                 all.iter().all(|by| all.iter().all(|of| !apart(by, of) || dead(by, of)))
             };
-            let took = world.until(secs(60), parted);
-            assert!(took.is_some(), "KRITA_SEED={seed}: {nodes} nodes: each half mourns the other");
+            let took = world.until(secs(60), partitioned);
+            assert!(
+                took.is_some(),
+                "KRITA_SEED={seed}: {nodes} nodes: the halves must declare each other dead"
+            );
             world.run(secs(30));
             world.cut.clear();
             let took = world.until(secs(5), World::all_know_all);
             println!("seed {seed}: {nodes} nodes: healed after {took:?}");
             assert!(took.is_some(), "KRITA_SEED={seed}: {nodes} nodes");
             let own_death = |event: &Event| matches!(event, Event::Contradicted { state: State::Dead });
-            assert!(world.noticed.iter().any(|noticed| own_death(&noticed.event)));
+            assert!(world.events.iter().any(|it| own_death(&it.event)));
         }
     }
 }

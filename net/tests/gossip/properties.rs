@@ -1,5 +1,5 @@
-//! Whatever arrives, in whatever order and at whatever times, there is no panic, everything stays within limits, and
-//! the order does not matter.
+//! Property tests: arbitrary messages and timing cause no panic and exceed no limit, and the order of records does not
+//! matter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ fn state() -> impl Strategy<Value = State> {
 
 fn record() -> impl Strategy<Value = Record> {
     let accusers = prop::collection::vec(uuid(), 0..4);
-    // Less than the time after which nodes are forgotten: one that has been gone for longer is not added, only kept.
+    // Below `remember_gone`: an expired record updates a known member but adds none, so the order would matter.
     let gone = 0_u64..3_500_000;
     (uuid(), incarnation(), state(), profile(), vitals(), accusers, gone).prop_map(
         |(uuid, incarnation, state, profile, vitals, accusers, gone_ms)| Record {
@@ -123,9 +123,9 @@ fn message() -> impl Strategy<Value = Message> {
     )
 }
 
-/// One thing that happens to a node.
+/// One input to a node.
 #[derive(Clone, Debug)]
-enum Act {
+enum Input {
     Step(Box<Message>),
     Tick,
     Late(u64),
@@ -133,17 +133,17 @@ enum Act {
     Leave,
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn input() -> impl Strategy<Value = Input> {
     prop_oneof![
-        6 => message().prop_map(|message| Act::Step(Box::new(message))),
-        8 => Just(Act::Tick),
-        2 => (0_u64..20_000).prop_map(Act::Late),
-        1 => (0_u32..9).prop_map(Act::Vitals),
-        1 => (0_u8..20).prop_map(|it| if it == 0 { Act::Leave } else { Act::Tick }),
+        6 => message().prop_map(|message| Input::Step(Box::new(message))),
+        8 => Just(Input::Tick),
+        2 => (0_u64..20_000).prop_map(Input::Late),
+        1 => (0_u32..9).prop_map(Input::Vitals),
+        1 => (0_u8..20).prop_map(|it| if it == 0 { Input::Leave } else { Input::Tick }),
     ]
 }
 
-/// A node with uuid 1 that has room for five others.
+/// A node with UUID 1 and a capacity of five other members.
 fn node(seed: u64) -> Gossip {
     let start = Start {
         cluster: Cluster { name: "world".into(), id: None },
@@ -153,15 +153,15 @@ fn node(seed: u64) -> Gossip {
         seed,
     };
     let options = Options { members_max: 5, ..Options::default() };
-    let mut gossip = Gossip::new(Instant::from_nanoseconds(1), options, start).expect("a fit profile");
+    let mut gossip = Gossip::new(Instant::from_nanoseconds(1), options, start).expect("a valid profile");
     gossip.join(vec!["n2:1".into(), "n3:1".into()]);
     gossip
 }
 
-/// What is known of a node.
+/// The replicated fields of a member.
 type Known = (NodeUuid, u64, State, Arc<Profile>, StampedVitals, Option<Instant>);
 
-/// What is known, without what the node found out by itself.
+/// The members, without the fields that are local to this node.
 fn known(gossip: &Gossip) -> Vec<Known> {
     let view = |member: &Member| {
         let Member { uuid, incarnation, state, profile, vitals, gone_at, .. } = member.clone();
@@ -172,31 +172,31 @@ fn known(gossip: &Gossip) -> Vec<Known> {
 
 proptest! {
     #[test]
-    fn any_life_is_survived(seed in any::<u64>(), acts in prop::collection::vec(act(), 0..120)) {
+    fn arbitrary_inputs_stay_within_limits(seed in any::<u64>(), inputs in prop::collection::vec(input(), 0..120)) {
         let mut gossip = node(seed);
         let mut now = Instant::from_nanoseconds(1_000_000);
         let mut incarnation = gossip.own().incarnation;
-        for act in acts {
-            match act {
-                Act::Step(message) => {
+        for input in inputs {
+            match input {
+                Input::Step(message) => {
                     let from = message.sender.uuid;
                     let refused = gossip.step(now, from, *message).is_err();
                     prop_assert_eq!(refused, from == NodeUuid([1; 16]));
                 }
-                Act::Tick => {
+                Input::Tick => {
                     now = gossip.next_tick().max(now);
                     gossip.tick(now);
                 }
-                Act::Late(milliseconds) => {
+                Input::Late(milliseconds) => {
                     now = now + Duration::from_millis(milliseconds);
                     gossip.tick(now);
                 }
-                Act::Vitals(load_per_mille) => {
+                Input::Vitals(load_per_mille) => {
                     gossip.set_vitals(now, Vitals { load_per_mille, ..Vitals::default() });
                 }
-                Act::Leave => gossip.leave(now),
+                Input::Leave => gossip.leave(now),
             }
-            prop_assert!(gossip.own().incarnation >= incarnation, "it only grows");
+            prop_assert!(gossip.own().incarnation >= incarnation, "the incarnation must not decrease");
             incarnation = gossip.own().incarnation;
             prop_assert!(gossip.members().count() <= 5);
             for outgoing in gossip.take_messages() {
@@ -204,7 +204,7 @@ proptest! {
             }
             gossip.take_events();
         }
-        // If left alone, it calms down: it never wants to do an endless amount of work at one time.
+        // Without input, the number of ticks must be bounded.
         gossip.tick(now);
         let before = now;
         let mut ticks = 0;
@@ -212,20 +212,20 @@ proptest! {
             now = gossip.next_tick().max(now);
             gossip.tick(now);
             ticks += 1;
-            prop_assert!(ticks < 2_000, "it wakes without end");
+            prop_assert!(ticks < 2_000, "too many ticks");
         }
     }
 
     #[test]
     fn the_order_of_news_does_not_matter(
         seed in any::<u64>(),
-        told in prop::collection::vec(record(), 0..12),
+        records in prop::collection::vec(record(), 0..12),
         picks in prop::collection::vec(any::<prop::sample::Index>(), 0..30),
     ) {
-        // There is room for all, since otherwise the result would depend on who came first.
-        let told: Vec<Record> = told.into_iter().filter(|it| it.uuid.0[0] < 7 && it.uuid.0[0] > 1).collect();
+        // All members must fit into the table, or the result would depend on the order of arrival.
+        let records: Vec<Record> = records.into_iter().filter(|it| it.uuid.0[0] < 7 && it.uuid.0[0] > 1).collect();
         let now = Instant::from_nanoseconds(1_000_000_000_000_000);
-        let hear = |gossip: &mut Gossip, record: &Record| {
+        let deliver = |gossip: &mut Gossip, record: &Record| {
             let sender = Record { uuid: NodeUuid([2; 16]), incarnation: 0, state: State::Alive, ..record.clone() };
             let sender = Record { profile: Arc::default(), vitals: StampedVitals::default(), ..sender };
             let profile = Profile { address: "a:1".into(), ..Profile::default() };
@@ -238,50 +238,50 @@ proptest! {
                 vitals: vec![],
                 body: Body::News,
             };
-            gossip.step(now, NodeUuid([2; 16]), message).expect("it is taken in");
+            gossip.step(now, NodeUuid([2; 16]), message).expect("the message is accepted");
         };
         let (mut one, mut two) = (node(seed), node(seed.wrapping_add(1)));
-        for record in &told {
-            hear(&mut one, record);
+        for record in &records {
+            deliver(&mut one, record);
         }
         // In another order, and some of them several times.
-        for pick in picks.iter().filter(|_| !told.is_empty()) {
-            hear(&mut two, pick.get(&told));
+        for pick in picks.iter().filter(|_| !records.is_empty()) {
+            deliver(&mut two, pick.get(&records));
         }
-        for record in told.iter().rev() {
-            hear(&mut two, record);
+        for record in records.iter().rev() {
+            deliver(&mut two, record);
         }
         prop_assert_eq!(known(&one), known(&two));
-        for record in &told {
-            hear(&mut one, record);
+        for record in &records {
+            deliver(&mut one, record);
         }
-        prop_assert_eq!(known(&one), known(&two), "what is known already changes nothing");
+        prop_assert_eq!(known(&one), known(&two), "merging must be idempotent");
     }
 
     #[test]
-    fn messages_come_through_their_bytes(message in message()) {
+    fn messages_round_trip(message in message()) {
         let bytes = message.to_wire().encode_to_vec();
         let decoded = v1::Gossip::decode(bytes.as_slice()).expect("it was encoded");
-        prop_assert_eq!(Message::from_wire(decoded).expect("it is fit"), message);
+        prop_assert_eq!(Message::from_wire(decoded).expect("the message is valid"), message);
     }
 
     #[test]
-    fn any_bytes_are_survived(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         if let Ok(decoded) = v1::Gossip::decode(bytes.as_slice()) {
             let _ = Message::from_wire(decoded);
         }
     }
 
     #[test]
-    fn damaged_messages_are_survived(
+    fn corrupt_messages_do_not_panic(
         message in message(),
-        damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
+        corruptions in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         now in any::<u64>(),
     ) {
         let mut bytes = message.to_wire().encode_to_vec();
-        for (place, byte) in damage {
-            let place = place.index(bytes.len());
-            bytes[place] = byte;
+        for (offset, byte) in corruptions {
+            let offset = offset.index(bytes.len());
+            bytes[offset] = byte;
         }
         if let Ok(decoded) = v1::Gossip::decode(bytes.as_slice())
             && let Ok(message) = Message::from_wire(decoded)

@@ -1,5 +1,4 @@
-//! A small world for gossip: nodes, and a network that loses and delays messages and can be partitioned; all from one
-//! seed.
+//! A seeded simulation for gossip: nodes, and a network that loses, delays and partitions messages.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -57,8 +56,8 @@ pub(crate) enum Slowness {
     None,
     /// It handles each message with a delay in this range; its clock ticks on time.
     Inbox(Duration, Duration),
-    /// It stands still for the first time and runs for the second, again and again.
-    Stutters { stands: Duration, runs: Duration },
+    /// It alternates between a pause of `pause` and running for `runs`.
+    Stutters { pause: Duration, runs: Duration },
 }
 
 pub(crate) struct Node {
@@ -66,17 +65,17 @@ pub(crate) struct Node {
     pub(crate) address: String,
     pub(crate) gossip: Option<Gossip>,
     pub(crate) slowness: Slowness,
-    life: u64,
+    boot_count: u64,
     tick_at: Option<Instant>,
 }
 
-enum What {
-    Tick { node: usize, life: u64 },
+enum Action {
+    Tick { node: usize, boot_count: u64 },
     Deliver { address: String, from: NodeUuid, message: Box<Message> },
 }
 
-/// What a node noticed, and when.
-pub(crate) struct Noticed {
+/// An event that a node reported, and when.
+pub(crate) struct ReportedEvent {
     pub(crate) at: Instant,
     pub(crate) event: Event,
 }
@@ -92,17 +91,17 @@ pub(crate) struct World {
     /// Pairs (from, to) of nodes whose messages are lost.
     pub(crate) cut: BTreeSet<(usize, usize)>,
     /// Whether messages are encoded and decoded on their way.
-    pub(crate) through_bytes: bool,
+    pub(crate) encode_messages: bool,
     pub(crate) cluster_id: Option<ClusterId>,
-    pub(crate) noticed: Vec<Noticed>,
+    pub(crate) events: Vec<ReportedEvent>,
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
     pub(crate) frame_bytes_max: usize,
     pub(crate) sent_by: BTreeMap<usize, u64>,
-    /// Nodes that were declared dead although they were alive: when, by whom, and which.
-    pub(crate) wronged: Vec<(Instant, usize, usize)>,
+    /// False positives: the time, the node that reported the death, and the running node that it declared dead.
+    pub(crate) false_positives: Vec<(Instant, usize, usize)>,
     queue: BinaryHeap<Reverse<(Instant, u64)>>,
-    pending: BTreeMap<u64, What>,
+    pending: BTreeMap<u64, Action>,
     sequence: u64,
 }
 
@@ -116,14 +115,14 @@ impl World {
             loss: 0,
             delay: (ms(0), ms(4)),
             cut: BTreeSet::new(),
-            through_bytes: true,
+            encode_messages: true,
             cluster_id: Some(ClusterId([7; 16])),
-            noticed: Vec::new(),
+            events: Vec::new(),
             messages: 0,
             bytes: 0,
             frame_bytes_max: 0,
             sent_by: BTreeMap::new(),
-            wronged: Vec::new(),
+            false_positives: Vec::new(),
             queue: BinaryHeap::new(),
             pending: BTreeMap::new(),
             sequence: 0,
@@ -163,17 +162,17 @@ impl World {
             address,
             gossip: None,
             slowness: Slowness::None,
-            life: 0,
+            boot_count: 0,
             tick_at: None,
         });
         self.boot(node, seeds, 1);
         node
     }
 
-    /// Starts a node again that is not running, with its old disk.
+    /// Starts a stopped node with its old UUID.
     pub(crate) fn boot(&mut self, node: usize, seeds: Vec<String>, incarnation: u64) {
         let it = &self.nodes[node];
-        assert!(it.gossip.is_none(), "it runs already");
+        assert!(it.gossip.is_none(), "the node is already running");
         let start = Start {
             cluster: Cluster { name: "world".into(), id: self.cluster_id },
             uuid: it.uuid,
@@ -190,10 +189,10 @@ impl World {
             incarnation,
             seed: self.random.next(),
         };
-        let mut gossip = Gossip::new(self.now, self.options.clone(), start).expect("a fit profile");
+        let mut gossip = Gossip::new(self.now, self.options.clone(), start).expect("a valid profile");
         gossip.join(seeds);
         self.nodes[node].gossip = Some(gossip);
-        self.nodes[node].life += 1;
+        self.nodes[node].boot_count += 1;
         self.nodes[node].tick_at = None;
         self.after(node);
     }
@@ -203,18 +202,18 @@ impl World {
     }
 
     pub(crate) fn gossip(&mut self, node: usize) -> &mut Gossip {
-        self.nodes[node].gossip.as_mut().expect("it runs")
+        self.nodes[node].gossip.as_mut().expect("the node is running")
     }
 
     /// Does something with a node, and handles the results.
-    pub(crate) fn with(&mut self, node: usize, act: impl FnOnce(Instant, &mut Gossip)) {
+    pub(crate) fn with(&mut self, node: usize, action: impl FnOnce(Instant, &mut Gossip)) {
         let now = self.now;
-        act(now, self.gossip(node));
+        action(now, self.gossip(node));
         self.after(node);
     }
 
     /// Separates these nodes from all others, in both directions.
-    pub(crate) fn part(&mut self, side: &[usize]) {
+    pub(crate) fn partition(&mut self, side: &[usize]) {
         for from in 0..self.nodes.len() {
             for to in 0..self.nodes.len() {
                 if side.contains(&from) != side.contains(&to) {
@@ -234,7 +233,7 @@ impl World {
 
     /// The state that one node believes another to be in.
     pub(crate) fn state(&self, of: usize, by: usize) -> Option<State> {
-        let gossip = self.nodes[by].gossip.as_ref().expect("it runs");
+        let gossip = self.nodes[by].gossip.as_ref().expect("the node is running");
         gossip.member(self.nodes[of].uuid).map(|member| member.state)
     }
 
@@ -270,20 +269,20 @@ impl World {
             }
             self.queue.pop();
             self.now = self.now.max(at);
-            let what = self.pending.remove(&sequence).expect("each is pending once");
-            self.happen(what);
+            let action = self.pending.remove(&sequence).expect("every queued action is pending");
+            self.execute(action);
         }
         self.now = end;
     }
 
-    fn happen(&mut self, what: What) {
-        match what {
-            What::Tick { node, life } => {
-                if self.nodes[node].life != life || self.nodes[node].gossip.is_none() {
+    fn execute(&mut self, action: Action) {
+        match action {
+            Action::Tick { node, boot_count } => {
+                if self.nodes[node].boot_count != boot_count || self.nodes[node].gossip.is_none() {
                     return;
                 }
-                if let Some(at) = self.stands_until(node) {
-                    self.push(at, What::Tick { node, life });
+                if let Some(at) = self.paused_until(node) {
+                    self.push(at, Action::Tick { node, boot_count });
                     return;
                 }
                 self.nodes[node].tick_at = None;
@@ -293,15 +292,15 @@ impl World {
                 }
                 self.after(node);
             }
-            What::Deliver { address, from, message } => {
+            Action::Deliver { address, from, message } => {
                 let Some(node) =
                     self.nodes.iter().position(|it| it.address == address && it.gossip.is_some())
                 else {
                     return;
                 };
-                if let Some(at) = self.stands_until(node) {
-                    // After it wakes, it reads the inbox in order, either before or after it looks at the clock.
-                    self.push(at, What::Deliver { address, from, message });
+                if let Some(at) = self.paused_until(node) {
+                    // After the pause, the node handles its queued messages and its tick in a random order.
+                    self.push(at, Action::Deliver { address, from, message });
                     return;
                 }
                 let now = self.now;
@@ -311,14 +310,14 @@ impl World {
         }
     }
 
-    /// Until when a stuttering node stands still, if it does now.
-    fn stands_until(&mut self, node: usize) -> Option<Instant> {
-        let Slowness::Stutters { stands, runs } = self.nodes[node].slowness else { return None };
-        let period = (stands + runs).as_nanos() as u64;
+    /// The end of a stuttering node's current pause, if it is paused.
+    fn paused_until(&mut self, node: usize) -> Option<Instant> {
+        let Slowness::Stutters { pause, runs } = self.nodes[node].slowness else { return None };
+        let period = (pause + runs).as_nanos() as u64;
         let phase = self.now.as_nanoseconds() % period;
-        let standing = (phase as u128) < stands.as_nanos();
-        standing.then(|| {
-            self.now + Duration::from_nanos(stands.as_nanos() as u64 - phase) + ms(self.random.below(3))
+        let is_paused = (phase as u128) < pause.as_nanos();
+        is_paused.then(|| {
+            self.now + Duration::from_nanos(pause.as_nanos() as u64 - phase) + ms(self.random.below(3))
         })
     }
 
@@ -333,15 +332,15 @@ impl World {
                 && let Some(dead) = self.index_of(uuid)
                 && self.nodes[dead].gossip.is_some()
             {
-                self.wronged.push((self.now, node, dead));
+                self.false_positives.push((self.now, node, dead));
             }
-            self.noticed.push(Noticed { at: self.now, event });
+            self.events.push(ReportedEvent { at: self.now, event });
         }
         let next = self.gossip(node).next_tick().max(self.now);
         if self.nodes[node].tick_at.is_none_or(|at| next < at) {
             self.nodes[node].tick_at = Some(next);
-            let life = self.nodes[node].life;
-            self.push(next, What::Tick { node, life });
+            let boot_count = self.nodes[node].boot_count;
+            self.push(next, Action::Tick { node, boot_count });
         }
     }
 
@@ -356,10 +355,10 @@ impl World {
         if self.random.chance(self.loss) || to.is_none_or(|to| self.cut.contains(&(from, to))) {
             return;
         }
-        let message = if self.through_bytes {
+        let message = if self.encode_messages {
             let decoded =
                 v1::Gossip::decode(wire.encode_to_vec().as_slice()).expect("it was encoded just now");
-            Message::from_wire(decoded).expect("what we send is fit")
+            Message::from_wire(decoded).expect("sent messages are valid")
         } else {
             outgoing.message
         };
@@ -369,17 +368,17 @@ impl World {
         {
             delay += self.random.between(low, high);
         }
-        let what = What::Deliver {
+        let action = Action::Deliver {
             address: outgoing.to.address,
             from: self.nodes[from].uuid,
             message: Box::new(message),
         };
-        self.push(self.now + delay, what);
+        self.push(self.now + delay, action);
     }
 
-    fn push(&mut self, at: Instant, what: What) {
+    fn push(&mut self, at: Instant, action: Action) {
         self.sequence += 1;
-        self.pending.insert(self.sequence, what);
+        self.pending.insert(self.sequence, action);
         self.queue.push(Reverse((at, self.sequence)));
     }
 }
