@@ -49,6 +49,9 @@ impl Scalar {
             text if text.starts_with(|c: char| c == '-' || c.is_ascii_digit()) => Self::number(text)?,
             text => match serde_json::from_str::<String>(text) {
                 Ok(string) => string.into(),
+                Err(_) if text.starts_with('"') && is_json(text.as_bytes()) => {
+                    Self(Constant::Quoted(text.to_owned()))
+                }
                 Err(_) => {
                     return Err(Error::new("a constant must be a string, a number, true, false or null"));
                 }
@@ -66,6 +69,8 @@ impl Scalar {
                 scalar.validate()?;
                 Ok(scalar)
             }
+            Some(Wire::Quoted(text)) if text.starts_with('"') => Self::from_json(text),
+            Some(Wire::Quoted(_)) => Err(Error::new("a quoted constant must be a string in JSON syntax")),
             Some(Wire::Number(text)) => Self::number(text),
             Some(Wire::Boolean(boolean)) => Ok((*boolean).into()),
             Some(Wire::Null(true)) => Ok(Self::null()),
@@ -82,6 +87,7 @@ impl Scalar {
             Constant::Boolean(boolean) => Wire::Boolean(*boolean),
             Constant::Number(text) => Wire::Number(text.clone()),
             Constant::String(text) => Wire::Text(text.clone()),
+            Constant::Quoted(text) => Wire::Quoted(text.clone()),
         };
         v1::JsonScalar { scalar: Some(scalar) }
     }
@@ -92,13 +98,14 @@ impl Scalar {
             Constant::Boolean(boolean) => Value::Boolean(*boolean),
             Constant::Number(text) => Value::Number(Decimal::new(text)),
             Constant::String(text) => Value::String(Cow::Borrowed(text.as_bytes())),
+            Constant::Quoted(text) => Value::String(unquote(text)),
         }
     }
 
     pub(crate) fn bytes(&self) -> usize {
         match &self.0 {
             Constant::Null | Constant::Boolean(_) => 0,
-            Constant::Number(text) | Constant::String(text) => text.len(),
+            Constant::Number(text) | Constant::String(text) | Constant::Quoted(text) => text.len(),
         }
     }
 
@@ -112,7 +119,7 @@ impl fmt::Display for Scalar {
         match &self.0 {
             Constant::Null => f.write_str("null"),
             Constant::Boolean(boolean) => write!(f, "{boolean}"),
-            Constant::Number(text) => f.write_str(text),
+            Constant::Number(text) | Constant::Quoted(text) => f.write_str(text),
             Constant::String(text) => f.write_str(&quote(text)),
         }
     }
@@ -161,6 +168,8 @@ enum Constant {
     /// In JSON syntax, with an exponent within `CONSTANT_EXPONENT_MAX`.
     Number(String),
     String(String),
+    /// A string with an unpaired surrogate, which a `String` cannot hold, in JSON syntax.
+    Quoted(String),
 }
 
 /// The value of a scalar, independent of its spelling. The derived order is the order of index terms.

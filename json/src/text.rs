@@ -1,5 +1,7 @@
 //! The tokens of the text forms of paths and filters. Every error points at the column of the mistake.
 
+use serde_json::value::RawValue;
+
 use crate::{Error, Path, Scalar};
 
 /// Words that must be quoted to be the name of a top-level field in a filter.
@@ -79,7 +81,7 @@ impl<'a> Cursor<'a> {
     pub(crate) fn constant(&mut self) -> Result<Scalar, Error> {
         let start = *self;
         let scalar = if self.is_at("\"") {
-            Scalar::from(self.string()?)
+            self.string_scalar()?
         } else if self.rest().starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) {
             let text = self.run(|c| is_name_character(c) || "+.".contains(c));
             self.offset += text.len();
@@ -163,6 +165,15 @@ impl<'a> Cursor<'a> {
         } else {
             Err(self.expected("a field name"))
         }
+    }
+
+    /// Like [`Self::string`], but also accepts unpaired surrogates.
+    fn string_scalar(&mut self) -> Result<Scalar, Error> {
+        let mut strings = serde_json::Deserializer::from_str(self.rest()).into_iter::<&RawValue>();
+        let Some(Ok(quoted)) = strings.next() else { return self.string().map(Scalar::from) };
+        let scalar = Scalar::from_json(quoted.get()).map_err(|error| self.locate(error))?;
+        self.offset += strings.byte_offset();
+        Ok(scalar)
     }
 
     /// Consumes a JSON string, starting at its opening quote.

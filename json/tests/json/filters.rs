@@ -89,11 +89,22 @@ fn builders_take_names_and_constants_literally() {
 }
 
 #[test]
+fn constant_may_have_an_unpaired_surrogate() {
+    let text = r#"a = "great \ud83d""#;
+    let filter = Filter::from_wire(&Filter::parse(text).unwrap().to_wire()).unwrap();
+    assert_eq!(filter.to_string(), text);
+    assert!(filter.matches(br#"{"a": "great \uD83D"}"#));
+    assert!(
+        !filter.matches(br#"{"a": "great \ud83e"}"#) && !filter.matches(br#"{"a": "great \ud83d\ude00"}"#)
+    );
+}
+
+#[test]
 fn constants_must_be_json_scalars() {
     for text in ["", "+1", "01", "1.", ".5", "1 ", "NaN", "0x10", "1,2", "1e1000000000", "0.1e-999999999"] {
         assert!(Scalar::number(text).is_err(), "{text}");
     }
-    for text in ["[]", "{}", "nul", r#""\ud800""#, r#""a" 1"#] {
+    for text in ["[]", "{}", "nul", r#""\ud8""#, r#""a" 1"#] {
         assert!(Scalar::from_json(text).is_err(), "{text}");
     }
     assert_eq!(Scalar::from_json(r#" "\u0061" "#), Ok("a".into()));

@@ -1023,7 +1023,7 @@ pub struct FilterList {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JsonScalar {
-    #[prost(oneof = "json_scalar::Scalar", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "json_scalar::Scalar", tags = "1, 2, 3, 4, 5")]
     pub scalar: ::core::option::Option<json_scalar::Scalar>,
 }
 /// Nested message and enum types in `JsonScalar`.
@@ -1040,6 +1040,9 @@ pub mod json_scalar {
         /// Must be true.
         #[prost(bool, tag = "4")]
         Null(bool),
+        /// A string in JSON syntax, with its quotes. Unlike `text`, it can contain an unpaired surrogate.
+        #[prost(string, tag = "5")]
+        Quoted(::prost::alloc::string::String),
     }
 }
 /// Deletes the next keys of a range, across all shards. Any node serves it. To delete the whole range, send the request
