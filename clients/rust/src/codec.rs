@@ -55,7 +55,7 @@ impl<T: Serialize + DeserializeOwned> Codec for Json<T> {
     type Value = T;
 
     fn encode(&self, value: &T) -> Result<Bytes, CodecError> {
-        Ok(serde_json::to_vec(value)?.into())
+        Ok(to_json(value)?)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
@@ -124,10 +124,17 @@ impl ScanItem {
 /// Returns the JSON encoding of `value`, for the methods that take bytes, such as a patch or a put with a TTL.
 ///
 /// # Errors
-/// [`Error::Codec`] if `value` has no JSON encoding, such as a map whose keys are not strings.
+/// [`Error::Codec`] if `value` has no JSON encoding, such as NaN or a map whose keys are not strings.
 pub fn encode_json(value: &(impl Serialize + ?Sized)) -> Result<Bytes> {
-    let encoded = serde_json::to_vec(value).map(Bytes::from);
-    encoded.map_err(|error| Error::codec(format!("cannot encode the value as JSON: {error}")))
+    to_json(value).map_err(|error| Error::codec(format!("cannot encode the value as JSON: {error}")))
+}
+
+fn to_json(value: &(impl Serialize + ?Sized)) -> serde_json::Result<Bytes> {
+    let text = serde_json::to_string(value)?;
+    if text.contains("null") {
+        crate::finite::check(value)?;
+    }
+    Ok(text.into())
 }
 
 fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
@@ -146,6 +153,16 @@ mod tests {
         let codec = Json::<(u128, Box<RawValue>)>::new();
         let text = "[340282366920938463463374607431768211455,0.1000000000000000000000010]";
         assert_eq!(codec.encode(&codec.decode(text.as_bytes()).unwrap()).unwrap(), text);
+    }
+
+    #[test]
+    fn number_that_is_not_finite_is_not_stored_as_null() {
+        let nested =
+            |number: f32| std::collections::BTreeMap::from([("a", vec![(1, Ok::<_, ()>(Some(number)))])]);
+        for number in [f32::NAN, f32::INFINITY] {
+            assert!(matches!(encode_json(&nested(number)), Err(Error::Codec(_))));
+        }
+        assert_eq!(encode_json(&(None::<f64>, 0.5, u128::MIN)).unwrap(), "[null,0.5,0]");
     }
 
     #[test]

@@ -14,6 +14,9 @@ use crate::core::retry::milliseconds;
 use crate::error::{Error, Result};
 use crate::types::{Condition, Entry, Read, ScanItem};
 
+/// In September 2001. An earlier deadline is probably a TTL, or in the wrong unit.
+const PLAUSIBLE_DEADLINE_MIN: Duration = Duration::from_secs(1_000_000_000);
+
 /// How a put sets its key's deadline. A [`Duration`] converts into [`Expiry::After`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
@@ -53,7 +56,14 @@ impl Expiry {
             Self::After(ttl) => Wire::TtlMs(ttl_ms(ttl)?),
             Self::Keep => Wire::KeepTtl(true),
             Self::At(time) => match time.duration_since(UNIX_EPOCH) {
-                Ok(since_epoch) if !since_epoch.is_zero() => Wire::AtMs(rounded_up_ms(since_epoch)),
+                Ok(since_epoch) if !since_epoch.is_zero() => {
+                    if since_epoch < PLAUSIBLE_DEADLINE_MIN {
+                        tracing::warn!(
+                            "the deadline is before 2002, so the put removes the key; for a TTL, use Expiry::After"
+                        );
+                    }
+                    Wire::AtMs(rounded_up_ms(since_epoch))
+                }
                 Ok(_) | Err(_) => return Err(Error::invalid("a deadline must be after 1970")),
             },
         };

@@ -15,6 +15,7 @@ mod codec;
 pub mod core;
 mod error;
 mod expiry;
+mod finite;
 pub mod node_file;
 mod options;
 pub mod profile;

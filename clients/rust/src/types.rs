@@ -290,6 +290,19 @@ impl Patch {
         Self { condition, ..self }
     }
 
+    /// Whether the patch is not a JSON object, and therefore replaces the whole value. That is rarely meant, so the
+    /// client logs a warning for such a patch.
+    pub fn replaces_value(&self) -> bool {
+        !self.patch.trim_ascii_start().starts_with(b"{")
+    }
+
+    pub(crate) fn warn_if_it_replaces_value(&self) {
+        if self.replaces_value() {
+            let key = self.key.escape_ascii();
+            tracing::warn!(%key, "the patch is not a JSON object, so it replaces the whole value");
+        }
+    }
+
     /// Returns the value that the patch makes of `current`, as the servers compute it. It ignores the condition.
     ///
     /// # Errors

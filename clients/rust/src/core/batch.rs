@@ -307,7 +307,9 @@ impl Plannable for BatchOperation {
                     expiry => Wire::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
                 }
             }
-            Self::Patch(Patch { key, patch, condition }) => {
+            Self::Patch(patch) => {
+                patch.warn_if_it_replaces_value();
+                let Patch { key, patch, condition } = patch;
                 check_value(&patch)?;
                 krita_json::validate_patch(&patch).map_err(Error::invalid_json)?;
                 Wire::Patch(v1::OperationPatch { key, patch, condition: condition_to_wire(&condition)? })

@@ -19,7 +19,8 @@ use crate::watch::{Change, WatchOptions};
 /// The keys of one prefix, with values of one type. `S` is a client, a snapshot or a transaction, async or blocking.
 ///
 /// Every key that its methods take or return is relative to the prefix, and so are the bounds of scans, queries and
-/// watches. A value that cannot be encoded or decoded gives [`Error::Codec`].
+/// watches. A value that cannot be encoded or decoded gives [`Error::Codec`]. A put decodes its value first, so it
+/// never stores one that a read would fail on.
 ///
 /// ```no_run
 /// # use kritaclient::{Json, ScanOptions};
@@ -156,15 +157,15 @@ impl<C> Keyspace<C> {
 }
 
 impl<C: Codec> Keyspace<C> {
-    /// Returns the full key and the encoded value.
+    /// Returns the full key and the encoded value. Fails if the codec cannot decode that, as later reads would.
     pub(crate) fn encode(&self, key: &[u8], value: &C::Value) -> Result<(Bytes, Bytes)> {
         let key = self.full(key);
-        match self.codec.encode(value) {
-            Ok(value) => Ok((key, value)),
-            Err(error) => {
-                Err(Error::codec(format!("cannot encode the value of \"{}\": {error}", key.escape_ascii())))
-            }
-        }
+        let failed = |reason: String| {
+            Error::codec(format!("cannot encode the value of \"{}\": {reason}", key.escape_ascii()))
+        };
+        let value = self.codec.encode(value).map_err(|error| failed(error.to_string()))?;
+        self.codec.decode(&value).map_err(|error| failed(format!("it could not be read back: {error}")))?;
+        Ok((key, value))
     }
 
     /// Decodes the record of a full key.
@@ -221,6 +222,17 @@ mod tests {
     #[test]
     fn watch_of_one_key_remains_one() {
         assert_eq!(keyspace(b"a/").watch(WatchOptions::key("k")), WatchOptions::key("a/k"));
+    }
+
+    #[test]
+    fn value_that_cannot_be_read_back_is_rejected() {
+        let keys = Typed::new((), Bytes::new(), Json::<serde_json::Value>::new()).keys;
+        let nested = |depth| (0..depth).fold(serde_json::Value::Null, |inner, _| vec![inner].into());
+        assert!(keys.encode(b"k", &nested(100)).is_ok());
+        let Err(Error::Codec(detail)) = keys.encode(b"k", &nested(200)) else {
+            panic!("serde_json reads 128 levels")
+        };
+        assert!(detail.message.contains("could not be read back"), "{detail}");
     }
 
     #[test]

@@ -128,6 +128,7 @@ impl Attempt {
     /// # Errors
     /// Those of [`Attempt::get`] and [`Patch::apply`]. Nothing is buffered then.
     pub fn patch(&mut self, patch: Patch) -> Result<()> {
+        patch.warn_if_it_replaces_value();
         let current = self.get(&patch.key)?;
         let value = patch.apply(current.as_ref().map(|record| &record.value[..]))?;
         self.put_expiring(patch.key, value, Expiry::Keep, patch.condition);
