@@ -2,7 +2,8 @@
 
 use std::io::{self, BufRead};
 
-use serde_json::{Deserializer, Value};
+use serde_json::Deserializer;
+use serde_json::value::RawValue;
 
 use super::lines::{self, LINE_BYTES_MAX};
 
@@ -20,10 +21,11 @@ impl<R: BufRead> Elements<R> {
         Self { bytes: from.bytes(), line: 1, has_begun: false, has_ended: false }
     }
 
-    /// The next element on one line; `None` behind the last. `begin` becomes the line on which it begins, or on which
-    /// it is wrong.
+    /// The next element without the whitespace between its tokens; `None` after the last. `begin` becomes the line on
+    /// which it begins, or on which it is wrong.
     fn element(&mut self, begin: &mut u64) -> io::Result<Option<Vec<u8>>> {
         let (mut element, mut depth, mut is_quoted, mut is_escaped) = (Vec::new(), 0_u32, false, false);
+        let mut follows_space = false;
         for byte in self.bytes.by_ref() {
             let byte = byte?;
             if is_quoted && matches!(byte, b'\n' | b'\r') {
@@ -40,6 +42,10 @@ impl<R: BufRead> Elements<R> {
                 b'\\' if is_quoted => is_escaped = true,
                 b'"' => is_quoted = !is_quoted,
                 _ if is_quoted => {}
+                b' ' | b'\t' | b'\n' | b'\r' => {
+                    follows_space = true;
+                    continue;
+                }
                 b'{' | b'[' => depth += 1,
                 b'}' | b']' if depth > 0 => depth -= 1,
                 b']' => {
@@ -49,11 +55,14 @@ impl<R: BufRead> Elements<R> {
                 b',' if depth == 0 => return Ok(Some(element)),
                 _ => {}
             }
-            match byte {
-                _ if element.is_empty() && byte.is_ascii_whitespace() => continue,
-                b'\n' | b'\r' => element.push(b' '),
-                _ => element.push(byte),
+            // Joining two words would make valid JSON of a mistake such as `1 000`.
+            if std::mem::take(&mut follows_space)
+                && is_of_word(byte)
+                && element.last().copied().is_some_and(is_of_word)
+            {
+                element.push(b' ');
             }
+            element.push(byte);
             if element.len() == 1 {
                 *begin = self.line;
             }
@@ -91,13 +100,21 @@ impl<R: BufRead> Iterator for Elements<R> {
     }
 }
 
+/// Whether a byte outside strings belongs to a number or a literal.
+fn is_of_word(byte: u8) -> bool {
+    !b"{}[],:\"".contains(&byte)
+}
+
 /// The names and values of an object, each value as it stands there: read as a number, 12.50 or one of thirty digits
 /// would be another text.
 ///
 /// # Errors
 /// It is no JSON object.
 pub(super) fn fields(object: &str) -> Result<Vec<(String, &str)>, String> {
-    lines::object(object.as_bytes())?;
+    // Parsing values would reject some valid JSON, such as 1e999, so it only explains an error.
+    if !serde_json::from_str::<&RawValue>(object).is_ok_and(|valid| valid.get().starts_with('{')) {
+        lines::object(object.as_bytes())?;
+    }
     let failed = |error: serde_json::Error| format!("invalid JSON: {error}");
     // It is sound, so that only the marks between the parts are left to be skipped.
     let next = |rest: &'_ str, mark: char| {
@@ -107,14 +124,16 @@ pub(super) fn fields(object: &str) -> Result<Vec<(String, &str)>, String> {
     let mut fields = Vec::new();
     loop {
         rest = rest[next(rest, ',')..].trim_start();
-        let mut names = Deserializer::from_str(rest).into_iter::<String>();
-        let name = match names.next() {
-            Some(Ok(name)) if rest.starts_with('"') => name,
+        let mut names = Deserializer::from_str(rest).into_iter::<&RawValue>();
+        let quoted = match names.next() {
+            Some(Ok(name)) if rest.starts_with('"') => name.get(),
             _ => return Ok(fields),
         };
+        // A name with an unpaired surrogate keeps its escapes.
+        let name = serde_json::from_str(quoted).unwrap_or_else(|_| quoted.to_owned());
         rest = &rest[names.byte_offset()..];
         rest = rest[next(rest, ':')..].trim_start();
-        let mut values = Deserializer::from_str(rest).into_iter::<Value>();
+        let mut values = Deserializer::from_str(rest).into_iter::<&RawValue>();
         values.next().transpose().map_err(failed)?;
         let (value, behind) = rest.split_at(values.byte_offset());
         fields.push((name, value));
@@ -137,7 +156,7 @@ mod tests {
     #[test]
     fn elements_are_found_whatever_they_hold() {
         let list = "[\n {\"a\": [1,\n 2]}, {\"b\": \"],\\\"\"},\n3\n]\n";
-        let found = [(2, r#"{"a": [1,  2]}"#), (3, r#"{"b": "],\""}"#), (4, "3 ")];
+        let found = [(2, r#"{"a":[1,2]}"#), (3, r#"{"b":"],\""}"#), (4, "3")];
         assert_eq!(elements(list), found.map(|(line, text)| (line, Ok(text.to_owned()))));
         assert_eq!(elements("[]"), []);
         assert_eq!(elements(" [ \n ] "), []);

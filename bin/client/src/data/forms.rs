@@ -123,6 +123,18 @@ impl Columns {
             [&self.key_column, &self.value_column].into_iter().flatten().any(|known| known == name)
         };
         let fields = fields(object)?;
+        // Other fields are stored as JSON or not at all, so they may have any escapes.
+        let is_unquoted = |name: &str| {
+            let value_name = self.value_column.as_deref().unwrap_or("value");
+            name.eq_ignore_ascii_case(self.key_name())
+                || (!self.whole_row && name.eq_ignore_ascii_case(value_name))
+        };
+        let is_malformed =
+            |value: &str| value.starts_with('"') && serde_json::from_str::<String>(value).is_err();
+        if let Some((name, _)) = fields.iter().find(|(name, value)| is_unquoted(name) && is_malformed(value))
+        {
+            return Err(format!("the field \"{name}\" has an unpaired surrogate, which UTF-8 cannot store"));
+        }
         let is_text = |wanted: &str| {
             fields.iter().any(|(name, value)| name.eq_ignore_ascii_case(wanted) && value.starts_with('"'))
         };
@@ -457,6 +469,21 @@ mod tests {
         let error = pairs(notes, "id", "").expect_err("one of two texts would be lost");
         assert!(error.starts_with("line 3: several unnamed columns"), "{error}");
         assert_eq!(pairs(notes, "id", "id"), expected(&[("6", "6"), ("7", "7")]), "nobody asks for them");
+    }
+
+    #[test]
+    fn layout_of_an_array_is_not_stored() {
+        let list = "[\n  {\n\t\"id\" : \"a\",  \n    \"n\": [\n      1.50,\n      1e999\n    ],\n    \
+                    \"\\ud83d\": \" x  \\\" \\ud83d\"\n  }\n]\n";
+        let whole = r#"{"id":"a","n":[1.50,1e999],"\ud83d":" x  \" \ud83d"}"#;
+        for end in ["\n", "\r\n", "\r"] {
+            for (form, bytes) in forms(&list.replace('\n', end)) {
+                assert_eq!(pairs(&bytes, "id", ""), expected(&[("a", whole)]), "{form}");
+                assert_eq!(pairs(&bytes, "id", "n"), expected(&[("a", "[1.50,1e999]")]), "{form}");
+            }
+        }
+        assert!(pairs(b"[{\"id\": 1\n 000}]", "id", "").unwrap_err().contains("invalid JSON"));
+        assert!(pairs(br#"[{"id": "\ud83d"}]"#, "id", "").unwrap_err().contains("unpaired surrogate"));
     }
 
     #[test]
