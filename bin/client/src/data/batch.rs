@@ -183,6 +183,11 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<Asked, Failure> {
             Line::Check(key, _) if is_table => warnings.check_key(key, lines.number),
             Line::Operation(_) | Line::Check(..) | Line::CheckRange(_) => {}
         }
+        if let Line::Operation(BatchOperation::Patch(patch)) = &line
+            && patch.replaces_value()
+        {
+            warnings.replace_value(&patch.key, lines.position());
+        }
         match line {
             Line::Operation(operation) => asked.operations.push(operation),
             Line::Check(key, version) => asked.checks.push((key, version)),
@@ -474,6 +479,17 @@ fn value(op: &str, key: &Bytes, result: &Result<Told, Error>, output: Output) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn patch_that_is_not_an_object_has_a_warning() {
+        let file = "op,key,value\npatch,a,{}\npatch,b,null\npatch,c,[]\nput,d,1\n";
+        let warnings = read(file.as_bytes(), "f").unwrap().warnings;
+        let [warning] = &warnings[..] else { panic!("{warnings:?}") };
+        assert!(
+            warning.contains("line 3: the patch of \"b\" is not") && warning.ends_with("(2 in total)"),
+            "{warning}"
+        );
+    }
 
     #[test]
     fn the_documented_lines_are_operations() {

@@ -9,10 +9,11 @@ use kritaclient::{Error, ErrorCode, RangeDelete, ScanOptions};
 use serde_json::{Map, Value};
 
 use super::arguments::{DeleteArguments, key_bytes};
-use super::keys::{Patient, narrowed};
+use super::keys::{Patient, narrowed, note_if_empty};
 use crate::confirm::{can_ask, confirm, nobody_to_ask};
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::note;
 use crate::output::{Printer, insert_bytes, shown};
 use crate::pieces;
 use crate::progress::Progress;
@@ -33,6 +34,11 @@ pub(super) fn range(
     let which = selection.description();
     if !delete.dry_run && !delete.yes && !can_ask() {
         return Err(nobody_to_ask(&format!("this deletes {which}")));
+    }
+    note_if_empty(&selection.range);
+    // Without a prompt, an unset variable in a script would delete everything unnoticed.
+    if (delete.yes || delete.dry_run) && selection.range.start.is_empty() && selection.range.end.is_empty() {
+        note::say(format_args!("warning: the prefix is empty, so it matches {which}"));
     }
     let client = target.client()?;
     let (verb, keys) = if delete.dry_run {

@@ -40,11 +40,7 @@ pub(super) fn list(
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
     let mut options = options(range)?;
-    if is_empty_range(&options) {
-        note::say(
-            "note: the range is empty: the start must be before the end, and both must be within the prefix",
-        );
-    }
+    note_if_empty(&options);
     options.keys_only = what == What::Keys;
     if range.count {
         return query::count(target.client()?, options.into(), print).map(drop);
@@ -90,6 +86,15 @@ pub(super) fn narrowed(
         options.end = end;
     }
     Ok(options)
+}
+
+/// Explains why a range cannot contain any key, if so.
+pub(super) fn note_if_empty(options: &ScanOptions) {
+    if is_empty_range(options) {
+        note::say(
+            "note: the range is empty: the start must be before the end, and both must be within the prefix",
+        );
+    }
 }
 
 fn is_empty_range(options: &ScanOptions) -> bool {

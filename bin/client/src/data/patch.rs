@@ -10,17 +10,22 @@ use super::arguments::{ConditionArguments, key_bytes};
 use super::write::{input_bytes, settled, would};
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::note;
 use crate::output::Printer;
 use crate::print;
 
 pub(super) const PATCH_HELP: &str = "\
 The patch is a JSON merge patch (RFC 7396): objects are merged, null removes a field, and anything else replaces it. \
 Other fields keep their exact text, the key keeps its TTL, and a missing key is created. If the stored value is not \
-JSON, nothing changes and the exit code is 1.
+JSON, nothing changes and the exit code is 1. A patch that is not an object replaces the whole value, with a warning.
 
 Examples:
   kritaclient patch pay/17 '{\"status\": \"paid\", \"reminder\": null}'
   kritaclient patch acct/ann --file change.json --if-version 41";
+
+/// Continues a warning about a patch that is not an object.
+pub(super) const REPLACES_VALUE: &str = "is not a JSON object, so it replaces the whole value; to change fields, write \
+                                         an object such as {\"status\": \"paid\"}";
 
 /// The arguments of `patch`.
 #[derive(Args, Debug)]
@@ -60,6 +65,9 @@ pub(super) fn run(
     let patch = input_bytes(arguments.input())?;
     validate_patch(&patch)
         .map_err(|error| Failure::syntax("patch", &String::from_utf8_lossy(&patch), &error))?;
+    if Patch::new(key.clone(), patch.clone()).replaces_value() {
+        note::say(format_args!("warning: the patch {REPLACES_VALUE}"));
+    }
     let condition = arguments.condition.condition(false);
     let client = target.client()?;
     if arguments.dry_run {

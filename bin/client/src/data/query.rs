@@ -9,7 +9,7 @@ use kritaclient::{Direction, Explanation, Filter, Path, Query, Record};
 use serde_json::{Map, Value, json};
 
 use super::arguments::{Freshness, key_bytes};
-use super::keys::{What, narrowed};
+use super::keys::{What, narrowed, note_if_empty};
 use crate::connection::Target;
 use crate::failure::Failure;
 use crate::note;
@@ -82,7 +82,9 @@ pub struct QueryArguments {
 impl QueryArguments {
     fn to_query(&self) -> Result<Query, Failure> {
         let decode = |text: &str| key_bytes(text, self.base64);
-        let mut query = Query::from(narrowed(&self.prefix, [&self.start, &self.end], decode)?);
+        let range = narrowed(&self.prefix, [&self.start, &self.end], decode)?;
+        note_if_empty(&range);
+        let mut query = Query::from(range);
         query.prefix = decode(&self.prefix)?;
         query.filter = parsed("--where", &self.filter, Filter::parse)?;
         query.select = parsed("--select", &self.select, Path::parse_list)?.unwrap_or_default();

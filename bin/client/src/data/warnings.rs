@@ -1,9 +1,10 @@
-//! Collects what `import` and `batch` must report about a file that they accept: ignored columns, and spaces that were
-//! removed from fields or left in keys.
+//! Collects what `import` and `batch` must report about a file that they accept: ignored columns, spaces that were
+//! removed from fields or left in keys, and patches that replace a whole value.
 
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use super::patch::REPLACES_VALUE;
 use crate::note;
 use crate::output::shown;
 
@@ -23,6 +24,9 @@ struct Collected {
     padded_keys: u64,
     /// The line and the text of the first key that starts or ends with whitespace.
     first_padded: Option<(u64, String)>,
+    replacing_patches: u64,
+    /// The position and the key of the first patch that is not an object.
+    first_replacing: Option<(String, String)>,
 }
 
 impl Warnings {
@@ -53,6 +57,13 @@ impl Warnings {
         }
     }
 
+    /// Records a patch that is not a JSON object.
+    pub(super) fn replace_value(&self, key: &[u8], position: String) {
+        let mut collected = self.0.borrow_mut();
+        collected.replacing_patches += 1;
+        collected.first_replacing.get_or_insert_with(|| (position, shown(key).into_owned()));
+    }
+
     /// Prints the warnings to stderr.
     pub(super) fn print(&self, file: &str, advice: &Advice) {
         self.messages(file, advice).iter().for_each(note::say);
@@ -81,6 +92,12 @@ impl Warnings {
                 "warning: {file}, line {line}: the key \"{key}\" starts or ends with whitespace ({} in total); if \
                  that is not intended, {}",
                 collected.padded_keys, advice.trim
+            ));
+        }
+        if let Some((position, key)) = &collected.first_replacing {
+            messages.push(format!(
+                "warning: {file}, {position}: the patch of \"{key}\" {REPLACES_VALUE} ({} in total)",
+                collected.replacing_patches
             ));
         }
         messages
