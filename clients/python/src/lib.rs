@@ -50,7 +50,7 @@ mod native {
     #[pymodule_export]
     use crate::lock::Lock;
     #[pymodule_export]
-    use crate::query::Query;
+    use crate::query::{Query, merge_patch};
     #[pymodule_export]
     use crate::scan::Scan;
     #[pymodule_export]

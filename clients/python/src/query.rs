@@ -2,14 +2,14 @@
 
 use kritaclient::json::FILTER_DEPTH_MAX;
 use kritaclient::{
-    Direction, Error, Explanation, Field, Filter, Index, Path, QueryPage, QueryResults, Scalar, ScanOptions,
-    json,
+    Direction, Error, Explanation, Field, Filter, Index, Patch, Path, QueryPage, QueryResults, Scalar,
+    ScanOptions, json,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
 
-use crate::convert::{Reply, duration, freshness, invalid};
+use crate::convert::{Reply, duration, failure, freshness, invalid};
 use crate::handle::scan_options;
 
 type Any<'py> = Bound<'py, PyAny>;
@@ -69,6 +69,19 @@ impl Query {
         (query.cursor, query.limit) = (cursor, limit);
         query
     }
+}
+
+/// Returns what `patch` makes of the value of `key`, as the servers compute it.
+#[pyfunction]
+pub(crate) fn merge_patch<'py>(
+    py: Python<'py>,
+    key: &[u8],
+    current: Option<&[u8]>,
+    patch: &[u8],
+) -> PyResult<Bound<'py, PyBytes>> {
+    let value =
+        Patch::new(key.to_vec(), patch.to_vec()).apply(current).map_err(|error| failure(py, &error))?;
+    Ok(PyBytes::new(py, &value))
 }
 
 /// Converts the argument `reverse`.

@@ -72,6 +72,15 @@ def test_other_types_are_rejected(value: object) -> None:
         Json().encode(value)
 
 
+@pytest.mark.parametrize(
+    "text",
+    [r'{"\udc00":"great \\\ud83d"}', "[1E+999,-1E-999]", "9" * 5000, "[" * 800 + "]" * 800],
+    ids=["surrogates", "exponents", "digits", "depth"],
+)
+def test_what_is_read_can_be_written(text: str) -> None:
+    assert Json().encode(Data(text.encode()).json()) == text.encode()
+
+
 def test_a_cycle_is_rejected() -> None:
     cycle: list[Any] = []
     cycle.append(cycle)

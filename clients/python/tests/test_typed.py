@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any
+from typing import Any, TypedDict
 
 import kritaclient
 import pytest
@@ -19,6 +21,7 @@ from kritaclient import (
     Json,
     KritaClient,
     Record,
+    RequestError,
     Transaction,
     Typed,
 )
@@ -29,6 +32,19 @@ from typing_extensions import assert_type
 class Account:
     email: str
     balance: Decimal
+
+
+class Label(TypedDict):
+    text: str | None
+
+
+@dataclass
+class Order:
+    quantity: int
+    note: str | None
+    carrier: str | None = "post"
+    label: Label | None = None
+    parent: Order | None = None
 
 
 ANN, BOB = Account("ann@example.org", Decimal("100.10")), Account("bob@example.org", Decimal(5))
@@ -69,6 +85,56 @@ def test_a_value_of_another_type_names_its_key(client: KritaClient, prefix: str,
     client.put(prefix + "cy", "text")
     with pytest.raises(DecodeError, match=prefix + "cy"):
         list(accounts.scan())
+
+
+def test_a_write_that_cannot_be_read_back_is_rejected(client: KritaClient, accounts: Typed[Account]) -> None:
+    wrong = Account(None, Decimal(1))  # type: ignore[arg-type]
+    writes: list[Callable[[], object]] = [
+        lambda: accounts.put("ann", wrong),
+        lambda: accounts.put_many({"cy": BOB, "ann": wrong}),
+        lambda: accounts.patch("ann", {"email": None}),
+        lambda: accounts.patch("ann", {"balance": "1"}),
+        lambda: accounts.patch("cy", {"balance": 1}),
+        lambda: client.transact(lambda t: accounts.within(t).put("ann", wrong)),
+        lambda: client.transact(lambda t: accounts.within(t).patch("ann", {"email": 1})),
+    ]
+    for write in writes:
+        with pytest.raises(RequestError, match="could not be read back"):
+            write()
+    assert [record.value for record in accounts.scan()] == [ANN, BOB]
+
+
+def test_a_cleared_field_is_none(client: KritaClient, prefix: str) -> None:
+    orders = client.typed(prefix, Json(Order))
+    orders.put("1", Order(1, "a", "b", {"text": "c"}, Order(2, "d")), ttl=600)
+    orders.patch("1", {"note": None, "carrier": None, "label": {"text": None}, "parent": {"carrier": None}})
+    record = orders.get_record("1")
+    assert record is not None and record.expires_in is not None
+    assert record.value == Order(1, None, None, {"text": None}, Order(2, "d", None))
+
+
+def test_a_cleared_field_of_a_model_is_none(client: KritaClient, prefix: str) -> None:
+    pydantic = pytest.importorskip("pydantic")
+    model = pydantic.create_model("Note", text=(str | None, pydantic.Field(alias="Text")), tag=(str | None, "new"))
+    notes = client.typed(prefix, Json(model))
+    notes.put("1", model(Text="a"))
+    notes.patch("1", {"Text": None, "tag": None})
+    assert notes.get("1") == model(Text=None, tag=None)
+
+
+def test_concurrent_patches_all_apply(client: KritaClient, prefix: str) -> None:
+    counts = client.typed(prefix, Json(dict[str, int]))
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda number: counts.patch("k", {str(number): number}), range(12)))
+    assert counts.get("k") == {str(number): number for number in range(12)}
+
+
+def test_half_an_emoji_is_written_and_found(client: KritaClient, prefix: str) -> None:
+    client.put_json(prefix + "half", {"\ud83d": 1})
+    client.patch(prefix + "half", {"text": "great \ud83d"})
+    client.put_json(prefix + "whole", {"text": "great \U0001f600"})
+    for where in (F("text") == "great \ud83d", F("text").startswith("great \ud83d"), 'text = "great \ud83d"'):
+        assert [item.json() for item in client.query(prefix, where=where)] == [{"\ud83d": 1, "text": "great \ud83d"}]
 
 
 def test_any_object_can_be_a_codec(client: KritaClient, prefix: str) -> None:
@@ -133,6 +199,9 @@ def test_asyncio_is_typed_too(prefix: str) -> None:
                 await accounts.put("ann", ANN)
                 assert (await anext(watch)).value == ANN
             await client.transact(copy)
+            with pytest.raises(RequestError):
+                await accounts.patch("bob", {"email": None})
+            await accounts.patch("bob", {"balance": 5})
             async with client.snapshot() as snapshot:
                 assert await accounts.delete("bob")
                 before = accounts.within(snapshot)

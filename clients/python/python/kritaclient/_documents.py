@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from abc import abstractmethod
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -16,6 +17,8 @@ from ._values import Bytes, Consistency, Data, Duration
 from .errors import RequestError
 
 QueryT = TypeVar("QueryT")
+
+_logger = logging.getLogger("kritaclient")
 
 
 @dataclass(frozen=True)
@@ -142,8 +145,11 @@ class RangeAndIndexMethods(Runner):
     async def delete_range(self, start: Bytes | None, end: Bytes | None, *, timeout: float | None = None) -> int:
         """Like :meth:`delete_prefix`, for the keys from ``start`` (inclusive) to ``end`` (exclusive).
 
-        One of the bounds may be ``None``, which leaves that side open.
+        One of the bounds may be ``None``, which leaves that side open. So does an empty bound, with a warning.
         """
+        bounds = [_calls.data_of(bound) for bound in (start, end) if bound is not None]
+        if len(bounds) == 2 and bounds.count(b"") == 1:
+            _logger.warning("delete_range: an empty bound leaves that side of the range open; pass None if you mean it")
         return await self._run(self._handle.delete_range(None, start, end, timeout))
 
     async def create_index(self, name: str, *, prefix: Bytes, field: Field) -> None:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import re
+import sys
 from collections.abc import Iterable, Sequence
 from typing import Any, NoReturn, Union
 
 from . import _calls, _json
+from .errors import RequestError
+
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
 _PARENTHESES = "put each comparison in parentheses, as in (F('a') == 1) & (F('b') > 2)"
 
@@ -84,6 +89,10 @@ class F:
         """The field is a string that starts with ``prefix``."""
         if not isinstance(prefix, str):
             raise TypeError(f"prefix must be str, not {type(prefix).__name__}")
+        if _SURROGATE.search(prefix):
+            # Only a comparison can carry an unpaired surrogate. Strings compare by code point.
+            stem = prefix.rstrip(chr(sys.maxunicode))
+            return (self >= prefix) & (self < stem[:-1] + chr(ord(stem[-1]) + 1))
         return Filter("startswith", self._path, prefix)
 
     def exists(self) -> Filter:
@@ -113,19 +122,21 @@ def path_of(field: Field) -> str | list[str]:
     """Returns a field in the native module's format: the text form, or the member names."""
     if isinstance(field, F):
         return field._path
-    if isinstance(field, str):
-        return field
     if not isinstance(field, Sequence) or not all(isinstance(name, str) for name in field):
         raise TypeError(f"a field must be a path such as 'address.city' or a list of names, not {field!r}")
-    return list(field)
+    if _SURROGATE.search("".join(field)):
+        raise RequestError(f"a field's name must not contain an unpaired surrogate, as {field!r} does")
+    return field if isinstance(field, str) else list(field)
 
 
 def filter_of(where: Where | None) -> str | tuple[Any, ...] | None:
     """Returns a filter in the native module's format."""
     if isinstance(where, Filter):
         return where._tree
-    if where is None or isinstance(where, str):
-        return where
+    if isinstance(where, str):
+        return _json.escape_surrogates(where).decode("utf-8")
+    if where is None:
+        return None
     raise TypeError(f"where must be a filter such as F('status') == 'open', or its text form, not {where!r}")
 
 

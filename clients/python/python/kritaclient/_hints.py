@@ -5,12 +5,12 @@ from __future__ import annotations
 import dataclasses
 import types
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
-from typing import Any, Literal, Union
+from typing import Annotated, Any, Literal, Union
 from uuid import UUID
 
 from ._json import is_pydantic_model
@@ -73,6 +73,61 @@ def build(hint: Any, value: Any, path: str = "value") -> Any:  # noqa: ANN401
     raise TypeError(f"cannot decode {path} from JSON: the type {hint} is not supported; write a codec for it")
 
 
+def mark_nulls(hint: object, patch: object, marker: str) -> bool:
+    """Puts ``marker`` in a parsed merge patch wherever ``None`` would remove a field that must hold null to be read as
+    ``None``. Returns whether there is such a field.
+    """
+    if not isinstance(patch, dict):
+        return False
+    found = False
+    for kind in _alternatives(hint):
+        for name, (member_hint, has_other_default) in _patched_members(kind, patch).items():
+            if name in patch and patch[name] is None and has_other_default and _allows_none(member_hint):
+                patch[name], found = marker, True
+            found |= mark_nulls(member_hint, patch.get(name), marker)
+    return found
+
+
+def _patched_members(kind: Any, names: Iterable[str]) -> dict[str, tuple[object, bool]]:  # noqa: ANN401
+    """For each stored name: its type, and whether a missing member is read as something other than ``None``."""
+    origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
+    if origin in (dict, Mapping) and arguments:
+        return dict.fromkeys(names, (arguments[1], False))
+    if is_pydantic_model(origin):
+        return {
+            field.serialization_alias or field.alias or name: (field.annotation, field.default is not None)
+            for name, field in origin.model_fields.items()
+        }
+    if dataclasses.is_dataclass(origin):
+        hints, required = _members_of(typing.get_origin(kind) or kind)
+        fields = [field for field in dataclasses.fields(origin) if field.init]
+        return {it.name: (hints[it.name], it.name not in required and it.default is not None) for it in fields}
+    if hasattr(origin, "__required_keys__"):
+        return {name: (hint, False) for name, hint in _members_of(origin)[0].items()}
+    return {}
+
+
+def _alternatives(hint: Any) -> Iterator[Any]:  # noqa: ANN401
+    """Returns the members of a union, or else the type itself, without aliases and annotations."""
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if isinstance(hint, typing.NewType):
+        yield from _alternatives(hint.__supertype__)
+    elif origin is Annotated or _qualifier_of(hint):
+        yield from _alternatives(arguments[0])
+    elif origin in (Union, types.UnionType):
+        for argument in arguments:
+            yield from _alternatives(argument)
+    else:
+        yield hint
+
+
+def _allows_none(hint: object) -> bool:
+    return any(
+        kind in (type(None), Any, object) or (typing.get_origin(kind) is Literal and None in typing.get_args(kind))
+        for kind in _alternatives(hint)
+    )
+
+
 def _first_that_fits(hints: Sequence[object], value: object, path: str) -> object:
     if value is None and type(None) in hints:
         return None
@@ -110,9 +165,11 @@ def _record(kind: Any, value: Any, path: str) -> object:  # noqa: ANN401
     """Builds a dataclass or a TypedDict. Members that it does not declare are ignored."""
     _require(isinstance(value, dict), "an object", value, path)
     hints, required = _members_of(kind)
-    if missing := sorted(required - value.keys()):
+    # A patch clears a field by removing it.
+    members: dict[str, object] = {name: None for name in required - value.keys() if _allows_none(hints[name])}
+    if missing := sorted(required - value.keys() - members.keys()):
         raise DecodeError(f"{path}.{missing[0]} is missing")
-    members = {name: build(hint, value[name], f"{path}.{name}") for name, hint in hints.items() if name in value}
+    members |= {name: build(hint, value[name], f"{path}.{name}") for name, hint in hints.items() if name in value}
     return _checked(lambda: kind(**members), path)
 
 

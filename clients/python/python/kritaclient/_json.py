@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date
 from decimal import Decimal
 from enum import Enum
@@ -17,12 +17,39 @@ from .errors import DecodeError, RequestError
 _quote: Callable[[str], str] = json.JSONEncoder(ensure_ascii=False).encode
 
 
+#: Replaces an object of an unsupported type, or raises.
+_Convert = Callable[[object], object]
+
+#: The values in an array or an object, each with the text that precedes it.
+_Members = Iterator[tuple[str, object]]
+
+#: Up to this depth, :func:`loads` does not reach the recursion limit.
+_SAFE_DEPTH = 100
+
+#: Conversion to ``int`` takes quadratic time, so a longer integer is read as a ``Decimal``.
+_INTEGER_DIGITS_MAX = 100_000
+
+_TOO_DEEP = "cannot encode the value as JSON: it contains itself, or is nested too deeply"
+
+
 def dumps(value: object) -> bytes:
     """Returns compact JSON text. :meth:`kritaclient.KritaClient.put_json` lists the supported types."""
     try:
-        return _text_of(value, _unsupported).encode("utf-8")
+        text, depth = _text_of(value)
     except RecursionError:
-        raise RequestError("cannot encode the value as JSON: it contains itself, or is nested too deeply") from None
+        raise RequestError(_TOO_DEEP) from None
+    data = escape_surrogates(text)
+    if depth > _SAFE_DEPTH:
+        try:
+            loads(data)
+        except DecodeError:
+            raise RequestError(_TOO_DEEP) from None
+    return data
+
+
+def escape_surrogates(text: str) -> bytes:
+    """Returns UTF-8, with a JSON escape for each unpaired surrogate. JavaScript leaves one if it cuts an emoji."""
+    return text.encode("utf-8", "backslashreplace")
 
 
 def dumps_patch(patch: Mapping[str, object]) -> bytes:
@@ -35,7 +62,12 @@ def dumps_patch(patch: Mapping[str, object]) -> bytes:
 def loads(data: bytes, parse_float: Callable[[str], object] = Decimal) -> Any:  # noqa: ANN401
     """Parses JSON text in UTF-8."""
     try:
-        return json.loads(data.decode("utf-8"), parse_float=parse_float, parse_constant=_reject_constant)
+        text = data.decode("utf-8")
+        try:
+            return json.loads(text, parse_float=parse_float, parse_constant=_reject_constant)
+        except ValueError:
+            # int() limits the number of digits. The slower conversion is left to this second try.
+            return json.loads(text, parse_float=parse_float, parse_int=_integer, parse_constant=_reject_constant)
     except (ValueError, ArithmeticError, RecursionError) as error:
         raise DecodeError(f"the value is not JSON: {error}") from error
 
@@ -46,33 +78,73 @@ def is_pydantic_model(kind: object) -> bool:
     return pydantic is not None and isinstance(kind, type) and issubclass(kind, pydantic.BaseModel)
 
 
-def _text_of(value: Any, convert: Callable[[object], object]) -> str:  # noqa: ANN401
-    """Encodes a value. ``convert`` replaces an object of an unsupported type, or raises."""
+def _text_of(root: object) -> tuple[str, int]:
+    """Returns the text and its depth. It does not recurse, so that it can write whatever :func:`loads` has read."""
+    parts: list[str] = []
+    # For each open array or object: the object, its remaining members, their conversion and the closing bracket.
+    stack: list[tuple[object, _Members, _Convert, str]] = [(None, iter([("", root)]), _unsupported, "")]
+    open_ids: set[int] = set()
+    depth = 0
+    while stack:
+        container, members, convert, bracket = stack[-1]
+        for lead, original in members:
+            value, inner_convert = _plain(original, convert)
+            if isinstance(value, str):
+                parts += (lead, value)
+                continue
+            if id(original) in open_ids:
+                raise RequestError(_TOO_DEEP)
+            open_ids.add(id(original))
+            brackets = "{}" if isinstance(value, Mapping) else "[]"
+            parts += (lead, brackets[0])
+            stack.append((original, _members_of(value), inner_convert, brackets[1]))
+            depth = max(depth, len(stack) - 1)
+            break
+        else:
+            parts.append(bracket)
+            open_ids.discard(id(container))
+            stack.pop()
+    return "".join(parts), depth
+
+
+def _members_of(container: Iterable[Any]) -> _Members:
+    if isinstance(container, Mapping):
+        for position, (name, member) in enumerate(container.items()):
+            yield f"{',' if position else ''}{_name(name)}:", member
+    else:
+        for position, element in enumerate(container):
+            yield "," if position else "", element
+
+
+def _plain(value: Any, convert: _Convert) -> tuple[str | Iterable[Any], _Convert]:  # noqa: ANN401
+    """Returns the text of a scalar, or else a mapping or a collection, and the conversion for its members."""
     if isinstance(value, Enum):
-        return _text_of(value.value, convert)
+        return _plain(value.value, convert)
     if isinstance(value, str):
-        return _quote(value)
+        return _quote(value), convert
     if value is None:
-        return "null"
+        return "null", convert
     if isinstance(value, bool):
-        return "true" if value else "false"
+        return "true" if value else "false", convert
     if isinstance(value, (int, float, Decimal)):
-        return _number(value)
-    if isinstance(value, Mapping):
-        return "{" + ",".join([f"{_name(name)}:{_text_of(member, convert)}" for name, member in value.items()]) + "}"
-    if isinstance(value, (list, tuple, set, frozenset)):
-        return "[" + ",".join([_text_of(element, convert) for element in value]) + "]"
+        return _number(value), convert
+    if isinstance(value, (Mapping, list, tuple, set, frozenset)):
+        return value, convert
     if isinstance(value, date):
-        return _quote(value.isoformat())
+        return _quote(value.isoformat()), convert
     if isinstance(value, UUID):
-        return _quote(str(value))
+        return _quote(str(value)), convert
     if is_pydantic_model(type(value)):
         # Its own JSON mode writes a Decimal as a string, which a filter cannot compare with a number.
         members = value.model_dump(by_alias=True, round_trip=True)
-        return _text_of(members, sys.modules["pydantic_core"].to_jsonable_python)
+        return _plain(members, sys.modules["pydantic_core"].to_jsonable_python)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return _text_of({field.name: getattr(value, field.name) for field in dataclasses.fields(value)}, convert)
-    return _text_of(convert(value), _unsupported)
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}, convert
+    return _plain(convert(value), _unsupported)
+
+
+def _integer(text: str) -> int | Decimal:
+    return int(Decimal(text)) if len(text) <= _INTEGER_DIGITS_MAX else Decimal(text)
 
 
 def _number(number: int | float | Decimal) -> str:

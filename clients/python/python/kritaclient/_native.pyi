@@ -24,6 +24,7 @@ __all__ = [
     "Task",
     "Watch",
     "error_table",
+    "merge_patch",
     "run_command",
 ]
 
@@ -33,6 +34,7 @@ VERSION: str
 _Page: TypeAlias = tuple[list[tuple[bytes, Value]], str | None, tuple[str | None, int, int, bool]]
 _Path: TypeAlias = str | Sequence[str]
 
+def merge_patch(key: bytes, current: bytes | None, patch: bytes) -> bytes: ...
 def error_table() -> list[tuple[int, str, int, bool, str, str]]: ...
 def run_command(arguments: Sequence[str]) -> NoReturn: ...
 

@@ -11,7 +11,7 @@ from ._changes import Change
 from ._codecs import Codec
 from ._filters import Field, Where
 from ._values import Bytes, Data, Duration, Item, Timestamp, Value
-from .errors import DecodeError
+from .errors import DecodeError, RequestError
 
 T = TypeVar("T")
 
@@ -49,7 +49,24 @@ class Namespace(Generic[T]):
     def pairs(self, pairs: Mapping[Any, T] | Iterable[tuple[Bytes, T]]) -> list[tuple[Bytes, Bytes]]:
         """Returns the stored keys and values."""
         listed = pairs.items() if isinstance(pairs, Mapping) else pairs
-        return [(self.key(key), self.codec.encode(value)) for key, value in listed]
+        return [self.pair(key, value) for key, value in listed]
+
+    def pair(self, key: Bytes, value: T) -> tuple[bytes, bytes]:
+        """Returns the stored key and value."""
+        stored = self.key(key)
+        return stored, self.checked(stored, _calls.data_of(self.codec.encode(value)))
+
+    def checked(self, key: bytes, data: bytes) -> bytes:
+        """Returns the data for a stored key. Raises if the codec cannot decode it, as every later read would."""
+        try:
+            self.codec.decode(Value(data))
+        except NotImplementedError:
+            # The codec only writes.
+            pass
+        except Exception as error:
+            reason = error.message if isinstance(error, DecodeError) else repr(error)
+            raise RequestError(f"cannot write {Data(key)}, because it could not be read back: {reason}") from error
+        return data
 
     def range(self, prefix: Bytes, options: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the arguments of a call on a range, with stored keys. An empty bound is no bound."""

@@ -6,12 +6,25 @@ import inspect
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from types import FunctionType
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from . import _native
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+#: Methods of Redis clients, each with ours that does the same.
+_EQUIVALENTS = {
+    **dict.fromkeys(["set", "setex", "setnx"], "put"),
+    **dict.fromkeys(["incr", "incrby", "decr", "decrby"], "add"),
+    "set_json": "put_json",
+    "set_many": "put_many",
+    "mset": "put_many",
+    "mget": "get_many",
+    "hset": "patch",
+    "expire": "touch",
+    "keys": "list_keys",
+}
 
 
 def blocking(definition: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
@@ -40,6 +53,17 @@ class Runner(ABC):
     @abstractmethod
     async def _run(self, call: _native.Call[T]) -> T:
         """Runs a call and returns its result."""
+
+    # A type checker would take any attribute for valid.
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:  # noqa: ANN401
+            if hasattr(type(self), ours := _EQUIVALENTS.get(name, "")):
+                # With a name, the traceback would suggest the most similar method, such as get for set.
+                raise AttributeError(
+                    f"{type(self).__name__!r} object has no attribute {name!r}; use {ours!r}", name=None
+                )
+            return object.__getattribute__(self, name)
 
 
 class UntilNone(AsyncIterator[T]):

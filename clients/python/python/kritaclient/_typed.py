@@ -6,9 +6,11 @@ the type parameter of a class.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
+from . import _patching
 from ._query import Query
 from ._records import (
     BufferedPutOptions,
@@ -29,6 +31,7 @@ from ._records import (
 from ._transaction import Transaction
 from ._values import Bytes
 from ._watch import Watch
+from .errors import ConditionFailed
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -83,7 +86,7 @@ class Typed(TypedReader[T]):
 
     def put(self, key: Bytes, value: T, **options: Unpack[PutOptions]) -> int:
         """See :meth:`kritaclient.KritaClient.put`."""
-        return self._client.put(self._namespace.key(key), self._namespace.codec.encode(value), **options)
+        return self._client.put(*self._namespace.pair(key, value), **options)
 
     def put_many(
         self, pairs: Mapping[Any, T] | Iterable[tuple[Bytes, T]], **options: Unpack[PutManyOptions]
@@ -92,8 +95,24 @@ class Typed(TypedReader[T]):
         return self._client.put_many(self._namespace.pairs(pairs), **options)
 
     def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[ChangeOptions]) -> int:
-        """See :meth:`kritaclient.KritaClient.patch`. The result is not checked against the codec's type."""
-        return self._client.patch(self._namespace.key(key), patch, **options)
+        """See :meth:`kritaclient.KritaClient.patch`. An optional field that is set to ``None`` is read as ``None``.
+
+        It reads the key and writes the result, and starts again if the key has changed meanwhile.
+
+        :raises kritaclient.RequestError: the result does not fit the codec's type, and nothing was written.
+        """
+        stored = self._namespace.key(key)
+        if not _patching.needs_check(self._namespace):
+            return self._client.patch(stored, patch, **options)
+        attempts = _patching.Attempts(stored, options)
+        while True:
+            current = self._client.get(stored, timeout=attempts.timeout())
+            version = attempts.version_of(current)
+            value = _patching.patched(self._namespace, stored, current, patch)
+            try:
+                return self._client.put(stored, value, if_version=version, keep_ttl=True, timeout=attempts.timeout())
+            except ConditionFailed:
+                time.sleep(attempts.pause())
 
     def delete(self, key: Bytes, **options: Unpack[ChangeOptions]) -> bool:
         """See :meth:`kritaclient.KritaClient.delete`."""
@@ -138,11 +157,13 @@ class TypedTransaction(Generic[T]):
 
     def put(self, key: Bytes, value: T, **options: Unpack[BufferedPutOptions]) -> None:
         """See :meth:`kritaclient.Transaction.put`."""
-        self._transaction.put(self._namespace.key(key), self._namespace.codec.encode(value), **options)
+        self._transaction.put(*self._namespace.pair(key, value), **options)
 
     def patch(self, key: Bytes, patch: Mapping[str, object]) -> None:
-        """See :meth:`kritaclient.Transaction.patch`."""
-        self._transaction.patch(self._namespace.key(key), patch)
+        """See :meth:`kritaclient.Transaction.patch` and :meth:`kritaclient.Typed.patch`."""
+        stored = self._namespace.key(key)
+        value = _patching.patched(self._namespace, stored, self._transaction.get(stored), patch)
+        self._transaction.put(stored, value, keep_ttl=True)
 
     def delete(self, key: Bytes, **options: Unpack[Condition]) -> None:
         """See :meth:`kritaclient.Transaction.delete`."""

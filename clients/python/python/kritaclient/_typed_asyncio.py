@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
+from . import _patching
 from ._query import AsyncQuery
 from ._records import (
     BufferedPutOptions,
@@ -25,6 +27,7 @@ from ._records import (
 from ._transaction import AsyncTransaction
 from ._values import Bytes, Item
 from ._watch import AsyncWatch
+from .errors import ConditionFailed
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -79,7 +82,7 @@ class AsyncTyped(AsyncTypedReader[T]):
 
     async def put(self, key: Bytes, value: T, **options: Unpack[PutOptions]) -> int:
         """See :meth:`kritaclient.KritaClient.put`."""
-        return await self._client.put(self._namespace.key(key), self._namespace.codec.encode(value), **options)
+        return await self._client.put(*self._namespace.pair(key, value), **options)
 
     async def put_many(
         self, pairs: Mapping[Any, T] | Iterable[tuple[Bytes, T]], **options: Unpack[PutManyOptions]
@@ -88,8 +91,21 @@ class AsyncTyped(AsyncTypedReader[T]):
         return await self._client.put_many(self._namespace.pairs(pairs), **options)
 
     async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[ChangeOptions]) -> int:
-        """See :meth:`kritaclient.KritaClient.patch`. The result is not checked against the codec's type."""
-        return await self._client.patch(self._namespace.key(key), patch, **options)
+        """See :meth:`kritaclient.Typed.patch`."""
+        stored = self._namespace.key(key)
+        if not _patching.needs_check(self._namespace):
+            return await self._client.patch(stored, patch, **options)
+        attempts = _patching.Attempts(stored, options)
+        while True:
+            current = await self._client.get(stored, timeout=attempts.timeout())
+            version = attempts.version_of(current)
+            value = _patching.patched(self._namespace, stored, current, patch)
+            try:
+                return await self._client.put(
+                    stored, value, if_version=version, keep_ttl=True, timeout=attempts.timeout()
+                )
+            except ConditionFailed:
+                await asyncio.sleep(attempts.pause())
 
     async def delete(self, key: Bytes, **options: Unpack[ChangeOptions]) -> bool:
         """See :meth:`kritaclient.KritaClient.delete`."""
@@ -135,11 +151,13 @@ class AsyncTypedTransaction(Generic[T]):
 
     def put(self, key: Bytes, value: T, **options: Unpack[BufferedPutOptions]) -> None:
         """See :meth:`kritaclient.Transaction.put`."""
-        self._transaction.put(self._namespace.key(key), self._namespace.codec.encode(value), **options)
+        self._transaction.put(*self._namespace.pair(key, value), **options)
 
     async def patch(self, key: Bytes, patch: Mapping[str, object]) -> None:
-        """See :meth:`kritaclient.Transaction.patch`."""
-        await self._transaction.patch(self._namespace.key(key), patch)
+        """See :meth:`kritaclient.Transaction.patch` and :meth:`kritaclient.Typed.patch`."""
+        stored = self._namespace.key(key)
+        value = _patching.patched(self._namespace, stored, await self._transaction.get(stored), patch)
+        self._transaction.put(stored, value, keep_ttl=True)
 
     def delete(self, key: Bytes, **options: Unpack[Condition]) -> None:
         """See :meth:`kritaclient.Transaction.delete`."""

@@ -1,0 +1,88 @@
+"""Typed patches, which never store a value that their codec cannot decode.
+
+The servers do not know the codec's type. The client therefore reads the key, applies the patch, decodes the result, and
+writes it on the condition that the key is unchanged.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import secrets
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from . import _hints, _json, _native
+from ._codecs import Json
+from ._records import ChangeOptions, Namespace
+from ._values import Data, Value
+from .errors import ConditionFailed, DeadlineExceeded
+
+_ATTEMPTS_MAX = 1000
+
+#: The longest pause between attempts, in seconds.
+_PAUSE_MAX = 2.0
+
+
+def needs_check(namespace: Namespace[Any]) -> bool:
+    """Whether the codec rejects some JSON. If not, the servers can apply a patch alone."""
+    return type(namespace.codec) is not Json or namespace.codec._kind is not Any
+
+
+def patched(namespace: Namespace[Any], key: bytes, current: Value | None, patch: Mapping[str, object]) -> bytes:
+    """Returns what the patch makes of a stored value. Raises if the codec cannot decode that."""
+    text = _json.dumps_patch(patch)
+    # A merge patch cannot store null, so a unique string takes its place during the merge.
+    marker = secrets.token_hex(16)
+    if isinstance(namespace.codec, Json):
+        members = _json.loads(text)
+        if _hints.mark_nulls(namespace.codec._kind, members, marker):
+            text = _json.dumps(members)
+    merged = _native.merge_patch(key, current, text).replace(_json.dumps(marker), b"null")
+    return namespace.checked(key, merged)
+
+
+class Attempts:
+    """The attempts of one patch outside a transaction. The caller makes the requests."""
+
+    def __init__(self, key: bytes, options: ChangeOptions) -> None:
+        if unknown := options.keys() - {"if_version", "if_value", "timeout"}:
+            raise TypeError(f"patch() got an unexpected keyword argument {min(unknown)!r}")
+        self._key = Data(key)
+        self._options: Mapping[str, Any] = options
+        self._started = time.monotonic()
+        self._attempt_started = self._started
+        self._conflicts = 0
+
+    def timeout(self) -> float | None:
+        """Returns the timeout of the next request."""
+        timeout: float | None = self._options.get("timeout")
+        if timeout is None or not timeout > 0:
+            # The request rejects an invalid timeout.
+            return timeout
+        remaining = timeout - (time.monotonic() - self._started)
+        if remaining <= 0:
+            raise DeadlineExceeded(f"cannot patch {self._key}: the timeout has passed")
+        return remaining
+
+    def version_of(self, current: Value | None) -> int:
+        """Returns the version that the write must find. Raises if the caller's own condition does not hold."""
+        version = 0 if current is None else current.version
+        if_version, if_value = self._options.get("if_version"), self._options.get("if_value")
+        if if_version not in (None, version) or (if_value is not None and current != if_value):
+            message = f"the condition does not hold: {self._key} has version {version}"
+            raise ConditionFailed(message, current_version=version)
+        return version
+
+    def pause(self) -> float:
+        """Returns the seconds to wait after another client has changed the key."""
+        self._conflicts += 1
+        if self._conflicts == _ATTEMPTS_MAX:
+            raise DeadlineExceeded(f"cannot patch {self._key}: it changed during each of {_ATTEMPTS_MAX} attempts")
+        now = time.monotonic()
+        # Attempts collide if they overlap, so the pause is a multiple of their duration.
+        longest = min(_PAUSE_MAX, (now - self._attempt_started) * 2 ** min(self._conflicts, 6))
+        pause = random.uniform(0, min(longest, (self.timeout() or math.inf) / 2))
+        self._attempt_started = now + pause
+        return pause
