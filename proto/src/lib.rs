@@ -5,8 +5,8 @@
 //! must agree on to find a key. `docs/internals/wire_protocol.md` describes all three for readers. `cargo xtask proto`
 //! generates `generated/` again.
 //!
-//! Logic that both clients and nodes need is also defined here: [`batch`], [`keys`], [`merge`], [`text`] and
-//! [`yaml`].
+//! Logic that both clients and nodes need is also defined here: [`batch`], [`keys`], [`merge`], [`paths`],
+//! [`settings`], [`text`] and [`yaml`].
 
 pub mod admin;
 pub mod batch;
@@ -17,8 +17,10 @@ pub mod expiry;
 pub mod frame;
 pub mod keys;
 pub mod merge;
+pub mod paths;
 pub mod ring;
 pub mod routing;
+pub mod settings;
 pub mod stages;
 pub mod text;
 pub mod yaml;
