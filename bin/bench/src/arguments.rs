@@ -266,6 +266,20 @@ mod tests {
     }
 
     #[test]
+    fn every_file_and_directory_is_checked_as_a_path() {
+        let mut commands = vec![Arguments::command(), crate::scenarios::Arguments::command()];
+        while let Some(command) = commands.pop() {
+            for argument in command.get_arguments() {
+                let mut names = argument.get_value_names().unwrap_or_default().iter();
+                let is_path = names
+                    .any(|name| ["FILE", "DIR", "FOLDER", "PATH"].iter().any(|word| name.contains(word)));
+                assert_eq!(krita_cli::paths::is_path(argument), is_path, "{}", argument.get_id());
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
+    }
+
+    #[test]
     fn the_command_line_is_consistent() {
         Arguments::command().debug_assert();
         let line = "krita-bench --clients 1,64,256 --seconds 10 --value-size uniform:16-200 ycsb-a -o json";

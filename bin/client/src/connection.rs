@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::builder::TypedValueParser;
 use clap::parser::ValueSource;
-use clap::{Arg, Args, Command};
+use clap::{Arg, Args, Command, ValueHint};
 use kritaclient::blocking::Client;
 use kritaclient::{Options, Profile};
 
@@ -29,7 +29,7 @@ In either place, no connection options are needed.";
 pub struct ConnectionArguments {
     /// Use this profile: a directory that `kritad init` or the demo created, a name in ~/.config/krita/profiles, or
     /// `demo`.
-    #[arg(long, global = true, env = "KRITA_PROFILE", value_name = "DIR|NAME")]
+    #[arg(long, global = true, env = "KRITA_PROFILE", value_name = "DIR|NAME", value_hint = ValueHint::DirPath)]
     pub profile: Option<String>,
     /// Connect to this node: a host name or IP address, optionally with :PORT [default: the profile's nodes, else
     /// localhost].

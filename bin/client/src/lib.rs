@@ -7,6 +7,7 @@
 //!   terminals alone.
 //! - `certificates`, `save`: what stands in certificates, and how they and their keys are written; `kritad init` uses
 //!   them too.
+//! - [`paths`]: rejects URLs in path arguments. `suggestions`: the tips for an unknown command.
 //! - [`parsers`]: the readers of files, on any bytes.
 //! - [`data`]: what `kritaclient` does. [`control`]: what `kritactl` does: how the cluster is, and looking into the
 //!   files of a stopped node. [`documents`]: completions and man pages of both.
@@ -29,9 +30,11 @@ pub mod health;
 pub mod note;
 pub mod output;
 pub mod parsers;
+pub mod paths;
 mod pieces;
 pub mod print;
 pub mod profile;
 pub mod progress;
 pub mod save;
 pub mod start;
+mod suggestions;

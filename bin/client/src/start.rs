@@ -4,12 +4,13 @@ use std::ffi::{OsStr, OsString};
 use std::io::{self, BufWriter, Write};
 
 use clap::builder::Resettable;
-use clap::{Command, Parser};
+use clap::{ArgMatches, Command, Parser};
 use kritaclient::profile::meant;
 use tracing_subscriber::EnvFilter;
 
 use crate::failure::{Failure, finish};
 use crate::output::{Output, Printer, Style};
+use crate::{paths, suggestions};
 
 /// Bytes of output that are held before they are written.
 const OUT_BYTES: usize = 64 * 1024;
@@ -59,8 +60,25 @@ pub fn parse<A: Parser>(version: &'static str) -> A {
 }
 
 fn parse_from<A: Parser>(command: Command, words: impl IntoIterator<Item = OsString>) -> A {
-    let mut matches = without_idle_variables(command).get_matches_from(words);
+    let mut matches =
+        try_matches(&mut without_idle_variables(command), words).unwrap_or_else(|error| error.exit());
     A::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| error.format(&mut A::command()).exit())
+}
+
+/// Parses a command line with the checks that all programs share.
+///
+/// # Errors
+/// The usage is wrong, a path is a URL, or the line asks for help.
+pub fn try_matches(
+    command: &mut Command,
+    words: impl IntoIterator<Item: Into<OsString>>,
+) -> Result<ArgMatches, clap::Error> {
+    let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
+    let matches = command
+        .try_get_matches_from_mut(&words)
+        .map_err(|error| suggestions::correct(error, command, &words))?;
+    paths::check(command, &matches)?;
+    Ok(matches)
 }
 
 fn without_idle_variables(command: Command) -> Command {

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, ValueHint};
 use clap_complete::Shell;
 
 const AFTER_HELP: &str = "\
@@ -94,13 +94,13 @@ pub struct NodeArguments {
     #[arg(long, value_name = "NAME")]
     pub node_id: Option<String>,
     /// The directory where the node stores its data.
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "FOLDER", value_hint = ValueHint::DirPath)]
     pub data_directory: Option<String>,
     /// The port for all traffic: native clients, REST, gRPC and other nodes.
     #[arg(long)]
     pub port: Option<u16>,
     /// The directory with ca.crt, node.crt and node.key.
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "FOLDER", value_hint = ValueHint::DirPath)]
     pub tls_cert_path: Option<String>,
     /// The admin token. Prefer KRITA_TOKEN: other users can see command-line arguments.
     #[arg(long)]

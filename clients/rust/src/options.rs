@@ -85,8 +85,11 @@ impl Options {
     /// The file cannot be read or contains no certificate.
     pub fn certificates(mut self, place: impl AsRef<Path>) -> Result<Self> {
         let place = place.as_ref();
-        let path = if place.is_file() { place.to_owned() } else { place.join("ca.crt") };
         let refused = |message: String| Error::new(ErrorCode::WrongCluster, message);
+        krita_proto::paths::check_local(place).map_err(|expected| {
+            refused(format!("cannot read the CA certificate {}: it must be {expected}", place.display()))
+        })?;
+        let path = if place.is_file() { place.to_owned() } else { place.join("ca.crt") };
         let ca_pem = read_pem(&path).map_err(|error| {
             refused(format!("cannot read the CA certificate {}: {error}", path.display()))
         })?;

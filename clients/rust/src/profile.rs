@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use krita_proto::error::ErrorCode;
+use krita_proto::paths::check_local;
 
 use crate::error::{Error, Result};
 use crate::node_file::{NODE_FILE, NodeFile, read_token};
@@ -103,6 +104,7 @@ impl Profile {
     /// # Errors
     /// One of these files exists but cannot be read.
     pub fn of_folder(folder: &Path) -> Result<Self> {
+        check_profile(folder).map_err(configuration)?;
         let places = [folder.to_owned(), folder.join(DEMO_FOLDER)];
         let token_file = places.iter().map(|place| place.join(TOKEN_FILE)).find(|file| file.is_file());
         let token = match token_file {
@@ -232,6 +234,7 @@ const DEMO: &str = "demo";
 /// # Errors
 /// A message that lists the places searched, if the profile does not exist.
 pub fn folder_of(name: &str, here: &Path) -> std::result::Result<PathBuf, String> {
+    check_profile(Path::new(name))?;
     let mut places = vec![here.join(name)];
     if name == DEMO {
         places.insert(0, here.join(DEMO_FOLDER));
@@ -245,6 +248,11 @@ pub fn folder_of(name: &str, here: &Path) -> std::result::Result<PathBuf, String
             looked.join(" and ")
         )
     })
+}
+
+fn check_profile(path: &Path) -> std::result::Result<(), String> {
+    check_local(path)
+        .map_err(|expected| format!("cannot read the profile {}: it must be {expected}", path.display()))
 }
 
 fn is_profile(place: &Path) -> bool {
@@ -316,6 +324,22 @@ mod tests {
             !found_plain.insecure,
             "an authority that was told is not given up for plain text that was found"
         );
+    }
+
+    #[test]
+    fn urls_are_not_taken_for_paths() {
+        let url = "https://example.org/certs";
+        let certificates =
+            Profile { certificates: Some(url.into()), ..Profile::default() }.options().map(drop);
+        for result in
+            [certificates, Profile::named(url).map(drop), Profile::of_folder(Path::new(url)).map(drop)]
+        {
+            let error = result.unwrap_err();
+            assert!(
+                matches!(error, Error::Configuration(_)) && error.to_string().contains("not a URL"),
+                "{error}"
+            );
+        }
     }
 
     #[test]

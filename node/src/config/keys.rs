@@ -3,7 +3,9 @@
 //! `krita.yaml`, `KRITA_*` variables and flags all bring texts; [`Key::check`] judges every one of them by
 //! this table, and `docs/reference/configuration.md` is made from it.
 
+use krita_proto::paths::check_local;
 use krita_proto::routing::{NAME_BYTES_MAX, TIMEOUT_MS_MAX};
+use krita_proto::settings::parse_bytes;
 
 use super::log_level;
 use super::origins::{ORIGINS_MAX, is_origin};
@@ -288,6 +290,9 @@ impl Key {
         if self.optional && text.is_empty() {
             return Ok(());
         }
+        if self.kind == Kind::Path {
+            check_local(text).map_err(|expected| expected.to_string())?;
+        }
         let fits = match self.kind {
             Kind::Name => {
                 let letter = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
@@ -361,18 +366,6 @@ fn is_address(text: &str) -> bool {
 
 fn within(number: Option<u64>, min: u64, max: u64) -> bool {
     number.is_some_and(|number| (min..=max).contains(&number))
-}
-
-pub(super) fn parse_bytes(text: &str) -> Option<u64> {
-    let digits = text.trim_end_matches(|letter: char| !letter.is_ascii_digit());
-    let factor = match text[digits.len()..].trim_start() {
-        "" | "B" => 1,
-        "KiB" => 1024,
-        "MiB" => MIB,
-        "GiB" => GIB,
-        _ => return None,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(factor)
 }
 
 fn show_bytes(bytes: u64) -> String {

@@ -292,6 +292,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn every_path_rejects_a_url_from_every_source() {
+        for key in KEYS.iter().filter(|key| key.kind == Kind::Path) {
+            let file = format!("{}: s3://bucket/x\n", key.name);
+            let flags = [(key.name.to_owned(), "s3://bucket/x".to_owned())];
+            let environment = [(format!("KRITA_{}", key.name.to_uppercase()), flags[0].1.clone())];
+            for sources in [
+                Sources { file: Some((Path::new("krita.yaml"), &file)), ..Sources::default() },
+                Sources { flags: &flags, ..Sources::default() },
+                Sources { environment: &environment, ..Sources::default() },
+            ] {
+                let errors = merge(sources).map(|merged| merged.errors).unwrap();
+                assert!(errors.iter().any(|error| error.contains("not a URL")), "{}: {errors:?}", key.name);
+            }
+        }
+    }
+
+    #[test]
     fn an_empty_variable_unsets_what_a_node_can_do_without() {
         let file =
             "log_file: krita.log\nzone: east\ntoken: krita_x\npeers: [\"a:1\"]\naudit_file: audit.log\n";

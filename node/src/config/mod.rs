@@ -21,6 +21,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use krita_proto::settings::parse_bytes;
+
 pub use document::text_of;
 pub use keys::{KEYS, Key, Kind};
 pub use log_level::filter as log_filter;
@@ -29,7 +31,7 @@ pub use running::{Differences, RUNNING};
 
 use crate::base::auth::TokenDigest;
 use crate::meta::FEATURE_MAX;
-use keys::{parse_bytes, split_address, split_addresses};
+use keys::{split_address, split_addresses};
 use merge::{Given, Merged, merge};
 
 /// A node's configuration, whole and checked.

@@ -3,7 +3,8 @@
 use std::io::{self, BufRead, BufReader, IsTerminal};
 use std::path::PathBuf;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use krita_proto::paths::check_local;
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
@@ -18,6 +19,7 @@ use crate::connection::Target;
 use crate::failure::{Failure, tell};
 use crate::note;
 use crate::output::{Output, Printer};
+use crate::start::try_matches;
 
 /// Lines that the history keeps.
 const HISTORY_MAX: usize = 10_000;
@@ -36,6 +38,12 @@ struct Line {
     output: Option<Output>,
     #[command(subcommand)]
     command: LineCommand,
+}
+
+impl Line {
+    fn from_words(words: Vec<String>) -> Result<Self, clap::Error> {
+        Self::from_arg_matches(&try_matches(&mut Self::command(), words)?)
+    }
 }
 
 #[derive(Subcommand, Debug)]
@@ -140,7 +148,7 @@ fn one(line: &str, target: &Target, output: Output, print: &mut Printer<'_>) -> 
         return Ok(Next::More);
     }
     let words = shlex::split(line).ok_or_else(|| Failure::Usage("missing closing quote".to_owned()))?;
-    let line = match Line::try_parse_from(words) {
+    let line = match Line::from_words(words) {
         Ok(line) => line,
         Err(error) if !error.use_stderr() => {
             print.bytes(error.to_string().as_bytes())?;
@@ -179,6 +187,7 @@ fn one_line(error: &clap::Error) -> String {
 fn history_file() -> Option<PathBuf> {
     let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let state = set("XDG_STATE_HOME").or_else(|| set("HOME").map(|home| home.join(".local/state")))?;
+    check_local(&state).ok()?;
     let folder = state.join("krita");
     std::fs::create_dir_all(&folder).ok()?;
     Some(folder.join("history"))
@@ -227,7 +236,7 @@ mod tests {
     use super::*;
 
     fn words(line: &str) -> Result<Line, clap::Error> {
-        Line::try_parse_from(shlex::split(line).unwrap())
+        Line::from_words(shlex::split(line).unwrap())
     }
 
     #[test]
@@ -248,6 +257,12 @@ mod tests {
         assert!(!told.contains('\n'));
         let help = words("help").unwrap_err();
         assert!(!help.use_stderr() && help.to_string().contains("list-keys"));
+    }
+
+    #[test]
+    fn lines_have_the_checks_of_the_command_line() {
+        assert!(one_line(&words("export s3://bucket/x").unwrap_err()).contains("not a URL"));
+        assert!(one_line(&words("SET a 1").unwrap_err()).contains("use 'put'"));
     }
 
     #[test]

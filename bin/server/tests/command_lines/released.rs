@@ -4,7 +4,7 @@
 
 use clap::{Command, CommandFactory};
 
-fn program(name: &str) -> Command {
+pub(crate) fn program(name: &str) -> Command {
     match name {
         "kritad" => krita_server::arguments::Arguments::command(),
         "init" => krita_server::arguments::InitCommand::command(),

@@ -12,6 +12,8 @@ mod peers;
 use std::path::{Path, PathBuf};
 
 use krita_engine::reserve_bytes_for;
+use krita_proto::paths::check_local;
+use krita_proto::settings::parse_bytes;
 use kritaclient::node_file::NodeFile;
 use serde_json::json;
 
@@ -133,7 +135,7 @@ impl Subject {
                 is_node: false,
             };
         };
-        let bytes = |key: &str| node.text(key).and_then(|text| size(&text));
+        let bytes = |key: &str| node.text(key).and_then(|text| parse_bytes(text.trim()));
         let cores = node.text("cores").and_then(|cores| cores.parse().ok()).unwrap_or(available);
         let segment_bytes = bytes("segment_bytes").unwrap_or(SEGMENT_BYTES);
         let reserve_bytes = bytes("disk_reserve_bytes");
@@ -156,16 +158,6 @@ impl Subject {
     }
 }
 
-/// Bytes, or with KiB, MiB or GiB, as krita.yaml has them.
-fn size(text: &str) -> Option<u64> {
-    let units = [("KiB", 10), ("MiB", 20), ("GiB", 30)];
-    let text = text.trim();
-    match units.iter().find_map(|(unit, bits)| Some((text.strip_suffix(unit)?, bits))) {
-        Some((number, bits)) => number.trim().parse::<u64>().ok()?.checked_mul(1 << bits),
-        None => text.parse().ok(),
-    }
-}
-
 /// Looks at everything.
 pub(super) fn run(
     config: Option<&Path>,
@@ -181,6 +173,11 @@ pub(super) fn run(
         Some(path) => Some(NodeFile::read(path).map_err(Failure::Refused)?),
         None => None,
     };
+    for key in ["data_directory", "tls_cert_path", "log_file", "audit_file"] {
+        let path = node.as_ref().and_then(|node| node.text(key)).unwrap_or_default();
+        check_local(&path)
+            .map_err(|expected| Failure::Refused(format!("cannot use {path}: {key} must be {expected}")))?;
+    }
     let mut known = connection.known(Path::new(""))?;
     if let (Some(_), Some(node)) = (config, &node) {
         // The configuration that was named rules over the profile of the current folder.
@@ -253,14 +250,5 @@ mod tests {
         assert_eq!(found(Some(&member)), (Vec::new(), member.clone()));
         assert_eq!(Subject::of(None, Some(&member), None).data_directory, member);
         fs::remove_dir_all(&here).unwrap();
-    }
-
-    #[test]
-    fn sizes_are_read_as_the_configuration_has_them() {
-        for (text, bytes) in
-            [("17", Some(17)), ("32MiB", Some(32 << 20)), ("1 GiB", Some(1 << 30)), ("4MB", None)]
-        {
-            assert_eq!(size(text), bytes, "{text}");
-        }
     }
 }

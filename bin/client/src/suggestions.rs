@@ -1,0 +1,167 @@
+//! Corrects the tips for an unknown command or flag.
+//!
+//! clap suggests any similar name, such as `get` for `set` or `drain` for `undrain`. Here a name from Redis or etcdctl
+//! gets the command that does the same, and any other name gets a suggestion only if it is a misspelling.
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue};
+use clap::{Command, Error};
+
+/// Commands of other tools, separated by spaces, and an example of our command for them.
+type Equivalent = (&'static str, &'static str);
+
+const DATA: [Equivalent; 20] = [
+    ("set write", "put KEY VALUE"),
+    ("setex psetex", "put KEY VALUE --ttl 60s"),
+    ("setnx", "put KEY VALUE --if-absent"),
+    ("read cat exists", "get KEY"),
+    ("ttl pttl expiretime", "get KEY -o json"),
+    ("del rm remove unlink", "delete KEY"),
+    ("ls list keys", "list-keys PREFIX"),
+    ("count dbsize", "list-keys --count"),
+    ("incr incrby increment", "add KEY 1"),
+    ("decr decrby decrement", "add KEY -1"),
+    ("expire pexpire", "touch KEY --ttl 60s"),
+    ("persist", "touch KEY --persist"),
+    ("mget", "batch FILE"),
+    ("mset msetnx multi exec txn", "batch --atomic FILE"),
+    ("hset hmset json.merge", "patch KEY '{\"FIELD\": \"VALUE\"}'"),
+    ("hget hmget hgetall json.get", "get KEY"),
+    ("find search", "query PREFIX --where FILTER"),
+    ("elect", "lock NAME -- COMMAND"),
+    ("ping endpoint", "health-check"),
+    ("info status", "health-check --all"),
+];
+
+const CONTROL: [Equivalent; 6] = [
+    ("member", "node list"),
+    ("endpoint health info ping alarm", "status"),
+    ("snapshot save bgsave", "backup create DIRECTORY"),
+    ("defrag", "compact"),
+    ("move-leader", "shard transfer-leader 1 --to NODE"),
+    ("user acl", "token list"),
+];
+
+/// Replaces the misleading tips of an error from parsing `words`.
+pub(crate) fn correct(mut error: Error, program: &Command, words: &[OsString]) -> Error {
+    if let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidArg).cloned() {
+        retain_misspellings(&mut error, ContextKind::SuggestedArg, &typed);
+    }
+    let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand).cloned() else {
+        return error;
+    };
+    let mut before = words.iter().take_while(|word| **word != *typed);
+    let is_nested = before.any(|word| word != "help" && program.find_subcommand(word).is_some());
+    match tip(program, &typed).filter(|_| !is_nested) {
+        Some(tip) => {
+            error.remove(ContextKind::SuggestedSubcommand);
+            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        }
+        None => retain_misspellings(&mut error, ContextKind::SuggestedSubcommand, &typed),
+    }
+    error
+}
+
+/// Names our command for a top-level command of another tool.
+fn tip(program: &Command, typed: &str) -> Option<String> {
+    let name = typed.to_lowercase();
+    if name != typed && program.find_subcommand(&name).is_some() {
+        return Some(format!("use '{name}', in lower case"));
+    }
+    let find = |table: &[Equivalent]| {
+        table
+            .iter()
+            .find(|(names, _)| names.split(' ').any(|other| other == name))
+            .map(|(_, example)| *example)
+    };
+    let example = match program.get_name() {
+        "kritaclient" => find(&DATA)?,
+        "kritactl" if ["get", "put", "set", "del", "delete", "watch", "lock", "txn"].contains(&&*name) => {
+            return Some("keys are read and written with kritaclient".to_owned());
+        }
+        "kritactl" => find(&CONTROL)?,
+        _ => return None,
+    };
+    Some(format!("use '{}', as in: {example}", example.split(' ').next()?))
+}
+
+fn retain_misspellings(error: &mut Error, kind: ContextKind, typed: &str) {
+    let mut names = match error.remove(kind) {
+        Some(ContextValue::String(name)) => vec![name],
+        Some(ContextValue::Strings(names)) => names,
+        Some(_) | None => return,
+    };
+    names.retain(|name| is_misspelling(typed.trim_start_matches('-'), name.trim_start_matches('-')));
+    if !names.is_empty() {
+        error.insert(kind, ContextValue::Strings(names));
+    }
+}
+
+/// Whether `typed` is `name` cut short, or with a slip. Another first letter usually makes another word, as in `sadd`.
+fn is_misspelling(typed: &str, name: &str) -> bool {
+    let slips_max = if typed.len() < 7 { 1 } else { 2 };
+    name.starts_with(typed)
+        || (typed.chars().next() == name.chars().next() && strsim::osa_distance(typed, name) <= slips_max)
+}
+
+#[cfg(all(test, feature = "control"))]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::start::try_matches;
+    use crate::{control, data};
+
+    fn parse(line: &str) -> Result<(), String> {
+        let words = shlex::split(line).unwrap();
+        let mut program =
+            if words[0] == "kritactl" { control::Arguments::command() } else { data::Arguments::command() };
+        try_matches(&mut program, words).map(drop).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn every_example_parses() {
+        for (program, table) in [("kritaclient", &DATA[..]), ("kritactl", &CONTROL)] {
+            for (_, example) in table {
+                assert_eq!(parse(&format!("{program} {example}")), Ok(()));
+            }
+        }
+    }
+
+    #[test]
+    fn tip_names_the_command_that_does_the_same() {
+        for (line, tip) in [
+            ("kritaclient set a 1", "use 'put', as in: put KEY VALUE"),
+            ("kritaclient --port 1 SET a 1", "use 'put'"),
+            ("kritaclient help del", "use 'delete'"),
+            ("kritaclient expire a 5", "use 'touch'"),
+            ("kritaclient mget a b", "use 'batch'"),
+            ("kritaclient GET a", "use 'get'"),
+            ("kritaclient improt f", "'import'"),
+            ("kritaclient put a 1 --if-absnet", "'--if-absent'"),
+            ("kritactl member list", "use 'node'"),
+            ("kritactl set a 1", "kritaclient"),
+            ("kritactl node drian n", "'drain'"),
+        ] {
+            let message = parse(line).unwrap_err();
+            assert!(message.contains(tip) && message.matches("tip:").count() <= 2, "{line}: {message}");
+        }
+    }
+
+    #[test]
+    fn similar_name_with_another_meaning_is_not_suggested() {
+        for line in [
+            "kritaclient set a 1",
+            "kritaclient sadd a 1",
+            "kritaclient getdel a",
+            "kritaclient unlock a",
+            "kritaclient get a --prefix",
+            "kritactl node undrain n",
+            "kritactl node info",
+        ] {
+            let message = parse(line).unwrap_err();
+            assert!(!message.contains("similar") && !message.contains("'status'"), "{line}: {message}");
+        }
+    }
+}
