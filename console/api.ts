@@ -155,6 +155,7 @@ export interface Outcome {
 export interface Plan {
   steps: string[];
   findings?: string[];
+  warnings?: string[];
 }
 
 export interface Setting {

@@ -259,6 +259,10 @@ await scenario('a setting is validated and changed', async () => {
   assert.equal(await shownCommand(), 'kritactl cluster set replace_after_ms 7200000');
   await confirm('Save');
   await see('2h', main.getByRole('row', { name: /^replace_after_ms/ }));
+  await click('Edit replication_factor');
+  await fill('Value', '1');
+  await see('one failed disk then loses data');
+  await page.keyboard.press('Escape');
 });
 
 await scenario('a feed is created and deleted', async () => {

@@ -62,6 +62,12 @@ test('binary arguments are encoded, or have no command', () => {
   assert.equal(command('x', [], [['read', 'a\0']]), null);
 });
 
+test('sizes are parsed strictly', () => {
+  assert.equal(format.parseBytes('16 MiB'), 16 * 2 ** 20);
+  for (const size of [0, 1000, 1024, 2 ** 40]) assert.equal(format.parseBytes(format.exactBytes(size)), size);
+  for (const invalid of ['', '5m', '1GB', '1.5GiB', '-1']) assert.ok(Number.isNaN(format.parseBytes(invalid)));
+});
+
 test('durations are parsed strictly', () => {
   assert.equal(format.parseDuration('1h 30m', ''), 5_400_000);
   for (const ms of [1, 1500, 90_000, 86_400_000]) assert.equal(format.parseDuration(format.exactDuration(ms), ''), ms);

@@ -1,4 +1,4 @@
-// Formats numbers, sizes and times for display, and parses durations.
+// Formats numbers, sizes and times for display, and parses sizes and durations.
 
 import { InputError } from './errors.js';
 
@@ -31,6 +31,20 @@ export function bytes(size) {
   const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
   const power = Math.min(units.length - 1, Math.floor(Math.log2(Math.max(size, 1)) / 10));
   return `${threeDigits.format(size / 1024 ** power)} ${units[power]}`;
+}
+
+const UNITS_BYTES = /** @type {const} */ ({ TiB: 2 ** 40, GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10, B: 1 });
+
+/** Returns the form that the command line accepts, such as "16MiB". @param {number} size */
+export function exactBytes(size) {
+  const [name, unit] = Object.entries(UNITS_BYTES).find(([, it]) => size >= it && size % it === 0) ?? ['', 1];
+  return `${size / unit}${name}`;
+}
+
+/** Parses "16MiB" or a plain number into bytes. Returns NaN for anything else. @param {string} text */
+export function parseBytes(text) {
+  const [, amount, unit = 'B'] = /^(\d+) *([KMGT]iB|B)?$/.exec(text) ?? [];
+  return Number(amount) * UNITS_BYTES[/** @type {keyof typeof UNITS_BYTES} */ (unit)];
 }
 
 /** @param {number} us */

@@ -62,7 +62,7 @@ const queryOf = (prefix) => ({ prefix: toBase64Url(prefix), key_encoding: 'base6
 
 /** @param {string} value */
 const retentionField = (value) =>
-  textField('Retain changes for', { value, hint: 'From 1m to 365d, if disk space allows.' });
+  textField('Retain changes for', { value, hint: 'From 1m to 365d, if disk space allows. Older changes are deleted.' });
 
 /** @param {'create' | 'update'} verb @param {Bytes} prefix @param {string} retention */
 function save(verb, prefix, retention) {

@@ -6,7 +6,7 @@ import { call, path } from '../lib/api.js';
 import { command } from '../lib/command.js';
 import { h } from '../lib/dom.js';
 import { ApiError, InputError, isTransient } from '../lib/errors.js';
-import { bytes, count, duration, exactDuration, parseDuration } from '../lib/format.js';
+import { bytes, count, duration, exactBytes, exactDuration, parseBytes, parseDuration } from '../lib/format.js';
 import { Poll } from '../lib/poll.js';
 import { openAction } from '../widgets/action.js';
 import { button, code, detail, muted, notice, pageHeader } from '../widgets/basics.js';
@@ -70,11 +70,15 @@ const isSwitch = (setting) => setting.least === 0 && setting.most === 1;
 /** @param {Setting} setting */
 const isDuration = (setting) => setting.name.endsWith('_ms');
 
+/** @param {Setting} setting */
+const isSize = (setting) => setting.name.includes('bytes');
+
 /** A setting's name gives its unit. @param {Setting} setting @param {number} value */
 function show(setting, value) {
   if (isSwitch(setting)) return value ? 'On (1)' : 'Off (0)';
   if (isDuration(setting)) return exactDuration(value);
   if (setting.name.includes('bytes_per_second')) return value ? `${bytes(value)}/s` : '0';
+  if (isSize(setting)) return bytes(value);
   return setting.name.endsWith('_percent') ? `${value}%` : count(value);
 }
 
@@ -84,30 +88,40 @@ function currentValue(setting) {
   return h('span', { class: 'inline' }, h('strong', {}, show(setting, setting.value)), changed);
 }
 
+/** Returns NaN if the text has the wrong unit. @param {Setting} setting @param {string} text */
+function toNumber(setting, text) {
+  if (/^\d+$/.test(text)) return Number(text);
+  if (isDuration(setting)) return parseDuration(text, 'The value');
+  if (isSize(setting)) return parseBytes(setting.name.includes('per_second') ? text.replace(/\/s$/, '') : text);
+  return setting.name.endsWith('_percent') && /^\d+%$/.test(text) ? parseInt(text, 10) : NaN;
+}
+
 /** @param {Setting} setting @param {string} text */
 function parse(setting, text) {
-  const digits = /^\d+$/.test(text);
-  const value = isDuration(setting) && !digits ? parseDuration(text, 'The value') : digits ? Number(text) : NaN;
+  const value = toNumber(setting, text);
   if (!(value >= setting.least && value <= setting.most)) {
-    throw new InputError(
-      `The value must be ${isDuration(setting) ? 'a duration' : 'a whole number'} ${range(setting)}.`,
-    );
+    const kind = isDuration(setting) ? 'a duration' : isSize(setting) ? 'a size' : 'a whole number';
+    throw new InputError(`The value must be ${kind} ${range(setting)}.`);
   }
   return value;
 }
 
-/** @param {Setting} setting */
-function range(setting) {
-  const format = isDuration(setting) ? exactDuration : String;
-  return `from ${format(setting.least)} to ${format(setting.most)}`;
+/** The form that `parse` accepts. @param {Setting} setting @param {number} value */
+function exact(setting, value) {
+  if (isDuration(setting)) return exactDuration(value);
+  return isSize(setting) ? exactBytes(value) : String(value);
 }
+
+/** @param {Setting} setting */
+const range = (setting) => `from ${exact(setting, setting.least)} to ${exact(setting, setting.most)}`;
 
 /** @param {Setting} setting @param {() => unknown} done */
 function editSetting(setting, done) {
   const { name } = setting;
-  const value = isDuration(setting) ? exactDuration(setting.value) : String(setting.value);
+  const value = exact(setting, setting.value);
   const hint = `The default is ${show(setting, setting.default)}.`;
-  const unit = isDuration(setting) ? ' A number without a unit is milliseconds.' : '';
+  const base = isDuration(setting) ? 'milliseconds' : isSize(setting) && 'bytes';
+  const unit = base ? ` A number without a unit is ${base}.` : '';
   const field = isSwitch(setting)
     ? selectField(
         'Value',

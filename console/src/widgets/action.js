@@ -136,7 +136,8 @@ class ActionDialog {
       const retry = isTransient(result) && button('Try again', () => this.#prepare(0));
       return patch(this.#plan, h('div', { class: 'stack' }, errorNotice(result), h('div', {}, retry)));
     }
-    patch(this.#plan, planBox(describePlan(result)));
+    const warnings = (result.warnings ?? []).map((text) => notice('warning', sentence(text)));
+    patch(this.#plan, h('div', { class: 'stack' }, planBox(describePlan(result)), warnings));
     this.#enter(result.steps.length > 0 ? 'ready' : 'blocked');
   }
 

@@ -18,6 +18,8 @@ pub(super) struct Advisories<'a> {
     old_connections: u64,
     /// The replication factor and its target, if it is below that.
     low_factor: Option<(u32, u32)>,
+    /// Whether the cluster has several nodes, but only one replica of each shard.
+    is_unreplicated: bool,
 }
 
 impl<'a> Advisories<'a> {
@@ -32,6 +34,8 @@ impl<'a> Advisories<'a> {
             splits_waiting: reports().flat_map(|(_, status)| &status.splits_waiting).copied().collect(),
             old_clients: old_clients.collect(),
             old_connections: reports().map(|(_, status)| u64::from(status.old_connections)).sum(),
+            is_unreplicated: members.len() > 1
+                && reports().any(|(_, status)| status.replication_factor_target == 1),
             low_factor: factors.filter(|(factor, target)| factor < target).min(),
         }
     }
@@ -40,6 +44,13 @@ impl<'a> Advisories<'a> {
     pub(super) fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
         if let Some((factor, target)) = self.low_factor {
             writeln!(out, "the replication factor is {factor}, below its target of {target}")?;
+        }
+        if self.is_unreplicated {
+            writeln!(
+                out,
+                "warning: every shard has only one replica, so one failed disk loses data: run `kritactl cluster set \
+                 replication_factor 3`"
+            )?;
         }
         if !self.splits_waiting.is_empty() {
             writeln!(
@@ -65,6 +76,9 @@ impl<'a> Advisories<'a> {
         if let Some((factor, target)) = self.low_factor {
             result["replication_factor"] = json!({ "current": factor, "target": target });
         }
+        if self.is_unreplicated {
+            result["single_replica"] = true.into();
+        }
         if !self.splits_waiting.is_empty() {
             result["splits_waiting"] = json!(self.splits_waiting);
         }
@@ -89,6 +103,25 @@ mod tests {
         let mut out = Vec::new();
         Advisories::of(&[member]).write_text(&mut out).unwrap();
         String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn single_replicas_are_reported_if_there_are_other_nodes() {
+        let member = |node_number| {
+            let status = v1::NodeStatusReply {
+                replication_factor: 1,
+                replication_factor_target: 1,
+                ..Default::default()
+            };
+            MemberHealth { node_number, node_id: String::new(), address: String::new(), status: Ok(status) }
+        };
+        let fields = |members: &[MemberHealth]| {
+            let mut result = json!({});
+            Advisories::of(members).add_to(&mut result);
+            result
+        };
+        assert_eq!(fields(&[member(1)]), json!({}));
+        assert_eq!(fields(&[member(1), member(2)]), json!({ "single_replica": true }));
     }
 
     #[test]

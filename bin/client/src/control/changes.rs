@@ -13,6 +13,7 @@ use super::{NodeArguments, RetireArguments};
 use crate::confirm;
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::note;
 use crate::output::Printer;
 
 /// How a node is emptied.
@@ -240,17 +241,24 @@ fn check_value(row: &SettingRow, value: u64) -> Result<(), Error> {
         format!("{name} must be between {least} and {most}, not {value}")
     } else if name == "meta_voters" && value.is_multiple_of(2) {
         format!("{name} must be an odd number, not {value}")
+    } else if name == "replication_factor_min" && !matches!(value, 0 | 3 | 5 | 7) {
+        format!("{name} must be 0, 3, 5 or 7, not {value}")
     } else {
         return Ok(());
     };
     Err(Error::new(ErrorCode::InvalidArgument, message))
 }
 
+/// Prints what changing a setting to `value` deletes or puts at risk.
+pub(super) fn warn(row: &SettingRow, value: u64, state: &v1::MetaSnapshot) {
+    row.warnings(value, state).iter().for_each(|warning| note::say(format_args!("warning: {warning}")));
+}
+
 /// Sets one of them.
 pub(super) fn set(
     target: &Target,
     name: &str,
-    value: u64,
+    value: &str,
     dry_run: bool,
     print: &mut Printer<'_>,
 ) -> Result<(), Failure> {
@@ -261,15 +269,28 @@ pub(super) fn set(
             names.join(", ")
         )));
     };
+    let value = row.parse(value).map_err(Failure::Usage)?;
     let client = target.client()?;
     if dry_run {
-        let present = row.value_in(&client.read_cluster(true)?);
+        let state = client.read_cluster(true)?;
+        let present = row.value_in(&state);
         check_value(row, value)?;
+        warn(row, value, &state);
         print.result(
             |out| writeln!(out, "would set {name} to {value}; it is {present}"),
             || json!({ "dry_run": true, "name": name, "value": present, "would_be": value }),
         )?;
         return Ok(());
+    }
+    match client.read_cluster(true) {
+        // The change is denied too, and the audit log must name it.
+        Err(Error::Denied(_)) => {}
+        state => {
+            let state = state?;
+            if check_value(row, value).is_ok() {
+                warn(row, value, &state);
+            }
+        }
     }
     let change = Change::Setting(v1::ClusterSetting { setting: row.number, value });
     begun(client, change, &format!("set {name} to {value}"), print)
@@ -309,9 +330,14 @@ mod tests {
         for (name, value) in [("moves_max", 1), ("moves_max", 1024), ("meta_voters", 5), ("balance", 0)] {
             assert_eq!(outcome(name, value), Ok(()), "{name} {value}");
         }
-        for (name, value) in
-            [("moves_max", 0), ("moves_max", 1025), ("meta_voters", 4), ("meta_voters", 9), ("balance", 2)]
-        {
+        for (name, value) in [
+            ("moves_max", 0),
+            ("moves_max", 1025),
+            ("meta_voters", 4),
+            ("meta_voters", 9),
+            ("balance", 2),
+            ("replication_factor_min", 1),
+        ] {
             let error = outcome(name, value).expect_err("it is out of bounds");
             assert!(matches!(error, Error::InvalidRequest(_)), "{error}");
         }

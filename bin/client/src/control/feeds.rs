@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use krita_proto::settings::shorter_history_warning;
 use kritaclient::v1;
 use kritaclient::v1::cluster_change::Change;
 use serde_json::{Map, Value};
@@ -12,6 +13,7 @@ use super::changes::begun;
 use crate::confirm;
 use crate::connection::Target;
 use crate::failure::Failure;
+use crate::note;
 use crate::output::{Printer, insert_bytes, shown};
 
 /// Manage feeds.
@@ -60,7 +62,15 @@ pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> R
             begun(client, Change::CreateFeed(feed.to_wire()), &action("create", &feed.prefix), print)
         }
         Feed::Update(feed) => {
-            begun(client, Change::UpdateFeed(feed.to_wire()), &action("update", &feed.prefix), print)
+            let wanted = feed.to_wire();
+            // If the feeds cannot be read, the change reports why.
+            let feeds = client.read_cluster(true).map(|state| state.feeds).unwrap_or_default();
+            let is_shorter =
+                feeds.iter().any(|it| it.prefix == wanted.prefix && it.retain_ms > wanted.retain_ms);
+            if is_shorter {
+                note::say(format_args!("warning: {}", shorter_history_warning(wanted.retain_ms)));
+            }
+            begun(client, Change::UpdateFeed(wanted), &action("update", &feed.prefix), print)
         }
         Feed::List => {
             let feeds = client.read_cluster(true)?.feeds;

@@ -378,12 +378,20 @@ pub enum ClusterCommand {
     /// List the cluster settings with their values, allowed ranges and defaults.
     Settings,
     /// Change a cluster setting. It takes effect immediately on every node.
-    #[command(after_help = "Examples:\n  kritactl cluster set replace_after_ms 600000")]
+    #[command(after_help = "\
+A change that deletes data, lowers fault tolerance or rejects clients prints a warning, but does not ask for \
+confirmation. Use --dry-run to read the warning first.
+
+Examples:
+  kritactl cluster set replace_after_ms 10m
+  kritactl cluster set shard_bytes_max 1GiB
+  kritactl cluster set balance off
+  kritactl cluster set replication_factor 5 --dry-run")]
     Set {
         /// The name of the setting.
         name: String,
-        /// The new value.
-        value: u64,
+        /// The new value: a whole number, or a size, duration or switch such as 16MiB, 5m or on.
+        value: String,
         /// Show the current and the new value; change nothing.
         #[arg(long)]
         dry_run: bool,
@@ -528,7 +536,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result<(), Failure
         }
         Command::Cluster(ClusterCommand::Settings) => changes::settings(&target()?, print),
         Command::Cluster(ClusterCommand::Set { name, value, dry_run }) => {
-            changes::set(&target()?, name, *value, *dry_run, print)
+            changes::set(&target()?, name, value, *dry_run, print)
         }
         Command::Backup(command) => backup::run(command, target, print),
         Command::Config(Config::Check { file }) => config_check::check(file, print),

@@ -44,6 +44,7 @@ pub(crate) enum FindingKind {
     CertificateExpiring,
     RestartNeeded,
     MixedVersions,
+    SingleReplica,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -139,6 +140,11 @@ impl FindingKind {
                 "kritactl cert renew",
             ),
             Self::RestartNeeded => (Warning, "Restart the nodes one at a time.", "kritactl config status"),
+            Self::SingleReplica => (
+                Warning,
+                "Raise replication_factor, unless the data can be recreated.",
+                "kritactl cluster set replication_factor 3",
+            ),
             Self::MixedVersions => {
                 return (Warning, "Finish the upgrade: new features are enabled only after that.", None);
             }
@@ -273,6 +279,13 @@ fn warnings(overview: &Overview) -> impl Iterator<Item = Finding> {
         let message = format!("The nodes run different versions: {}.", Vec::from_iter(versions).join(", "));
         FindingKind::MixedVersions.finding(Vec::new(), message)
     });
+    // A cluster of one node has no alternative.
+    let is_unreplicated = overview.members.len() > 1
+        && !reporting(overview, |status| status.replication_factor_target == 1).is_empty();
+    let unreplicated = is_unreplicated.then(|| {
+        let message = "Every shard has only one replica, so one failed disk loses data.".to_owned();
+        FindingKind::SingleReplica.finding(Vec::new(), message)
+    });
     let unknown = names(overview, |member| member.liveness == Liveness::Unknown);
     [
         FindingKind::NodeUnknown
@@ -284,6 +297,7 @@ fn warnings(overview: &Overview) -> impl Iterator<Item = Finding> {
             format!("{names} must restart to apply a configuration change.")
         }),
         mixed,
+        unreplicated,
     ]
     .into_iter()
     .flatten()

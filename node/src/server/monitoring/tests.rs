@@ -204,6 +204,17 @@ fn full_disk_outranks_warnings() {
 }
 
 #[test]
+fn single_replica_is_a_warning() {
+    let status = || Some(v1::NodeStatusReply { replication_factor_target: 1, ..serving(1) });
+    check(
+        [status(), status(), status()],
+        Severity::Warning,
+        "The cluster is healthy, but every shard has only one replica, so one failed disk loses data.",
+        &[FindingKind::SingleReplica],
+    );
+}
+
+#[test]
 fn expiring_certificate_is_a_warning() {
     let expiring = v1::NodeStatusReply { certificate_expires_ms: NOW_MS + 1, ..serving(0) };
     check(

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use hex::FromHex as _;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_proto::admin::{SettingRow, find_member};
+use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
@@ -15,7 +16,8 @@ use serde::de::DeserializeOwned;
 use super::Call;
 use super::answer;
 use super::bodies::admin::{
-    Changed, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, Settings, SplitBody, TransferLeaderBody,
+    Changed, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, SettingValue, Settings, SplitBody,
+    TransferLeaderBody,
 };
 use super::dry_run::{self, Action};
 use super::kv::parse_json;
@@ -149,7 +151,17 @@ pub(crate) async fn set<R: Runtime>(
     let name = call.named()?;
     let row = SettingRow::named(&name).ok_or_else(|| absent(format!("there is no setting {name:?}")))?;
     let SettingBody { value } = parse(call, body).await?;
-    dry_run::execute(gateway, call, Action::Setting(v1::ClusterSetting { setting: row.number, value })).await
+    let value = match value {
+        SettingValue::Number(number) => number,
+        SettingValue::Text(text) => row.parse(&text).map_err(Refusal::invalid)?,
+    };
+    let warnings = match state(gateway, call).await {
+        // The change is denied too, and the audit log must name it.
+        Err(refusal) if refusal.failure.code == ErrorCode::PermissionDenied => Vec::new(),
+        state => row.warnings(value, &state?),
+    };
+    let action = Action::Setting(v1::ClusterSetting { setting: row.number, value });
+    Ok(answer::json(StatusCode::OK, &dry_run::outcome(gateway, call, action).await?.with_warnings(warnings)))
 }
 
 /// `GET /v1/jobs`.

@@ -12,7 +12,7 @@ pub(super) use krita_proto::v1::cluster_trial::Change as Action;
 use krita_runtime::Runtime;
 
 use super::bodies::admin::Changed;
-use super::changes::{ask, carry_out};
+use super::changes::ask;
 use super::refusal::Refusal;
 use super::routes::{Kind, Location, Parameter};
 use super::{Call, answer};
@@ -35,12 +35,21 @@ pub(super) async fn execute<R: Runtime>(
     call: &Call<'_>,
     action: Action,
 ) -> Result<Response<OutgoingBody>, Refusal> {
+    Ok(answer::json(StatusCode::OK, &outcome(gateway, call, action).await?))
+}
+
+/// Like [`execute`], but returns the body of the response.
+pub(super) async fn outcome<R: Runtime>(
+    gateway: &Rc<Gateway<R>>,
+    call: &Call<'_>,
+    action: Action,
+) -> Result<Changed, Refusal> {
     if !call.query.switch(DRY_RUN.name)? {
-        return carry_out(gateway, call, real_change(action)).await;
+        return Ok(Changed::from_wire(&ask(gateway, call, real_change(action)).await?));
     }
     ask(gateway, call, Change::Trial(v1::ClusterTrial { change: Some(action.clone()) })).await?;
     let cluster = gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving())?;
-    Ok(answer::json(StatusCode::OK, &Changed::dry_run(steps(&cluster.state, action))))
+    Ok(Changed::dry_run(steps(&cluster.state, action)))
 }
 
 /// What a valid action would do, as sentences. Empty if there is nothing to do.
@@ -173,6 +182,33 @@ mod tests {
             let split = Action::Split(v1::ClusterSplit { shard: 1, position: Some(1 << 62) });
             let sent = server.backend.messages::<v1::ClusterChange>().remove(0).change;
             assert_eq!(sent, Some(Change::Trial(v1::ClusterTrial { change: Some(split) })));
+        });
+    }
+
+    #[test]
+    fn setting_takes_a_unit_and_returns_warnings() {
+        run("", async |server| {
+            server.form_cluster(3);
+            let put = async |target: &str, body: &str| {
+                let state = Some(formed(3, 2, 3).to_message());
+                server.backend.respond(&v1::ClusterReadReply { state, served_by: None });
+                server.backend.respond(&v1::ClusterChangeReply::default());
+                let length = body.len();
+                let headers = format!(
+                    "token: {ADMIN_TOKEN}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n"
+                );
+                server.http_with_body(&format!("PUT /v1/cluster/settings/{target}"), &headers, body).await
+            };
+            for target in ["replication_factor", "replication_factor?dry_run=true"] {
+                let response = put(target, r#"{"value": 1}"#).await;
+                assert!(
+                    response.contains(r#""warnings":["lowering replication_factor from 3 to 1"#),
+                    "{response}"
+                );
+            }
+            let response = put("shard_bytes_max?dry_run=true", r#"{"value": "16MiB"}"#).await;
+            assert!(response.contains("to 16777216.") && !response.contains("warnings"), "{response}");
+            assert!(put("shard_bytes_max", r#"{"value": "5m"}"#).await.starts_with("HTTP/1.1 400"));
         });
     }
 

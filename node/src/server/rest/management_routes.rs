@@ -266,7 +266,8 @@ const PUT_SETTING: Operation = Operation {
     method: "PUT",
     id: "putSetting",
     summary: "Change a cluster setting",
-    description: "Takes effect immediately on every node.",
+    description: "Takes effect immediately on every node. The response has warnings if the change deletes data, \
+                  lowers fault tolerance or rejects clients; a dry run returns them first.",
     parameters: &[
         Parameter {
             name: "setting",

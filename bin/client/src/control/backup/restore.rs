@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use kritaclient::admin::SETTINGS;
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, ScanOptions};
@@ -16,6 +17,7 @@ use super::merged::Merged;
 use super::metadata::{Counts, Metadata, Plan};
 use super::{PIECE_TIMEOUT, SHARDS_AT_ONCE};
 use crate::connection::Target;
+use crate::control::changes;
 use crate::failure::Failure;
 use crate::note;
 use crate::output::Printer;
@@ -107,6 +109,19 @@ pub(super) fn restore(
     Ok(())
 }
 
+/// A backup of a test cluster may, for example, lower the replication factor of this one.
+fn warn_about_settings(plan: &Plan, client: &Client) -> Result<(), Failure> {
+    let state = client.read_cluster(true)?;
+    for change in &plan.changes {
+        if let Change::Setting(set) = change
+            && let Some(row) = SETTINGS.iter().find(|row| row.number == set.setting)
+        {
+            changes::warn(row, set.value, &state);
+        }
+    }
+    Ok(())
+}
+
 /// Which roles, tokens and settings to restore; `None` for keys only. Prints what is left out, and why.
 fn plan_metadata(manifest: &Manifest, mode: Mode, client: &Client) -> Result<Option<Plan>, Failure> {
     let reason = match (&manifest.metadata, mode) {
@@ -116,6 +131,7 @@ fn plan_metadata(manifest: &Manifest, mode: Mode, client: &Client) -> Result<Opt
             Ok(present) => {
                 let plan = metadata.plan(&present);
                 plan.skipped.iter().for_each(|skipped| note::say(format_args!("warning: {skipped}")));
+                warn_about_settings(&plan, client)?;
                 return Ok(Some(plan));
             }
             Err(inaccessible) => inaccessible.reason(),

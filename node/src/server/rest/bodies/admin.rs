@@ -47,8 +47,16 @@ pub(crate) struct MergeBody {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SettingBody {
-    #[schemars(range(max = u64::MAX))]
-    pub(crate) value: u64,
+    pub(crate) value: SettingValue,
+}
+
+/// A whole number, or text with a unit that fits the setting, such as 16MiB, 5m or on.
+#[derive(Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "value must be a whole number, or a string such as 16MiB, 5m or on")]
+#[schemars(inline)]
+pub(crate) enum SettingValue {
+    Number(#[schemars(range(max = u64::MAX))] u64),
+    Text(String),
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -62,15 +70,23 @@ pub(crate) struct Changed {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<String>")]
     steps: Option<Vec<String>>,
+    /// What the change deletes or puts at risk. Absent if there is no such thing.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 impl Changed {
     pub(crate) fn from_wire(reply: &v1::ClusterChangeReply) -> Self {
-        Self { changed: reply.changed, job: NonZeroU64::new(reply.job), dry_run: false, steps: None }
+        let job = NonZeroU64::new(reply.job);
+        Self { changed: reply.changed, job, dry_run: false, steps: None, warnings: Vec::new() }
     }
 
     pub(crate) fn dry_run(steps: Vec<String>) -> Self {
-        Self { changed: false, job: None, dry_run: true, steps: Some(steps) }
+        Self { changed: false, job: None, dry_run: true, steps: Some(steps), warnings: Vec::new() }
+    }
+
+    pub(crate) fn with_warnings(self, warnings: Vec<String>) -> Self {
+        Self { warnings, ..self }
     }
 }
 
