@@ -139,7 +139,7 @@ pub(crate) async fn serve<R: Runtime>(
     let asked = Asked { method: &head.method, uri: &head.uri, headers: &head.headers, origin, page };
     let mut response = match answer_request(&gateway, asked, &mut body).await {
         Ok(response) => response,
-        Err(refusal) => refusal.response(),
+        Err(refusal) => watch::reconnect_later(asked, &refusal).unwrap_or_else(|| refusal.response()),
     };
     gateway.cors().add_headers(page, response.headers_mut());
     if head.method == Method::HEAD {

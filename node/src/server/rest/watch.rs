@@ -5,7 +5,9 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_net::http::{BodySender, HeaderMap, HeaderValue, OutgoingBody, Response, StatusCode};
+use krita_net::http::{
+    BodySender, HeaderMap, HeaderValue, Method, OutgoingBody, Response, StatusCode, header,
+};
 use krita_proto::keys::successor;
 use krita_proto::routing::WAIT_MS_MAX;
 use krita_proto::v1;
@@ -18,13 +20,16 @@ use super::bodies::error::ErrorBody;
 use super::bodies::watch::{Change, WatchEvent, WatchProgress};
 use super::query::Query;
 use super::refusal::Refusal;
-use super::{Call, conditions};
+use super::{Asked, Call, conditions, watch_routes};
 use crate::machine::versions::VERSION_MAX;
 use crate::server::gateway::Gateway;
 use crate::server::watching::{End, PROGRESS_MS_MIN, Stage, WatchStream};
 
 /// The header in which an `EventSource` sends the last id when it reconnects.
 pub(super) const LAST_EVENT_ID: &str = "Last-Event-ID";
+
+/// The shortest time after which an `EventSource` reconnects to a node that could not start its stream.
+const RECONNECT_MS_MIN: u32 = 1_000;
 
 pub(super) async fn watch<R: Runtime>(
     gateway: &Rc<Gateway<R>>,
@@ -39,6 +44,30 @@ pub(super) async fn watch<R: Runtime>(
     // Otherwise nginx holds the events back.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
+}
+
+/// The response to a retryable error, at any stage of the request, if the client is an `EventSource`. That would close
+/// permanently on any status but 200, so the error becomes a stream of one event.
+pub(super) fn reconnect_later(request: Asked<'_>, refusal: &Refusal) -> Option<Response<OutgoingBody>> {
+    let Asked { method, uri, headers, .. } = request;
+    let last_id = last_event_id(headers);
+    // Until it has received an ID, only this header identifies an `EventSource`.
+    let accepts_only_events = headers
+        .get(header::ACCEPT)
+        .is_some_and(|types| types.as_bytes().eq_ignore_ascii_case(EVENT_STREAM.as_bytes()));
+    let is_event_source = last_id.is_some() || accepts_only_events;
+    let is_watch = method == Method::GET && uri.path() == watch_routes::PATH;
+    if !(is_watch && is_event_source && refusal.failure.code.row().retryable) {
+        return None;
+    }
+    let mut text = format!("retry: {}\n", refusal.failure.retry_after_ms.max(RECONNECT_MS_MIN)).into_bytes();
+    // By the standard, the first event of a stream clears the client's last ID unless it has one.
+    write_error(&mut text, last_id.and_then(|id| id.to_str().ok()), refusal);
+    Some(answer::bytes(StatusCode::OK, EVENT_STREAM, text.into()))
+}
+
+fn last_event_id(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty())
 }
 
 fn request(query: &Query, headers: &HeaderMap) -> Result<v1::Watch, Refusal> {
@@ -61,7 +90,7 @@ fn request(query: &Query, headers: &HeaderMap) -> Result<v1::Watch, Refusal> {
         return Err(Refusal::invalid("only one of cursor, after_version, since_ms and initial may be given"));
     }
     // A client reconnects with its original URL, so the header takes precedence.
-    let last_id = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty());
+    let last_id = last_event_id(headers);
     Ok(v1::Watch {
         start,
         end,
@@ -75,12 +104,7 @@ fn request(query: &Query, headers: &HeaderMap) -> Result<v1::Watch, Refusal> {
 async fn forward<R: Runtime>(stream: WatchStream<R>, mut sender: BodySender) {
     let End::Failed(failure) = stream.forward(&mut sender).await else { return };
     let mut text = Vec::new();
-    write_event(
-        &mut text,
-        "error",
-        None,
-        &WatchEvent::Error(ErrorBody { error: Refusal::from(failure).detail() }),
-    );
+    write_error(&mut text, None, &failure.into());
     if sender.send(text.into()).await.is_ok() {
         sender.finish(None);
     }
@@ -117,6 +141,10 @@ fn render(reply: Bytes, stage: Stage) -> Bytes {
     text.into()
 }
 
+fn write_error(text: &mut Vec<u8>, id: Option<&str>, refusal: &Refusal) {
+    write_event(text, "error", id, &WatchEvent::Error(ErrorBody { error: refusal.detail() }));
+}
+
 fn write_event(text: &mut Vec<u8>, name: &str, id: Option<&str>, data: &WatchEvent<'_>) {
     for (field, value) in [("event: ", Some(name)), ("id: ", id)] {
         if let Some(value) = value {
@@ -133,7 +161,7 @@ fn write_event(text: &mut Vec<u8>, name: &str, id: Option<&str>, data: &WatchEve
 #[cfg(test)]
 mod tests {
     use krita_net::http::HeaderName;
-    use krita_proto::error::ErrorCode;
+    use krita_proto::error::{ERRORS, ErrorCode};
 
     use super::*;
     use crate::base::failure::Failure;
@@ -199,6 +227,57 @@ mod tests {
             let events: Vec<_> = response.lines().filter_map(|line| line.strip_prefix("event: ")).collect();
             assert_eq!(events, ["progress", "ready", "paused", "progress", "error"], "{response}");
             assert!(response.contains("HISTORY_GONE"), "{response}");
+        });
+    }
+
+    const WATCH: &str = "GET /v1/watch?prefix=shop/";
+
+    #[test]
+    fn event_source_receives_every_retryable_error_as_an_event() {
+        run("", async |server| {
+            for row in ERRORS.iter().filter(|row| row.retryable) {
+                for (header, id) in [("last-event-id: C", "id: C\n"), ("accept: text/event-stream", "")] {
+                    server.backend.respond(&Failure::new(row.code, "not now").to_wire());
+                    let headers = format!("token: {READER_TOKEN}\r\n{header}\r\n");
+                    let response = server.http_with_headers(WATCH, &headers).await;
+                    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+                    assert!(head.starts_with("HTTP/1.1 200") && head.contains(EVENT_STREAM), "{response}");
+                    assert!(
+                        body.starts_with(&format!("retry: 1000\nevent: error\n{id}data: {{")),
+                        "{response}"
+                    );
+                    assert!(body.contains(row.name) && body.ends_with("}\n\n"), "{response}");
+                }
+            }
+        });
+    }
+
+    #[test]
+    fn event_source_reconnects_after_a_connection_limit() {
+        run("connections_per_address_max: 1\n", async |server| {
+            let hello = v1::Hello {
+                cluster_name: "test".to_owned(),
+                token: READER_TOKEN.to_owned(),
+                ..Default::default()
+            };
+            let _connection = server.connect(hello).await.unwrap();
+            let response = server.http_with_headers(WATCH, "last-event-id: C\r\n").await;
+            assert!(response.starts_with("HTTP/1.1 200") && response.contains("OVERLOADED"), "{response}");
+        });
+    }
+
+    #[test]
+    fn final_errors_and_other_requests_keep_their_status() {
+        run("", async |server| {
+            let headers = format!("token: {READER_TOKEN}\r\nlast-event-id: C\r\n");
+            server.backend.respond(&Failure::new(ErrorCode::HistoryGone, "gone").to_wire());
+            assert!(server.http_with_headers(WATCH, &headers).await.starts_with("HTTP/1.1 410"));
+            server.backend.set_ring(None);
+            assert!(server.http_with_headers(WATCH, &headers).await.starts_with("HTTP/1.1 200"));
+            assert!(server.http(WATCH, READER_TOKEN).await.starts_with("HTTP/1.1 503"));
+            assert!(
+                server.http_with_headers("GET /v1/wait/shop/1", &headers).await.starts_with("HTTP/1.1 503")
+            );
         });
     }
 

@@ -13,7 +13,9 @@ use super::watch::LAST_EVENT_ID;
 use crate::server::watching::PROGRESS_MS_MIN;
 use crate::watch::CURSOR_TEXT_MAX;
 
-pub(super) const ROUTES: &[Route] = &[Route { path: "/v1/watch", allow: "GET, HEAD", operations: &[WATCH] }];
+pub(super) const PATH: &str = "/v1/watch";
+
+pub(super) const ROUTES: &[Route] = &[Route { path: PATH, allow: "GET, HEAD", operations: &[WATCH] }];
 
 const BOUND: Kind = Kind::Text { least: 0, most: KEY_TEXT_MAX };
 const CURSOR: Kind = Kind::Text { least: 1, most: CURSOR_TEXT_MAX };
@@ -25,7 +27,9 @@ const WATCH: Operation = Operation {
     summary: "Watch keys for changes",
     description: "Streams the changes to a prefix, a range or one key in version order, as server-sent events named \
                   change, ready, progress, paused and error. Each event's id is a cursor that resumes the watch on any \
-                  node. By default, the watch starts now. Requires the read permission on the whole range.",
+                  node. By default, the watch starts now. Requires the read permission on the whole range. If the \
+                  request has Last-Event-ID or accepts only text/event-stream, a retryable error has status 200 and \
+                  is sent as an error event, so that an EventSource reconnects.",
     access: Access::Token,
     parameters: &[
         query("prefix", BOUND, "Watch only keys with this prefix."),
