@@ -1,5 +1,7 @@
 //! The interface through which watches start recordings and read the changes of many shards in order.
 
+use std::time::Duration;
+
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Instant;
@@ -25,6 +27,11 @@ pub(crate) trait History {
         ranges: &[KeyRange],
         deadline: Instant,
     ) -> Result<u64, HistoryError>;
+
+    /// Checks a version from a client against the clocks of all shards, and returns the highest clock that it has seen.
+    /// If that is at least `version`, every later write in `part` gets a greater version. Otherwise no shard has issued
+    /// `version`, and no clock is advanced. Each of its two rounds takes at most `limit`.
+    async fn reach(&self, part: HashRange, version: u64, limit: Duration) -> Result<u64, HistoryError>;
 
     /// A reader of 1 to [`RANGES_MAX`] ranges, which may overlap. It sends nothing until it is polled.
     fn reader(&self, part: HashRange, ranges: Vec<RangeAfter>) -> Self::Reader;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use krita_proto::ring::HashRange;
@@ -36,17 +37,18 @@ impl<H: Host> HistoryClient<H> {
         Self { router: Rc::new(Router::new(host)) }
     }
 
-    /// Repeats a request until the owners of all these hash ranges have answered it. Returns their parts with their
-    /// clocks.
+    /// Repeats a request until the owners of all these hash ranges have answered it, or one has reported a clock of at
+    /// least `enough`. Returns their parts with their clocks.
     async fn send_to_all(
         &self,
         mut missing: Vec<HashRange>,
         request: v1::ReadHistory,
+        enough: u64,
         deadline: Instant,
     ) -> Result<Vec<(HashRange, u64)>, HistoryError> {
         let runtime = self.router.host().runtime();
         let (mut clocks, mut failure, mut failures) = (Vec::new(), Failure::deadline(), 0);
-        while !missing.is_empty() {
+        while !missing.is_empty() && highest(&clocks) < enough {
             if failures > 0 {
                 runtime.sleep(retry_delay(failures).min(deadline.since(runtime.now()))).await;
             }
@@ -90,23 +92,38 @@ impl<H: Host> History for HistoryClient<H> {
         assert!(ranges.len() <= RANGES_MAX, "the caller coalesces its ranges");
         let ranges =
             ranges.iter().cloned().map(|KeyRange { start, end }| v1::HistoryRange { start, end, after: 0 });
-        let request = |mode: HistoryMode| v1::ReadHistory {
-            mode: mode.into(),
-            wait_ms: COMMIT_WAIT_MS,
-            ..Default::default()
-        };
         let start = v1::ReadHistory { ranges: ranges.collect(), ..request(HistoryMode::Start) };
-        let clocks = self.send_to_all(vec![part], start, deadline).await?;
-        let version = clocks.iter().map(|(_, clock)| *clock).max().unwrap_or(0);
+        let clocks = self.send_to_all(vec![part], start, u64::MAX, deadline).await?;
+        let version = highest(&clocks);
         // Otherwise a shard with a slow clock could give a later write a version below the start.
         let behind = clocks.iter().filter(|(_, clock)| *clock < version).map(|(part, _)| *part);
         let resolve = v1::ReadHistory { resolve: version, ..request(HistoryMode::Resolve) };
-        self.send_to_all(behind.collect(), resolve, deadline).await?;
+        self.send_to_all(behind.collect(), resolve, u64::MAX, deadline).await?;
         Ok(version)
+    }
+
+    async fn reach(&self, part: HashRange, version: u64, limit: Duration) -> Result<u64, HistoryError> {
+        let deadline = || self.router.host().runtime().now() + limit;
+        // Without ranges, it starts no recording.
+        let start = request(HistoryMode::Start);
+        let latest = highest(&self.send_to_all(vec![HashRange::ALL], start, version, deadline()).await?);
+        if version <= latest {
+            let resolve = v1::ReadHistory { resolve: version, ..request(HistoryMode::Resolve) };
+            self.send_to_all(vec![part], resolve, u64::MAX, deadline()).await?;
+        }
+        Ok(latest)
     }
 
     fn reader(&self, part: HashRange, ranges: Vec<RangeAfter>) -> Reader<H> {
         assert!((1..=RANGES_MAX).contains(&ranges.len()), "the caller coalesces its ranges");
         Reader::new(self.router.clone(), part, ranges)
     }
+}
+
+fn request(mode: HistoryMode) -> v1::ReadHistory {
+    v1::ReadHistory { mode: mode.into(), wait_ms: COMMIT_WAIT_MS, ..Default::default() }
+}
+
+fn highest(clocks: &[(HashRange, u64)]) -> u64 {
+    clocks.iter().map(|(_, clock)| *clock).max().unwrap_or(0)
 }

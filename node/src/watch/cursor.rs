@@ -62,6 +62,16 @@ impl Position {
     }
 }
 
+impl Phase {
+    /// The version after which changes remain to be delivered.
+    pub(super) fn version(&self) -> u64 {
+        match self {
+            Self::Scanning { version, .. } => *version,
+            Self::Completing { position, .. } | Self::Following(position) => position.after,
+        }
+    }
+}
+
 impl CursorCodec {
     pub(super) fn new(cluster: ClusterId, range: &WatchRange) -> Self {
         let mut checksum = crc32fast::Hasher::new();
@@ -74,14 +84,13 @@ impl CursorCodec {
 
     pub(super) fn encode(&self, phase: &Phase) -> String {
         let mut bytes = Vec::with_capacity(36);
-        let (tag, version) = match phase {
-            Phase::Following(position) => (FOLLOWING, position.after),
-            Phase::Completing { position, .. } => (COMPLETING, position.after),
-            Phase::Scanning { version, .. } => (SCANNING, *version),
-        };
-        bytes.put_u8(tag);
+        bytes.put_u8(match phase {
+            Phase::Following(_) => FOLLOWING,
+            Phase::Completing { .. } => COMPLETING,
+            Phase::Scanning { .. } => SCANNING,
+        });
         bytes.put_u32(self.cluster);
-        bytes.put_u64(version);
+        bytes.put_u64(phase.version());
         match phase {
             Phase::Following(position) => bytes.put_u32(position.skip),
             Phase::Completing { position, until } => {

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
 use krita_proto::routing::WAIT_MS_MAX;
 use krita_proto::v1;
@@ -20,11 +21,11 @@ use super::cursor::{CursorCodec, Phase, Position, invalid_cursor};
 use super::range::{Scope, WatchRange};
 use super::reply::{EncodedChange, Reply};
 use super::scan::{self, ScanPage, ScanRequest, ShardScanner};
-use super::tail::Tail;
+use super::tail::{Tail, VERSION_TIMEOUT};
 use super::{ClusterInfo, Hub, Interrupt};
 use crate::base::failure::Failure;
 use crate::history::api::{History, HistoryError};
-use crate::machine::versions::{VERSION_MAX, VERSIONS_PER_MS};
+use crate::machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
 
 /// The changes in a reply if the request has no limit, and the highest limit.
 const CHANGES_DEFAULT: usize = 1_000;
@@ -40,6 +41,8 @@ const NOTICE_DELAY: Duration = Duration::from_secs(3);
 const RETRY_DURATION_MAX: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+const VERSION_ADVICE: &str = "pass a version that this cluster has returned, or start with the initial state";
+
 /// A request in progress.
 pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     hub: &'a Rc<Hub<R, H>>,
@@ -51,6 +54,8 @@ pub(super) struct Poll<'a, R: Runtime, H: History, S> {
     codec: CursorCodec,
     limit: PageLimit,
     began: Instant,
+    /// The log time at `began`, as a version. All shards have passed the lower versions, even if they are idle.
+    present: u64,
     /// When the request stops waiting for changes. If this is `began`, it returns what has been acknowledged.
     wait_until: Instant,
     /// How long the request may work beyond `wait_until`.
@@ -102,6 +107,7 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         range,
         limit: PageLimit { changes_max, bytes_max: REPLY_BYTES_MAX },
         began: now,
+        present: version_at(cluster.log_time_ms),
         wait_until: now + Duration::from_millis(wait_ms.min(WAIT_MS_MAX).into()),
         // The other half is left for the step in progress, and for the reply to reach the client.
         grace: Duration::from_millis(request.timeout_ms.into()) / 2,
@@ -114,7 +120,9 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
         Some(From::Initial(false)) => return Err(Failure::invalid("initial must be true if it is set")),
         Some(From::AfterVersion(version @ ..=VERSION_MAX)) => Start::AfterVersion(version),
         Some(From::AfterVersion(_)) => {
-            return Err(Failure::invalid(format!("after_version must be at most {VERSION_MAX}")));
+            return Err(Failure::invalid(format!(
+                "after_version must be at most {VERSION_MAX}; {VERSION_ADVICE}"
+            )));
         }
         Some(From::SinceMs(since_ms)) => Start::AfterTime(cluster.log_time_ms.saturating_sub(since_ms)),
     };
@@ -125,17 +133,19 @@ pub(super) async fn poll<R: Runtime, H: History + 'static>(
 impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
     async fn start(&self, start: Start) -> Result<Reply, Failure> {
         let version = self.tail().current_version(&self.hub.runtime, &self.hub.history).await;
-        let version = version.map_err(|error| match error {
-            HistoryError::Gone(failure) => failure,
-            HistoryError::Unavailable { shards, failure } => Failure::unavailable(format!(
-                "cannot start the watch: shards {shards:?} are unavailable ({}); retry later",
-                failure.message
-            )),
-        })?;
+        let version = version.map_err(start_failure)?;
         match start {
             Start::Now => Ok(self.reply(Vec::new(), &Phase::Following(Position::after(version)))),
             Start::Initial => self.resume(Phase::Scanning { version, next_key: Bytes::new() }).await,
-            Start::AfterVersion(after) => self.resume(Phase::Following(Position::after(after))).await,
+            Start::AfterVersion(after) => {
+                match self.latest_below(after, version).await.map_err(start_failure)? {
+                    None => self.resume(Phase::Following(Position::after(after))).await,
+                    Some(latest) => Err(Failure::invalid(format!(
+                        "cannot watch after version {after}: the cluster has only reached version {latest}; \
+                         {VERSION_ADVICE}"
+                    ))),
+                }
+            }
             Start::AfterTime(time_ms) => {
                 // A shard whose clock is behind this node's must not write below the starting point.
                 let after = time_ms.saturating_mul(VERSIONS_PER_MS).min(version);
@@ -144,17 +154,48 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
         }
     }
 
+    /// The cluster's latest version, if it is below one from the client. `current` is that of the watched shards.
+    async fn latest_below(&self, version: u64, current: u64) -> Result<Option<u64>, HistoryError> {
+        if version <= current || version < self.present {
+            return Ok(None);
+        }
+        // Another shard may be ahead of time, for example after an election.
+        let latest = self.hub.history.reach(self.range.part(self.scope), version, VERSION_TIMEOUT).await?;
+        Ok((latest < version).then_some(latest))
+    }
+
+    /// Rejects the version of a cursor that the cluster has not reached, because the watch would skip changes.
+    async fn check_cursor(&self, tail: &Tail, version: u64) -> Result<(), Interrupt> {
+        if tail.reach(0).await? >= version {
+            return Ok(());
+        }
+        if tail.is_paused() {
+            return Err(Interrupt::Paused(tail.unavailable()));
+        }
+        let current = tail.current_version(&self.hub.runtime, &self.hub.history).await?;
+        let Some(latest) = self.latest_below(version, current).await? else { return Ok(()) };
+        let message = format!(
+            "cannot resume the watch: the cursor is at version {version}, but the cluster has only reached version \
+             {latest}; start a new watch with the initial state"
+        );
+        Err(Failure::new(ErrorCode::HistoryGone, message).into())
+    }
+
+    async fn step(&self, tail: &Tail, phase: &mut Phase) -> Result<Reply, Interrupt> {
+        if phase.version() >= self.present && tail.resolved() < Some(phase.version()) {
+            Box::pin(self.check_cursor(tail, phase.version())).await?;
+        }
+        match phase {
+            Phase::Following(position) => self.follow(tail, position).await,
+            Phase::Scanning { version, next_key } => Box::pin(self.scan(tail, *version, next_key)).await,
+            Phase::Completing { position, until } => Box::pin(self.complete(tail, *position, *until)).await,
+        }
+    }
+
     async fn resume(&self, mut phase: Phase) -> Result<Reply, Failure> {
         loop {
             let tail = self.tail();
-            let result = match &mut phase {
-                Phase::Following(position) => self.follow(&tail, position).await,
-                Phase::Scanning { version, next_key } => Box::pin(self.scan(&tail, *version, next_key)).await,
-                Phase::Completing { position, until } => {
-                    Box::pin(self.complete(&tail, *position, *until)).await
-                }
-            };
-            match result {
+            match self.step(&tail, &mut phase).await {
                 Ok(reply) => return Ok(reply),
                 Err(Interrupt::Retired) => {}
                 Err(Interrupt::Failed(failure)) => return Err(*failure),
@@ -371,5 +412,15 @@ impl<R: Runtime, H: History + 'static, S: ShardScanner> Poll<'_, R, H, S> {
             Phase::Scanning { .. } | Phase::Completing { .. } => 0,
         };
         Reply { changes, cursor: self.codec.encode(next), resolved_version, unavailable_shards: Vec::new() }
+    }
+}
+
+fn start_failure(error: HistoryError) -> Failure {
+    match error {
+        HistoryError::Gone(failure) => failure,
+        HistoryError::Unavailable { shards, failure } => Failure::unavailable(format!(
+            "cannot start the watch: shards {shards:?} are unavailable ({}); retry later",
+            failure.message
+        )),
     }
 }

@@ -21,7 +21,7 @@ use crate::base::budget::Budget;
 use crate::history::api::{ChangeReader, History, HistoryError};
 
 /// How long shards may take to report the current version before they count as unavailable.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long one read waits for changes.
 const READ_WAIT: Duration = Duration::from_secs(5);

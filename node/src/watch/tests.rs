@@ -43,6 +43,8 @@ struct Fake(Rc<FakeShards>);
 struct FakeShards {
     runtime: SimRuntime,
     clock: Cell<u64>,
+    /// The clock of a shard that no watch of one key depends on, if it is higher.
+    other_clock: Cell<u64>,
     floor: Cell<u64>,
     log: RefCell<Vec<v1::Change>>,
     ring: RefCell<Arc<Ring>>,
@@ -110,6 +112,14 @@ impl History for Fake {
         }
         self.0.runtime.sleep(LATENCY).await;
         Ok(version)
+    }
+
+    async fn reach(&self, _: HashRange, version: u64, _: Duration) -> Result<u64, HistoryError> {
+        let latest = self.0.clock.get().max(self.0.other_clock.get());
+        if version <= latest {
+            self.0.clock.update(|clock| clock.max(version));
+        }
+        Ok(latest)
     }
 
     fn reader(&self, part: HashRange, mut ranges: Vec<RangeAfter>) -> FakeReader {
@@ -238,6 +248,7 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
         let fake = Fake(Rc::new(FakeShards {
             runtime: runtime.clone(),
             clock: Cell::new(100),
+            other_clock: Cell::new(0),
             floor: Cell::new(0),
             log: RefCell::default(),
             ring: RefCell::new(Arc::new(Ring::plain(SHARD_COUNT))),
@@ -393,7 +404,40 @@ fn tail_that_loses_its_history_fails_its_watchers() {
 }
 
 #[test]
-fn future_version_waits_and_advances_no_clock() {
+fn position_that_the_cluster_has_not_reached_is_rejected() {
+    run(async |world| {
+        world.fake.0.clock.set(50_000);
+        for after in [50_001, 1_800_000_000_000_000_000] {
+            let reply = world.poll_on(0, watch_from("a", From::AfterVersion(after))).await;
+            assert_eq!(reply, Err(ErrorCode::InvalidArgument));
+        }
+        let position = Position::after(50_001);
+        let phases = [
+            Phase::Following(position),
+            Phase::Completing { position, until: 50_001 },
+            Phase::Scanning { version: 50_001, next_key: Bytes::new() },
+        ];
+        for (node, phase) in [0, 1].into_iter().cycle().zip(phases) {
+            let cursor = CursorCodec::new(CLUSTER.id, &prefix("a")).encode(&phase);
+            assert_eq!(world.poll_on(node, after(&watch("a"), &cursor)).await, Err(ErrorCode::HistoryGone));
+        }
+        assert_eq!(world.fake.0.clock.get(), 50_000);
+    });
+}
+
+#[test]
+fn version_of_another_shard_that_is_ahead_of_time_is_accepted() {
+    run(async |world| {
+        world.fake.0.other_clock.set(50_000);
+        let request = v1::Watch { end: successor(b"a1"), ..watch_from("a1", From::AfterVersion(50_000)) };
+        let next = world.start(request).await;
+        world.fake.put("a1");
+        assert_eq!(keys(&world.poll_on(1, next).await.unwrap()), ["a1"]);
+    });
+}
+
+#[test]
+fn version_between_an_idle_shard_and_the_present_waits_and_advances_no_clock() {
     run(async |world| {
         let next = world.start(watch_from("a", From::AfterVersion(101))).await;
         let reply = world.poll_during(next, || _ = ["a1", "a2"].map(|key| world.fake.put(key))).await;

@@ -180,7 +180,8 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         :param key: watch only this key, instead of a prefix or range.
         :param initial: start with the current state of the range.
         :param after: resume after this cursor, which a watch of the same range returned.
-        :param after_version: start with the first change whose version is greater than this.
+        :param after_version: start with the first change whose version is greater than this. A version that the cluster
+            has not reached raises :class:`~kritaclient.RequestError`.
         :param since: start with the changes of the last so many seconds.
         :param timeout: the timeout for establishing the watch. To wait for a change with a timeout, use
             :meth:`Watch.poll`.

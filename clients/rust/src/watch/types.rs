@@ -27,7 +27,7 @@ pub enum WatchFrom {
     Initial,
     /// After a cursor that a watch of the same range returned.
     Cursor(String),
-    /// With the first change whose version is greater than this.
+    /// With the first change whose version is greater than this. The cluster must have reached that version.
     AfterVersion(u64),
     /// With the changes of this period before now.
     Since(Duration),
