@@ -359,6 +359,25 @@ tests:
               summary: "a is 20m 0s behind in deleting expired keys"
               action: "They are not readable, but use disk space, and watchers get their expire events late. Check kritactl locks and the node's CPU load."
 
+  - name: history that is dropped for disk space alerts for an hour
+    interval: 1m
+    input_series:
+      - series: 'krita_history_space_trims_total{job="krita", instance="a"}'
+        values: "0x5 1x70"
+      - series: 'krita_history_space_trims_total{job="krita", instance="b"}'
+        values: "7x75"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: KritaHistoryDroppedEarly
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: krita, instance: a }
+            exp_annotations:
+              summary: "a has dropped changes before the end of their retention"
+              action: "Watchers that are behind get HISTORY_GONE. Add disk space, or raise the cluster setting history_disk_percent."
+      - eval_time: 72m
+        alertname: KritaHistoryDroppedEarly
+        exp_alerts: []
+
   - name: backup age is the newest that any node reports, and a missing backup has its own alert
     interval: 4m
     input_series:

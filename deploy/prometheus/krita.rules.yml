@@ -170,6 +170,14 @@ groups:
           summary: "{{ $labels.instance }} is {{ $value | humanizeDuration }} behind in deleting expired keys"
           action: "They are not readable, but use disk space, and watchers get their expire events late. Check kritactl locks and the node's CPU load."
 
+      - alert: KritaHistoryDroppedEarly
+        expr: increase(krita_history_space_trims_total[1h]) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} has dropped changes before the end of their retention"
+          action: "Watchers that are behind get HISTORY_GONE. Add disk space, or raise the cluster setting history_disk_percent."
+
       - alert: KritaHighMemory
         expr: process_resident_memory_bytes / krita_memory_limit_bytes > 0.9
         for: 5m

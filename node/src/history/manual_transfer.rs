@@ -77,7 +77,8 @@ impl<'a> ManualTransfer<'a> {
         self.seal().await;
         self.copy().await;
         let take_over = self.inspect(self.source, |machine| machine.take_over(self.imports));
-        self.step(self.target, take_over.expect("the range is sealed"), Vec::new()).await;
+        let take_over = take_over.expect("the range is sealed").with_history_for(self.context.meta.feature());
+        self.step(self.target, take_over, Vec::new()).await;
         let start =
             |shard| Some((self.inspect(shard, |machine| machine.ownership().range())?.first(), shard));
         Ring::new(2, [1, 2].into_iter().filter_map(start).collect()).expect("the shards cover the ring")

@@ -14,6 +14,7 @@
 //! | `page` | Reads changes from a shard's store |
 //! | `export` | Reads the records of a hash range that moves to another shard |
 //! | `upkeep` | Drops old changes, stops idle recordings and records feeds |
+//! | `space` | Limits the history's disk space |
 
 pub(crate) mod api;
 mod client;
@@ -25,6 +26,7 @@ mod page;
 mod reader;
 mod router;
 mod service;
+mod space;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

@@ -25,7 +25,7 @@ use crate::machine::Outcome;
 use crate::machine::command::step::{KeyRange, Step, TransactionId};
 use crate::machine::command::{Condition, Operation};
 use crate::machine::history::History;
-use crate::meta::{MetaState, WATCH_SINCE};
+use crate::meta::{FEATURE_MAX, MetaState, WATCH_SINCE};
 use crate::replica::proposals::Stamp;
 use crate::replica::request::ClientRequest;
 use crate::replica::responder::{ReplySink, Responder};
@@ -63,7 +63,7 @@ pub(super) fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         let node = Rc::new(Node { context, service, ring, unreachable, requests, transactions });
         node.context.drive_data_shards(replication);
         let fixture = Fixture { client: HistoryClient::new(node.clone()), node };
-        fixture.change_metadata(|state| state.feature = WATCH_SINCE);
+        fixture.change_metadata(|state| state.feature = FEATURE_MAX);
         fixture.sleep(2 * SECOND).await;
         test(fixture).await;
     });

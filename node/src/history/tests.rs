@@ -10,6 +10,7 @@ use krita_raft::Index;
 use super::api::{ChangeReader as _, History as _, HistoryError, PageLimits, RangeAfter};
 use super::testing::{Fixture, LIMITS, SECOND, delete, prefix, put, run, shown};
 use crate::machine::Outcome;
+use crate::machine::command::history::STOP_ENDED_SINCE;
 use crate::machine::command::step::{Decision, Step, TransactionId};
 use crate::machine::command::{Action, DueKey, Operation, Sweep};
 use crate::machine::history::COPIED_VALUE_BYTES_MAX;
@@ -210,8 +211,57 @@ fn an_idle_reader_follows_other_writes_and_then_only_extends_its_recording() {
 }
 
 #[test]
+fn a_position_stays_valid_for_the_whole_retention_without_a_poll() {
+    run(async |fixture| {
+        let feed = Feed { prefix: "feed/".into(), retain_ms: 24 * HOUR_MS };
+        fixture.change_metadata(|state| drop(state.feeds.put(&feed)));
+        fixture.start("b/").await;
+        fixture.sleep(10 * MINUTE).await;
+        let start = fixture.start("a/").await;
+        fixture.write(1, put("a/1", "x")).await;
+        fixture.sleep(60 * MINUTE - 2 * SECOND).await;
+        fixture.write(2, put("a/2", "y")).await;
+        assert_eq!(fixture.shown(&mut fixture.reader("a/", start)).await.unwrap(), "a/1=x. a/2=y.");
+        assert!(
+            !fixture.history(1).recordings().contains(b"b/1"),
+            "a feed does not prolong other recordings"
+        );
+    });
+}
+
+#[test]
+fn recordings_stop_as_in_the_previous_release_until_the_feature_version_rises() {
+    run(async |fixture| {
+        fixture.change_metadata(|state| state.feature = STOP_ENDED_SINCE - 1);
+        fixture.start("a/").await;
+        fixture.sleep(13 * MINUTE).await;
+        assert!(fixture.history(1).recordings().is_empty());
+    });
+}
+
+#[test]
+fn only_a_version_that_some_shard_has_reached_advances_a_clock() {
+    run(async |fixture| {
+        let ahead = fixture.write_ahead(1, HOUR_MS, vec![put("a/1", "x")]).await;
+        let reach = async |version| fixture.client.reach(HashRange::of_slice(2, 2), version, SECOND).await;
+        assert_eq!(reach(ahead + 1).await.unwrap(), ahead);
+        assert!(fixture.write(2, put("a/2", "y")).await < ahead);
+        assert_eq!(reach(ahead).await.unwrap(), ahead);
+        assert!(fixture.write(2, put("a/2", "y")).await > ahead);
+        assert!(fixture.history(1).recordings().is_empty());
+
+        fixture.node.unreachable.set(Some(1));
+        assert!(reach(ahead).await.unwrap() > ahead, "one shard is proof enough");
+        assert!(
+            matches!(reach(2 * ahead).await, Err(HistoryError::Unavailable { shards, .. }) if shards == [1])
+        );
+    });
+}
+
+#[test]
 fn a_recording_stops_after_its_last_reader_and_leaves_no_silent_gap() {
     run(async |fixture| {
+        retain_for(&fixture, 60_000);
         let start = fixture.start("a/").await;
         fixture.write(1, put("a/1", "x")).await;
         fixture.sleep(10 * MINUTE - SECOND).await;

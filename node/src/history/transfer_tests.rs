@@ -13,9 +13,11 @@ use super::testing::{Fixture, SECOND, prefix, put, run, shown};
 use crate::machine::Outcome;
 use crate::machine::command::history::HistoryStep;
 use crate::machine::command::step::{Decision, Step};
-use crate::machine::history::{COPIED_VALUE_BYTES_MAX, HistoryRecord, Position};
+use crate::machine::history::{COPIED_VALUE_BYTES_MAX, FLAT_PERIODS_SINCE, HistoryRecord, Position};
+use crate::machine::spaces::HISTORY;
 use crate::machine::versions::version_at;
-use crate::meta::Feed;
+use crate::meta::{Feed, Setting, Version};
+use crate::peers::room::Room;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR_MS: u64 = 3_600_000;
@@ -89,6 +91,85 @@ fn a_reader_sleeps_through_a_merge_a_split_and_an_election() {
         }
         assert_eq!(fixture.shown(&mut sleeping).await.unwrap(), all.join(" "));
         assert_eq!(fixture.shown(&mut fixture.reader("a/", start)).await.unwrap(), all.join(" "));
+    });
+}
+
+#[test]
+fn every_cursor_survives_many_splits_and_merges() {
+    run(async |fixture| {
+        let (mut cursors, mut changes) = (Vec::new(), Vec::new());
+        fixture.transfer(2, slice(2)).await;
+        for cycle in 0..80_u64 {
+            cursors.push((fixture.start("a/").await, changes.len()));
+            // Each cycle has another split point, and the shards take turns at being the target of the merge.
+            let owner = 1 + (cycle % 2) as u32;
+            let position = (cycle + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let (low, high) = HashRange::ALL.split_at(position).unwrap();
+            fixture.transfer(owner, high).await;
+            // The two shards then differ in their recordings.
+            fixture
+                .client
+                .start(high, &[prefix(["b/", "c/", "d/"][cycle as usize % 3])], fixture.now() + SECOND)
+                .await
+                .unwrap();
+            changes.push(fixture.put(&format!("a/{cycle}"), "x").await);
+            fixture.transfer(owner, low).await;
+        }
+        for (cursor, delivered) in cursors {
+            let shown = fixture.shown(&mut fixture.reader("a/", cursor)).await;
+            assert_eq!(shown, Some(changes[delivered..].join(" ")), "the cursor of cycle {delivered}");
+        }
+    });
+}
+
+#[test]
+fn records_that_return_to_a_shard_count_once_against_its_disk_space() {
+    run(async |fixture| {
+        let start = fixture.start("a/").await;
+        fixture.write(1, put(&key_in(second_quarter(), "a/"), vec![7; 50_000])).await;
+        for source in [1, 2].repeat(12) {
+            fixture.transfer(source, second_quarter()).await;
+        }
+        let counted = fixture.history(1).buckets().bytes();
+        let stored =
+            fixture.replica(1, |replica| replica.store().space_bytes(replica.engine_shard(), HISTORY));
+        assert!(stored < counted / 2, "{stored} of {counted}");
+        // Three replicas share a tenth of the free space.
+        let free_bytes = fixture.node.context.node.config().disk_reserve_bytes + 30 * (counted / 2);
+        fixture.node.context.peers.set_own_room(Room { free_bytes, ..Room::default() });
+        fixture.sleep(5 * SECOND).await;
+        assert!(fixture.shown(&mut fixture.reader("a/", start)).await.is_some());
+    });
+}
+
+#[test]
+fn a_merge_into_a_shard_whose_recordings_have_just_stopped_keeps_the_history() {
+    run(async |fixture| {
+        fixture.change_metadata(|state| {
+            state.settings.set.insert(Setting::HistoryRetainMs, (600_000, Version(1)));
+        });
+        fixture.start_in(slice(2)).await;
+        fixture.sleep(9 * MINUTE).await;
+        let start = fixture.start_in(slice(1)).await;
+        let change = fixture.put(&key_in(slice(1), "a/"), "x").await;
+        fixture.put(&key_in(slice(2), "a/"), "later").await;
+        fixture.sleep(4 * MINUTE).await;
+        assert!(fixture.history(2).recordings().is_empty());
+        fixture.transfer(1, slice(1)).await;
+        assert_eq!(fixture.shown_in(slice(1), start).await.unwrap(), change);
+    });
+}
+
+#[test]
+fn a_take_over_in_the_released_form_keeps_the_history() {
+    run(async |fixture| {
+        let start = fixture.start("a/").await;
+        let change = fixture.put(&key_in(second_quarter(), "a/"), "x").await;
+        for (source, feature) in [(1, 15), (2, 15), (1, 15), (2, FLAT_PERIODS_SINCE)] {
+            fixture.change_metadata(|state| state.feature = feature);
+            fixture.transfer(source, second_quarter()).await;
+            assert_eq!(fixture.shown(&mut fixture.reader("a/", start)).await.unwrap(), change);
+        }
     });
 }
 

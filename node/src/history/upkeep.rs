@@ -5,17 +5,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_proto::keys::prefix_end;
-use krita_runtime::{Notify, Runtime, timeout};
+use krita_runtime::{Instant, Notify, Runtime, timeout};
 
-use crate::context::{Handles, Lifecycle, LocalNode, LogClock, MetaView, ReplicaSet};
+use crate::base::log_throttle::LogThrottle;
+use crate::context::{Handles, Lifecycle, LogClock, MetaView, ReplicaSet};
+use crate::history::space::{Share, SpaceLimit};
 use crate::machine::Machine;
-use crate::machine::command::history::HistoryStep;
+use crate::machine::command::history::{HistoryStep, STOP_ENDED_SINCE};
 use crate::machine::command::step::KeyRange;
-use crate::machine::history::Retention;
+use crate::machine::history::{RECORDING_TTL_MS, Recordings, Retention};
 use crate::meta::{MetaState, Setting, WATCH_SINCE};
-use crate::peers::Peers;
-use crate::peers::room::Room;
-use crate::replica::Replica;
 use crate::replica::proposals::Stamp;
 use crate::replica::source::Counters;
 
@@ -30,14 +29,14 @@ const TRIM_GRACE: Duration = Duration::from_secs(10);
 
 pub(crate) struct HistoryUpkeep<R: Runtime> {
     runtime: R,
-    node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet<R>>,
     clock: Rc<LogClock<R>>,
     meta: Rc<MetaView>,
-    peers: Rc<Peers<R>>,
+    space: SpaceLimit<R>,
     counters: Rc<Counters>,
     metadata_changed: Notify,
+    log_throttle: LogThrottle,
 }
 
 /// What the cluster's metadata asks for.
@@ -45,21 +44,23 @@ struct Policy {
     feeds: Vec<KeyRange>,
     /// The longest of the default and all feeds.
     retain_ms: u64,
-    disk_percent: u64,
+    /// How long a recording continues after its last poll: the default retention. Feeds do not depend on polls.
+    record_ms: u64,
+    feature: u32,
 }
 
 impl<R: Runtime> HistoryUpkeep<R> {
     pub(crate) fn new(handles: &Handles<'_, R>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
-            node: handles.node.clone(),
             lifecycle: handles.lifecycle.clone(),
             replicas: handles.replicas.clone(),
             clock: handles.clock.clone(),
             meta: handles.meta.clone(),
-            peers: handles.peers.clone(),
+            space: SpaceLimit::new(handles),
             counters: handles.counters.clone(),
             metadata_changed: Notify::new(),
+            log_throttle: LogThrottle::default(),
         }
     }
 
@@ -81,12 +82,9 @@ impl<R: Runtime> HistoryUpkeep<R> {
         let stamp =
             Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() };
         let Some(state) = self.meta.state().clone().filter(|_| stamp.feature >= WATCH_SINCE) else { return };
-        let policy = Policy::of(&state);
+        let (policy, share) = (Policy::of(&state, stamp.feature), Share::of(&state));
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return };
-        // Placement gives all nodes about the same number of replicas.
-        let replicas: usize = state.map().shards().map(|(_, shard)| shard.replicas.len()).sum();
-        let replicas_per_node = replicas.div_ceil(state.members().count().max(1)).max(1) as u64;
         for replica in serving.replicas.values_mut().filter(|replica| replica.is_leader()) {
             let (Ok(history), Some(machine)) = (replica.led_history(), replica.machine().data()) else {
                 continue;
@@ -94,36 +92,41 @@ impl<R: Runtime> HistoryUpkeep<R> {
             if replica.has_pending_history_step() {
                 continue;
             }
-            let bytes_max = self.free_bytes(replica) / 100 * policy.disk_percent / replicas_per_node;
+            let bytes_max = self.space.bytes_max(replica, share, stamp.now);
             let has_led =
                 |grace| stamp.now.since_origin() >= grace && replica.has_even_time_since(stamp.now - grace);
             let now_ms = replica.log_time_at(stamp.now, stamp.clock_ms);
             let Some(step) = policy.next_step(machine, has_led, bytes_max, now_ms) else { continue };
-            let is_early = matches!(step, HistoryStep::Trim(_)) && history.buckets().bytes() > bytes_max;
+            let by_age = Retention { retain_ms: policy.retain_ms, bytes_max: u64::MAX };
+            let trimmed = if let HistoryStep::Trim(through) = step { Some(through) } else { None };
+            let early = trimmed.filter(|_| trimmed > history.buckets().excess(by_age, now_ms));
             // After a failure, the next pass tries again.
-            if replica.propose_history(stamp, step).is_ok() && is_early {
-                self.counters.history_trims_for_space.update(|count| count + 1);
+            if replica.propose_history(stamp, step).is_ok()
+                && let Some(through) = early
+            {
+                self.report_trim_for_space(replica.shard(), through, bytes_max, stamp.now);
             }
             self.replicas.mark_dirty(replica);
         }
     }
 
-    /// The least free space, beyond the reserve, on the reachable nodes that store the shard.
-    fn free_bytes(&self, replica: &Replica<R>) -> u64 {
-        let usable = |room: Room| match room.is_full() {
-            true => 0,
-            false => room.free_bytes.saturating_sub(self.node.config().disk_reserve_bytes),
-        };
-        let others = replica.source().others.borrow();
-        let reachable = others.iter().filter(|node| !self.peers.is_silent(**node));
-        reachable
-            .map(|node| usable(self.peers.room_of(*node, replica.shard())))
-            .fold(usable(self.peers.own_room()), u64::min)
+    fn report_trim_for_space(&self, shard: u32, through: u64, bytes_max: u64, now: Instant) {
+        self.counters.history_trims_for_space.update(|count| count + 1);
+        if let Some(suppressed) = self.log_throttle.admit("trim for space", now) {
+            tracing::warn!(
+                shard,
+                through,
+                bytes_max,
+                suppressed,
+                "dropping changes before their retention ends, so slow watchers get HISTORY_GONE; add disk space or \
+                 raise history_disk_percent"
+            );
+        }
     }
 }
 
 impl Policy {
-    fn of(state: &MetaState) -> Self {
+    fn of(state: &MetaState, feature: u32) -> Self {
         let feeds = state.feeds().iter();
         let default_ms = state.settings().get(Setting::HistoryRetainMs);
         Self {
@@ -132,7 +135,8 @@ impl Policy {
                 .map(|feed| KeyRange { start: feed.prefix.clone(), end: prefix_end(&feed.prefix) })
                 .collect(),
             retain_ms: feeds.map(|feed| feed.retain_ms).fold(default_ms, u64::max),
-            disk_percent: state.settings().get(Setting::HistoryDiskPercent),
+            record_ms: default_ms,
+            feature,
         }
     }
 
@@ -153,15 +157,21 @@ impl Policy {
         if !feeds.is_empty() {
             return Some(HistoryStep::Record(feeds));
         }
-        if has_led(STOP_GRACE) && recordings.has_idle(now_ms) && !is_transferring {
-            return Some(HistoryStep::StopIdle);
+        if let Some(stop) = self.stop(recordings, now_ms).filter(|_| has_led(STOP_GRACE) && !is_transferring)
+        {
+            return Some(stop);
         }
-        let retain_ms = match (recordings.is_empty() && !is_transferring, has_led(TRIM_GRACE)) {
-            // Without a recording, no reader can use the history.
-            (true, _) => 0,
-            (false, true) => self.retain_ms,
-            (false, false) => u64::MAX,
-        };
+        // This also holds without recordings: a higher floor would discard the records that a later merge imports.
+        let retain_ms = if has_led(TRIM_GRACE) { self.retain_ms } else { u64::MAX };
         history.buckets().excess(Retention { retain_ms, bytes_max }, now_ms).map(HistoryStep::Trim)
+    }
+
+    /// The entry that stops the recordings that have had no poll for the whole retention, if there are any.
+    fn stop(&self, recordings: &Recordings, now_ms: u64) -> Option<HistoryStep> {
+        if self.feature < STOP_ENDED_SINCE {
+            return recordings.has_idle(now_ms).then_some(HistoryStep::StopIdle);
+        }
+        let time_ms = now_ms.saturating_sub(self.record_ms.saturating_sub(RECORDING_TTL_MS));
+        recordings.has_idle(time_ms).then_some(HistoryStep::StopEndedBefore(time_ms))
     }
 }

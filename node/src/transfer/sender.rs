@@ -323,6 +323,7 @@ impl<'a, R: Runtime, H: ShardRequests> Sender<'a, R, H> {
         // A deposed leader could report a lower history ceiling than its successor has promised.
         self.leader.confirm(self.leader.now() + STEP_TIMEOUT).await?;
         let take_over = self.leader.inspect(|_, machine| machine.take_over(imports))?.ok_or_else(deposed)?;
+        let take_over = take_over.with_history_for(self.leader.transfers.meta.feature());
         self.target.commit(self.leader.slice_count()?, take_over, Vec::new()).await?;
         let pause = self.sealed_at.map_or(Duration::ZERO, |sealed_at| self.leader.now().since(sealed_at));
         self.leader.transfers.metrics.transfers.count_handover(pause);

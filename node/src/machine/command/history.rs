@@ -3,11 +3,14 @@
 //!
 //! ```text
 //! offset  size  field, little-endian
-//!      0     1  step: 30 = record, 31 = stop idle recordings, 32 = reserve, 33 = advance, 34 = trim
+//!      0     1  step: 30 = record, 31 = stop idle recordings, 32 = reserve, 33 = advance, 34 = trim;
+//!               since feature version 16: 35 = stop the recordings that ended before a time
 //!  record:
 //!      1     -  the ranges, as in a prepare with ranges
 //!  reserve, advance and trim:
 //!      1     8  the version
+//!  step 35:
+//!      1     8  the log time in milliseconds
 //! ```
 
 use std::ops::RangeInclusive;
@@ -21,14 +24,18 @@ use crate::machine::versions::VERSION_MAX;
 /// The most ranges in one [`HistoryStep::Record`].
 pub const RECORD_RANGES_MAX: usize = 64;
 
+/// The feature version that allows [`HistoryStep::StopEndedBefore`].
+pub const STOP_ENDED_SINCE: u32 = 16;
+
 /// The step numbers of [`HistoryStep`].
-pub(super) const STEPS: RangeInclusive<u8> = RECORD..=TRIM;
+pub(super) const STEPS: RangeInclusive<u8> = RECORD..=STOP_ENDED_BEFORE;
 
 const RECORD: u8 = 30;
 const STOP_IDLE: u8 = 31;
 const RESERVE: u8 = 32;
 const ADVANCE: u8 = 33;
 const TRIM: u8 = 34;
+const STOP_ENDED_BEFORE: u8 = 35;
 
 /// A command that concerns the history, and changes no key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,6 +44,8 @@ pub enum HistoryStep {
     Record(Vec<KeyRange>),
     /// Stops the recordings that were not extended in time.
     StopIdle,
+    /// Stops only those of them whose end time is before this log time.
+    StopEndedBefore(u64),
     /// Raises the ceiling: the leader may promise versions up to this one without another entry.
     Reserve(u64),
     /// Keeps such a promise: every later version is greater than this one.
@@ -56,7 +65,12 @@ impl HistoryStep {
             {
                 Err(CommandError::StepVersion(*version))
             }
-            Self::Record(_) | Self::StopIdle | Self::Reserve(_) | Self::Advance(_) | Self::Trim(_) => Ok(()),
+            Self::Record(_)
+            | Self::StopIdle
+            | Self::StopEndedBefore(_)
+            | Self::Reserve(_)
+            | Self::Advance(_)
+            | Self::Trim(_) => Ok(()),
         }
     }
 
@@ -65,24 +79,27 @@ impl HistoryStep {
         match self {
             Self::Record(ranges) => 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>(),
             Self::StopIdle => 0,
-            Self::Reserve(_) | Self::Advance(_) | Self::Trim(_) => size_of::<u64>(),
+            Self::StopEndedBefore(_) | Self::Reserve(_) | Self::Advance(_) | Self::Trim(_) => {
+                size_of::<u64>()
+            }
         }
     }
 
     pub(super) fn encode(&self, out: &mut BytesMut) {
-        let (step, version) = match self {
+        let (step, field) = match self {
             Self::Record(ranges) => {
                 out.put_u8(RECORD);
                 out.put_u16_le(ranges.len() as u16);
                 return ranges.iter().for_each(|range| range.encode(out));
             }
             Self::StopIdle => return out.put_u8(STOP_IDLE),
+            Self::StopEndedBefore(time_ms) => (STOP_ENDED_BEFORE, time_ms),
             Self::Reserve(version) => (RESERVE, version),
             Self::Advance(version) => (ADVANCE, version),
             Self::Trim(version) => (TRIM, version),
         };
         out.put_u8(step);
-        out.put_u64_le(*version);
+        out.put_u64_le(*field);
     }
 
     /// Reads the fields that follow the step number.
@@ -93,6 +110,7 @@ impl HistoryStep {
                 Self::Record((0..count).map(|_| KeyRange::decode(reader)).collect::<Result<_, _>>()?)
             }
             STOP_IDLE => Self::StopIdle,
+            STOP_ENDED_BEFORE => Self::StopEndedBefore(reader.u64("end time")?),
             RESERVE => Self::Reserve(reader.u64("version")?),
             ADVANCE => Self::Advance(reader.u64("version")?),
             TRIM => Self::Trim(reader.u64("version")?),

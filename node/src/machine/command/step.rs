@@ -6,7 +6,7 @@
 //!      0     1  step: 1 = prepare, 2 = commit, 3 = give up, 4 = decide, 5 = refuse, 6 = settle, 7 = forget,
 //!               8 = freeze, 9 = prepare with ranges; since feature version 10: 10 = commit at a version,
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
-//!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 34: see `history`;
+//!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 35: see `history`;
 //!               40 to 45: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
 //!               90 and 91: see `receipt`
 //!  10, 11 and 12:

@@ -404,6 +404,15 @@ impl TransferStep {
 }
 
 impl TransferAction {
+    /// Gives the history of a take-over the newest form that this feature version allows.
+    #[must_use]
+    pub fn with_history_for(mut self, feature: u32) -> Self {
+        if let Self::TakeOver(take_over) = &mut self {
+            take_over.history.set_feature(feature);
+        }
+        self
+    }
+
     pub(in crate::machine) fn kind(&self) -> u8 {
         match self {
             Self::Accept(_) => ACCEPT,

@@ -3,8 +3,8 @@
 //! While a key is in a **recording**, every command that changes it also inserts a record into the shard's history key
 //! space, atomically with the change. The history is complete for a range above the start of its recording and above
 //! the **floor**, up to which records have been dropped. The **ceiling** bounds the versions that a leader may promise
-//! to readers; see `replica::history`. When a hash range moves, its history moves with it; see `transfer` and
-//! `periods`.
+//! to readers; see `replica::history`. When a hash range moves, its history moves with it; see `transfer`,
+//! `periods` and `flatten`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Change;
@@ -19,6 +19,7 @@ use crate::machine::versions::version_at;
 use crate::machine::{Applied, Cause, KeyVersions, Machine, MachineError, Outcome};
 
 mod buckets;
+mod flatten;
 mod periods;
 mod record;
 mod recordings;
@@ -33,7 +34,7 @@ pub use record::{
     Assembler, COPIED_VALUE_BYTES_MAX, HistoryRecord, Position, STORED_RECORD_BYTES_MAX, records_in,
 };
 pub use recordings::{Coverage, RECORDING_TTL_MS, Recordings};
-pub use transfer::{HANDOVER_BYTES_MAX, Handover};
+pub use transfer::{FLAT_PERIODS_SINCE, HANDOVER_BYTES_MAX, Handover};
 
 /// The most bytes of the encoded state.
 pub(super) const HISTORY_BYTES_MAX: usize =
@@ -129,6 +130,13 @@ impl History {
         history.ok_or(MachineError("its history section is corrupt"))
     }
 
+    fn stop_ended_before(&mut self, time_ms: u64) {
+        self.recordings.stop_idle(time_ms);
+        if self.recordings.is_empty() {
+            self.periods = Periods::default();
+        }
+    }
+
     fn read(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         Ok(Self {
             floor: reader.u64("floor")?,
@@ -174,12 +182,8 @@ impl Machine {
             HistoryStep::Record(ref ranges) => {
                 ranges.iter().for_each(|range| history.recordings.record(range, version, now_ms));
             }
-            HistoryStep::StopIdle => {
-                history.recordings.stop_idle(now_ms);
-                if history.recordings.is_empty() {
-                    history.periods = Periods::default();
-                }
-            }
+            HistoryStep::StopIdle => history.stop_ended_before(now_ms),
+            HistoryStep::StopEndedBefore(time_ms) => history.stop_ended_before(time_ms.min(now_ms)),
             HistoryStep::Reserve(ceiling) => history.ceiling = history.ceiling.max(ceiling),
             HistoryStep::Advance(promised) => self.clock.advance_to(promised),
             HistoryStep::Trim(through) => {

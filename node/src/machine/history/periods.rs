@@ -13,12 +13,18 @@ use super::Recordings;
 use crate::machine::command::step::KeyRange;
 use crate::machine::command::{CommandError, Reader};
 
-/// Beyond either limit, the oldest periods are dropped.
+/// Beyond either limit, the oldest periods are dropped. The results of `flatten` stay below both.
 const PERIODS_MAX: usize = 128;
 pub(super) const ENCODED_BYTES_MAX: usize = 256 << 10;
 
 const _: () =
     assert!(3 * super::recordings::ENCODED_BYTES_MAX < ENCODED_BYTES_MAX, "both sides of a merge fit");
+
+/// The encoded size of a period without its recordings.
+pub(super) const PERIOD_HEADER_BYTES: usize = 5 * 8;
+
+/// The end of the period that lasts until the next take-over.
+pub(super) const OPEN: u64 = u64::MAX;
 
 /// Sorted by `until`.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]

@@ -11,7 +11,7 @@ use crate::machine::command::history::RECORD_RANGES_MAX;
 use crate::machine::command::step::KeyRange;
 use crate::machine::command::{CommandError, Reader};
 
-/// A recording lasts at least this long after its last extension, in log time.
+/// A recording's end time is at least this long after its last extension, in log time.
 pub const RECORDING_TTL_MS: u64 = 10 * 60_000;
 
 /// Recordings end at multiples of this, so one entry per interval extends a recording for all of its readers.
@@ -21,12 +21,17 @@ const EXTENSION_MS: u64 = 2 * 60_000;
 const EXACT_MAX: usize = 128;
 
 /// Fewer than [`EXACT_MAX`] recordings and their gaps, plus the two boundaries of one more range.
-const RECORDINGS_MAX: usize = 2 * EXACT_MAX + 1;
+pub(super) const RECORDINGS_MAX: usize = 2 * EXACT_MAX + 1;
 
 /// A range with a longer bound is widened.
 const BOUND_BYTES_MAX: usize = 128;
 
-pub(super) const ENCODED_BYTES_MAX: usize = 2 + RECORDINGS_MAX * (2 * (2 + BOUND_BYTES_MAX) + 2 * 8);
+pub(super) const ENCODED_BYTES_MAX: usize = 2 + RECORDINGS_MAX * encoded_bytes(BOUND_BYTES_MAX);
+
+/// The encoded size of a recording whose bounds both have this length.
+pub(super) const fn encoded_bytes(bound_bytes: usize) -> usize {
+    2 * (2 + bound_bytes) + 2 * 8
+}
 
 /// Sorted, disjoint and not empty ranges; at most [`RECORDINGS_MAX`].
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -48,6 +53,15 @@ pub struct Coverage {
 }
 
 impl Recordings {
+    /// The recordings of a period, from their ranges and start versions. They must be [valid](Self::is_valid).
+    pub(super) fn ended(ranges: impl Iterator<Item = (KeyRange, u64)>) -> Self {
+        Self(
+            ranges
+                .map(|(range, since)| Recording { range, coverage: Coverage { since, until_ms: 0 } })
+                .collect(),
+        )
+    }
+
     /// The number of recordings.
     pub fn len(&self) -> usize {
         self.0.len()
@@ -94,13 +108,13 @@ impl Recordings {
         ranges.filter(is_due).take(RECORD_RANGES_MAX).map(shorten_bounds).collect()
     }
 
-    /// Whether some recording has not been extended in time.
-    pub fn has_idle(&self, now_ms: u64) -> bool {
-        self.0.iter().any(|recording| recording.coverage.until_ms < now_ms)
+    /// Whether the end time of some recording is before this log time.
+    pub fn has_idle(&self, time_ms: u64) -> bool {
+        self.0.iter().any(|recording| recording.coverage.until_ms < time_ms)
     }
 
-    pub(super) fn stop_idle(&mut self, now_ms: u64) {
-        self.0.retain(|recording| recording.coverage.until_ms >= now_ms);
+    pub(super) fn stop_idle(&mut self, time_ms: u64) {
+        self.0.retain(|recording| recording.coverage.until_ms >= time_ms);
     }
 
     pub(super) fn ranges(&self) -> impl Iterator<Item = &KeyRange> {

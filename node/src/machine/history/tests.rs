@@ -105,6 +105,30 @@ fn every_step_survives_a_restart() {
 }
 
 #[test]
+fn a_recording_stops_only_if_it_ended_before_the_time_in_the_step() {
+    let mut machine = recording();
+    let until_ms = machine.history.recordings.coverage(&KeyRange::default()).unwrap().until_ms;
+    for (time_ms, left) in [(until_ms, 1), (until_ms + 1, 0)] {
+        let step = Step::History(HistoryStep::StopEndedBefore(time_ms));
+        apply(&mut machine, WriteCommand::of_step(2 * NOW_MS, RequestId::default(), Vec::new(), step));
+        assert_eq!(machine.history.recordings.len(), left);
+    }
+}
+
+#[test]
+fn a_handover_keeps_its_released_encoding_until_the_feature_version_rises() {
+    let encoded = |feature| {
+        let mut handover = Machine::new().history_handover(HashRange::ALL);
+        handover.set_feature(feature);
+        assert_eq!(Handover::decode(&handover.encode()).as_ref(), Some(&handover));
+        handover.encode()
+    };
+    assert_eq!(encoded(15), [0; 10][..]);
+    assert_eq!(encoded(FLAT_PERIODS_SINCE), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1][..]);
+    assert_eq!(Handover::decode(&Bytes::from_static(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2])), None);
+}
+
+#[test]
 fn a_shard_that_was_never_watched_is_not_affected_by_terms() {
     let mut machine = Machine::new();
     machine.start_term();

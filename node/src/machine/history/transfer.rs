@@ -6,31 +6,45 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_proto::ring::HashRange;
 
-use super::periods::{self, Period, Periods};
+use super::flatten::flatten;
+use super::periods::{self, OPEN, Period, Periods};
 use super::{History, HistoryRecord};
 use crate::machine::command::Reader;
 use crate::machine::versions::VERSION_MAX;
 use crate::machine::{Changes, Machine};
 
 /// The most bytes of an encoded [`Handover`].
-pub const HANDOVER_BYTES_MAX: usize = size_of::<u64>() + periods::ENCODED_BYTES_MAX;
+pub const HANDOVER_BYTES_MAX: usize = size_of::<u64>() + periods::ENCODED_BYTES_MAX + 1;
 
-/// The end of the period that lasts until the next take-over.
-const OPEN: u64 = u64::MAX;
+/// The feature version from which a take-over flattens the periods, instead of adding to them.
+pub const FLAT_PERIODS_SINCE: u32 = 16;
+
+/// The last byte of a [`Handover`] that flattens.
+const FLATTENS: u8 = 1;
 
 /// What the source of a transfer knows about the history of the range.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Handover {
     ceiling: u64,
     periods: Periods,
+    /// See [`FLAT_PERIODS_SINCE`].
+    flattens: bool,
 }
 
 impl Handover {
-    /// The ceiling (u64, little-endian), then the periods.
+    /// Selects the newest form that all replicas can apply at this feature version.
+    pub fn set_feature(&mut self, feature: u32) {
+        self.flattens = feature >= FLAT_PERIODS_SINCE;
+    }
+
+    /// The ceiling (u64, little-endian), then the periods, and then the byte 1 if the target must flatten them.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u64_le(self.ceiling);
         self.periods.encode(&mut out);
+        if self.flattens {
+            out.put_u8(FLATTENS);
+        }
         out.freeze()
     }
 
@@ -41,11 +55,29 @@ impl Handover {
         let mut reader = Reader::new(&encoded);
         let ceiling = reader.u64("ceiling").ok().filter(|ceiling| *ceiling <= VERSION_MAX)?;
         let periods = Periods::decode(&mut reader)?;
-        reader.is_at_end().then_some(Self { ceiling, periods })
+        let flattens = !reader.is_at_end();
+        let is_known = !flattens || reader.u8("form").ok()? == FLATTENS;
+        (is_known && reader.is_at_end()).then_some(Self { ceiling, periods, flattens })
     }
 }
 
 impl History {
+    /// All that is known about a hash range, for a shard that has another floor. The last period is the open one.
+    fn periods_of(&self, range: HashRange) -> Periods {
+        Periods::new(self.periods.within(range, self.floor).chain([self.open_period(range)]))
+    }
+
+    /// The periods after a take-over at this version.
+    fn periods_with(&self, handover: &Handover, owned_before: Option<HashRange>, version: u64) -> Periods {
+        if handover.flattens {
+            let own = owned_before.map(|range| self.periods_of(range));
+            return flatten(own.iter().chain([&handover.periods]), version);
+        }
+        let own = owned_before.map(|range| self.open_period(range));
+        let periods = self.periods.iter().chain(handover.periods.iter()).cloned().chain(own);
+        Periods::new(periods.map(|period| Period { until: period.until.min(version), ..period }))
+    }
+
     /// What the recordings and the floor say about a hash range that the shard has owned since its last take-over.
     fn open_period(&self, hash_range: HashRange) -> Period {
         let recordings = self.recordings.clone();
@@ -74,19 +106,14 @@ impl Machine {
     /// What the target needs to know about a sealed range. This replica's floor must be at least that of every view
     /// from which records were exported.
     pub fn history_handover(&self, range: HashRange) -> Handover {
-        let history = &self.history;
-        let periods = history.periods.within(range, history.floor).chain([history.open_period(range)]);
-        Handover { ceiling: history.ceiling, periods: Periods::new(periods) }
+        Handover { ceiling: self.history.ceiling, periods: self.history.periods_of(range), flattens: false }
     }
 
     /// Continues the source's recordings and keeps its promises. The clock must have reached the source's.
     pub fn take_over_history(&mut self, handover: &Handover, owned_before: Option<HashRange>) {
         self.clock.advance_to(handover.ceiling);
         let (version, history) = (self.version(), &mut self.history);
-        let own = owned_before.map(|range| history.open_period(range));
-        let periods = history.periods.iter().chain(handover.periods.iter()).cloned().chain(own);
-        history.periods =
-            Periods::new(periods.map(|period| Period { until: period.until.min(version), ..period }));
+        history.periods = history.periods_with(handover, owned_before, version);
         history.recordings.restart(version);
         for period in handover.periods.iter().filter(|period| period.until == OPEN) {
             period
