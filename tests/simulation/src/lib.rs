@@ -32,6 +32,7 @@
 //!   right; [`slow_reads`], reads on a slow disk; [`busy_scans`], scans beside transactions.
 //! - [`isolated_reads`]: reads on a leader that has just been cut off.
 //! - [`old_damage`]: a bad place in a log that a node needs which was away.
+//! - [`watch_positions`]: cursors through pauses, full disks, transfers and restarts.
 //! - [`shutdown`]: what a clean shutdown leaves to replay.
 //! - [`cost`]: what puts and gets cost.
 //! - [`corruption`]: what comes of each kind of damage.
@@ -88,6 +89,7 @@ mod totals;
 pub(crate) mod trace;
 pub mod unread;
 pub mod versions;
+pub mod watch_positions;
 pub(crate) mod workload;
 pub mod wrong_clock;
 

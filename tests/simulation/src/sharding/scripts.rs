@@ -196,7 +196,7 @@ fn run(script: impl AsyncFnOnce(&mut Alone) + 'static) {
     beside_planned_node(7, &plan, |mut node| async move { script(&mut node).await });
 }
 
-async fn call(node: &mut Alone, request: Request) -> Result<Response, ErrorCode> {
+pub(crate) async fn call(node: &mut Alone, request: Request) -> Result<Response, ErrorCode> {
     for _ in 0..ATTEMPTS_MAX {
         match node.link.call(&node.runtime, &request, LIMIT).await {
             Ok(response) => return Ok(response),
@@ -213,7 +213,7 @@ async fn call(node: &mut Alone, request: Request) -> Result<Response, ErrorCode>
 }
 
 /// Repeats a change until the cluster accepts it, which it does not while the previous transfer is running.
-async fn change(node: &mut Alone, change: Change) {
+pub(crate) async fn change(node: &mut Alone, change: Change) {
     let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
     for _ in 0..ATTEMPTS_MAX {
         if call(node, request.clone()).await.is_ok() {
@@ -240,7 +240,7 @@ async fn merge(node: &mut Alone, shard: u32, neighbour: u32, ranges: usize) {
 }
 
 /// Waits until the status lists this many ranges; 0 = the ring is plain.
-async fn await_shards(node: &mut Alone, ranges: usize) {
+pub(crate) async fn await_shards(node: &mut Alone, ranges: usize) {
     for _ in 0..ATTEMPTS_MAX {
         let status = call!(node, ClusterStatus -> ClusterStatus, v1::ClusterStatus::default());
         assert_eq!(status.shards.len(), 2, "there is always one row for each slice");

@@ -27,4 +27,5 @@ mod sharding;
 mod shutdown;
 mod slow_reads;
 mod versions;
+mod watch_positions;
 mod wrong_clock;

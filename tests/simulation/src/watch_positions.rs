@@ -1,0 +1,258 @@
+//! A watch keeps its position through a long pause, a full disk, many transfers and a restart, and a position in the
+//! future is rejected. Each function is a test, and panics if it fails.
+//!
+//! A watch always resumes on a node that has not buffered its changes, so they come from the shards' disks.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use krita_node::meta::Setting;
+use krita_proto::error::ErrorCode;
+use krita_proto::keys::successor;
+use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::watch::From;
+use krita_runtime::sim::{HostId, Random, SimRuntime, Simulation};
+use krita_runtime::{Clock as _, Network as _};
+use krita_tests::data::key_on;
+use kritaclient::core::message::{Request, Response};
+
+use crate::alone::{Alone, LIMIT};
+use crate::cluster::Cluster;
+use crate::plan::Plan;
+use crate::sharding::scripts::{await_shards, call, change};
+
+const SHARDS: u32 = 2;
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE_MS: i64 = 60_000;
+
+/// Longer than a new leader waits before it stops recordings.
+const AFTER_GRACE: Duration = Duration::from_secs(65);
+
+/// A watch that has not polled for 55 minutes continues. After more than the retention, its recording has stopped.
+pub fn paused_watch_continues_within_the_retention(seed: u64) {
+    let scene = Scene::start(seed, 1);
+    let cursor = scene.on_node(0, start_watch);
+    let pause_and_write = |minutes, number| {
+        scene.restart(minutes * MINUTE_MS);
+        scene.simulation.run_for(AFTER_GRACE);
+        scene.on_node(0, async move |node| put(node, key(1, number)).await);
+    };
+    pause_and_write(55, 0);
+    assert_eq!(scene.keys_after(0, &cursor), Ok(vec![key(1, 0)]));
+    pause_and_write(65, 1);
+    assert_eq!(scene.keys_after(0, &cursor), Err(ErrorCode::HistoryGone));
+}
+
+/// One full disk of three drops no history. A second one does, because every quorum then needs the space.
+pub fn history_outlasts_one_full_disk(seed: u64) {
+    let scene = Scene::start(seed, 3);
+    let cursor = scene.on_node(2, start_watch);
+    scene.on_node(2, async |node| put(node, key(1, 0)).await);
+    let fill_disk = |position: usize| {
+        let disk = scene.simulation.disk(scene.cluster.nodes[position].host);
+        disk.set_capacity(Some(disk.used_bytes() + (1 << 20)));
+        scene.simulation.run_for(8 * SECOND);
+    };
+    fill_disk(2);
+    assert_eq!(scene.keys_after(1, &cursor), Ok(vec![key(1, 0)]));
+    fill_disk(1);
+    assert_eq!(scene.keys_after(0, &cursor), Err(ErrorCode::HistoryGone));
+}
+
+/// The cursors of a feed stay valid while a shard splits at random positions and is merged again.
+pub fn cursors_survive_repeated_splits_and_merges(seed: u64) {
+    const CYCLES: usize = 9;
+    let scene = Scene::start(seed, 1);
+    let cursors = scene.on_node(0, async move |node| {
+        let (random, mut cursors) = (Random::new(seed), Vec::new());
+        start_watch(node).await;
+        let (setting, value) = (Setting::ClientLevelMin.number(), CLIENT_LEVEL_HASH_RANGES.into());
+        change(node, Change::Setting(v1::ClusterSetting { setting, value })).await;
+        change(node, Change::CreateFeed(v1::MetaFeed { prefix: "k".into(), retain_ms: 86_400_000 })).await;
+        for (cycle, new_shard) in (0..CYCLES).zip(SHARDS + 1..) {
+            cursors.push(start_watch(node).await);
+            put(node, key(2, cycle)).await;
+            let position = Some(HashRange::of_slice(2, SHARDS).first() + random.between(1 << 60, 1 << 62));
+            change(node, Change::Split(v1::ClusterSplit { shard: 2, position })).await;
+            await_shards(node, 3).await;
+            change(node, Change::Merge(v1::ClusterMerge { shard: new_shard, neighbour: 2 })).await;
+            await_shards(node, 0).await;
+        }
+        cursors
+    });
+    scene.restart(0);
+    for (cycle, cursor) in cursors.iter().enumerate() {
+        let later = (cycle..CYCLES).map(|cycle| key(2, cycle)).collect();
+        assert_eq!(scene.keys_after(0, cursor), Ok(later), "the cursor of cycle {cycle}");
+    }
+}
+
+/// A version a minute ahead of the cluster is rejected, for a range and for one key.
+pub fn future_version_is_rejected(seed: u64) {
+    Scene::start(seed, 1).on_node(0, async |node| {
+        let from = Some(From::AfterVersion(put(node, key(1, 0)).await + 60_000_000));
+        for request in [all_keys(from.clone()), only(key(1, 0), from)] {
+            assert_eq!(poll(node, request).await, Err(ErrorCode::InvalidArgument));
+        }
+    });
+}
+
+/// After an election, one shard's versions are ahead of time. A watch of a key on another shard accepts them.
+pub fn version_of_a_shard_that_is_ahead_is_accepted(seed: u64) {
+    let scene = Scene::start(seed, 1);
+    scene.on_node(0, async |node| {
+        let cursor = start_watch(node).await;
+        node.runtime.sleep(5 * SECOND).await;
+        // To deliver this, shard 2 reserves versions.
+        put(node, key(1, 0)).await;
+        poll(node, all_keys(Some(From::Cursor(cursor)))).await.expect("the cursor is valid");
+    });
+    scene.restart(0);
+    scene.on_node(0, async |node| {
+        let ahead = put(node, key(2, 0)).await;
+        assert!(put(node, key(1, 0)).await + 1_000_000 < ahead, "the watched shard is behind");
+        let started = poll(node, only(key(1, 0), Some(From::AfterVersion(ahead)))).await;
+        let from = Some(From::Cursor(started.expect("the cluster has issued the version").cursor));
+        let version = put(node, key(1, 0)).await;
+        let changes = poll(node, only(key(1, 0), from)).await.expect("the cursor is valid").changes;
+        assert_eq!(changes.iter().map(|change| change.version).collect::<Vec<_>>(), [version]);
+    });
+}
+
+/// While its node stops and starts, an `EventSource` gets status 200 or no response, with a last ID and without.
+pub fn event_source_survives_a_restart(seed: u64) {
+    let scene = Scene::start(seed, 1);
+    let cursor = scene.on_node(0, start_watch);
+    let responses =
+        [format!("last-event-id: {cursor}"), "accept: text/event-stream".to_owned()].map(|header| {
+            let responses = Rc::new(RefCell::new(Vec::new()));
+            let (address, received) = (scene.cluster.nodes[0].address.clone(), responses.clone());
+            scene.simulation.spawn_on(scene.client, async move |runtime: SimRuntime| {
+                loop {
+                    let response = first_bytes_of_stream(&runtime, &address, &header).await;
+                    received.borrow_mut().extend(response);
+                    runtime.sleep(Duration::from_millis(5)).await;
+                }
+            });
+            responses
+        });
+    scene.cluster.stop(0);
+    scene.simulation.run_for(SECOND);
+    scene.restart(0);
+    scene.simulation.run_for(SECOND);
+    for responses in responses.map(|responses| responses.take()) {
+        assert_eq!(responses.iter().find(|response| !response.starts_with("HTTP/1.1 200")), None);
+        assert!(responses.iter().any(|response| response.contains("retry: ")), "no request met the restart");
+    }
+}
+
+struct Scene {
+    simulation: Simulation,
+    cluster: Cluster,
+    client: HostId,
+}
+
+impl Scene {
+    /// Returns once the cluster has had time to raise its feature version.
+    fn start(seed: u64, nodes: usize) -> Self {
+        let plan = Plan {
+            nodes,
+            shards: SHARDS,
+            cores_max: 2,
+            segment_bytes: 4 << 20,
+            has_uneven_timeouts: false,
+            wall_clock_error_max: Duration::from_millis(50),
+            ..Plan::draw(&Random::new(seed))
+        };
+        let simulation = Simulation::new(seed, plan.options());
+        let cluster = Cluster::new(&simulation, &plan);
+        (0..nodes).for_each(|position| cluster.boot_on(position, plan.cores_max));
+        simulation.run_for(5 * SECOND);
+        Self { client: simulation.add_host("client"), simulation, cluster }
+    }
+
+    /// Restarts the only node, with its clock advanced.
+    fn restart(&self, advance_ms: i64) {
+        self.cluster.kill(0);
+        self.simulation.step_wall_clock(self.cluster.nodes[0].host, advance_ms);
+        self.cluster.boot_on(0, self.cluster.plan.cores_max);
+    }
+
+    fn on_node<T: 'static>(&self, position: usize, script: impl AsyncFnOnce(&mut Alone) -> T + 'static) -> T {
+        let address = self.cluster.nodes[position].address.clone();
+        self.simulation.block_on(self.client, async move |runtime: SimRuntime| {
+            let until = runtime.now() + LIMIT;
+            while runtime.now() < until {
+                match Alone::reach(&runtime, &address).await {
+                    Some(mut node) => return script(&mut node).await,
+                    None => runtime.sleep(SECOND / 20).await,
+                }
+            }
+            panic!("{address} does not serve");
+        })
+    }
+
+    /// The keys of all changes after a cursor.
+    fn keys_after(&self, position: usize, cursor: &str) -> Result<Vec<Bytes>, ErrorCode> {
+        let mut cursor = cursor.to_owned();
+        self.on_node(position, async move |node| {
+            let mut keys = Vec::new();
+            loop {
+                let reply = poll(node, all_keys(Some(From::Cursor(cursor)))).await?;
+                if reply.changes.is_empty() && reply.unavailable_shards.is_empty() {
+                    return Ok(keys);
+                }
+                keys.extend(reply.changes.into_iter().map(|change| change.key));
+                cursor = reply.cursor;
+            }
+        })
+    }
+}
+
+fn key(shard: u32, number: usize) -> Bytes {
+    key_on("k", shard, SHARDS, number)
+}
+
+fn all_keys(from: Option<From>) -> v1::Watch {
+    v1::Watch { start: "k".into(), end: "l".into(), from, ..Default::default() }
+}
+
+fn only(key: Bytes, from: Option<From>) -> v1::Watch {
+    v1::Watch { end: successor(&key), start: key, from, ..Default::default() }
+}
+
+async fn poll(node: &mut Alone, request: v1::Watch) -> Result<v1::WatchReply, ErrorCode> {
+    match call(node, Request::Watch(request)).await? {
+        Response::Watch(reply) => Ok(reply),
+        other => panic!("unexpected response to a watch: {other:?}"),
+    }
+}
+
+/// Returns the first cursor of a watch of all keys.
+async fn start_watch(node: &mut Alone) -> String {
+    poll(node, all_keys(None)).await.expect("the watch starts").cursor
+}
+
+/// Returns the version.
+async fn put(node: &mut Alone, key: Bytes) -> u64 {
+    match call(node, Request::Put(v1::Put { key, ..Default::default() })).await {
+        Ok(Response::Write(reply)) => reply.version,
+        other => panic!("unexpected response to a put: {other:?}"),
+    }
+}
+
+/// `None` after a network error.
+async fn first_bytes_of_stream(runtime: &SimRuntime, address: &str, header: &str) -> Option<String> {
+    let mut stream = runtime.connect(address, SECOND).await.ok()?;
+    let request = format!("GET /v1/watch?prefix=k HTTP/1.1\r\nhost: {address}\r\n{header}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.ok()?;
+    // Every response is longer, and this includes the start of its body.
+    let mut bytes = [0; 300];
+    stream.read_exact(&mut bytes).await.ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}

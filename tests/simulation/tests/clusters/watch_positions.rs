@@ -1,0 +1,38 @@
+//! A watch keeps its position: see `krita_simulation::watch_positions` for what is checked.
+
+use krita_simulation::watch_positions as scripts;
+use krita_tests::seeds;
+
+fn for_each_seed(script: fn(u64)) {
+    seeds::chosen(0..1).into_iter().for_each(script);
+}
+
+#[test]
+fn paused_watch_continues_within_the_retention() {
+    for_each_seed(scripts::paused_watch_continues_within_the_retention);
+}
+
+#[test]
+fn history_outlasts_one_full_disk() {
+    for_each_seed(scripts::history_outlasts_one_full_disk);
+}
+
+#[test]
+fn cursors_survive_repeated_splits_and_merges() {
+    for_each_seed(scripts::cursors_survive_repeated_splits_and_merges);
+}
+
+#[test]
+fn future_version_is_rejected() {
+    for_each_seed(scripts::future_version_is_rejected);
+}
+
+#[test]
+fn version_of_a_shard_that_is_ahead_is_accepted() {
+    for_each_seed(scripts::version_of_a_shard_that_is_ahead_is_accepted);
+}
+
+#[test]
+fn event_source_survives_a_restart() {
+    for_each_seed(scripts::event_source_survives_a_restart);
+}
