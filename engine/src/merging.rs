@@ -133,6 +133,9 @@ fn due<R: Runtime>(
     match due.max_by_key(|(count, id, _, _)| (*count, std::cmp::Reverse(*id))) {
         Some((_, shard, space, range)) => Some((shard, space, range)),
         None => {
+            if let Some((shard, space)) = inner.table_to_shrink(able()) {
+                return Some((shard, space, 0..shards.get(&shard)?.runs_of(space).len()));
+            }
             let fits = |shard: &Shard<R>| shard.index.is_whole() && shard.index.run_bytes() <= room;
             let may = |id| able().any(|(able, shard)| *able == id && fits(shard));
             let shard = inner.hides_most(may, |layers| layers.young)?;

@@ -104,6 +104,14 @@ impl<R: Runtime> PinnedView<R> {
         }
     }
 
+    /// Like [`Store::get_space`], as of this view.
+    pub async fn get_space(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        match self.space(space) {
+            Some(view) => view.get(&self.inner, self.shard, key).await,
+            None => Ok(None),
+        }
+    }
+
     /// Like [`Store::scan_space`], as of this view.
     pub async fn scan_space(
         &self,

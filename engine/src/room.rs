@@ -6,7 +6,8 @@
 //!
 //! 1. segments are evacuated as soon as there is anything to gain, however small the log is;
 //! 2. if that gains nothing, the memtables and young runs that may hide most are merged into their base. On a full disk
-//!    overwritten values beside their keys count as well: no more come that would make an ordinary merge due.
+//!    overwritten values beside their keys count as well: no more come that would make an ordinary merge due;
+//! 3. tables are merged as soon as their tombstones hide a segment's worth, before those use up the reserve.
 //!
 //! Where values are kept beside their keys, what the log has ready is no room for them: they move on to the runs. What
 //! waits in memory for that is taken off what is free, and so is the largest merge: without it deletes would free
@@ -21,7 +22,7 @@ use crate::error::LogError;
 use crate::inner::Inner;
 use crate::log::Room;
 use crate::shard::Shard;
-use crate::types::{Headroom, ShardId};
+use crate::types::{Headroom, ShardId, Space};
 
 /// Least that a disk should keep free, however few logs are on it.
 const RESERVE_BYTES_MIN: u64 = 256 << 20;
@@ -99,7 +100,10 @@ impl<R: Runtime> Inner<R> {
     /// Asks the file system how much is free, and the shards how much their merges take. If the file system does not
     /// say, its last answer counts.
     pub(crate) async fn look_at_room(&self) {
-        let largest = self.shards.borrow().values().map(|shard| shard.index.run_bytes()).max();
+        let largest_of = |shard: &Shard<R>| {
+            shard.spaces.tables().map(|(_, table)| table.run_bytes()).fold(shard.index.run_bytes(), u64::max)
+        };
+        let largest = self.shards.borrow().values().map(largest_of).max();
         self.merge_bytes.set(largest.filter(|_| self.manifest.allows_values()).unwrap_or(0));
         self.unwritten_lately.set(None);
         if let Ok(available) = self.runtime.available_bytes(&self.options.directory).await {
@@ -159,5 +163,29 @@ impl<R: Runtime> Inner<R> {
         let able = layers().filter(|(id, _)| may(*id));
         let hiding = able.map(|(id, layers)| (layers.freed_by(which(layers), is_full), id));
         hiding.filter(|(hidden, _)| *hidden > 0).max().map(|(_, id)| id)
+    }
+
+    /// The table of these shards whose full merge fits and frees most. `None` unless space is wanted, and such merges
+    /// together free a segment or a quarter of the tables.
+    pub(crate) fn table_to_shrink<'a>(
+        &self,
+        shards: impl Iterator<Item = (&'a ShardId, &'a Shard<R>)>,
+    ) -> Option<(ShardId, Space)> {
+        if !self.compaction.borrow().wants_merges() {
+            return None;
+        }
+        let (mut total, mut freed_total, mut best) = (0, 0, None);
+        for (id, shard) in shards {
+            for (space, table) in shard.spaces.tables().filter(|(_, table)| table.is_whole()) {
+                let (bytes, merged) = (table.run_bytes(), table.merged_bytes_estimate());
+                total += bytes;
+                freed_total += bytes - merged;
+                if merged < bytes && merged <= self.available.get() {
+                    best = best.max(Some((bytes - merged, *id, space)));
+                }
+            }
+        }
+        let is_worthwhile = freed_total >= u64::from(self.segment_bytes()).min(total / 4);
+        best.filter(|_| is_worthwhile).map(|(_, id, space)| (id, space))
     }
 }

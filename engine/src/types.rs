@@ -73,6 +73,12 @@ impl Space {
     pub(crate) const fn is_queue(self) -> bool {
         matches!(self.0, 1..=3)
     }
+
+    /// Whether this secondary space is tuned as a table, which is read by key and can be as large as the data. Its runs
+    /// have Bloom filters, and disk space is set aside to merge them.
+    pub(crate) const fn is_table(self) -> bool {
+        self.0 == 6
+    }
 }
 
 impl Index {

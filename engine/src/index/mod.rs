@@ -365,6 +365,13 @@ impl<R: Runtime> ShardIndex<R> {
         self.runs.iter().map(|run| run.record().length).sum()
     }
 
+    /// About how much a merge of all runs writes, if each tombstone hides one value and values have similar sizes.
+    pub(crate) fn merged_bytes_estimate(&self) -> u64 {
+        let counts = counts_of(&self.runs);
+        (u128::from(self.run_bytes()) * u128::from(counts.keys_estimate()) / u128::from(counts.puts().max(1)))
+            as u64
+    }
+
     /// Whether all runs can be merged, as far as is known.
     pub(crate) fn is_whole(&self) -> bool {
         !self.runs.iter().any(|run| run.is_damaged())

@@ -69,6 +69,9 @@ use source::{Source, Walk};
 /// How many blocks of an index are decoded without a pause.
 const STEP_BLOCKS: usize = 1024;
 
+/// A larger run of a table gets a filter of the smallest size, which bounds the memory for writing it.
+const TABLE_FILTER_ITEMS_MAX: u64 = 1 << 26;
+
 /// Prefix of a run's file name: `run-<shard>-<number>`.
 pub(crate) const RUN_PREFIX: &str = "run-";
 
@@ -120,9 +123,15 @@ pub(crate) struct RunIdentity {
 }
 
 impl RunIdentity {
-    /// Secondary spaces are only scanned. Their runs have a filter of the smallest size, which is never loaded.
+    /// The other spaces are only scanned. Their runs have a filter of the smallest size, which is never loaded.
     fn uses_filter(&self) -> bool {
-        self.space == Space::DATA
+        self.space == Space::DATA || self.space.is_table()
+    }
+
+    /// For how many keys the filter of a run with so many items is sized.
+    fn filter_items(&self, items: u64) -> u64 {
+        let is_too_large = self.space.is_table() && items > TABLE_FILTER_ITEMS_MAX;
+        if self.uses_filter() && !is_too_large { items } else { 0 }
     }
 
     pub(crate) fn path(&self, directory: &Path) -> PathBuf {
@@ -221,9 +230,15 @@ impl RunCaches {
         self.blocks.borrow_mut().insert(key, block);
     }
 
-    fn lease(self: &Rc<Self>, bytes: usize) -> Option<FilterLease> {
+    /// Tables leave half of the budget to the data. Every filter saves one read per lookup, whatever its size, so a
+    /// table's filter must also leave space for several smaller ones.
+    fn lease(self: &Rc<Self>, space: Space, bytes: usize) -> Option<FilterLease> {
         let sum = self.filter_bytes.get().checked_add(bytes)?;
-        (sum <= self.filter_bytes_max).then(|| {
+        let sum_max = match space.is_table() {
+            true => (self.filter_bytes_max / 2).saturating_sub(bytes.saturating_mul(2)),
+            false => self.filter_bytes_max,
+        };
+        (sum <= sum_max).then(|| {
             self.filter_bytes.set(sum);
             FilterLease { caches: self.clone(), bytes }
         })
@@ -272,7 +287,7 @@ impl<R: Runtime> Run<R> {
         let (footer, footer_sum) = read_footer(&source, &record).await?;
         let seed = content_seed(identity.nonce, footer.salt);
         let filter_bytes = usize::try_from(footer.filter_bytes).ok().filter(|_| identity.uses_filter());
-        let lease = filter_bytes.and_then(|bytes| caches.lease(bytes));
+        let lease = filter_bytes.and_then(|bytes| caches.lease(identity.space, bytes));
         let mut parts = Parts { root: footer.data_root, ..Parts::default() };
         let mut filter = lease.map(|lease| (Filter::empty(identity.nonce, lease.bytes), lease));
         let span = Walk {

@@ -61,7 +61,7 @@ impl<R: Runtime> RunWriter<R> {
         let options = OpenOptions { write: true, create: true, durable_writes: false };
         let file = runtime.open(&path, options).await?;
         let salt = runtime.random_u64();
-        let items_expected = if identity.uses_filter() { items_expected } else { 0 };
+        let items_expected = identity.filter_items(items_expected);
         Ok(Self {
             runtime: runtime.clone(),
             directory: directory.to_owned(),

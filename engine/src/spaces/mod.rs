@@ -9,7 +9,8 @@
 //! from the checkpoint. [`policy`] decides what is dropped, rewritten and merged.
 //!
 //! A space that is not a queue ([`Space::is_queue`]) is written in any order, so all its runs overlap, and a seek reads
-//! a block of each. Its runs are therefore merged like those of the data, which keeps eight at most.
+//! a block of each. Its runs are therefore merged like those of the data, which keeps eight at most. In a table
+//! ([`Space::is_table`]), Bloom filters spare a lookup by key most of those reads.
 
 mod policy;
 mod view;
@@ -88,6 +89,11 @@ impl<R: Runtime> Spaces<R> {
 
     pub(crate) fn indexes(&self) -> impl Iterator<Item = (Space, &ShardIndex<R>)> {
         self.spaces.iter().map(|(space, keys)| (*space, &keys.index))
+    }
+
+    /// The spaces that are tables; see [`Space::is_table`].
+    pub(crate) fn tables(&self) -> impl Iterator<Item = (Space, &ShardIndex<R>)> {
+        self.indexes().filter(|(space, _)| space.is_table())
     }
 
     pub(crate) fn index_mut(&mut self, space: Space) -> Option<&mut ShardIndex<R>> {

@@ -1,4 +1,4 @@
-//! Reads secondary key spaces: fixed views, scans and sizes.
+//! Reads secondary key spaces: fixed views, lookups, scans and sizes.
 
 use bytes::Bytes;
 use krita_runtime::Runtime;
@@ -8,7 +8,7 @@ use crate::error::ReadError;
 use crate::index::{IndexView, PageLimits, Skipped};
 use crate::inner::Inner;
 use crate::range::{ScanPage, ScanRange};
-use crate::run::Entry;
+use crate::run::{Entry, Now};
 use crate::store::Store;
 use crate::types::{ShardId, Space};
 
@@ -30,6 +30,37 @@ impl<R: Runtime> Store<R> {
             Some(view) => view.scan(&self.inner, shard, (start, end), items_max, bytes_max).await,
             None => Ok(Vec::new()),
         }
+    }
+
+    /// The value of a key in a secondary space, as of the first poll. In a table, filters rule out most runs.
+    pub async fn get_space(
+        &self,
+        shard: ShardId,
+        space: Space,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, ReadError> {
+        self.with(shard, |state| state.check_whole()).ok_or(ReadError::UnknownShard(shard))??;
+        match self.with_space(shard, space, |keys| SpaceView::new(space, keys)) {
+            Some(view) => view.get(&self.inner, shard, key).await,
+            None => Ok(None),
+        }
+    }
+
+    /// The result of [`Store::get_space`], if it needs no I/O and is no error.
+    pub fn get_space_now(&self, shard: ShardId, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
+        self.with(shard, |state| state.check_whole())?.ok()?;
+        let found =
+            self.with_space(shard, space, |keys| (*key >= *keys.floor).then(|| keys.index.get_now(key)));
+        match found.flatten() {
+            None | Some(Now::Absent | Now::Found(Entry::Tombstone(_))) => Some(None),
+            Some(Now::Found(Entry::Put(slot))) => Some(Some(Bytes::copy_from_slice(slot.inline_value(key)?))),
+            Some(Now::Unknown) => None,
+        }
+    }
+
+    /// Like [`Store::keys_estimate_within`], for a secondary space that is never trimmed.
+    pub fn space_keys_estimate(&self, shard: ShardId, space: Space, start: &[u8], end: Option<&[u8]>) -> u64 {
+        self.with_space(shard, space, |keys| keys.index.items_estimate_within(start, end)).unwrap_or(0)
     }
 
     /// About how many bytes a secondary space takes on disk and in memory, without its trimmed keys. This differs
@@ -66,6 +97,19 @@ impl<R: Runtime> SpaceView<R> {
 
     pub(crate) fn index(&self) -> &IndexView<R> {
         &self.index
+    }
+
+    /// See [`Store::get_space`]. Reports corruption.
+    pub(crate) async fn get(
+        &self,
+        inner: &Inner<R>,
+        shard: ShardId,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, ReadError> {
+        let report = |error: &ReadError| inner.report_index(shard, error);
+        let slot = self.index.get(key).await.inspect_err(report)?;
+        let Some(slot) = slot.filter(|_| *key >= *self.floor) else { return Ok(None) };
+        Ok(Some(inner.read_value(shard, key, &slot).await.inspect_err(report)?.1))
     }
 
     /// See [`crate::PinnedView::space_keys`].

@@ -17,4 +17,5 @@ mod pages;
 mod pinned;
 mod points;
 mod spaces;
+mod tables;
 mod unsure;
