@@ -37,6 +37,9 @@ pub struct Arguments {
     /// Give the puts of the put workload a TTL of this many seconds. On etcd, they share one lease per thread.
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=31_536_000))]
     pub ttl: Option<u64>,
+    /// Send a new Idempotency-Key with each put of the put workload. Requires the target krita-rest.
+    #[arg(long)]
+    pub idempotency_keys: bool,
     /// Connect to these etcd, NATS or Redis nodes (comma-separated).
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     pub endpoints: Vec<String>,
@@ -191,6 +194,11 @@ impl Arguments {
             self.workload == Workload::Put && matches!(self.target, TargetName::Krita | TargetName::Etcd);
         if self.ttl.is_some() && !has_ttls {
             return Err(Failure::new("--ttl requires the put workload, and the target krita or etcd"));
+        }
+        if self.idempotency_keys && (self.workload != Workload::Put || self.target != TargetName::KritaRest) {
+            return Err(Failure::new(
+                "--idempotency-keys requires the put workload, and the target krita-rest",
+            ));
         }
         if self.keys < u64::from(self.threads) {
             return Err(Failure::new("--keys must be at least --threads"));

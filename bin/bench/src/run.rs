@@ -95,7 +95,7 @@ fn reach(arguments: &Arguments) -> Result<(Reach, u32), Failure> {
         preflight(&NodeOptions::default()).map_err(|error| Failure::new(error.to_string()))?;
     }
     let options = arguments.connection.target()?.options()?;
-    let mut reach = Reach::of(&options);
+    let mut reach = Reach { has_idempotency_keys: arguments.idempotency_keys, ..Reach::of(&options) };
     let status = Client::connect(options.clone())?.cluster_status()?;
     reach.log_time = (status.log_time_ms, Instant::now());
     let leads_to_cluster = |address: &String| {

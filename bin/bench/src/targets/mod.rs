@@ -32,6 +32,8 @@ pub struct Reach {
     pub ca_pem: Option<Vec<u8>>,
     /// The cluster's log time in milliseconds, and when it was read; Krita only.
     pub log_time: (u64, Instant),
+    /// Whether each put has a new idempotency key; Krita over REST only.
+    pub has_idempotency_keys: bool,
 }
 
 impl Reach {
@@ -42,6 +44,7 @@ impl Reach {
             unreachable: Vec::new(),
             cluster_name: options.cluster_name.clone(),
             log_time: (0, Instant::now()),
+            has_idempotency_keys: false,
             token: options.token.clone(),
             ca_pem: match &options.security {
                 Security::Tls { ca_pem } => Some(ca_pem.clone()),
@@ -58,6 +61,7 @@ impl Reach {
             cluster_name: String::new(),
             token: String::new(),
             ca_pem: None,
+            has_idempotency_keys: false,
             log_time: (0, Instant::now()),
         }
     }

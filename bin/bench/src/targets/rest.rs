@@ -221,7 +221,10 @@ impl KritaRest {
     async fn perform_unbounded(&self, worker: u32, request: Request) -> Result<Answer, Problem> {
         match request {
             Request::Put { key, value } => {
-                let put = http::Request::builder().method("PUT").uri(path(&key));
+                let mut put = http::Request::builder().method("PUT").uri(path(&key));
+                if self.reach.has_idempotency_keys {
+                    put = put.header("idempotency-key", self.retries.new_key());
+                }
                 match self.send(worker, put, value).await? {
                     (200..=299, ..) => Ok(Answer::Done),
                     (status, ..) => Err(problem(status)),

@@ -36,6 +36,12 @@ impl SafeRetries {
         Ok(Self { first_session: (random >> 1) + 1, sequence: Cell::new(0), log_time: reach.log_time })
     }
 
+    /// An idempotency key that no other request uses.
+    pub(super) fn new_key(&self) -> String {
+        self.sequence.update(|sequence| sequence + 1);
+        format!("{:x}-{}", self.first_session, self.sequence.get())
+    }
+
     /// Sends a write until it has a final outcome. The caller's timeout bounds the attempts.
     pub(super) async fn send<T>(
         &self,
