@@ -108,6 +108,39 @@ tests:
               summary: "filling will run out of disk space within two days at the current rate"
               action: "Enlarge the disk, or add a node; shards are rebalanced automatically."
 
+  - name: idempotency keys alert before their limit, and page once they are rejected
+    interval: 1m
+    input_series:
+      - series: 'krita_idempotency_limit_used_ratio{job="krita", instance="a", core="0", limit="disk"}'
+        values: "0.5x4 0.75x4 1x5"
+      - series: 'krita_idempotency_limit_used_ratio{job="krita", instance="a", core="0", limit="setting"}'
+        values: "0.01x15"
+      - series: 'krita_idempotency_keys_total{job="krita", instance="a", outcome="new"}'
+        values: "0+100x15"
+      - series: 'krita_idempotency_keys_total{job="krita", instance="a", outcome="full"}'
+        values: "0x10 10+10x4"
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: KritaIdempotencyNearLimit
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: KritaIdempotencyNearLimit
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: krita, limit: disk }
+            exp_annotations:
+              summary: "A token has used 75% of its disk limit for idempotency keys"
+              action: "The nodes' logs name the token. Add disk space, raise idempotency_records_max, or lower idempotency_retain_ms."
+      - eval_time: 8m
+        alertname: KritaIdempotencyKeysRejected
+        exp_alerts: []
+      - eval_time: 12m
+        alertname: KritaIdempotencyKeysRejected
+        exp_alerts:
+          - exp_labels: { severity: page, job: krita }
+            exp_annotations:
+              summary: "Writes with new idempotency keys are being rejected"
+              action: "The nodes' logs name the token and the limit. Add disk space, or raise idempotency_records_max."
+
   - name: flushes of half a second
     interval: 1m
     input_series:

@@ -57,6 +57,23 @@ groups:
           summary: "{{ $labels.instance }} will run out of disk space within two days at the current rate"
           action: "Enlarge the disk, or add a node; shards are rebalanced automatically."
 
+      - alert: KritaIdempotencyNearLimit
+        expr: max by (job, limit) (krita_idempotency_limit_used_ratio) >= 0.7
+        for: 1m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "A token has used {{ $value | humanizePercentage }} of its {{ $labels.limit }} limit for idempotency keys"
+          action: "The nodes' logs name the token. Add disk space, raise idempotency_records_max, or lower idempotency_retain_ms."
+
+      - alert: KritaIdempotencyKeysRejected
+        expr: sum by (job) (increase(krita_idempotency_keys_total{outcome="full"}[5m])) > 0
+        labels:
+          severity: page
+        annotations:
+          summary: "Writes with new idempotency keys are being rejected"
+          action: "The nodes' logs name the token and the limit. Add disk space, or raise idempotency_records_max."
+
       - alert: KritaSlowFlushes
         expr: |
           histogram_quantile(0.99, sum by (instance, le) (rate(krita_log_write_duration_seconds_bucket[5m]))) > 0.25

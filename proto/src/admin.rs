@@ -53,8 +53,8 @@ pub const SETTINGS: [SettingRow; 18] = [
         number: 18,
         name: "idempotency_records_max",
         least: 0,
-        default: 10_000_000,
-        most: 1_000_000_000,
+        default: 1_000_000_000_000,
+        most: 1_000_000_000_000,
     },
 ];
 

@@ -281,7 +281,8 @@ def test_an_idempotency_key_returns_the_first_response() -> None:
     for stub in STUBS:
         assert stub.Add(service_pb2.KeyAdd(key=key, delta=7), metadata=once) == first
     assert get(STUB, key).value == b"7"
-    code, _, _ = refused(lambda: STUBS[-1].Add(service_pb2.KeyAdd(key=key, delta=8), metadata=once))
+    code, info, error = refused(lambda: STUBS[-1].Add(service_pb2.KeyAdd(key=key, delta=8), metadata=once))
+    assert error.idempotency_key_reused and info.metadata["idempotency_key_reused"] == "true"
     assert (code, get(STUB, key).value) == (grpc.StatusCode.INVALID_ARGUMENT, b"7")
 
 

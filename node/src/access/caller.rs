@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use crate::base::auth::TokenDigest;
 use crate::base::tenant::Tenant;
-use crate::machine::command::receipt::{Receipt, ReceiptId};
+use crate::machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 
 /// The sender of a request. It holds no permissions: the authorizer looks them up for every request.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct RemoteCaller {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Idempotency {
     /// As the client sent it.
-    Key(ReceiptId),
+    Key(ReceiptId, TokenTag),
     /// Bound to the request, whose writes carry this receipt.
     Claimed(Receipt),
 }

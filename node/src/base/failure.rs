@@ -23,6 +23,8 @@ pub(crate) struct Failure {
     pub(crate) log_time_ms: u64,
     /// The request failed while it waited for a lock on the key or range of `operation`.
     pub(crate) contended: bool,
+    /// `InvalidArgument`: the idempotency key was already used for a different request.
+    pub(crate) idempotency_key_reused: bool,
 }
 
 impl Failure {
@@ -37,6 +39,7 @@ impl Failure {
             hint: None,
             log_time_ms: 0,
             contended: false,
+            idempotency_key_reused: false,
         }
     }
 
@@ -138,6 +141,7 @@ impl Failure {
             hint: error.hint,
             log_time_ms: error.log_time_ms,
             contended: error.contended,
+            idempotency_key_reused: error.idempotency_key_reused,
         }
     }
 
@@ -152,6 +156,7 @@ impl Failure {
             hint: self.hint,
             log_time_ms: self.log_time_ms,
             contended: self.contended,
+            idempotency_key_reused: self.idempotency_key_reused,
             trace: Vec::new(),
         }
     }

@@ -18,6 +18,7 @@ use crate::metrics::table::Id;
 use crate::metrics::{CoreMetrics, text};
 use crate::peers::Peers;
 use crate::replica::Replica;
+use crate::replica::receipts::record_bytes;
 use crate::replica::source::Counters;
 use crate::replica::views::Views;
 use crate::replication::copies::under_replicated;
@@ -100,7 +101,7 @@ impl<R: Runtime> Scraper<R> {
         let usage = self.runtime.core_figures();
         sample.add_fraction(Id::CoreBusy, &[&core], usage.busy.as_secs_f64());
         self.metrics.transactions.sample(&core, sample);
-        self.metrics.idempotency.sample(sample);
+        self.metrics.idempotency.sample(&core, sample);
         self.metrics.expiry.sample(&core, sample);
         sample.add(Id::CoreTasks, &[&core], usage.task_polls);
         sample.add(Id::CoreStalls, &[&core], usage.stalls);
@@ -263,7 +264,11 @@ fn sample_replica<R: Runtime>(replica: &Replica<R>, sample: &mut CoreSample) {
     sample.add(Id::ShardCommit, &[&shard], status.commit.0);
     sample.add(Id::ShardApplied, &[&shard], replica.applied().0);
     sample.add(Id::ShardKeys, &[&shard], replica.owned_keys_estimate());
-    sample.add(Id::ShardBytes, &[&shard], replica.store().data_bytes(replica.engine_shard()));
+    sample.add(
+        Id::ShardBytes,
+        &[&shard],
+        replica.store().data_bytes(replica.engine_shard()) + record_bytes(replica),
+    );
     let load = replica.source().load.rates();
     sample.add(Id::ShardLoad, &[&shard], load.reads_per_second + load.writes_per_second);
 }

@@ -24,6 +24,7 @@ use crate::peers::Peers;
 use crate::peers::cluster::Cluster;
 use crate::planner::{admission, factor};
 use crate::replica::Replica;
+use crate::replica::receipts::record_bytes;
 use crate::replica::source::Counters;
 use crate::replication::copies::{Copies, copies, under_replicated};
 
@@ -379,7 +380,7 @@ fn shard_status<R: Runtime>(
         history_floor: replica.history().map_or(0, |history| history.floor()),
         recordings: replica.history().map_or(0, |history| history.recordings().len() as u32),
         index_bytes: replica.index_bytes(),
-        data_bytes: replica.store().data_bytes(replica.engine_shard()),
+        data_bytes: replica.store().data_bytes(replica.engine_shard()) + record_bytes(replica),
         reads_per_second: load.reads_per_second,
         writes_per_second: load.writes_per_second,
         transfer: replica.transfer_progress().or_else(|| waiting_transfer(state, replica)),

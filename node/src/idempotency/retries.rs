@@ -4,7 +4,7 @@
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
-use super::IdempotencyRecords;
+use super::{IdempotencyRecords, closed};
 use crate::base::failure::Failure;
 use crate::machine::Outcome;
 use crate::replica::refusals::refusal_of;
@@ -42,6 +42,7 @@ impl<R: Runtime> IdempotencyRecords<R> {
         None
     }
 
+    /// Fails if there is no outcome, and the token has no capacity to store one.
     async fn look_up(
         &self,
         shard: u32,
@@ -53,6 +54,12 @@ impl<R: Runtime> IdempotencyRecords<R> {
             // A busy lease is reported without a log entry, so the lookup must see the grants of earlier leaders.
             self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
         }
-        self.outcome(shard, &receipt, anchor).await
+        self.await_current(shard, deadline).await?;
+        let outcome = self.outcome(shard, &receipt, anchor).await?;
+        if outcome.is_none() {
+            let spare_bytes = self.replicas.inspect(shard, |replica| self.disk_space.spare_bytes(replica));
+            self.capacity.check_outcome(receipt.token, spare_bytes.ok_or_else(closed)?)?;
+        }
+        Ok(outcome)
     }
 }

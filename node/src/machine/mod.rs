@@ -26,7 +26,7 @@ use crate::machine::evaluate::Evaluation;
 use crate::machine::history::{HISTORY_BYTES_MAX, History};
 use crate::machine::indexes::{INDEXES_BYTES_MAX, Indexes};
 use crate::machine::ownership::{OWNERSHIP_BYTES_MAX, Ownership, Stage, journal};
-use crate::machine::receipts::{Record, RecordKey};
+use crate::machine::receipts::{Ledger, Record, RecordKey};
 use crate::machine::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
 use crate::machine::sessions::{Admission, SESSIONS_BYTES_MAX, Sessions, take, take_u64};
 use crate::machine::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
@@ -71,7 +71,7 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + HISTORY_BYTES_MAX
     + INDEXES_BYTES_MAX
     + OWNERSHIP_BYTES_MAX
-    + receipts::SECTION_BYTES
+    + receipts::SECTION_BYTES_MAX
     + SESSIONS_BYTES_MAX
     + TRANSACTIONS_BYTES_MAX;
 
@@ -121,8 +121,8 @@ pub struct Machine {
     ownership: Ownership,
     /// Whether any key of the shard has ever had a deadline.
     has_deadlines: bool,
-    /// The number of records in [`spaces::RECEIPTS`].
-    record_count: u64,
+    /// Counts the records in [`spaces::RECEIPTS`].
+    ledger: Ledger,
 }
 
 /// What applying a command did.
@@ -367,7 +367,7 @@ impl Machine {
             history: self.history.encode(),
             indexes: self.indexes.encode(),
             ownership: self.ownership.encode(),
-            receipts: receipts::encode_section(self.record_count),
+            receipts: self.ledger.encode(),
         };
         let (format, clock_bytes, transactions) =
             match (self.clock.has_started(), self.transactions.is_empty()) {
@@ -446,7 +446,7 @@ impl Machine {
             indexes: Indexes::decode(sections.indexes.as_ref())?,
             ownership: Ownership::decode(sections.ownership.as_ref())?,
             has_deadlines,
-            record_count: receipts::decode_section(sections.receipts.as_ref())?,
+            ledger: Ledger::decode(sections.receipts.as_ref())?,
         })
     }
 

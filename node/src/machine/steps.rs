@@ -59,7 +59,7 @@ impl Machine {
                 self.import_records(step, versions, &mut applied);
                 applied
             }
-            Step::Receipt(step) => self.apply_receipt_step(step, versions),
+            Step::Receipt(step) => self.apply_receipt_step(step, command, versions),
             Step::Expire(sweep) => self.sweep(sweep, versions),
             Step::Patch(step) => self.apply_patch_step(step, command, versions),
             &Step::Refuse { operation, current_version } => {

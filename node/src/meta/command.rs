@@ -249,7 +249,7 @@ impl Command {
     /// ever meets a kind that it does not know.
     pub fn feature(&self) -> u32 {
         match self {
-            Self::SetSetting { setting, .. } => setting.feature(),
+            Self::SetSetting { setting, value, .. } => setting.feature(*value),
             Self::Join(_)
             | Self::UpdateMember { .. }
             | Self::SetMemberState { .. }

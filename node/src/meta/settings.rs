@@ -4,7 +4,11 @@ use std::collections::BTreeMap;
 
 use krita_proto::admin::{SETTINGS, SettingRow};
 
+use crate::machine::command::receipt::TOKEN_TAGS_SINCE;
 use crate::meta::types::{SHARDING_SINCE, Version, WATCH_SINCE};
+
+/// The highest `idempotency_records_max` that members below [`TOKEN_TAGS_SINCE`] allow.
+const RECORDS_MAX_BEFORE_TOKEN_TAGS: u64 = 1_000_000_000;
 
 /// Every setting of the cluster. All are whole numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -43,7 +47,7 @@ pub enum Setting {
     ReplicationFactorMin,
     /// How long an idempotency key is remembered, in milliseconds.
     IdempotencyRetainMs,
-    /// The number of idempotency records from which a shard rejects new keys.
+    /// The number of a token's idempotency records from which a shard rejects its new keys.
     IdempotencyRecordsMax,
 }
 
@@ -99,9 +103,12 @@ impl Setting {
         Self::ALL.into_iter().find(|setting| setting.number() == number)
     }
 
-    /// The feature version at which all members know the setting.
-    pub(crate) fn feature(self) -> u32 {
+    /// The feature version at which all members know the setting, and allow this value.
+    pub(crate) fn feature(self, value: u64) -> u32 {
         match self {
+            Self::IdempotencyRecordsMax if value > RECORDS_MAX_BEFORE_TOKEN_TAGS && self.allows(value) => {
+                TOKEN_TAGS_SINCE
+            }
             Self::ReplicationFactor
             | Self::ReplaceAfterMs
             | Self::MetaReplaceAfterMs
@@ -167,7 +174,7 @@ impl Setting {
             }
             Self::IdempotencyRetainMs => "How long an idempotency key and its response are remembered",
             Self::IdempotencyRecordsMax => {
-                "The idempotency records on one shard from which new keys are rejected; a write takes two"
+                "The idempotency records of a token on a shard from which its new keys are rejected; a write takes two"
             }
         }
     }
@@ -238,6 +245,20 @@ mod tests {
     fn even_number_of_voters_is_explained() {
         let refusal = crate::meta::Refusal::SettingValue { setting: Setting::MetaVoters, value: 4 };
         assert_eq!(refusal.to_string(), "meta_voters must be 1 to 7 and odd, not 4");
+    }
+
+    #[test]
+    fn default_limit_holds_5000_keyed_writes_per_second_on_one_shard() {
+        let (_, _, longest_ms) = Setting::IdempotencyRetainMs.bounds();
+        assert!(u32::try_from(longest_ms).is_ok(), "a receipt stores the retention in 32 bits");
+        assert!(Settings::default().get(Setting::IdempotencyRecordsMax) > 2 * 5_000 * (longest_ms / 1_000));
+    }
+
+    #[test]
+    fn limit_that_older_members_reject_waits_for_the_upgrade() {
+        let features =
+            [1_000_000_000, 1_000_000_001].map(|value| Setting::IdempotencyRecordsMax.feature(value));
+        assert_eq!(features, [15, 16]);
     }
 
     #[test]

@@ -14,18 +14,31 @@ pub(crate) enum Claim {
     Repeated,
     /// The key is known, with another request.
     Reused,
-    /// The key is new, and the shard is at its capacity.
+    /// The key is new, and its token is at a limit or the disk is full.
     Full,
 }
 
 const CLAIMS: [(Claim, &str); 4] =
     [(Claim::New, "new"), (Claim::Repeated, "repeated"), (Claim::Reused, "reused"), (Claim::Full, "full")];
 
+/// A measurement of a core's records.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Stored {
+    /// On the shards that the core leads.
+    pub(crate) led_records: u64,
+    /// Of all its replicas.
+    pub(crate) bytes: u64,
+    /// How near the fullest token is to `idempotency_records_max`, from 0 to 1.
+    pub(crate) setting_fraction: f64,
+    /// The same for its share of the disk.
+    pub(crate) disk_fraction: f64,
+}
+
 #[derive(Default)]
 pub(crate) struct IdempotencyMetrics {
     /// By [`Claim`].
     claims: [Cell<u64>; CLAIMS.len()],
-    records: Cell<u64>,
+    stored: Cell<Stored>,
     swept: Cell<u64>,
 }
 
@@ -34,19 +47,23 @@ impl IdempotencyMetrics {
         count(&self.claims[claim as usize]);
     }
 
-    pub(crate) fn set_records(&self, records: u64) {
-        self.records.set(records);
+    pub(crate) fn set_stored(&self, stored: Stored) {
+        self.stored.set(stored);
     }
 
     pub(crate) fn count_swept(&self, records: usize) {
         self.swept.update(|swept| swept + records as u64);
     }
 
-    pub(crate) fn sample(&self, sample: &mut CoreSample) {
+    pub(crate) fn sample(&self, core: &str, sample: &mut CoreSample) {
         for (claim, name) in CLAIMS {
             sample.add(Id::IdempotencyKeys, &[name], self.claims[claim as usize].get());
         }
-        sample.add(Id::IdempotencyRecords, &[], self.records.get());
+        let stored = self.stored.get();
+        sample.add(Id::IdempotencyRecords, &[], stored.led_records);
+        sample.add(Id::IdempotencyBytes, &[], stored.bytes);
+        sample.add_fraction(Id::IdempotencyLimitUsed, &[core, "setting"], stored.setting_fraction);
+        sample.add_fraction(Id::IdempotencyLimitUsed, &[core, "disk"], stored.disk_fraction);
         sample.add(Id::IdempotencySwept, &[], self.swept.get());
     }
 }

@@ -103,8 +103,12 @@ metrics! {
         "Total time for which no shard served those hash ranges.";
     IdempotencyKeys, Counter, "krita_idempotency_keys_total", ["outcome"],
         "Requests with an idempotency key, on the shards that this node leads: the key was new, repeated, \
-         reused for a different request, or rejected because the shard was full.";
+         reused for a different request, or rejected at a limit or on a full disk.";
     IdempotencyRecords, Gauge, "krita_idempotency_records", [], "Idempotency records on the shards that this node leads.";
+    IdempotencyBytes, Gauge, "krita_idempotency_bytes", [], "Estimated size of the idempotency records of all replicas on this node.";
+    IdempotencyLimitUsed, Gauge, "krita_idempotency_limit_used_ratio", ["core", "limit"],
+        "How near the fullest token is to a limit for idempotency keys, on the shards that the core leads: the setting \
+         idempotency_records_max, or its share of the disk. At 1, its new keys are rejected.";
     IdempotencySwept, Counter, "krita_idempotency_swept_records_total", [],
         "Idempotency records that were deleted after they expired or moved, on the shards that this node leads.";
     ExpiredKeys, Counter, "krita_expired_keys_total", [],
@@ -209,7 +213,7 @@ metrics! {
     ShardCommit, Gauge, "krita_shard_commit_index", ["shard"], "Commit index of the shard's replica on this node. Only with detail=shards.";
     ShardApplied, Gauge, "krita_shard_applied_index", ["shard"], "Applied index of the shard's replica on this node. Only with detail=shards.";
     ShardKeys, Gauge, "krita_shard_keys", ["shard"], "Estimated number of keys in the shard. Only with detail=shards.";
-    ShardBytes, Gauge, "krita_shard_bytes", ["shard"], "Estimated size of the shard's keys and values on this node. Only with detail=shards.";
+    ShardBytes, Gauge, "krita_shard_bytes", ["shard"], "Estimated size of the shard's keys, values and idempotency records on this node. Only with detail=shards.";
     ShardLoad, Gauge, "krita_shard_requests_per_second", ["shard"],
         "Recent reads and writes per second of the shard's replica on this node. Only with detail=shards.";
 }

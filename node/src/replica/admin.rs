@@ -20,6 +20,7 @@ use krita_runtime::{Instant, Runtime};
 use crate::base::failure::Failure;
 use crate::meta::driver::ShardAction;
 use crate::meta::{NodeNumber, Role, generation_of, node_of};
+use crate::replica::receipts::record_bytes;
 use crate::replica::{Replica, raft_time};
 
 /// A follower that lacks fewer entries can catch up during a leadership transfer.
@@ -272,10 +273,10 @@ impl<R: Runtime> Replica<R> {
         self.next_transfer_at = self.next_transfer_at.max(at);
     }
 
-    /// The approximate size of the replica's keys, values, history and indexes.
+    /// The approximate size of the replica's keys, values, history, indexes and idempotency records.
     pub(crate) fn stored_bytes(&self) -> u64 {
         let history_bytes = self.history().map_or(0, |history| history.buckets().bytes());
-        self.store.data_bytes(self.engine_shard()) + history_bytes + self.index_bytes()
+        self.store.data_bytes(self.engine_shard()) + history_bytes + self.index_bytes() + record_bytes(self)
     }
 
     /// The group's membership as this replica has applied it.

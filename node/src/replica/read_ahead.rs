@@ -4,7 +4,8 @@
 //! Usually that is inline and in memory. Otherwise it is read here, and tagged with its version: an earlier entry of
 //! the same window may overwrite the key, and the tag then no longer matches.
 //!
-//! Idempotency records are always read here. An entry drops those that it names, so a duplicate reads them again.
+//! The idempotency record of a receipt is read here unless it is in memory. Those of sweeps and imports always are,
+//! which bounds the work between two pauses. An entry drops the records that it names, because it may change them.
 //!
 //! A touch or a renewal copies the key's slot, so the store holds the slots of those keys for the window.
 //!
@@ -23,7 +24,7 @@ use krita_runtime::Runtime;
 use crate::machine::command::WriteCommand;
 use crate::machine::receipts::{Record, RecordKey};
 use crate::machine::{KeyVersions, needs_version};
-use crate::replica::receipts::read_record;
+use crate::replica::receipts::{read_record, record_in_memory};
 
 mod touched;
 
@@ -137,7 +138,8 @@ impl ReadAhead {
         }
         let mut records = Vec::new();
         for key in command.record_keys() {
-            records.extend(self.records.get(&key)?.clone());
+            let in_memory = || command.receipt().and_then(|_| record_in_memory(store, shard, key));
+            records.extend(self.records.get(&key).cloned().or_else(in_memory)?);
         }
         Some(KeyState { versions, counters, touched: Vec::new(), records, next_version: Cell::new(0) })
     }
@@ -181,8 +183,10 @@ impl ReadAhead {
                 }
             }
             for key in command.record_keys() {
-                bytes += SLOT_BYTES;
-                records.insert(key);
+                if is_alone || command.receipt().is_none() || record_in_memory(store, shard, key).is_none() {
+                    bytes += SLOT_BYTES;
+                    records.insert(key);
+                }
             }
             let is_wanted = |key: &&Bytes| is_alone || store.state_now(shard, key) == StateNow::Unknown;
             for key in command.due_keys().iter().map(|due| &due.key).filter(is_wanted) {

@@ -1,4 +1,4 @@
-//! Receipts in requests, and reads of idempotency records.
+//! Receipts in requests, and reads and sizes of idempotency records.
 //!
 //! The node that serves a request with an idempotency key prepends the receipt to the encoded message, as protobuf
 //! field 1001. It thus survives forwarding, and other requests pay one comparison. A batch that has a receipt but no
@@ -6,13 +6,14 @@
 
 use bytes::{Bytes, BytesMut};
 use krita_engine::{ReadError, ShardId, Store};
-use krita_proto::ring::Ring;
+use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::ring_position;
 use krita_runtime::Runtime;
 
 use crate::machine::command::receipt::{RECEIPT_BYTES, Receipt};
 use crate::machine::receipts::{RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, Record, RecordKey, RecordPage};
 use crate::machine::spaces::RECEIPTS;
+use crate::replica::Replica;
 use crate::replica::long_poll::Round;
 use crate::replica::request::{Checked, Route, ShardOperation};
 
@@ -40,7 +41,50 @@ pub(crate) async fn read_record<R: Runtime>(
     shard: ShardId,
     key: RecordKey,
 ) -> Result<Option<Record>, ReadError> {
-    Ok(read_page(store, shard, key, Some(&key.end())).await?.records.pop())
+    let Some(chunk) = store.get_space(shard, RECEIPTS, &key.first_item()).await? else { return Ok(None) };
+    match Record::of_first_chunk(key, chunk) {
+        Some(record) => Ok(Some(record)),
+        None => Ok(read_page(store, shard, key, Some(&key.end())).await?.records.pop()),
+    }
+}
+
+/// The result of [`read_record`], if it needs no I/O.
+pub(super) fn record_in_memory<R: Runtime>(
+    store: &Store<R>,
+    shard: ShardId,
+    key: RecordKey,
+) -> Option<Option<Record>> {
+    match store.get_space_now(shard, RECEIPTS, &key.first_item())? {
+        Some(chunk) => Record::of_first_chunk(key, chunk).map(Some),
+        None => Some(None),
+    }
+}
+
+/// The approximate size of a replica's records. Those of a range that has left do not count, because the shard would
+/// be split again before they are swept.
+pub(crate) fn record_bytes<R: Runtime>(replica: &Replica<R>) -> u64 {
+    let Some(machine) = replica.machine().data().filter(|machine| machine.ledger().records() > 0) else {
+        return 0;
+    };
+    let (ledger, ownership) = (machine.ledger(), machine.ownership());
+    if ownership.is_plain() {
+        return ledger.bytes();
+    }
+    let ranges = || ownership.range().into_iter().chain(ownership.stage().moving_range());
+    let (Some(first), Some(last)) =
+        (ranges().map(HashRange::first).min(), ranges().map(HashRange::last).max())
+    else {
+        return 0;
+    };
+    let items = |start: RecordKey, end: Option<RecordKey>| {
+        let end = end.as_ref().map(RecordKey::as_bytes);
+        replica.store().space_keys_estimate(replica.engine_shard(), RECEIPTS, start.as_bytes(), end)
+    };
+    let (start, end) = (RecordKey::first_at(first), last.checked_add(1).map(RecordKey::first_at));
+    match items(RecordKey::default(), Some(start)) + end.map_or(0, |end| items(end, None)) {
+        0 => ledger.bytes(),
+        _ => ledger.bytes() / ledger.records() * items(start, end).min(ledger.records()),
+    }
 }
 
 /// Reads the records from `start` on.

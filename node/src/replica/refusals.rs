@@ -118,10 +118,13 @@ pub(crate) fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
             "the request id was already used for a different write: use a new id for each write; this write \
              was not applied",
         ),
-        Outcome::KeyReused => Failure::invalid(
-            "the idempotency key was already used for a different request: use a new key for each request; this \
-             request was not applied",
-        ),
+        Outcome::KeyReused => Failure {
+            idempotency_key_reused: true,
+            ..Failure::invalid(
+                "the idempotency key was already used for a different request: use a new key for each request; this \
+                 request was not applied",
+            )
+        },
         Outcome::Locked(_) | Outcome::LostRace | Outcome::Over | Outcome::NoRoom => {
             Failure::overloaded("conflict with other transactions on the same keys; nothing was applied")
         }

@@ -4,6 +4,7 @@
 //! left beyond the reserve. A full follower alone does not stop its group: it stops acknowledging, and catches up when
 //! it has space again. Reads and deletes always continue.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -37,6 +38,8 @@ pub(crate) struct DiskSpaceMonitor<R: Runtime> {
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet<R>>,
     peers: Rc<Peers<R>>,
+    /// The free space that this core's checkpoints and its largest merge need, as of the last measurement.
+    pending_bytes: Cell<u64>,
 }
 
 impl<R: Runtime> DiskSpaceMonitor<R> {
@@ -47,7 +50,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         replicas: Rc<ReplicaSet<R>>,
         peers: Rc<Peers<R>>,
     ) -> Self {
-        Self { runtime, node, lifecycle, replicas, peers }
+        Self { runtime, node, lifecycle, replicas, peers, pending_bytes: Cell::new(0) }
     }
 
     /// The error for a write that the leader must not propose because disks are full; `None` if it may.
@@ -76,6 +79,18 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
         }
         let nodes = full.iter().map(|id| (node_of(*id).0, space(*id))).collect();
         Some(disk_full(&nodes, self.node.config().disk_reserve_bytes))
+    }
+
+    /// About how many bytes can be added before the leader rejects values. Followers are assumed to need as much space
+    /// for checkpoints and merges as this core.
+    pub(crate) fn spare_bytes(&self, replica: &Replica<R>) -> u64 {
+        let free_bytes = |id: ReplicaId| match id == replica.id() {
+            true => self.peers.own_room().free_bytes,
+            false => self.peers.room_of(node_of(id).0, replica.shard()).free_bytes,
+        };
+        let Config { disk_reserve_bytes, segment_bytes, .. } = *self.node.config();
+        usable_bytes(replica.raft().configuration(), replica.id(), free_bytes)
+            .saturating_sub(disk_reserve_bytes + segment_bytes + self.pending_bytes.get())
     }
 
     /// Whether values that a leader has already accepted may use the reserve, after waiting this long for space.
@@ -137,6 +152,7 @@ impl<R: Runtime> DiskSpaceMonitor<R> {
             unwritten += of_checkpoints;
             merge = of_merge.max(merge);
         });
+        self.pending_bytes.set(unwritten + merge);
         let projected_bytes = free_bytes.saturating_sub(unwritten + merge);
         let (reserve_bytes, segment_bytes) = (config.disk_reserve_bytes, config.segment_bytes);
         let space = self.peers.own_room();
@@ -223,6 +239,16 @@ fn blocking_replicas(
     }
 }
 
+/// The most bytes that both the leader and a quorum have free.
+fn usable_bytes(
+    configuration: &Configuration,
+    leader: ReplicaId,
+    free_bytes: impl Fn(ReplicaId) -> u64,
+) -> u64 {
+    let has_quorum = |bytes: &u64| configuration.is_quorum(|voter| free_bytes(voter) >= *bytes);
+    configuration.all_voters().map(&free_bytes).filter(has_quorum).max().unwrap_or(0).min(free_bytes(leader))
+}
+
 fn disk_full(nodes: &BTreeMap<u32, Room>, reserve_bytes: u64) -> Failure {
     let full: Vec<String> = nodes
         .iter()
@@ -269,6 +295,13 @@ mod tests {
         assert_eq!(blocking(&[b, c]), [b, c]);
         let alone = Configuration::new([a], []);
         assert_eq!(blocking_replicas(&alone, a, |_| true), [a]);
+    }
+
+    #[test]
+    fn one_full_follower_does_not_lower_the_usable_space() {
+        let three = Configuration::new([1, 2, 3].map(ReplicaId), []);
+        let usable = |free: [u64; 3]| usable_bytes(&three, ReplicaId(1), |id| free[id.0 as usize - 1]);
+        assert_eq!([[9, 0, 7], [9, 2, 0], [3, 8, 8]].map(usable), [7, 2, 3]);
     }
 
     #[test]

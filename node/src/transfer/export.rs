@@ -14,7 +14,7 @@ use crate::base::failure::Failure;
 use crate::history::export as history;
 use crate::machine::command::transfer::{ImportBatch, KeyState, TRANSFER_ITEMS_MAX};
 use crate::machine::ownership::journal::{JournalPosition, Journaled, parse_item};
-use crate::machine::receipts::{RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, RecordKey, RecordPage};
+use crate::machine::receipts::{RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, Record, RecordKey, RecordPage};
 use crate::machine::spaces::{JOURNAL, RECEIPTS};
 use crate::replica::reads::read_failure;
 use crate::replica::source::Source;
@@ -100,15 +100,9 @@ impl<R: Runtime> Exporter<R> {
     /// Adds the range's next idempotency records, and returns what follows them.
     pub(super) async fn records(&mut self, start: RecordKey) -> Result<Part, Failure> {
         let end = self.range.last().checked_add(1).map(RecordKey::first_at);
-        let page = self.record_page(start, end.as_ref().map(RecordKey::as_bytes)).await?;
+        let page = record_page(&self.view, start, end.as_ref().map(RecordKey::as_bytes)).await?;
         page.records.into_iter().for_each(|record| self.batch.record(record));
         Ok(page.next.map_or(Part::Journal, Part::Records))
-    }
-
-    async fn record_page(&self, start: RecordKey, end: Option<&[u8]>) -> Result<RecordPage, Failure> {
-        let (items_max, bytes_max) = (RECORD_PAGE_ITEMS_MAX, RECORD_PAGE_BYTES_MAX);
-        let items = self.view.scan_space(RECEIPTS, start.as_bytes(), end, items_max, bytes_max).await;
-        Ok(RecordPage::of(&items.map_err(failure)?))
     }
 
     /// Adds the current state of what the next pages of the journal name. A key is sent once, however often it changed.
@@ -126,6 +120,8 @@ impl<R: Runtime> Exporter<R> {
         let mut read = JournalRead { next: start, is_at_end: items.len() < items_max };
         let keys: Vec<&Bytes> = items.iter().filter_map(|(_, named)| data_key(named)).collect();
         let mut slots = self.view.get_many(&keys).await.map_err(failure)?.into_iter();
+        let (view, record_keys) = (&self.view, items.iter().filter_map(|(_, named)| record_key(named)));
+        let mut records = stream::iter(record_keys).map(|key| read_record(view, key)).buffered(READS_AT_ONCE);
         let (mut selected, mut seen, mut budget) =
             (Vec::new(), BTreeSet::new(), ByteBudget::new(pages * PAGE_BYTES_MAX));
         for (position, named) in &items {
@@ -136,10 +132,15 @@ impl<R: Runtime> Exporter<R> {
                         .admit(key.len() + slot.value_length() as usize)
                         .then(|| selected.push((key.clone(), slot)))
                         .is_some(),
-                    None => budget.admit(key.len()).then(|| self.add_deleted(key.clone())).is_some(),
+                    None if budget.admit(key.len()) => {
+                        self.keys += 1;
+                        self.batch.delete(key.clone());
+                        true
+                    }
+                    None => false,
                 },
-                Journaled::IdempotencyRecord(key) => {
-                    let record = self.record_page(*key, Some(&key.end())).await?.records.pop();
+                Journaled::IdempotencyRecord(_) => {
+                    let record = records.next().await.expect("every record has a result")?;
                     record.is_none_or(|record| {
                         budget.admit(record.value().len()).then(|| self.batch.record(record)).is_some()
                     })
@@ -157,13 +158,9 @@ impl<R: Runtime> Exporter<R> {
             }
             read.next = position.next();
         }
+        drop(records);
         self.add_values(selected).await?;
         Ok(read)
-    }
-
-    fn add_deleted(&mut self, key: Bytes) {
-        self.keys += 1;
-        self.batch.delete(key);
     }
 
     /// Fails if any value can be neither read nor fetched from another replica.
@@ -195,6 +192,33 @@ impl ByteBudget {
         let fits = self.bytes == 0 || self.bytes + bytes <= self.bytes_max;
         self.bytes += bytes;
         fits
+    }
+}
+
+async fn record_page<R: Runtime>(
+    view: &PinnedView<R>,
+    start: RecordKey,
+    end: Option<&[u8]>,
+) -> Result<RecordPage, Failure> {
+    let (items_max, bytes_max) = (RECORD_PAGE_ITEMS_MAX, RECORD_PAGE_BYTES_MAX);
+    let items = view.scan_space(RECEIPTS, start.as_bytes(), end, items_max, bytes_max).await;
+    Ok(RecordPage::of(&items.map_err(failure)?))
+}
+
+async fn read_record<R: Runtime>(view: &PinnedView<R>, key: RecordKey) -> Result<Option<Record>, Failure> {
+    let Some(chunk) = view.get_space(RECEIPTS, &key.first_item()).await.map_err(failure)? else {
+        return Ok(None);
+    };
+    match Record::of_first_chunk(key, chunk) {
+        Some(record) => Ok(Some(record)),
+        None => Ok(record_page(view, key, Some(&key.end())).await?.records.pop()),
+    }
+}
+
+fn record_key(named: &Journaled) -> Option<RecordKey> {
+    match named {
+        Journaled::IdempotencyRecord(key) => Some(*key),
+        Journaled::Key(_) | Journaled::HistoryRecord(_) => None,
     }
 }
 

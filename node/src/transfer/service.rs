@@ -16,6 +16,7 @@ use crate::machine::spaces::HISTORY;
 use crate::machine::{Machine, Outcome};
 use crate::meta::{SHARDING_SINCE, node_of};
 use crate::replica::Replica;
+use crate::replica::receipts::record_bytes;
 use crate::replica::responder::Responder;
 use crate::replica::transfer::{Drain, TransferRequest};
 use crate::transfer::Transfers;
@@ -106,7 +107,7 @@ pub(super) fn ready_indexes(machine: &Machine) -> impl Iterator<Item = u64> + '_
 /// The approximate size of what a transfer of the whole shard would send.
 pub(super) fn copied_bytes<R: Runtime>(replica: &Replica<R>) -> u64 {
     let (store, shard) = (replica.store(), replica.engine_shard());
-    store.data_bytes(shard) + store.space_bytes(shard, HISTORY)
+    store.data_bytes(shard) + store.space_bytes(shard, HISTORY) + record_bytes(replica)
 }
 
 async fn propose<R: Runtime>(leader: &Leader<R>, command: &Bytes, deadline: Instant) -> Result<(), Failure> {

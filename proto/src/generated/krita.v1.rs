@@ -1244,6 +1244,9 @@ pub struct Error {
     /// `operation`. Nothing was applied.
     #[prost(bool, tag = "8")]
     pub contended: bool,
+    /// INVALID_ARGUMENT: the idempotency key was already used for a different request. Nothing was applied.
+    #[prost(bool, tag = "9")]
+    pub idempotency_key_reused: bool,
     #[prost(message, repeated, tag = "15")]
     pub trace: ::prost::alloc::vec::Vec<TraceStep>,
 }
@@ -1970,7 +1973,7 @@ pub struct ShardStatus {
     /// The number of key ranges whose changes are being recorded.
     #[prost(uint32, tag = "22")]
     pub recordings: u32,
-    /// The approximate size of the replica's keys and values, and of its secondary indexes, in bytes.
+    /// The approximate size in bytes of the replica's keys, values and idempotency records, and of its indexes.
     #[prost(uint64, tag = "23")]
     pub data_bytes: u64,
     #[prost(uint64, tag = "24")]

@@ -202,7 +202,7 @@ impl Ledger {
             let target = format!("POST /v1/add/counter/{}", client.random().index(COUNTERS));
             let body = r#"{"delta":1000}"#.to_owned();
             request = Request { target, body, content_type: "application/json", ..request };
-            expected = Response::Error(400);
+            expected = Response::Error(422);
             client.count("reused keys");
         }
         let response = self.send(client, &request).await;

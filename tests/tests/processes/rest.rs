@@ -182,8 +182,8 @@ fn an_idempotency_key_returns_the_first_response(nodes: &[Rest]) {
     for node in nodes {
         assert_eq!(put(node, "/v1/kv/keyed", b"first").expect(200).version(), first);
     }
-    assert_error(&put(&nodes[1], "/v1/kv/keyed", b"other"), 400, "INVALID_ARGUMENT");
-    assert_error(&put(&nodes[2], "/v1/kv/keyed-elsewhere", b"first"), 400, "INVALID_ARGUMENT");
+    assert_error(&put(&nodes[1], "/v1/kv/keyed", b"other"), 422, "INVALID_ARGUMENT");
+    assert_error(&put(&nodes[2], "/v1/kv/keyed-elsewhere", b"first"), 422, "INVALID_ARGUMENT");
     assert_eq!(nodes[2].get("/v1/kv/keyed").expect(200).body, b"between");
 }
 

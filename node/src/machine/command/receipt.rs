@@ -5,11 +5,12 @@
 //! size  a receipt, little-endian
 //!   16  id
 //!    8  digest of the whole request
-//!    8  retention in milliseconds
+//!    4  retention in milliseconds
+//!    4  the token's tag; 0 before feature version 16
 //!
 //! size  a step
 //!    1  90 = claim, 91 = sweep
-//!    8  claim: the number of records from which the shard rejects a new key
+//!    8  claim: the number of records from which the shard rejects a token's new key
 //!    -  sweep: number of records (2), then the key of each (24), rising
 //! ```
 
@@ -17,14 +18,18 @@ use std::ops::RangeInclusive;
 
 use bytes::{BufMut, BytesMut};
 use krita_proto::ring::HashRange;
+use twox_hash::XxHash3_64;
 
 use super::step::Step;
 use super::transfer::TransferAction;
 use super::{CommandError, FORMAT_RECEIPT, Reader, WriteCommand};
 use crate::machine::receipts::{RECORD_KEY_BYTES, Record, RecordKey};
 
+/// The feature version at which all members count idempotency records by token.
+pub const TOKEN_TAGS_SINCE: u32 = 16;
+
 /// The length of an encoded [`Receipt`].
-pub const RECEIPT_BYTES: usize = ID_BYTES + 8 + 8;
+pub const RECEIPT_BYTES: usize = ID_BYTES + 8 + 4 + 4;
 
 /// The most records that one sweep deletes.
 pub const SWEEP_RECORDS_MAX: usize = 1024;
@@ -40,6 +45,10 @@ const SWEEP: u8 = 91;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReceiptId(pub [u8; ID_BYTES]);
 
+/// A hash of a token's name, by which records are counted.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct TokenTag(pub u32);
+
 /// Makes a command apply once, however often it is proposed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Receipt {
@@ -48,7 +57,9 @@ pub struct Receipt {
     /// A hash of the client's whole request.
     pub digest: u64,
     /// How long the outcome is stored, in milliseconds of log time.
-    pub retain_ms: u64,
+    pub retain_ms: u32,
+    /// The token whose capacity the record uses.
+    pub token: TokenTag,
 }
 
 /// Maintains the idempotency records.
@@ -56,11 +67,21 @@ pub struct Receipt {
 pub enum ReceiptStep {
     /// Changes no key, so that only the command's receipt is stored.
     Claim {
-        /// A shard with this many records rejects a new claim.
+        /// The shard rejects a new claim if the receipt's token has this many records.
         records_max: u64,
     },
     /// Deletes those of these records that are obsolete. The keys rise.
     Sweep(Vec<RecordKey>),
+}
+
+impl TokenTag {
+    /// The tag of every receipt before [`TOKEN_TAGS_SINCE`].
+    pub const NONE: Self = Self(0);
+
+    /// The tag for a caller's name, as in the audit log. Tags are stored, so this function must never change.
+    pub fn of(name: &str) -> Self {
+        Self((XxHash3_64::oneshot(name.as_bytes()) as u32).max(1))
+    }
 }
 
 impl Receipt {
@@ -73,15 +94,21 @@ impl Receipt {
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_slice(&self.id.0);
         out.put_u64_le(self.digest);
-        out.put_u64_le(self.retain_ms);
+        out.put_u32_le(self.retain_ms);
+        out.put_u32_le(self.token.0);
     }
 
     /// Reads a receipt from the front of `bytes`; `None` if they are too short.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (id, rest) = bytes.split_first_chunk()?;
         let (digest, rest) = rest.split_first_chunk()?;
-        let retain_ms = u64::from_le_bytes(*rest.first_chunk()?);
-        Some(Self { id: ReceiptId(*id), digest: u64::from_le_bytes(*digest), retain_ms })
+        let (retain_ms, rest) = rest.split_first_chunk()?;
+        Some(Self {
+            id: ReceiptId(*id),
+            digest: u64::from_le_bytes(*digest),
+            retain_ms: u32::from_le_bytes(*retain_ms),
+            token: TokenTag(u32::from_le_bytes(*rest.first_chunk()?)),
+        })
     }
 }
 

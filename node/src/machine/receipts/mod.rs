@@ -7,32 +7,31 @@
 //! anchor, only the anchor's owner applies them, and records move with their hash range. So at most one copy is applied
 //! until the record expires.
 //!
-//! The records are in a secondary key space. The machine only counts them, and reads those that
+//! The records are in a secondary key space. The machine only counts them in its [`Ledger`], and reads those that
 //! [`WriteCommand::record_keys`] names.
 
-use bytes::Bytes;
 use krita_proto::ring::HashRange;
 
-use crate::machine::command::receipt::ReceiptStep;
+use crate::machine::command::receipt::{ReceiptStep, TokenTag};
 use crate::machine::command::transfer::{TransferAction, TransferStep};
 use crate::machine::command::{Action, Expiry, Operation, WriteCommand};
-use crate::machine::{Applied, Changes, KeyVersions, Machine, MachineError, Outcome};
+use crate::machine::{Applied, Changes, KeyVersions, Machine, Outcome};
 
+mod ledger;
 mod record;
 #[cfg(test)]
 mod tests;
 
+pub(super) use ledger::SECTION_BYTES_MAX;
+pub use ledger::{Ledger, Usage};
 pub use record::{
     RECORD_KEY_BYTES, RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, Record, RecordKey, RecordPage,
 };
 
-/// The length of the machine's section.
-pub(super) const SECTION_BYTES: usize = 8;
-
 impl Machine {
-    /// The number of idempotency records that the shard stores, including obsolete ones.
-    pub fn record_count(&self) -> u64 {
-        self.record_count
+    /// The counts of the shard's idempotency records.
+    pub fn ledger(&self) -> &Ledger {
+        &self.ledger
     }
 
     /// Whether a record may be deleted at a log time: it has expired, or its hash range has left for another shard.
@@ -69,9 +68,15 @@ impl Machine {
         }
     }
 
-    pub(super) fn apply_receipt_step(&mut self, step: &ReceiptStep, stored: &impl KeyVersions) -> Applied {
+    pub(super) fn apply_receipt_step(
+        &mut self,
+        step: &ReceiptStep,
+        command: &WriteCommand,
+        stored: &impl KeyVersions,
+    ) -> Applied {
+        let token = command.receipt().map_or(TokenTag::NONE, |(receipt, _)| receipt.token);
         match step {
-            ReceiptStep::Claim { records_max } if self.record_count >= *records_max => {
+            ReceiptStep::Claim { records_max } if self.ledger.records_of(token) >= *records_max => {
                 Outcome::NoRoom.alone()
             }
             ReceiptStep::Claim { .. } => Outcome::Applied(Vec::new()).alone(),
@@ -80,11 +85,12 @@ impl Machine {
                 // The key may have been used again since the leader read its record.
                 for record in keys.iter().filter_map(|key| stored.record(*key)) {
                     if self.is_obsolete(&record, self.log_time_ms) {
-                        self.record_count = self.record_count.saturating_sub(1);
+                        self.ledger.remove(&record);
                         self.mix(0, 9 << 32, record.key().as_bytes());
                         applied.changes.extend(record.removals(0));
                     }
                 }
+                self.ledger.set_swept_to(keys.last().copied().unwrap_or_default());
                 applied
             }
         }
@@ -103,24 +109,14 @@ impl Machine {
     }
 
     fn store_record(&mut self, record: &Record, stored: &impl KeyVersions, changes: &mut Changes) {
-        match stored.record(record.key()) {
-            Some(replaced) => changes.extend(replaced.removals(record.chunks())),
-            None => self.record_count = self.record_count.saturating_add(1),
+        self.ledger.add(record);
+        if let Some(replaced) = stored.record(record.key()) {
+            self.ledger.remove(&replaced);
+            changes.extend(replaced.removals(record.chunks()));
         }
         self.mix(record.key().position(), 8 << 32, record.value());
         changes.extend(record.inserts());
     }
-}
-
-/// The machine's section: the number of records (u64, little-endian). `None` if there are none.
-pub(super) fn encode_section(record_count: u64) -> Option<Bytes> {
-    (record_count != 0).then(|| Bytes::copy_from_slice(&record_count.to_le_bytes()))
-}
-
-pub(super) fn decode_section(section: Option<&Bytes>) -> Result<u64, MachineError> {
-    let Some(section) = section else { return Ok(0) };
-    let count = <[u8; SECTION_BYTES]>::try_from(&section[..]).ok().map(u64::from_le_bytes);
-    count.filter(|count| *count != 0).ok_or(MachineError("its number of idempotency records is invalid"))
 }
 
 /// Whether every retry must get this outcome. A request for a busy lease waits and tries again.

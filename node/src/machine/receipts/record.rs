@@ -8,8 +8,9 @@
 //!    1  number of the chunk, from 0
 //!
 //! size  the chunks together, little-endian
-//!    8  log time at which the record expires
+//!    8  log time at which the record expires; the top bit is set if a tag follows the digest
 //!    8  digest of the request
+//!    4  optional, from feature version 16: the token's tag
 //!    -  the outcome, encoded as in a session
 //! ```
 
@@ -17,7 +18,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::{BESIDE_BYTES_MAX, Change};
 
 use crate::machine::Outcome;
-use crate::machine::command::receipt::{ID_BYTES, Receipt, ReceiptId};
+use crate::machine::command::receipt::{ID_BYTES, Receipt, ReceiptId, TokenTag};
 use crate::machine::sessions::{OUTCOME_BYTES_MAX, decode_outcome, encode_outcome};
 use crate::machine::spaces::RECEIPTS;
 
@@ -30,7 +31,13 @@ pub const RECORD_PAGE_ITEMS_MAX: usize = 512;
 pub const RECORD_PAGE_BYTES_MAX: usize = 128 << 10;
 
 const HEADER_BYTES: usize = 8 + 8;
-const RECORD_BYTES_MAX: usize = HEADER_BYTES + OUTCOME_BYTES_MAX;
+const TAG_BYTES: usize = 4;
+const HAS_TAG: u64 = 1 << 63;
+
+/// What a run adds to an item's value: its key, without the prefix that it shares, a header, and filter bits.
+const ITEM_OVERHEAD_BYTES: usize = 32;
+
+const RECORD_BYTES_MAX: usize = HEADER_BYTES + TAG_BYTES + OUTCOME_BYTES_MAX;
 const CHUNKS_MAX: usize = RECORD_BYTES_MAX.div_ceil(BESIDE_BYTES_MAX);
 
 const _: () = {
@@ -41,8 +48,8 @@ const _: () = {
     );
 };
 
-/// Addresses a record. Keys are in the order of the ring.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+/// Addresses a record. Keys are in the order of the ring, and the default is the lowest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct RecordKey([u8; RECORD_KEY_BYTES]);
 
 /// The stored outcome of a command with a receipt.
@@ -95,6 +102,13 @@ impl RecordKey {
         self.item(usize::from(u8::MAX))
     }
 
+    /// The key of the record's first item.
+    pub fn first_item(self) -> [u8; RECORD_KEY_BYTES + 1] {
+        let mut item = [0; RECORD_KEY_BYTES + 1];
+        item[..RECORD_KEY_BYTES].copy_from_slice(&self.0);
+        item
+    }
+
     fn item(self, chunk: usize) -> Bytes {
         [&self.0[..], &[chunk as u8]].concat().into()
     }
@@ -110,8 +124,13 @@ impl Record {
         outcome: &Outcome,
     ) -> Self {
         let mut value = BytesMut::new();
-        value.put_u64_le(now_ms.saturating_add(receipt.retain_ms));
+        let expires_ms = now_ms.saturating_add(receipt.retain_ms.into()).min(HAS_TAG - 1);
+        let has_tag = receipt.token != TokenTag::NONE;
+        value.put_u64_le(if has_tag { expires_ms | HAS_TAG } else { expires_ms });
         value.put_u64_le(receipt.digest);
+        if has_tag {
+            value.put_u32_le(receipt.token.0);
+        }
         encode_outcome(version, outcome, &mut value);
         Self { key, value: value.freeze() }
     }
@@ -119,6 +138,11 @@ impl Record {
     /// Reads a record that a peer has sent; `None` if it is malformed.
     pub(in crate::machine) fn decode(key: RecordKey, value: Bytes) -> Option<Self> {
         Some(Self { key, value }).filter(|record| record.outcome().is_some())
+    }
+
+    /// The record whose first item has this value; `None` if more chunks may follow.
+    pub fn of_first_chunk(key: RecordKey, value: Bytes) -> Option<Self> {
+        (value.len() < BESIDE_BYTES_MAX).then_some(Self { key, value })
     }
 
     /// Its address.
@@ -145,7 +169,17 @@ impl Record {
     }
 
     pub(super) fn has_expired(&self, now_ms: u64) -> bool {
-        self.field(0).is_some_and(|expires_ms| expires_ms <= now_ms)
+        self.field(0).is_some_and(|field| field & !HAS_TAG <= now_ms)
+    }
+
+    pub(super) fn token(&self) -> TokenTag {
+        let tag = self.value.get(HEADER_BYTES..self.outcome_offset()).and_then(<[u8]>::first_chunk);
+        tag.map_or(TokenTag::NONE, |tag| TokenTag(u32::from_le_bytes(*tag)))
+    }
+
+    /// Its approximate size on disk. Replicated state depends on this.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        (self.value.len() + self.chunks() * ITEM_OVERHEAD_BYTES) as u64
     }
 
     pub(super) fn chunks(&self) -> usize {
@@ -169,8 +203,13 @@ impl Record {
         Some(u64::from_le_bytes(*self.value.get(offset..)?.first_chunk()?))
     }
 
+    fn outcome_offset(&self) -> usize {
+        let has_tag = self.field(0).is_some_and(|field| field & HAS_TAG != 0);
+        if has_tag { HEADER_BYTES + TAG_BYTES } else { HEADER_BYTES }
+    }
+
     fn outcome(&self) -> Option<Outcome> {
-        decode_outcome(self.value.get(HEADER_BYTES..)?)
+        decode_outcome(self.value.get(self.outcome_offset()..)?)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::{Bytes, BytesMut};
 use krita_engine::{Change, Deadline};
 use krita_proto::counter::{self, Addition};
 
@@ -67,7 +68,7 @@ impl Shard {
         }
         self.machine = Machine::decode(&self.machine.encode()).unwrap();
         let first_chunks = self.stored.items.keys().filter(|item| item.ends_with(&[0])).count();
-        assert_eq!(self.machine.record_count(), first_chunks as u64);
+        assert_eq!(self.machine.ledger().records(), first_chunks as u64);
         applied.outcome
     }
 
@@ -99,7 +100,7 @@ impl Shard {
 }
 
 fn receipt(id: u8, digest: u64) -> Receipt {
-    Receipt { id: ReceiptId([id; 16]), digest, retain_ms: RETAIN_MS }
+    Receipt { id: ReceiptId([id; 16]), digest, retain_ms: RETAIN_MS as u32, token: TokenTag(1) }
 }
 
 fn add(key: impl Into<Bytes>, delta: i64) -> Vec<Operation> {
@@ -147,7 +148,7 @@ fn a_lock_conflict_and_a_busy_lease_are_not_recorded() {
     let action = Action::PutExpiring(PutValue::new(b"lease", Bytes::new()), Expiry::Lease { ttl_ms: 1_000 });
     let grant = Operation { key: "lease".into(), condition: Condition::IfVersion(0), action };
     assert!(matches!(shard.write(receipt(2, 1), vec![grant]), Outcome::ConditionFailed { .. }));
-    assert_eq!(shard.machine.record_count(), 1);
+    assert_eq!(shard.machine.ledger().records(), 1);
 }
 
 #[test]
@@ -176,13 +177,46 @@ fn a_full_shard_rejects_only_new_claims() {
 }
 
 #[test]
+fn a_token_at_its_limit_leaves_the_others_their_capacity() {
+    let mut shard = Shard::default();
+    let claim = |shard: &mut Shard, id, token| {
+        let receipt = Receipt { token, ..receipt(id, 1) };
+        is_applied(&shard.step(receipt, Vec::new(), Step::Receipt(ReceiptStep::Claim { records_max: 2 })))
+    };
+    assert_eq!([1, 2, 3].map(|id| claim(&mut shard, id, TokenTag(1))), [true, true, false]);
+    assert_eq!([4, 5, 6].map(|id| claim(&mut shard, id, TokenTag(2))), [true, true, false]);
+    assert!(!claim(&mut shard, 7, TokenTag::NONE), "before the upgrade, all records count");
+    shard.elapsed_ms = RETAIN_MS;
+    shard.sweep(receipt(1, 1));
+    assert_eq!(shard.machine.ledger().swept_to(), RecordKey::new(ANCHOR, receipt(1, 1).id));
+    assert_eq!([claim(&mut shard, 3, TokenTag(1)), claim(&mut shard, 6, TokenTag(2))], [true, false]);
+}
+
+#[test]
+fn receipts_and_records_without_a_tag_have_their_released_encoding() {
+    let receipt =
+        Receipt { id: ReceiptId([1; 16]), digest: 2, retain_ms: 2_592_000_000, token: TokenTag::NONE };
+    let mut encoded = BytesMut::new();
+    receipt.encode(&mut encoded);
+    assert_eq!(encoded[16..], [2, 2_592_000_000].map(u64::to_le_bytes).concat());
+    let outcome = Outcome::Applied(Vec::new());
+    let record = |token| Record::new(RecordKey::default(), &Receipt { token, ..receipt }, 5, 9, &outcome);
+    let header = [2_592_000_005, 2].map(u64::to_le_bytes).concat();
+    assert_eq!(record(TokenTag::NONE).value()[..], [&header[..], b"\x01\x09\0\0\0\0\0\0\0\0\0"].concat());
+    for token in [TokenTag::NONE, TokenTag(7)] {
+        let found = [2_592_000_004, 2_592_000_005].map(|now_ms| record(token).outcome_for(&receipt, now_ms));
+        assert_eq!((record(token).token(), found), (token, [Some(outcome.clone()), None]));
+    }
+}
+
+#[test]
 fn a_sweep_spares_a_record_that_was_stored_again() {
     let mut shard = Shard::default();
     shard.write(receipt(1, 1), add("a", 1));
     shard.elapsed_ms = RETAIN_MS;
     shard.write(receipt(1, 1), add("a", 1));
     shard.sweep(receipt(1, 1));
-    assert_eq!(shard.machine.record_count(), 1);
+    assert_eq!(shard.machine.ledger().records(), 1);
     shard.elapsed_ms = 2 * RETAIN_MS;
     shard.sweep(receipt(1, 1));
     assert!(shard.stored.items.is_empty());
@@ -195,11 +229,11 @@ fn a_moving_record_is_swept_only_after_the_release() {
     shard.transfer(TransferAction::Offer(Outgoing { range: HashRange::new(0, ANCHOR).unwrap(), target: 2 }));
     shard.transfer(TransferAction::Seal);
     shard.sweep(receipt(1, 1));
-    assert_eq!(shard.machine.record_count(), 1);
+    assert_eq!(shard.machine.ledger().records(), 1);
     assert_eq!(shard.write(receipt(2, 1), add("a", 1)), Outcome::NotOwner);
     shard.transfer(TransferAction::Release);
     shard.sweep(receipt(1, 1));
-    assert_eq!(shard.machine.record_count(), 0);
+    assert_eq!(shard.machine.ledger().records(), 0);
 }
 
 #[test]

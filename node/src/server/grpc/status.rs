@@ -117,6 +117,9 @@ fn details(code: u8, failure: &Failure) -> Vec<u8> {
     metadata.insert("number".to_owned(), (failure.code as u32).to_string());
     metadata.insert("advice".to_owned(), row.advice.to_owned());
     metadata.insert("retryable".to_owned(), row.retryable.to_string());
+    if failure.idempotency_key_reused {
+        metadata.insert("idempotency_key_reused".to_owned(), "true".to_owned());
+    }
     let info = ErrorInfo { reason: row.name.to_owned(), domain: DOMAIN.to_owned(), metadata };
     // What does not fit a header is cut: the message is for people.
     let mut error = failure.to_wire();

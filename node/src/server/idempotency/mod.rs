@@ -16,7 +16,7 @@ use twox_hash::XxHash3_64;
 
 use crate::access::{Caller, Idempotency};
 use crate::base::failure::Failure;
-use crate::machine::command::receipt::{Receipt, ReceiptId};
+use crate::machine::command::receipt::{Receipt, ReceiptId, TOKEN_TAGS_SINCE, TokenTag};
 use crate::meta::{SHARDING_SINCE, Setting};
 use crate::replica::long_poll::{LongPoll, to_milliseconds};
 use crate::replica::receipts::prepend;
@@ -58,8 +58,8 @@ pub(super) fn attach_key<R: Runtime>(
     if !headers.contains_key(KEY_HEADER) {
         return Ok(caller);
     }
-    let id = id_of(&gateway.authorizer().name_of(&caller), key_of(headers)?);
-    Ok(caller.with_idempotency(Idempotency::Key(id)))
+    let name = gateway.authorizer().name_of(&caller);
+    Ok(caller.with_idempotency(Idempotency::Key(id_of(&name, key_of(headers)?), TokenTag::of(&name))))
 }
 
 /// Claims the caller's key for a write, and attaches the receipt. A read is returned as it is.
@@ -71,14 +71,14 @@ pub(super) async fn prepare<R: Runtime>(
     limit: Option<Duration>,
 ) -> Result<Prepared, Failure> {
     let unchanged = |body| Ok(Prepared { caller: caller.clone(), body, limit });
-    let id = match caller.idempotency() {
+    let (id, token) = match caller.idempotency() {
         None => return unchanged(body),
         Some(Idempotency::Claimed(receipt)) => return unchanged(prepend(receipt, &body)),
-        Some(Idempotency::Key(id)) => *id,
+        Some(Idempotency::Key(id, token)) => (*id, *token),
     };
     let Some(summary) = summarize(kind, &body)? else { return unchanged(body) };
     let (began, deadline) = (gateway.runtime().now(), gateway.deadline(summary.timeout_ms, limit));
-    let receipt = receipt_for(gateway, id, &summary)?;
+    let receipt = receipt_for(gateway, id, token, &summary)?;
     let (caller, body) = (caller.with_idempotency(Idempotency::Claimed(receipt)), prepend(&receipt, &body));
     // An invalid or forbidden request must not use up its key, or the capacity for keys.
     let claimed = match check(gateway, &caller, kind, &body) {
@@ -102,13 +102,13 @@ pub(super) async fn claim_batch<R: Runtime>(
     request_id: Option<v1::RequestId>,
     deadline: Deadline,
 ) -> Result<Caller, Failure> {
-    let Some(Idempotency::Key(id)) = caller.idempotency().filter(|_| has_writes(operations)) else {
+    let Some(Idempotency::Key(id, token)) = caller.idempotency().filter(|_| has_writes(operations)) else {
         return Ok(caller.clone());
     };
     // Unlike any of its parts, this batch names no slice.
     let digest =
         digest_of(FrameKind::Batch, &v1::Batch { operations: operations.to_vec(), ..Default::default() });
-    let receipt = receipt_for(gateway, *id, &Summary { digest, request_id, timeout_ms: 0 })?;
+    let receipt = receipt_for(gateway, *id, *token, &Summary { digest, request_id, timeout_ms: 0 })?;
     claim(gateway, &receipt, deadline).await?;
     Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
 }
@@ -205,6 +205,7 @@ fn digest_of(kind: FrameKind, message: &impl Message) -> u64 {
 fn receipt_for<R: Runtime>(
     gateway: &Gateway<R>,
     id: ReceiptId,
+    token: TokenTag,
     summary: &Summary,
 ) -> Result<Receipt, Failure> {
     if summary.request_id.is_some_and(|id| id.session != 0) {
@@ -215,7 +216,9 @@ fn receipt_for<R: Runtime>(
     if gateway.feature() < SHARDING_SINCE {
         return Err(Failure::needs_upgrade("idempotency keys"));
     }
-    Ok(Receipt { id, digest: summary.digest, retain_ms: gateway.setting(Setting::IdempotencyRetainMs) })
+    let token = if gateway.feature() < TOKEN_TAGS_SINCE { TokenTag::NONE } else { token };
+    let retain_ms = gateway.setting(Setting::IdempotencyRetainMs).try_into().unwrap_or(u32::MAX);
+    Ok(Receipt { id, digest: summary.digest, retain_ms, token })
 }
 
 /// Validates and authorizes a write, as its execution will.

@@ -5,6 +5,8 @@ use krita_proto::error::ErrorCode;
 
 use super::*;
 use crate::access::testing::encode;
+use crate::machine::Outcome;
+use crate::replica::refusals::refusal_of;
 use crate::server::batching::batch;
 use crate::server::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, key_on, run};
 
@@ -36,6 +38,7 @@ fn a_write_follows_its_claim_with_the_same_receipt() {
             "a retry may change its timeout"
         );
         assert!(receipts[4].id == receipts[0].id && receipts[4].digest != receipts[0].digest);
+        assert_eq!(receipts[0].token, TokenTag::of("admin"));
         assert_eq!(server.records.take().len(), 3, "claims are not audited");
     });
 }
@@ -44,8 +47,12 @@ fn a_write_follows_its_claim_with_the_same_receipt() {
 fn a_failed_claim_stops_the_write() {
     run("", async |server| {
         server.load_newest_metadata();
-        server.backend.respond(&Failure::invalid("reused").to_wire());
-        assert_eq!(status(&server, "DELETE /v1/kv/a", ADMIN_TOKEN, "").await, 400);
+        server.backend.respond(&refusal_of(&Outcome::KeyReused, 0).to_wire());
+        let headers = format!("token: {ADMIN_TOKEN}\r\nidempotency-key: k\r\n");
+        let response = server.http_with_headers("DELETE /v1/kv/a", &headers).await;
+        for part in ["HTTP/1.1 422", r#""name":"INVALID_ARGUMENT""#, r#""idempotency_key_reused":true"#] {
+            assert!(response.contains(part), "{response}");
+        }
         assert_eq!(server.backend.executed(), [FrameKind::Batch]);
     });
 }
@@ -59,7 +66,7 @@ fn a_rejected_request_claims_nothing() {
         assert_eq!(status(&server, "POST /v1/leases/shop/a?ttl=9s", READER_TOKEN, "").await, 403);
         let request_id = "krita-request-id: session=1, sequence=1\r\n";
         assert_eq!(status(&server, "PUT /v1/kv/a", ADMIN_TOKEN, request_id).await, 400);
-        let caller = server.admin().with_idempotency(Idempotency::Key(id_of("admin", "k")));
+        let caller = server.admin().with_idempotency(Idempotency::Key(id_of("admin", "k"), TokenTag(1)));
         let delete = v1::DeleteRange { prefix: "a".into(), ..Default::default() };
         let failure = server.gateway().execute(&caller, &delete).await.unwrap_err();
         assert_eq!(failure.code, ErrorCode::InvalidArgument);
@@ -72,7 +79,7 @@ fn the_parts_of_a_batch_share_one_claim() {
     run("", async |server| {
         server.load_newest_metadata();
         (0..3).for_each(|_| server.backend.respond(&v1::BatchReply::default()));
-        let caller = server.admin().with_idempotency(Idempotency::Key(id_of("admin", "k")));
+        let caller = server.admin().with_idempotency(Idempotency::Key(id_of("admin", "k"), TokenTag(1)));
         let request = v1::KeyBatch { operations: vec![put_on(1), put_on(2)], ..Default::default() };
         batch(&server.gateway(), &caller, request, None).await.unwrap();
         let receipts = server.backend.receipts();
@@ -83,7 +90,7 @@ fn the_parts_of_a_batch_share_one_claim() {
 #[test]
 fn a_client_cannot_attach_a_receipt_itself() {
     run("", async |server| {
-        let receipt = Receipt { id: id_of("token:other", "k"), digest: 1, retain_ms: 1 };
+        let receipt = Receipt { id: id_of("token:other", "k"), digest: 1, retain_ms: 1, token: TokenTag(1) };
         let put = encode(&v1::Put { key: "a".into(), ..Default::default() });
         let acquire = encode(&v1::Acquire { key: "a".into(), ttl_ms: 1_000, ..Default::default() });
         for (kind, body) in
@@ -123,4 +130,60 @@ fn digests_do_not_depend_on_the_wait_or_the_lock_owner() {
     let owner = Some(v1::LockOwner { began_ms: 1, id: 1 });
     assert_eq!(digest(FrameKind::Transact, transact(None)), digest(FrameKind::Transact, transact(owner)));
     assert_eq!(digest(FrameKind::Get, Bytes::new()), None);
+}
+
+/// Clusters store these values. If one changed, a retry across the upgrade would be applied twice, or rejected.
+#[test]
+fn stored_ids_and_digests_never_change() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        let (key, value) = (Bytes::from("key"), Bytes::from("value"));
+        let put = v1::OperationPut { key: key.clone(), value: value.clone(), ..Default::default() };
+        let add = v1::OperationAdd { key: "sum".into(), delta: -5, ..Default::default() };
+        let operations =
+            [Kind::Put(put), Kind::Add(add)].map(|kind| v1::Operation { operation: Some(kind) }).to_vec();
+        let requests = [
+            (
+                FrameKind::Put,
+                encode(&v1::Put { key: key.clone(), value, timeout_ms: 7, ..Default::default() }),
+            ),
+            (FrameKind::Delete, encode(&v1::Delete { key: key.clone(), ..Default::default() })),
+            (FrameKind::Acquire, encode(&v1::Acquire { key, ttl_ms: 9_000, ..Default::default() })),
+            (
+                FrameKind::Batch,
+                encode(&v1::Batch { shard: 3, operations: operations.clone(), ..Default::default() }),
+            ),
+            (
+                FrameKind::Transact,
+                encode(&v1::Transact { operations: operations.clone(), ..Default::default() }),
+            ),
+        ];
+        let digests = requests.map(|(kind, body)| summarize(kind, &body).unwrap().unwrap().digest);
+        assert_eq!(
+            digests,
+            [
+                0x9da1_7d8b_c6bf_4557,
+                0x1379_46a9_d3fc_cf80,
+                0x74a8_9aa3_5799_4341,
+                0xa031_369b_975b_77bb,
+                0x7a2e_abc1_e3e3_0b8f
+            ]
+        );
+
+        let (gateway, id) = (server.gateway(), id_of("token:shop", "order-7"));
+        let caller = server.admin().with_idempotency(Idempotency::Key(id, TokenTag::of("token:shop")));
+        server.backend.respond(&v1::BatchReply::default());
+        let batch =
+            claim_batch(&gateway, &caller, &operations, None, gateway.deadline(0, None)).await.unwrap();
+        let [batch, write] =
+            [batch.clone(), for_one_write(&batch, b"key")].map(|caller| match caller.idempotency() {
+                Some(Idempotency::Claimed(receipt)) => *receipt,
+                other => panic!("{other:?}"),
+            });
+        assert_eq!(u128::from_be_bytes(batch.id.0), 0xa453_d0cb_3596_2712_939f_9e8f_cf87_6cb8);
+        assert_eq!(u128::from_be_bytes(write.id.0), 0x4a1a_a3df_47d9_98fb_8036_de78_4e8b_0272);
+        assert_eq!(batch.digest, 0x0431_ba7e_3434_161c);
+        assert_eq!(batch.claim_position(), 0x1227_9635_cbd0_53a4);
+        assert_eq!(batch.token, TokenTag(0x1810_a009));
+    });
 }

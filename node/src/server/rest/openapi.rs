@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::answer::{self, BYTES};
 use super::bodies::error::ErrorBody;
-use super::routes::{Access, Answer, Content, Kind, Location, Operation, Parameter, routes};
+use super::routes::{Access, Answer, Content, IDEMPOTENCY_KEY, Kind, Location, Operation, Parameter, routes};
 use crate::machine::versions::VERSION_MAX;
 
 #[derive(JsonSchema)]
@@ -177,7 +177,8 @@ fn operation_object(operation: &Operation, schemas: &mut Schemas) -> Value {
     for answer in operation.answers {
         responses.insert(answer.status.to_string(), answer_object(answer, &mut schemas.responses));
     }
-    for status in operation.errors {
+    let reused_key = operation.has_header(IDEMPOTENCY_KEY.name).then_some(&422);
+    for status in operation.errors.iter().chain(reused_key) {
         let is_head = operation.method == "HEAD";
         responses
             .entry(status.to_string())
@@ -259,6 +260,7 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
         413 => "The request body is too large.",
         415 => "The request body has an unsupported Content-Type or Content-Encoding.",
         421 => "The request names a different cluster.",
+        422 => "The idempotency key was already used for a different request. Nothing was applied.",
         429 => "The node is overloaded: retry after the time in Retry-After. Nothing was applied.",
         431 => "The URL and headers are too large. The response has no body.",
         503 => "The shard has no quorum or no leader, or the node is not ready. Nothing was applied.",

@@ -39,11 +39,12 @@ pub(crate) struct Refusal {
 
 impl From<Failure> for Refusal {
     fn from(failure: Failure) -> Self {
+        let is_reused = failure.idempotency_key_reused;
         Self {
             failure: Box::new(failure),
-            status: None,
+            status: is_reused.then_some(StatusCode::UNPROCESSABLE_ENTITY),
             instead: None,
-            action: None,
+            action: is_reused.then_some("use a new idempotency key for each request"),
             is_absent_key: false,
             stale_at: 0,
             key: None,
@@ -136,6 +137,7 @@ impl Refusal {
             current_version: is_condition.then_some(failure.current_version),
             operation: (is_condition || concerns_key(failure)).then_some(failure.operation),
             contended: failure.contended,
+            idempotency_key_reused: failure.idempotency_key_reused,
             key: self.key.as_deref().map(EncodedKey::new),
             leader_node: failure.hint.map(|hint| hint.node_number),
             stale: self.stale_at > 0,

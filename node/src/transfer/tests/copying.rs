@@ -5,10 +5,12 @@ use krita_proto::routing::VALUE_BYTES_MAX;
 use super::*;
 use crate::history::export;
 use crate::machine::command::history::HistoryStep;
-use crate::machine::command::receipt::{Receipt, ReceiptId};
+use crate::machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use crate::machine::command::step::KeyRange;
 use crate::machine::command::{Action, Expiry, PutValue, RequestId};
 use crate::machine::spaces::JOURNAL;
+use crate::replica::receipts::record_bytes;
+use crate::transfer::service::copied_bytes;
 
 #[test]
 fn a_range_moves_under_writes_with_a_short_pause() {
@@ -102,7 +104,8 @@ fn a_retry_on_the_target_returns_the_first_outcome() {
 fn idempotency_records_from_before_and_during_the_copy_move() {
     run(async |fixture| {
         let write = async |number: u128, key: Bytes| {
-            let receipt = Receipt { id: ReceiptId(number.to_le_bytes()), digest: 1, retain_ms: 3_600_000 };
+            let id = ReceiptId(number.to_le_bytes());
+            let receipt = Receipt { id, digest: 1, retain_ms: 3_600_000, token: TokenTag(1) };
             let request = ClientRequest { receipt: Some(receipt), ..Default::default() };
             fixture.write_as(request.within(HashRange::of_key(&key)), put(key, "once")).await
         };
@@ -113,6 +116,10 @@ fn idempotency_records_from_before_and_during_the_copy_move() {
             )
         };
         let before = write_all().await;
+        fixture.replica(1, |replica| {
+            let bytes = replica.store().data_bytes(replica.engine_shard()) + 600 * 64;
+            assert_eq!([replica.stored_bytes(), copied_bytes(replica)], [bytes; 2]);
+        });
         let transaction = fixture.lock(1, moving_key()).await;
         let job = fixture.shift(1, QUARTER);
         fixture.wait_until(|| fixture.phase(1) == "waiting for locks").await;
@@ -121,7 +128,9 @@ fn idempotency_records_from_before_and_during_the_copy_move() {
         assert_eq!(during, duplicate);
         fixture.unlock(1, transaction).await;
         assert_eq!(fixture.end_of(job).await, JobState::Done);
-        assert_eq!(fixture.machine(2, Machine::record_count), 601);
+        assert_eq!(fixture.machine(2, |machine| machine.ledger().records_of(TokenTag(1))), 601);
+        let sizes = [1, 2].map(|shard| fixture.replica(shard, |replica| record_bytes(replica)));
+        assert_eq!(sizes, [0, 601 * 64], "the source's copies do not count, although they are not swept yet");
         assert_eq!((write_all().await, late().await), (before, during));
     });
 }

@@ -36,6 +36,9 @@ pub(crate) struct ErrorDetail {
     /// The request failed while it waited for a lock. Nothing was applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) contended: bool,
+    /// INVALID_ARGUMENT: the idempotency key was already used for a different request. Nothing was applied.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) idempotency_key_reused: bool,
     // The key of a failed add or patch, or the contended key.
     #[serde(flatten)]
     pub(crate) key: Option<EncodedKey>,
