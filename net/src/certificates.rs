@@ -14,6 +14,7 @@ use rcgen::{
     SerialNumber, SignatureAlgorithm, SigningKey, date_time_ymd,
 };
 use rustls::SignatureScheme;
+use rustls::crypto::ring::default_provider;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -56,12 +57,13 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// From 2024 until 2124: no clock is so wrong, and no cluster so old.
-    pub const LONG: Self = Self { from: 1_704_067_200, until: 4_859_740_800 };
+    /// From June 2019 until 2124. Apple's clients reject a server certificate that is valid for more than 825 days,
+    /// unless it starts before July 2019 (Apple's article HT210176).
+    pub const LONG: Self = Self { from: 1_559_347_200, until: 4_859_740_800 };
 }
 
 /// Makes a certificate set for nodes that can be reached by `hosts` (names and IP addresses). This machine's own
-/// names (localhost, 127.0.0.1, ::1) are always included. Valid from 2024 until 2124.
+/// names (localhost, 127.0.0.1, ::1) are always included. Valid for [`Validity::LONG`].
 ///
 /// # Errors
 /// A host is not a valid DNS name.
@@ -157,12 +159,10 @@ impl Authority {
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = usages;
         parameters.use_authority_key_identifier_extension = self.has_key_identifier;
-        // A key may get further certificates, whose numbers must differ. How a key begins and ends may tell only its
-        // kind.
-        let of_key = key.der_bytes().iter().rev().skip(8).take(8);
-        let from = (parameters.not_before - date_time_ymd(1970, 1, 1)).whole_seconds();
-        let number: Vec<u8> = from.to_be_bytes().iter().chain(of_key).copied().collect();
-        parameters.serial_number = Some(SerialNumber::from(number));
+        // A key may get further certificates with the same dates, whose numbers must differ.
+        let mut number = [0; 16];
+        default_provider().secure_random.fill(&mut number).map_err(|_| Error::RingUnspecified)?;
+        parameters.serial_number = Some(SerialNumber::from_slice(&number));
         let certificate = parameters.signed_by(&key, &self.issuer)?;
         let certificate = pem::Pem::new("CERTIFICATE", self.with_own_name(certificate.der())?);
         let format = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);

@@ -5,6 +5,7 @@
 //! [`certificate_is_a_nodes`]). rustls takes random numbers and the date from the system, so none of this runs in the
 //! simulator.
 
+mod compatibility;
 mod verify;
 
 use std::cell::RefCell;
@@ -20,6 +21,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
+pub use compatibility::{Flaw, Incompatibility};
 pub use verify::{Defect, Expiry, Holder, PemFiles, Verification, timestamp, verify};
 
 /// The file in the certificate folder that has the authority's certificate.

@@ -197,6 +197,10 @@ mod tests {
         assert_eq!((authority.role, node.role), (Role::Authority, Role::Node));
         assert_eq!((node.name.as_str(), node.issuer.as_str()), ("Krita node", "Krita certificate authority"));
         assert_eq!((node.from, node.until), (Validity::LONG.from, Validity::LONG.until));
+        assert!(
+            krita_net::tls::timestamp(node.from).as_str() < "2019-07",
+            "Apple's clients reject a later start"
+        );
         assert!(node.is_signed_by(&authority) && !node.is_signed_by(&read(&other.ca_crt)));
         assert!(!node.is_signed_by(&node));
         assert_eq!(node.has_key(set.node_key.as_bytes()), Ok(true));

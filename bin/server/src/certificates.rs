@@ -7,6 +7,7 @@
 //!   the wrong dates is fixed by a renewal or a clock correction without a restart. Both are logged.
 //! - On reload, a set is refused if it has a defect that the running set does not have, or if a new `node.crt` has
 //!   the wrong dates.
+//! - What only other TLS libraries reject is always a warning.
 
 use std::mem::discriminant;
 use std::path::PathBuf;
@@ -89,6 +90,11 @@ impl VerifiedSet {
         self.verification.defects.iter().map(|defect| (defect, format!("{} {defect}", self.path.display())))
     }
 
+    /// Why clients with other TLS libraries would reject the set.
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.verification.incompatibilities.iter().map(|found| format!("{} {found}", self.path.display()))
+    }
+
     /// Fails if a node with this configuration must not start with the set.
     pub(crate) fn check_start(&self, config: &Config) -> Result<(), Failure> {
         self.refuse(|defect| has_peers(config) && !defect.is_about_time())
@@ -118,9 +124,10 @@ impl VerifiedSet {
             .find_map(|defect| if let Defect::NotYetValid(from) = defect { Some(*from) } else { None })
     }
 
-    /// Logs the defects of a set that is used despite them. [`Self::log_expiry`] logs the expiry.
+    /// Logs the defects and warnings of a set that is used despite them. [`Self::log_expiry`] logs the expiry.
     pub(crate) fn log_defects(&self) {
-        for (_, message) in self.defects().filter(|(defect, _)| !matches!(defect, Defect::Expired(_))) {
+        let defects = self.defects().filter(|(defect, _)| !matches!(defect, Defect::Expired(_)));
+        for message in defects.map(|(_, message)| message).chain(self.warnings()) {
             tracing::warn!("{message}");
         }
     }
@@ -166,7 +173,7 @@ mod tests {
         VerifiedSet {
             path: "certs/node.crt".into(),
             files: Certificates { ca: vec![], certificate: certificate.into(), key: vec![], expiry: None },
-            verification: Verification { defects: defects.to_vec(), expiry },
+            verification: Verification { defects: defects.to_vec(), incompatibilities: Vec::new(), expiry },
         }
     }
 

@@ -121,6 +121,7 @@ fn check_certificates(mut loaded: Loaded) -> Result<Loaded, Refused> {
                 let is_harmless = *defect == Defect::NoClientAuth && !certificates::has_peers(&loaded.config);
                 if is_harmless { &mut loaded.warnings } else { &mut errors }.push(message);
             }
+            loaded.warnings.extend(set.iter().flat_map(VerifiedSet::warnings));
         }
         // The file may be meant for another machine, or the key for another user.
         Err(LoadError::Unreadable(reason)) => {

@@ -15,6 +15,7 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
+use super::compatibility::{self, Flaw, Incompatibility};
 use super::{CA_CERTIFICATE_FILE, NODE_CERTIFICATE_FILE, TlsConfig, TlsError, certificates, roots};
 
 /// The files to verify, as PEM.
@@ -45,6 +46,8 @@ pub enum Holder {
 pub struct Verification {
     /// Why handshakes would fail; empty if they would succeed.
     pub defects: Vec<Defect>,
+    /// Why other TLS libraries would reject it. These never prevent its use.
+    pub incompatibilities: Vec<Incompatibility>,
     /// The certificate in the chain that expires first, the root CA included.
     pub expiry: Expiry,
 }
@@ -149,7 +152,8 @@ pub fn verify(files: PemFiles<'_>, holder: Holder, now: u64) -> Result<Verificat
         Holder::Node { .. } => &[Side::Server, Side::Client],
         Holder::Client => &[Side::Client],
     };
-    let expiry = chain.expiry(sides[0], &certificates(CA_CERTIFICATE_FILE, files.ca)?);
+    let authorities = certificates(CA_CERTIFICATE_FILE, files.ca)?;
+    let expiry = chain.expiry(sides[0], &authorities);
     let mut defects = Vec::new();
     // rustls ignores the validity period of a root CA, but OpenSSL, and so curl and gRPC, does not.
     if expiry.at <= now {
@@ -163,12 +167,15 @@ pub fn verify(files: PemFiles<'_>, holder: Holder, now: u64) -> Result<Verificat
     if let Holder::Node { cores } = holder {
         defects.extend(chain.missing_name(cores).map(Defect::MissingName));
     }
-    Ok(Verification { defects, expiry })
+    let mut incompatibilities = compatibility::check(&chain.der, &authorities, sides[0], now);
+    incompatibilities
+        .retain(|found| found.flaw != Flaw::NotValidNow || !defects.iter().any(Defect::is_about_time));
+    Ok(Verification { defects, incompatibilities, expiry })
 }
 
 /// The side of a handshake that presents the certificate.
 #[derive(Clone, Copy)]
-enum Side {
+pub(super) enum Side {
     Server,
     Client,
 }
@@ -383,10 +390,8 @@ mod tests {
         let root = ca("root", None, LATE);
         let issuing = ca("issuing", Some(&root), NOW + 10);
         let (chain, first) = (good_leaf(&issuing) + &issuing.pem(), expiry("issuing", NOW + 10));
-        assert_eq!(
-            verified(&root.pem(), &chain, NOW),
-            Verification { defects: vec![], expiry: first.clone() }
-        );
+        let found = verified(&root.pem(), &chain, NOW);
+        assert_eq!((found.defects, found.expiry), (vec![], first.clone()));
         assert_eq!(verified(&root.pem(), &chain, NOW + 11).defects, [Defect::Expired(first)]);
     }
 
@@ -401,7 +406,7 @@ mod tests {
     fn expired_certificates_outside_the_path_do_not_count() {
         let (old, root) = (ca("old", None, NOW - 1), ca("root", None, LATE));
         let found = verified(&(old.pem() + &root.pem()), &(good_leaf(&root) + &old.pem()), NOW);
-        assert_eq!(found, Verification { defects: vec![], expiry: expiry("node", LATE) });
+        assert_eq!((found.defects, found.expiry), (vec![], expiry("node", LATE)));
     }
 
     #[test]

@@ -97,6 +97,19 @@ fn reload_and_doctor_reject_what_peers_would_reject() {
 }
 
 #[test]
+fn set_that_only_openssl_rejects_is_used_with_a_warning() {
+    const WARNING: &str = "CN=issuing\" is not a root CA";
+    let Some(mut service) = with_ca("external-openssl", 1) else { return };
+    service.write("certs/ca.crt", &service.read("issuing.crt"));
+    for line in ["kritactl config check krita.yaml", "kritactl cert show"] {
+        assert!(service.run(line).expect(0).text().contains(WARNING), "{line}");
+    }
+    service.start("");
+    let text = service.run("kritactl doctor").text();
+    assert!(text.lines().any(|line| line.starts_with("warning") && line.contains(WARNING)), "{text}");
+}
+
+#[test]
 fn single_node_starts_and_renews_without_client_auth() {
     let Some(mut service) = with_ca("external-single", 1) else { return };
     issue(&service, "issuing", "serverAuth", NAMES);

@@ -10,7 +10,7 @@ use krita_net::tls::{CA_CERTIFICATE_FILE, Holder, NODE_CERTIFICATE_FILE, PemFile
 use kritaclient::node_file::read_pem;
 use kritaclient::profile::folder_of as folder_of_profile;
 
-use super::{DAY_S, day, now};
+use super::{day, now};
 use crate::certificates::{Certificate, Role};
 use crate::connection::ConnectionArguments;
 use crate::failure::Failure;
@@ -212,21 +212,22 @@ impl Signer {
     }
 }
 
-/// From now on for so long; if nothing is said, for a hundred years.
+/// From now on for `length`. The default is [`Validity::LONG`], which Apple's clients accept.
 pub(super) fn validity(length: Option<Duration>) -> Validity {
-    let length_s = length.map_or(100 * 365 * DAY_S, |length| length.as_secs());
+    let Some(length) = length else { return Validity::LONG };
     let now = now();
     Validity {
         from: now.saturating_sub(EARLY.as_secs()),
-        until: now.saturating_add(length_s).min(Validity::LONG.until),
+        until: now.saturating_add(length.as_secs()).min(Validity::LONG.until),
     }
 }
 
 /// The lifetime that was requested for a certificate; `None` if it was simply valid for as long as the CA that signed
 /// it, so that a renewal under a new CA does not inherit the remaining lifetime of the old one.
 pub(super) fn length_of(certificate: &Certificate, authorities: &[Certificate]) -> Option<Duration> {
-    let is_capped =
-        authorities.iter().any(|ca| ca.until == certificate.until && certificate.is_signed_by(ca));
+    let is_capped = certificate.until == Validity::LONG.until
+        || certificate.from == Validity::LONG.from
+        || authorities.iter().any(|ca| ca.until == certificate.until && certificate.is_signed_by(ca));
     let length =
         Duration::from_secs(certificate.until.saturating_sub(certificate.from)).saturating_sub(EARLY);
     (!is_capped).then_some(length)

@@ -66,13 +66,13 @@ pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>)
             let beside = file.with_file_name(CA_CERTIFICATE_FILE);
             let authorities = if beside.exists() { Some(certificates_of(&beside)?) } else { None };
             let all = certificates_of(&file)?;
-            let mut problems = problems(&file, &all, authorities.as_deref(), now);
-            is_well &= problems.is_empty();
+            let mut findings = findings(&file, &all, authorities.as_deref(), now);
+            is_well &= findings.problems.is_empty();
             for certificate in &all {
                 let is_trusted = authorities.as_ref().map(|them| certificate.is_vouched_for(them, &all));
                 let state = State::of(certificate, now, within);
                 is_well &= state == State::Valid && is_trusted != Some(false);
-                one(&file, certificate, state, is_trusted, &std::mem::take(&mut problems), now, print)?;
+                one(&file, certificate, state, is_trusted, &std::mem::take(&mut findings), now, print)?;
             }
         }
     }
@@ -80,27 +80,39 @@ pub(super) fn show(paths: &[PathBuf], within: Duration, print: &mut Printer<'_>)
     if is_well { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
-/// Why peers or clients would reject the chain in a file. This needs the CAs; the key is checked if it is readable.
-fn problems(
-    file: &Path,
-    chain: &[Certificate],
-    authorities: Option<&[Certificate]>,
-    now: u64,
-) -> Vec<String> {
-    let Some(authorities) = authorities else { return Vec::new() };
+/// Why a chain would be rejected.
+#[derive(Default)]
+struct Findings {
+    /// By Krita's nodes or clients.
+    problems: Vec<String>,
+    /// Only by other TLS libraries. These do not affect the exit code.
+    warnings: Vec<String>,
+}
+
+/// Verifies the chain in a file. This needs the CAs; the key is checked if it is readable.
+fn findings(file: &Path, chain: &[Certificate], authorities: Option<&[Certificate]>, now: u64) -> Findings {
+    let Some(authorities) = authorities else { return Findings::default() };
     let holder = match chain[0].role {
         _ if is_for_node(file, &chain[0]) => ANY_NODE,
         Role::Node | Role::Client => Holder::Client,
-        Role::Authority => return Vec::new(),
+        Role::Authority => return Findings::default(),
     };
     let (ca, certificate) = (Certificate::pem_of(authorities), Certificate::pem_of(chain));
     let key = read_pem(&file.with_extension("key")).ok();
     let files = PemFiles { ca: ca.as_bytes(), certificate: certificate.as_bytes(), key: key.as_deref() };
     match verify(files, holder, now) {
-        Ok(verified) => {
-            verified.defects.iter().map(|defect| format!("{} {defect}", file.display())).collect()
-        }
-        Err(error) => vec![format!("cannot use {}: {error}", file.display())],
+        Ok(verified) => Findings {
+            problems: verified.defects.iter().map(|defect| format!("{} {defect}", file.display())).collect(),
+            warnings: verified
+                .incompatibilities
+                .iter()
+                .map(|found| format!("{} {found}", file.display()))
+                .collect(),
+        },
+        Err(error) => Findings {
+            problems: vec![format!("cannot use {}: {error}", file.display())],
+            warnings: Vec::new(),
+        },
     }
 }
 
@@ -109,7 +121,7 @@ fn one(
     certificate: &Certificate,
     state: State,
     is_trusted: Option<bool>,
-    problems: &[String],
+    Findings { problems, warnings }: &Findings,
     now: u64,
     print: &mut Printer<'_>,
 ) -> std::io::Result<()> {
@@ -129,7 +141,10 @@ fn one(
     print.item(
         |out| {
             writeln!(out, "{}", shown(text.as_bytes()))?;
-            problems.iter().try_for_each(|problem| writeln!(out, "  PROBLEM: {}", shown(problem.as_bytes())))
+            problems
+                .iter()
+                .try_for_each(|problem| writeln!(out, "  PROBLEM: {}", shown(problem.as_bytes())))?;
+            warnings.iter().try_for_each(|warning| writeln!(out, "  WARNING: {}", shown(warning.as_bytes())))
         },
         || {
             json!({
@@ -144,6 +159,7 @@ fn one(
                 "days_left": certificate.until.saturating_sub(now) / DAY_S,
                 "state": state.name(),
                 "problems": problems,
+                "warnings": warnings,
             })
         },
     )

@@ -130,7 +130,10 @@ fn verification(folder: &Path, files: PemFiles<'_>, node: &Certificate, cores: u
     for defect in verified.defects.iter().filter(|defect| !is_reported(defect)) {
         checks.push(Check::bad("certificates", format!("{path} {defect}"), ""));
     }
-    if verified.defects.is_empty() {
+    for found in &verified.incompatibilities {
+        checks.push(Check::warning("certificates", format!("{path} {found}"), ""));
+    }
+    if verified.defects.is_empty() && verified.incompatibilities.is_empty() {
         checks.push(Check::good(
             "certificates",
             "node.crt is valid for peers and clients, and matches node.key",
