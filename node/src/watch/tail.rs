@@ -17,7 +17,6 @@ use super::cursor::Position;
 use super::index::{Handle, RangeIndex};
 use super::pacing::{Pacing, Published};
 use super::range::{Scope, WatchRange};
-use crate::base::budget::Budget;
 use crate::history::api::{ChangeReader, History, HistoryError};
 
 /// How long shards may take to report the current version before they count as unavailable.
@@ -60,11 +59,24 @@ enum State {
 }
 
 /// Lets concurrent callers share one request for the current version.
+#[derive(Default)]
 struct VersionRequests {
-    turn: Rc<Budget>,
+    /// While a request is in progress: the callers that wait for its end. They are woken together, because waking
+    /// thousands of them one after another would outlast their timeouts.
+    waiting: RefCell<Option<Vec<oneshot::Sender<()>>>>,
     begun: Cell<u64>,
     /// The number and the result of the last request that completed.
     last: RefCell<Option<(u64, Result<u64, HistoryError>)>>,
+}
+
+/// Ends a request for the current version, also if its caller is cancelled.
+struct VersionRequest<'a>(&'a VersionRequests);
+
+impl Drop for VersionRequest<'_> {
+    fn drop(&mut self) {
+        // Dropping the senders is the signal.
+        self.0.waiting.take();
+    }
 }
 
 /// Removes a parked watcher from the index, also if its poll is cancelled.
@@ -85,7 +97,7 @@ impl Tail {
             last_used: Cell::new(now),
             wanted: Cell::new(0),
             attention: Notify::new(),
-            versions: VersionRequests { turn: Budget::new(1), begun: Cell::new(0), last: RefCell::new(None) },
+            versions: VersionRequests::default(),
         }
     }
 
@@ -195,13 +207,22 @@ impl Tail {
         history: &impl History,
         begun_before: u64,
     ) -> Result<u64, HistoryError> {
-        let VersionRequests { turn, begun, last } = &self.versions;
-        let _turn = turn.take(1).await;
-        if let Some((number, result)) = &*last.borrow()
-            && *number > begun_before
-        {
-            return result.clone();
+        let VersionRequests { waiting, begun, last } = &self.versions;
+        loop {
+            if let Some((number, result)) = &*last.borrow()
+                && *number > begun_before
+            {
+                return result.clone();
+            }
+            let (sender, receiver) = oneshot::channel();
+            match &mut *waiting.borrow_mut() {
+                Some(waiting) => waiting.push(sender),
+                None => break,
+            }
+            let _cancelled = receiver.await;
         }
+        waiting.replace(Some(Vec::new()));
+        let _request = VersionRequest(&self.versions);
         begun.set(begun.get() + 1);
         let result = history
             .start(self.range.part(self.scope), &[self.range.to_key_range()], clock.now() + VERSION_TIMEOUT)
